@@ -1,9 +1,9 @@
-//! The actor of a connection: drives the session's state machine, reads records and answers. Handlers only enqueue
-//! their message and schedule a turn, in which the actor works through the queue.
+//! The actor of a connection: drives the session's state machine, reads records and sends responses. Handlers only
+//! enqueue their message and schedule a turn, in which the actor works through the queue.
 //!
-//! A link is one ordered stream of requests within the connection. A parked fetch waits for records. Credit is the
-//! number of records and bytes that a subscriber allows the node to push to it. The response pool bounds the memory of
-//! answers. An arbiter is a thread that runs actors.
+//! A connection carries several ordered streams of requests. A parked fetch waits for records. Credit is the number of
+//! records and bytes that a subscriber allows the node to push to it. The response pool bounds the memory of responses.
+//! An arbiter is a thread that runs actors.
 
 use super::{
     fill::{Delivery, Found, dismissal, fill, pull},
@@ -34,12 +34,12 @@ use tokio::{
 /// Maximum inputs handled in one turn; the actor then yields to the other tasks of its thread.
 const INPUTS_PER_TURN: usize = 128;
 
-/// An answer to a fetch; `permit` is held until the answer is sent.
+/// A response to a fetch; `permit` is held until the response is sent.
 #[derive(Debug)]
 pub struct Polled {
     /// The result for each partition.
     pub fetched: api::Fetched,
-    /// The record batches of the answer.
+    /// The record batches of the response.
     pub body: Vec<Bytes>,
     /// The batches' permit from the response pool.
     pub permit: Option<BytePermit>,
@@ -58,13 +58,13 @@ impl Lost for Result<api::Done, Refused> {
 }
 
 fn ended() -> Refused {
-    Refused::new(Code::ShuttingDown, "the session ended before an answer: connect again")
+    Refused::new(Code::ShuttingDown, "session closed before the request completed; reconnect")
 }
 
 /// Records pushed to a subscriber, within its credit; `permit` is held until they are sent.
 #[derive(Debug)]
 pub struct Push {
-    /// The correlation id of the request that began the subscription.
+    /// The correlation id of the request that started the subscription.
     pub correlation: u32,
     /// The delivery's message: the partition and the number of records.
     pub delivery: api::Delivery,
@@ -91,21 +91,21 @@ impl Session {
         Self { actor: runtime::start(&env, |_| ConsumerSession::new(broker, end)), ended }
     }
 
-    /// Waits until the session ends and returns the reason. All later requests are refused, so the connection is
+    /// Waits until the session ends and returns the reason. All later requests are rejected, so the connection is
     /// useless.
     pub async fn ended(&self) -> &'static str {
         let mut ended = self.ended.clone();
         let why = ended.wait_for(Option::is_some).await.ok().and_then(|why| *why);
-        why.unwrap_or("its session has failed on this node: connect again")
+        why.unwrap_or("consumer session failed on this node; reconnect")
     }
 
-    /// Starts a long-poll fetch; `slot` is answered when the fetch completes.
+    /// Starts a long-poll fetch; `slot` receives the response when the fetch completes.
     pub fn fetch(&self, link: u64, fetch: api::Fetch, slot: ReplySlot<Result<Polled, Refused>>) {
         self.actor.do_send(Request::Fetch { link, fetch, slot });
     }
 
-    /// Starts a push subscription. Deliveries and refusals of partitions go to `pushes`; a second subscription on a
-    /// link ends the session.
+    /// Starts a push subscription. Deliveries and rejections of partitions go to `pushes`; a second subscription on a
+    /// stream ends the session.
     pub fn subscribe(
         &self,
         link: u64,
@@ -116,27 +116,27 @@ impl Session {
         self.actor.do_send(Request::Subscribe { link, correlation, subscribe, pushes });
     }
 
-    /// Adds credit to a link's subscription.
+    /// Adds credit to a stream's subscription.
     pub fn grant(&self, link: u64, grant: api::Grant) {
         self.actor.do_send(Request::Grant { link, grant });
     }
 
-    /// Ends a subscription or removes partitions from it; `slot` is answered after the last delivery.
+    /// Ends a subscription or removes partitions from it; `slot` receives the response after the last delivery.
     pub fn unsubscribe(&self, link: u64, unsubscribe: api::Unsubscribe, slot: ReplySlot<Result<api::Done, Refused>>) {
         self.actor.do_send(Request::Unsubscribe { link, unsubscribe, slot });
     }
 
-    /// Reports that `bytes` bytes of deliveries were written to the link.
+    /// Reports that `bytes` bytes of deliveries were written to the stream.
     pub fn written(&self, link: u64, bytes: u64) {
         self.actor.do_send(Request::Written { link, bytes });
     }
 
-    /// Reports that a link takes no more requests: its parked fetches are answered and its subscription ends.
+    /// Reports that a stream accepts no more requests: its parked fetches complete and its subscription ends.
     pub fn link_ended(&self, link: u64) {
         self.actor.do_send(Request::LinkEnded { link });
     }
 
-    /// Drains the session as the node closes: parked fetches are told to go elsewhere, and new ones are refused.
+    /// Drains the session as the node closes: parked fetches and new ones are rejected with `ShuttingDown`.
     pub fn drain(&self) {
         self.actor.do_send(Request::Drain);
     }
@@ -231,11 +231,14 @@ struct Waits {
 
 impl Waits {
     fn show(&mut self, parked: usize, subscriptions: usize) {
-        let count = |n: usize| i64::try_from(n).expect("limited per session");
-        let (parked, subscriptions) = (count(parked), count(subscriptions));
+        let count = |n: usize| i64::try_from(n).expect("per-session count should fit in i64");
+        let parked = count(parked);
+        let subscriptions = count(subscriptions);
+
         self.metrics.fetches_parked.inc_by(parked - self.parked);
         self.metrics.subscriptions.inc_by(subscriptions - self.subscriptions);
-        (self.parked, self.subscriptions) = (parked, subscriptions);
+        self.parked = parked;
+        self.subscriptions = subscriptions;
     }
 }
 
@@ -291,6 +294,7 @@ impl ConsumerSession {
                     Some(poll) => poll.found = found,
                     None => return,
                 }
+
                 self.step(Input::Filled { id, filled });
                 // If the fetch was parked, drop its data: a waiting fetch holds no pool bytes, and reads again when it
                 // wakes.
@@ -314,14 +318,15 @@ impl ConsumerSession {
                 self.deliveries.remove(&(subscription, place));
                 return;
             }
-            // Stop the session: the fetch or subscription would wait for ever for the failed read.
+            // Stop the session: the fetch or subscription would wait forever for the failed read.
             Work::Came(Came::Panicked { why }) => {
-                tracing::error!(why, "a session has failed: report this");
+                tracing::error!(why, "consumer session read panicked; please file a bug report");
                 return context.stop();
             }
             Work::Wakeup(woken) => Input::Wakeup { token: woken.token, ready: woken.why == Why::Ready },
             Work::Deadline => Input::Deadline,
         };
+
         self.step(input);
     }
 
@@ -334,13 +339,14 @@ impl ConsumerSession {
             }
             Request::Subscribe { link, correlation, subscribe, pushes } => {
                 if self.machine.is_subscribed(link) {
-                    // End the session rather than refuse: refusals that the client does not read would pile up without
-                    // a bound.
+                    // End the session rather than reject: rejections that the client does not read would pile up
+                    // without a bound.
                     self.end.send_replace(Some(
-                        "this link has a subscription: end it before the next one, or open another link",
+                        "stream already has a subscription; unsubscribe first, or open another stream",
                     ));
                     return None;
                 }
+
                 self.listeners.insert(link, Listener { correlation, pushes });
                 observe::granted(self.number, link, true, subscribe.records, subscribe.bytes);
                 Input::Subscribe { link, id: self.next_id(), subscribe }
@@ -384,6 +390,7 @@ impl ConsumerSession {
 
     fn execute(&mut self, effect: Effect) {
         let Some(me) = &self.me else { return };
+
         match effect {
             Effect::Park { token, partition, wake_at, epoch } => {
                 let waiter = Waiter::new(me.wake_target.clone(), token);
@@ -430,9 +437,14 @@ impl ConsumerSession {
             }
             Effect::Deliver { link, subscription, place, records } => {
                 let Some(found) = self.deliveries.remove(&(subscription, place)) else { return };
-                assert_eq!(u64::from(found.delivery.records), records, "what is sent is what was reserved");
+                assert_eq!(
+                    u64::from(found.delivery.records),
+                    records,
+                    "delivery should match the reserved record count"
+                );
                 let bytes = found.delivery.partition.bytes.into();
                 observe::delivered(self.number, link, records, bytes);
+
                 if let Some(Listener { correlation, pushes }) = self.listeners.get(&link) {
                     self.broker.count_fetched([&found.delivery.partition]);
                     let Delivery { delivery, body, permit } = found;
@@ -451,6 +463,7 @@ impl ConsumerSession {
     /// Runs a read: at once if the data is in memory, as a task only if it has to wait.
     fn read(&mut self, reading: impl Future<Output = Came> + 'static) {
         let Some(me) = &self.me else { return };
+
         let mut reading = Box::pin(reading);
         match (&mut reading).now_or_never() {
             Some(came) => {
@@ -460,7 +473,7 @@ impl ConsumerSession {
             None => {
                 let to = me.came.clone();
                 self.broker.env.spawn_local(async move {
-                    let came = runtime::guard("a read of a session", reading).await;
+                    let came = runtime::guard("consumer session read", reading).await;
                     to.do_send(came.unwrap_or_else(|why| Came::Panicked { why }));
                 });
             }
@@ -472,9 +485,11 @@ impl ConsumerSession {
         if due == self.timer.as_ref().map(|(at, _)| *at) {
             return;
         }
+
         if let Some((_, handle)) = self.timer.take() {
             context.cancel_future(handle);
         }
+
         if let Some(at) = due {
             let handle = context.run_later(at.saturating_duration_since(clock::now()), |session, _| {
                 session.timer = None;
@@ -511,9 +526,11 @@ impl Handler<Turn> for ConsumerSession {
             let Some(work) = self.work.pop_front() else { break };
             self.take(work, context);
         }
+
         if !self.work.is_empty() {
             self.wake.arm();
         }
+
         self.set_timer(context);
         self.wake.over(&self.broker.env);
         self.waits.show(self.machine.parked, self.machine.subscriptions.len());

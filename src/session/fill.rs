@@ -1,5 +1,5 @@
 //! Reads of record batches for fetches and subscriptions. Cached batches are used as they are, and disk reads are
-//! awaited. All bytes count against the response pool, which bounds the memory of the node's answers.
+//! awaited. All bytes count against the response pool, which bounds the memory of the node's responses.
 
 use super::{
     machine::{Filled, Pulled, Standing, standing},
@@ -17,14 +17,14 @@ use crate::{
 use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
 
-/// Longest wait for room in the response pool before a read is refused. It is shorter than the margin that clients add
-/// to their requested wait; otherwise they would retry, and the first request's read would be wasted.
+/// Longest wait for capacity in the response pool before a read is rejected. It is shorter than the margin that clients
+/// add to their requested wait; otherwise they would retry, and the first request's read would be wasted.
 const ROOM_WAIT_MAX: Duration = Duration::from_millis(500);
-/// Time after which an answer that already has records is sent without further reads. Reading many partitions from
+/// Time after which a response that already has records is sent without further reads. Reading many partitions from
 /// disk, one after the other, may outlast the client's timeout, and the client would repeat the same fetch.
 const READ_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// The batches of one answer, with their permit from the response pool.
+/// The batches of one response, with their permit from the response pool.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) filled: Filled,
@@ -33,15 +33,15 @@ pub(super) struct Found {
     pub(super) permit: Option<BytePermit>,
 }
 
-/// Reservation in the response pool that grows as one answer is read.
+/// Reservation in the response pool that grows as one response is read.
 struct Room {
     pool: BytePool,
     held: Option<BytePermit>,
 }
 
 impl Room {
-    /// Reserves more bytes; returns false if they do not fit. Waits for room only while nothing is reserved yet, since
-    /// two answers that each hold bytes and wait for more could deadlock.
+    /// Reserves more bytes; returns false if they do not fit. Waits for capacity only while nothing is reserved yet,
+    /// since two responses that each hold bytes and wait for more could deadlock.
     async fn take(&mut self, bytes: u64) -> Result<bool, Refused> {
         let more = match (self.pool.take(bytes), &self.held) {
             (Ok(more), _) => more,
@@ -51,6 +51,7 @@ impl Room {
                 Err(_) => return Err(Refused::new(Code::Overloaded, format!("{full}; {}", full.advice()))),
             },
         };
+
         match &mut self.held {
             Some(held) => held.merge(more),
             None => self.held = Some(more),
@@ -70,7 +71,7 @@ struct Cursor {
     place: usize,
     seen: Seen,
     offset: u64,
-    /// Bytes that this partition may still add to the answer.
+    /// Bytes that this partition may still add to the response.
     room: u64,
     batches: Vec<Served>,
     refused: Option<Refused>,
@@ -78,10 +79,11 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Ends the reading of this partition, with a refusal if one is given. Returns 0, the number of bytes added, for
-    /// `read_some` to pass on.
+    /// Ends the reading of this partition, with a rejection if one is given. Returns 0, the number of bytes added, for
+    /// `read_partition` to pass on.
     fn end(&mut self, refused: Option<Refused>) -> u64 {
-        (self.done, self.refused) = (true, refused);
+        self.done = true;
+        self.refused = refused;
         0
     }
 }
@@ -97,6 +99,7 @@ pub(super) async fn fill(broker: Broker, fetch: Arc<api::Fetch>, first: usize) -
     let mut filled = Filled::default();
     let mut refusals: Vec<(usize, Option<Seen>, Refused)> = Vec::new();
     let mut cursors = Vec::new();
+
     for (place, want) in fetch.partitions.iter().enumerate() {
         match standing(want, broker.see(want)) {
             Standing::Refused(refused) => {
@@ -106,12 +109,20 @@ pub(super) async fn fill(broker: Broker, fetch: Arc<api::Fetch>, first: usize) -
             Standing::AtEnd(seen) | Standing::Ahead(seen) => filled.seen.push(seen),
             Standing::Behind(seen) => {
                 filled.seen.push(seen);
-                let room = if want.bytes_max == 0 { u64::MAX } else { want.bytes_max.into() };
-                let offset = want.offset;
-                cursors.push(Cursor { place, seen, offset, room, batches: Vec::new(), refused: None, done: false });
+                let bytes_remaining = if want.bytes_max == 0 { u64::MAX } else { want.bytes_max.into() };
+                cursors.push(Cursor {
+                    place,
+                    seen,
+                    offset: want.offset,
+                    room: bytes_remaining,
+                    batches: Vec::new(),
+                    refused: None,
+                    done: false,
+                });
             }
         }
     }
+
     let start = cursors.partition_point(|cursor| cursor.place < first);
     cursors.rotate_left(start);
 
@@ -124,11 +135,13 @@ pub(super) async fn fill(broker: Broker, fetch: Arc<api::Fetch>, first: usize) -
             tokio::task::yield_now().await;
         }
         rounds += 1;
+
         for cursor in cursors.iter_mut().filter(|cursor| !cursor.done) {
             if total > 0 && begun.elapsed() >= READ_TIME_MAX {
                 filled.more = true;
                 break 'reading;
             }
+
             let want = &fetch.partitions[cursor.place];
             total += read_some(&broker, cursor, want, total, bytes_max, &mut room, &mut filled).await?;
         }
@@ -141,6 +154,7 @@ pub(super) async fn fill(broker: Broker, fetch: Arc<api::Fetch>, first: usize) -
         filled.refused = true;
         entries.push((place, entry(&fetch.partitions[place], seen, Some(refused), 0)));
     }
+
     for cursor in cursors {
         let want = &fetch.partitions[cursor.place];
         filled.refused |= cursor.refused.is_some();
@@ -152,6 +166,7 @@ pub(super) async fn fill(broker: Broker, fetch: Arc<api::Fetch>, first: usize) -
         filled.records += cursor.batches.iter().map(|b| b.offset_end - b.base_offset.max(want.offset)).sum::<u64>();
         found.body.extend(cursor.batches.into_iter().flat_map(|batch| [batch.prefix, batch.rest]));
     }
+
     entries.sort_by_key(|(place, _)| *place);
     found.fetched.partitions = entries.into_iter().map(|(_, entry)| entry).collect();
     found.filled = filled;
@@ -174,23 +189,26 @@ async fn read_some(
         filled.more = true;
         return Ok(cursor.end(None));
     }
+
     let handle = match broker.find(partition_of(want)) {
         Ok(handle) => handle,
         Err(refused) => return Ok(cursor.end(Some(refused))),
     };
+
     let read = handle.read(cursor.offset, usize::try_from(ask).unwrap_or(usize::MAX));
     let (batches, taken) = match read {
         Read::Hot(batches) => (batches, None),
         Read::Cold(reading) => {
-            // The first whole batch comes even when it is larger.
+            // The first batch is always returned in full, even if it is larger.
             let ask = ask.max(limits::BATCH_BYTES_MAX.into());
-            // A batch that does not fit would be read and verified for nothing. The next is taken to be as large as the
-            // last.
+            // A batch that does not fit would be read and verified for nothing. The next is assumed to be as large as
+            // the last.
             let is_full = cursor.batches.last().is_some_and(|last| last.bytes_len() as u64 > left);
             if is_full || !room.take(ask).await? {
                 filled.more = true;
                 return Ok(cursor.end(None));
             }
+
             match reading.await {
                 Ok(batches) => (batches, Some(ask)),
                 Err(error) => {
@@ -202,6 +220,7 @@ async fn read_some(
         Read::Empty => return Ok(cursor.end(None)),
         Read::Refused(error) => return Ok(cursor.end(Some(error.refused()))),
     };
+
     let mut added = Vec::new();
     let mut bytes = 0;
     for batch in batches {
@@ -217,6 +236,7 @@ async fn read_some(
         bytes += len;
         added.push(batch);
     }
+
     match taken {
         Some(taken) => room.give_back(taken.saturating_sub(bytes)),
         None if bytes > 0 && !room.take(bytes).await? => {
@@ -225,6 +245,7 @@ async fn read_some(
         }
         None => {}
     }
+
     match added.last() {
         Some(last) => cursor.offset = last.offset_end,
         None => cursor.done = true,
@@ -242,7 +263,7 @@ fn entry(want: &FetchPartition, seen: Option<Seen>, refused: Option<Refused>, by
         refused,
         log_start: seen.map_or(0, |seen| seen.log_start),
         high_watermark: seen.map_or(0, |seen| seen.high_watermark),
-        bytes: u32::try_from(bytes).expect("an answer is bounded by FETCH_BYTES_MAX and one batch"),
+        bytes: u32::try_from(bytes).expect("response size should be at most FETCH_BYTES_MAX plus one batch"),
     }
 }
 
@@ -254,7 +275,7 @@ pub(super) struct Delivery {
     pub(super) permit: Option<BytePermit>,
 }
 
-/// Builds the delivery that tells the client that a partition left its subscription.
+/// Builds the delivery that notifies the client that a partition was removed from its subscription.
 pub(super) fn dismissal(broker: &Broker, want: &FetchPartition, refused: Refused) -> api::Delivery {
     api::Delivery { partition: entry(want, broker.see(want).ok(), Some(refused), 0), records: 0 }
 }
@@ -272,10 +293,12 @@ pub(super) async fn pull(
         Standing::AtEnd(_) | Standing::Ahead(_) => return (Pulled::Nothing, None),
         Standing::Behind(seen) => seen,
     };
+
     let handle = match broker.find(partition_of(&want)) {
         Ok(handle) => handle,
         Err(refused) => return (Pulled::Refused(refused), None),
     };
+
     let mut room = Room { pool: broker.responses.clone(), held: None };
     let batches = match handle.read(want.offset, usize::try_from(bytes_max).unwrap_or(usize::MAX)) {
         Read::Hot(batches) => batches,
@@ -291,7 +314,10 @@ pub(super) async fn pull(
         Read::Empty => return (Pulled::Nothing, None),
         Read::Refused(error) => return (Pulled::Refused(error.refused()), None),
     };
-    let (mut records, mut bytes, mut body) = (0, 0, Vec::new());
+
+    let mut records = 0;
+    let mut bytes = 0;
+    let mut body = Vec::new();
     for batch in batches {
         let len = batch.bytes_len() as u64;
         if batch.offset_end > seen.high_watermark || records == records_max {
@@ -303,13 +329,16 @@ pub(super) async fn pull(
             }
             break;
         }
+
         bytes += len;
         records = (records + batch.offset_end - batch.base_offset.max(want.offset)).min(records_max);
         body.extend([batch.prefix, batch.rest]);
     }
+
     if records == 0 {
         return (Pulled::Nothing, None);
     }
+
     match &mut room.held {
         Some(held) => held.shrink(bytes),
         None => {
@@ -318,6 +347,7 @@ pub(super) async fn pull(
             }
         }
     }
+
     let delivery = api::Delivery {
         partition: entry(&want, Some(seen), None, bytes),
         records: u32::try_from(records).unwrap_or(u32::MAX),

@@ -1,15 +1,15 @@
 //! The waiting fetches and subscriptions of one connection: a local state machine without clock, actors or data.
 //!
-//! A link is one ordered stream of requests within the connection. To park is to leave a waiter, identified by a token,
-//! at a partition; the waiter is woken when records arrive. A fill is a read for a fetch, a pull is a read for a
-//! subscription. Credit is the number of records and bytes that a subscriber allows the node to push to it.
+//! A connection carries several ordered streams of requests. To park is to leave a waiter, identified by a token, at a
+//! partition; the waiter is woken when records arrive. Credit is the number of records and bytes that a subscriber
+//! allows the node to push to it.
 //!
 //! **Invariants**
-//! - After each step, no parked fetch has enough data for an answer: a fetch parks beyond the watermarks up to which it
-//!   counted the available data, and counts again at each wake-up.
+//! - After each step, no parked fetch has enough data for a response: a fetch parks beyond the watermarks up to which
+//!   it counted the available data, and counts again at each wake-up.
 //! - A waiter's token has one owner while it is parked, and none once it is woken or unparked: late wake-ups are
 //!   ignored.
-//! - One heap of deadlines; a fetch is in it from its arrival to its answer.
+//! - One heap of deadlines; a fetch is in it from its arrival to its response.
 //! - A subscription's outstanding and reserved credit never exceed what was granted (asserted at each change).
 
 use super::{
@@ -35,11 +35,11 @@ use tokio::time::Instant;
 
 /// The id of a fetch within this session.
 pub(super) type FetchId = u64;
-/// The id of a subscription within this session. Successive subscriptions on the same link get different ids.
+/// The id of a subscription within this session. Successive subscriptions on the same stream get different ids.
 pub(super) type SubscriptionId = u64;
 /// The id of a waiter parked at a partition.
 pub(super) type Token = u64;
-/// The id of a link within this connection.
+/// The id of a stream within this connection.
 pub(super) type LinkId = u64;
 
 /// An input to the session's state machine.
@@ -50,7 +50,7 @@ pub(super) enum Input {
         id: FetchId,
         fetch: api::Fetch,
     },
-    /// The result of [`Effect::Fill`].
+    /// The result of [`Effect::ReadForFetch`].
     Filled {
         id: FetchId,
         filled: Filled,
@@ -76,18 +76,18 @@ pub(super) enum Input {
         link: LinkId,
         partitions: Vec<TopicPartition>,
     },
-    /// The result of [`Effect::Pull`].
+    /// The result of [`Effect::ReadForSubscription`].
     Pulled {
         subscription: SubscriptionId,
         place: usize,
         pulled: Pulled,
     },
-    /// A delivery of `bytes` bytes was written to the link.
+    /// A delivery of `bytes` bytes was written to the stream.
     Written {
         link: LinkId,
         bytes: u64,
     },
-    /// No more requests come on the link.
+    /// No more requests come on the stream.
     LinkEnded {
         link: LinkId,
     },
@@ -101,20 +101,20 @@ pub(super) struct Filled {
     pub(super) bytes: u64,
     /// The number of records from the requested offsets on.
     pub(super) records: u64,
-    /// Whether a partition was refused, which the client must be told at once.
+    /// Whether a partition was rejected, which must be reported to the client at once.
     pub(super) refused: bool,
-    /// Whether records below the high watermark were left out because of the answer's limits.
+    /// Whether records below the high watermark were left out because of the response's limits.
     pub(super) more: bool,
     /// Each partition's watermarks at the time of the count, in the order of the request. The list is complete unless
-    /// `refused` is set.
+    /// `has_rejection` is set.
     pub(super) seen: Vec<Seen>,
 }
 
 /// The result of a read for a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Pulled {
-    /// Batches were read. They are sent whole, but if the credit in records ends within the last one, `records` counts
-    /// only up to there.
+    /// Batches were read. They are sent in full, but if the credit in records ends within the last one, `records`
+    /// counts only up to there.
     Batches { records: u64, bytes: u64 },
     /// The first batch has `bytes` bytes, which is more than the credit reserved for the read.
     TooLarge { bytes: u64 },
@@ -137,12 +137,12 @@ pub(super) enum Effect {
         token: Token,
         partition: TopicPartition,
     },
-    /// Read records for this fetch, beginning with the partition at index `first` of its list.
+    /// Read records for this fetch, starting with the partition at `first_index` in its list.
     Fill {
         id: FetchId,
         first: usize,
     },
-    /// Send the records of the last fill, if any, as the fetch's answer.
+    /// Send the records of the last read, if any, as the fetch's response.
     Answer {
         id: FetchId,
     },
@@ -158,14 +158,14 @@ pub(super) enum Effect {
         records: u64,
         bytes: u64,
     },
-    /// Send the records of the last pull to the subscriber.
+    /// Send the records of the last read to the subscriber.
     Deliver {
         link: LinkId,
         subscription: SubscriptionId,
         place: usize,
         records: u64,
     },
-    /// Tell the subscriber that a partition left the subscription.
+    /// Notify the subscriber that a partition was removed from the subscription.
     Dismiss {
         link: LinkId,
         partition: FetchPartition,
@@ -192,7 +192,7 @@ pub(super) struct Machine {
     pub(super) partitions: usize,
     /// The number of fetches that are parked to wait for records.
     pub(super) parked: usize,
-    /// Rotation counter of each link, which selects the partition that the link's next fetch reads first.
+    /// Rotation counter of each stream, which selects the partition that the stream's next fetch reads first.
     pub(super) turns: BTreeMap<LinkId, usize>,
     /// Whether the node is closing, so that no request may wait.
     pub(super) draining: bool,
@@ -270,18 +270,19 @@ impl Machine {
         }
     }
 
-    /// Checks that the session is not draining, and that `more` partitions stay within its limit.
+    /// Checks that the session is not draining, and that `additional` partitions stay within its limit.
     pub(super) fn admit(&self, more: usize) -> Result<(), Refused> {
         if self.draining {
             return Err(shutting_down());
         }
+
         let max = limits::PARTITIONS_PER_SESSION_MAX as usize;
         if self.partitions + more > max {
             return Err(Refused::new(
                 Code::Overloaded,
                 format!(
-                    "this connection waits for {} partitions, {more} more are over the limit of {max}: \
-                     wait for answers first, or use more connections",
+                    "too many partitions requested on this connection: {} in progress plus {more} exceeds the limit \
+                     of {max}; wait for pending responses, or use more connections",
                     self.partitions
                 ),
             ));
@@ -319,7 +320,7 @@ impl Machine {
 }
 
 fn shutting_down() -> Refused {
-    Refused::new(Code::ShuttingDown, "this node is shutting down: ask for metadata at another one")
+    Refused::new(Code::ShuttingDown, "this node is shutting down; refresh metadata from another node")
 }
 
 /// A reader's position relative to a partition's high watermark.
@@ -335,7 +336,7 @@ pub(super) enum Standing {
 }
 
 /// Compares a reader's offset with the partition's log start and high watermark. Only an offset below the log start is
-/// out of range; for an offset beyond the leader's high watermark the client is told to retry.
+/// out of range; for an offset beyond the leader's high watermark the client is asked to retry.
 pub(super) fn standing(want: &FetchPartition, seen: Result<Seen, Refused>) -> Standing {
     let seen = match seen {
         Ok(seen) => seen,
@@ -344,22 +345,31 @@ pub(super) fn standing(want: &FetchPartition, seen: Result<Seen, Refused>) -> St
     let refused = |code, message: String| {
         Standing::Refused(Refused { leader: seen.leader, leader_epoch: seen.epoch, ..Refused::new(code, message) })
     };
+
     if !seen.leading && !want.from_follower {
-        return refused(Code::NotLeader, "this node follows in this partition: ask the leader".into());
+        return refused(
+            Code::NotLeader,
+            "this node is not the partition leader; send the request to the leader".into(),
+        );
     }
     if !seen.ready {
         let why = match seen.leading {
-            true => "this leader was just elected, or does not hear most of the other replicas: ask again",
-            false => "this replica was opened again and is not where it was yet: ask again, or ask the leader",
+            true => "leader is not ready: it was just elected or cannot reach a majority of replicas; retry",
+            false => "replica is still catching up after being reopened; retry, or fetch from the leader",
         };
         return refused(Code::NotReady, why.into());
     }
+
     if want.offset < seen.log_start {
         return refused(
             Code::OffsetOutOfRange,
-            format!("offset {} is below the log start {}: its records are gone", want.offset, seen.log_start),
+            format!(
+                "offset {} is below the log start offset {}: the records were deleted",
+                want.offset, seen.log_start
+            ),
         );
     }
+
     match want.offset.cmp(&seen.high_watermark) {
         std::cmp::Ordering::Less => Standing::Behind(seen),
         std::cmp::Ordering::Equal => Standing::AtEnd(seen),
@@ -371,7 +381,7 @@ pub(super) fn standing(want: &FetchPartition, seen: Result<Seen, Refused>) -> St
             refused(
                 Code::NotReady,
                 format!(
-                    "offset {} is above the high watermark {}: ask again later, or list offsets to find a valid one",
+                    "offset {} is above the high watermark {}; retry later, or list offsets to find a valid one",
                     want.offset, seen.high_watermark
                 ),
             )

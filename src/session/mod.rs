@@ -1,18 +1,19 @@
 //! Consumer sessions, one per connection: fetches that wait for records, push subscriptions, and the reads for both. A
 //! subscription is limited by its credit, the records and bytes that the client has granted. The response pool bounds
-//! the memory of answers.
+//! the memory of responses.
 //!
 //! Entry points: [`Session`] is the handle of a connection's actor, for fetches and subscriptions. Produce, offsets and
 //! requests about the cluster go through [`Broker`](crate::broker::Broker), which all sessions of a node share. The
-//! rules are in `machine` (with `polling` for long polls and `subscription` for push); the actor only feeds it inputs
+//! rules are in `machine` (with `long_poll` for long polls and `subscription` for push); the actor only feeds it inputs
 //! and carries out its effects, such as reads.
 //!
 //! **Invariants**
-//! - Nothing here polls: a session acts on a request, a wake-up, a deadline or a finished read.
-//! - Bytes of answers are taken from the response pool before they are kept, when a fetch wakes and not while it waits.
+//! - Nothing here polls for changes: a session acts on a request, a wake-up, a deadline or a finished read.
+//! - Bytes of responses are taken from the response pool before they are kept, when a fetch wakes and not while it
+//!   waits.
 //! - Records are read for a subscription only within credit that was reserved first.
 //!
-//! Not here: admission (`auth`), links and frames (`gateway`), assignments of group members (`consumer_group`).
+//! Not here: admission (`auth`), streams and frames (`gateway`), assignments of group members (`consumer_group`).
 
 mod actor;
 mod fill;

@@ -12,7 +12,7 @@ pub(super) fn granted(session: u64, link: LinkId, fresh: bool, records: u32, byt
     tracing::trace!(target: TARGET, fact = "granted", session, link, fresh, records, bytes);
 }
 
-/// Traces a delivery that was queued for sending on the subscriber's stream `link`.
+/// Traces a delivery that was queued for sending on the subscriber's stream.
 #[inline]
 pub(super) fn delivered(session: u64, link: LinkId, records: u64, bytes: u64) {
     tracing::trace!(target: TARGET, fact = "delivered", session, link, records, bytes);

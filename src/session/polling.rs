@@ -1,10 +1,10 @@
-//! Long-poll fetches: counting the available data, parking at partitions until there is enough, and answering. To park
+//! Long-poll fetches: counting the available data, parking at partitions until there is enough, and responding. To park
 //! is to leave a waiter at a partition, which wakes the fetch once the partition has grown to a given byte count or
 //! offset.
 //!
 //! A fetch that lacks `missing` bytes parks a waiter at each of its n partitions, `max(1, missing / 2n)` bytes beyond
 //! the data counted so far. When a waiter wakes, its partition is counted and parked again at the same distance. Once
-//! half of the missing bytes have arrived, a new round begins with a shorter distance. The uncounted bytes of all
+//! half of the missing bytes have arrived, a new round starts with a shorter distance. The uncounted bytes of all
 //! partitions stay below half of those missing, so a fetch never sleeps past its last missing byte, and a wait costs
 //! about 2n·log₂(missing / n) messages.
 
@@ -20,12 +20,12 @@ use crate::{
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// A fetch that is not answered yet.
+/// A fetch that has no response yet.
 pub(super) struct Polling {
     pub(super) link: LinkId,
     pub(super) fetch: Arc<api::Fetch>,
     deadline: Instant,
-    /// Whether to answer with the available data without waiting.
+    /// Whether to respond with the available data without waiting.
     hurry: bool,
     state: State,
 }
@@ -40,7 +40,7 @@ struct Waiters {
     unit: Unit,
     /// Bytes or records (see `unit`) that the fetch still lacks, by the last count.
     missing: u64,
-    /// Value of `missing` at or below which a new round begins, with the waiters parked at a shorter distance.
+    /// Value of `missing` at or below which a new round starts, with the waiters parked at a shorter distance.
     round_until: u64,
     distance: u64,
     places: Vec<Place>,
@@ -90,7 +90,7 @@ impl Polling {
     }
 }
 
-/// Returns the size limit of a fetch's answer, in bytes: the requested one, capped by the node's.
+/// Returns the size limit of a fetch's response, in bytes: the requested one, capped by the node's.
 pub(super) fn bytes_max(fetch: &api::Fetch) -> u64 {
     match fetch.bytes_max {
         0 => u64::from(limits::FETCH_BYTES_MAX),
@@ -112,13 +112,16 @@ impl Machine {
             effects.push(Effect::Refuse { id, refused });
             return;
         }
+
         self.partitions += fetch.partitions.len();
         self.turns.entry(link).or_default();
+
         let wait = Duration::from_millis(fetch.wait_ms_max.min(limits::FETCH_WAIT_MS_MAX).into());
         let deadline = now + wait;
         self.watch_deadline(deadline, id);
         let hurry = wait.is_zero();
-        let seen: Option<Vec<Seen>> = fetch
+
+        let snapshots: Option<Vec<Seen>> = fetch
             .partitions
             .iter()
             .map(|want| match standing(want, view.see(want)) {
@@ -126,12 +129,14 @@ impl Machine {
                 Standing::Behind(_) | Standing::Refused(_) => None,
             })
             .collect();
+
         let before =
             self.fetches.insert(id, Polling { link, fetch: Arc::new(fetch), deadline, hurry, state: State::Filling });
-        assert!(before.is_none(), "fetch ids are never used again");
-        match seen {
+        assert!(before.is_none(), "fetch id should be unique");
+
+        match snapshots {
             // Nothing to read anywhere: the usual case of a consumer at the end.
-            Some(seen) => self.filled(now, id, Filled { seen, ..Filled::default() }, effects),
+            Some(snapshots) => self.filled(now, id, Filled { seen: snapshots, ..Filled::default() }, effects),
             None => self.fill(id, effects),
         }
     }
@@ -144,12 +149,13 @@ impl Machine {
                 self.unpark(place.token, effects);
             }
         }
+
         let Polling { link, fetch, .. } = &self.fetches[&id];
         let turn = self.turns.get(link).copied().unwrap_or_default();
         effects.push(Effect::Fill { id, first: turn % fetch.partitions.len().max(1) });
     }
 
-    /// Answers a fetch with the available records, now or as soon as they are read.
+    /// Completes a fetch with the available records, now or as soon as they are read.
     pub(super) fn hurry(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
         let Some(polling) = self.fetches.get_mut(&id) else { return };
         polling.hurry = true;
@@ -160,34 +166,39 @@ impl Machine {
 
     pub(super) fn filled(&mut self, now: Instant, id: FetchId, filled: Filled, effects: &mut Vec<Effect>) {
         let Some(polling) = self.fetches.get(&id) else { return };
-        assert!(!polling.is_parked(), "only what fills is filled");
+        assert!(!polling.is_parked(), "read completed for a parked fetch");
+
         let bytes_missing = polling.bytes_min().saturating_sub(filled.bytes);
         let records_missing = polling.records_min().saturating_sub(filled.records);
         let enough = bytes_missing == 0 && records_missing == 0;
+
         if filled.more {
-            // Rotate per link, and only when data was left out: a count of all the connection's fetches could always
+            // Rotate per stream, and only when data was left out: a count of all the connection's fetches could always
             // skip a partition.
             self.turns.entry(polling.link).and_modify(|turn| *turn = turn.wrapping_add(1));
         }
+
         if enough || polling.hurry || filled.refused || filled.more || now >= polling.deadline || self.draining {
             self.forget(id, effects);
             effects.push(Effect::Answer { id });
             return;
         }
+
         // Both minimums must be met: wait for the bytes first, then check the records again.
         let (unit, missing) =
             if bytes_missing > 0 { (Unit::Bytes, bytes_missing) } else { (Unit::Records, records_missing) };
         self.begin_round(id, unit, missing, &filled.seen, effects);
     }
 
-    fn begin_round(&mut self, id: FetchId, unit: Unit, missing: u64, seen: &[Seen], effects: &mut Vec<Effect>) {
-        assert!(missing > 0, "nothing missing is an answer, not a wait");
+    fn begin_round(&mut self, id: FetchId, unit: Unit, missing: u64, snapshots: &[Seen], effects: &mut Vec<Effect>) {
+        assert!(missing > 0, "fetch with enough data should not park");
         let fetch = self.fetches[&id].fetch.clone();
-        assert_eq!(seen.len(), fetch.partitions.len(), "what was not refused was seen");
-        let n = u64::try_from(seen.len()).expect("far below 2^64").max(1);
+        assert_eq!(snapshots.len(), fetch.partitions.len(), "every partition should have a snapshot");
+
+        let n = u64::try_from(snapshots.len()).expect("partition count should fit in u64").max(1);
         let distance = (missing / (2 * n)).max(1);
-        let mut places = Vec::with_capacity(seen.len());
-        for (i, (want, seen)) in fetch.partitions.iter().zip(seen).enumerate() {
+        let mut places = Vec::with_capacity(snapshots.len());
+        for (i, (want, seen)) in fetch.partitions.iter().zip(snapshots).enumerate() {
             let (counted, wake_at) = if want.offset > seen.high_watermark {
                 (None, WakeAt::Offset(want.offset.saturating_add(1)))
             } else {
@@ -196,8 +207,9 @@ impl Machine {
             let token = self.park(Owner::Fetch(id, i), partition_of(want), wake_at, seen.epoch, effects);
             places.push(Place { token, epoch: seen.epoch, counted });
         }
+
         let parked = Waiters { unit, missing, round_until: missing / 2, distance, places };
-        let state = &mut self.fetches.get_mut(&id).expect("looked up above").state;
+        let state = &mut self.fetches.get_mut(&id).expect("fetch should still be pending").state;
         self.parked += usize::from(matches!(state, State::Filling));
         *state = State::Waiters(parked);
     }
@@ -212,6 +224,7 @@ impl Machine {
     ) {
         let Some(polling) = self.fetches.get_mut(&id) else { return };
         let State::Waiters(parked) = &mut polling.state else { return };
+
         let want = &polling.fetch.partitions[place];
         let here = &mut parked.places[place];
         let seen = match standing(want, view.see(want)) {
@@ -220,17 +233,22 @@ impl Machine {
             // The client must see any other change.
             _ => return self.hurry(id, effects),
         };
+
         let Some(counted) = here.counted else {
             // This follower has reached the requested offset, so its bytes can be counted from now on.
             return self.fill(id, effects);
         };
+
         let now = parked.unit.of(&seen);
         parked.missing = parked.missing.saturating_sub(now.saturating_sub(counted));
         here.counted = Some(now);
         if parked.missing == 0 {
             return self.fill(id, effects);
         }
-        let (unit, missing, distance) = (parked.unit, parked.missing, parked.distance);
+
+        let unit = parked.unit;
+        let missing = parked.missing;
+        let distance = parked.distance;
         if missing > parked.round_until {
             let partition = partition_of(want);
             let token = self.park(Owner::Fetch(id, place), partition, unit.at(now + distance), seen.epoch, effects);
@@ -239,6 +257,7 @@ impl Machine {
             }
             return;
         }
+
         self.next_round(id, view, effects);
     }
 
@@ -247,6 +266,7 @@ impl Machine {
         let Some(polling) = self.fetches.get_mut(&id) else { return };
         let fetch = polling.fetch.clone();
         let State::Waiters(parked) = &mut polling.state else { return };
+
         let mut all = Vec::with_capacity(parked.places.len());
         for (place, want) in parked.places.iter().zip(&fetch.partitions) {
             let seen = match standing(want, view.see(want)) {
@@ -264,10 +284,13 @@ impl Machine {
             }
             all.push(seen);
         }
-        let (unit, missing) = (parked.unit, parked.missing);
+
+        let unit = parked.unit;
+        let missing = parked.missing;
         if missing == 0 {
             return self.fill(id, effects);
         }
+
         let tokens: Vec<_> = parked.places.iter().map(|place| place.token).collect();
         for token in tokens {
             self.unpark(token, effects);

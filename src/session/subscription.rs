@@ -1,5 +1,5 @@
 //! A push subscription: its credit, its partitions, and the order in which they are read. Credit is the number of
-//! records and bytes that the client allows the node to push; a link is the ordered stream of frames that carries the
+//! records and bytes that the client allows the node to push. Each stream carries at most one
 //! subscription.
 //!
 //! ```text
@@ -7,8 +7,8 @@
 //!   ├─ delivered (outstanding at the client) ─┼─ reserved ─┼─ free
 //! ```
 //! Records are read only for credit that was reserved first. Partitions only send wake-ups; they are read one at a
-//! time, in turn. Unsent bytes on the link are bounded too, so that a client that grants much and reads nothing holds
-//! little of the broker's memory.
+//! time, round-robin. Unsent bytes on the stream are bounded too, so that a client that grants much and reads nothing
+//! holds little of the broker's memory.
 
 use super::{
     machine::{Effect, LinkId, Machine, Owner, Pulled, Standing, SubscriptionId, Token, standing},
@@ -23,7 +23,7 @@ use crate::{
 use highwater_util::Bug;
 use std::collections::{BTreeSet, VecDeque};
 
-/// Bytes of a subscription's deliveries that may wait to be written to its link; at this limit no more records are
+/// Bytes of a subscription's deliveries that may wait to be written to its stream; at this limit no more records are
 /// read.
 const UNWRITTEN_BYTES_MAX: u64 = 2 * limits::FETCH_PARTITION_BYTES_MAX as u64;
 
@@ -41,7 +41,7 @@ pub(super) struct Subscription {
 }
 
 struct Place {
-    /// The partition, with the next offset wanted.
+    /// The partition, with the next offset to read.
     want: FetchPartition,
     token: Option<Token>,
     /// The byte credit that the partition's first batch needs, once known.
@@ -54,22 +54,19 @@ struct Amount {
     bytes: u64,
 }
 
-/// A subscription's credit counters since it began. All but `reserved` only rise.
+/// A subscription's credit counters since it started. All but `reserved` only rise.
 #[derive(Debug, Default)]
 struct Credit {
     granted: Amount,
     delivered: Amount,
     reserved: Amount,
-    /// The most byte credit that was ever free at once. No credit is saved up for a larger batch, which might never get
-    /// enough.
+    /// The maximum byte credit that was ever free at once. No credit is saved up for a larger batch, which might never
+    /// get enough.
     bytes_free_max: u64,
 }
 
 impl Credit {
     fn free(&self) -> Amount {
-        if Bug::CreditOvershot.is_injected() {
-            return self.granted;
-        }
         self.check();
         Amount {
             records: self.granted.records - self.delivered.records - self.reserved.records,
@@ -84,7 +81,7 @@ impl Credit {
     }
 
     fn reserve(&mut self, amount: Amount) {
-        assert_eq!(self.reserved, Amount::default(), "one read at a time");
+        assert_eq!(self.reserved, Amount::default(), "previous read should have released its reservation");
         self.reserved = amount;
         self.check();
     }
@@ -93,9 +90,11 @@ impl Credit {
     fn settle(&mut self, used: Amount) {
         assert!(
             used.records <= self.reserved.records && used.bytes <= self.reserved.bytes,
-            "{used:?} read for a reservation of {:?}",
+            "read of {used:?} exceeds the reservation of {:?}",
             self.reserved
         );
+
+        let used = if Bug::CreditOvershot.is_injected() { Amount::default() } else { used };
         self.reserved = Amount::default();
         self.delivered.records += used.records;
         self.delivered.bytes += used.bytes;
@@ -103,16 +102,13 @@ impl Credit {
     }
 
     fn check(&self) {
-        if Bug::CreditOvershot.is_injected() {
-            return;
-        }
         assert!(self.delivered.records + self.reserved.records <= self.granted.records, "credit overdrawn: {self:?}");
         assert!(self.delivered.bytes + self.reserved.bytes <= self.granted.bytes, "credit overdrawn: {self:?}");
     }
 }
 
 impl Machine {
-    /// Whether the link has a subscription.
+    /// Whether the stream has a subscription.
     pub(super) fn is_subscribed(&self, link: LinkId) -> bool {
         self.by_link.contains_key(&link)
     }
@@ -131,15 +127,18 @@ impl Machine {
             }
             return;
         }
+
         self.partitions += subscribe.partitions.len();
         let mut credit = Credit::default();
         credit.grant(subscribe.records, subscribe.bytes);
         let places: Vec<_> =
             subscribe.partitions.into_iter().map(|want| Some(Place { want, token: None, needs: 1 })).collect();
         let waiting = (0..places.len()).collect();
+
         let before = self.by_link.insert(link, id);
-        assert!(before.is_none(), "the shell refuses a second subscription on a link");
+        assert!(before.is_none(), "actor should reject a second subscription on a stream");
         self.subscriptions.insert(id, Subscription { link, credit, places, waiting, pulling: None, unwritten: 0 });
+
         self.advance(id, view, effects);
     }
 
@@ -169,23 +168,26 @@ impl Machine {
     pub(super) fn unsubscribe(&mut self, link: LinkId, partitions: &[TopicPartition], effects: &mut Vec<Effect>) {
         let Some(&id) = self.by_link.get(&link) else { return };
         let Some(subscription) = self.subscriptions.get(&id) else { return };
+
         let named: BTreeSet<_> = partitions.iter().copied().collect();
         let leaving: Vec<usize> = (0..subscription.places.len())
             .filter(|i| match &subscription.places[*i] {
-                Some(place) => named.is_empty() || named.contains(&partition_of(&place.want)),
+                Some(entry) => named.is_empty() || named.contains(&partition_of(&entry.want)),
                 None => false,
             })
             .collect();
+
         for place in leaving {
             self.leave(id, place, effects);
         }
+
         if partitions.is_empty() {
             self.by_link.remove(&link);
             self.subscriptions.remove(&id);
         }
     }
 
-    /// Removes a partition from its subscription. Its entry in `waiting` is skipped later.
+    /// Removes a partition from its subscription. Its entry in `ready` is skipped later.
     fn leave(&mut self, id: SubscriptionId, place: usize, effects: &mut Vec<Effect>) -> Option<FetchPartition> {
         let subscription = self.subscriptions.get_mut(&id)?;
         let left = subscription.places[place].take()?;
@@ -219,16 +221,17 @@ impl Machine {
         effects: &mut Vec<Effect>,
     ) {
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
-        assert_eq!(subscription.pulling.take(), Some(place), "one read at a time");
+        assert_eq!(subscription.pulling.take(), Some(place), "completed read should be the one in progress");
         let Some(here) = &mut subscription.places[place] else {
             // The partition was removed during the read: discard the result.
             subscription.credit.settle(Amount::default());
             return self.advance(id, view, effects);
         };
+
         here.needs = 1;
         match pulled {
             Pulled::Batches { records, bytes } => {
-                assert!(records > 0, "batches that were asked for hold at least one record");
+                assert!(records > 0, "successful read should contain at least one record");
                 subscription.credit.settle(Amount { records, bytes });
                 here.want.offset += records;
                 subscription.unwritten += bytes;
@@ -253,6 +256,7 @@ impl Machine {
                 }
             }
         }
+
         self.advance(id, view, effects);
     }
 
@@ -260,6 +264,7 @@ impl Machine {
     /// waiter for new records.
     fn advance(&mut self, id: SubscriptionId, view: &impl View, effects: &mut Vec<Effect>) {
         let Some(subscription) = self.subscriptions.get(&id) else { return };
+
         // Reserve credit for a batch that needs more than is free, by holding back later partitions: small batches
         // would starve it.
         let mut kept = false;
@@ -268,6 +273,7 @@ impl Machine {
             let Some(place) = subscription.waiting.pop_front() else { return };
             let Some(here) = &subscription.places[place] else { continue };
             let partition = partition_of(&here.want);
+
             let (wake_at, epoch) = match standing(&here.want, view.see(&here.want)) {
                 Standing::Behind(_) => {
                     let free = subscription.credit.free();
@@ -279,6 +285,7 @@ impl Machine {
                         subscription.waiting.push_back(place);
                         continue;
                     }
+
                     subscription.credit.reserve(Amount { records: free.records, bytes });
                     subscription.pulling = Some(place);
                     effects.push(Effect::Pull {
@@ -301,6 +308,7 @@ impl Machine {
                     continue;
                 }
             };
+
             let token = self.park(Owner::Subscription(id, place), partition, wake_at, epoch, effects);
             if let Some(here) = self.subscriptions.get_mut(&id).and_then(|s| s.places[place].as_mut()) {
                 here.token = Some(token);

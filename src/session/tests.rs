@@ -1,4 +1,4 @@
-//! Tests of the session's state machine against model partitions: no fetch is answered late or early, and no
+//! Tests of the session's state machine against model partitions: no fetch completes late or early, and no
 //! subscription gets more than its credit (the records and bytes that the client has granted).
 
 mod elected;
@@ -119,12 +119,15 @@ impl World {
 
     fn wake(&mut self, partition: usize) {
         let part = &mut self.parts[partition];
-        let (bytes, offset) = (part.bytes, part.high_watermark());
+        let bytes = part.bytes;
+        let offset = part.high_watermark();
+
         let reached = part.waiters.iter().filter(|(_, (wake_at, _))| match wake_at {
             WakeAt::Bytes(at) => bytes >= *at,
             WakeAt::Offset(at) => offset >= *at,
         });
         let reached: Vec<u64> = reached.map(|(token, _)| *token).collect();
+
         for token in reached {
             part.waiters.remove(&token);
             self.wakeups.push_back((token, true));
@@ -161,6 +164,7 @@ impl World {
                     None => return,
                 },
             };
+
             let mut effects = Vec::new();
             self.machine.step(self.now, input, &Eyes(&self.parts, &self.looked), &mut effects);
             effects.into_iter().for_each(|effect| self.run(effect));
@@ -189,10 +193,10 @@ impl World {
             }
             Effect::Answer { id } => {
                 let filled = self.last_filled.remove(&id).unwrap_or_default();
-                assert!(self.answers.insert(id, Ok(filled)).is_none(), "answered once");
+                assert!(self.answers.insert(id, Ok(filled)).is_none(), "fetch should get exactly one response");
             }
             Effect::Refuse { id, refused } => {
-                assert!(self.answers.insert(id, Err(refused.code)).is_none(), "answered once");
+                assert!(self.answers.insert(id, Err(refused.code)).is_none(), "fetch should get exactly one response");
             }
             Effect::Pull { .. } => self.pulls.push_back(effect),
             Effect::Deliver { records, place, .. } => {
@@ -226,11 +230,13 @@ impl World {
         let Some(Effect::Pull { subscription, place, partition, records, bytes }) = self.pulls.pop_front() else {
             return;
         };
+
         let part = &self.parts[partition.partition as usize];
         let pulled = if part.moved {
             Pulled::Refused(Refused::new(Code::NotLeader, "moved"))
         } else {
-            let (mut taken, mut size) = (0, 0);
+            let mut taken = 0;
+            let mut size = 0;
             let mut too_large = None;
             for (start, end, len) in part.from(partition.offset) {
                 if taken == records {
@@ -249,6 +255,7 @@ impl World {
                 None => Pulled::Batches { records: taken, bytes: size },
             }
         };
+
         self.put(Input::Pulled { subscription, place, pulled });
     }
 
@@ -259,7 +266,7 @@ impl World {
         }
     }
 
-    /// Asserts that no unanswered fetch has enough data, an expired deadline or a refused partition, and that no waiter
+    /// Asserts that no pending fetch has enough data, an expired deadline or a rejected partition, and that no waiter
     /// has leaked.
     fn check(&self) {
         let mut waiters = 0;
@@ -270,15 +277,16 @@ impl World {
             match self.answers.get(id) {
                 Some(_) => assert!(!self.machine.fetches.contains_key(id)),
                 None => {
-                    assert!(!enough, "fetch {id} sleeps over {filled:?}");
-                    assert!(self.now < *deadline, "fetch {id} sleeps over its deadline");
-                    assert!(!filled.refused, "fetch {id} sleeps over a refusal");
+                    assert!(!enough, "fetch {id} is still parked despite enough data: {filled:?}");
+                    assert!(self.now < *deadline, "fetch {id} is still parked after its deadline");
+                    assert!(!filled.refused, "fetch {id} is still parked despite a rejected partition");
                     waiters += fetch.partitions.len();
                 }
             }
         }
+
         let parked: usize = self.parts.iter().map(|part| part.waiters.len()).sum();
-        assert_eq!(parked, self.machine.tokens().len(), "partitions and session know the same waiters");
+        assert_eq!(parked, self.machine.tokens().len(), "partitions and session should have the same waiters");
         assert!(self.machine.subscriptions.is_empty() && parked == waiters || !self.machine.subscriptions.is_empty());
     }
 }
@@ -299,7 +307,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         8 => (0..PARTITIONS, 1..20_u64, 1..400_u64)
             .prop_map(|(partition, records, bytes)| Step::Append { partition, records, bytes }),
         3 => (0..200_u32, 0..2000_u32, 0..60_u32, 1..=u32::try_from(PARTITIONS).unwrap(), 0..30_u64).prop_map(
-            |(wait, bytes_min, records_min, partitions, behind)| Step::Fetch { wait, bytes_min, records_min, partitions, behind }
+            |(wait, bytes_min, records_min, partitions, behind)| {
+                Step::Fetch { wait, bytes_min, records_min, partitions, behind }
+            }
         ),
         2 => (1..60_u64).prop_map(Step::Sleep),
         1 => (0..PARTITIONS).prop_map(Step::Move),
@@ -312,9 +322,10 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 512, ..Default::default() })]
 
     #[test]
-    fn a_fetch_is_answered_in_the_step_in_which_it_can_be_and_never_early(steps in steps()) {
+    fn fetch_completes_as_soon_as_satisfied_and_never_earlier(steps in steps()) {
         let mut world = World::new(PARTITIONS);
         let mut id = 0;
+
         for step in steps {
             let mut excused = false;
             match step {
@@ -344,16 +355,19 @@ proptest! {
                     excused = true;
                 }
             }
+
             world.check();
-            let answered: Vec<u64> = world.fetches.keys().filter(|id| world.answers.contains_key(id)).copied().collect();
+            let answered: Vec<u64> =
+                world.fetches.keys().filter(|id| world.answers.contains_key(id)).copied().collect();
             for id in answered {
                 let (fetch, _) = world.fetches.remove(&id).unwrap();
                 let filled = world.answers[&id].as_ref().unwrap();
                 let enough = filled.bytes >= u64::from(fetch.bytes_min.max(1))
                     && filled.records >= u64::from(fetch.records_min.max(1));
-                prop_assert!(enough || excused || filled.refused, "fetch {} answered early with {:?}", id, filled);
+                prop_assert!(enough || excused || filled.refused, "fetch {} completed early with {:?}", id, filled);
             }
         }
+
         world.sleep(60_000);
         prop_assert!(world.machine.fetches.is_empty() && world.machine.tokens().is_empty());
         prop_assert_eq!(world.machine.partitions, 0);
@@ -361,7 +375,7 @@ proptest! {
     }
 
     #[test]
-    fn a_subscription_gets_each_record_once_in_order_within_its_credit(
+    fn subscription_delivers_each_record_once_in_order_within_credit(
         appends in prop::collection::vec((0..3_usize, 1..30_u64, 1..500_u64), 1..40),
         grants in prop::collection::vec((1..40_u32, 400..3000_u32), 1..60),
         cold: bool,
@@ -369,8 +383,10 @@ proptest! {
         let mut world = World::new(3);
         let partitions = (0..3).map(|p| want(p, 0)).collect();
         world.put(Input::Subscribe { link: 4, id: 1, subscribe: api::Subscribe { partitions, records: 0, bytes: 0 } });
-        prop_assert!(world.pulls.is_empty(), "nothing is read without credit");
-        let (mut granted, mut taken) = (0_u64, 0_u64);
+        prop_assert!(world.pulls.is_empty(), "no read should start without credit");
+
+        let mut granted = 0_u64;
+        let mut taken = 0_u64;
         let total: u64 = appends.iter().map(|(_, records, _)| records).sum();
         let rounds = appends.len().max(grants.len());
         for i in 0..rounds {
@@ -382,6 +398,7 @@ proptest! {
                 granted += u64::from(*records);
                 world.put(Input::Grant { link: 4, records: *records, bytes: *bytes });
             }
+
             while !world.pulls.is_empty() {
                 world.pull();
                 if cold {
@@ -391,7 +408,8 @@ proptest! {
             taken += world.delivered.drain(..).map(|(_, records, _)| records).sum::<u64>();
             prop_assert!(taken <= granted);
         }
-        // With all the credit in the world the rest comes too.
+
+        // With unlimited credit, the remaining records are delivered too.
         world.put(Input::Grant { link: 4, records: u32::MAX, bytes: u32::MAX });
         while !world.pulls.is_empty() {
             world.pull();
@@ -399,6 +417,7 @@ proptest! {
         }
         taken += world.delivered.drain(..).map(|(_, records, _)| records).sum::<u64>();
         prop_assert_eq!(taken, total);
+
         world.put(Input::Unsubscribe { link: 4, partitions: Vec::new() });
         prop_assert!(world.machine.subscriptions.is_empty() && world.machine.tokens().is_empty());
         prop_assert_eq!(world.machine.partitions, 0);
@@ -417,24 +436,27 @@ fn one_record_wakes_who_waits_for_any() {
         world.fetch(id, long_poll(1, 12));
     }
     assert_eq!(world.machine.tokens().len(), 1200);
+
     world.append(3, 1, 70);
     world.settle();
     assert_eq!(world.answers.len(), 100);
-    assert!(world.machine.tokens().is_empty(), "the other eleven forget it");
+    assert!(world.machine.tokens().is_empty(), "waiters at the other partitions should be unparked");
 }
 
 #[test]
 fn a_wait_for_many_bytes_costs_few_messages() {
     let mut world = World::new(100);
     world.fetch(1, long_poll(1_000_000, 100));
+
     let mut appends = 0;
     while world.answers.is_empty() {
         world.append(appends % 100, 1, 100);
         world.settle();
         appends += 1;
     }
-    assert_eq!(appends, 10_000, "neither early nor late");
-    // 2n·log2(R/n) = 200 · 13.3; the first parks and the small rounds at the end on top.
+
+    assert_eq!(appends, 10_000, "fetch should complete exactly at bytes_min");
+    // 2n·log2(R/n) = 200 · 13.3; plus the initial parks and the small final rounds.
     assert!(world.parks < 4_000, "{} parks", world.parks);
 }
 
@@ -442,10 +464,12 @@ fn a_wait_for_many_bytes_costs_few_messages() {
 fn a_deadline_answers_with_what_is_there() {
     let mut world = World::new(2);
     world.fetch(1, long_poll(1000, 2));
+
     world.append(1, 2, 300);
     world.settle();
     world.sleep(29_999);
     assert!(world.answers.is_empty());
+
     world.sleep(1);
     let filled = world.answers[&1].as_ref().unwrap();
     assert_eq!((filled.records, filled.bytes), (2, 300));
@@ -462,6 +486,7 @@ fn what_a_reader_is_told_by_where_it_stands() {
         ready: true,
         leader: Some(NodeId(1)),
     };
+
     let told = |offset, seen: Seen, from_follower| {
         let want = FetchPartition { from_follower, ..want(0, offset) };
         match standing(&want, Ok(seen)) {
@@ -471,9 +496,11 @@ fn what_a_reader_is_told_by_where_it_stands() {
             Standing::Ahead(_) => "ahead".into(),
         }
     };
+
     let follower = Seen { leading: false, ..marks };
     let elected = Seen { ready: false, ..marks };
     let opened_again = Seen { ready: false, ..follower };
+
     let table: Vec<_> = [9, 10, 19, 20, 21]
         .into_iter()
         .map(|offset| {
@@ -486,6 +513,7 @@ fn what_a_reader_is_told_by_where_it_stands() {
             ]
         })
         .collect();
+
     assert_eq!(
         table,
         [
@@ -503,9 +531,11 @@ fn a_partition_that_moves_leaves_its_subscription_and_the_others_go_on() {
     let mut world = World::new(2);
     let subscribe = api::Subscribe { partitions: vec![want(0, 0), want(1, 0)], records: 100, bytes: 10_000 };
     world.put(Input::Subscribe { link: 9, id: 1, subscribe });
+
     world.move_leader(0);
     world.settle();
     assert_eq!(world.dismissed, [(0, Code::NotLeader)]);
+
     world.append(1, 3, 30);
     world.settle();
     world.pull();
@@ -518,6 +548,7 @@ fn too_many_partitions_are_refused_and_the_session_lives() {
     let many = api::Fetch { partitions: vec![want(0, 0); 10_001], wait_ms_max: 1000, ..api::Fetch::default() };
     world.fetch(1, many);
     assert_eq!(world.answers[&1], Err(Code::Overloaded));
+
     world.fetches.remove(&1);
     world.fetch(2, long_poll(1, 1));
     world.append(0, 1, 10);
@@ -542,9 +573,11 @@ fn a_fetch_that_reads_while_the_node_begins_to_drain_does_not_wait_afterwards() 
     world.append(0, 1, 10);
     let fetch = long_poll(1_000, 1);
     world.fetches.insert(1, (fetch.clone(), world.now));
+
     // The fetch's read completes only after the drain.
     world.inputs.extend([Input::Fetch { link: 1, id: 1, fetch }, Input::Drain]);
     world.settle();
+
     assert!(matches!(world.answers[&1], Ok(Filled { bytes: 10, .. })), "{:?}", world.answers);
     assert!(world.machine.tokens().is_empty() && world.machine.next_deadline().is_none());
 }
@@ -557,13 +590,17 @@ fn a_large_batch_gets_its_turn_beside_small_ones() {
     for _ in 0..400 {
         (0..2).for_each(|partition| world.append(partition, 1, BYTES[partition]));
     }
+
     let partitions = vec![want(1, 0), want(0, 0)];
     world.put(Input::Subscribe {
         link: 1,
         id: 1,
         subscribe: api::Subscribe { partitions, records: 1_000, bytes: 1_000_000 },
     });
-    let (mut held, mut handled, mut back) = (VecDeque::new(), [0, 0], 0);
+
+    let mut held = VecDeque::new();
+    let mut handled = [0, 0];
+    let mut back = 0;
     for _ in 0..400 {
         while !world.pulls.is_empty() {
             world.pull();
@@ -573,6 +610,7 @@ fn a_large_batch_gets_its_turn_beside_small_ones() {
                 world.put(Input::Written { link: 1, bytes: records * BYTES[partition] });
             }
         }
+
         if let Some(partition) = held.pop_front() {
             handled[partition] += 1;
             back += BYTES[partition];
@@ -582,5 +620,6 @@ fn a_large_batch_gets_its_turn_beside_small_ones() {
             back = 0;
         }
     }
+
     assert!(handled.iter().all(|batches| *batches >= 20), "{handled:?}");
 }

@@ -40,6 +40,7 @@ impl View for Broker {
         if let Some(offline) = (!serves).then(|| self.offline(partition, marks.leader)).flatten() {
             return Err(offline);
         }
+
         Ok(Seen {
             log_start: marks.log_start,
             high_watermark: marks.high_watermark,

@@ -1,6 +1,5 @@
-//! Settings of a consumer, and the three ways to start it: assigned partitions, whole topics, or membership in a group.
-//!
-//! "The program" is the application that uses the consumer.
+//! Settings of a consumer, and the three ways to start it: assigned partitions, whole topics, or membership in a
+//! consumer group.
 
 use super::{
     Consumer, Options, OutOfRange, Shared, Vital,
@@ -22,11 +21,11 @@ use tokio::sync::oneshot;
 
 /// Lower limit of `fetch_wait`: with a shorter wait an idle consumer would send fetches in a busy loop.
 const FETCH_WAIT_MIN: Duration = Duration::from_millis(10);
-/// Shortest interval between automatic commits: more frequent commits would only queue up behind each other.
+/// Shortest interval between automatic commits: more frequent commits would only queue up.
 const AUTO_COMMIT_MIN: Duration = Duration::from_millis(10);
 
 /// Settings of a [`Consumer`].
-#[must_use = "a builder consumes nothing before assign, follow or subscribe"]
+#[must_use = "a builder does nothing until `assign`, `follow` or `subscribe` is called"]
 pub struct Builder {
     inner: Arc<Inner>,
     options: Options,
@@ -61,20 +60,21 @@ impl Builder {
         }
     }
 
-    /// Limits the bytes that are fetched ahead of the program; at least 64 KiB. Default: 16 MiB. Each leader's answer
-    /// may exceed the limit by one batch.
+    /// Limits the bytes that are fetched ahead of the application; at least 64 KiB. Default: 16 MiB. Each leader's
+    /// response may exceed the limit by one batch.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.options.prefetch_bytes = bytes.max(ROOM_MIN);
         self
     }
 
-    /// Limits the bytes of records in the answer to one fetch. Default: 4 MiB.
+    /// Limits the bytes of records in the response to one fetch. Default: 4 MiB.
     pub fn fetch_bytes_max(mut self, bytes: usize) -> Self {
         self.options.fetch_bytes_max = bytes.clamp(1, limits::FETCH_BYTES_MAX as usize);
         self
     }
 
-    /// Sets how many bytes must be available for the broker to answer a fetch before `fetch_wait` is over. Default: 1.
+    /// Sets how many bytes must be available for the broker to respond to a fetch before `fetch_wait` elapses.
+    /// Default: 1.
     pub fn fetch_bytes_min(mut self, bytes: u32) -> Self {
         self.options.fetch_bytes_min = bytes;
         self
@@ -93,8 +93,8 @@ impl Builder {
         self
     }
 
-    /// Sets what happens when the position is not in the log: below the log start, or above the end. Default: go on at
-    /// the log start.
+    /// Sets what happens when the position is not in the log: below the log start, or above the end. Default: continue
+    /// at the log start.
     pub fn out_of_range(mut self, policy: OutOfRange) -> Self {
         self.options.out_of_range = policy;
         self
@@ -107,9 +107,9 @@ impl Builder {
         self
     }
 
-    /// Sets the session time-out, from 1 s to 30 min: the group reassigns this member's partitions after so long a
-    /// silence, and the member stops delivering records when it has not heard from the group for as long. Default:
-    /// `[groups] session_grace_ms` of the nodes' config (10 s).
+    /// Sets the session timeout, from 1 s to 30 min. After that long without contact, the consumer group reassigns this
+    /// member's partitions, and the member stops delivering records. Default: `[groups] session_grace_ms` of the nodes'
+    /// config (10 s).
     pub fn session(mut self, session: Duration) -> Self {
         let longest = Duration::from_millis(limits::SESSION_GRACE_MS_MAX);
         self.session = Some(session.clamp(Duration::from_millis(limits::SESSION_GRACE_MS_MIN), longest));
@@ -127,13 +127,13 @@ impl Builder {
         self
     }
 
-    /// Limits the time that the program may take for the records that it was given (Kafka: `max.poll.interval.ms`).
+    /// Limits the time that the application may take for the records delivered to it (Kafka: `max.poll.interval.ms`).
     /// Default: 5 min; at most a year.
     ///
-    /// After that time, revoked partitions are released without waiting for the program. A program that has neither
-    /// polled nor committed for that long (and for at least a session), although there are records for it, counts as
-    /// hanging: the member leaves the group until the program polls again, and its unfinished records go to other
-    /// members.
+    /// After that time, revoked partitions are released without waiting for the application. An application that has
+    /// neither polled nor committed for that long (and for at least a session), although there are records for it,
+    /// counts as stalled: the member leaves the group until the application polls again, and its unfinished records go
+    /// to other members.
     pub fn process_time_max(mut self, time: Duration) -> Self {
         self.process_time_max = time.min(Duration::from_millis(limits::PATIENCE_MS_MAX));
         self
@@ -152,6 +152,7 @@ impl Builder {
             }
             lock(&shared.cursors).add(TopicPartition { topic: topic.id, partition }, name, from);
         }
+
         shared.inner.host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
         Ok(Consumer { shared, left: None })
     }
@@ -169,6 +170,7 @@ impl Builder {
             cluster.topic(&name).await?;
             followed.push(name);
         }
+
         // Stale metadata could lack existing partitions, which would then count as added later and be read from their
         // first record.
         cluster.refresh().await?;
@@ -176,6 +178,7 @@ impl Builder {
         for name in followed {
             topics.push(cluster.topic(&name).await?);
         }
+
         let shared = Arc::new(Shared::new(self.inner, self.options, topics, None));
         for topic in &shared.followed {
             let mut cursors = lock(&shared.cursors);
@@ -183,6 +186,7 @@ impl Builder {
                 cursors.add(TopicPartition { topic: topic.id, partition }, topic.name.clone(), from);
             }
         }
+
         shared.inner.host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
         Ok(Consumer { shared, left: None })
     }
@@ -204,9 +208,11 @@ impl Builder {
             self.inner.host.random_u64(),
         ));
         let shared = Arc::new(Shared::new(self.inner, self.options, Vec::new(), Some(membership.clone())));
+
         let mut joining = Joining { membership: membership.clone(), shared: shared.clone(), is_kept: false };
         membership.join(&shared).await?;
         joining.is_kept = true;
+
         let host = shared.inner.host.clone();
         host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
         let (leaving, left) = oneshot::channel();
@@ -229,10 +235,11 @@ struct Joining {
 impl Drop for Joining {
     fn drop(&mut self) {
         if !self.is_kept {
-            let (membership, shared) = (self.membership.clone(), self.shared.clone());
+            let membership = self.membership.clone();
+            let shared = self.shared.clone();
             let host = shared.inner.host.clone();
             host.spawn(Box::pin(async move {
-                // When this fails the group notices by itself that the member is gone.
+                // If this fails, the member's session expires at the coordinator.
                 let _ = membership.leave(&shared).await;
             }));
         }
@@ -248,8 +255,9 @@ async fn auto_commit(shared: Arc<Shared>, every: Duration) {
             _ = closed.wait_for(Option::is_some) => return,
             () = tokio::time::sleep(every) => {}
         }
+
         if let Err(error) = shared.commit_upto(Upto::Done).await {
-            tracing::debug!(%error, "auto-commit failed; it comes again");
+            tracing::debug!(%error, "auto-commit failed; retrying at the next interval");
         }
     }
 }

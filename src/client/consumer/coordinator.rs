@@ -1,7 +1,7 @@
 //! Requests to a consumer group's coordinator, which may die, move to another node, or not know yet that it was
 //! replaced.
 //!
-//! A request is parked when the coordinator holds back its answer on purpose until there is a change (a long poll), as
+//! A request is parked when the coordinator deliberately delays its response until there is a change (a long poll), as
 //! with heartbeats.
 
 use crate::{
@@ -14,20 +14,19 @@ use crate::{
     types::{GroupName, NodeId},
     wire::Frame,
 };
+use highwater_util::Backoff;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// Time-out of one attempt at a request that the coordinator answers at once; the next attempt may find another
-/// coordinator.
+/// Timeout of one attempt at a request that is not parked; the next attempt may find another coordinator.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
-/// Time by which an answer must be overdue before other nodes are asked whether the coordinator has moved.
+/// Time by which a response must be overdue before the client checks whether the coordinator has moved.
 const LATE: Duration = Duration::from_millis(250);
-/// Interval at which other nodes are asked again for the coordinator while its answer is overdue.
+/// Interval between coordinator lookups while a response is overdue.
 const COORDINATOR_CHECK: Duration = Duration::from_secs(1);
-/// Shortest and longest pause before the coordinator is looked for again.
-pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);
-pub(super) const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Delays between retries of a request to the coordinator.
+pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// Handle for requests to a group's coordinator; it caches the node that the coordinator was last found on.
 pub(in crate::client) struct Coordinator {
@@ -40,8 +39,8 @@ impl Coordinator {
         Self { group, node: Mutex::default() }
     }
 
-    /// Sends a request to the coordinator, and retries transient failures until the request time-out; only for requests
-    /// that may be carried out twice. Returns the answer, and the time at which the answered request was sent.
+    /// Sends an idempotent request to the coordinator, and retries transient failures until the request timeout.
+    /// Returns the response, and the time at which the successful attempt was sent.
     pub(in crate::client) async fn ask(
         &self,
         inner: &Inner,
@@ -49,23 +48,24 @@ impl Coordinator {
     ) -> Result<(Frame, Instant), RequestError> {
         let message = message.into();
         let begun = clock::now();
-        let mut pause = PAUSE_MIN;
+        let mut backoff = RETRY_BACKOFF;
+
         loop {
             let sent_at = clock::now();
             let error = match self.ask_once(inner, message.clone(), Duration::ZERO, ANSWER_WAIT).await {
                 Ok(frame) => return Ok((frame, sent_at)),
                 Err(error) => error,
             };
+
             if !passes(&error) || begun.elapsed() >= inner.request_timeout {
                 return Err(error);
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
-    /// Sends a request to the coordinator once. The coordinator may hold the request for the time `parked`; the
-    /// time-out is `parked` plus `slack`. Fails early when another node turns out to be the coordinator.
+    /// Sends a request to the coordinator once. The coordinator may hold the request for `max_wait`; the timeout is
+    /// `max_wait` plus `margin`. Fails early when another node turns out to be the coordinator.
     pub(super) async fn ask_once(
         &self,
         inner: &Inner,
@@ -79,23 +79,25 @@ impl Coordinator {
             None => self.find(inner).await?,
         };
         *lock(&self.node) = Some(coordinator);
+
         let call = inner.cluster.call(coordinator, message, parked + slack);
         let answer = tokio::select! {
             biased;
             answer = call => answer,
             now = self.another(inner, coordinator, parked + LATE) => Err(RequestError::Unreachable {
-                node: format!("node {coordinator} as the coordinator of group {}", self.group),
-                why: format!("node {now} is the coordinator now"),
+                node: format!("node {coordinator} (coordinator of consumer group {})", self.group),
+                why: format!("the coordinator moved to node {now}"),
             }),
         };
+
         if answer.as_ref().is_err_and(passes) {
             *lock(&self.node) = None;
         }
         answer
     }
 
-    /// Waits until the cluster names a different node as the coordinator, and returns that node. The first look-up
-    /// comes only after `late`, as each member of each group has a parked request nearly all the time.
+    /// Waits until the cluster names a different node as the coordinator, and returns that node. The first lookup
+    /// comes only after `initial_delay`, as each member of each group has a parked request nearly all the time.
     async fn another(&self, inner: &Inner, coordinator: NodeId, late: Duration) -> NodeId {
         tokio::time::sleep(late).await;
         loop {
@@ -115,10 +117,12 @@ impl Coordinator {
         let Message::GroupFound(found) = frame.message else {
             return Err(unexpected(&format!("node {node}"), "FindGroup", &frame.message));
         };
+
         let Some(coordinator) = found.node else {
-            let node = format!("the coordinator of group {group}");
-            return Err(RequestError::Unreachable { node, why: "it elects".into() });
+            let node = format!("the coordinator of consumer group {group}");
+            return Err(RequestError::Unreachable { node, why: "leader election in progress".into() });
         };
+
         inner.cluster.pool.set_addresses(&BTreeMap::from([(coordinator, found.address)]));
         Ok(coordinator)
     }

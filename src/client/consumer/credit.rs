@@ -24,7 +24,7 @@ pub(super) struct Ledger {
 struct Share {
     /// Credit that was granted to the subscription and is still unused, or used by records that are not handled yet.
     out: u32,
-    /// Part of `out` that is used by records which have arrived and are not handled yet.
+    /// Part of `outstanding` that is used by records which have arrived and are not handled yet.
     held: u32,
     ended: bool,
 }
@@ -39,7 +39,7 @@ impl Ledger {
         self.shares.insert(source, Share::default());
     }
 
-    /// Notes that records worth `amount` of credit have arrived on the subscription `source`.
+    /// Accounts for records worth `amount` of credit that have arrived on a subscription.
     pub(super) fn received(&mut self, source: u64, amount: u32) {
         if let Some(share) = self.shares.get_mut(&source) {
             share.held = share.held.saturating_add(amount);
@@ -48,8 +48,7 @@ impl Ledger {
         }
     }
 
-    /// Notes that the application has handled records worth `amount` of credit from the subscription `source`, which
-    /// frees that credit.
+    /// Frees the `amount` of credit used by a subscription's records that the application has handled.
     pub(super) fn handled(&mut self, source: u64, amount: u32) {
         if let Some(share) = self.shares.get_mut(&source) {
             share.held = share.held.saturating_sub(amount);
@@ -85,6 +84,7 @@ impl Ledger {
         if live().all(|(_, share)| share.out.saturating_add(left) >= self.share_min) {
             return None;
         }
+
         let idle = live().filter(|(_, share)| share.held == 0 && share.out > share_max);
         idle.max_by_key(|(_, share)| share.out).map(|(source, _)| *source)
     }
@@ -99,12 +99,13 @@ impl Ledger {
         (share_max, whole.saturating_sub(out))
     }
 
-    /// Shares out free credit; returns the grants by subscription. Grants below a quarter of a share are held back, so
-    /// that not each record costs a message. The exception is a subscription with nothing left to handle and less than
+    /// Distributes free credit; returns the grants by subscription. Grants below a quarter of a share are deferred, to
+    /// avoid one message per record. The exception is a subscription with nothing left to handle and less than
     /// `share_min`: its next batch might never fit.
     pub(super) fn grants(&mut self) -> Vec<(u64, u32)> {
         let (share_max, mut left) = self.split();
         let mut grants = Vec::new();
+
         for (source, share) in self.shares.iter_mut().filter(|(_, share)| !share.ended) {
             let more = share_max.saturating_sub(share.out).min(left);
             let may_be_stuck = share.held == 0 && share.out < self.share_min;
@@ -127,14 +128,18 @@ mod tests {
         let mut ledger = Ledger::new(10, 1);
         ledger.open(1);
         assert_eq!(ledger.grants(), [(1, 10)]);
+
         ledger.open(2);
-        assert_eq!(ledger.grants(), [], "the first holds all of it");
+        assert_eq!(ledger.grants(), [], "subscription 1 should hold all credit");
+
         ledger.received(1, 10);
         ledger.handled(1, 6);
         assert_eq!(ledger.grants(), [(1, 1), (2, 5)]);
+
         ledger.end(1);
         assert_eq!(ledger.held(), 4);
-        assert_eq!(ledger.grants(), [], "4 are held of the ended one, 5 are out, 1 is too little for a frame");
+        assert_eq!(ledger.grants(), [], "4 held by the closed subscription, 5 outstanding, 1 too small to grant");
+
         ledger.handled(1, 4);
         assert_eq!(ledger.grants(), [(2, 5)]);
     }
@@ -144,14 +149,18 @@ mod tests {
         let mut ledger = Ledger::new(40, 1);
         ledger.open(1);
         assert_eq!((ledger.grants(), ledger.hoarder()), (vec![(1, 40)], None));
+
         ledger.open(2);
         assert_eq!((ledger.hoarder(), ledger.grants()), (Some(1), vec![]));
+
         ledger.received(1, 40);
-        assert_eq!(ledger.hoarder(), None, "it delivers");
+        assert_eq!(ledger.hoarder(), None, "subscription 1 is not idle");
         ledger.handled(1, 40);
         assert_eq!(ledger.grants(), [(1, 20), (2, 20)]);
+
         ledger.open(3);
-        assert_eq!(ledger.hoarder(), Some(2), "its share is 13 from now on");
+        assert_eq!(ledger.hoarder(), Some(2), "subscription 2 exceeds the new share of 13");
+
         ledger.end(2);
         ledger.open(4);
         assert_eq!((ledger.hoarder(), ledger.grants()), (None, vec![(3, 13), (4, 7)]));
@@ -162,15 +171,18 @@ mod tests {
         let mut ledger = Ledger::new(1_000, 1_000);
         ledger.open(1);
         assert_eq!(ledger.grants(), [(1, 1_000)]);
+
         ledger.received(1, 300);
         ledger.handled(1, 100);
-        assert_eq!(ledger.grants(), [], "it has something to do");
+        assert_eq!(ledger.grants(), [], "small grant should be deferred while records are unhandled");
+
         ledger.handled(1, 100);
         ledger.handled(1, 100);
         assert_eq!(ledger.grants(), [(1, 300)]);
+
         ledger.received(1, 200);
         ledger.handled(1, 200);
-        assert_eq!(ledger.grants(), [(1, 200)], "less than a quarter, and the next batch may need it");
+        assert_eq!(ledger.grants(), [(1, 200)], "idle subscription should get even a small grant");
     }
 
     #[test]
@@ -178,12 +190,14 @@ mod tests {
         let mut ledger = Ledger::new(2_000, 1_000);
         ledger.open(1);
         assert_eq!(ledger.grants(), [(1, 2_000)]);
+
         ledger.received(1, 600);
         ledger.handled(1, 600);
         ledger.open(2);
-        assert_eq!(ledger.hoarder(), Some(1), "600 are left for the second");
+        assert_eq!(ledger.hoarder(), Some(1), "only 600 remain for subscription 2");
         assert_eq!(ledger.grants(), [(2, 600)]);
         assert_eq!(ledger.hoarder(), Some(1));
+
         ledger.end(1);
         ledger.open(3);
         assert_eq!((ledger.hoarder(), ledger.grants()), (None, vec![(2, 400), (3, 1_000)]));

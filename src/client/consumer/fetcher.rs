@@ -1,16 +1,16 @@
-//! Fetching for a consumer: keeps one or two long polls per leader under way, or else push subscriptions.
+//! Fetching for a consumer: keeps one or two long polls per leader in flight, or else push subscriptions.
 //!
-//! A subscription is a link (one stream of a connection) on which a node pushes records within a credit, the number of
-//! records and bytes that it may send. A cursor is the consumer's read state in one partition; its version changes with
-//! each seek, pause or revocation. "The buffer" holds the records that were fetched ahead of the application.
+//! A subscription is a stream on which a node pushes records within a credit, the number of records and bytes that it
+//! may send. A cursor is the consumer's read state in one partition; its version changes with each seek, pause or
+//! revocation. The prefetch buffer holds the records that were fetched ahead of the application.
 //!
 //! Invariants:
-//! - a partition's records are in one request or subscription at a time; with the buffer full nothing is asked for;
-//! - a fetch is given up only when none of its partitions is wanted from it any more: its answer may be arriving, and a
-//!   slow network would carry the same bytes again and again. Other partitions that become wanted from the same node
+//! - a partition is in one request or subscription at a time; nothing is requested while the buffer is full;
+//! - a fetch is aborted only when none of its partitions is needed from it any more: its response may be arriving, and
+//!   a slow network would carry the same bytes again and again. Other partitions that become fetchable at the same node
 //!   get a second fetch;
-//! - leaders are asked round-robin when the buffer has too little room for all;
-//! - the cursors check each answer against their version and position, so a late answer does no harm.
+//! - leaders are served round-robin when the buffer has too little capacity for all;
+//! - the cursors check each response against their version and position, so a late response does no harm.
 
 use super::{
     Mode, Shared, Vital,
@@ -42,37 +42,37 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// Time for which a partition is not requested after a transient refusal.
+/// Time for which a partition is not requested after a transient rejection.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
-/// Time for which no request goes to a node that was unreachable, overloaded, or did not answer.
+/// Time for which no request goes to a node that was unreachable, overloaded, or did not respond.
 const NODE_PAUSE: Duration = Duration::from_millis(100);
-/// Time that the answer to a fetch may take beyond `fetch_wait`, for which the broker may hold the fetch.
+/// Time that the response to a fetch may take beyond `fetch_wait`, for which the broker may hold the fetch.
 const ANSWER_SLACK: Duration = Duration::from_secs(1);
-/// Fewest free bytes in the buffer that are worth a fetch. A second fetch at the same node may ask for this many bytes
+/// Fewest free bytes in the buffer that are worth a fetch. A second fetch at the same node may request this many bytes
 /// even if other fetches have reserved them.
 pub(super) const ROOM_MIN: usize = 64 << 10;
-/// Maximum number of fetches under way at one node.
+/// Maximum number of fetches in flight at one node.
 const FLIGHTS_MAX: usize = 2;
-/// Maximum number of subscriptions at one node. Each takes a link and a share of the credit, and each partition that is
-/// added later opens another subscription. At the limit, a single new subscription replaces them all.
+/// Maximum number of subscriptions at one node. Each takes a stream and a share of the credit, and each partition that
+/// is added later opens another subscription. At the limit, a single new subscription replaces them all.
 const SUBSCRIPTIONS_MAX: usize = 4;
-/// Time without an answer to an offset look-up after which the client checks whether the partition's leader has
+/// Time without a response to an offset lookup after which the client checks whether the partition's leader has
 /// changed.
 const POSITIONS_LATE: Duration = Duration::from_millis(250);
 /// Interval at which topics that are consumed as a whole (`Builder::follow`) are checked for added partitions.
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 
-/// Outcome of a fetch or an offset look-up: its answer or error, or that it was aborted.
+/// Outcome of a fetch or an offset lookup: its response or error, or that it was aborted.
 enum Landed {
     Fetch(u64, Result<Frame, RequestError>),
     Offsets(u64, NodeId, Vec<Question>, Result<Frame, RequestError>),
     GivenUp,
 }
 
-/// Offset look-up for one partition: its cursor, the position to resolve, and the leader that was asked.
+/// Offset lookup for one partition: its cursor, the position to resolve, and the leader that received the request.
 type Question = (Want, Position, Route);
 
-/// Offset look-up in flight: the id of its request, the leader that was asked, and the time of sending.
+/// Offset lookup in flight: the id of its request, the leader that received it, and the time of sending.
 struct Asked {
     id: u64,
     of: Route,
@@ -93,9 +93,9 @@ pub(super) struct Fetcher {
     under_way: FuturesUnordered<BoxFuture<'static, Landed>>,
     /// Fetches in flight by request id, so the oldest comes first.
     flights: BTreeMap<u64, Flight>,
-    /// Node that was last asked for records; the next round of fetches begins with the node after it.
+    /// Node that received the last fetch; the next round of fetches starts with the node after it.
     turn: Option<NodeId>,
-    /// Latest offset look-up for each partition and cursor version; only its answer counts.
+    /// Latest offset lookup for each partition and cursor version; only its response counts.
     asked: BTreeMap<(TopicPartition, u64), Asked>,
     followed_at: Option<Instant>,
     node_pauses: BTreeMap<NodeId, Instant>,
@@ -117,7 +117,7 @@ impl Fetcher {
             node_pauses: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             // The channel is unbounded, but gets only one message per subscription that ends or partition that is
-            // refused.
+            // rejected.
             ended: mpsc::unbounded_channel(),
             next_id: 1,
         }
@@ -131,6 +131,7 @@ impl Fetcher {
                 // Polls that wait for records return an error then.
                 return self.shared.close(Upto::Done);
             }
+
             let again_at = self.plan();
             let now = clock::now();
             tokio::select! {
@@ -148,14 +149,17 @@ impl Fetcher {
     fn plan(&mut self) -> Option<Instant> {
         let now = clock::now();
         let follow_at = self.follow(now);
+
         let cursors = lock(&self.shared.cursors);
         // The mode is read under the cursors' lock, as a change of mode also resets their fetch positions.
         let mode = self.shared.mode()?;
         let (wants, wants_later) = cursors.wanted(now);
         let (sought, sought_later) = cursors.sought(now);
         drop(cursors);
+
         let mut again_at = [wants_later, sought_later, follow_at].into_iter().flatten().min();
-        let (mut unrouted, mut late) = (false, false);
+        let mut unrouted = false;
+        let mut late = false;
 
         let mut questions: BTreeMap<NodeId, Vec<Question>> = BTreeMap::new();
         for (want, position) in sought {
@@ -166,6 +170,7 @@ impl Fetcher {
                 again_at = again_at.into_iter().chain([now + POSITIONS_LATE]).min();
                 continue;
             }
+
             match route {
                 Ok(route) => questions.entry(route.node).or_default().push((want, position, route)),
                 Err(at) => {
@@ -175,6 +180,7 @@ impl Fetcher {
                 }
             }
         }
+
         for (node, questions) in questions {
             self.ask_offsets(node, questions);
         }
@@ -193,6 +199,7 @@ impl Fetcher {
                 }
             }
         }
+
         match mode {
             Mode::Poll => self.plan_fetches(by_node, &places),
             Mode::Push => {
@@ -201,6 +208,7 @@ impl Fetcher {
                 self.plan_subscriptions(&by_node);
             }
         }
+
         if late {
             self.shared.inner.cluster.ask();
         }
@@ -224,6 +232,7 @@ impl Fetcher {
                 }
             }
         }
+
         if self.shared.followed.is_empty() {
             return None;
         }
@@ -231,12 +240,13 @@ impl Fetcher {
         if at > now {
             return Some(at);
         }
+
         self.followed_at = Some(now);
         cluster.ask();
         Some(now + FOLLOW_EVERY)
     }
 
-    /// Returns the leader of a partition. Fails with the time until which requests to that node are paused, or with
+    /// Returns the leader of a partition. Fails with the time until which requests to that node are delayed, or with
     /// `None` while no leader is known.
     fn route(&self, partition: TopicPartition, now: Instant) -> Result<Route, Option<Instant>> {
         let route = self.shared.inner.cluster.route(partition).ok_or(None)?;
@@ -259,7 +269,7 @@ impl Fetcher {
         by_node: BTreeMap<NodeId, Vec<(Want, Route)>>,
         places: &BTreeMap<TopicPartition, (Want, Option<NodeId>)>,
     ) {
-        // A fetch is in vain when all its partitions are wanted from another leader or another position by now.
+        // A fetch is obsolete when all its partitions are needed from another leader or another position by now.
         let in_vain = |flight: &Flight| {
             let place = |want: &Want| places.get(&want.partition).filter(|(wanted, _)| wanted == want);
             let here = |want: &Want| place(want).is_some_and(|(_, node)| node.is_none_or(|node| node == flight.node));
@@ -267,6 +277,7 @@ impl Fetcher {
         };
         let idle: Vec<_> = self.flights.iter().filter(|(_, flight)| in_vain(flight)).map(|(id, _)| *id).collect();
         idle.into_iter().for_each(|id| self.abort(id));
+
         let nodes = by_node.len();
         let last = self.turn.filter(|_| !Bug::FirstNodeOnly.is_injected());
         let (before, behind): (Vec<_>, Vec<_>) = by_node.into_iter().partition(|(node, _)| Some(*node) <= last);
@@ -277,22 +288,25 @@ impl Fetcher {
             if wants.iter().all(covered) {
                 continue;
             }
-            // The oldest fetch goes on, and a second one asks for all partitions that it does not cover.
+
+            // The oldest fetch continues, and a second one requests all partitions that it does not cover.
             let (stay, anew) = here.split_at(here.len().min(FLIGHTS_MAX - 1));
             let wants: Vec<_> = wants.into_iter().filter(|(want, _)| !stay.iter().any(|id| covers(id, want))).collect();
             let is_second = !stay.is_empty();
             anew.iter().for_each(|id| self.abort(*id));
+
             let room = self.room(nodes, is_second);
             if room < ROOM_MIN.min(self.shared.options.prefetch_bytes / nodes) {
                 continue;
             }
+
             self.turn = Some(node);
             self.fetch(node, wants, room);
         }
     }
 
-    /// Returns how many bytes a new fetch may ask for: the buffer's unreserved room, but at most an equal share for
-    /// each of `nodes` leaders.
+    /// Returns how many bytes a new fetch may request: the buffer's unreserved capacity, but at most an equal share for
+    /// each of `node_count` leaders.
     fn room(&self, nodes: usize, is_second: bool) -> usize {
         let options = &self.shared.options;
         let reserved: usize = self.flights.values().map(|flight| flight.room).sum();
@@ -318,6 +332,7 @@ impl Fetcher {
         Counters::one(&self.shared.inner.counters.fetch_requests);
         let id = self.next_id;
         self.next_id += 1;
+
         let options = &self.shared.options;
         let wait = options.fetch_wait;
         let fetch = Fetch {
@@ -327,6 +342,7 @@ impl Fetcher {
             bytes_max: u32::try_from(room).unwrap_or(u32::MAX),
             partitions: wants.iter().map(|(want, _)| fetch_partition(want)).collect(),
         };
+
         let inner = self.shared.inner.clone();
         let (abort, registration) = AbortHandle::new_pair();
         let request = async move { inner.cluster.call(node, fetch, wait + ANSWER_SLACK).await };
@@ -335,6 +351,7 @@ impl Fetcher {
             Err(_) => Landed::GivenUp,
         });
         self.under_way.push(landed.boxed());
+
         wants.iter().for_each(|(want, route)| self.shared.sends(want.partition, *route));
         let route_epochs = wants.iter().map(|(want, route)| (want.partition, route.epoch)).collect();
         let wants = wants.into_iter().map(|(want, _)| (want.partition, want)).collect();
@@ -347,11 +364,14 @@ impl Fetcher {
             OffsetQuery { topic, partition, at: *at }
         });
         let request = ListOffsets { partitions: partitions.collect() };
-        let (id, at) = (self.next_id, clock::now());
+
+        let id = self.next_id;
+        let at = clock::now();
         self.next_id += 1;
         let asked = |(want, _, of): &Question| ((want.partition, want.version), Asked { id, of: *of, at });
         self.asked.extend(questions.iter().map(asked));
         questions.iter().for_each(|(want, _, route)| self.shared.sends(want.partition, *route));
+
         let inner = self.shared.inner.clone();
         let answer = async move { inner.cluster.call(node, request, inner.request_timeout.min(OFFSETS_WAIT)).await };
         self.under_way.push(answer.map(move |answer| Landed::Offsets(id, node, questions, answer)).boxed());
@@ -361,7 +381,7 @@ impl Fetcher {
         match landed {
             Landed::GivenUp => {}
             Landed::Fetch(id, answer) => {
-                // A missing entry means that the fetch was given up while its answer came.
+                // A missing entry means that the fetch was aborted while its response was arriving.
                 let Some(flight) = self.flights.remove(&id) else { return };
                 let node = flight.node;
                 match answer {
@@ -379,7 +399,7 @@ impl Fetcher {
                 }
             }
             Landed::Offsets(id, node, questions, answer) => {
-                // When another leader was asked meanwhile, only that one's answer counts.
+                // If the lookup was sent to another leader meanwhile, only that leader's response counts.
                 let counts = |(want, ..): &Question| {
                     let place = (want.partition, want.version);
                     self.asked.get(&place).is_some_and(|asked| asked.id == id) && self.asked.remove(&place).is_some()
@@ -398,12 +418,12 @@ impl Fetcher {
     }
 
     fn node_failed(&mut self, node: NodeId, error: &RequestError) {
-        tracing::debug!(%node, %error, "the consumer asks for leaders again");
+        tracing::debug!(%node, %error, "consumer request failed; refreshing metadata");
         self.node_pauses.insert(node, clock::now() + NODE_PAUSE);
         self.shared.inner.cluster.ask();
     }
 
-    /// Handles a fetch that was refused because its node shuts down: nothing new for the fetch's partitions goes to
+    /// Handles a fetch that was rejected because its node shuts down: nothing new for the fetch's partitions goes to
     /// that node while their new leaders are awaited.
     fn sent_away(&self, node: NodeId, flight: &Flight, refused: &Refused) {
         for (partition, want) in &flight.wants {
@@ -417,11 +437,13 @@ impl Fetcher {
         let refused: BTreeSet<_> =
             refused.map(|said| TopicPartition { topic: said.topic, partition: said.partition }).collect();
         flight.wants.keys().filter(|at| !refused.contains(at)).for_each(|at| self.shared.served(*at));
+
         for said in fetched.partitions {
             let partition = TopicPartition { topic: said.topic, partition: said.partition };
             let part = body.split_to(body.len().min(usize::try_from(said.bytes).unwrap_or(usize::MAX)));
             let Some(want) = flight.wants.get(&partition) else { continue };
             let epoch = flight.route_epochs.get(&partition).copied().unwrap_or(0);
+
             match &said.refused {
                 Some(refused) => self.shared.refused(*want, Route { node, epoch }, Said::from(&said), refused),
                 None => {
@@ -432,6 +454,7 @@ impl Fetcher {
                 }
             }
         }
+
         self.shared.waker.wake();
     }
 
@@ -456,6 +479,7 @@ impl Fetcher {
             .iter()
             .flat_map(|(node, wants)| wants.iter().map(|(w, r)| (w.partition, (*node, w.version, *r))))
             .collect();
+
         let mut covered = BTreeSet::new();
         for subscription in self.subscriptions.values_mut() {
             let stays = |partition: &TopicPartition, version: &u64| {
@@ -468,6 +492,7 @@ impl Fetcher {
                 subscription.leave(&go);
             }
         }
+
         self.subscriptions.retain(|id, subscription| {
             let lives = !subscription.partitions.is_empty();
             if !lives {
@@ -475,6 +500,7 @@ impl Fetcher {
             }
             lives
         });
+
         for (node, wants) in by_node {
             let mut new: Vec<_> =
                 wants.iter().filter(|(want, _)| !covered.contains(&want.partition)).copied().collect();
@@ -488,6 +514,7 @@ impl Fetcher {
                     }
                     new.clone_from(wants);
                 }
+
                 let id = self.next_id;
                 self.next_id += 1;
                 Counters::one(&self.shared.inner.counters.subscriptions);
@@ -496,6 +523,7 @@ impl Fetcher {
                 self.subscriptions.insert(id, subscription);
             }
         }
+
         // Free credit is granted first, so that the search for a subscription with too much sees the final shares.
         self.shared.grant(&self.subscriptions);
         if let Some(id) = self.shared.hoarder() {

@@ -13,11 +13,11 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Handler that gets records one after the other. A record counts as done when its future completes; use [`fallible`]
-/// for a closure that can fail.
+/// Handler that gets records one after the other. A record counts as processed when its future completes; use
+/// [`fallible`] for a closure that can fail.
 pub trait Listener: Send + 'static {
     /// Handles a record. The next record, of any partition, comes when the returned future completes. `Break` means
-    /// that this record was not handled and that the listener takes no more: the consumer ends without committing the
+    /// that this record was not handled and that the listener takes no more: the consumer stops without committing the
     /// record.
     fn deliver(&mut self, delivery: Delivery) -> BoxFuture<'_, ControlFlow<()>>;
 }
@@ -32,8 +32,8 @@ where
     }
 }
 
-/// Wraps a closure that can fail as a listener. After an error the consumer ends and leaves its group: the record is
-/// not committed, and goes to the next member. The error is only logged, not returned to the program.
+/// Wraps a closure that can fail as a listener. After an error the consumer stops and leaves its group: the record is
+/// not committed, and goes to the next member. The error is only logged, not returned to the application.
 pub fn fallible<F, R, E>(handle: F) -> impl Listener
 where
     F: FnMut(Delivery) -> R + Send + 'static,
@@ -52,12 +52,15 @@ where
     E: Display + 'static,
 {
     fn deliver(&mut self, delivery: Delivery) -> BoxFuture<'_, ControlFlow<()>> {
-        let (topic, partition, offset) = (delivery.topic.clone(), delivery.partition, delivery.offset);
+        let topic = delivery.topic.clone();
+        let partition = delivery.partition;
+        let offset = delivery.offset;
+
         let handled = self.0(delivery);
         Box::pin(handled.map(move |handled| match handled {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
-                tracing::error!(%topic, partition, offset, %error, "a record was not handled: its listener ends");
+                tracing::error!(%topic, partition, offset, %error, "listener failed to handle record; stopping");
                 ControlFlow::Break(())
             }
         }))
@@ -81,11 +84,11 @@ impl Default for Credit {
 }
 
 /// Handle of a running listener. Dropping it stops the listener like [`stop`](Self::stop), but the result is lost.
-#[must_use = "a listener stops at once when this is dropped: keep it, and stop() it"]
+#[must_use = "dropping this handle stops the listener; keep it and call `stop`"]
 pub struct Listening {
     stop: watch::Sender<bool>,
     ended: Shared<oneshot::Receiver<Result<(), ConsumeError>>>,
-    /// Receiver of the temporary errors, which do not end the listener.
+    /// Receiver of the temporary errors, which do not stop the listener.
     told: mpsc::Receiver<ConsumeError>,
     pub(super) shared: Arc<super::Shared>,
 }
@@ -100,9 +103,9 @@ impl Listening {
 
     /// Waits for an error, of the kind that [`Consumer::poll`] returns.
     ///
-    /// After an error that [`goes_on`](ConsumeError::goes_on) the listener keeps running: it reads the other
+    /// After an error that [is transient](ConsumeError::is_transient) the listener keeps running: it reads the other
     /// partitions, and the failed one as soon as it can. Call this again for the next error. After any other error the
-    /// listener has ended, and has left its group. [`Closed`](ConsumeError::Closed) is also the error after the
+    /// listener has stopped, and has left its group. [`Closed`](ConsumeError::Closed) is also the error after the
     /// listener failed or panicked; its record is not committed.
     pub async fn failed(&mut self) -> ConsumeError {
         tokio::select! {
@@ -128,7 +131,8 @@ impl Listening {
 
 impl Debug for Listening {
     fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
-        let (assignment, held) = (self.assignment(), self.held());
+        let assignment = self.assignment();
+        let held = self.held();
         f.debug_struct("Listening").field("assignment", &assignment).field("held", &held).finish_non_exhaustive()
     }
 }
@@ -140,11 +144,12 @@ impl Drop for Listening {
 }
 
 impl Consumer {
-    /// Pushes records to `listener` from now on. Records that earlier polls returned count as done, and the listener
-    /// starts after them.
+    /// Pushes records to `listener` from now on. Records that earlier polls returned count as processed, and the
+    /// listener starts after them.
     pub fn listen(self, credit: Credit, listener: impl Listener) -> Listening {
         let shared = self.shared.clone();
         shared.begin_listening(credit);
+
         let (stop, stopped) = watch::channel(false);
         let (done, ended) = oneshot::channel();
         let (tell, told) = mpsc::channel(ERRORS_MAX);
@@ -153,6 +158,7 @@ impl Consumer {
             let outcome = self.drive(listener, stopped, tell).await;
             let _ = done.send(outcome);
         }));
+
         Listening { stop, ended: ended.shared(), told, shared }
     }
 
@@ -168,10 +174,11 @@ impl Consumer {
                 () = until(&mut stopped) => return self.close().await,
                 given = poll_fn(|cx| self.poll_take(cx, 1)) => given,
             };
+
             let given = match given {
                 Ok(given) => given,
                 Err(error) if error.goes_on() => {
-                    // When the channel is full the program does not read errors, and loses this one.
+                    // When the channel is full the application does not read errors, and loses this one.
                     let _ = tell.try_send(error);
                     continue;
                 }
@@ -182,6 +189,7 @@ impl Consumer {
                     return Err(error);
                 }
             };
+
             for delivery in given {
                 match listener.deliver(delivery).await {
                     ControlFlow::Continue(()) => self.shared.settle(),
@@ -243,6 +251,7 @@ impl super::Shared {
 
     pub(super) fn grant(&self, subscriptions: &BTreeMap<u64, super::push::Subscription>) {
         let Some(ledgers) = &mut *lock(&self.ledgers) else { return };
+
         let mut grants: BTreeMap<u64, (u32, u32)> = BTreeMap::new();
         for (source, records) in ledgers.records.grants() {
             grants.entry(source).or_default().0 = records;
@@ -250,6 +259,7 @@ impl super::Shared {
         for (source, bytes) in ledgers.bytes.grants() {
             grants.entry(source).or_default().1 = bytes;
         }
+
         for (source, (records, bytes)) in grants {
             if let Some(subscription) = subscriptions.get(&source) {
                 subscription.grant(records, bytes);

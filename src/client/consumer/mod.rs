@@ -1,10 +1,9 @@
-//! Consumers: with assigned partitions or as a member of a group, read by [`Consumer::poll`], as a [`Stream`], or
-//! pushed to a listener.
+//! Consumers: with assigned partitions or as a member of a consumer group, read by [`Consumer::poll`], as a [`Stream`],
+//! or pushed to a listener.
 //!
-//! `cursors` keeps the read state of each partition, the `fetcher` task gets records, and `member` talks to the group's
-//! coordinator. "The program" is the application that uses the consumer. Delivered records count as done when the
-//! program asks for more (or commits, or its listener returns): only then are they committed, and only then is a
-//! revoked partition released.
+//! `cursors` keeps the read state of each partition, the `fetcher` task fetches records, and `member` talks to the
+//! group's coordinator. Delivered records count as processed when the application polls again (or commits, or its
+//! listener returns): only then are they committed, and only then is a revoked partition released.
 //!
 //! A listener gets records pushed within a credit: a limit on the records and bytes that are sent to it and not handled
 //! yet.
@@ -81,19 +80,18 @@ struct Shared {
     /// Topics that are consumed as a whole, including partitions added later; empty in a group, where the coordinator
     /// assigns partitions.
     followed: Vec<Arc<Topic>>,
-    /// Counter that rises whenever the program polls, commits, seeks, pauses or resumes; it stands still while the
-    /// program hangs.
+    /// Counter that is incremented whenever the application polls, commits, seeks, pauses or resumes.
     words: AtomicU64,
     ledgers: Mutex<Option<Ledgers>>,
     /// Delivery mode (polling or push), absent before the first poll. A listener takes over from polls. Changes are
     /// made while `cursors` is locked.
     mode: Mutex<Option<Mode>>,
-    /// Leader that last refused each partition, with the version of the partition's read state at that time. An entry
+    /// Leader that last rejected each partition, with the version of the partition's read state at that time. An entry
     /// is removed when its partition is served again. Used only for `Stats`.
     refusers: Mutex<BTreeMap<TopicPartition, (Route, u64)>>,
     /// Wakes the fetcher.
     work: Notify,
-    /// Wakes the program's poll that waits for records.
+    /// Wakes the application's poll that waits for records.
     waker: AtomicWaker,
     /// Close signal of the consumer: `Some` once it is closed, with the choice of records that a group member's final
     /// commit covers.
@@ -101,7 +99,7 @@ struct Shared {
     membership: Option<Arc<Membership>>,
 }
 
-/// Maximum number of errors that wait to be returned to the program; further errors are dropped.
+/// Maximum number of errors that wait to be returned to the application; further errors are dropped.
 const ERRORS_MAX: usize = 64;
 
 impl Shared {
@@ -150,15 +148,18 @@ impl Shared {
     /// Switches to push delivery within this credit. Records that polls fetched ahead hold no credit, so they are
     /// fetched again.
     fn begin_listening(&self, credit: Credit) {
-        let (records, bytes) = (Ledger::new(credit.records, 1), Ledger::new(credit.bytes, limits::BATCH_BYTES_MAX));
+        let records = Ledger::new(credit.records, 1);
+        let bytes = Ledger::new(credit.bytes, limits::BATCH_BYTES_MAX);
         *lock(&self.ledgers) = Some(Ledgers { records, bytes });
+
         let mut cursors = lock(&self.cursors);
         let polled = lock(&self.mode).replace(Mode::Push).is_some();
         if polled {
             cursors.fetch_again();
         }
         drop(cursors);
-        // Records that earlier polls returned count as done when the program begins to listen.
+
+        // Records that earlier polls returned count as processed when the application starts listening.
         self.settle();
         self.work.notify_one();
     }
@@ -172,7 +173,7 @@ impl Shared {
         self.waker.wake();
     }
 
-    /// Notes activity of the program, which shows that it does not hang.
+    /// Records activity of the application, which shows that it is not stalled.
     fn heard(&self) {
         self.words.fetch_add(1, Relaxed);
     }
@@ -187,7 +188,7 @@ impl Shared {
         }
     }
 
-    /// Gives up all partitions after this member has dropped out of its group, as other members may own them by now.
+    /// Releases all partitions after this member has dropped out of its group, as other members may own them by now.
     fn lose_all(&self) {
         let notices = lock(&self.cursors).lose_all();
         self.notice(notices);
@@ -195,7 +196,7 @@ impl Shared {
         self.work.notify_one();
     }
 
-    /// Tells the group member's task that start offsets were resolved: the coordinator must store them before any
+    /// Notifies the group member's task that start offsets were resolved: the coordinator must store them before any
     /// record is delivered.
     fn positions_known(&self) {
         if let Some(membership) = &self.membership {
@@ -203,7 +204,7 @@ impl Shared {
         }
     }
 
-    /// Commits the current positions, leaving out records that are delivered while the commit is under way.
+    /// Commits the current positions, leaving out records that are delivered while the commit is in flight.
     fn commit_upto(self: &Arc<Self>, upto: Upto) -> impl Future<Output = Result<(), ConsumeError>> + Send + use<> {
         let commit = self.membership.as_ref().map(|membership| membership.commit(self, upto, None));
         async move { commit.ok_or(ConsumeError::NoGroup)?.await }
@@ -217,7 +218,7 @@ impl Shared {
 }
 
 /// Guard held by each task that the consumer needs. It closes the consumer when that task ends, even by a panic or
-/// because its runtime is dropped; otherwise the program would wait for ever.
+/// because its runtime is dropped; otherwise the application would wait forever.
 struct Vital(Arc<Shared>);
 
 impl Drop for Vital {
@@ -226,12 +227,12 @@ impl Drop for Vital {
     }
 }
 
-/// Consumer of records, made by [`Builder::assign`], [`Builder::follow`] or [`Builder::subscribe`].
+/// Consumer of records, created by [`Builder::assign`], [`Builder::follow`] or [`Builder::subscribe`].
 ///
 /// A group member that does not poll for [`process_time_max`](Builder::process_time_max), although there are records
-/// for it, counts as hanging: it leaves the group, and joins again at its next poll. A member that is dropped leaves in
+/// for it, counts as stalled: it leaves the group, and joins again at its next poll. A member that is dropped leaves in
 /// the background; the records of its last poll are not committed and go to other members.
-#[must_use = "dropped at once it consumes nothing"]
+#[must_use = "a consumer does nothing unless it is polled or given a listener"]
 pub struct Consumer {
     shared: Arc<Shared>,
     /// Receiver of the result of leaving the group, which comes after the consumer is closed; absent without a group.
@@ -250,14 +251,16 @@ impl Debug for Consumer {
 
 impl Consumer {
     /// Waits for records, and returns up to `poll_records_max` of them as soon as there are any; none when `max_wait`
-    /// is over. Records that earlier calls returned count as done. The future may be dropped while it waits: nothing is
-    /// lost.
+    /// is over. Records that earlier calls returned count as processed. The future may be dropped while it waits:
+    /// nothing is lost.
     ///
-    /// An error usually concerns one partition, and the next call goes on with the others; if [`ConsumeError::goes_on`]
-    /// is true, that partition resumes too, once it can. After [`ConsumeError::Closed`] no more records come.
+    /// An error usually concerns one partition, and the next call continues with the others; if
+    /// [`ConsumeError::is_transient`] is true, that partition resumes too, once it can. After [`ConsumeError::Closed`]
+    /// no more records come.
     pub async fn poll(&mut self, max_wait: Duration) -> Result<Vec<Delivery>, ConsumeError> {
         self.shared.begin_polling();
         self.shared.settle();
+
         let max = self.shared.options.poll_records_max;
         match tokio::time::timeout(max_wait, poll_fn(|cx| self.poll_take(cx, max))).await {
             Ok(given) => given,
@@ -268,6 +271,7 @@ impl Consumer {
     fn poll_take(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Vec<Delivery>, ConsumeError>> {
         let shared = &self.shared;
         shared.waker.register(cx.waker());
+
         if let Some(error) = lock(&shared.errors).pop_front() {
             return Poll::Ready(Err(error));
         }
@@ -275,22 +279,25 @@ impl Consumer {
             return Poll::Ready(Err(ConsumeError::Closed));
         }
         if shared.membership.as_ref().is_some_and(|membership| membership.is_silent()) {
-            // Others may have the partitions, so nothing is given. Records that were given before count as done as
-            // always.
+            // Other members may own the partitions, so nothing is delivered. Records delivered earlier still count as
+            // processed.
             shared.settle();
             return Poll::Pending;
         }
+
         let (given, failed, before, after) = {
             let mut cursors = lock(&shared.cursors);
             let before = cursors.buffered();
             let (given, failed) = cursors.take(max);
             (given, failed, before, cursors.buffered())
         };
-        // The fetcher is woken when it may have room again: at each eighth of the buffer.
+
+        // The fetcher is woken when it may have capacity again: at each eighth of the buffer.
         let step = (shared.options.prefetch_bytes / 8).max(1);
         if before / step != after / step || (before > 0 && after == 0) {
             shared.work.notify_one();
         }
+
         match (given.is_empty(), failed) {
             (false, failed) => {
                 failed.into_iter().for_each(|error| shared.report(error));
@@ -299,7 +306,7 @@ impl Consumer {
             }
             (true, Some(error)) => Poll::Ready(Err(error)),
             (true, None) => {
-                // A program that waits for more has finished all records that were delivered before.
+                // An application that waits for more has finished all records that were delivered before.
                 shared.settle();
                 Poll::Pending
             }
@@ -362,6 +369,7 @@ impl Consumer {
         let at = at.ok_or_else(|| ConsumeError::NotAssigned { topic: topic.clone(), partition })?;
         change(&mut cursors, at);
         drop(cursors);
+
         self.shared.heard();
         self.shared.hand_back();
         self.shared.positions_known();
@@ -376,10 +384,12 @@ impl Consumer {
     pub async fn commit(&self) -> Result<(), ConsumeError> {
         let membership = self.shared.membership.as_ref().ok_or(ConsumeError::NoGroup)?;
         self.shared.heard();
-        // Not `Shared::settle`, which wakes the member's task at once: a revoked partition is released only after this
-        // commit.
+
+        // Not `ConsumerState::mark_processed`, which wakes the member's task at once: a revoked partition is released
+        // only after this commit.
         let leaves = lock(&self.shared.cursors).settle();
         let committed = self.shared.commit_upto(Upto::Done).await;
+
         self.shared.hand_back();
         if leaves {
             membership.wake.notify_one();
@@ -391,7 +401,8 @@ impl Consumer {
     /// a later [`poll`](Self::poll) returns the error. [`close`](Self::close) waits for the commit.
     pub fn commit_async(&self) {
         self.shared.heard();
-        let (shared, commit) = (self.shared.clone(), self.shared.commit_upto(Upto::Given));
+        let shared = self.shared.clone();
+        let commit = self.shared.commit_upto(Upto::Given);
         self.shared.inner.host.spawn(Box::pin(async move {
             if let Err(error) = commit.await {
                 shared.report(error);
@@ -400,11 +411,11 @@ impl Consumer {
     }
 
     /// Closes the consumer: commits the delivered records if commits are automatic, and leaves the group, so that
-    /// others get its partitions at once. If the future is dropped while it waits, closing goes on in the background.
+    /// others get its partitions at once. If the future is dropped while it waits, closing continues in the background.
     ///
-    /// **All** delivered records are committed, also those that the program has not processed. A program that stops in
-    /// the middle of a poll's records should [`seek`](Self::seek) back to the first unprocessed one, or drop the
-    /// consumer instead.
+    /// **All** delivered records are committed, also those that the application has not processed. An application that
+    /// stops in the middle of a poll's records should [`seek`](Self::seek) back to the first unprocessed one, or drop
+    /// the consumer instead.
     pub async fn close(self) -> Result<(), ConsumeError> {
         self.end(Upto::Given).await
     }
@@ -424,16 +435,17 @@ impl Drop for Consumer {
     }
 }
 
-/// Stream of records, one by one. A record counts as done when the next one is asked for, so adaptors that read ahead
-/// (`buffered`, `buffer_unordered`, `chunks`, `ready_chunks`) cause records to be committed before they are processed.
-/// In a group use them only with [`auto_commit(None)`](Builder::auto_commit), and commit while no record is being
-/// processed.
+/// Stream of records, one by one. A record counts as processed when the next one is requested, so adaptors that read
+/// ahead (`buffered`, `buffer_unordered`, `chunks`, `ready_chunks`) cause records to be committed before they are
+/// processed. In a group use them only with [`auto_commit(None)`](Builder::auto_commit), and commit while no record is
+/// being processed.
 impl Stream for Consumer {
     type Item = Result<Delivery, ConsumeError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.shared.begin_polling();
         self.shared.settle();
+
         match std::task::ready!(self.poll_take(cx, 1)) {
             Ok(given) => Poll::Ready(given.into_iter().next().map(Ok)),
             Err(ConsumeError::Closed) => Poll::Ready(None),

@@ -1,4 +1,4 @@
-//! Notices of a consumer: events that are neither records nor errors. They are queued until the application asks for
+//! Notices of a consumer: events that are neither records nor errors. They are queued until the application retrieves
 //! them.
 
 use super::Shared;
@@ -20,7 +20,7 @@ const NOTICES_MAX: usize = 2_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Notice {
-    /// Records were removed from the log before the consumer got to them, as a rule by retention.
+    /// Records were removed from the log before the consumer read them, usually by retention.
     Removed {
         /// Topic of the partition.
         topic: TopicName,
@@ -57,24 +57,30 @@ impl Display for Notice {
             1 => format!("1 record (offset {})", offsets.start),
             n => format!("{n} records (offsets {} to {})", offsets.start, offsets.end.saturating_sub(1)),
         };
+
         match self {
             Self::Removed { topic, partition, offsets } => {
-                write!(f, "{topic}/{partition}: {} went unread: removed before they were read", counted(offsets))
+                write!(f, "{topic}/{partition}: skipped {}: deleted before being consumed", counted(offsets))
             }
             Self::StartIgnored { topic, partition, committed } => {
                 write!(
                     f,
-                    "{topic}/{partition}: the group goes on at offset {committed}; a start is for where it committed nothing"
+                    "{topic}/{partition}: resuming at the consumer group's committed offset {committed}; \
+                     the start position applies only to partitions without a committed offset"
                 )
             }
             Self::Uncommitted { topic, partition, offsets } => {
-                write!(f, "{topic}/{partition} went to others: {} not committed, and given again", counted(offsets))
+                write!(
+                    f,
+                    "{topic}/{partition} was reassigned: {} not committed and will be redelivered",
+                    counted(offsets)
+                )
             }
         }
     }
 }
 
-/// Notices that the program has not taken yet.
+/// Notices that the application has not retrieved yet.
 #[derive(Default)]
 pub(super) struct Notices(VecDeque<Notice>);
 
@@ -89,6 +95,7 @@ impl Shared {
                 Notice::Uncommitted { .. } => tracing::info!("{notice}"),
                 Notice::StartIgnored { .. } => tracing::debug!("{notice}"),
             }
+
             let mut waiting = lock(&self.notices);
             if waiting.0.len() >= NOTICES_MAX {
                 waiting.0.pop_front();

@@ -1,6 +1,5 @@
-//! Push subscription: a link (one stream of a connection) on which one node delivers records within its credit, the
-//! number of records and bytes that the consumer has allowed it to send. The fetcher, the consumer's task that gets
-//! records, starts and ends subscriptions.
+//! Push subscription: a stream on which one node delivers records within its credit, the number of records and bytes
+//! that the consumer has allowed it to send. The consumer's fetcher task opens and closes subscriptions.
 
 use super::{Shared, cursors::Want, fetcher::fetch_partition, refusals::Said};
 use crate::{
@@ -16,19 +15,20 @@ use crate::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
-/// Time without a message from the node after which metadata are refreshed: the node may have died silently, which the
+/// Time without a message from the node after which metadata is refreshed: the node may have died silently, which the
 /// connection would detect only later.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// Message by which a subscription's task tells the fetcher that one partition, or the whole subscription, has ended.
+/// Message by which a subscription's task notifies the fetcher that one partition, or the whole subscription, has
+/// ended.
 pub(super) enum Ended {
     /// The broker removed a partition from the subscription.
     Partition { id: u64, partition: TopicPartition },
-    /// The subscription is over, because of this error.
+    /// The subscription was closed by this error.
     All { id: u64, error: RequestError },
 }
 
-/// Guard that tells the fetcher when a subscription's task ends, however that happens.
+/// Guard that notifies the fetcher when a subscription's task ends, however that happens.
 struct Over {
     id: u64,
     ended: mpsc::UnboundedSender<Ended>,
@@ -83,13 +83,15 @@ pub(super) fn subscribe(
 ) -> Subscription {
     let (commands, inbox) = mpsc::unbounded_channel();
     let partitions = wants.iter().map(|(want, _)| (want.partition, want.version)).collect();
+
     let host = shared.inner.host.clone();
-    let mut over = Over { id, ended, error: unreachable(&node, "the subscription's task has ended") };
+    let mut over = Over { id, ended, error: unreachable(&node, "subscription task stopped") };
     host.spawn(Box::pin(async move {
         if let Err(error) = run(id, node, wants, &shared, inbox, &over.ended).await {
             over.because(error);
         }
     }));
+
     Subscription { node, partitions, commands }
 }
 
@@ -103,6 +105,7 @@ async fn run(
 ) -> Result<(), RequestError> {
     let live = shared.inner.cluster.connection(node).await?;
     let Link { mut sender, mut receiver } = live.open().await?;
+
     let partitions = wants.iter().map(|(want, _)| fetch_partition(want)).collect();
     let subscribe = Subscribe { partitions, records: 0, bytes: 0 };
     let mut wants: BTreeMap<_, _> = wants.into_iter().map(|(want, route)| (want.partition, (want, route))).collect();
@@ -110,10 +113,12 @@ async fn run(
         live.break_off(&why);
         RequestError::Unreachable { node: format!("node {node}"), why }
     };
+
     wants.values().for_each(|(want, route)| shared.sends(want.partition, *route));
     sender.send(vec![Frame::new(0, subscribe)]).await.map_err(lost)?;
+
     loop {
-        // All arms may be dropped while they wait: nothing is lost.
+        // All branches are cancel safe.
         tokio::select! {
             biased;
             command = inbox.recv() => {
@@ -148,21 +153,26 @@ fn take(
 ) {
     let said = delivery.partition;
     shared.credit_received(id, delivery.records, said.bytes);
+
     let partition = TopicPartition { topic: said.topic, partition: said.partition };
     let Some((want, route)) = wants.get_mut(&partition) else {
         return shared.credit_handled(id, delivery.records, said.bytes);
     };
+
     if let Some(refused) = &said.refused {
-        let (want, route) = (*want, Route { node, epoch: route.epoch });
+        let want = *want;
+        let route = Route { node, epoch: route.epoch };
         wants.remove(&partition);
         shared.refused(want, route, Said::from(&said), refused);
         let _ = ended.send(Ended::Partition { id, partition });
         return;
     }
+
     shared.served(partition);
     let taken = lock(&shared.cursors).fetched(*want, &said, body, id, Some(delivery.records));
     want.offset += u64::from(delivery.records);
     shared.hand_back();
+
     match taken {
         Ok(()) => shared.waker.wake(),
         Err(error) => shared.report(error),

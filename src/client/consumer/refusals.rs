@@ -1,6 +1,5 @@
-//! Reactions of a consumer when a broker refuses a request for a partition: wait, look for another leader, go on at
-//! another offset, or report an error to the application ("the program"). A partition is offline when a majority of its
-//! replicas is damaged.
+//! Handling of a broker's rejection of a request for a partition: wait, look up the new leader, continue at another
+//! offset, or report an error to the application. A partition is offline when a majority of its replicas is damaged.
 
 use super::{Shared, cursors::Want, fetcher::PAUSE};
 use crate::{
@@ -11,12 +10,12 @@ use crate::{
 };
 use std::time::Duration;
 
-/// Offsets that come with a refusal.
+/// Offsets that come with a rejection.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Said {
     /// Valid offset that is nearest to the requested one, if that is out of range.
     pub(super) nearest: u64,
-    /// High watermark of the refusing leader, if its answer contains one.
+    /// High watermark of the rejecting leader, if its response contains one.
     pub(super) end: Option<u64>,
 }
 
@@ -26,9 +25,9 @@ impl From<&FetchedPartition> for Said {
     }
 }
 
-/// Pause before an offline partition is tried again.
+/// Delay before an offline partition is tried again.
 const OFFLINE_PAUSE: Duration = Duration::from_secs(1);
-/// Pause before a partition is fetched again when its next records were removed from the log while earlier ones are
+/// Delay before a partition is fetched again when its next records were removed from the log while earlier ones are
 /// still buffered.
 const TRIMMED_PAUSE: Duration = Duration::from_millis(250);
 
@@ -41,7 +40,7 @@ impl ConsumeError {
 }
 
 impl Shared {
-    /// Notes a request for a partition. Counts it in `sent_after_refusal` if this leader has refused the partition
+    /// Records a request for a partition. Counts it in `sent_after_refusal` if this leader has rejected the partition
     /// already, unless it is a deliberate retry.
     pub(super) fn sends(&self, partition: TopicPartition, to: Route) {
         let after_refusal = lock(&self.refusers).get(&partition).is_some_and(|(by, _)| *by == to);
@@ -49,16 +48,17 @@ impl Shared {
         Counters::add(&self.inner.counters.sent_after_refusal, u64::from(after_refusal));
     }
 
-    /// Notes that a leader served a partition, and forgets the partition's last refusal.
+    /// Records that a leader served a partition, and forgets the partition's last rejection.
     pub(super) fn served(&self, partition: TopicPartition) {
         lock(&self.refusers).remove(&partition);
     }
 
-    /// Handles the refusal of a fetch or offset look-up for one partition by the leader `by`, according to the error
-    /// code.
+    /// Handles the rejection of a fetch or offset lookup for one partition by the leader at `route`, according to the
+    /// error code.
     pub(super) fn refused(&self, want: Want, by: Route, said: Said, refused: &Refused) {
         let now = clock::now();
         let mut cursors = lock(&self.cursors);
+
         match refused.code {
             Code::NotLeader | Code::UnknownPartition | Code::ShuttingDown => {
                 drop(cursors);
@@ -79,7 +79,7 @@ impl Shared {
                     Err(error) => self.report(error),
                 }
             }
-            // The client knows the topic from metadata that are newer than this node's.
+            // The client knows the topic from metadata that is newer than this node's.
             Code::UnknownTopic if self.is_for_coordinator() || self.inner.cluster.has(want.partition.topic) => {
                 cursors.postpone(want.partition, want.version, now + PAUSE);
                 drop(cursors);
@@ -96,7 +96,7 @@ impl Shared {
             Code::NotReady | Code::Overloaded | Code::NoQuorum | Code::TimedOut | Code::DiskFull => {
                 match said.end {
                     // The offset is above this leader's high watermark. A new leader may just not know it yet, but if
-                    // it does not exist, fetching alone would retry for ever: a look-up decides.
+                    // it does not exist, fetching alone would retry forever: a lookup decides.
                     Some(end) if refused.code == Code::NotReady && end < want.offset => {
                         cursors.doubt(want, now + PAUSE);
                     }
@@ -116,7 +116,7 @@ impl Shared {
         }
     }
 
-    /// Whether an unknown topic is left to the group's coordinator instead of being an error; true for every group
+    /// Whether an unknown topic is left to the group's coordinator instead of being an error; true forevery group
     /// member. The coordinator may know a topic before this client does, and revokes the partitions of a deleted topic.
     fn is_for_coordinator(&self) -> bool {
         self.membership.is_some()
@@ -131,11 +131,12 @@ impl Shared {
         }
     }
 
-    /// Stops consuming the partition, and tells the program.
+    /// Stops consuming the partition, and reports the error to the application.
     fn give_up(&self, want: Want, refused: &Refused) {
         let failed = lock(&self.cursors).fail(want.partition, want.version);
         if let Some(topic) = failed {
-            let (partition, refused) = (want.partition.partition, refused.clone());
+            let partition = want.partition.partition;
+            let refused = refused.clone();
             self.report(match refused.code {
                 Code::UnknownTopic => LookupError::UnknownTopic { topic }.into(),
                 _ => ConsumeError::Refused { topic, partition, refused },
@@ -143,7 +144,7 @@ impl Shared {
         }
     }
 
-    /// Reports to the program, once, that a partition is offline, and retries the partition after `OFFLINE_PAUSE`.
+    /// Reports to the application, once, that a partition is offline, and retries the partition after `OFFLINE_PAUSE`.
     fn offline(&self, want: Want, refused: &Refused) {
         let told = lock(&self.cursors).offline(want.partition, want.version, clock::now() + OFFLINE_PAUSE);
         self.told(want, told, refused);
@@ -151,7 +152,8 @@ impl Shared {
 
     fn told(&self, want: Want, news: Option<TopicName>, refused: &Refused) {
         if let Some(topic) = news {
-            let (partition, refused) = (want.partition.partition, refused.clone());
+            let partition = want.partition.partition;
+            let refused = refused.clone();
             self.report(ConsumeError::Refused { topic, partition, refused });
         }
     }

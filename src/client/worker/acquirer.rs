@@ -1,8 +1,8 @@
 //! Acquirer: the task of a work queue's worker that leases records from partition leaders, one partition after the
 //! other, and turns each record into a job for the application. A leader without records is watched by a long poll.
 //!
-//! The worker's credit is the number of records and bytes that it may hold at a time. A verdict tells the leader what
-//! became of a leased record: done, failed or returned.
+//! The worker's credit is the number of records and bytes that it may hold at a time. A verdict reports the outcome
+//! of a leased record to the leader: done, failed or returned.
 
 use super::{
     Hold, Job, Shared, WorkError,
@@ -34,9 +34,9 @@ use tokio::{sync::mpsc, time::Instant};
 const RECORDS_MAX: usize = 1_000;
 /// Timeout of the long poll at a leader that has no records.
 const WATCH_WAIT: Duration = Duration::from_secs(30);
-/// Time that the answer to an `Acquire` request may take beyond the time for which the request lets the leader wait.
+/// Time that the response to an `Acquire` request may take beyond the time for which the request lets the leader wait.
 const ANSWER_SLACK: Duration = Duration::from_secs(5);
-/// Pause before a node that refused or did not answer is asked again.
+/// Delay before the next request to a node that rejected a request or did not respond.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Interval at which topics are checked for added partitions.
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);
@@ -55,10 +55,10 @@ pub(super) struct Acquirer {
     watches: FuturesUnordered<BoxFuture<'static, Notified>>,
     watched: BTreeSet<NodeId>,
     pauses: BTreeMap<NodeId, Instant>,
-    /// Partition that is asked first, until it has supplied as many records as the worker's credit allows at a time, or
-    /// has no more.
+    /// Partition that is requested first, until it has supplied as many records as the worker's credit allows at a
+    /// time, or has no more.
     turn: Option<TopicPartition>,
-    /// Number of records that may still be acquired from the partition in `turn`.
+    /// Number of records that may still be acquired from the partition in `current_partition`.
     turn_left: usize,
 }
 
@@ -81,7 +81,7 @@ impl Acquirer {
         }
     }
 
-    /// Acquires records until the receiver of jobs is gone or an error ends the worker.
+    /// Acquires records until the receiver of jobs is gone or an error stops the worker.
     pub(super) async fn run(mut self) {
         let jobs = self.jobs.clone();
         let ended = tokio::select! {
@@ -102,11 +102,13 @@ impl Acquirer {
             if self.shared.inner.cluster.pool.is_closed() {
                 return Err(WorkError::Closed);
             }
+
             let is_whole = self.follow()?;
             // Watches are polled also while other nodes have records.
             while let Some(Some(notified)) = self.watches.next().now_or_never() {
                 self.heard(notified)?;
             }
+
             let now = clock::now();
             if let Some(node) = self.next_turn(now) {
                 let is_alone = self.routes.values().map(BTreeMap::len).sum::<usize>() == 1;
@@ -114,9 +116,11 @@ impl Acquirer {
                 self.take(node, Room { records: records.min(RECORDS_MAX), ..free }).await?;
                 continue;
             }
+
             if !is_whole {
                 self.shared.inner.cluster.ask();
             }
+
             let pauses = self.pauses.values().filter(|until| **until > now).min().copied();
             let again_at = pauses.unwrap_or(now + if is_whole { FOLLOW_EVERY } else { PAUSE });
             tokio::select! {
@@ -136,14 +140,16 @@ impl Acquirer {
         }
     }
 
-    /// Chooses the partition to ask next, round-robin among those that may have records, and returns its leader.
+    /// Chooses the partition to request next, round-robin among those that may have records, and returns its leader.
     fn next_turn(&mut self, now: Instant) -> Option<NodeId> {
         let is_free =
             |node: &NodeId| !self.watched.contains(node) && self.pauses.get(node).is_none_or(|until| *until <= now);
         let free = self.routes.iter().filter(|(node, _)| is_free(node)).flat_map(|(_, routes)| routes);
+
         let had_turn =
             |partition| if self.turn_left > 0 { Some(partition) < self.turn } else { Some(partition) <= self.turn };
         let (partition, route) = free.min_by_key(|(partition, _)| (had_turn(**partition), **partition))?;
+
         if self.turn.replace(*partition) != Some(*partition) || self.turn_left == 0 {
             self.turn_left = self.shared.credit.limit.records;
         }
@@ -153,7 +159,8 @@ impl Acquirer {
     /// Updates `routes` from the client's metadata; returns whether every partition has a known leader.
     fn follow(&mut self) -> Result<bool, WorkError> {
         let cluster = &self.shared.inner.cluster;
-        let (mut routes, mut is_whole) = (Routes::new(), true);
+        let mut routes = Routes::new();
+        let mut is_whole = true;
         for topic in &self.shared.topics {
             let known = cluster.known(&topic.name).filter(|known| known.id == topic.id);
             let known = known.ok_or_else(|| LookupError::UnknownTopic { topic: topic.name.clone() })?;
@@ -165,6 +172,7 @@ impl Acquirer {
                 }
             }
         }
+
         if routes != self.routes {
             // Nodes that are watched may lead other partitions by now.
             self.watches.clear();
@@ -177,6 +185,7 @@ impl Acquirer {
     fn ask(&self, node: NodeId, room: Room, wait: Duration) -> BoxFuture<'static, Result<Frame, RequestError>> {
         let mut partitions: Vec<_> = self.routes.get(&node).into_iter().flat_map(BTreeMap::keys).collect();
         partitions.sort_by_key(|partition| Some(**partition) < self.turn);
+
         let acquire = Acquire {
             group: self.shared.group.clone(),
             partitions: partitions.iter().map(|partition| (partition.topic, partition.partition)).collect(),
@@ -184,6 +193,7 @@ impl Acquirer {
             bytes_max: u32::try_from(room.bytes).unwrap_or(u32::MAX),
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
         };
+
         let inner = self.shared.inner.clone();
         Box::pin(async move { inner.cluster.call(node, acquire, wait + ANSWER_SLACK).await })
     }
@@ -193,12 +203,14 @@ impl Acquirer {
         // The request has its own task, so that its records are returned to the queue even if the acquirer stops
         // waiting for them.
         let (given, hears) = tokio::sync::oneshot::channel();
-        let (asked, sent) = (self.ask(node, room, Duration::ZERO), clock::now());
+        let asked = self.ask(node, room, Duration::ZERO);
+        let sent = clock::now();
         let turn_left = std::mem::take(&mut self.turn_left);
         let settles = self.settles.clone();
         self.shared.inner.host.spawn(Box::pin(async move {
             drop(given.send(asked.await.map(|frame| Unopened { frame, returns: Some(settles) })));
         }));
+
         let partitions = self.routes.get(&node).into_iter().flat_map(BTreeMap::keys).copied().collect();
         let answer = async { hears.await.unwrap_or(Err(RequestError::Closed)) };
         let answer = self.shared.while_leading(node, partitions, answer).await;
@@ -206,8 +218,10 @@ impl Acquirer {
             Ok(answer) => answer,
             Err(error) => return self.failed(node, &error),
         };
+
         let acquired = self.said(node, &answer.frame)?;
         answer.returns = None;
+
         let mut body = answer.frame.body();
         let mut is_some = false;
         for said in &acquired.partitions {
@@ -219,14 +233,15 @@ impl Acquirer {
             }
             self.give(said, part, sent);
         }
+
         if !is_some && !self.pauses.contains_key(&node) {
             self.watch(node);
         }
         Ok(())
     }
 
-    /// Starts a long poll at a node. The request has a task of its own, so that it goes on while the acquirer waits for
-    /// credit.
+    /// Starts a long poll at a node. The request has a task of its own, so that it continues while the acquirer waits
+    /// for credit.
     fn watch(&mut self, node: NodeId) {
         let asked = self.ask(node, Room::default(), WATCH_WAIT);
         let (mut notified, hears) = tokio::sync::oneshot::channel();
@@ -237,22 +252,25 @@ impl Acquirer {
                 answer = asked => drop(notified.send(answer)),
             }
         }));
+
         self.watched.insert(node);
         self.watches.push(Box::pin(async move { (node, hears.await.unwrap_or(Err(RequestError::Closed))) }));
     }
 
-    /// Extracts a node's answer about its partitions, and handles refusals.
+    /// Extracts a node's response about its partitions, and handles rejections.
     fn said<'f>(&mut self, node: NodeId, frame: &'f Frame) -> Result<&'f Acquired, WorkError> {
         let Message::Acquired(acquired) = &frame.message else {
             return Err(unexpected(&format!("node {node}"), "Acquire", &frame.message).into());
         };
         self.pauses.remove(&node);
+
         let cluster = &self.shared.inner.cluster;
         for said in &acquired.partitions {
             let Some(refused) = &said.refused else { continue };
             let partition = TopicPartition { topic: said.topic, partition: said.partition };
             self.pauses.insert(node, clock::now() + PAUSE);
             let Some(topic) = self.shared.topics.iter().find(|topic| topic.id == said.topic) else { continue };
+
             match refused.code {
                 Code::NotLeader | Code::ShuttingDown | Code::UnknownPartition => {
                     if let Some(route) = self.routes.get(&node).and_then(|routes| routes.get(&partition)) {
@@ -264,14 +282,17 @@ impl Acquirer {
                     let known = cluster.known(&topic.name);
                     let has = |(name, _): &(String, String)| is_queue_of(name, &self.shared.group);
                     if known.is_some_and(|known| !known.settings.iter().any(has)) {
-                        let (group, topic) = (self.shared.group.clone(), Some(topic.name.clone()));
+                        let group = self.shared.group.clone();
+                        let topic = Some(topic.name.clone());
                         return Err(WorkError::NoQueue { group, topic });
                     }
                     cluster.ask();
                 }
                 code if code.is_retriable() || code == Code::UnknownTopic || code == Code::Offline => cluster.ask(),
                 _ => {
-                    let (topic, partition, refused) = (topic.name.clone(), said.partition, refused.clone());
+                    let topic = topic.name.clone();
+                    let partition = said.partition;
+                    let refused = refused.clone();
                     return Err(WorkError::Refused { topic, partition, refused });
                 }
             }
@@ -283,25 +304,29 @@ impl Acquirer {
         if *error == RequestError::Closed {
             return Err(WorkError::Closed);
         }
-        tracing::debug!(%node, %error, "a leader gives no records");
+
+        tracing::debug!(%node, %error, "failed to acquire records");
         self.pauses.insert(node, clock::now() + PAUSE);
         self.shared.inner.cluster.ask();
         Ok(())
     }
 
-    /// Turns a partition's acquired records into jobs. `sent` is the time at which the request was sent.
+    /// Turns a partition's acquired records into jobs. `sent_at` is the time at which the request was sent.
     fn give(&self, said: &AcquiredPartition, part: Bytes, sent: Instant) {
         let partition = TopicPartition { topic: said.topic, partition: said.partition };
         let Some(topic) = self.shared.topics.iter().find(|topic| topic.id == said.topic) else { return };
+
         if said.lease_ms > 0 {
             let is_shorter = |known: &mut u64| said.lease_ms < std::mem::replace(known, said.lease_ms.min(*known));
             self.shared.lease_ms.send_if_modified(is_shorter);
         }
+
         let term = said.is_ordered.then_some((sent, Duration::from_millis(said.lease_ms)));
-        // An answer that took as long as its lease is void: the next record of a key may be with another worker.
+        // A response that took as long as its lease is void: the next record of a key may be with another worker.
         if term.is_some_and(|(since, length)| since + length <= clock::now()) {
             return give_back(said, &self.settles);
         }
+
         let mut records = read(part);
         for leased in &said.leased {
             for offset in leased.first..leased.end {
@@ -316,24 +341,25 @@ impl Acquirer {
                     lost: self.shared.hold(partition, lease, term),
                     is_begun: false,
                 };
+
                 match record {
                     Some((record, leader_epoch)) => {
                         let record = delivery(&topic.name, partition.partition, record, leader_epoch, leased.attempt);
                         let _ = self.jobs.send(Ok(Job { record, hold }));
                     }
-                    None => hold.refuse(
-                        "it cannot be read: its batch is damaged, or larger than allowed once it is decompressed",
-                    ),
+                    None => hold
+                        .refuse("failed to decode record: its batch is corrupt or exceeds the decompressed size limit"),
                 }
             }
         }
+
         if term.is_some_and(|(since, length)| since + length / RENEWALS <= clock::now()) {
             self.shared.came_late.notify_one();
         }
     }
 }
 
-/// Answer to an `Acquire` request whose records have not become jobs yet. If it is dropped in that state, the records
+/// Response to an `Acquire` request whose records have not become jobs yet. If it is dropped in that state, the records
 /// return to their queue unprocessed.
 struct Unopened {
     frame: Frame,
@@ -353,7 +379,8 @@ fn give_back(said: &AcquiredPartition, settles: &mpsc::UnboundedSender<Settling>
     let partition = TopicPartition { topic: said.topic, partition: said.partition };
     for lease in &said.leased {
         let until = clock::now() + PATIENCE_MIN;
-        let (lease, verdict) = (*lease, Verdict::Return);
+        let lease = *lease;
+        let verdict = Verdict::Return;
         let _ = settles.send(Settling {
             partition,
             lease,
@@ -386,6 +413,7 @@ fn read(part: Bytes) -> BTreeMap<u64, (Record, u64)> {
 
 fn delivery(topic: &TopicName, partition: u32, record: Record, leader_epoch: u64, attempt: u32) -> Delivery {
     let Record { offset, timestamp, key, value, headers } = record;
-    let (topic, redelivered) = (topic.clone(), attempt > 1);
+    let topic = topic.clone();
+    let redelivered = attempt > 1;
     Delivery { topic, partition, offset, timestamp, key, value, headers, leader_epoch, attempt, redelivered }
 }

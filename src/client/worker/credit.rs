@@ -1,5 +1,5 @@
 //! Credit of a work queue's worker: the number of records and bytes that it may hold at a time. The acquirer (the task
-//! that leases records from brokers) asks for no more than the free credit. Each job (a leased record) holds its share
+//! that leases records from brokers) requests no more than the free credit. Each job (a leased record) holds its share
 //! until the broker has its outcome.
 
 use highwater_util::Bug;
@@ -13,13 +13,13 @@ pub(super) struct Room {
 }
 
 /// Credit of one worker. Only its acquirer takes from it, one request at a time, so free credit stays free until the
-/// answer arrives.
+/// response arrives.
 pub(super) struct Credit {
     pub(super) limit: Room,
     used: watch::Sender<Room>,
 }
 
-/// Credit that one job holds; dropping the share frees that credit.
+/// Credit that one job holds; dropping the permit frees that credit.
 pub(super) struct Share {
     of: watch::Sender<Room>,
     room: Room,
@@ -32,9 +32,10 @@ impl Credit {
 
     /// Waits until credit for at least one record and one byte is free, and returns all free credit.
     pub(super) async fn free(&self) -> Room {
-        let (Room { records, bytes }, mut used) = (self.limit, self.used.subscribe());
+        let Room { records, bytes } = self.limit;
+        let mut used = self.used.subscribe();
         let used = used.wait_for(|used| used.records < records && used.bytes < bytes).await;
-        let used = *used.expect("the sender is here");
+        let used = *used.expect("`self` should keep the sender alive");
         Room { records: records - used.records, bytes: bytes - used.bytes }
     }
 

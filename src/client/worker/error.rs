@@ -14,41 +14,45 @@ use crate::{
 };
 use std::{any::Any, error::Error, fmt, time::Duration};
 
-/// Error that ends a worker, or that kept a verdict on a record from being applied.
+/// Error that stops a worker, or that kept a verdict on a record from being applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkError {
     /// A topic could not be looked up, or is gone.
     #[error(transparent)]
     Lookup(#[from] LookupError),
-    /// A request got no usable answer.
+    /// A request got no usable response.
     #[error(transparent)]
     Request(#[from] RequestError),
     /// Records could not be read.
     #[error(transparent)]
     Consume(#[from] ConsumeError),
     /// The group has no work queue in the named topic, or none in any topic.
-    #[error("{}there is no queue {group}", topic.as_ref().map(|topic| format!("in topic {topic} ")).unwrap_or_default())]
+    #[error(
+    "queue {group} does not exist{}",
+    topic.as_ref().map(|topic| format!(" in topic {topic}")).unwrap_or_default()
+    )]
     NoQueue {
         /// Group whose queue was looked for.
         group: GroupName,
         /// Topic that lacks the queue; absent when no topic was named and none has a queue for the group.
         topic: Option<TopicName>,
     },
-    /// The partition's leader refused the request.
+    /// The partition's leader rejected the request.
     #[error("{topic}/{partition}: {}", refused.message)]
     Refused {
         /// Topic of the partition.
         topic: TopicName,
         /// Number of the partition.
         partition: u32,
-        /// The broker's refusal.
+        /// The broker's rejection.
         refused: Refused,
     },
     /// The record's lease ended before its verdict was confirmed. The record goes to another worker, unless it has left
     /// the queue: for example by this verdict, if only the confirmation was lost.
     #[error(
-        "the lease of {topic}/{partition}:{offset} ended before its outcome was confirmed: another worker may get the record"
+        "lease on {topic}/{partition}:{offset} expired before the job's outcome was confirmed: the record may be \
+         redelivered to another worker"
     )]
     Lost {
         /// Topic of the record.
@@ -76,7 +80,7 @@ impl WorkError {
         }
     }
 
-    /// Returns the error code of the broker's refusal; `None` when no broker refused.
+    /// Returns the error code of the broker's rejection; `None` when no broker rejected.
     pub fn code(&self) -> Option<Code> {
         match self {
             Self::Request(error) => error.code(),
@@ -107,10 +111,10 @@ impl Advice for WorkError {
             Self::Refused { refused, .. } => refusal_advice(refused.code).into(),
             Self::NoQueue { group, topic } => {
                 let topic = topic.as_ref().map_or("TOPIC", |topic| topic.as_str());
-                format!("make it with `highwater topic alter {topic} --set queue.{group}=`, or check its name")
+                format!("create it with `highwater topic alter {topic} --set queue.{group}=`, or check its name")
             }
-            Self::Lost { .. } => "make the work safe to be done twice, or give the queue a longer lease".into(),
-            Self::Closed => "make a new worker".into(),
+            Self::Lost { .. } => "make the handler idempotent, or increase the queue's lease duration".into(),
+            Self::Closed => "create a new worker".into(),
         }
     }
 }
@@ -130,12 +134,12 @@ impl Failure {
         Self { is_dead: true, ..Self::again(reason) }
     }
 
-    /// Creates a retriable failure: the record is redelivered after the queue's back-off.
+    /// Creates a retriable failure: the record is redelivered after the queue's backoff.
     pub fn again(reason: impl fmt::Display) -> Self {
         Self { reason: reason.to_string(), is_dead: false, delay: None }
     }
 
-    /// Sets the delay before the record is redelivered, in place of the queue's back-off.
+    /// Sets the delay before the record is redelivered, in place of the queue's backoff.
     pub fn after(self, delay: Duration) -> Self {
         Self { delay: Some(delay), ..self }
     }

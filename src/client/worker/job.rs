@@ -1,7 +1,7 @@
-//! Jobs: records of a work queue that are leased to this worker and handed to the application ("the program").
+//! Jobs: records of a work queue that are leased to this worker and handed to the application.
 //!
 //! Each job ends with a verdict, which is sent to the partition's leader: done, failed or returned. To settle a job is
-//! to give that verdict. The worker's credit is the number of records and bytes that it may hold at a time.
+//! to send that verdict. The worker's credit is the number of records and bytes that it may hold at a time.
 
 use super::{Failure, WorkError, credit::Share, settler::Settling};
 use crate::{
@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 /// A leased record to be worked on. Its lease is renewed for as long as the job exists. Dropping the job returns the
 /// record to its queue at once, and counts as a failed attempt.
-#[must_use = "a job that is dropped goes to another worker"]
+#[must_use = "dropping a job counts as a failed attempt and returns its record to the queue"]
 pub struct Job {
     /// The leased record; its `attempt` and `redelivered` fields say whether a worker had it before.
     pub record: Delivery,
@@ -60,7 +60,7 @@ impl Job {
         self.hold.say(Verdict::Return).await
     }
 
-    /// Resolves when the lease is lost: another worker gets the record, and work on it is in vain.
+    /// Resolves when the lease is lost: another worker gets the record, and work on it is wasted.
     pub async fn lost(&mut self) {
         self.hold.lost().await;
     }
@@ -76,10 +76,10 @@ pub(super) struct Hold {
     pub(super) lease: Lease,
     pub(super) patience: Duration,
     pub(super) settles: mpsc::UnboundedSender<Settling>,
-    /// The job's share of the credit; taken out when its verdict is given.
+    /// The job's share of the credit; taken out when its verdict is submitted.
     pub(super) credit: Option<Share>,
     pub(super) lost: oneshot::Receiver<()>,
-    /// Whether the job was handed to the program.
+    /// Whether the job was handed to the application.
     pub(super) is_begun: bool,
 }
 
@@ -101,7 +101,7 @@ impl Hold {
         }
     }
 
-    /// Sends the record to the dead-letter topic with the reason `why`, because no worker can process it.
+    /// Sends the record to the dead-letter topic with this reason, because no worker can process it.
     pub(super) fn refuse(mut self, why: &str) {
         self.settle(Verdict::Reject { reason: why.into() }, None);
     }
@@ -114,8 +114,12 @@ impl Hold {
 
     fn settle(&mut self, verdict: Verdict, answer: Option<oneshot::Sender<Result<(), WorkError>>>) {
         let Some(credit) = self.credit.take() else { return };
+
         let until = clock::now() + self.patience;
-        let (partition, lease, verdict) = (self.partition, self.lease, verdict.brief());
+        let partition = self.partition;
+        let lease = self.lease;
+        let verdict = verdict.brief();
+
         // Sending fails only when the client's tasks are gone; the broker then ends the lease by itself.
         let _ = self.settles.send(Settling {
             partition,
@@ -131,14 +135,14 @@ impl Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        let dropped = || Verdict::Release { delay_ms: Some(0), reason: "its worker dropped it".into() };
+        let dropped = || Verdict::Release { delay_ms: Some(0), reason: "job dropped by its worker".into() };
         self.settle(if self.is_begun { dropped() } else { Verdict::Return }, None);
     }
 }
 
 /// Stream of a worker's jobs, bounded by its concurrency. Dropping it stops acquiring records; jobs already handed out
-/// go on.
-#[must_use = "a worker without somebody who takes its jobs does nothing"]
+/// continue.
+#[must_use = "a worker does nothing unless its jobs are polled"]
 pub struct Jobs {
     pub(super) taken: mpsc::UnboundedReceiver<Result<Job, WorkError>>,
     /// Error that arrived while `batch` was collecting jobs, kept for the next call.
@@ -154,8 +158,8 @@ impl Jobs {
         futures_util::StreamExt::next(self).await
     }
 
-    /// Waits for a job as [`next`](Self::next) does, and returns it with others that are ready, up to `most` in all.
-    /// The worker's concurrency bounds a batch too; in a keyed queue a batch has at most one record per key.
+    /// Waits for a job as [`next`](Self::next) does, and returns it with others that are ready, up to `max_jobs` in
+    /// all. The worker's concurrency bounds a batch too; in a keyed queue a batch has at most one record per key.
     pub async fn batch(&mut self, most: usize) -> Option<Result<Vec<Job>, WorkError>> {
         Some(self.next().await?.map(|first| {
             let mut jobs = vec![first];

@@ -6,15 +6,15 @@
 //! time.
 //!
 //! ```text
-//!  Acquirer ─ takes as many records as there is room for, from one partition after the other ─▶ Jobs ─▶ Job ─ done, fail, dropped
-//!                                                                                                      │
-//!  Settler ◀─ what became of jobs, together for each leader; renews the leases of all others ◀─────────┘
+//!  Acquirer ─ leases records within the free credit, partition by partition ─▶ Jobs ─▶ Job ─ done, fail, dropped
+//!                                                                                       │
+//!  Settler ◀─ verdicts, batched per leader; renews the leases of unsettled jobs ◀───────┘
 //! ```
 //! Invariants:
 //! - unsettled records and those being requested together never exceed the concurrency, and their bytes exceed the
 //!   limit by at most one record;
 //! - a request that acquires records is never cancelled: records that are no longer wanted are returned to the queue;
-//! - each job gives exactly one verdict, at the latest when it is dropped.
+//! - each job submits exactly one verdict, at the latest when it is dropped.
 
 mod acquirer;
 mod credit;
@@ -42,12 +42,12 @@ use tokio::{
 const LEASE_MS_DEFAULT: u64 = 30_000;
 /// Default limit on the bytes of records that a worker holds.
 const BYTES_DEFAULT: usize = 64 << 20;
-/// Time without an answer after which the worker refreshes its metadata, in case the leader has changed.
+/// Time without a response after which the worker refreshes its metadata, in case the leader has changed.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
 
 /// Settings of a worker, which [`run`](Self::run) or [`jobs`](Self::jobs) starts. The number of attempts and the length
 /// of a lease are settings of the queue.
-#[must_use = "settings do no work: call run or jobs"]
+#[must_use = "a worker does nothing until `run` or `jobs` is called"]
 pub struct Worker {
     inner: Arc<Inner>,
     group: GroupName,
@@ -73,8 +73,8 @@ struct Shared {
     group: GroupName,
     topics: Vec<Arc<Topic>>,
     credit: Credit,
-    /// Leases of the records that jobs hold, by partition and offset, each with the channel that tells its job when the
-    /// lease is lost.
+    /// Leases of the records that jobs hold, by partition and offset, each with the channel that notifies its job when
+    /// the lease is lost.
     held: Mutex<BTreeMap<(TopicPartition, u64), Held>>,
     /// Length of the shortest lease among the worker's queues, in milliseconds.
     lease_ms: watch::Sender<u64>,
@@ -85,8 +85,8 @@ struct Shared {
 struct Held {
     lease: crate::api::Lease,
     /// Start and length of the lease; set only in queues that keep an order. The start is when the last request that
-    /// the leader confirmed was sent, so this worker ends the job before the leader gives a record of the same key to
-    /// another worker.
+    /// the leader confirmed was sent, so this worker ends the job before the leader delivers a record of the same key
+    /// to another worker.
     term: Option<(Instant, Duration)>,
     _lost: oneshot::Sender<()>,
 }
@@ -115,41 +115,49 @@ impl Worker {
         self
     }
 
-    /// Hands each record to `handle`, in a task of its own, until an error ends the worker. `Ok` settles the record as
-    /// done. After an error or a panic the record is redelivered after the queue's back-off, or dead-lettered when its
-    /// attempts are used up; [`Failure::dead`] dead-letters it at once.
+    /// Hands each record to `handler`, in a task of its own, until an error stops the worker. `Ok` settles the record
+    /// as done. After an error or a panic the record is redelivered after the queue's backoff, or dead-lettered when
+    /// its attempts are used up; [`Failure::dead`] dead-letters it at once.
     ///
     /// Leases are renewed meanwhile. If a lease is lost all the same, because the cluster was unreachable for too long,
-    /// its handler's future is dropped. Dropping this future ends the worker; running handlers go on to their end.
+    /// its handler's future is dropped. Dropping this future stops the worker; running handlers run to completion.
     pub async fn run<F, R>(self, handle: F) -> Result<(), WorkError>
     where
         F: Fn(Delivery) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), Failure>> + Send + 'static,
     {
-        let (host, handle) = (self.inner.host.clone(), Arc::new(handle));
+        let host = self.inner.host.clone();
+        let handle = Arc::new(handle);
         let mut jobs = self.jobs().await?;
+
         while let Some(job) = jobs.next().await {
-            let (job, handle) = (job?, handle.clone());
+            let job = job?;
+            let handle = handle.clone();
             host.spawn(Box::pin(async move {
                 let (record, mut hold) = job.into_parts();
-                let (topic, partition, offset) = (record.topic.clone(), record.partition, record.offset);
+                let topic = record.topic.clone();
+                let partition = record.partition;
+                let offset = record.offset;
+
                 let handled = tokio::select! {
                     biased;
                     () = hold.lost() => None,
                     // State that a panic leaves inconsistent belongs to the handler.
                     handled = AssertUnwindSafe(async { handle(record).await }).catch_unwind() => Some(handled),
                 };
+
                 let settled = match handled {
-                    None => return tracing::warn!(%topic, partition, offset, "the lease of a record was lost: its handler ends"),
+                    None => return tracing::warn!(%topic, partition, offset, "lease lost; cancelling job handler"),
                     Some(Ok(Ok(()))) => hold.done().await,
                     Some(Ok(Err(failure))) => hold.fail(failure).await,
                     Some(Err(panic)) => hold.fail(Failure::panicked(&*panic)).await,
                 };
                 if let Err(error) = settled {
-                    tracing::warn!(%topic, partition, offset, %error, "a record may be given again");
+                    tracing::warn!(%topic, partition, offset, %error, "failed to settle job; it may be redelivered");
                 }
             }));
         }
+
         Ok(())
     }
 
@@ -158,19 +166,23 @@ impl Worker {
         let Self { inner, group, topics, concurrency, bytes_max } = self;
         let topics = find(&inner, &group, topics).await?;
         let credit = Credit::new(Room { records: concurrency, bytes: bytes_max });
-        let (held, lease_ms) = (Mutex::default(), watch::Sender::new(LEASE_MS_DEFAULT));
+        let held = Mutex::default();
+        let lease_ms = watch::Sender::new(LEASE_MS_DEFAULT);
         let shared =
             Arc::new(Shared { inner: inner.clone(), group, topics, credit, held, lease_ms, came_late: Notify::new() });
+
         // The channels are unbounded, but the credit bounds their contents.
         let (jobs, taken) = mpsc::unbounded_channel();
         let (settles, settling) = mpsc::unbounded_channel();
         let (ended, end) = watch::channel(());
+
         let settler = settler::run(shared.clone(), settling);
         inner.host.spawn(Box::pin(async move {
             settler.await;
             drop(ended);
         }));
         inner.host.spawn(Box::pin(Acquirer::new(shared, jobs, settles).run()));
+
         Ok(Jobs { taken, failed: None, end })
     }
 }
@@ -182,6 +194,7 @@ async fn find(inner: &Arc<Inner>, group: &GroupName, mut names: Vec<TopicName>) 
         let all = super::Admin::new(inner.clone()).topics().await.map_err(WorkError::asked)?;
         names = all.into_iter().filter(|topic| has(&topic.settings)).map(|topic| topic.name).collect();
     }
+
     let mut topics = Vec::new();
     for name in names {
         let mut topic = inner.cluster.topic(&name).await?;
@@ -195,6 +208,7 @@ async fn find(inner: &Arc<Inner>, group: &GroupName, mut names: Vec<TopicName>) 
         }
         topics.push(topic);
     }
+
     if topics.is_empty() { Err(WorkError::NoQueue { group: group.clone(), topic: None }) } else { Ok(topics) }
 }
 
@@ -203,23 +217,25 @@ fn is_queue_of(setting: &str, group: &GroupName) -> bool {
 }
 
 impl Shared {
-    /// Waits for a node's answer, and fails early once other nodes lead all these partitions. Refreshes metadata
-    /// meanwhile, since no other task refreshes them while the worker's credit is used up.
+    /// Waits for a node's response, and fails early once other nodes lead all these partitions. Refreshes metadata
+    /// meanwhile, since no other task refreshes it while the worker's credit is used up.
     async fn while_leading<T>(
         &self,
         node: NodeId,
         partitions: Vec<TopicPartition>,
         answer: impl Future<Output = Result<T, RequestError>>,
     ) -> Result<T, RequestError> {
-        let (cluster, mut answer) = (&self.inner.cluster, std::pin::pin!(answer));
+        let cluster = &self.inner.cluster;
+        let mut answer = std::pin::pin!(answer);
         loop {
             if let Ok(answer) = tokio::time::timeout(SUSPECT_AFTER, &mut answer).await {
                 return answer.inspect_err(|_| cluster.ask());
             }
+
             if partitions.iter().all(|partition| cluster.route(*partition).is_some_and(|route| route.node != node)) {
                 return Err(RequestError::Unreachable {
                     node: format!("node {node}"),
-                    why: "other nodes lead now".into(),
+                    why: "partition leadership moved to other nodes".into(),
                 });
             }
             cluster.ask();
@@ -237,8 +253,8 @@ impl Shared {
         hears
     }
 
-    /// Notes that the leader confirmed a renewal of this lease: the lease now counts from `sent`, the time at which the
-    /// renewal was sent.
+    /// Records that the leader confirmed a renewal of this lease: the lease now counts from `sent_at`, the time at
+    /// which the renewal was sent.
     fn renewed(&self, partition: TopicPartition, lease: &crate::api::Lease, sent: Instant) {
         let mut held = lock(&self.held);
         let held = held.get_mut(&(partition, lease.first)).filter(|held| held.lease.lease == lease.lease);
@@ -250,7 +266,8 @@ impl Shared {
     /// Ends the jobs of ordered queues whose leases were not renewed in time; returns when the next such lease would
     /// run out.
     fn end_overdue(&self, now: Instant) -> Option<Instant> {
-        let (mut held, end) = (lock(&self.held), |held: &Held| held.term.map(|(since, length)| since + length));
+        let mut held = lock(&self.held);
+        let end = |held: &Held| held.term.map(|(since, length)| since + length);
         held.retain(|_, held| end(held).is_none_or(|end| now < end));
         held.values().filter_map(end).min()
     }
@@ -258,7 +275,8 @@ impl Shared {
     /// Forgets a lease and notifies the job that holds it. Does nothing if this worker holds the record under another
     /// lease by now.
     fn let_go(&self, partition: TopicPartition, lease: &crate::api::Lease) {
-        let (mut held, record) = (lock(&self.held), (partition, lease.first));
+        let mut held = lock(&self.held);
+        let record = (partition, lease.first);
         if held.get(&record).is_some_and(|held| held.lease.lease == lease.lease) {
             held.remove(&record);
         }

@@ -1,7 +1,7 @@
 //! Settler: the task of a work queue's worker that sends verdicts to partition leaders in batches, and renews the
 //! leases of the records that have no verdict yet.
 //!
-//! A job is a leased record, and its verdict says what became of it: done, failed or returned. Each job holds a part of
+//! A job is a leased record, and its verdict is its outcome: done, failed or returned. Each job holds a part of
 //! the worker's credit, the number of records and bytes that the worker may hold at a time.
 
 use super::{Shared, WorkError, credit::Share};
@@ -35,9 +35,9 @@ use tokio::{
 /// Maximum number of verdicts per request: even with the longest failure reasons they fit into the size limit of a
 /// request.
 const RECORDS_MAX: usize = 1_000;
-/// Pause before a verdict is sent again.
+/// Delay before a verdict is sent again.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Pause before a renewal that failed is repeated.
+/// Delay before a renewal that failed is repeated.
 const RENEW_AGAIN: Duration = Duration::from_millis(200);
 /// Number of times that a lease is renewed within one lease length.
 pub(super) const RENEWALS: u32 = 3;
@@ -61,26 +61,31 @@ type Open = BTreeMap<TopicPartition, Vec<Settling>>;
 
 enum Landed {
     Settled(NodeId, Routes, Open, Result<Settled, RequestError>),
-    /// Result of a renewal: the time at which it was sent, its leases, and the answer.
+    /// Result of a renewal: the time at which it was sent, its leases, and the response.
     Renewed(Instant, Vec<(TopicPartition, Vec<Lease>)>, Result<Settled, RequestError>),
 }
 
 /// Runs until the worker has no jobs left and all verdicts are sent.
 pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceiver<Settling>) {
-    let (mut open, mut is_open) = (Open::new(), true);
+    let mut open = Open::new();
+    let mut is_open = true;
     let mut flights: FuturesUnordered<BoxFuture<'static, Landed>> = FuturesUnordered::new();
     let mut busy = BTreeSet::new();
     let mut came = Vec::new();
     let mut renewed_at = clock::now();
     let mut again_at: Option<Instant> = None;
-    // Times at which a renewal that failed is repeated, and at which the next lease ends.
-    let (mut retry_at, mut overdue_at) = (None::<Instant>, None::<Instant>);
+    // Time at which a failed renewal is retried.
+    let mut retry_at: Option<Instant> = None;
+    // Time at which the next lease expires.
+    let mut overdue_at: Option<Instant> = None;
     let mut shorter = shared.lease_ms.subscribe();
+
     loop {
         let now = clock::now();
         if shared.inner.cluster.pool.is_closed() {
             open.clear();
         }
+
         again_at = again_at.filter(|at| *at > now);
         if again_at.is_none() && tell(&shared, &mut open, &mut busy, &flights) {
             // Some verdicts are for a partition without a known leader.
@@ -90,16 +95,20 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
         if !is_open && open.is_empty() && flights.is_empty() {
             return;
         }
+
         let every = Duration::from_millis(*shared.lease_ms.borrow()) / RENEWALS;
         let renew_at = [retry_at, overdue_at].into_iter().flatten().fold(renewed_at + every, Instant::min);
         if renew_at <= now {
-            (renewed_at, retry_at, overdue_at) = (now, None, shared.end_overdue(now));
+            renewed_at = now;
+            retry_at = None;
+            overdue_at = shared.end_overdue(now);
             if !renew(&shared, &flights) {
                 shared.inner.cluster.ask();
                 retry_at = Some(now + RENEW_AGAIN);
             }
             continue;
         }
+
         let wake_at = again_at.map_or(renew_at, |again_at| again_at.min(renew_at));
         tokio::select! {
             biased;
@@ -138,9 +147,11 @@ fn tell(
     flights: &FuturesUnordered<BoxFuture<'static, Landed>>,
 ) -> bool {
     let now = clock::now();
-    let (mut by_node, mut is_unled): (BTreeMap<NodeId, (Routes, Open)>, bool) = Default::default();
+    let mut by_node: BTreeMap<NodeId, (Routes, Open)> = BTreeMap::new();
+    let mut is_unled = false;
     let mut later = Open::new();
-    // The partition that has waited longest comes first, since a request may not have room for all.
+
+    // The partition that has waited longest comes first, since a request may not have capacity for all.
     let mut waiting: Vec<_> = std::mem::take(open).into_iter().collect();
     waiting.sort_by_key(|(_, settlings)| settlings.first().map(|settling| settling.until));
     for (partition, mut settlings) in waiting {
@@ -150,6 +161,7 @@ fn tell(
         if settlings.is_empty() {
             continue;
         }
+
         match shared.inner.cluster.route(partition) {
             Some(route) if !busy.contains(&route.node) => {
                 let (routes, all) = by_node.entry(route.node).or_default();
@@ -169,6 +181,7 @@ fn tell(
         }
     }
     *open = later;
+
     for (node, (routes, all)) in by_node {
         let partition = |(partition, settlings): (&TopicPartition, &Vec<Settling>)| SettlePartition {
             topic: partition.topic,
@@ -176,6 +189,7 @@ fn tell(
             settled: settlings.iter().map(|settling| (settling.lease, settling.verdict.clone())).collect(),
         };
         let settle = Settle { group: shared.group.clone(), partitions: all.iter().map(partition).collect() };
+
         let shared = shared.clone();
         busy.insert(node);
         flights.push(Box::pin(async move {
@@ -184,6 +198,7 @@ fn tell(
             Landed::Settled(node, routes, all, settled)
         }));
     }
+
     is_unled
 }
 
@@ -196,7 +211,8 @@ async fn call(shared: &Shared, node: NodeId, message: Message) -> Result<Settled
 
 /// Renews all leases, and returns whether a leader is known for each.
 fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Landed>>) -> bool {
-    let (sent, mut is_led) = (clock::now(), true);
+    let sent = clock::now();
+    let mut is_led = true;
     let mut by_node: BTreeMap<NodeId, BTreeMap<TopicPartition, Vec<Lease>>> = BTreeMap::new();
     for ((partition, _), held) in &*lock(&shared.held) {
         if let Some(route) = shared.inner.cluster.route(*partition) {
@@ -205,6 +221,7 @@ fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Lan
             is_led = false;
         }
     }
+
     for (node, held) in by_node {
         let partition = |(partition, leases): (&TopicPartition, &Vec<Lease>)| RenewPartition {
             topic: partition.topic,
@@ -212,6 +229,7 @@ fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Lan
             leases: leases.clone(),
         };
         let renew = Renew { group: shared.group.clone(), partitions: held.iter().map(partition).collect() };
+
         let shared = shared.clone();
         flights.push(Box::pin(async move {
             let renewed =
@@ -219,10 +237,11 @@ fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Lan
             Landed::Renewed(sent, held.into_iter().collect(), renewed)
         }));
     }
+
     is_led
 }
 
-/// Applies the answer to a `Settle` or `Renew` request. Returns whether any part of the request has to be sent again.
+/// Applies the response to a `Settle` or `Renew` request. Returns whether any part of the request has to be sent again.
 fn land(shared: &Shared, landed: Landed, open: &mut Open, busy: &mut BTreeSet<NodeId>) -> bool {
     let mut is_again = false;
     match landed {
@@ -243,6 +262,7 @@ fn land(shared: &Shared, landed: Landed, open: &mut Open, busy: &mut BTreeSet<No
             busy.remove(&node);
             let said = settled.map(|settled| settled.partitions).unwrap_or_default();
             let mut said = said.into_iter();
+
             for (partition, settlings) in all {
                 match said.next() {
                     Some(SettledPartition { refused: None, standing }) if standing.len() == settlings.len() => {
@@ -267,22 +287,25 @@ fn land(shared: &Shared, landed: Landed, open: &mut Open, busy: &mut BTreeSet<No
             }
         }
     }
+
     is_again
 }
 
-/// Whether a refused request may succeed later, or at another node.
+/// Whether a rejected request may succeed later, or at another node.
 fn passes(refused: &Refused) -> bool {
     use crate::api::Code;
     refused.code.is_retriable() || matches!(refused.code, Code::UnknownGroup | Code::Offline)
 }
 
-/// Reports the result of a verdict to its job. `standing` is the leader's answer for the record or its refusal;
+/// Reports the result of a verdict to its job. `result` is the leader's result for the record or its rejection;
 /// `Err(None)` means that the verdict timed out.
 fn answer(shared: &Shared, settling: Settling, standing: Result<Standing, Option<Refused>>) {
     let Some(answer) = settling.answer else { return };
     let topic = shared.topics.iter().find(|topic| topic.id == settling.partition.topic);
-    let topic = topic.expect("only records of these topics are given").name.clone();
-    let (partition, offset) = (settling.partition.partition, settling.lease.first);
+    let topic = topic.expect("job should belong to one of the worker's topics").name.clone();
+    let partition = settling.partition.partition;
+    let offset = settling.lease.first;
+
     let _ = answer.send(match standing {
         Ok(Standing::Done) => Ok(()),
         Ok(Standing::Before) if settling.is_repeated => Ok(()),

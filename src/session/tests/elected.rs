@@ -9,8 +9,8 @@ use crate::{
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// No replica is damaged, so a majority will answer eventually: the producer must not be told early that the outcome is
-/// unknown.
+/// No replica is damaged, so a majority will respond eventually: the produce must not fail early with an unknown
+/// outcome.
 #[test]
 fn a_produce_waits_for_a_leader_that_is_not_ready_while_its_partition_is_sound() {
     TestCluster::builder().seed(21).run(|cluster| async move {
@@ -19,6 +19,7 @@ fn a_produce_waits_for_a_leader_that_is_not_ready_while_its_partition_is_sound()
         client.admin().create_topic(NewTopic::new(orders.clone())).await.unwrap();
         let topic = client.topic(&orders).await.unwrap().id;
         let leader = cluster.leader(&orders, 0).await;
+
         let producer = client.producer().idempotent(false).linger(Duration::ZERO).build();
         let send = || producer.send(Record::new(orders.clone(), "one"));
         send().await.unwrap().await.unwrap();
@@ -26,10 +27,12 @@ fn a_produce_waits_for_a_leader_that_is_not_ready_while_its_partition_is_sound()
         cluster.nodes().filter(|node| *node != leader).for_each(|node| cluster.kill(node));
         let receipt = send().await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
+
         let node = cluster.node(leader).unwrap();
         let handle = node.partitions().find(TopicPartition { topic, partition: 0 }).unwrap();
         // Puts the leader in the state of not having applied an entry of its term yet.
         handle.strand(true);
+
         let early = timeout(Duration::from_millis(2_500), receipt).await;
         assert!(early.is_err(), "{early:?}");
         let marks = handle.marks();

@@ -10,7 +10,7 @@ use crate::{
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Wait that the fetches ask for: longer than the whole test, so that no fetch is answered by its deadline.
+/// Maximum wait of the fetches: longer than the whole test, so that no fetch completes by its deadline.
 const WAIT: Duration = Duration::from_secs(600);
 const BOUND: Duration = Duration::from_secs(30);
 
@@ -24,6 +24,7 @@ fn a_fetch_that_waits_at_a_follower_fires_when_the_followers_own_mark_rises() {
         client.admin().create_topic(NewTopic::new(orders.clone())).await.unwrap();
         let topic = client.topic(&orders).await.unwrap().id;
         let leader = cluster.leader(&orders, 0).await;
+
         let producer = client.producer().linger(Duration::ZERO).build();
         let send = || async { producer.send(Record::new(orders.clone(), "one")).await.unwrap().await.unwrap().offset };
         assert_eq!(send().await, Some(0));
@@ -34,6 +35,7 @@ fn a_fetch_that_waits_at_a_follower_fires_when_the_followers_own_mark_rises() {
         let hello = Hello { version_min: 1, version_max: 1, client: "nearby".into() };
         link.sender.send(vec![Frame::new(0, hello)]).await.unwrap();
         assert!(matches!(link.receiver.receive().await.unwrap().message, Message::Welcome(_)));
+
         let mut fetch = async |offset, wait: Duration| {
             let want = FetchPartition { topic, partition: 0, offset, bytes_max: 0, from_follower: true };
             let wait_ms_max = u32::try_from(wait.as_millis()).unwrap();
@@ -44,29 +46,31 @@ fn a_fetch_that_waits_at_a_follower_fires_when_the_followers_own_mark_rises() {
             assert_eq!(fetched.partitions[0].refused, None);
             (fetched.partitions[0].high_watermark, !frame.body().is_empty(), Instant::now())
         };
+
         // Available records are served at once.
         let begun = Instant::now();
         let (mark, full, at) = fetch(0, WAIT).await;
         assert!(mark == 1 && full && at - begun < Duration::from_secs(1), "{mark}, {full}, {:?}", at - begun);
 
-        // The follower is cut off: the others acknowledge, and it does not know.
+        // The follower is partitioned from the leader: the other replicas commit the record without it.
         cluster.partition(leader, follower);
         let mut waiting = Box::pin(fetch(1, WAIT));
-        assert!(timeout(Duration::from_secs(1), &mut waiting).await.is_err(), "there is nothing for it");
+        assert!(timeout(Duration::from_secs(1), &mut waiting).await.is_err(), "fetch should wait for new records");
         assert_eq!(timeout(BOUND, send()).await.unwrap(), Some(1));
         let early = timeout(Duration::from_millis(100), &mut waiting).await;
-        assert!(early.is_err(), "its own mark has not risen: {early:?}");
+        assert!(early.is_err(), "fetch should wait for the follower's high watermark: {early:?}");
+
         cluster.heal();
-        let (mark, full, _) = timeout(BOUND, &mut waiting).await.expect("long before its time is up");
+        let (mark, full, _) = timeout(BOUND, &mut waiting).await.expect("fetch should complete before its deadline");
         assert!(mark == 2 && full, "{mark}, {full}");
         drop(waiting);
 
         // With the network healed, the follower learns of a commit within `commit_hold` plus one network hop.
         let mut waiting = Box::pin(fetch(2, WAIT));
-        assert!(timeout(Duration::from_secs(5), &mut waiting).await.is_err(), "there is nothing for it");
+        assert!(timeout(Duration::from_secs(5), &mut waiting).await.is_err(), "fetch should wait for new records");
         assert_eq!(send().await, Some(2));
         let acknowledged = Instant::now();
-        let (mark, full, at) = timeout(BOUND, &mut waiting).await.expect("long before its time is up");
+        let (mark, full, at) = timeout(BOUND, &mut waiting).await.expect("fetch should complete before its deadline");
         let late = at.saturating_duration_since(acknowledged);
         assert!(mark == 3 && full && late < Duration::from_millis(50), "{mark}, {full}, {late:?} later");
         drop(waiting);

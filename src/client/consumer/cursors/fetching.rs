@@ -1,9 +1,7 @@
 //! Incoming side of a consumer's cursors (its read state in each partition): decides which offsets to look up and which
-//! records to fetch, and applies the answers.
+//! records to fetch, and applies the responses.
 //!
-//! A cursor's version changes with each seek, pause or revocation; answers that name an older version are ignored. "The
-//! program" is the application that uses the consumer. A push subscription delivers within a credit: the records and
-//! bytes that it was allowed to send.
+//! A cursor's version changes with each seek, pause or revocation; responses for an older version are ignored.
 
 use super::{Chunk, Cursor, Cursors, Notice, OutOfRange, Stand, Want, free};
 use crate::{
@@ -17,10 +15,10 @@ use highwater_util::Bug;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which a leader may fail to read its log before the program gets an error. The leader may be repairing the
-/// log from another replica, which takes some seconds for a segment.
+/// Time for which a leader may fail to read its log before the application gets an error. The leader may be repairing
+/// the log from another replica, which takes some seconds for a segment.
 const UNREADABLE_MAX: Duration = Duration::from_secs(10);
-/// Longest time between two refusals for an unreadable log for them to count as the same, continuing failure.
+/// Longest time between two rejections for an unreadable log for them to count as the same, continuing failure.
 const UNREADABLE_GAP: Duration = Duration::from_secs(2);
 
 impl Cursors {
@@ -30,16 +28,19 @@ impl Cursors {
         self.due(now, |cursor| cursor.stand == Stand::Known && !cursor.paused && cursor.leaving.is_none())
     }
 
-    /// Returns the partitions whose offset is to be looked up now, and the earliest time at which a postponed look-up
+    /// Returns the partitions whose offset is to be looked up now, and the earliest time at which a postponed lookup
     /// is due.
     pub(in crate::client::consumer) fn sought(&self, now: Instant) -> (Vec<(Want, Position)>, Option<Instant>) {
         let open = |stand| matches!(stand, Stand::Sought(_) | Stand::Unsure(_) | Stand::Doubted);
         let (wants, later) = self.due(now, |cursor| open(cursor.stand) && cursor.leaving.is_none());
+
         let position = |want: &Want| match self.all[&want.partition].stand {
             Stand::Sought(position) => position,
             Stand::Unsure(_) => Position::Latest,
             Stand::Doubted => Position::Offset(want.offset),
-            Stand::Found(_) | Stand::Known | Stand::Failed => unreachable!("it was filtered"),
+            Stand::Found(_) | Stand::Known | Stand::Failed => {
+                unreachable!("only cursors that need a lookup were selected")
+            }
         };
         (wants.into_iter().map(|want| (want, position(&want))).collect(), later)
     }
@@ -66,6 +67,7 @@ impl Cursors {
     pub(in crate::client::consumer) fn resolved(&mut self, partition: TopicPartition, version: u64, offset: u64) {
         let Some(cursor) = self.current(partition, version) else { return };
         cursor.offline = false;
+
         let offset = match cursor.stand {
             Stand::Unsure(then) => {
                 cursor.redelivered_below = cursor.redelivered_below.max(offset);
@@ -80,6 +82,7 @@ impl Cursors {
             Stand::Sought(_) => offset,
             Stand::Found(_) | Stand::Known | Stand::Failed => return,
         };
+
         if cursor.granted.is_some() && cursor.committed.is_none() {
             cursor.stand = Stand::Found(offset);
         } else {
@@ -104,7 +107,7 @@ impl Cursors {
     }
 
     /// Marks a partition as offline and postpones its requests until `until`. Returns the topic's name, for an error to
-    /// the program, unless the partition was marked already.
+    /// the application, unless the partition was marked already.
     pub(in crate::client::consumer) fn offline(
         &mut self,
         partition: TopicPartition,
@@ -117,7 +120,8 @@ impl Cursors {
     }
 
     /// Postpones a partition whose leader cannot read its log, as the leader may repair the log from another replica.
-    /// Returns the topic's name, once, for an error to the program when the failure has lasted for `UNREADABLE_MAX`.
+    /// Returns the topic's name, once, for an error to the application when the failure has lasted for
+    /// `UNREADABLE_MAX`.
     pub(in crate::client::consumer) fn unreadable(
         &mut self,
         partition: TopicPartition,
@@ -128,6 +132,7 @@ impl Cursors {
         let cursor = self.current(partition, version)?;
         let since = cursor.unreadable.filter(|(_, last)| now - *last < UNREADABLE_GAP).map_or(now, |(since, _)| since);
         cursor.unreadable = Some((since, now));
+
         match now - since < UNREADABLE_MAX {
             true => {
                 cursor.not_before = Some(now + pause);
@@ -137,16 +142,16 @@ impl Cursors {
         }
     }
 
-    /// Stops fetching a partition until the program seeks. Returns the topic's name, for an error to the program,
-    /// unless the partition was stopped already.
+    /// Stops fetching a partition until the application seeks. Returns the topic's name, for an error to the
+    /// application, unless the partition was stopped already.
     pub(in crate::client::consumer) fn fail(&mut self, partition: TopicPartition, version: u64) -> Option<TopicName> {
         let cursor = self.current(partition, version).filter(|cursor| cursor.stand != Stand::Failed)?;
         cursor.stand = Stand::Failed;
         Some(cursor.topic.clone())
     }
 
-    /// Handles a leader whose log does not reach the wanted offset yet: the offset is verified by a look-up from
-    /// `again_at` on. Buffered records are delivered first.
+    /// Handles a leader whose log does not reach the requested offset yet: the offset is verified by a lookup from
+    /// `retry_at` on. Buffered records are delivered first.
     pub(in crate::client::consumer) fn doubt(&mut self, want: Want, again_at: Instant) {
         let Some(cursor) = self.current(want.partition, want.version) else { return };
         cursor.not_before = Some(again_at);
@@ -156,7 +161,7 @@ impl Cursors {
     }
 
     /// Applies the `OutOfRange` policy to a position that is not in the log; `nearest` is the closest valid offset.
-    /// While earlier records are still buffered, only postpones the next fetch until `again_at`.
+    /// While earlier records are still buffered, only postpones the next fetch until `retry_at`.
     pub(in crate::client::consumer) fn out_of_range(
         &mut self,
         want: Want,
@@ -172,7 +177,10 @@ impl Cursors {
             cursor.not_before = Some(again_at);
             return Ok(None);
         }
-        let (topic, partition, offset) = (cursor.topic.clone(), want.partition.partition, want.offset);
+
+        let topic = cursor.topic.clone();
+        let partition = want.partition.partition;
+        let offset = want.offset;
         let is_removed = offset < nearest;
         match policy {
             // The offset is known, so the log start is not looked up: if more is removed meanwhile, that is noticed
@@ -188,8 +196,8 @@ impl Cursors {
         Ok(is_removed.then_some(Notice::Removed { topic, partition, offsets: offset..nearest }))
     }
 
-    /// Buffers the fetched records of a partition. If a push subscription delivered them, `source` is its id and `take`
-    /// is the number of records, from the wanted offset on, that its credit covers; later records are ignored.
+    /// Buffers the fetched records of a partition. For pushed records, `credited_records` is the number of records,
+    /// from the requested offset on, that the subscription's credit covers; later records are ignored.
     pub(in crate::client::consumer) fn fetched(
         &mut self,
         want: Want,
@@ -203,19 +211,20 @@ impl Cursors {
             free(&mut self.freed, source, credit);
             return Ok(());
         };
+
         cursor.high_watermark = cursor.high_watermark.max(said.high_watermark);
         cursor.not_before = None;
         cursor.offline = false;
-        // An answer may begin before `fetch_from`, when a new leader was asked before the old one's answers had
-        // arrived. Its later part is still new.
-        let continues = match Bug::OverlapDropped.is_injected() {
-            false => want.offset <= cursor.fetch_from,
-            true => want.offset == cursor.fetch_from,
-        };
+
+        // A response may start before `fetch_from`, when a request went to a new leader before the old leader's
+        // responses had arrived. Its later part is still new.
+        let continues = want.offset <= cursor.fetch_from;
+        let continues = continues && !(Bug::OverlapDropped.is_injected() && want.offset < cursor.fetch_from);
         if !continues || cursor.leaving.is_some() {
             free(&mut self.freed, source, credit);
             return Ok(());
         }
+
         let end_max = take.map_or(u64::MAX, |records| want.offset.saturating_add(records.into()));
         let mut credit = credit;
         for batch in split(body) {
@@ -233,15 +242,18 @@ impl Cursors {
                     return Err(error);
                 }
             };
+
             let header = batch.header();
             let base = header.base_offset.max(0).unsigned_abs();
             let offset_end = (base + u64::from(header.last_offset_delta.max(0).unsigned_abs()) + 1).min(end_max);
             if offset_end <= cursor.fetch_from {
                 continue;
             }
+
             let records_held = u32::try_from(offset_end - cursor.fetch_from.max(base)).unwrap_or(u32::MAX);
             let held = (records_held.min(credit.0), batch.bytes_len().min(credit.1));
             credit = (credit.0 - held.0, credit.1 - held.1);
+
             if cursor.chunks.is_empty() {
                 self.ready.push_back(want.partition);
             }
@@ -256,13 +268,14 @@ impl Cursors {
                 credit: if take.is_some() { held } else { (0, 0) },
             });
         }
+
         if take.is_some() {
             free(&mut self.freed, source, credit);
         }
         Ok(())
     }
 
-    /// Bytes of fetched records that are not delivered to the program yet.
+    /// Bytes of fetched records that are not delivered to the application yet.
     pub(in crate::client::consumer) fn buffered(&self) -> usize {
         self.buffered
     }

@@ -30,6 +30,7 @@ impl Cursors {
         if cursor.paused || cursor.leaving.is_some() || cursor.chunks.is_empty() {
             return None;
         }
+
         self.unsettled.push(partition);
         while given.len() < max {
             let chunk = cursor.chunks.front_mut()?;
@@ -41,6 +42,7 @@ impl Cursors {
                         chunk.credit.0 -= 1;
                         free(&mut self.given, chunk.source, (1, 0));
                     }
+
                     cursor.position = record.offset + 1;
                     cursor.leader_epoch = chunk.leader_epoch;
                     let redelivered = record.offset < cursor.redelivered_below;
@@ -89,6 +91,7 @@ impl Cursors {
         for (source, credit) in std::mem::take(&mut self.given) {
             free(&mut self.freed, source, credit);
         }
+
         let mut leaves = false;
         for partition in self.unsettled.drain(..) {
             if let Some(cursor) = self.all.get_mut(&partition) {

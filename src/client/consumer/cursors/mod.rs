@@ -1,22 +1,21 @@
 //! Cursors of a consumer: its position in each partition, and the records that were fetched ahead. A state machine
 //! without I/O or tasks.
 //!
-//! "The program" is the application that uses the consumer; a record is "given" when it is delivered to the program. A
-//! chunk is one buffered record batch. A subscription is a stream on which a node pushes records within a credit, the
-//! number of records and bytes that it may send.
+//! A subscription is a stream on which a node pushes records within a credit, the number of records and bytes that it
+//! may send.
 //!
 //! ```text
 //!  committed ≤ processed ≤ position ≤ fetch_from ≤ (high watermark)
-//!              └ given, maybe not done ┘└ buffered ┘
+//!                  └ delivered ┘└ buffered ┘
 //! ```
-//! `fetching` buffers incoming records, `giving` delivers them to the program, and `sharing` handles a group's
-//! assignments and commits.
+//! `fetching` buffers incoming records, `delivery` delivers them to the application, and `assignment` handles a
+//! consumer group's assignments and commits.
 //!
 //! **Invariants**
-//! - records of a partition are delivered in order, without a gap, from its position on; an answer is used only if it
+//! - records of a partition are delivered in order, without a gap, from its position on; a response is used only if it
 //!   belongs to the cursor's present version and begins at or before `fetch_from`, and only its records from
 //!   `fetch_from` on;
-//! - a cursor gets a new version with each seek, pause, revocation and loss of its partition: answers to requests of
+//! - a cursor gets a new version with each seek, pause, revocation and loss of its partition: responses to requests of
 //!   older versions are ignored;
 //! - a revoked partition delivers nothing more, and stays until all its delivered records are processed;
 //! - a group's partition delivers nothing before the coordinator has stored its start offset.
@@ -38,14 +37,14 @@ use tokio::time::Instant;
 /// Policy for a position that is not in the log: below the log start, or above the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum OutOfRange {
-    /// Go on at the log start. Records that were removed unread are counted, logged, and reported to the program as a
-    /// notice ([`Notice::Removed`]).
+    /// Continue at the log start. Records that were removed unread are counted, logged, and reported to the application
+    /// as a notice ([`Notice::Removed`]).
     #[default]
     Earliest,
-    /// Go on at the high watermark.
+    /// Continue at the high watermark.
     Latest,
-    /// Fail with [`ConsumeError::OutOfRange`](crate::client::ConsumeError::OutOfRange); the partition stands still
-    /// until the program seeks.
+    /// Fail with [`ConsumeError::OutOfRange`](crate::client::ConsumeError::OutOfRange); the partition is stopped
+    /// until the application seeks.
     Error,
 }
 
@@ -63,9 +62,9 @@ pub(super) struct Want {
 /// Choice of the records that a commit covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Upto {
-    /// Commit the records that the program has processed.
+    /// Commit the records that the application has processed.
     Done,
-    /// Commit all records that were delivered to the program.
+    /// Commit all records that were delivered to the application.
     Given,
 }
 
@@ -80,12 +79,13 @@ struct Cursor {
     processed: u64,
     committed: Option<u64>,
     paused: bool,
+    /// Time at which the consumer group revoked the partition, if it did.
     leaving: Option<Instant>,
     not_before: Option<Instant>,
-    /// Whether the program was told that the partition is offline or unreadable, and no leader has served the partition
-    /// since.
+    /// Whether the application was notified that the partition is offline or unreadable, and no leader has served the
+    /// partition since.
     offline: bool,
-    /// Times of the first and the latest refusal in the current series of refusals by a leader that cannot read its
+    /// Times of the first and the latest rejection in the current series of rejections by a leader that cannot read its
     /// log.
     unreadable: Option<(Instant, Instant)>,
     chunks: VecDeque<Chunk>,
@@ -95,7 +95,7 @@ struct Cursor {
     attempts: u32,
     /// Generation in which the group assigned the partition; absent outside of a group.
     granted: Option<Generation>,
-    /// Whether the program chose the position by a seek, which overrides the group's start offset.
+    /// Whether the application chose the position by a seek, which overrides the group's start offset.
     chosen: bool,
 }
 
@@ -110,10 +110,10 @@ enum Stand {
     /// that it has stored.
     Found(u64),
     Known,
-    /// The position is known, but lies above a leader's high watermark. An offset look-up, which the leader answers
+    /// The position is known, but lies above a leader's high watermark. An offset lookup, which the leader serves
     /// only after confirming its leadership, has to verify the position.
     Doubted,
-    /// The partition stands still until the program seeks.
+    /// The partition is stopped until the application seeks.
     Failed,
 }
 
@@ -144,8 +144,11 @@ impl Cursor {
     }
 
     fn stand_at(&mut self, offset: u64) {
-        (self.stand, self.stood) = (Stand::Known, true);
-        (self.fetch_from, self.position, self.processed) = (offset, offset, offset);
+        self.stand = Stand::Known;
+        self.stood = true;
+        self.fetch_from = offset;
+        self.position = offset;
+        self.processed = offset;
     }
 
     /// Whether the cursor's position is resolved to an offset, and its partition has not failed.
@@ -176,9 +179,9 @@ struct Chunk {
     leader_epoch: u64,
     offset_end: u64,
     bytes: usize,
-    /// Id of the subscription that delivered the chunk; `credit` is the (records, bytes) of its credit that the chunk
-    /// still holds.
+    /// Id of the subscription that delivered the batch.
     source: u64,
+    /// Credit that the batch still holds, as (records, bytes).
     credit: (u32, u32),
 }
 
@@ -187,12 +190,12 @@ pub(super) struct Cursors {
     buffered: usize,
     /// Partitions that may have buffered records, in the order in which they get to deliver them.
     ready: VecDeque<TopicPartition>,
-    /// Partitions that have delivered records to the program since the last [`settle`](Self::settle).
+    /// Partitions that have delivered records to the application since the last [`Self::mark_processed`].
     unsettled: Vec<TopicPartition>,
     next_version: u64,
     policy: OutOfRange,
     freed: Freed,
-    /// Credit held by records delivered to the program; freed when they are processed.
+    /// Credit held by records delivered to the application; freed when they are processed.
     given: Freed,
     /// Offset up to which records were delivered, for each partition that this consumer has stopped consuming.
     given_before: BTreeMap<TopicPartition, u64>,
@@ -218,7 +221,7 @@ impl Cursors {
         self.next_version
     }
 
-    /// Begins to consume a partition.
+    /// Starts consuming a partition.
     pub(super) fn add(&mut self, partition: TopicPartition, topic: TopicName, from: Position) {
         self.remove(partition);
         let version = self.version();
@@ -226,7 +229,8 @@ impl Cursors {
     }
 
     fn begin(&mut self, partition: TopicPartition, cursor: Cursor) {
-        let (version, stand) = (cursor.version, cursor.stand);
+        let version = cursor.version;
+        let stand = cursor.stand;
         self.all.insert(partition, cursor);
         if let Stand::Sought(Position::Offset(offset)) = stand {
             self.resolved(partition, version, offset);
@@ -246,13 +250,15 @@ impl Cursors {
     pub(super) fn lose(&mut self, partition: TopicPartition) -> Option<Notice> {
         let uncommitted = self.all.get(&partition).and_then(|cursor| {
             let offsets = cursor.committed?..cursor.position;
-            let (topic, partition) = (cursor.topic.clone(), partition.partition);
+            let topic = cursor.topic.clone();
+            let partition = partition.partition;
             (cursor.is_committable() && !offsets.is_empty()).then_some(Notice::Uncommitted {
                 topic,
                 partition,
                 offsets,
             })
         });
+
         self.remove(partition);
         uncommitted
     }
@@ -261,7 +267,7 @@ impl Cursors {
         self.partitions().into_iter().filter_map(|partition| self.lose(partition)).collect()
     }
 
-    /// Whether the program has work: delivered records that are not processed yet, or buffered ones.
+    /// Whether the application has work: delivered records that are not processed yet, or buffered ones.
     pub(super) fn is_awaited(&self) -> bool {
         self.buffered > 0 || !self.unsettled.is_empty()
     }
@@ -294,8 +300,8 @@ impl Cursors {
         cursor.fetch_from = cursor.position;
     }
 
-    /// Drops a partition's buffered records and gives its cursor a new version, so that answers to earlier requests are
-    /// ignored.
+    /// Drops a partition's buffered records and gives its cursor a new version, so that responses to earlier requests
+    /// are ignored.
     fn renew(&mut self, partition: TopicPartition) {
         self.drop_buffer(partition);
         let version = self.version();
@@ -304,7 +310,7 @@ impl Cursors {
         }
     }
 
-    /// Drops the buffered records of all partitions, and ignores answers that are under way: all those records are
+    /// Drops the buffered records of all partitions, and ignores responses that are in flight: all those records are
     /// fetched again.
     pub(super) fn fetch_again(&mut self) {
         for partition in self.partitions() {
@@ -328,9 +334,12 @@ impl Cursors {
             // After a seek backwards, the records up to the old position are redeliveries.
             cursor.redelivered_below = cursor.redelivered_below.max(cursor.position);
         }
-        (cursor.chosen, cursor.stood) = (true, false);
+
+        cursor.chosen = true;
+        cursor.stood = false;
         cursor.stand = if let Stand::Unsure(_) = cursor.stand { Stand::Unsure(to) } else { Stand::Sought(to) };
         cursor.not_before = None;
+
         let version = cursor.version;
         if let (Stand::Sought(_), Position::Offset(offset)) = (cursor.stand, to) {
             self.resolved(partition, version, offset);
@@ -342,7 +351,7 @@ impl Cursors {
         self.all.get(&partition).filter(|cursor| cursor.stands()).map(|cursor| cursor.position)
     }
 
-    /// Returns the largest high watermark that answers have reported for the partition.
+    /// Returns the largest high watermark that responses have reported for the partition.
     pub(super) fn high_watermark(&self, partition: TopicPartition) -> Option<u64> {
         self.all.get(&partition).map(|cursor| cursor.high_watermark)
     }

@@ -1,7 +1,5 @@
 //! Group side of a consumer's cursors (its read state in each partition): assignments, start offsets, and reports to
 //! the group's coordinator.
-//!
-//! "The program" is the application that uses the consumer.
 
 use super::{Cursor, Cursors, Notice, Stand, Upto};
 use crate::{
@@ -14,7 +12,7 @@ use tokio::time::Instant;
 /// Start position for partitions without a committed offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::client::consumer) enum Begin {
-    /// Start position that this member's program set in the consumer's builder.
+    /// Start position that this member's application set in the consumer's builder.
     Asked(Position),
     /// Default start position of the group, fixed when the group was created.
     Groups(Position),
@@ -30,7 +28,7 @@ impl Begin {
 
 impl Cursors {
     /// Applies an assignment from the coordinator: starts new partitions, revokes those that are no longer assigned,
-    /// and leaves the others unchanged. Returns notices for the program.
+    /// and leaves the others unchanged. Returns notices for the application.
     pub(in crate::client::consumer) fn assign(
         &mut self,
         assigned: &[AssignedPartition],
@@ -39,10 +37,11 @@ impl Cursors {
     ) -> Vec<Notice> {
         let mut notices = Vec::new();
         let said: BTreeMap<_, _> = assigned.iter().map(|a| (of(a), a)).collect();
+
         for partition in self.partitions() {
             let Some(cursor) = self.all.get(&partition) else { continue };
             let stays = match said.get(&partition) {
-                // The partition was assigned anew, so other members may have had it in between.
+                // The partition was reassigned, so other members may have had it in between.
                 Some(assigned) if cursor.granted != Some(assigned.granted) => {
                     notices.extend(self.lose(partition));
                     continue;
@@ -50,6 +49,7 @@ impl Cursors {
                 Some(_) => true,
                 None => false,
             };
+
             if stays == cursor.leaving.is_some() {
                 self.renew(partition);
                 if let Some(cursor) = self.all.get_mut(&partition) {
@@ -57,12 +57,14 @@ impl Cursors {
                 }
             }
         }
+
         for assigned in assigned {
             if !self.all.contains_key(&of(assigned)) {
                 if let (Begin::Asked(_), Some(committed), None) =
                     (start, assigned.committed, self.given_before.get(&of(assigned)))
                 {
-                    let (topic, partition) = (assigned.name.clone(), assigned.partition);
+                    let topic = assigned.name.clone();
+                    let partition = assigned.partition;
                     notices.push(Notice::StartIgnored { topic, partition, committed });
                 }
                 self.add_assigned(assigned, start.position());
@@ -71,11 +73,12 @@ impl Cursors {
         notices
     }
 
-    /// Begins to consume a partition that the group assigned.
+    /// Starts consuming a partition that the group assigned.
     fn add_assigned(&mut self, assigned: &AssignedPartition, start: Position) {
         let partition = of(assigned);
         let from = assigned.committed.map_or(start, Position::Offset);
         let before = self.given_before.get(&partition).copied().unwrap_or(0);
+
         let version = self.version();
         let mut cursor = Cursor::new(assigned.name.clone(), version, from);
         cursor.committed = assigned.committed;
@@ -87,10 +90,11 @@ impl Cursors {
         } else {
             cursor.redelivered_below = assigned.delivered.max(before);
         }
+
         self.begin(partition, cursor);
     }
 
-    // ---- where partitions start
+    // ---- Start offsets
 
     /// Returns the start offsets that were looked up and still have to be sent to the coordinator.
     pub(in crate::client::consumer) fn starts(&self) -> Vec<StartOffset> {
@@ -103,7 +107,7 @@ impl Cursors {
         found.collect()
     }
 
-    /// Applies the start offset that the coordinator confirmed; a position that the program chose by a seek stays.
+    /// Applies the start offset that the coordinator confirmed; a position that the application chose by a seek stays.
     pub(in crate::client::consumer) fn started(&mut self, start: &StartOffset) {
         let partition = TopicPartition { topic: start.topic, partition: start.partition };
         let Some(cursor) = self.all.get_mut(&partition) else { return };
@@ -113,7 +117,7 @@ impl Cursors {
         }
     }
 
-    // ---- what the coordinator is told
+    // ---- Commits and heartbeats
 
     /// Returns the offsets to commit: the processed or the delivered position of each partition, where it differs from
     /// the committed one.
@@ -142,8 +146,8 @@ impl Cursors {
         }
     }
 
-    /// Whether any of these partitions has delivered records that no commit covers: the coordinator must be told of
-    /// them before the next owner begins.
+    /// Whether any of these partitions has delivered records that no commit covers: the coordinator must be notified of
+    /// them before the next owner starts.
     pub(in crate::client::consumer) fn is_untold(&self, among: impl Fn(&TopicPartition) -> bool) -> bool {
         let open = |cursor: &Cursor| cursor.given() > Some(cursor.committed.unwrap_or(0));
         self.all.iter().any(|(partition, cursor)| among(partition) && open(cursor))
@@ -160,10 +164,10 @@ impl Cursors {
         self.all.iter().map(owned).collect()
     }
 
-    // ---- leaving
+    // ---- Revocation
 
     /// Returns the revoked partitions that can be released: those whose delivered records are all processed, and those
-    /// that were revoked at the time `leaving_since_max` or earlier.
+    /// that were revoked at or before `revoked_cutoff`.
     pub(in crate::client::consumer) fn releasable(&self, leaving_since_max: Option<Instant>) -> Vec<TopicPartition> {
         let late = |since: Instant| leaving_since_max.is_some_and(|max| since <= max);
         let may =
@@ -171,7 +175,7 @@ impl Cursors {
         self.all.iter().filter(|(_, cursor)| may(cursor)).map(|(partition, _)| *partition).collect()
     }
 
-    /// Whether a revoked partition is waiting for the program to finish its records.
+    /// Whether a revoked partition is waiting for the application to finish its records.
     pub(in crate::client::consumer) fn is_leaving(&self) -> bool {
         self.all.values().any(|cursor| cursor.leaving.is_some())
     }

@@ -15,14 +15,13 @@ use crate::{
 };
 use std::time::Duration;
 
-/// Longest time that listing groups waits for coordinators to elect a leader, and the pause between two checks.
+/// Longest time that listing consumer groups waits for coordinators to elect a leader, and the interval between checks.
 const COORDINATORS_WAIT: Duration = Duration::from_secs(3);
 const COORDINATORS_AGAIN: Duration = Duration::from_millis(100);
 /// Longest wait for the controller to raise the cluster's feature level, which decides what kinds of log entry may be
 /// written.
 const RAISE_WAIT: Duration = Duration::from_secs(2);
-/// Separator between a member's id and the digest of its owner's certificate name; `OWNER_BYTES` is the length of that
-/// digest.
+/// Separator between a member's id and the digest of its owner's certificate name, and the length of that digest.
 const OWNER_MARK: &str = ".of-";
 const OWNER_BYTES: usize = 12;
 
@@ -53,16 +52,18 @@ impl Broker {
         join
     }
 
-    /// Returns a refusal if the group's name is that of a work queue of one of the join's topics. As an ordinary
+    /// Returns an error if the group's name is that of a work queue of one of the join's topics. As an ordinary
     /// consumer, the member would read all records and take none out of the queue.
     pub(super) fn is_queue(&self, join: &api::Join) -> Option<Refused> {
         let has_queue = |topic: &&TopicName| {
             self.topic_named(topic.as_str()).is_some_and(|topic| self.has_queue(topic, &join.group))
         };
-        let (topic, group) = (join.topics.iter().find(has_queue)?, &join.group);
+        let topic = join.topics.iter().find(has_queue)?;
+        let group = &join.group;
+
         let said = format!(
-            "{group} is a work queue of topic {topic}; take its records with `highwater work {topic} -g {group} -- COMMAND`, or read \
-             the topic as another group"
+            "{group} is a work queue of topic {topic}; consume it with `highwater work {topic} -g {group} -- COMMAND`, \
+             or read the topic with a different consumer group"
         );
         Some(Refused::new(Code::Unsupported, said))
     }
@@ -89,7 +90,7 @@ impl Broker {
 
     /// Raises the cluster to the feature level of [`limits::KAFKA_COMMANDS_SINCE`], which permits the log entries that
     /// only Kafka's clients need. A raise needs a report from every node, so ordinary requests call this too and ignore
-    /// a refusal: the level is then raised before a node goes down.
+    /// any error: the level is then raised before a node goes down.
     pub async fn enable_kafka_commands(&self) -> Result<(), Refused> {
         self.controller.require_level(limits::KAFKA_COMMANDS_SINCE, RAISE_WAIT).await
     }
@@ -113,19 +114,22 @@ impl Broker {
         let until = clock::now() + COORDINATORS_WAIT;
         let is_elsewhere =
             |leader: Option<NodeId>| leader.is_some_and(|node| node != self.node() && self.is_alive(node));
+
         loop {
             let Listed { groups, elsewhere } = self.groups.list().await;
             let lost = elsewhere.iter().filter(|(_, leader)| !is_elsewhere(*leader));
             let missing: Vec<u64> = lost.map(|(coordinator, _)| coordinator.0).collect();
+
             let is_over = clock::now() >= until;
             if missing.is_empty() || (is_over && !groups.is_empty()) {
                 return Ok(api::GroupList { groups, missing });
             }
             if is_over {
                 let lost = missing.len();
-                let said = format!("{lost} coordinators of consumer groups have no leader that answers: try again");
+                let said = format!("{lost} consumer group coordinators have no reachable leader: try again");
                 return Err(Refused::new(Code::NotReady, said));
             }
+
             tokio::time::sleep(COORDINATORS_AGAIN).await;
         }
     }

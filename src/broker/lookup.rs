@@ -1,4 +1,4 @@
-//! Look-ups for gateways: topics by name, watermarks of partitions that this node leads, addresses for Kafka's clients,
+//! Lookups for gateways: topics by name, watermarks of partitions that this node leads, addresses for Kafka clients,
 //! and defaults from the node's config.
 
 use super::Broker;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 impl Broker {
     /// Waits until this node knows its cluster's topics.
     pub async fn informed(&self) {
-        // The wait fails only when the node ends.
+        // The wait fails only when the node stops.
         let _ = self.controller.changed().wait_for(|version| *version > 0).await;
     }
 
@@ -36,7 +36,7 @@ impl Broker {
             Role::Leader if marks.ready => Ok(marks),
             Role::Leader => Err(self.or_offline(
                 partition,
-                Refused::new(Code::NotReady, "this leader was just elected, or hears no majority: try again"),
+                Refused::new(Code::NotReady, "partition leader is newly elected or cannot reach a quorum: try again"),
             )),
             Role::Follower | Role::Gone => Err(self.elsewhere(partition)),
         }
@@ -57,7 +57,9 @@ impl Broker {
         if is_in_rack(self.node()) {
             return None;
         }
-        let (metadata, health) = (self.controller.metadata(), self.controller.replica_health());
+
+        let metadata = self.controller.metadata();
+        let health = self.controller.replica_health();
         let group = metadata.group_of(partition)?;
         let is_well = |node| {
             self.is_alive(node)
@@ -65,6 +67,7 @@ impl Broker {
                 && !health.is_full(node)
                 && !health.of(node).contains_key(&group)
         };
+
         let voters =
             metadata.placement_of(partition)?.replicas.iter().filter(|replica| replica.state == ReplicaState::Voter);
         voters.map(|replica| replica.node).find(|node| is_in_rack(*node) && is_well(*node))

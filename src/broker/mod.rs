@@ -1,5 +1,5 @@
-//! Requests that a node answers for clients, whatever their protocol: produce and offsets; topics, groups, work queues
-//! and the state of the cluster.
+//! Requests that a node serves for clients, whatever their protocol: produce and offsets; topics, consumer groups, work
+//! queues and the state of the cluster.
 //!
 //! [`Broker`] is a handle that all gateways share. A gateway translates its protocol to `api`, and back. Fetches wait
 //! in a `session`. The controller is the Raft group that keeps the cluster's metadata.
@@ -59,9 +59,9 @@ pub struct Broker {
     pub(super) partitions: Partitions,
     pub(super) controller: Controller,
     pub(super) groups: Groups,
-    /// Client for requests to other nodes; also tells which nodes are alive.
+    /// Client for requests to other nodes; also reports which nodes are alive.
     pub(super) peer_client: Arc<dyn PeerClient>,
-    /// Pool that bounds the memory held by answers.
+    /// Pool that bounds the memory held by responses.
     pub(super) responses: BytePool,
     /// Node-wide counter for unique ids: of lease owners, of waits for queue records, of consumer sessions and of
     /// waiting fetches.
@@ -133,7 +133,7 @@ impl Broker {
         node == self.node() || self.peer_client.others().contains(&node)
     }
 
-    /// Finds this node's running replica of a partition, or returns the refusal that explains why there is none.
+    /// Finds this node's running replica of a partition, or returns the error that explains why there is none.
     pub(super) fn find(&self, partition: TopicPartition) -> Result<Handle, Refused> {
         match self.partitions.find(partition) {
             Some(handle) if handle.marks().role != Role::Gone => Ok(handle),
@@ -141,42 +141,45 @@ impl Broker {
         }
     }
 
-    /// Builds the refusal that explains why this node does not serve a partition; it names the leader where that is
+    /// Builds the error that explains why this node does not serve a partition; it names the leader where that is
     /// known.
     pub(super) fn elsewhere(&self, partition: TopicPartition) -> Refused {
         let metadata = self.controller.metadata();
         if metadata.version == 0 {
-            return Refused::new(Code::NotReady, "this node does not know the cluster's topics yet: try again");
+            return Refused::new(Code::NotReady, "this node has not received the cluster metadata yet: try again");
         }
+
         let Some(topic) = metadata.topic(partition.topic) else {
-            let said = format!("there is no topic {}: it was deleted, or made a moment ago", partition.topic);
+            let said = format!("topic {} does not exist: it was deleted or only just created", partition.topic);
             return Refused::new(Code::UnknownTopic, said);
         };
         if metadata.group_of(partition).is_none() {
             let said = format!(
-                "the topic has {} partitions, from 0: there is no {}",
-                topic.partitions.len(),
-                partition.partition
+                "partition {} does not exist: the topic has {} partitions, numbered from 0",
+                partition.partition,
+                topic.partitions.len()
             );
             return Refused::new(Code::UnknownPartition, said);
         }
+
         let leader = self.controller.leader_of(partition);
         if let Some(offline) = self.offline(partition, leader.map(|(node, _)| node)) {
             return offline;
         }
+
         match leader {
             Some((leader, leader_epoch)) if leader != self.node() => Refused {
                 leader: Some(leader),
                 leader_epoch,
-                ..Refused::new(Code::NotLeader, format!("node {leader} leads the partition: ask there"))
+                ..Refused::new(Code::NotLeader, format!("the partition leader is node {leader}: retry there"))
             },
-            _ => Refused::new(Code::NotReady, "the partition is about to have a leader: try again"),
+            _ => Refused::new(Code::NotReady, "partition leader election in progress: try again"),
         }
     }
 }
 
 impl Broker {
-    /// Returns the `Offline` refusal if most of the partition's replicas are damaged: no leader can be elected, and
+    /// Returns the `Offline` error if most of the partition's replicas are damaged: no leader can be elected, and
     /// waiting does not help. Returns `None` otherwise, and also while `leader` is another node that is reachable.
     pub(super) fn offline(&self, partition: TopicPartition, leader: Option<NodeId>) -> Option<Refused> {
         if leader.is_some_and(|leader| leader != self.node() && self.is_alive(leader)) {
@@ -187,7 +190,7 @@ impl Broker {
         Some(Refused::offline(&placement.damaged(), placement.founders.len()))
     }
 
-    /// Replaces a `NotLeader` or `NoQuorum` refusal by `Offline` if most of the partition's replicas are damaged.
+    /// Replaces a `NotLeader` or `NoQuorum` error by `Offline` if most of the partition's replicas are damaged.
     pub(super) fn or_offline(&self, partition: TopicPartition, refused: Refused) -> Refused {
         match refused.code {
             Code::NotLeader | Code::NoQuorum => self.offline(partition, refused.leader).unwrap_or(refused),
@@ -197,19 +200,21 @@ impl Broker {
 }
 
 impl Broker {
-    /// Answers a control request: metadata, topics, groups, queue administration or cluster status. Dropping the future
-    /// cancels it. The caller's rights are checked, and an administrative request leaves a line in the log.
+    /// Handles a control request: metadata, topics, consumer groups, queue administration or cluster status. Dropping
+    /// the future cancels it. The caller's rights are checked, and an administrative request is logged.
     pub async fn ask(self, request: Message) -> Result<Message, Refused> {
         self.allow(&request)?;
         if Right::needed_for(request.kind()) != Some(Right::Manage) {
             return self.answer(request).await;
         }
-        let (kind, caller) = (request.kind(), self.caller.clone());
+
+        let kind = request.kind();
+        let caller = self.caller.clone();
         caller.log(&request);
         self.answer(request).await.inspect_err(|refused| caller.log_refusal(kind, refused))
     }
 
-    /// Checks that the caller may make a request; a refusal is logged.
+    /// Checks that the caller may make a request; a rejection is logged.
     pub fn allow(&self, request: &Message) -> Result<(), Refused> {
         auth::allow(&self.caller, request).inspect_err(|refused| {
             self.caller.log(request);
@@ -259,11 +264,11 @@ impl Broker {
     }
 }
 
-/// Builds the refusal of a message that is not a request, or of a second `Hello`.
+/// Builds the error for a message that is not a request, or for a second `Hello`.
 fn misplaced(message: &Message) -> Refused {
     let said = match message {
-        Message::Hello(_) => "a connection begins with one Hello: this is another one".into(),
-        other => format!("{:?} is not a request: only a broker sends it", other.kind()),
+        Message::Hello(_) => "duplicate Hello: it is allowed only once, at the start of a connection".into(),
+        other => format!("{:?} is not a request: only brokers send this message", other.kind()),
     };
     Refused::new(Code::BadRequest, said)
 }

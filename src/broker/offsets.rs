@@ -1,4 +1,4 @@
-//! Look-ups of offsets by position or timestamp.
+//! Lookups of offsets by position or timestamp.
 
 use super::Broker;
 use crate::{
@@ -11,7 +11,7 @@ use futures_util::{FutureExt, future::join_all};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Maximum offsets that one request looks up concurrently: each look-up may read from the disk, on threads that all
+/// Maximum offsets that one request looks up concurrently: each lookup may read from the disk, on threads that all
 /// requests share.
 const LOOK_UPS_AT_ONCE: usize = 16;
 
@@ -52,16 +52,19 @@ impl Broker {
                 false => Err(Refused::new(
                     Code::BadRequest,
                     format!(
-                        "one request asks for {} offsets at most: ask for this one in another",
+                        "too many partitions in one request (maximum {}): list this offset in a separate request",
                         limits::PARTITIONS_PER_SESSION_MAX
                     ),
                 )),
             };
-            let (broker, readers) = (self.clone(), readers.clone());
+
+            let broker = self.clone();
+            let readers = readers.clone();
             async move {
                 let handle = handle?;
                 let shown = handle.barrier().await;
                 shown.map_err(|unavailable| broker.or_offline(partition, unavailable.refused()))?;
+
                 let _turn = readers.acquire().await;
                 Ok(match handle.offset_at(query.at).await {
                     Ok(found) => {
@@ -82,6 +85,7 @@ impl Broker {
                 found.unwrap_or_else(|refused| api::OffsetAnswer { refused: Some(refused), ..Default::default() })
             })
         });
+
         let all = join_all(queries.collect::<Vec<_>>());
         async move { api::ListedOffsets { partitions: all.await } }
     }

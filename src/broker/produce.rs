@@ -1,4 +1,4 @@
-//! Produce requests: checks batches, hands them to the partition's leader, and waits for the acknowledgement. Batches
+//! Produce requests: checks batches, submits them to the partition's leader, and waits for the acknowledgement. Batches
 //! pass through no intermediate actor.
 
 use super::Broker;
@@ -33,7 +33,7 @@ struct Load {
 
 impl Load {
     fn of(batches: &[Batch]) -> Self {
-        let sum = |of: fn(&Batch) -> u64| batches.iter().map(of).sum();
+        let sum = |measure: fn(&Batch) -> u64| batches.iter().map(measure).sum();
         Self {
             begun: clock::now(),
             batches: batches.len() as u64,
@@ -45,7 +45,7 @@ impl Load {
     fn count(&self, metrics: &Metrics, produced: &Result<api::Produced, Refused>) {
         metrics.produce_seconds.observe(self.begun.elapsed().as_secs_f64());
         match produced {
-            // No records were added, or nobody is told whether they were.
+            // No records were added, or the outcome is unknown because no acknowledgement was requested.
             Ok(produced) if produced.duplicate || produced.level == AckLevel::None => {}
             Ok(_) => {
                 metrics.produce_batches.inc_by(self.batches);
@@ -60,8 +60,8 @@ impl Load {
 }
 
 impl Broker {
-    /// Hands batches to the partition's leader before returning, so that calls keep their order. The future resolves to
-    /// the answer; `permit`, which reserves the batches' memory, is held until then.
+    /// Submits batches to the partition's leader before returning, so that calls keep their order. The future resolves
+    /// to the response; `permit`, which reserves the batches' memory, is held until then.
     pub fn produce(
         &self,
         produce: &api::Produce,
@@ -92,7 +92,9 @@ impl Broker {
             Ok(()) => self.hand_over(produce, batches, permit),
             Err(refused) => std::future::ready(Err(refused)).boxed(),
         };
-        let (broker, partition) = (self.clone(), TopicPartition { topic: produce.topic, partition: produce.partition });
+
+        let broker = self.clone();
+        let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
         async move {
             let produced = produced.await.map_err(|refused| broker.or_offline(partition, refused));
             load.count(&broker.metrics, &produced);
@@ -119,8 +121,8 @@ impl Broker {
         if let Ok(handle) = checked.and_then(|()| self.find(partition)) {
             handle.propose(machine::resume(stamped[0].bytes().clone()));
         }
-        // The ordinary produce that follows is a duplicate, so it is answered with the batch's offset, or else with the
-        // refusal.
+
+        // The ordinary produce that follows is a duplicate, so it returns the batch's offset, or else the error.
         self.produce_at(produce, vec![batch], permit, log_append_time)
     }
 
@@ -149,25 +151,26 @@ impl Broker {
         }
     }
 
-    /// Counts, in the metrics, a produce that was refused before it reached its partition.
+    /// Counts, in the metrics, a produce that was rejected before it reached its partition.
     pub fn produce_refused(&self, refused: &Refused) {
         self.metrics.produce_refused.get_or_create(&Reason { reason: refused.code.name() }).inc();
     }
 
-    /// Refuses a record's timestamp that is further ahead of this node's clock than the topic allows. Such a timestamp
+    /// Rejects a record's timestamp that is further ahead of this node's clock than the topic allows. Such a timestamp
     /// comes from a wrong clock, and would make retention keep the record for too long.
     pub fn check_timestamp(&self, topic: TopicId, timestamp: i64) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
         let most = metadata.topic(topic).and_then(|topic| topic.settings.timestamp_after_max_ms());
         let ahead = u64::try_from(timestamp).unwrap_or(0).saturating_sub(self.env.now_ms());
+
         match most.filter(|most| ahead > *most) {
             None => Ok(()),
             Some(most) => Err(Refused::new(
                 Code::BadBatch,
                 format!(
-                    "a record's timestamp is {ahead} ms ahead of this broker's clock, over the topic's \
-                     message.timestamp.after.max.ms of {most}; set the producer's clock, send milliseconds since 1970, \
-                     or raise the limit (highwater topic alter)"
+                    "record timestamp is {ahead} ms ahead of the broker's clock, which exceeds the topic's \
+                     message.timestamp.after.max.ms of {most}; correct the producer's clock, use milliseconds since \
+                     the Unix epoch, or raise the limit (highwater topic alter)"
                 ),
             )),
         }
@@ -177,16 +180,18 @@ impl Broker {
     fn fits(&self, produce: &api::Produce, batches: &[Batch]) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
         let Some(topic) = metadata.topic(produce.topic) else { return Ok(()) };
+
         let newest = batches.iter().map(|batch| batch.header().max_timestamp).max();
         self.check_timestamp(produce.topic, newest.unwrap_or(-1))?;
         self.check_schedule(produce.topic, batches)?;
+
         let most = topic.settings.batch_bytes_max() as usize;
         match batches.iter().map(|batch| batch.bytes().len()).max() {
             Some(len) if len > most => Err(Refused::new(
                 Code::BatchTooLarge,
                 format!(
-                    "a batch of {len} bytes is over the topic's max.batch.bytes of {most}; \
-                     send smaller batches, or raise it (highwater topic alter)"
+                    "batch of {len} bytes exceeds the topic's max.batch.bytes of {most}; \
+                     send smaller batches, or raise the limit (highwater topic alter)"
                 ),
             )),
             _ => Ok(()),
@@ -204,13 +209,15 @@ impl Broker {
             Ok(handle) => handle,
             Err(refused) => return std::future::ready(Err(refused)).boxed(),
         };
+
         if handle.unsettled().is_none() {
-            // Queues are attached ahead of a partition's first records, or `start=latest` would skip these.
+            // Queues are attached before a partition's first records, or `start=latest` would skip these.
             let metadata = self.controller.metadata();
             if let Some(topic) = metadata.topic(produce.topic) {
                 handle.want_queues(topic.settings.queues().map(|(_, queue)| queue), metadata.version);
             }
         }
+
         let ack = produce.ack;
         if ack == AckLevel::None {
             // The producer does not learn the outcome, so only a ready leader may accept the batches.
@@ -224,8 +231,10 @@ impl Broker {
             };
             return std::future::ready(answer).boxed();
         }
+
         let (slot, answer) = ReplySlot::channel();
         handle.produce(Produce { ack, batches, permit, slot });
+
         let wait = match produce.timeout_ms {
             0 => PRODUCE_WAIT_DEFAULT,
             ms => Duration::from_millis(ms.into()).min(PRODUCE_WAIT_MAX),
@@ -245,6 +254,7 @@ impl Broker {
                     Err(_) => {}
                 }
             };
+
             match answered {
                 Ok(Ok(produced)) => Ok(api::Produced {
                     base_offset: produced.base_offset,
@@ -258,7 +268,8 @@ impl Broker {
                 Err(_) => Err(Refused::new(
                     Code::TimedOut,
                     format!(
-                        "not acknowledged within {} ms, and it may be yet: send the same batches with the same sequence again",
+                        "timed out after {} ms, but the write may still commit: \
+                         resend the same batches with the same sequence number",
                         wait.as_millis()
                     ),
                 )),
@@ -268,7 +279,7 @@ impl Broker {
     }
 }
 
-/// Stamps batches with the log append time, if `time` is given. Refuses a batch that claims to be stamped already.
+/// Stamps batches with the log append time, if `time` is given. Rejects a batch that claims to be stamped already.
 fn stamp(batches: &mut [Batch], time: Option<i64>) -> Result<(), Refused> {
     for batch in batches {
         if batch.header().is_log_append_time() {

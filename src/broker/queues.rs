@@ -47,7 +47,7 @@ impl Leaseholder {
         partitions.insert(handle.partition(), handle.clone());
     }
 
-    /// Releases all leases of the connection, which has ended.
+    /// Releases all leases of the connection, which has closed.
     pub fn end(&self) {
         let partitions = std::mem::take(&mut *self.0.partitions.lock());
         partitions.values().for_each(|handle| handle.forsake(self.0.owner));
@@ -68,14 +68,14 @@ struct Queue {
     handle: Handle,
 }
 
-/// An answer to an [`api::Acquire`], with the record batches that go with it.
+/// A response to an [`api::Acquire`], with the record batches that go with it.
 #[derive(Default)]
 pub struct Acquired {
     /// The result for each partition.
     pub acquired: api::Acquired,
     /// Record batches that contain the leased records.
     pub body: Vec<Bytes>,
-    /// Reservation of the body's bytes in the node's memory pool for answers.
+    /// Reservation of the body's bytes in the node's memory pool for responses.
     pub permit: Option<BytePermit>,
 }
 
@@ -91,12 +91,14 @@ impl Broker {
         if handle.marks().role != Role::Leader {
             return Err(self.elsewhere(partition));
         }
+
         let metadata = self.controller.metadata();
         let topic = metadata.topic(partition.topic).ok_or_else(|| self.elsewhere(partition))?;
         let Some(queue) = topic.settings.queue(group) else {
             let name = metadata.name_of(partition.topic).map(ToString::to_string).unwrap_or_default();
             let said = format!(
-                "topic {name} has no queue {group}; make one with `highwater topic alter {name} --set queue.{group}=`"
+                "queue {group} does not exist on topic {name}; \
+                 create it with `highwater topic alter {name} --set queue.{group}=`"
             );
             return Err(Refused::new(Code::UnknownGroup, said));
         };
@@ -113,7 +115,9 @@ impl Broker {
         check_count(acquire.partitions.len())?;
         let wait = Duration::from_millis(acquire.wait_ms.min(limits::FETCH_WAIT_MS_MAX).into());
         let deadline = clock::now() + wait;
-        let (mut found, mut queues) = (Acquired::default(), Vec::new());
+
+        let mut found = Acquired::default();
+        let mut queues = Vec::new();
         for (topic, partition) in &acquire.partitions {
             let partition = TopicPartition { topic: *topic, partition: *partition };
             match self.queue(&acquire.group, partition) {
@@ -121,6 +125,7 @@ impl Broker {
                 Err(refused) => found.acquired.partitions.push(said_of(partition, Some(refused))),
             }
         }
+
         let mut ready: Vec<usize> = (0..queues.len()).collect();
         loop {
             if acquire.records_max > 0 {
@@ -129,6 +134,7 @@ impl Broker {
             if !found.acquired.partitions.is_empty() || queues.is_empty() || clock::now() >= deadline {
                 return Ok(found);
             }
+
             ready.clear();
             for (n, heard) in self.heard(&holder, &queues, deadline).await {
                 let partition = queues[n].handle.partition();
@@ -161,6 +167,7 @@ impl Broker {
             async move { (n, watch.notified().await) }
         });
         let mut watches: FuturesUnordered<_> = watches.collect();
+
         let mut heard: Vec<_> = watches.next().await.into_iter().collect();
         while let Some(Some(another)) = watches.next().now_or_never() {
             heard.push(another);
@@ -179,8 +186,9 @@ impl Broker {
             0 => limits::FETCH_BYTES_MAX,
             most => most.min(limits::FETCH_BYTES_MAX),
         };
-        let (mut records, mut bytes) =
-            ((acquire.records_max as usize).min(limits::QUEUE_SETTLED_MAX), bytes_max as usize);
+        let mut records = (acquire.records_max as usize).min(limits::QUEUE_SETTLED_MAX);
+        let mut bytes = bytes_max as usize;
+
         for queue in queues {
             let partition = queue.handle.partition();
             let taken = self.take(holder, queue, records, bytes).await;
@@ -192,6 +200,7 @@ impl Broker {
                     continue;
                 }
             };
+
             match self.responses.take(said.bytes.into()) {
                 Ok(more) => match &mut found.permit {
                     Some(permit) => permit.merge(more),
@@ -205,9 +214,11 @@ impl Broker {
                     }
                 }
             }
+
             let given = said.leased.iter().map(|it| it.end - it.first).sum::<u64>();
             records = records.saturating_sub(usize::try_from(given).unwrap_or(usize::MAX));
             bytes = bytes.saturating_sub(credit);
+
             let fetched = api::FetchedPartition {
                 topic: partition.topic,
                 partition: partition.partition,
@@ -217,6 +228,7 @@ impl Broker {
                 bytes: said.bytes,
             };
             self.count_fetched([&fetched]);
+
             found.acquired.partitions.push(said);
             found.body.extend(body);
             if records == 0 || bytes == 0 {
@@ -237,6 +249,7 @@ impl Broker {
     ) -> Result<Option<(AcquiredPartition, Vec<Bytes>, usize)>, Refused> {
         let Queue { id, handle } = queue;
         holder.deal_with(handle);
+
         for round in 0..ROUNDS_MAX {
             let grant = handle.acquire(*id, holder.0.owner, records_max, round > 0).await;
             let grant = grant.map_err(|error| self.unavailable(queue, &error))?;
@@ -251,6 +264,7 @@ impl Broker {
             if grant.given.is_empty() {
                 return Ok(None);
             }
+
             let packed = match self.partitions.tables().pack(handle, &grant.given, bytes_max, &self.env).await {
                 Ok(packed) => packed,
                 Err(refused) => {
@@ -265,9 +279,11 @@ impl Broker {
             if leased.is_empty() {
                 continue;
             }
+
             let bytes = u32::try_from(body.iter().map(Bytes::len).sum::<usize>()).unwrap_or(u32::MAX);
             let said = said_of(handle.partition(), None);
-            let (lease_ms, is_ordered) = (grant.lease_ms, grant.is_ordered);
+            let lease_ms = grant.lease_ms;
+            let is_ordered = grant.is_ordered;
             return Ok(Some((AcquiredPartition { lease_ms, is_ordered, leased, bytes, ..said }, body, credit)));
         }
         Ok(None)
@@ -280,14 +296,16 @@ impl Broker {
         holder: &Leaseholder,
         settle: api::Settle,
     ) -> impl Future<Output = Result<api::Settled, Refused>> + use<> {
-        let wrong = settle.partitions.iter().flat_map(|it| it.settled.iter().map(|(lease, _)| lease));
-        let wrong = check_count(settle.partitions.len()).and_then(|()| check_leases(wrong));
+        let leases = settle.partitions.iter().flat_map(|it| it.settled.iter().map(|(lease, _)| lease));
+        let wrong = check_count(settle.partitions.len()).and_then(|()| check_leases(leases));
+
         let tell = |it: api::SettlePartition| {
             let partition = TopicPartition { topic: it.topic, partition: it.partition };
             let queue = self.queue(&settle.group, partition);
             let settled = it.settled.into_iter().map(|(lease, verdict)| (lease, verdict.brief())).collect();
             let queue = queue.inspect(|queue| holder.deal_with(&queue.handle));
             let told = queue.map(|queue| (queue.handle.settle(queue.id, holder.0.owner, settled), queue));
+
             let broker = self.clone();
             async move {
                 let told = async {
@@ -297,6 +315,7 @@ impl Broker {
                 settled_partition(told.await)
             }
         };
+
         let told = wrong.map(|()| join_all(settle.partitions.into_iter().map(tell).collect::<Vec<_>>()));
         async move { Ok(api::Settled { partitions: told?.await }) }
     }
@@ -305,9 +324,12 @@ impl Broker {
     pub async fn renew(self, holder: Leaseholder, renew: api::Renew) -> Result<api::Settled, Refused> {
         check_count(renew.partitions.len())?;
         check_leases(renew.partitions.iter().flat_map(|it| &it.leases))?;
+
         let tell = renew.partitions.into_iter().map(|it| {
             let partition = TopicPartition { topic: it.topic, partition: it.partition };
-            let (queue, broker, holder) = (self.queue(&renew.group, partition), self.clone(), holder.clone());
+            let queue = self.queue(&renew.group, partition);
+            let broker = self.clone();
+            let holder = holder.clone();
             async move {
                 let queue = queue?;
                 holder.deal_with(&queue.handle);
@@ -315,6 +337,7 @@ impl Broker {
                 told.map_err(|error| broker.unavailable(&queue, &error))
             }
         });
+
         let told = join_all(tell.collect::<Vec<_>>()).await;
         Ok(api::Settled { partitions: told.into_iter().map(settled_partition).collect() })
     }
@@ -326,13 +349,14 @@ impl Broker {
             let told = queue.handle.describe_queue(queue.id, describe.record, describe.with_settled).await;
             told.map_err(|error| self.unavailable(&queue, &error))
         });
+
         let told = join_all(ask.collect::<Vec<_>>()).await.into_iter().map(|told: Result<_, Refused>| {
             told.unwrap_or_else(|refused| api::QueuePartition { refused: Some(refused), ..Default::default() })
         });
         Ok(api::QueueDescription { partitions: told.collect() })
     }
 
-    /// Refuses records that a queue in `Schedule` mode would never deliver: unreadable records, and those with an
+    /// Rejects records that a queue in `Schedule` mode would never deliver: unreadable records, and those with an
     /// invalid delivery time.
     pub(super) fn check_schedule(&self, topic: TopicId, batches: &[Batch]) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
@@ -340,18 +364,24 @@ impl Broker {
         if !queues.any(|(_, queue)| queue.mode == QueueMode::Schedule) {
             return Ok(());
         }
+
         let latest = self.env.now_ms().saturating_add(limits::SCHEDULE_AHEAD_MS_MAX);
         for record in batches.iter().flat_map(Batch::records) {
             let record = record.map_err(|error| Refused::new(Code::BadBatch, error.to_string()))?;
             if record.headers.len() > limits::RECORD_HEADERS_MAX as usize {
-                let said =
-                    format!("a scheduled record has more than {} headers; send fewer", limits::RECORD_HEADERS_MAX);
+                let said = format!(
+                    "scheduled record has more than {} headers; send fewer headers",
+                    limits::RECORD_HEADERS_MAX
+                );
                 return Err(Refused::new(Code::BadBatch, said));
             }
+
             let time = record.headers.iter().rfind(|header| header.name == SCHEDULE_HEADER);
             if time.is_some_and(|time| time_in(time).is_none_or(|at_ms| at_ms > latest)) {
-                let said =
-                    format!("a record's {SCHEDULE_HEADER} is no time within ten years; send milliseconds since 1970");
+                let said = format!(
+                    "record header {SCHEDULE_HEADER} is not a timestamp at most ten years ahead; \
+                     send milliseconds since the Unix epoch"
+                );
                 return Err(Refused::new(Code::BadBatch, said));
             }
         }
@@ -360,9 +390,10 @@ impl Broker {
 
     pub(super) async fn purge_queue(&self, purge: api::PurgeQueue) -> Result<api::Purged, Refused> {
         if let Some((first, end)) = purge.records.iter().find(|(first, end)| first >= end) {
-            let said = format!("records {first}..{end} are none: a range ends behind its first record");
+            let said = format!("invalid offset range {first}..{end}: end must be greater than start");
             return Err(Refused::new(Code::BadRequest, said));
         }
+
         let partition = TopicPartition { topic: purge.topic, partition: purge.partition };
         let queue = self.queue(&purge.group, partition)?;
         let purged = queue.handle.purge(queue.id, &purge.records, purge.cancel).await;
@@ -381,21 +412,23 @@ fn said_of(partition: TopicPartition, refused: Option<Refused>) -> AcquiredParti
 
 fn check_count(partitions: usize) -> Result<(), Refused> {
     let most = limits::PARTITIONS_PER_SESSION_MAX as usize;
-    let said = || format!("{partitions} partitions in one request, at most {most} are taken: ask for fewer at a time");
+    let said = || format!("too many partitions in one request ({partitions}, maximum {most}): split the request");
     if partitions > most { Err(Refused::new(Code::BadRequest, said())) } else { Ok(()) }
 }
 
 /// Validates the offset ranges of leases that a client sent.
 fn check_leases<'a>(leases: impl Iterator<Item = &'a Lease>) -> Result<(), Refused> {
-    let (mut records, most) = (0_u64, limits::QUEUE_SETTLED_MAX as u64);
+    let mut records = 0_u64;
+    let most = limits::QUEUE_SETTLED_MAX as u64;
     for Lease { first, end, lease, .. } in leases {
         if first >= end {
-            let said = format!("records {first}..{end} are none: a range ends behind its first record");
+            let said = format!("invalid offset range {first}..{end}: end must be greater than start");
             return Err(Refused::new(Code::BadRequest, said));
         }
+
         records = records.saturating_add(if *lease == 0 { 1 } else { end - first });
         if records > most {
-            let said = format!("more than {most} records in one request: name fewer at a time");
+            let said = format!("too many records in one request (maximum {most}): split the request");
             return Err(Refused::new(Code::BadRequest, said));
         }
     }
@@ -423,7 +456,7 @@ mod tests {
         let lease = |first, end, lease| Lease { first, end, lease, attempt: 1 };
         let said = |leases: &[Lease]| check_leases(leases.iter()).map_err(|refused| refused.message);
         assert_eq!(said(&[lease(5, 8, 1), lease(0, u64::MAX, 0)]), Ok(()));
-        insta::assert_snapshot!(said(&[lease(9, 5, 1)]).unwrap_err(), @"records 9..5 are none: a range ends behind its first record");
-        insta::assert_snapshot!(said(&[lease(0, u64::MAX, 1)]).unwrap_err(), @"more than 10000 records in one request: name fewer at a time");
+        insta::assert_snapshot!(said(&[lease(9, 5, 1)]).unwrap_err(), @"invalid offset range 9..5: end must be greater than start");
+        insta::assert_snapshot!(said(&[lease(0, u64::MAX, 1)]).unwrap_err(), @"too many records in one request (maximum 10000): split the request");
     }
 }

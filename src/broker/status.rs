@@ -22,8 +22,11 @@ impl Broker {
     pub(super) fn status(&self) -> api::ClusterStatusAnswer {
         let metadata = self.controller.metadata();
         let alive = self.alive();
+
         let mut led: BTreeMap<NodeId, u32> = BTreeMap::new();
-        let (mut partitions, mut leaderless, mut offline) = (0, 0, 0);
+        let mut partitions = 0;
+        let mut leaderless = 0;
+        let mut offline = 0;
         for group in metadata.topics.values().flat_map(|topic| &topic.partitions) {
             partitions += 1;
             match self.controller.leaders().of(*group).and_then(|leader| leader.node) {
@@ -32,6 +35,7 @@ impl Broker {
             }
             offline += u32::from(metadata.groups.get(group).is_some_and(|placement| placement.is_offline()));
         }
+
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         let of_topics = |node| {
             let hosted = metadata.hosted_by(node).filter(|(group, ..)| group.0 >= limits::PARTITION_GROUP_MIN);
@@ -45,6 +49,7 @@ impl Broker {
             replicas: of_topics(*node),
             full: self.controller.replica_health().is_full(*node),
         });
+
         api::ClusterStatusAnswer {
             name: self.config.cluster.name.clone(),
             cluster_id: self.cluster_id(),
@@ -67,6 +72,7 @@ impl Broker {
             let partition = of.map_or(0, |of| of.partition);
             api::ReplicaStatus { group: group.0, topic, partition, node, replica, state }
         };
+
         let mut unwell = Vec::new();
         for (group, placement) in &metadata.groups {
             for replica in &placement.replicas {
@@ -79,6 +85,7 @@ impl Broker {
                 unwell.push(about(group, replica.node, replica.id.0, state));
             }
         }
+
         for (node, said) in self.controller.replica_health().all() {
             for (group, how) in said {
                 let hosted = metadata.groups.get(&group).and_then(|placement| placement.hosted_by(node));
@@ -92,6 +99,7 @@ impl Broker {
                 unwell.push(about(&group, node, hosted.map_or(0, |replica| replica.id.0), state));
             }
         }
+
         unwell
     }
 
@@ -101,12 +109,14 @@ impl Broker {
         if handle.marks().role != Role::Leader {
             return Err(self.elsewhere(partition));
         }
+
         let metadata = self.controller.metadata();
         let replica = metadata.placement_of(partition).and_then(|placement| placement.hosted_by(transfer.to));
         let Some(replica) = replica else {
-            let said = format!("node {} has no replica of this partition: choose one that has", transfer.to);
+            let said = format!("node {} has no replica of this partition: choose a node that hosts one", transfer.to);
             return Err(Refused::new(Code::BadSetting, said));
         };
+
         let transferred = handle.transfer(replica.id).await;
         transferred.map_err(|error| Refused::new(Code::NotReady, error.to_string()))?;
         Ok(Done {})

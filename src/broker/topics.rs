@@ -21,26 +21,28 @@ use std::{
 
 /// Longest time that a metadata request waits for a change.
 const NEWS_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Delay between a metadata change and the answer to a long poll, so that one answer covers several changes. Each
-/// answer is built separately, so the delay grows by `NEWS_GATHER_EACH` for each other waiting client, up to
-/// `NEWS_GATHER_MAX`.
+/// Delay between a metadata change and the response to a long poll, so that one response covers several changes. Each
+/// response is built separately, so the delay grows by `COALESCE_DELAY_PER_WAITER` for each other waiting client, up to
+/// `COALESCE_DELAY_MAX`.
 const NEWS_GATHER: Duration = Duration::from_millis(3);
 const NEWS_GATHER_EACH: Duration = Duration::from_micros(20);
 const NEWS_GATHER_MAX: Duration = Duration::from_millis(100);
 
 impl Broker {
-    /// Returns a counter that rises with each change of the metadata or of a leader that this node hears of.
+    /// Returns a counter that rises with each change of the metadata or of a leader that this node learns of.
     pub(super) fn news(&self) -> u64 {
         *self.controller.leaders().changed().borrow() + *self.controller.changed().borrow()
     }
 
     /// Waits for a change of metadata or leaders that the client has not seen, up to the request's `wait_ms`.
     pub(super) async fn news_after(&self, wanted: &api::Metadata) {
-        // Answer at once if the client has no earlier answer, or if this node has no metadata yet.
+        // Respond at once if the client has no earlier response, or if this node has no metadata yet.
         if wanted.wait_ms == 0 || wanted.after == 0 || *self.controller.changed().borrow() == 0 {
             return;
         }
-        let (mut leaders, mut metadata) = (self.controller.leaders().changed(), self.controller.changed());
+
+        let mut leaders = self.controller.leaders().changed();
+        let mut metadata = self.controller.changed();
         let news = async {
             while self.news() == wanted.after {
                 tokio::select! {
@@ -50,6 +52,7 @@ impl Broker {
                 }
             }
         };
+
         let wait = Duration::from_millis(wanted.wait_ms.into()).min(NEWS_WAIT_MAX);
         let waiting = Waiting::one_more(&self.waiting);
         if tokio::time::timeout(wait, news).await.is_ok() {
@@ -60,12 +63,13 @@ impl Broker {
     }
 
     pub(super) fn metadata(&self, wanted: &api::Metadata) -> Result<api::MetadataAnswer, Refused> {
-        // The counter is read before the metadata: a change in between is told twice rather than never.
+        // The counter is read before the metadata: a change in between is reported twice rather than never.
         let news = self.news();
         let metadata = self.controller.metadata();
         if metadata.version == 0 {
             return Err(Refused::new(Code::NotReady, "this node has not joined its cluster yet: try again"));
         }
+
         let nodes = metadata.nodes.iter();
         let nodes = nodes.map(|(node, at)| api::NodeAddress { node: *node, address: at.addresses.native.clone() });
         let alive = self.alive();
@@ -77,6 +81,7 @@ impl Broker {
                 names.into_iter().filter_map(|name| metadata.topics.get_key_value(name)).map(topic).collect()
             }
         };
+
         Ok(api::MetadataAnswer { version: metadata.version, nodes: nodes.collect(), topics, news })
     }
 
@@ -88,7 +93,7 @@ impl Broker {
         topic: &Topic,
     ) -> api::TopicMetadata {
         let partition = |group| {
-            // Clients are not sent to a leader that this node does not hear.
+            // Clients are not sent to a leader that this node cannot reach.
             let leader =
                 self.controller.leaders().of(group).filter(|l| l.node.is_some_and(|node| alive.contains(&node)));
             let placement = metadata.groups.get(&group);
@@ -100,6 +105,7 @@ impl Broker {
                 damaged: placement.map(|placement| placement.damaged()).unwrap_or_default(),
             }
         };
+
         api::TopicMetadata {
             name: name.clone(),
             id: topic.id,
@@ -125,16 +131,18 @@ impl Broker {
             let nodes = u32::try_from(self.controller.metadata().nodes.len()).unwrap_or(u32::MAX);
             replication_factor = self.config.topics.replication_factor.min(nodes);
         }
+
         let id = id.unwrap_or_else(|| TopicId::from_random(self.env.random_bytes()));
         let command = CreateTopic { name, id, partitions, replication_factor, settings, avoid: self.silent() };
         let Answer::TopicCreated { id, partitions, replication_factor } =
             self.execute(Command::CreateTopic(command)).await?
         else {
-            return Err(strange("a topic"));
+            return Err(strange("TopicCreated"));
         };
+
         if !self.controller.led(id, COMMAND_WAIT.saturating_sub(started.elapsed())).await {
-            // The topic exists, and a repeat would be refused for that: clients find the leaders by themselves.
-            tracing::warn!(topic = %id, "not every partition of a new topic has a leader yet");
+            // The topic exists, and a retry would be rejected for that reason: clients find the leaders by themselves.
+            tracing::warn!(topic = %id, "topic created, but some partitions have no leader yet");
         }
         Ok(api::TopicCreated { id, partitions, replication_factor })
     }
@@ -143,13 +151,14 @@ impl Broker {
     pub(super) async fn delete_records(&self, delete: &api::DeleteRecords) -> Result<Done, Refused> {
         let partition = TopicPartition { topic: delete.topic, partition: delete.partition };
         if delete.offset > self.led(partition)?.high_watermark {
-            let said = format!("the partition does not go as far as offset {}", delete.offset);
+            let said = format!("offset {} is beyond the partition's high watermark", delete.offset);
             return Err(Refused::new(Code::OffsetOutOfRange, said));
         }
+
         let handle = self.find(partition)?;
         match tokio::time::timeout(COMMAND_WAIT, handle.trimmed(delete.offset)).await {
             Ok(trimmed) => trimmed.map(|()| Done {}).map_err(|unavailable| unavailable.refused()),
-            Err(_) => Err(Refused::new(Code::TimedOut, "the records are not gone yet: ask again")),
+            Err(_) => Err(Refused::new(Code::TimedOut, "timed out waiting for the records to be deleted: try again")),
         }
     }
 
@@ -158,12 +167,13 @@ impl Broker {
         let api::AlterTopic { name, settings, partitions } = alter;
         let command = AlterTopic { name: name.clone(), settings, partitions, avoid: self.silent() };
         self.execute(Command::AlterTopic(command)).await?;
+
         let metadata = self.controller.metadata();
         if partitions > 0
             && let Some(topic) = metadata.topics.get(&name)
             && !self.controller.led(topic.id, COMMAND_WAIT.saturating_sub(started.elapsed())).await
         {
-            tracing::warn!(topic = %topic.id, "not every new partition has a leader yet");
+            tracing::warn!(topic = %topic.id, "partitions added, but some have no leader yet");
         }
         Ok(Done {})
     }
@@ -186,5 +196,5 @@ impl Drop for Waiting {
 }
 
 fn strange(what: &str) -> Refused {
-    Refused::new(Code::Internal, format!("the controller answered something else than {what}: report this"))
+    Refused::new(Code::Internal, format!("unexpected controller response (expected {what}): report this as a bug"))
 }

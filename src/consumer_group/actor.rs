@@ -5,13 +5,13 @@
 //! stored copy of such members' last stable generation. A *barrier* is a read-index round, in which a quorum confirms
 //! that this replica still leads. A *turn* is one pass of the actor over its pending messages.
 //!
-//! **Invariant:** a heartbeat is answered at once if the member does not know its current assignment; else it is parked
-//! until an entry changes the assignment, its wait has passed, or the term ends.
+//! **Invariant:** a heartbeat gets its response at once if the member does not know its current assignment; else it is
+//! parked until an entry changes the assignment, its wait has passed, or the term ends.
 //! **Invariant:** a heartbeat succeeds only if leadership was confirmed after it arrived, by an applied entry or a
 //! barrier. So no other leader started the member's session timer before the heartbeat was sent, and the member may
 //! count its session from the time of sending.
-//! **Invariant:** a member expires only by an entry, which is proposed after the member was silent for a whole session
-//! timeout *at this leader*, during all of which the leader was able to receive heartbeats.
+//! **Invariant:** a member expires only by an entry, which is proposed after the member sent no heartbeat for a full
+//! session timeout *at this leader*, during all of which the leader was able to receive heartbeats.
 
 use super::{
     classic::{self, Classic},
@@ -40,8 +40,8 @@ mod tests;
 
 type Key = (GroupName, MemberId);
 
-/// Pause before a failed proposal is repeated. A leader that cannot commit refuses at once, so an immediate retry would
-/// spin.
+/// Delay before a failed proposal is retried. A leader that cannot commit rejects proposals at once, so an immediate
+/// retry would spin.
 const PROPOSE_AGAIN: Duration = Duration::from_millis(200);
 /// How late a turn may be before the coordinator counts as stalled. It could not receive heartbeats then, so all
 /// sessions restart.
@@ -57,7 +57,7 @@ pub(super) enum Request {
     Commit(api::Commit, AnswerSlot<api::Committed>),
     Describe(GroupName, AnswerSlot<api::GroupDescription>),
     List(AnswerSlot<Vec<api::GroupSummary>>),
-    /// Asks for all committed offsets, for metrics. The leader answers at once from its state, without a barrier.
+    /// Requests all committed offsets, for metrics. The leader responds at once from its state, without a barrier.
     Positions(AnswerSlot<Vec<Committed>>),
     Reset(api::ResetGroup, AnswerSlot<api::Done>),
     Delete(GroupName, AnswerSlot<api::Done>),
@@ -123,7 +123,7 @@ pub(super) struct Term {
     news: BTreeSet<Key>,
     topics_proposed: u64,
     /// Groups with a recent reset, or a commit that came from no native member. That entry may not be applied yet, so
-    /// the next `forget_idle` skips these groups.
+    /// the next `delete_idle_groups` skips these groups.
     told: BTreeSet<GroupName>,
     /// Members that speak Kafka's protocol.
     classic: Classic,
@@ -186,7 +186,7 @@ impl Term {
         }
     }
 
-    /// Returns a refusal if the request names a member that belongs to a client with another certificate. The member id
+    /// Returns an error if the request names a member that belongs to a client with another certificate. The member id
     /// alone proves nothing, since `group describe` lists it.
     fn impersonates(&mut self, request: &Request, certificate: Option<Arc<str>>) -> Option<Refused> {
         let (Request::Join(api::Join { group, member: Some(member), .. }, _)
@@ -197,9 +197,12 @@ impl Term {
         else {
             return None;
         };
+
         let key = Some((group.clone(), member.clone())).filter(|key| self.watches.contains_key(key))?;
         let is_foreign = *self.owners.entry(key).or_insert_with(|| certificate.clone()) != certificate;
-        let said = || format!("member {member} belongs to a client with another certificate: join under another id");
+        let said = || {
+            format!("member {member} belongs to a client with a different certificate: join with a different member id")
+        };
         is_foreign.then(|| Refused::new(Code::Denied, said()))
     }
 
@@ -233,10 +236,12 @@ struct Census {
 impl Census {
     fn show(&mut self, groups: usize, members: usize) {
         let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
-        let (groups, members) = (count(groups), count(members));
+        let groups = count(groups);
+        let members = count(members);
         self.metrics.groups.inc_by(groups - self.groups);
         self.metrics.group_members.inc_by(members - self.members);
-        (self.groups, self.members) = (groups, members);
+        self.groups = groups;
+        self.members = members;
     }
 }
 
@@ -260,7 +265,7 @@ impl CoordinatorLogic {
     }
 
     /// Proposes to delete groups unused since `before_ms`. Records a use now for groups that have no recorded use, and
-    /// for groups with Kafka members whose last recorded use is before `renew_ms`.
+    /// for groups with Kafka members whose last recorded use is before `renew_before_ms`.
     fn forget_idle(
         term: &mut Term,
         machine: &CoordinatorMachine,
@@ -278,7 +283,7 @@ impl CoordinatorLogic {
                     Command::Reset(machine::Reset { group: group.clone(), offsets: Vec::new() })
                 }
                 Some(since) if !is_used && since < before_ms => {
-                    tracing::info!(%group, since, "a group is forgotten: it has no members, and nobody commits for it");
+                    tracing::info!(%group, since, "deleting idle consumer group: no members or commits");
                     Command::Delete(machine::Delete { group: group.clone() })
                 }
                 _ => continue,
@@ -295,6 +300,7 @@ impl CoordinatorLogic {
         if self.view.version() <= known {
             return;
         }
+
         let (version, now) = self.view.topics();
         let set: Vec<_> = now
             .iter()
@@ -302,15 +308,17 @@ impl CoordinatorLogic {
             .map(|(id, f)| (*id, f.clone()))
             .collect();
         let gone: Vec<_> = machine.topics().keys().filter(|id| !now.contains_key(id)).copied().collect();
+
         if set.is_empty() && gone.is_empty() && machine.topics_version() > 0 {
             return;
         }
+
         term.topics_proposed = version;
         let command = machine::TopicsChanged { version, set, gone };
         out.propose(Command::TopicsChanged(command).encode(), Slot::Topics);
     }
 
-    /// Returns a refusal if the group has Kafka members and the request is a native join, or a non-member's change to
+    /// Returns an error if the group has Kafka members and the request is a native join, or a non-member's change to
     /// the group or its offsets. Native and Kafka members cannot share partitions.
     fn mixes(term: &Term, machine: &CoordinatorMachine, request: &Request) -> Option<Refused> {
         let (group, is_join) = match request {
@@ -324,24 +332,28 @@ impl CoordinatorLogic {
             }
             _ => return None,
         };
+
         let members = term.classic.members(group);
         let said = match is_join {
             true => format!(
-                "group {group} has {members} members that speak Kafka's protocol, which cannot share partitions with native \
-                 ones: choose another group, or stop those first"
+                "consumer group {group} has {members} Kafka members, which cannot share partitions with native \
+                 members: use a different consumer group, or stop the Kafka members first"
             ),
-            false => format!("group {group} is not empty: {members} of Kafka's clients are in it"),
+            false => format!("consumer group {group} is not empty: it has {members} Kafka members"),
         };
         (members > 0).then(|| Refused::new(Code::GroupNotEmpty, said))
     }
 
     fn classic(term: &mut Term, machine: &CoordinatorMachine, request: classic::Request, out: &mut Outbox<Self>) {
         use classic::Request as R;
-        let (now, classic) = (clock::now(), &mut term.classic);
+        let now = clock::now();
+        let classic = &mut term.classic;
+
         match request {
             R::Join(join, reply) if machine.group(&join.group).is_some_and(|group| !group.members().is_empty()) => {
-                let (group, client) = (join.group, join.client);
-                tracing::info!(%group, client, "a client of Kafka's cannot join: the group has native members");
+                let group = join.group;
+                let client = join.client;
+                tracing::info!(%group, client, "rejected join from Kafka client: consumer group has native members");
                 reply.answer(Ok(Err(classic::Wrong::InconsistentProtocol)));
             }
             R::Join(join, reply) => classic.join(join, now, reply),
@@ -354,8 +366,8 @@ impl CoordinatorLogic {
                     term.told.insert(who.group.clone());
                     let mut offsets: Vec<_> = offsets.into_iter().map(convert::offset).collect();
                     spare(machine, &mut offsets);
-                    let (member, generation) = (None, Generation::default());
-                    let commit = machine::Commit { group: who.group, member, generation, n: 0, offsets };
+                    let generation = Generation::default();
+                    let commit = machine::Commit { group: who.group, member: None, generation, n: 0, offsets };
                     out.propose(Command::Commit(commit).encode(), Slot::CommitClassic(reply));
                 }
             },
@@ -383,11 +395,13 @@ impl CoordinatorLogic {
         out: &mut Outbox<Self>,
     ) {
         observe::said(&beat);
+
         let key = (beat.group.clone(), beat.member.clone());
         let now = clock::now();
         let session_ms = term.watches.get(&key).map_or(0, |watch| watch.session_ms);
         let wait = Duration::from_millis(beat.wait_ms.min(session_ms / 2).into());
         term.touch(&key, now + wait);
+
         let owned: Vec<_> = beat
             .owned
             .iter()
@@ -395,13 +409,14 @@ impl CoordinatorLogic {
             .collect();
         let heard = Slot::Heard(Beat { key, known: beat.generation, until: now + wait, slot });
         let says = machine::Reconciled { group: beat.group, member: beat.member, generation: beat.generation, owned };
+
         match machine.would_change(&says) {
             true => out.propose(Command::Reconciled(says).encode(), heard),
             false => out.barrier(heard),
         }
     }
 
-    /// Answers a heartbeat if the member's assignment has changed, the member is gone, or the wait is over; else
+    /// Responds to a heartbeat if the member's assignment has changed, the member is gone, or the wait is over; else
     /// returns it for parking.
     fn try_answer(machine: &CoordinatorMachine, beat: Beat, now: Instant) -> Option<Beat> {
         let (name, member) = &beat.key;
@@ -435,11 +450,13 @@ impl CoordinatorLogic {
     ) {
         classic.restore(machine, now);
         classic.tick(now);
+
         self.rosters_decided.drain(..).for_each(|(group, again)| classic.roster_decided(group, again));
         for store in classic.rosters_to_store(machine, self.view.feature_level(), now) {
             let slot = Slot::Roster(store.group.clone());
             out.propose(Command::StoreRoster(store).encode(), slot);
         }
+
         for group in classic.take_emptied().into_iter().filter(|group| machine.group(group).is_some()) {
             // An empty reset records in the log that the group was in use until now.
             out.propose(Command::Reset(machine::Reset { group, offsets: Vec::new() }).encode(), Slot::Own);
@@ -454,6 +471,7 @@ impl CoordinatorLogic {
         while let Some((_, key)) = term.waits.first().filter(|(until, _)| *until <= now).cloned() {
             beats.extend(term.unpark(&key));
         }
+
         for beat in beats {
             let key = beat.key.clone();
             match Self::try_answer(machine, beat, now) {
@@ -511,15 +529,17 @@ impl ReplicaLogic for CoordinatorLogic {
             Request::Authenticated(name, request) => (Some(name), *request),
             request => (None, request),
         };
+
         if !status.ready && !matches!(request, Request::TopicsChanged) {
             return convert::refuse(
                 request,
-                &Refused::new(Code::NotReady, "the group's coordinator has just moved here; try again"),
+                &Refused::new(Code::NotReady, "the consumer group coordinator has just moved to this node; try again"),
             );
         }
         if let Some(name) = convert::makes_reserved(machine, &request) {
-            return convert::refuse(request, &Refused::reserved("group", &name));
+            return convert::refuse(request, &Refused::reserved("consumer group", &name));
         }
+
         if status.ready {
             term.classic.restore(machine, clock::now());
         }
@@ -527,8 +547,11 @@ impl ReplicaLogic for CoordinatorLogic {
         {
             return convert::refuse(request, &refused);
         }
+
         match request {
-            Request::Authenticated(..) => unreachable!("a request is wrapped once, and was unwrapped above"),
+            Request::Authenticated(..) => {
+                unreachable!("authenticated requests are never nested, and were unwrapped above")
+            }
             Request::Classic(request) => Self::classic(term, machine, request, out),
             Request::TopicsChanged => self.propose_topics(term, machine, out),
             Request::ForgetIdle { before_ms, renew_ms } => Self::forget_idle(term, machine, before_ms, renew_ms, out),
@@ -597,15 +620,17 @@ impl ReplicaLogic for CoordinatorLogic {
             }
             return;
         }
+
         let reply = match outcome {
             Outcome::Applied(_, Reply::Refused(refusal)) => Err(convert::refused(&refusal)),
             Outcome::Applied(_, reply) => Ok(Some(reply)),
             Outcome::Shown => Ok(None),
             Outcome::NoQuorum => {
-                Err(Refused::new(Code::NoQuorum, "no quorum of the group's coordinator answers; try again"))
+                Err(Refused::new(Code::NoQuorum, "the consumer group coordinator cannot reach a quorum; try again"))
             }
             Outcome::NotLeader | Outcome::Unknown | Outcome::Gone => Err(convert::not_coordinator()),
         };
+
         match slot {
             Slot::Join(slot) => slot.answer(reply.and_then(convert::joined)),
             Slot::Done(slot) => slot.answer(reply.map(|_| api::Done {})),
@@ -652,8 +677,9 @@ impl ReplicaLogic for CoordinatorLogic {
             self.arrived.drain(..).for_each(|beat| beat.slot.answer(Err(convert::not_coordinator())));
             return None;
         };
+
         if !status.ready {
-            // This leader cannot serve and may have been replaced: tell waiting members to look up their coordinator
+            // This leader cannot serve and may have been replaced: make waiting members look up their coordinator
             // again.
             term.hears = false;
             term.classic = Classic::default();
@@ -662,21 +688,26 @@ impl ReplicaLogic for CoordinatorLogic {
                 .into_values()
                 .for_each(|beat| beat.slot.answer(Err(convert::not_coordinator())));
         }
+
         let stood_still = term.due.is_some_and(|due| due + LATE_MAX < now);
         if status.ready && (stood_still || !std::mem::replace(&mut term.hears, true)) {
             term.hear_all(now);
             term.classic.hear_all(now);
         }
+
         if status.ready {
             self.settle_classic(&mut term.classic, machine, now, out);
         }
+
         if self.topics_again.is_some_and(|at| at <= now) {
             self.topics_again = None;
             term.topics_proposed = 0;
             self.propose_topics(term, machine, out);
         }
+
         self.settle_beats(term, machine, now);
         self.census.show(machine.groups().len(), term.watches.len() + term.classic.count().1);
+
         while let Some((_, key)) = term.expiries.first().filter(|(at, _)| status.ready && *at <= now).cloned() {
             let session = term.watches.get(&key).map_or(0, |watch| watch.session);
             let command = machine::Expire { group: key.0.clone(), member: key.1.clone(), session };
@@ -685,6 +716,7 @@ impl ReplicaLogic for CoordinatorLogic {
             // lost.
             term.touch(&key, now);
         }
+
         let expiry = term.expiries.first().filter(|_| status.ready).map(|(at, _)| *at);
         let waits = term.waits.first().map(|(until, _)| *until);
         term.due = [expiry, waits, term.classic.next_due()].into_iter().flatten().min();

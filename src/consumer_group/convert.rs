@@ -14,7 +14,10 @@ use crate::{
 };
 
 pub(super) fn not_coordinator() -> Refused {
-    Refused::new(Code::NotCoordinator, "this node is not the group's coordinator now; find it again")
+    Refused::new(
+        Code::NotCoordinator,
+        "this node is not the consumer group's coordinator; look up the coordinator again",
+    )
 }
 
 pub(super) fn unknown_member(group: &GroupName, member: &MemberId) -> Refused {
@@ -38,7 +41,7 @@ pub(super) fn makes_reserved(machine: &CoordinatorMachine, request: &Request) ->
     (group.as_str().starts_with(limits::RESERVED_PREFIX) && is_new()).then(|| group.to_string())
 }
 
-/// Answers a request with the refusal `why`, without carrying it out.
+/// Fails a request with `error`, without carrying it out.
 pub(super) fn refuse(request: Request, why: &Refused) {
     match request {
         Request::Join(_, slot) => slot.answer(Err(why.clone())),
@@ -97,7 +100,7 @@ pub(super) fn started(reply: Option<Reply>) -> Result<api::Started, Refused> {
         |(at, offset): (TopicPartition, u64)| api::StartOffset { topic: at.topic, partition: at.partition, offset };
     match reply {
         Some(Reply::Started { offsets }) => Ok(api::Started { offsets: offsets.into_iter().map(offset).collect() }),
-        other => Err(Refused::new(Code::Internal, format!("a start was answered with {other:?}"))),
+        other => Err(Refused::new(Code::Internal, format!("unexpected reply to a Start command: {other:?}"))),
     }
 }
 
@@ -106,7 +109,7 @@ pub(super) fn joined(reply: Option<Reply>) -> Result<api::Joined, Refused> {
         Some(Reply::Joined { member, session_ms, created, start, .. }) => {
             Ok(api::Joined { member, session_ms, created, start })
         }
-        other => Err(Refused::new(Code::Internal, format!("a join was answered with {other:?}"))),
+        other => Err(Refused::new(Code::Internal, format!("unexpected reply to a Join command: {other:?}"))),
     }
 }
 
@@ -147,12 +150,14 @@ pub(super) fn description(
     let members = classic.map(members_of).unwrap_or_default();
     let Some(group) = machine.group(name) else {
         // A group of Kafka members may be missing from the machine until its first commit.
-        let (kind, start) = (api::GroupKind::Offset, crate::types::Position::Latest);
+        let kind = api::GroupKind::Offset;
+        let start = crate::types::Position::Latest;
         let generation = crate::types::Generation::default();
         let found = api::GroupDescription { kind, start, generation, members, partitions: Vec::new() };
         let unknown = || refused(&Refusal::UnknownGroup { group: name.clone() });
         return classic.map(|_| found).ok_or_else(unknown);
     };
+
     let partition = |partition: TopicPartition| api::GroupPartition {
         topic: partition.topic,
         name: machine.topics().get(&partition.topic).map(|facts| facts.name.to_string()).unwrap_or_default(),
@@ -201,7 +206,7 @@ pub(super) fn members_of(description: &classic::Description) -> Vec<(MemberId, V
     description.members.iter().filter_map(|member| Some((id(member)?, Vec::new()))).collect()
 }
 
-/// Lists all groups for Kafka clients; `known` holds those that have Kafka members.
+/// Lists all groups for Kafka clients; `overviews` holds those that have Kafka members.
 pub(super) fn overview(machine: &CoordinatorMachine, mut known: Vec<classic::Overview>) -> Vec<classic::Overview> {
     let has_members: std::collections::BTreeSet<_> = known.iter().map(|one| one.group.clone()).collect();
     let others = machine.groups().iter().filter(|(name, _)| !has_members.contains(*name));
@@ -216,14 +221,16 @@ pub(super) fn overview(machine: &CoordinatorMachine, mut known: Vec<classic::Ove
 pub(super) fn summaries(machine: &CoordinatorMachine, classic: Vec<classic::Overview>) -> Vec<api::GroupSummary> {
     let mut classic: std::collections::BTreeMap<_, _> =
         classic.into_iter().map(|one| (one.group, one.members)).collect();
-    let count = |members: usize| u32::try_from(members).expect("limited per group");
+    let count = |members: usize| u32::try_from(members).expect("member count is limited per consumer group");
     let summary = |(name, group): (&GroupName, &Group)| api::GroupSummary {
         group: name.clone(),
         kind: kind(group),
         members: count(group.members().len() + classic.remove(name).unwrap_or(0)),
         generation: group.generation(),
     };
+
     let mut all: Vec<_> = machine.groups().iter().map(summary).collect();
+
     // The remaining groups have Kafka members but are not in the machine yet.
     all.extend(classic.into_iter().map(|(group, members)| api::GroupSummary {
         group,

@@ -1,4 +1,4 @@
-//! Consumer groups as the broker sees them: requests in, answers out, at the node that is the group's coordinator.
+//! Consumer groups as the broker sees them: requests in, responses out, at the node that is the group's coordinator.
 //!
 //! A *coordinator* is a Raft group that keeps the members and offsets of some consumer groups; its leader serves them.
 //! *Native* members speak Highwater's protocol, *Kafka* members speak Kafka's classic group protocol.
@@ -75,12 +75,15 @@ struct Shared {
     coordinators: ArcSwap<BTreeMap<GroupId, ActorAddress<Request>>>,
 }
 
-/// A coordinator's answer, wrapped so that a request that is dropped unanswered yields `NotCoordinator`.
+/// A coordinator's response, wrapped so that a request that is dropped unanswered yields `NotCoordinator`.
 pub(super) struct Answered<T>(Result<T, Refused>);
 
 impl<T> Lost for Answered<T> {
     fn lost() -> Self {
-        Self(Err(Refused::new(Code::NotCoordinator, "the group's coordinator has moved; find it again")))
+        Self(Err(Refused::new(
+            Code::NotCoordinator,
+            "the consumer group coordinator has moved; look up the coordinator again",
+        )))
     }
 }
 
@@ -108,7 +111,7 @@ pub struct CommittedOffset {
     pub metadata: String,
 }
 
-/// The channel through which a coordinator answers one request.
+/// The channel through which a coordinator responds to one request.
 #[derive(Debug)]
 pub(super) struct AnswerSlot<T>(ReplySlot<Answered<T>>);
 
@@ -120,7 +123,7 @@ impl<T> AnswerSlot<T> {
 
 #[cfg(test)]
 impl<T: std::fmt::Debug + Send + 'static> AnswerSlot<T> {
-    /// Creates a reply slot and the future of its answer.
+    /// Creates a reply slot and the future of its response.
     pub(super) fn channel() -> (Self, impl Future<Output = Result<T, Refused>>) {
         let (slot, answer) = ReplySlot::<Answered<T>>::channel();
         (Self(slot), async move { answer.await.0 })
@@ -134,7 +137,7 @@ impl Groups {
         Self { shared: Arc::new(shared), certificate: None }
     }
 
-    /// Returns a handle for a client with this certificate name. A native member that is used through it then refuses
+    /// Returns a handle for a client with this certificate name. A native member that is used through it then rejects
     /// requests from clients with another name.
     #[must_use]
     pub fn for_certificate(&self, name: Option<&str>) -> Self {
@@ -147,8 +150,8 @@ impl Groups {
         let _ = self.shared.retention_ms.set(retention_ms);
     }
 
-    /// Tells this node's coordinators to remove groups that were unused for longer than `keep_for` allows. `now_ms` is
-    /// the wall-clock time in milliseconds since 1970, and the caller must be sure that it is right.
+    /// Makes this node's coordinators delete groups that were unused for longer than `set_retention` allows. `now_ms`
+    /// is the wall-clock time in milliseconds since 1970, and the caller must be sure that it is right.
     pub fn forget_idle(&self, now_ms: u64) {
         if let Some(retention_ms) = self.shared.retention_ms.get().copied().flatten() {
             let before_ms = now_ms.saturating_sub(retention_ms);
@@ -167,12 +170,14 @@ impl Groups {
             coordinators.insert(group, address.clone());
             coordinators
         });
+
         let replica_handle = replica::start(
             env,
             address.clone(),
             CoordinatorLogic::new(self.shared.view.clone(), self.shared.metrics.clone()),
             identity,
         );
+
         let mut changed = self.shared.view.changed();
         let coordinator = Arc::downgrade(&self.shared);
         env.spawn_local(async move {
@@ -182,10 +187,11 @@ impl Groups {
                 address.send(Request::TopicsChanged);
             }
         });
+
         replica_handle
     }
 
-    /// Forgets a coordinator whose replica is closed.
+    /// Unregisters a coordinator whose replica is closed.
     pub(crate) fn remove(&self, group: GroupId) {
         self.shared.coordinators.rcu(|coordinators| {
             let mut coordinators = BTreeMap::clone(coordinators);
@@ -211,16 +217,18 @@ impl Groups {
             leader: leader.filter(|node| *node != self.shared.view.node()),
             ..Refused::new(
                 Code::NotCoordinator,
-                format!("this node is not the coordinator of group {group} now; find it again"),
+                format!("this node is not the coordinator of consumer group {group}; look up the coordinator again"),
             )
         };
         let address = self.shared.coordinators.load().get(&coordinator).cloned().ok_or_else(elsewhere)?;
+
         let (slot, answer) = ReplySlot::channel();
         let request = request(AnswerSlot(slot));
         address.send(match &self.certificate {
             Some(name) => Request::Authenticated(name.clone(), Box::new(request)),
             None => request,
         });
+
         match tokio::time::timeout(wait + DEADLINE, answer).await {
             Ok(Answered(answer)) => answer.map_err(|refused| match refused.code {
                 Code::NotCoordinator => elsewhere(),
@@ -228,7 +236,7 @@ impl Groups {
             }),
             Err(_) => Err(Refused::new(
                 Code::TimedOut,
-                "the group's coordinator gave no answer in time; it may have been done",
+                "timed out waiting for the consumer group coordinator; the request may still have taken effect",
             )),
         }
     }
@@ -239,7 +247,7 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Join(join, slot)).await
     }
 
-    /// Reports that a member is alive and which partitions it holds. Answered when its assignment changes or its wait
+    /// Reports that a member is alive and which partitions it holds. Returns when its assignment changes or its wait
     /// has passed.
     pub async fn heartbeat(&self, beat: api::Heartbeat) -> Result<api::HeartbeatAnswer, Refused> {
         let group = beat.group.clone();
@@ -265,7 +273,7 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Commit(commit, slot)).await
     }
 
-    /// Describes a group's members and offsets. The coordinator confirms its leadership first, so the answer is never
+    /// Describes a group's members and offsets. The coordinator confirms its leadership first, so the response is never
     /// stale.
     pub async fn describe(&self, describe: api::DescribeGroup) -> Result<api::GroupDescription, Refused> {
         let group = describe.group;
@@ -290,13 +298,14 @@ impl Groups {
         self.ask(&group.clone(), Duration::ZERO, |slot| Request::Delete(group, slot)).await
     }
 
-    /// Joins a member by Kafka's protocol; answered when the rebalance has gathered the group's members.
+    /// Joins a member by Kafka's protocol; returns when the rebalance has gathered the group's members.
     pub async fn join_classic(&self, join: classic::Join) -> Result<Result<classic::Joined, classic::Wrong>, Refused> {
-        let (group, wait) = (join.group.clone(), join.rebalance.max(join.session));
+        let group = join.group.clone();
+        let wait = join.rebalance.max(join.session);
         self.ask(&group, wait, |slot| Request::Classic(classic::Request::Join(join, slot))).await
     }
 
-    /// Gets a Kafka member's assignment; answered once the group's leader has assigned the partitions.
+    /// Gets a Kafka member's assignment; returns once the group's leader has assigned the partitions.
     pub async fn sync_classic(&self, sync: classic::Sync) -> Result<Result<classic::Synced, classic::Wrong>, Refused> {
         let group = sync.who.group.clone();
         self.ask(&group, SYNC_WAIT_MAX, |slot| Request::Classic(classic::Request::Sync(sync, slot))).await
@@ -339,7 +348,7 @@ impl Groups {
             .await
     }
 
-    /// Returns all committed offsets of a group, none if it does not exist. The answer is never stale.
+    /// Returns all committed offsets of a group, none if it does not exist. The response is never stale.
     pub async fn committed(&self, group: GroupName) -> Result<Vec<CommittedOffset>, Refused> {
         let of = group.clone();
         self.ask(&of, Duration::ZERO, |slot| Request::Classic(classic::Request::Offsets(group, slot))).await
@@ -365,7 +374,8 @@ impl Groups {
 
     /// Lists the groups that this node currently coordinates.
     pub async fn list(&self) -> Listed {
-        let (mut groups, mut elsewhere) = (Vec::new(), Vec::new());
+        let mut groups = Vec::new();
+        let mut elsewhere = Vec::new();
         for (coordinator, answer) in self.ask_all(Request::List).await {
             match answer {
                 Some(some) => groups.extend(some),
@@ -373,12 +383,13 @@ impl Groups {
                     .push((coordinator, self.shared.view.leaders().of(coordinator).and_then(|leader| leader.node))),
             }
         }
+
         groups.sort_by(|a, b| a.group.cmp(&b.group));
         Listed { groups, elsewhere }
     }
 
-    /// Sends a request to all coordinators that have a replica on this node, concurrently. The answer is `None` for a
-    /// coordinator that this node does not lead, or that does not answer in time.
+    /// Sends a request to all coordinators that have a replica on this node, concurrently. The response is `None` for a
+    /// coordinator that this node does not lead, or that does not respond in time.
     async fn ask_all<T: Send + 'static>(&self, request: fn(AnswerSlot<T>) -> Request) -> BTreeMap<GroupId, Option<T>> {
         let coordinators = self.shared.coordinators.load_full();
         let ask = |address: &ActorAddress<Request>| {
@@ -386,6 +397,7 @@ impl Groups {
             address.send(request(AnswerSlot(slot)));
             tokio::time::timeout(DEADLINE, answer)
         };
+
         let answers = join_all(coordinators.values().map(ask)).await;
         coordinators.keys().copied().zip(answers.into_iter().map(|answer| answer.ok()?.0.ok())).collect()
     }

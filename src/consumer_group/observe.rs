@@ -31,10 +31,11 @@ impl LastCoordinator {
 #[inline]
 pub(super) fn told(group: &GroupName, member: &MemberId, answer: &api::HeartbeatAnswer) {
     if is_on() {
-        let partitions = joined(answer.assigned.iter().map(|given| (given.topic, given.partition)));
+        let partitions = joined(answer.assigned.iter().map(|assigned| (assigned.topic, assigned.partition)));
         let generation = answer.generation.0;
         tracing::trace!(
-            target: TARGET, fact = "told", of = group.as_str(), member = member.as_str(), generation, partitions = &*partitions
+            target: TARGET, fact = "told", of = group.as_str(), member = member.as_str(), generation,
+            partitions = &*partitions
         );
     }
 }
@@ -44,7 +45,8 @@ pub(super) fn told(group: &GroupName, member: &MemberId, answer: &api::Heartbeat
 pub(super) fn said(beat: &api::Heartbeat) {
     if is_on() {
         let partitions = joined(beat.owned.iter().map(|owned| (owned.topic, owned.partition)));
-        let (of, member) = (beat.group.as_str(), beat.member.as_str());
+        let of = beat.group.as_str();
+        let member = beat.member.as_str();
         let generation = beat.generation.0;
         tracing::trace!(target: TARGET, fact = "said", of, member, generation, partitions = &*partitions);
     }
@@ -66,17 +68,19 @@ fn told_by(machine: &CoordinatorMachine, index: u64, command: &Command, reply: &
     let offset = |of: &GroupName, offset: &super::machine::CommitOffset, reset: bool| {
         let partition = offset.partition.to_string();
         tracing::trace!(
-            target: TARGET, fact = "committed", of = of.as_str(), index, place = &*partition, offset = offset.offset, reset
+            target: TARGET, fact = "committed", of = of.as_str(), index, place = &*partition,
+            offset = offset.offset, reset
         );
     };
     let gone = |of: &GroupName, member: &MemberId| {
         let generation = machine.group(of).map_or(Generation::default(), |group| group.generation()).0;
         tracing::trace!(target: TARGET, fact = "gone", of = of.as_str(), member = member.as_str(), generation, index);
     };
+
     match (command, reply) {
         (Command::Commit(commit), Reply::Committed { refused }) => {
-            let taken = (0u32..).zip(&commit.offsets).filter(|(i, _)| !refused.iter().any(|(place, _)| place == i));
-            taken.for_each(|(_, one)| offset(&commit.group, one, false));
+            let accepted = (0u32..).zip(&commit.offsets).filter(|(i, _)| !refused.iter().any(|(at, _)| at == i));
+            accepted.for_each(|(_, committed)| offset(&commit.group, committed, false));
         }
         (Command::Reset(reset), Reply::Reset) => reset.offsets.iter().for_each(|one| offset(&reset.group, one, true)),
         (Command::Leave(leave), Reply::Left) => gone(&leave.group, &leave.member),
@@ -103,11 +107,12 @@ mod tests {
         let mut moves = |leader: Option<u32>, leading| {
             last.moves_here(&Status { leader: leader.map(NodeId), leading, ..Status::default() })
         };
-        assert!(!moves(Some(1), true), "nobody knows who was it before");
+
+        assert!(!moves(Some(1), true), "the previous leader is unknown");
         assert!(!moves(None, false));
-        assert!(!moves(Some(1), true), "it was elected again");
-        assert!(!moves(Some(2), false), "that is for node 2 to say");
+        assert!(!moves(Some(1), true), "re-election of the same node is not a move");
+        assert!(!moves(Some(2), false), "only the new leader reports a move");
         assert!(moves(Some(1), true));
-        assert!(!moves(Some(1), true), "once");
+        assert!(!moves(Some(1), true), "a move is reported only once");
     }
 }

@@ -1,4 +1,4 @@
-//! Tests of a coordinator's leader: its proposals about topics, the groups that it refuses or forgets, and committed
+//! Tests of a coordinator's leader: its proposals about topics, the groups that it rejects or deletes, and committed
 //! offsets.
 
 use super::*;
@@ -93,14 +93,16 @@ fn topics_are_proposed_again_when_a_proposal_came_to_nothing() {
         let mut world = World::new(FixedCluster { version: 3, topics: orders(), ..FixedCluster::default() });
         assert_eq!(world.proposals(), 1);
         world.settle(PROPOSE_AGAIN);
-        assert_eq!(world.proposals(), 1, "it is under way");
+        assert_eq!(world.proposals(), 1, "the proposal is still in flight");
+
         world.coordinator.answer(Slot::Topics, outcome, &world.machine, &world.status);
         world.settle(Duration::ZERO);
-        assert_eq!(world.proposals(), 1, "who can decide nothing now would be asked without end");
+        assert_eq!(world.proposals(), 1, "an immediate retry would spin while the leader cannot commit");
+
         world.settle(PROPOSE_AGAIN);
         assert_eq!(world.proposals(), 2);
         world.settle(PROPOSE_AGAIN);
-        assert_eq!(world.proposals(), 2, "it is under way again");
+        assert_eq!(world.proposals(), 2, "the retried proposal is still in flight");
     }
 }
 
@@ -131,8 +133,10 @@ fn a_group_that_was_there_before_the_first_topic_starts_at_its_beginning() {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
+
         let client = cluster.client().await;
         client.admin().create_topic(NewTopic::new("orders".parse().unwrap())).await.unwrap();
+
         let mut told = api::HeartbeatAnswer::default();
         while told.assigned.is_empty() {
             let beat = api::Heartbeat {
@@ -165,27 +169,32 @@ async fn clients_make_no_groups_with_names_of_the_brokers_own() {
         coordinator.lead(term, machine, status, Request::Join(join.clone(), slot), &mut Outbox::default());
         futures_util::FutureExt::now_or_never(answer).and_then(Result::err).map(|refused| refused.code)
     };
+
     let mut machine = CoordinatorMachine::default();
     assert_eq!(ask(&machine), Some(Code::BadName));
+
     let at = highwater_raft::machine::At { index: 1, term: 1, stamp_ms: 0 };
     machine.apply(at, &Command::Join(convert::join(join.clone())).encode(), &mut Vec::new());
-    assert_ne!(ask(&machine), Some(Code::BadName), "one that was there before goes on");
+    assert_ne!(ask(&machine), Some(Code::BadName), "an existing group with a reserved name must keep working");
 }
 
 #[test]
 fn commits_above_what_a_coordinator_keeps_of_clients_words_are_taken_without() {
-    let (topic, stamp_ms) = (TopicId([1; 16]), 0);
+    let topic = TopicId([1; 16]);
+    let stamp_ms = 0;
     let mut machine = CoordinatorMachine::default();
     let apply = |machine: &mut CoordinatorMachine, command: Command| {
         let at = highwater_raft::machine::At { index: 1, term: 1, stamp_ms };
         let reply = machine.apply(at, &command.encode(), &mut Vec::new());
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
     };
+
     let facts = TopicFacts { name: "orders".parse().unwrap(), partitions: 1_000 };
     apply(
         &mut machine,
         Command::TopicsChanged(machine::TopicsChanged { version: 1, set: vec![(topic, facts)], gone: vec![] }),
     );
+
     let words = "w".repeat(limits::COMMIT_METADATA_BYTES_MAX as usize);
     let offset = |partition| machine::CommitOffset {
         partition: TopicPartition { topic, partition },
@@ -202,6 +211,7 @@ fn commits_above_what_a_coordinator_keeps_of_clients_words_are_taken_without() {
             Command::Commit(machine::Commit { group, member: None, generation: Generation(0), n: 0, offsets }),
         );
     }
+
     let kept = machine.metadata_bytes();
     assert!(
         (limits::COORDINATOR_METADATA_BYTES_MAX..2 * limits::COORDINATOR_METADATA_BYTES_MAX).contains(&kept),
@@ -210,9 +220,11 @@ fn commits_above_what_a_coordinator_keeps_of_clients_words_are_taken_without() {
     assert!(machine.groups().values().all(|group| {
         group.committed(TopicPartition { topic, partition: 999 }).is_some_and(|committed| committed.offset == 7)
     }));
+
     let mut again = CoordinatorMachine::default();
     again.restore(&machine.checkpoint()).unwrap();
     assert!(again == machine);
+
     for group in 0..40 {
         apply(&mut machine, Command::Delete(machine::Delete { group: format!("group-{group}").parse().unwrap() }));
     }
@@ -227,14 +239,17 @@ async fn a_group_that_members_of_kafkas_protocol_use_is_not_forgotten_though_nob
         machine::Commit { group: group.clone(), member: None, generation: Generation(0), n: 0, offsets: Vec::new() };
     let at = highwater_raft::machine::At { index: 1, term: 1, stamp_ms: 1_000 };
     world.machine.apply(at, &Command::Commit(commit).encode(), &mut Vec::new());
+
     let proposed = |world: &mut World, before_ms, renew_ms| {
         let mut out = Outbox::default();
         CoordinatorLogic::forget_idle(&mut world.term, &world.machine, before_ms, renew_ms, &mut out);
         out.commands().cloned().collect::<Vec<_>>()
     };
+
     let forgotten = Command::Delete(machine::Delete { group: group.clone() }).encode();
     assert_eq!(proposed(&mut world, 900, 1_100), []);
     assert_eq!(proposed(&mut world, 1_100, 1_300), [forgotten]);
+
     let join = classic::Join {
         group: group.clone(),
         member: String::new(),
@@ -250,8 +265,13 @@ async fn a_group_that_members_of_kafkas_protocol_use_is_not_forgotten_though_nob
         may_skip: false,
     };
     world.term.classic.join(join, clock::now(), AnswerSlot::channel().0);
+
     let used = Command::Reset(machine::Reset { group, offsets: Vec::new() }).encode();
-    assert_eq!(proposed(&mut world, 900, 1_100), std::slice::from_ref(&used), "long before it would be forgotten");
+    assert_eq!(
+        proposed(&mut world, 900, 1_100),
+        std::slice::from_ref(&used),
+        "use must be recorded well before the group expires"
+    );
     assert_eq!(proposed(&mut world, 1_100, 1_300), [used]);
     assert_eq!(proposed(&mut world, 700, 900), []);
 }
@@ -281,18 +301,21 @@ async fn a_group_has_native_members_or_those_of_kafkas_protocol() {
         is_asked_twice: false,
         may_skip: false,
     };
+
     let mut machine = CoordinatorMachine::default();
     let mut lead = |machine: &CoordinatorMachine, request| {
         let World { coordinator, status, term, .. } = &mut world;
         coordinator.lead(term, machine, status, request, &mut Outbox::default());
     };
+
     let (slot, joined) = AnswerSlot::channel();
     lead(&machine, Request::Classic(classic::Request::Join(kafkas.clone(), slot)));
     let (slot, answer) = AnswerSlot::channel();
     lead(&machine, Request::Join(native.clone(), slot));
     let refused = answer.await.unwrap_err();
     assert_eq!(refused.code, Code::GroupNotEmpty);
-    assert!(refused.message.starts_with("group billing has 1 members that speak Kafka's protocol"), "{refused:?}");
+    assert!(refused.message.starts_with("consumer group billing has 1 Kafka members"), "{refused:?}");
+
     let (slot, answer) = AnswerSlot::channel();
     lead(&machine, Request::Delete(native.group.clone(), slot));
     assert_eq!(answer.await.unwrap_err().code, Code::GroupNotEmpty);
@@ -307,15 +330,18 @@ async fn a_group_has_native_members_or_those_of_kafkas_protocol() {
 
 #[test]
 fn offsets_that_are_taken_back_were_never_committed() {
-    let (topic, group) = (TopicId([1; 16]), || "billing".parse().unwrap());
+    let topic = TopicId([1; 16]);
+    let group = || "billing".parse().unwrap();
     let mut machine = CoordinatorMachine::default();
     let mut apply = |command: Command| {
         let at = highwater_raft::machine::At { index: 1, term: 1, stamp_ms: 0 };
         let reply = machine.apply(at, &command.encode(), &mut Vec::new());
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
     };
+
     let facts = TopicFacts { name: "orders".parse().unwrap(), partitions: 2 };
     apply(Command::TopicsChanged(machine::TopicsChanged { version: 1, set: vec![(topic, facts)], gone: vec![] }));
+
     let at = |partition| TopicPartition { topic, partition };
     let offset = |partition| machine::CommitOffset {
         partition: at(partition),
@@ -325,9 +351,11 @@ fn offsets_that_are_taken_back_were_never_committed() {
     };
     let offsets = vec![offset(0), offset(1)];
     apply(Command::Commit(machine::Commit { group: group(), member: None, generation: Generation(0), n: 0, offsets }));
+
     let delete = Command::DeleteOffsets(machine::DeleteOffsets { group: group(), partitions: vec![at(1)] });
     highwater_raft::testing::golden("machines/home-delete-offsets.hex", &delete.encode().body);
     apply(delete);
+
     let left: Vec<_> = convert::committed_by(&machine, &group()).into_iter().map(|one| one.at.partition).collect();
     assert_eq!((left, machine.metadata_bytes()), (vec![0], 7));
 }

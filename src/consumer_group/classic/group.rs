@@ -5,9 +5,7 @@
 
 mod roster;
 
-use super::{
-    Description, GATHER, Join, Joined, Member as Described, Overview, Reply, Sync, Synced, Who, Wrong, subscribed,
-};
+use super::{Description, GATHER, Join, Joined, Overview, Reply, Sync, Synced, Who, Wrong, subscribed};
 use crate::{limits, types::GroupName};
 use bytes::Bytes;
 use std::{
@@ -23,13 +21,13 @@ const PROTOCOLS_MAX: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Empty,
-    /// The group waits for members to join, at most until `until`. `is_gathering` marks the first rebalance of an empty
-    /// group, which waits for more members even if all known ones have joined.
+    /// The group waits for members to join, at most until `deadline`. `is_initial` marks the first rebalance of an
+    /// empty group, which waits for more members even if all known ones have joined.
     Preparing {
         until: Instant,
         is_gathering: bool,
     },
-    /// The group waits for its leader's assignment, at most until `until`.
+    /// The group waits for its leader's assignment, at most until `deadline`.
     Completing {
         until: Instant,
     },
@@ -84,7 +82,7 @@ pub(super) struct Group {
     protocol: String,
     leader: String,
     members: BTreeMap<String, Member>,
-    /// Member ids that were given out and have not joined yet, with their deadlines.
+    /// Member ids that were issued and have not joined yet, with their deadlines.
     pending: BTreeMap<String, Instant>,
     instances: BTreeMap<String, String>,
     begun: Instant,
@@ -137,13 +135,15 @@ impl Group {
         if join.kind.is_empty() || join.protocols.len() > PROTOCOLS_MAX || !self.can_join(&join) {
             return refuse(reply, Wrong::InconsistentProtocol);
         }
-        // A member that was given an id already has a place in the group.
+
+        // A member that was given an id already counts towards the group's size.
         let has_place = self.members.contains_key(&join.member)
             || self.pending.contains_key(&join.member)
             || join.instance.as_ref().is_some_and(|instance| self.instances.contains_key(instance));
         if !has_place && self.len() >= limits::MEMBERS_PER_GROUP_MAX as usize {
             return refuse(reply, Wrong::Full);
         }
+
         let of_instance = join.instance.as_ref().and_then(|instance| self.instances.get(instance)).cloned();
         match (join.member.is_empty(), of_instance) {
             (true, Some(before)) => self.replace(&before, join, now, reply),
@@ -186,14 +186,18 @@ impl Group {
             self.kind = kind;
             self.leader.clone_from(&id);
         }
+
         if let Some(before) = self.members.get(&id).and_then(|member| member.instance.as_ref()) {
             self.instances.remove(before);
         }
         if let Some(instance) = &instance {
             self.instances.insert(instance.clone(), id.clone());
         }
+
         let assignment = self.members.remove(&id).map(|member| member.assignment).unwrap_or_default();
-        let (joining, syncing, expires) = (Some(reply), None, now + session);
+        let joining = Some(reply);
+        let syncing = None;
+        let expires = now + session;
         let member = Member {
             instance,
             client,
@@ -207,6 +211,7 @@ impl Group {
             expires,
             is_restored: false,
         };
+
         self.is_stored = false;
         self.members.insert(id, member);
     }
@@ -217,22 +222,26 @@ impl Group {
         let is_news = self.members[&id].protocols != join.protocols;
         let is_leader = self.leader == id;
         self.take(id.clone(), join, now, reply);
+
         match self.state {
             State::Completing { .. } if !is_news => self.tell(&id, now, false),
-            // A leader joins again to have the partitions shared out anew.
+            // A leader rejoins to trigger a new assignment.
             State::Stable if !is_news && !is_leader => self.tell(&id, now, false),
             State::Empty | State::Preparing { .. } | State::Completing { .. } | State::Stable => self.prepare(now),
         }
     }
 
-    /// Replaces the static member `before`, which has rejoined with the same instance id, by a new member id with the
+    /// Replaces the static member `old_id`, which has rejoined with the same instance id, by a new member id with the
     /// same assignment.
     fn replace(&mut self, before: &str, join: Join, now: Instant, reply: Reply<Joined>) {
-        let (id, may_skip) = (join.fresh.clone(), join.may_skip);
+        let id = join.fresh.clone();
+        let may_skip = join.may_skip;
         let Some(mut old) = self.members.remove(before) else { return reply.answer(Ok(Err(Wrong::UnknownMember))) };
         old.joining.take().into_iter().for_each(|joining| joining.answer(Ok(Err(Wrong::FencedInstance))));
         old.syncing.take().into_iter().for_each(|syncing| syncing.answer(Ok(Err(Wrong::FencedInstance))));
-        let (was_leader, was_alone) = (self.leader == before, self.members.is_empty());
+
+        let was_leader = self.leader == before;
+        let was_alone = self.members.is_empty();
         self.take(id.clone(), join, now, reply);
         if let Some(member) = self.members.get_mut(&id) {
             member.assignment = old.assignment;
@@ -240,6 +249,7 @@ impl Group {
         if was_leader || was_alone {
             self.leader.clone_from(&id);
         }
+
         match self.state {
             State::Stable if self.vote() == self.protocol => {
                 if was_leader && !may_skip {
@@ -256,7 +266,7 @@ impl Group {
         }
     }
 
-    /// Answers a member's join with the current generation.
+    /// Responds to a member's join with the current generation.
     fn tell(&mut self, id: &str, now: Instant, skip_assignment: bool) {
         let members = if self.leader == id { self.all() } else { Vec::new() };
         let joined = Joined {
@@ -268,6 +278,7 @@ impl Group {
             members,
             skip_assignment,
         };
+
         if let Some(member) = self.members.get_mut(id) {
             member.touch(now);
             member.joining.take().into_iter().for_each(|joining| joining.answer(Ok(Ok(joined.clone()))));
@@ -295,6 +306,7 @@ impl Group {
             State::Preparing { .. } => return,
             State::Completing { .. } | State::Stable => State::Preparing { until: now + longest, is_gathering: false },
         };
+
         for member in self.members.values_mut() {
             if let Some(syncing) = member.syncing.take() {
                 // Time spent waiting for the assignment does not count against the session.
@@ -304,13 +316,14 @@ impl Group {
         }
     }
 
-    /// Begins the next generation once the rebalance has no more members to wait for.
+    /// Starts the next generation once the rebalance has no more members to wait for.
     pub(super) fn go_on(&mut self, now: Instant) {
         let State::Preparing { until, is_gathering } = self.state else { return };
         let have_all_joined = self.pending.is_empty() && self.members.values().all(|member| member.joining.is_some());
         if now < until && (is_gathering || !have_all_joined) {
             return;
         }
+
         let is_late = |member: &Member| member.joining.is_none() && member.instance.is_none();
         let late: Vec<_> =
             self.members.iter().filter(|(_, member)| is_late(member)).map(|(id, _)| id.clone()).collect();
@@ -319,6 +332,7 @@ impl Group {
             self.state = State::Empty;
             return;
         }
+
         if self.members.get(&self.leader).is_none_or(|leader| leader.joining.is_none()) {
             let Some(joined) = self.members.iter().find(|(_, member)| member.joining.is_some()) else {
                 // Only static members are left, and none has rejoined: keep waiting for them.
@@ -328,10 +342,12 @@ impl Group {
             };
             self.leader = joined.0.clone();
         }
+
         self.generation = self.generation.checked_add(1).unwrap_or(1);
         self.protocol = self.vote();
         let longest = self.members.values().map(|member| member.rebalance.max(member.session)).max();
         self.state = State::Completing { until: now + longest.unwrap_or_default() };
+
         let ids: Vec<_> = self.members.keys().cloned().collect();
         ids.iter().for_each(|id| self.tell(id, now, false));
     }
@@ -343,6 +359,7 @@ impl Group {
             .values()
             .map(|member| member.protocols.iter().map(|(name, _)| name.as_str()).collect::<BTreeSet<_>>());
         let common = all.reduce(|one, other| &one & &other).unwrap_or_default();
+
         let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
         for member in self.members.values() {
             let best = member.protocols.iter().find(|(name, _)| common.contains(name.as_str()));
@@ -351,7 +368,7 @@ impl Group {
         votes.into_iter().max_by_key(|(_, votes)| *votes).map(|(name, _)| name.to_owned()).unwrap_or_default()
     }
 
-    /// Returns the requesting member if it belongs to the current generation, or else the error to answer with.
+    /// Returns the requesting member if it belongs to the current generation, or else the error to return.
     fn check(&mut self, who: &Who) -> Result<&mut Member, Wrong> {
         let of_instance = who.instance.as_ref().map(|instance| self.instances.get(instance));
         match of_instance {
@@ -359,6 +376,7 @@ impl Group {
             Some(Some(id)) if *id != who.member => return Err(self.fenced_by(id)),
             _ => {}
         }
+
         let generation = self.generation;
         let member = self.members.get_mut(&who.member).ok_or(Wrong::UnknownMember)?;
         member.is_restored = false;
@@ -379,6 +397,7 @@ impl Group {
             State::Preparing { .. } => return refuse(reply, Wrong::Rebalancing),
             State::Completing { .. } | State::Stable => {}
         }
+
         if let Some(member) = self.members.get_mut(&who.member) {
             member.syncing = Some(reply);
         }
@@ -388,15 +407,18 @@ impl Group {
                 // Copy the bytes: a slice would keep the whole request in memory.
                 member.assignment = Bytes::copy_from_slice(&assignments.remove(id).unwrap_or_default());
             }
-            (self.state, self.is_stored) = (State::Stable, false);
+            self.state = State::Stable;
+            self.is_stored = false;
         }
+
         self.send_assignments(now);
     }
 
-    /// Answers the waiting sync requests once the generation is stable and the log is up to date with it.
+    /// Responds to the waiting sync requests once the generation is stable and the log is up to date with it.
     fn send_assignments(&mut self, now: Instant) {
         if self.state == State::Stable && self.is_stored {
-            let (kind, protocol) = (self.kind.clone(), self.protocol.clone());
+            let kind = self.kind.clone();
+            let protocol = self.protocol.clone();
             for member in self.members.values_mut() {
                 let Some(syncing) = member.syncing.take() else { continue };
                 member.touch(now);
@@ -439,6 +461,7 @@ impl Group {
         if !self.members.contains_key(&id) {
             return Err(Wrong::UnknownMember);
         }
+
         self.remove(&id);
         self.prepare(now);
         Ok(())
@@ -457,6 +480,7 @@ impl Group {
     /// Removes members that timed out or hold up the rebalance, such as a leader that only sends heartbeats.
     pub(super) fn expire(&mut self, now: Instant) {
         self.pending.retain(|_, until| *until > now);
+
         let is_over = matches!(self.state, State::Completing { until } if until <= now);
         let is_silent = |member: &Member| {
             member.expires().is_some_and(|expires| expires <= now) || (is_over && member.syncing.is_none())
@@ -473,7 +497,7 @@ impl Group {
         self.members.values_mut().for_each(|member| member.expires = member.expires.max(now + member.session));
     }
 
-    /// Answers all waiting members with `InconsistentProtocol`.
+    /// Fails all pending requests with `InconsistentProtocol`.
     pub(super) fn dismiss(self) {
         for member in self.members.into_values() {
             member.joining.into_iter().for_each(|joining| joining.answer(Ok(Err(Wrong::InconsistentProtocol))));
@@ -505,7 +529,7 @@ impl Group {
     pub(super) fn describe(&self) -> Description {
         // The protocol and the assignments are not valid during a rebalance.
         let is_stable = self.state == State::Stable;
-        let member = |(id, member): (&String, &Member)| Described {
+        let member = |(id, member): (&String, &Member)| super::Member {
             id: id.clone(),
             instance: member.instance.clone(),
             client: member.client.clone(),
@@ -513,6 +537,7 @@ impl Group {
             metadata: member.knows(&self.protocol).cloned().unwrap_or_default(),
             assignment: if is_stable { member.assignment.clone() } else { Bytes::new() },
         };
+
         let protocol = if is_stable { self.protocol.clone() } else { String::new() };
         let members = self.members.iter().map(member).collect();
         Description { state: self.state(), kind: self.kind.clone(), protocol, members }

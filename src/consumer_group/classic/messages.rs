@@ -1,4 +1,4 @@
-//! Requests and replies of Kafka's classic group protocol.
+//! Requests and responses of Kafka's classic group protocol.
 
 use crate::{
     api::{self, Refused},
@@ -8,7 +8,7 @@ use crate::{
 use bytes::Bytes;
 use std::time::Duration;
 
-/// The channel for the answer to a member's request. The outer error is the coordinator's refusal, the inner one a
+/// The channel for the response to a member's request. The outer error is the coordinator's rejection, the inner one a
 /// protocol error.
 pub(in crate::consumer_group) type Reply<T> = AnswerSlot<Result<T, Wrong>>;
 
@@ -22,14 +22,14 @@ pub(in crate::consumer_group) enum Request {
     Commit(Who, Vec<api::CommitOffset>, Reply<api::Committed>),
     /// Deletes committed offsets; allowed whenever the sender may commit.
     Uncommit(Who, Vec<TopicPartition>, Reply<api::Committed>),
-    /// Asks for all committed offsets of a group.
+    /// Requests all committed offsets of a group.
     Offsets(GroupName, AnswerSlot<Vec<CommittedOffset>>),
     Describe(GroupName, AnswerSlot<Option<Description>>),
     Overview(AnswerSlot<Vec<Overview>>),
 }
 
 impl Request {
-    /// Answers the request with the refusal `why`, without carrying it out.
+    /// Fails the request with `error`, without carrying it out.
     pub(in crate::consumer_group) fn refuse(self, why: &Refused) {
         match self {
             Self::Join(_, reply) => reply.answer(Err(why.clone())),
@@ -47,7 +47,7 @@ impl Request {
 /// An error of the classic group protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wrong {
-    /// The member is to join again under this id.
+    /// The member must rejoin with this id.
     MemberIdRequired(String),
     /// The group does not know the member (any more).
     UnknownMember,
@@ -62,7 +62,7 @@ pub enum Wrong {
     FencedInstance,
     /// The session timeout is too short or too long.
     SessionTimeout,
-    /// The group or its coordinator has no room for more members or assignments.
+    /// The group or its coordinator has no capacity for more members or assignments.
     Full,
 }
 
@@ -104,7 +104,7 @@ impl Join {
     }
 }
 
-/// The reply to a join: the generation as one member sees it.
+/// The response to a join: the generation as one member sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Joined {
     /// The generation's number.
@@ -117,7 +117,7 @@ pub struct Joined {
     pub leader: String,
     /// The member's id.
     pub member: String,
-    /// Each member's id, instance id and protocol metadata if the reply goes to the group's leader; otherwise empty.
+    /// Each member's id, instance id and protocol metadata if the response goes to the group's leader; otherwise empty.
     pub members: Vec<(String, Option<String>, Bytes)>,
     /// Whether the leader can skip assigning, because nothing has changed.
     pub skip_assignment: bool,
@@ -149,7 +149,7 @@ pub struct Sync {
     pub assignments: Vec<(String, Bytes)>,
 }
 
-/// The reply to a sync: the member's assignment.
+/// The response to a sync: the member's assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Synced {
     /// The protocol type.

@@ -7,7 +7,7 @@
 //! ```text
 //!  Empty ──join──▶ Preparing ──all have joined, or time is up──▶ Completing ──the leader's assignment──▶ Stable
 //!                      ▲                                             │                                      │
-//!                      └──────────────────── join, leave, silence ───┴──────────────────────────────────────┘
+//!                      └──────────────────── join, leave, timeout ───┴──────────────────────────────────────┘
 //! ```
 //! **Invariants**
 //! - Members get their assignments only after the log has the generation's roster or, if that cannot be stored, has no
@@ -15,7 +15,7 @@
 //!   native members.
 //! - A generation has one protocol, which all of its members support, and one leader among them.
 //! - Every waiting request is answered: by the next state, or by the end of the term.
-//! - The memory of all members together is bounded (`BYTES_MAX`).
+//! - The memory of all members together is bounded (`MEMBER_DATA_BYTES_MAX`).
 //!
 //! This module reads no clock: callers pass the current time.
 
@@ -74,7 +74,7 @@ impl Classic {
         self.due.first().map(|(at, _)| *at).into_iter().chain(self.store.paused_until).min()
     }
 
-    /// Handles deadlines: expires silent members and advances groups whose wait is over.
+    /// Handles deadlines: expires timed-out members and advances groups whose wait is over.
     pub(super) fn tick(&mut self, now: Instant) {
         while let Some((_, name)) = self.due.first().filter(|(at, _)| *at <= now).cloned() {
             self.with(&name, now, |group| group.expire(now));
@@ -99,12 +99,14 @@ impl Classic {
         {
             return reply.answer(Ok(Err(Wrong::Full)));
         }
+
         if is_new {
             if !join.member.is_empty() {
                 return reply.answer(Ok(Err(Wrong::UnknownMember)));
             }
             self.groups.insert(name.clone(), Group::new(now));
         }
+
         self.with(&name, now, |group| group.join(join, now, reply));
     }
 
@@ -114,6 +116,7 @@ impl Classic {
         if bytes + self.bytes > BYTES_MAX {
             return reply.answer(Ok(Err(Wrong::Full)));
         }
+
         match self.groups.contains_key(&name) {
             true => _ = self.with(&name, now, |group| group.sync(sync, now, reply)),
             false => reply.answer(Ok(Err(Wrong::UnknownMember))),
@@ -137,8 +140,8 @@ impl Classic {
         left.unwrap_or_else(|| members.iter().map(|_| Err(Wrong::UnknownMember)).collect())
     }
 
-    /// Checks that the sender may commit offsets now. A client that is no member may commit only while the group has no
-    /// members.
+    /// Checks that the sender may commit offsets now. A client that is not a member may commit only while the group has
+    /// no members.
     pub(super) fn commit(&mut self, who: &Who, now: Instant) -> Result<(), Wrong> {
         let is_outside = who.generation < 0 && who.member.is_empty() && who.instance.is_none();
         match self.with(&who.group, now, |group| group.commit(who, is_outside, now)) {
@@ -174,15 +177,20 @@ impl Classic {
     /// Runs `change` on a group, then updates its deadline and the byte count. A group left without members is removed.
     fn with<T>(&mut self, name: &GroupName, now: Instant, change: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let group = self.groups.get_mut(name)?;
-        let (bytes, before, had_members) = (group.bytes(), group.due(), group.len() > 0);
+        let bytes = group.bytes();
+        let before = group.due();
+        let had_members = group.len() > 0;
+
         let done = change(group);
         group.go_on(now);
+
         self.bytes = self.bytes - bytes + group.bytes();
         let after = group.due().filter(|_| group.len() > 0);
         if before != after {
             before.into_iter().for_each(|at| _ = self.due.remove(&(at, name.clone())));
             after.into_iter().for_each(|at| _ = self.due.insert((at, name.clone())));
         }
+
         if group.awaits_store() || (had_members && group.len() == 0) {
             self.store.changed.insert(name.clone());
         }
@@ -190,6 +198,7 @@ impl Classic {
             self.groups.remove(name);
             self.emptied.extend(had_members.then(|| name.clone()));
         }
+
         Some(done)
     }
 }

@@ -37,6 +37,7 @@ impl Classic {
         if std::mem::replace(&mut self.store.is_restored, true) {
             return;
         }
+
         for (name, roster) in machine.rosters() {
             self.groups.insert(name.clone(), Group::new(now));
             self.with(name, now, |group| group.restore(roster.clone(), now));
@@ -57,15 +58,18 @@ impl Classic {
         if std::mem::replace(&mut self.store.level, level) < level {
             self.store.changed.extend(self.groups.keys().cloned());
         }
+
         let mut commands = Vec::new();
         self.store.paused_until.take_if(|until| *until <= now);
         if self.store.paused_until.is_some() {
             return commands;
         }
+
         for name in std::mem::take(&mut self.store.changed) {
             if self.store.proposed.contains(&name) {
                 continue;
             }
+
             let stored = machine.rosters().get(&name);
             let room = BYTES_MAX.saturating_sub(machine.roster_bytes() - stored.map_or(0, Roster::bytes));
             let fits =
@@ -75,6 +79,7 @@ impl Classic {
                 Some(None) => continue,
                 roster => roster.flatten().filter(fits),
             };
+
             if roster.as_ref() == stored {
                 self.with(&name, now, |group| group.stored(now));
             } else {
@@ -85,7 +90,7 @@ impl Classic {
         commands
     }
 
-    /// Records that a group's roster proposal has its outcome. After a failure, `again` is the time until which
+    /// Records that a group's roster proposal has its outcome. After a failure, `retry_at` is the time until which
     /// proposing is paused.
     pub(in crate::consumer_group) fn roster_decided(&mut self, name: GroupName, again: Option<Instant>) {
         self.store.proposed.remove(&name);

@@ -32,7 +32,7 @@ fn who(member: &str, generation: i32) -> Who {
 
 impl World {
     fn new() -> Self {
-        // The clock is read once; `pass` advances the time from there.
+        // The clock is read once; `advance_ms` advances the time from there.
         Self { classic: Classic::default(), machine: CoordinatorMachine::default(), now: crate::clock::now() }
     }
 
@@ -52,6 +52,7 @@ impl World {
             may_skip: false,
         };
         change(&mut join);
+
         let (reply, told) = AnswerSlot::channel();
         self.classic.join(join, self.now, reply);
         told.boxed()
@@ -110,10 +111,16 @@ impl World {
         let mut world = Self::new();
         let [a, b] = ["a", "b"].map(|member| world.join(member, |_| ()));
         world.pass(500);
-        let (a, b) = (told(a).unwrap(), told(b).unwrap());
+        let a = told(a).unwrap();
+        let b = told(b).unwrap();
         assert_eq!((a.generation, b.generation, a.leader.as_str(), b.members.len()), (1, 1, "a", 0));
         let said: Vec<_> = a.members.iter().map(|(id, _, said)| (id.as_str(), said.clone())).collect();
-        assert_eq!(said, [("a", "of a".into()), ("b", "of b".into())], "the leader shares out by what all say");
+        assert_eq!(
+            said,
+            [("a", "of a".into()), ("b", "of b".into())],
+            "the leader must receive every member's metadata"
+        );
+
         let b = world.sync(who("b", 1), &[]);
         let a = world.sync(who("a", 1), &[("a", "one"), ("b", "two")]);
         assert_eq!([told(a), told(b)].map(|synced| synced.unwrap().assignment), ["one", "two"]);
@@ -122,7 +129,7 @@ impl World {
 }
 
 fn told<T>(told: Told<T>) -> Result<T, Wrong> {
-    told.now_or_never().expect("it is answered").expect("by the rules")
+    told.now_or_never().expect("response must be ready").expect("coordinator must accept the request")
 }
 
 fn waits<T>(told: &mut Told<T>) -> bool {
@@ -135,7 +142,11 @@ fn members_come_together_and_share_out() {
     assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Ok(()));
     assert_eq!(world.classic.heartbeat(&who("a", 0), world.now), Err(Wrong::IllegalGeneration));
     assert_eq!(world.classic.commit(&who("b", 1), world.now), Ok(()));
-    assert_eq!(world.classic.commit(&who("", -1), world.now), Err(Wrong::UnknownMember), "from outside, with members");
+    assert_eq!(
+        world.classic.commit(&who("", -1), world.now),
+        Err(Wrong::UnknownMember),
+        "a non-member cannot commit while the group has members"
+    );
 
     // A third member joins: the others learn of the rebalance, and may commit before they rejoin.
     let mut c = world.join("c", |_| ());
@@ -143,7 +154,7 @@ fn members_come_together_and_share_out() {
     assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Err(Wrong::Rebalancing));
     assert_eq!(world.classic.commit(&who("a", 1), world.now), Ok(()));
     let mut a = world.join("", |join| join.member = "a".into());
-    assert!(waits(&mut a) && waits(&mut c), "b is waited for");
+    assert!(waits(&mut a) && waits(&mut c), "the rebalance must wait for b");
     let b = world.join("", |join| join.member = "b".into());
     assert_eq!([told(a), told(b), told(c)].map(|joined| joined.unwrap().generation), [2; 3]);
     assert_eq!(world.classic.commit(&who("a", 2), world.now), Err(Wrong::Rebalancing));
@@ -156,14 +167,16 @@ fn who_is_silent_is_left_behind() {
         world.pass(4_000);
         let _ = world.classic.heartbeat(&who("a", 1), world.now);
     }
+
     assert_eq!(world.classic.heartbeat(&who("b", 1), world.now), Err(Wrong::UnknownMember));
     assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Err(Wrong::Rebalancing));
     let a = told(world.join("", |join| join.member = "a".into())).unwrap();
     assert_eq!((a.generation, a.members.len()), (2, 1));
+
     assert_eq!(world.classic.leave(&"g".parse().unwrap(), &[("a".into(), None)], world.now), [Ok(())]);
     assert_eq!((world.classic.count(), world.classic.next_due()), ((0, 0), None));
     assert_eq!(world.classic.take_emptied(), ["g".parse().unwrap()]);
-    assert_eq!(world.classic.commit(&who("", -1), world.now), Ok(()), "from outside");
+    assert_eq!(world.classic.commit(&who("", -1), world.now), Ok(()), "a non-member may commit to an empty group");
 }
 
 #[test]
@@ -173,28 +186,37 @@ fn a_member_is_told_its_id_before_it_counts() {
     assert_eq!(told(world.join("a", twice)), Err(Wrong::MemberIdRequired("a".into())));
     let a = world.join("", |join| join.member = "a".into());
     assert_eq!(told(world.join("b", twice)), Err(Wrong::MemberIdRequired("b".into())));
+
     world.pass(500);
-    assert_eq!(told(a).unwrap().members.len(), 1, "who never came back is not waited for longer than others");
-    assert_eq!(told(world.join("", |join| join.member = "stranger".into())), Err(Wrong::UnknownMember));
+    assert_eq!(told(a).unwrap().members.len(), 1, "a pending member must not extend the initial rebalance delay");
+    assert_eq!(told(world.join("", |join| join.member = "unknown".into())), Err(Wrong::UnknownMember));
 }
 
 #[test]
 fn a_name_that_stays_keeps_its_partitions_over_a_restart() {
     let mut world = World::new();
     let named = |name: &'static str| move |join: &mut Join| join.instance = Some(name.into());
-    let (a, b) = (world.join("a", named("one")), world.join("b", named("two")));
+    let a = world.join("a", named("one"));
+    let b = world.join("b", named("two"));
     world.pass(500);
     assert_eq!([told(a), told(b)].map(|joined| joined.unwrap().generation), [1, 1]);
+
     let b = world.sync(Who { instance: Some("two".into()), ..who("b", 1) }, &[]);
     let a = world.sync(who("a", 1), &[("a", "one"), ("b", "two")]);
     assert!(told(a).is_ok() && told(b).is_ok());
 
     let back = told(world.join("b2", named("two"))).unwrap();
-    assert_eq!((back.generation, back.member.as_str(), back.leader.as_str()), (1, "b2", "a"), "nobody else notices");
+    assert_eq!(
+        (back.generation, back.member.as_str(), back.leader.as_str()),
+        (1, "b2", "a"),
+        "a static member's restart must not trigger a rebalance"
+    );
     assert_eq!(told(world.sync(who("b2", 1), &[])).unwrap().assignment, "two");
+
     let old = Who { instance: Some("two".into()), ..who("b", 1) };
     assert_eq!(world.classic.heartbeat(&old, world.now), Err(Wrong::FencedInstance));
     assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Ok(()));
+
     let leader = |join: &mut Join| (join.instance, join.may_skip) = (Some("one".into()), true);
     let back = told(world.join("a2", leader)).unwrap();
     assert!(back.skip_assignment && back.leader == "a2" && back.members.len() == 2);
@@ -206,12 +228,15 @@ fn members_agree_on_what_all_of_them_know() {
     let knows = |names: &'static [&'static str]| {
         move |join: &mut Join| join.protocols = names.iter().map(|name| ((*name).to_owned(), Bytes::new())).collect()
     };
+
     let a = world.join("a", knows(&["sticky", "range"]));
     let b = world.join("b", knows(&["range"]));
     assert_eq!(told(world.join("c", knows(&["sticky"]))), Err(Wrong::InconsistentProtocol));
     assert_eq!(told(world.join("d", |join| join.kind = "connect".into())), Err(Wrong::InconsistentProtocol));
+
     world.pass(500);
     assert_eq!([told(a), told(b)].map(|joined| joined.unwrap().protocol), ["range", "range"]);
+
     world.classic.dismiss(&"g".parse().unwrap());
     assert_eq!((world.classic.count(), world.classic.next_due(), world.classic.bytes), ((0, 0), None, 0));
 }
@@ -224,10 +249,12 @@ fn who_asks_for_ids_and_never_comes_takes_no_memory_without_bound() {
     for n in 0..most {
         assert_eq!(told(world.join(&n.to_string(), twice)), Err(Wrong::MemberIdRequired(n.to_string())));
     }
+
     assert_eq!(told(world.join("more", twice)), Err(Wrong::Full));
-    assert!(world.classic.bytes > 0, "names are counted");
+    assert!(world.classic.bytes > 0, "pending member ids must count towards the memory limit");
+
     let mut first = world.join("", |join| join.member = "0".into());
-    assert!(waits(&mut first), "who was given an id has a place");
+    assert!(waits(&mut first), "a pending member may join a full group");
     world.pass(10_000);
     assert!(told(first).is_ok());
 }
@@ -239,7 +266,7 @@ fn members_of_the_last_group_that_fits_in_join_again() {
         drop(world.join("a", |join| join.group = format!("g{n}").parse().unwrap()));
     }
     assert_eq!(told(world.join("c", |join| join.group = "more".parse().unwrap())), Err(Wrong::Full));
-    assert!(waits(&mut world.join("", |join| join.member = "b".into())), "for the other one");
+    assert!(waits(&mut world.join("", |join| join.member = "b".into())), "the rejoin must wait for the other member");
 }
 
 #[test]
@@ -248,12 +275,14 @@ fn a_leader_that_is_alive_and_never_shares_out_is_not_waited_for_without_end() {
     let [a, b] = ["a", "b"].map(|member| world.join(member, |_| ()));
     world.pass(500);
     assert!(told(a).is_ok() && told(b).is_ok());
+
     let mut b = world.sync(who("b", 1), &[]);
     for _ in 0..14 {
         world.pass(4_000);
         assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Ok(()));
         assert!(waits(&mut b));
     }
+
     world.pass(4_000);
     assert_eq!(told(b), Err(Wrong::Rebalancing));
     assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Err(Wrong::UnknownMember));
@@ -276,8 +305,10 @@ fn a_member_has_one_instance_id_and_few_protocols() {
     for instance in ["old", "new"] {
         told(world.join("b", |join| (join.member, join.instance) = ("b".into(), Some(instance.into())))).unwrap();
     }
+
     let stale = Who { instance: Some("old".into()), ..who("b", 1) };
     assert_eq!(world.classic.heartbeat(&stale, world.now), Err(Wrong::UnknownMember));
+
     let many = world.join("c", |join| join.protocols = vec![("range".into(), Bytes::new()); 33]);
     assert_eq!(told(many), Err(Wrong::InconsistentProtocol));
 }
@@ -287,10 +318,12 @@ fn a_new_leader_continues_the_last_stable_generation() {
     let mut before = World::pair();
     let _unfinished = before.join("c", |_| ());
     before.store();
+
     let mut world = before.moved();
     assert_eq!(world.classic.commit(&who("a", 1), world.now), Ok(()));
     assert_eq!(told(world.join("b", |join| join.member = "b".into())).unwrap().generation, 1);
     assert_eq!(told(world.sync(who("b", 1), &[])).unwrap().assignment, "two");
+
     world.pass(10_000);
     world.store();
     assert_eq!((world.classic.bytes, world.machine.roster_bytes(), world.moved().classic.count()), (0, 0, (0, 0)));
@@ -302,6 +335,7 @@ fn a_group_from_before_the_feature_level_is_stored_when_it_rises() {
     let _joined = world.join("a", |_| ());
     world.pass(500);
     let synced = world.begin_sync(who("a", 1), &[("a", "one")]);
+
     for _ in 0..2 {
         assert!(world.classic.rosters_to_store(&world.machine, 0, world.now).is_empty());
     }
@@ -315,10 +349,13 @@ fn assignments_wait_for_the_log_and_a_failed_proposal_is_repeated() {
     let _joined = world.join("a", |_| ());
     world.pass(500);
     let mut synced = world.begin_sync(who("a", 1), &[("a", "one")]);
-    let (store, again) = (world.proposals().remove(0), world.now + Duration::from_millis(200));
+
+    let store = world.proposals().remove(0);
+    let again = world.now + Duration::from_millis(200);
     world.classic.roster_decided(store.group, Some(again));
     assert!(world.proposals().is_empty() && waits(&mut synced));
     assert_eq!(world.classic.next_due(), Some(again));
+
     world.now = again;
     world.store();
     assert_eq!(told(synced).unwrap().assignment, "one");
@@ -340,11 +377,14 @@ fn a_static_member_is_not_fenced_by_its_own_stored_id() {
     let named = |join: &mut Join| join.instance = Some("one".into());
     let beat =
         |world: &mut World, id| world.classic.heartbeat(&Who { instance: Some("one".into()), ..who(id, 1) }, world.now);
+
     let _joined = world.join("a", named);
     world.pass(500);
     told(world.sync(who("a", 1), &[("a", "all")])).unwrap();
+
     told(world.join("a2", named)).unwrap();
     assert_eq!(beat(&mut world.moved(), "a2"), Err(Wrong::UnknownMember), "the new id was not stored yet");
+
     world.store();
     let mut world = world.moved();
     assert_eq!(["a2", "a"].map(|id| beat(&mut world, id)), [Ok(()), Err(Wrong::FencedInstance)]);

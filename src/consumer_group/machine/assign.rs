@@ -3,7 +3,8 @@
 //! 1. A partition stays with its member, if that member still subscribes to the topic.
 //! 2. A free partition goes to the topic's subscriber that has the fewest partitions.
 //! 3. While a member has at least two partitions more than another subscriber of one of its topics, a partition moves,
-//!    from the fullest member to the emptiest. Each move lowers the sum of the squared loads, so this step terminates.
+//!    from the most loaded member to the least loaded. Each move lowers the sum of the squared loads, so this step
+//!    terminates.
 //!
 //! Members with equal subscriptions end up within one partition of each other, with no more moves than balance needs: a
 //! member gives up partitions only while above its final share, and receives them only while below it.
@@ -13,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type Assignment = BTreeMap<TopicPartition, MemberId>;
 
-/// Assigns each topic's partitions to its subscribers. `wants` holds the subscriptions, `partitions` each topic's
-/// partition count.
+/// Assigns each topic's partitions to its subscribers. `subscriptions` holds each member's topics, `partitions` each
+/// topic's partition count.
 pub fn assign(
     wants: &BTreeMap<MemberId, BTreeSet<TopicId>>,
     partitions: &BTreeMap<TopicId, u32>,
@@ -30,15 +31,18 @@ pub fn assign(
             }
         }
     }
+
     for partition in free {
         if let Some((_, member)) = shares.emptiest(partition.topic) {
             shares.give(partition, member);
         }
     }
+
     while let Some((partition, from, to)) = shares.next_move(previous) {
         shares.take(partition, from);
         shares.give(partition, to);
     }
+
     let mut assignment = Assignment::new();
     for (member, held) in shares.held {
         assignment.extend(held.into_iter().map(|partition| (partition, member.clone())));
@@ -63,6 +67,7 @@ impl<'a> Shares<'a> {
                 wanting.entry(*topic).or_default().insert((0, member));
             }
         }
+
         let held = wants.keys().map(|member| (member, BTreeSet::new())).collect();
         let loads = wants.keys().map(|member| (0, member)).collect();
         Self { wants, held, loads, wanting }
@@ -81,10 +86,11 @@ impl<'a> Shares<'a> {
     }
 
     fn change(&mut self, member: &'a MemberId, change: impl FnOnce(&mut BTreeSet<TopicPartition>) -> bool) {
-        let held = self.held.get_mut(member).expect("every member has a set");
+        let held = self.held.get_mut(member).expect("every member has a partition set");
         let before = held.len();
-        assert!(change(held), "a partition is given when free and taken from who has it");
+        assert!(change(held), "only a free partition can be assigned, and only a held one unassigned");
         let after = held.len();
+
         let moved = |set: &mut BTreeSet<(usize, &'a MemberId)>| {
             set.remove(&(before, member));
             set.insert((after, member));
@@ -106,6 +112,7 @@ impl<'a> Shares<'a> {
                 };
                 of_topic().find(|partition| previous.get(partition) != Some(from)).or_else(|| of_topic().next())
             };
+
             let partition = self.wants[*from].iter().filter(better).find_map(gives)?;
             self.emptiest(partition.topic).map(|(_, to)| (partition, *from, to))
         })

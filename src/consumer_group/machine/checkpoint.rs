@@ -11,7 +11,7 @@ use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, collections::BTreeMap};
 
-/// Version of the checkpoint's layout, stored as its first byte. A checkpoint of any other version is refused.
+/// Version of the checkpoint's layout, stored as its first byte. A checkpoint of any other version is rejected.
 pub const CHECKPOINT_VERSION: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
@@ -47,41 +47,48 @@ pub(super) fn write(machine: &CoordinatorMachine) -> Bytes {
         generation_floor: machine.generation_floor,
         rosters: Cow::Borrowed(&machine.rosters),
     };
+
     let mut out = vec![CHECKPOINT_VERSION];
-    rmp_serde::encode::write_named(&mut out, &stored).expect("plain values in memory always encode");
+    rmp_serde::encode::write_named(&mut out, &stored).expect("encoding plain values in memory cannot fail");
     out.into()
 }
 
 pub(super) fn read(bytes: &[u8]) -> Result<CoordinatorMachine, Damaged> {
-    let damaged = |why: String| Damaged { what: "group coordinator checkpoint", why };
-    let (version, body) = bytes.split_first().ok_or_else(|| damaged("it is empty".into()))?;
+    let damaged = |why: String| Damaged { what: "consumer group coordinator checkpoint", why };
+    let (version, body) = bytes.split_first().ok_or_else(|| damaged("the checkpoint is empty".into()))?;
     if *version != CHECKPOINT_VERSION {
         return Err(damaged(format!(
-            "format {version} is of another release, this one reads {CHECKPOINT_VERSION}: run the release that wrote it"
+            "unsupported format version {version} (this release reads {CHECKPOINT_VERSION}): \
+             run the release that wrote it"
         )));
     }
+
     let stored: Stored<'_> = crate::types::decode(body).map_err(|e| damaged(e.to_string()))?;
     let topics = stored.topics.into_owned();
     let groups = stored.groups.into_owned();
+
     let generations = groups.values().map(|group| group.generation.0).chain([stored.generation_floor.0]);
     let counters = generations.chain([stored.next_group, stored.next_member, stored.next_session]);
     if counters.into_iter().any(|n| n >= limits::COUNTER_END) {
-        return Err(damaged("a counter is beyond all that can have been counted".into()));
+        return Err(damaged("a counter is out of range".into()));
     }
     if let Some(facts) = topics.values().find(|facts| facts.partitions > limits::PARTITIONS_PER_TOPIC_MAX) {
-        return Err(damaged(format!("topic {} has {} partitions", facts.name, facts.partitions)));
+        return Err(damaged(format!("topic {} has too many partitions ({})", facts.name, facts.partitions)));
     }
+
     let metadata_bytes = groups.values().flat_map(|group| group.cursors.values()).map(Cursor::metadata_bytes).sum();
     let names: BTreeMap<_, _> = topics.iter().map(|(id, facts)| (facts.name.clone(), *id)).collect();
     if names.len() != topics.len() {
         return Err(damaged("two topics have the same name".into()));
     }
+
     for (name, group) in &groups {
         let consuming = group.target.values().chain(group.owners.values().map(|owner| &owner.member));
         if let Some(stranger) = consuming.into_iter().find(|member| !group.members.contains_key(*member)) {
-            return Err(damaged(format!("in group {name}, {stranger} consumes and is no member")));
+            return Err(damaged(format!("consumer group {name} assigns a partition to unknown member {stranger}")));
         }
     }
+
     let Stored { topics_version, next_group, next_member, next_session, generation_floor, .. } = stored;
     Ok(CoordinatorMachine {
         groups,

@@ -46,7 +46,7 @@ pub struct Join {
     /// The member's session timeout in milliseconds; 0 stands for `limits::SESSION_GRACE_MS_DEFAULT`.
     #[serde(rename = "w", default)]
     pub session_ms: u32,
-    /// The way the group tracks its progress. Only `Kind::Offset` is accepted; a join with `Kind::Lease` is refused.
+    /// The way the group tracks its progress. Only `Kind::Offset` is accepted; a join with `Kind::Lease` is rejected.
     #[serde(rename = "k", default)]
     pub kind: Kind,
     /// The start position for partitions without a committed offset; `latest` if absent. Used only if this join creates
@@ -66,7 +66,7 @@ pub struct Leave {
     pub member: MemberId,
 }
 
-/// Removes a member that was silent for longer than its session timeout. Proposed by the coordinator's leader.
+/// Removes a member that sent no heartbeat within its session timeout. Proposed by the coordinator's leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expire {
     /// The consumer group.
@@ -81,7 +81,7 @@ pub struct Expire {
     pub session: u64,
 }
 
-/// A member's report of the partitions it consumes. Partitions that the member was told to give up, and no longer
+/// A member's report of the partitions it consumes. Partitions that the member had revoked, and no longer
 /// lists, go to other members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconciled {
@@ -129,8 +129,8 @@ pub struct Commit {
     /// The newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// The commit's serial number, which the member counts from 1. A commit that arrives after a later one is refused;
-    /// 0 skips this check.
+    /// The commit's sequence number, which the member counts from 1. A commit that arrives after a later one is
+    /// rejected; 0 skips this check.
     #[serde(rename = "n", default)]
     pub n: u64,
     /// The offsets to commit.
@@ -220,7 +220,7 @@ pub struct TopicsChanged {
     /// Topics that are new or have more partitions.
     #[serde(rename = "s", default)]
     pub set: Vec<(TopicId, TopicFacts)>,
-    /// Topics that were deleted; all groups forget their offsets in them.
+    /// Topics that were deleted; all groups lose their offsets in them.
     #[serde(rename = "g", default)]
     pub gone: Vec<TopicId>,
 }

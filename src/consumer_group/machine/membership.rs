@@ -3,7 +3,7 @@
 //!
 //! A partition's *owner* is the member that consumes it, and its *target* is the member that the assignment intends for
 //! it. An owner that is not the target has the partition *revoked*; the target is *granted* it once the owner has given
-//! it up. A member's *report* (`Reconciled`) lists the partitions that it consumes, and how far their records were
+//! it up. A member's *report* (`Reconcile`) lists the partitions that it consumes, and how far their records were
 //! delivered.
 
 use super::{
@@ -29,27 +29,32 @@ impl CoordinatorMachine {
         if topics.len() > limits::TOPICS_PER_MEMBER_MAX as usize {
             return Err(Refusal::TooManyTopics { topics: topics.len() });
         }
+
         let created = self.make_group(&name, start)?;
         let member = member.unwrap_or_else(|| self.name_member(&name));
         self.next_session += 1;
         let session = self.next_session;
         let session_ms = session_of(session_ms);
 
-        let group = self.groups.get_mut(&name).expect("it was there or was made");
+        let group = self.groups.get_mut(&name).expect("consumer group was found or created above");
         if group.members.len() >= limits::MEMBERS_PER_GROUP_MAX as usize && !group.members.contains_key(&member) {
             return Err(Refusal::TooManyMembers { group: name });
         }
+
         // Always start a new generation, so that the member's first heartbeat is answered at once even if it gets no
         // partition.
         group.generation.0 += 1;
         let changed = group.generation;
-        // A member that rejoins keeps its commit count: commits from before may still be under way.
+        // A member that rejoins keeps its commit sequence number: earlier commits may still be in flight.
         let commits = group.members.get(&member).map_or(0, |member| member.commits);
         group.members.insert(member.clone(), Member { topics, session_ms, session, changed, commits });
         effects.push(Effect::Watch { group: name.clone(), member: member.clone(), session, session_ms });
+
         self.reassign(&name, effects);
+
         let group = &self.groups[&name];
-        let (generation, start) = (group.generation, group.spec.start);
+        let generation = group.generation;
+        let start = group.spec.start;
         Ok(Reply::Joined { member, session, session_ms, generation, created, start })
     }
 
@@ -74,6 +79,7 @@ impl CoordinatorMachine {
             let cursor = group.cursors.entry(partition).or_default();
             cursor.reported(delivered);
         }
+
         let given_up = group.given_up(command);
         for partition in &given_up {
             group.release(*partition);
@@ -82,6 +88,7 @@ impl CoordinatorMachine {
             let told = group.grant(BTreeSet::new());
             push_assigned(&command.group, group, told, effects);
         }
+
         Ok(Reply::Reconciled { generation: group.generation })
     }
 
@@ -99,6 +106,7 @@ impl CoordinatorMachine {
         if self.groups.len() >= limits::GROUPS_PER_COORDINATOR_MAX as usize {
             return Err(Refusal::TooManyGroups { groups: u32::try_from(self.groups.len()).unwrap_or(u32::MAX) });
         }
+
         self.next_group += 1;
         let spec = GroupSpec::offsets(self.next_group, start.unwrap_or(Position::Latest));
         self.groups.insert(name.clone(), Group::new(spec, self.generation_floor));
@@ -133,7 +141,7 @@ impl CoordinatorMachine {
     fn name_member(&mut self, group: &GroupName) -> MemberId {
         loop {
             self.next_member += 1;
-            let name: MemberId = format!("member-{}", self.next_member).parse().expect("letters, digits and '-'");
+            let name: MemberId = format!("member-{}", self.next_member).parse().expect("generated member id is valid");
             if self.groups.get(group).is_none_or(|group| !group.members.contains_key(&name)) {
                 return name;
             }
@@ -192,6 +200,7 @@ impl Group {
                 cursor.change_hands();
             }
         }
+
         self.grant(told)
     }
 
@@ -201,8 +210,8 @@ impl Group {
         gone.iter().filter_map(|partition| self.owners.remove(partition)).map(|owner| owner.member).collect()
     }
 
-    /// Grants each partition without an owner to its target. `told` holds the members whose assignment the caller has
-    /// changed; it is returned with the new owners added. A new generation starts unless that set is empty.
+    /// Grants each partition without an owner to its target. `changed_members` holds the members whose assignment the
+    /// caller has changed; it is returned with the new owners added. A new generation starts unless that set is empty.
     fn grant(&mut self, mut told: BTreeSet<MemberId>) -> BTreeSet<MemberId> {
         let granted = Generation(self.generation.0 + 1);
         for (partition, member) in &self.target {
@@ -211,6 +220,7 @@ impl Group {
                 Owner { member: member.clone(), granted, revoked: None }
             });
         }
+
         if !told.is_empty() {
             self.generation = granted;
         }
@@ -254,6 +264,7 @@ impl Group {
             let owner = self.owners.get(partition).filter(|owner| owner.member == command.member);
             owner.is_some_and(|owner| command.generation >= owner.granted)
         };
+
         let more = |(partition, delivered): &&(TopicPartition, u64)| owns(partition) && is_news(partition, *delivered);
         command.owned.iter().filter(more).copied().collect()
     }
@@ -262,10 +273,9 @@ impl Group {
     /// revocation.
     fn given_up(&self, command: &Reconciled) -> Vec<TopicPartition> {
         let named: BTreeSet<_> = command.owned.iter().map(|(partition, _)| *partition).collect();
+        let has_seen = |revoked: Generation| command.generation >= revoked || Bug::GenerationUnchecked.is_injected();
         let free = |(partition, owner): &(&TopicPartition, &Owner)| {
-            let knows = owner
-                .revoked
-                .is_some_and(|revoked| command.generation >= revoked || Bug::GenerationUnchecked.is_injected());
+            let knows = owner.revoked.is_some_and(has_seen);
             owner.member == command.member && knows && !named.contains(partition)
         };
         self.owners.iter().filter(free).map(|(partition, _)| *partition).collect()
@@ -275,7 +285,8 @@ impl Group {
 impl Cursor {
     fn change_hands(&mut self) {
         if self.unsure || self.delivered > self.done() {
-            (self.handed, self.attempts) = (self.delivered, self.attempts.saturating_add(1));
+            self.handed = self.delivered;
+            self.attempts = self.attempts.saturating_add(1);
         } else {
             (self.handed, self.attempts) = (0, 0);
         }

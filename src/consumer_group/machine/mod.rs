@@ -1,8 +1,8 @@
 //! The state machine of a consumer group coordinator, as a function of its log: members, partition ownership, offsets.
 //!
 //! ```text
-//!  target  (who is meant to)      p0 → b        p0 → b
-//!  owner   (who does)             p0 → a, revoked ──── a: Reconciled without p0 ───▶ p0 → b, granted
+//!  target  (intended owner)       p0 → b        p0 → b
+//!  owner   (current owner)        p0 → a, revoked ──── a: Reconcile without p0 ────▶ p0 → b, granted
 //!                                       └───────────── a left or expired ──────────────┘
 //! ```
 //! **Invariants**, for each group
@@ -12,9 +12,9 @@
 //!   subscriptions differ by at most one; a change moves no more partitions than balance needs.
 //! * A partition whose owner is its target is never revoked and granted again: a rebalance does not pause partitions
 //!   that stay.
-//! * Offsets change by the owner's commit in a generation no older than its grant, by a reset or outside commit while
-//!   the group has no members, or by a start where there was no offset. A member's commits count in the order in which
-//!   it made them.
+//! * Offsets change by the owner's commit in a generation no older than its grant, by a reset or non-member's commit
+//!   while the group has no members, or by a start where there was no offset. A member's commits apply in the order in
+//!   which it sent them.
 //!
 //! Not here: timers and parked heartbeats (the group's actor), watermarks and lag (the partitions).
 
@@ -107,6 +107,7 @@ impl CoordinatorMachine {
     fn step(&mut self, at: At, raw: &Raw, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
         let command = Command::decode(raw).ok_or(Refusal::UnknownCommand { kind: raw.kind })?;
         let command = command.map_err(|why| Refusal::Malformed { kind: raw.kind, why })?;
+
         // A group with members counts as in use, so members' commits need not record a time of use: their leave or
         // expiry does.
         let used = match &command {
@@ -118,6 +119,7 @@ impl CoordinatorMachine {
             | Command::Reset(Reset { group, .. }) => Some(group.clone()),
             _ => None,
         };
+
         let reply = match command {
             Command::Join(command) => self.join(command, effects),
             Command::Leave(command) => self.leave(&command, effects),
@@ -131,6 +133,7 @@ impl CoordinatorMachine {
             Command::DeleteOffsets(command) => self.delete_offsets(&command),
             Command::StoreRoster(command) => self.store_roster(command),
         }?;
+
         if let Some(group) = used.and_then(|name| self.groups.get_mut(&name)) {
             group.used_ms = group.used_ms.max(at.stamp_ms);
         }

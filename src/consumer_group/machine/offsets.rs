@@ -18,7 +18,7 @@ impl CoordinatorMachine {
             Some(_) if Bug::GenerationUnchecked.is_injected() => drop(self.make_group(&name, None)?),
             Some(member) => {
                 let group = self.group_with(&name, member)?;
-                let last = &mut group.members.get_mut(member).expect("it was found").commits;
+                let last = &mut group.members.get_mut(member).expect("member was found above").commits;
                 if n > 0 && n < *last {
                     return Err(Refusal::OldCommit { n, last: *last });
                 }
@@ -29,10 +29,11 @@ impl CoordinatorMachine {
                 self.without_members(&name)?;
             }
         }
+
         let mut refused = Vec::new();
         for (place, offset) in (0u32..).zip(offsets) {
             let sound = self.check(&offset);
-            let group = self.groups.get_mut(&name).expect("found or made above");
+            let group = self.groups.get_mut(&name).expect("consumer group was found or created above");
             let owned =
                 || member.as_ref().map_or(Ok(()), |member| group.may_commit(member, generation, offset.partition));
             match sound.and_then(|()| owned()) {
@@ -53,6 +54,7 @@ impl CoordinatorMachine {
             is_known(&self.topics, *partition) && i64::try_from(*offset).is_ok()
         };
         let mut offsets: Vec<_> = command.offsets.iter().copied().filter(sound).collect();
+
         let group = self.group_with(&command.group, &command.member)?;
         offsets.retain(|(at, _)| group.may_commit(&command.member, command.generation, *at).is_ok());
         for (partition, offset) in &mut offsets {
@@ -65,6 +67,7 @@ impl CoordinatorMachine {
     pub(super) fn reset(&mut self, command: Reset) -> Result<Reply, Refusal> {
         self.without_members(&command.group)?;
         command.offsets.iter().try_for_each(|offset| self.check(offset))?;
+
         if let Some(group) = self.groups.get_mut(&command.group) {
             for offset in command.offsets {
                 let cursor = group.cursors.entry(offset.partition).or_default();
@@ -125,8 +128,8 @@ fn is_known(topics: &BTreeMap<TopicId, TopicFacts>, partition: TopicPartition) -
 }
 
 impl Group {
-    /// Checks that the member owns the partition, and has owned it without a break since `found`, the generation that
-    /// the member states.
+    /// Checks that the member owns the partition, and has owned it without a break since `generation`, the generation
+    /// that the member states.
     fn may_commit(&self, member: &MemberId, found: Generation, partition: TopicPartition) -> Result<(), Refusal> {
         match self.owners.get(&partition) {
             _ if Bug::GenerationUnchecked.is_injected() => Ok(()),

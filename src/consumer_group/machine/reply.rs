@@ -36,9 +36,9 @@ pub enum Reply {
         /// The group's generation now.
         generation: Generation,
     },
-    /// The offsets were committed, except those in `refused`.
+    /// The offsets were committed, except those in `rejected`.
     Committed {
-        /// The refusals, each with its offset's index in the command.
+        /// The rejections, each with its offset's index in the command.
         refused: Vec<(u32, Refusal)>,
     },
     /// A `Start` command was applied: each of its partitions that the member owns now has a committed offset.
@@ -57,7 +57,7 @@ pub enum Reply {
         /// The version of the cluster's metadata that the list of topics now reflects.
         version: u64,
     },
-    /// The command was refused and changed nothing.
+    /// The command was rejected and changed nothing.
     Refused(Refusal),
 }
 
@@ -65,13 +65,13 @@ pub enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// No such group.
-    #[error("group {group} does not exist")]
+    #[error("consumer group {group} does not exist")]
     UnknownGroup {
         /// The consumer group.
         group: GroupName,
     },
     /// No such member.
-    #[error("{member} is not a member of group {group} (any more)")]
+    #[error("{member} is not a member of consumer group {group}")]
     UnknownMember {
         /// The consumer group.
         group: GroupName,
@@ -79,7 +79,7 @@ pub enum Refusal {
         member: MemberId,
     },
     /// The member named a generation from before it was granted the partition.
-    #[error("generation {found} is older than {granted}, in which partition {partition} was assigned to the member")]
+    #[error("stale generation {found}: partition {partition} was assigned to the member in generation {granted}")]
     StaleGeneration {
         /// The topic and partition.
         partition: TopicPartition,
@@ -97,21 +97,21 @@ pub enum Refusal {
         owner: Option<MemberId>,
     },
     /// A later commit of the member was applied already.
-    #[error("commit {n} of the member came behind its commit {last}")]
+    #[error("commit {n} arrived out of order, after the member's commit {last}")]
     OldCommit {
-        /// The serial number that the member gave the refused commit.
+        /// The sequence number of the rejected commit.
         n: u64,
-        /// The serial number of the member's last applied commit.
+        /// The sequence number of the member's last applied commit.
         last: u64,
     },
     /// The coordinator knows no such topic or partition.
-    #[error("partition {partition} is not known")]
+    #[error("unknown partition {partition}")]
     UnknownPartition {
         /// The topic and partition.
         partition: TopicPartition,
     },
     /// The group has members, so it cannot be reset or deleted, and non-members cannot commit or delete its offsets.
-    #[error("group {group} has {members} members")]
+    #[error("consumer group {group} is not empty: it has {members} members")]
     NotEmpty {
         /// The consumer group.
         group: GroupName,
@@ -119,43 +119,43 @@ pub enum Refusal {
         members: u32,
     },
     /// The join asked for `Kind::Lease`, which is never accepted: a work queue has no members and cannot be joined.
-    #[error("group {group} asks for leases: a work queue has no members")]
+    #[error("cannot join {group} for leases: a work queue has no members")]
     LeasesUnsupported {
         /// The consumer group.
         group: GroupName,
     },
     /// The group has reached its limit of members.
-    #[error("group {group} has {} members, no more are accepted", limits::MEMBERS_PER_GROUP_MAX)]
+    #[error("consumer group {group} has reached the limit of {} members", limits::MEMBERS_PER_GROUP_MAX)]
     TooManyMembers {
         /// The consumer group.
         group: GroupName,
     },
     /// The coordinator has reached its limit of groups.
-    #[error("the group's coordinator has {groups} groups, no more are accepted")]
+    #[error("the coordinator has reached the limit of {groups} consumer groups")]
     TooManyGroups {
         /// The coordinator's number of groups.
         groups: u32,
     },
     /// The subscription names too many topics.
-    #[error("the member subscribes to {topics} topics, at most {} are accepted", limits::TOPICS_PER_MEMBER_MAX)]
+    #[error("subscription to {topics} topics exceeds the limit of {}", limits::TOPICS_PER_MEMBER_MAX)]
     TooManyTopics {
         /// The number of topics.
         topics: usize,
     },
     /// The client metadata of an offset is too long.
-    #[error("the metadata has {bytes} bytes, at most {} are accepted", limits::COMMIT_METADATA_BYTES_MAX)]
+    #[error("commit metadata of {bytes} bytes exceeds the limit of {} bytes", limits::COMMIT_METADATA_BYTES_MAX)]
     MetadataTooLong {
         /// The metadata's length in bytes.
         bytes: usize,
     },
     /// The offset is too large: offsets end at 2^63.
-    #[error("{offset} is not an offset")]
+    #[error("invalid offset {offset}: must be less than 2^63")]
     BadOffset {
         /// The requested offset.
         offset: u64,
     },
     /// The bytes of a command do not decode.
-    #[error("command {kind} does not decode: {why}")]
+    #[error("failed to decode command of type {kind}: {why}")]
     Malformed {
         /// The number that identifies the command's type in the log.
         kind: u8,
@@ -163,7 +163,7 @@ pub enum Refusal {
         why: String,
     },
     /// The command is of a kind that this version does not know.
-    #[error("command {kind} is not known to this version")]
+    #[error("command type {kind} is not supported by this version")]
     UnknownCommand {
         /// The number that identifies the command's type in the log.
         kind: u8,
@@ -180,23 +180,29 @@ impl Advice for Refusal {
 
     fn advice(&self) -> String {
         match self {
-            Self::UnknownGroup { .. } => "check the group's name, or join it: the first member makes it".into(),
-            Self::UnknownMember { .. } => "join the group again; what was not committed is given to others".into(),
+            Self::UnknownGroup { .. } => "check the consumer group's name, or join the group to create it".into(),
+            Self::UnknownMember { .. } => {
+                "rejoin the consumer group; uncommitted records are redelivered to other members".into()
+            }
             Self::StaleGeneration { .. } | Self::NotOwner { .. } => {
-                "send a heartbeat to learn the assignment, and commit only what is in it".into()
+                "send a heartbeat to get the current assignment, and commit only assigned partitions".into()
             }
-            Self::OldCommit { .. } => "nothing is to be done: the later commit counts".into(),
-            Self::UnknownPartition { .. } => "ask for metadata again and check topic and partition".into(),
-            Self::NotEmpty { .. } => "stop the group's members first, or wait until their sessions end".into(),
-            Self::LeasesUnsupported { .. } => "take its records as a worker (highwater work TOPIC -g GROUP)".into(),
+            Self::OldCommit { .. } => "no action needed: the later commit takes precedence".into(),
+            Self::UnknownPartition { .. } => "refresh the metadata, and check the topic and partition".into(),
+            Self::NotEmpty { .. } => {
+                "stop the consumer group's members first, or wait until their sessions expire".into()
+            }
+            Self::LeasesUnsupported { .. } => "consume the queue as a worker (highwater work TOPIC -g GROUP)".into(),
             Self::TooManyMembers { .. } => {
-                "run fewer members: more of them than partitions have nothing to do anyway".into()
+                "run fewer members: members beyond the number of partitions are idle anyway".into()
             }
-            Self::TooManyGroups { .. } => "delete groups that nobody uses any more".into(),
-            Self::TooManyTopics { .. } => "subscribe to fewer topics, or spread them over several groups".into(),
-            Self::MetadataTooLong { .. } => "keep long notes elsewhere and commit a reference".into(),
-            Self::BadOffset { .. } => "commit offsets that a fetch has returned".into(),
-            Self::Malformed { .. } | Self::UnknownCommand { .. } => "bring all nodes to the same version".into(),
+            Self::TooManyGroups { .. } => "delete unused consumer groups".into(),
+            Self::TooManyTopics { .. } => {
+                "subscribe to fewer topics, or spread them over several consumer groups".into()
+            }
+            Self::MetadataTooLong { .. } => "store large metadata elsewhere and commit a reference to it".into(),
+            Self::BadOffset { .. } => "commit only offsets returned by a fetch".into(),
+            Self::Malformed { .. } | Self::UnknownCommand { .. } => "run the same version on all nodes".into(),
         }
     }
 }
@@ -204,7 +210,7 @@ impl Advice for Refusal {
 /// A side effect of an entry, carried out by the coordinator's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// The assignments of these members have changed, so the leader answers the heartbeats that they have waiting.
+    /// The assignments of these members have changed, so the leader responds to their parked heartbeats.
     Assigned {
         /// The consumer group.
         group: GroupName,
@@ -214,7 +220,7 @@ pub enum Effect {
         members: Vec<MemberId>,
     },
     /// A member's session begins, or continues at a new leader. The leader starts a timer, and proposes
-    /// [`Expire`](super::Expire) if the member is silent for `session_ms`.
+    /// [`Expire`](super::Expire) if the member sends no heartbeat for `session_timeout_ms`.
     Watch {
         /// The consumer group.
         group: GroupName,
@@ -225,7 +231,7 @@ pub enum Effect {
         /// The session timeout in milliseconds.
         session_ms: u32,
     },
-    /// A member was removed, so the leader answers its waiting heartbeat and drops its session timer.
+    /// A member was removed, so the leader responds to its parked heartbeat and drops its session timer.
     Gone {
         /// The consumer group.
         group: GroupName,

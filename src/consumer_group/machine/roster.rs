@@ -66,6 +66,7 @@ impl Roster {
             let protocols = member.protocols.iter().map(|(name, metadata)| FRAMING + name.len() + metadata.0.len());
             FRAMING + names + protocols.sum::<usize>() + member.assignment.0.len()
         };
+
         FRAMING
             + self.kind.len()
             + self.protocol.len()
@@ -91,6 +92,7 @@ impl CoordinatorMachine {
         if roster.is_some() && self.groups.len() < limits::GROUPS_PER_COORDINATOR_MAX as usize / 2 {
             self.make_group(&group, None)?;
         }
+
         self.roster_bytes -= self.rosters.remove(&group).map_or(0, |old| old.bytes());
         if let Some(roster) = roster {
             self.roster_bytes += roster.bytes();

@@ -10,8 +10,8 @@ pub enum Kind {
     #[default]
     #[serde(rename = "o")]
     Offset,
-    /// Leases on single records. No group has this kind, because a join that asks for it is always refused; the variant
-    /// is kept for the stored format. Work queues do not use it: they belong to topics and have no members at a
+    /// Leases on single records. No group has this kind, because a join that asks for it is always rejected; the
+    /// variant is kept for the stored format. Work queues do not use it: they belong to topics and have no members at a
     /// coordinator.
     #[serde(rename = "l")]
     Lease,

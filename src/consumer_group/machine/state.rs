@@ -20,7 +20,7 @@ pub struct Member {
     /// The generation in which the member's assignment changed last.
     #[serde(rename = "e", default)]
     pub changed: Generation,
-    /// The serial number that the member gave its last commit; commits with a lower number are refused.
+    /// The sequence number of the member's last commit; commits with a lower number are rejected.
     #[serde(rename = "n", default)]
     pub commits: u64,
 }
@@ -42,9 +42,9 @@ pub struct Committed {
 /// A group's progress in one partition.
 ///
 /// ```text
-///            committed            handed               delivered
-///  consumed ─────┼── given to owners ─┼── given to this owner ──┼── not given yet
-///                └─ `attempts` times ─┘
+///            committed           handover_offset                delivered
+///  consumed ─────┼── to earlier owners ──┼── to the current owner ──┼── not delivered yet
+///                └── `attempts` times ───┘
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cursor {
@@ -56,12 +56,12 @@ pub(super) struct Cursor {
     /// The value of `delivered` when the current owner took over, while that is above the committed offset; else 0.
     #[serde(rename = "h", default)]
     pub(super) handed: u64,
-    /// The number of owners that received the records from `committed` to `handed` and lost the partition without
-    /// committing them.
+    /// The number of owners that received the records from `committed` to `handover_offset` and lost the partition
+    /// without committing them.
     #[serde(rename = "x", default)]
     pub(super) attempts: u32,
-    /// Whether an earlier owner expired without reporting how far it had read. `handed` is meaningless until a later
-    /// owner reports.
+    /// Whether an earlier owner expired without reporting how far it had read. `handover_offset` is meaningless until a
+    /// later owner reports.
     #[serde(rename = "u", default)]
     pub(super) unsure: bool,
 }
@@ -74,7 +74,7 @@ pub(super) struct Owner {
     /// The generation in which the member got the partition.
     #[serde(rename = "e", default)]
     pub(super) granted: Generation,
-    /// The generation in which the member was told to give the partition up; `None` while it may keep the partition.
+    /// The generation in which the partition was revoked; `None` while the member may keep it.
     #[serde(rename = "r", default)]
     pub(super) revoked: Option<Generation>,
 }
@@ -84,12 +84,12 @@ pub(super) struct Owner {
 pub struct Assigned {
     /// The topic and partition.
     pub partition: TopicPartition,
-    /// The committed offset; `None` if there is none, so that the member begins at the group's start position.
+    /// The committed offset; `None` if there is none, so that the member starts at the group's start position.
     pub committed: Option<u64>,
     /// The offset after the last record delivered to earlier owners. It is 0 if all those records are committed, and
     /// [`DELIVERED_UNKNOWN`] if an owner expired without reporting its progress.
     pub delivered: u64,
-    /// How many earlier owners were given the records from `committed` to `delivered`.
+    /// How many earlier owners received the records from `committed` to `delivered`.
     pub attempts: u32,
     /// The generation in which the member got the partition. If it changes, other members may have owned the partition
     /// in between.
@@ -119,7 +119,7 @@ pub struct Group {
     pub(super) used_ms: u64,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if passes a reference")]
 fn is_never(at_ms: &u64) -> bool {
     *at_ms == 0
 }
@@ -187,7 +187,7 @@ impl Group {
         self.cursors.get(&partition)?.committed.as_ref()
     }
 
-    /// Returns a partition's current owner, even if that member was told to give the partition up and has not confirmed
+    /// Returns a partition's current owner, even if the partition was revoked and the owner has not released
     /// it yet.
     pub fn owner(&self, partition: TopicPartition) -> Option<&MemberId> {
         self.owners.get(&partition).map(|owner| &owner.member)

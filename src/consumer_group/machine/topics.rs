@@ -21,9 +21,11 @@ impl CoordinatorMachine {
         if version <= self.topics_version {
             return Reply::TopicsKnown { version: self.topics_version };
         }
+
         // Topics in the coordinator's first update are not new: it only did not know them yet.
         let knows_nothing = self.topics_version == 0;
         self.topics_version = version;
+
         let mut touched = BTreeSet::new();
         for topic in gone {
             self.forget(topic, &mut touched);
@@ -35,6 +37,7 @@ impl CoordinatorMachine {
                 group.start_added(&grown, &self.topics);
             }
         }
+
         let concerned = |group: &Group| {
             let consumed = group.target.keys().chain(group.owners.keys()).any(|p| touched.contains(&p.topic));
             let wanted = || group.members.values().flat_map(|m| &m.topics).filter_map(|name| self.names.get(name));
@@ -56,6 +59,7 @@ impl CoordinatorMachine {
         if let Some(other) = self.names.get(&facts.name).copied().filter(|other| *other != topic) {
             self.forget(other, touched);
         }
+
         let from = before.map_or(0, |before| before.partitions);
         let to = facts.partitions.min(limits::PARTITIONS_PER_TOPIC_MAX).max(from);
         self.names.insert(facts.name.clone(), topic);
@@ -63,12 +67,13 @@ impl CoordinatorMachine {
         Grown { topic, from, to }
     }
 
-    /// Forgets a deleted topic and all groups' offsets in it. A topic's id is never reused, so those offsets cannot be
+    /// Removes a deleted topic and all groups' offsets in it. A topic's id is never reused, so those offsets cannot be
     /// needed again.
     fn forget(&mut self, topic: TopicId, touched: &mut BTreeSet<TopicId>) {
         let Some(facts) = self.topics.remove(&topic) else { return };
         self.names.remove(&facts.name);
         touched.insert(topic);
+
         for group in self.groups.values_mut() {
             group.cursors.retain(|partition, cursor| {
                 let stays = partition.topic != topic;
@@ -88,6 +93,7 @@ impl Group {
         if !wanted && !self.partitions().iter().any(|partition| partition.topic == grown.topic) {
             return;
         }
+
         for partition in (grown.from..grown.to).map(|partition| TopicPartition { topic: grown.topic, partition }) {
             let cursor = self.cursors.entry(partition).or_default();
             cursor.committed.get_or_insert(Committed { offset: 0, leader_epoch: 0, metadata: String::new() });

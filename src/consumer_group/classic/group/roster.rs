@@ -10,6 +10,7 @@ impl Group {
     pub(in super::super) fn restore(&mut self, roster: Roster, now: Instant) {
         let Roster { generation, kind, protocol, leader, members } = roster;
         *self = Self { state: State::Stable, generation, kind, protocol, leader, is_stored: true, ..Self::new(now) };
+
         for (id, stored) in members {
             self.instances.extend(stored.instance.clone().map(|instance| (instance, id.clone())));
             let session = Duration::from_millis(stored.session_ms.into());
@@ -56,7 +57,7 @@ impl Group {
         self.state == State::Stable && !self.is_stored
     }
 
-    /// Marks the group as stored in the log, and answers the members' sync requests that waited for that.
+    /// Marks the group as stored in the log, and responds to the members' sync requests that waited for that.
     pub(in super::super) fn stored(&mut self, now: Instant) {
         self.is_stored = true;
         self.send_assignments(now);

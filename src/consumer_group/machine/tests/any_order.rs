@@ -1,8 +1,8 @@
 //! Property tests: a group's invariants hold for any order of joins, leaves, expiries, late reports, commits and topic
 //! changes.
 //!
-//! Members are modelled as clients are: a client consumes what the newest answer lists, and reports what it consumes.
-//! Reports and answers are delayed and overtake each other.
+//! Members are modelled on real clients: a client consumes what the newest response lists, and reports what it
+//! consumes. Reports and responses are delayed and reordered.
 
 use super::*;
 use proptest::prelude::*;
@@ -28,17 +28,20 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let who = 0usize..NAMES.len();
     prop_oneof![
-        4 => (who.clone(), any::<bool>(), any::<bool>()).prop_map(|(who, orders, logs)| Step::Join { who, orders, logs }),
+        4 => (who.clone(), any::<bool>(), any::<bool>())
+            .prop_map(|(who, orders, logs)| Step::Join { who, orders, logs }),
         1 => who.clone().prop_map(|who| Step::Leave { who }),
         1 => who.clone().prop_map(|who| Step::Expire { who }),
         6 => who.clone().prop_map(|who| Step::Report { who }),
         6 => (0usize..9).prop_map(|which| Step::DeliverReport { which }),
         6 => (0usize..9).prop_map(|which| Step::DeliverAnswer { which }),
-        3 => (who, 0u32..4, 0u64..50, 0u64..3)
-            .prop_map(|(who, partition, offset, generation_back)| Step::Commit { who, partition, offset, generation_back }),
+        3 => (who, 0u32..4, 0u64..50, 0u64..3).prop_map(|(who, partition, offset, generation_back)| {
+            Step::Commit { who, partition, offset, generation_back }
+        }),
         2 => (0u32..6, 0u32..4).prop_map(|(orders, logs)| Step::Topics { orders, logs }),
         1 => (0usize..2).prop_map(|topic| Step::Drop { topic }),
-        1 => (any::<u8>(), prop::collection::vec(any::<u8>(), 0..40)).prop_map(|(kind, body)| Step::Garbage { kind, body }),
+        1 => (any::<u8>(), prop::collection::vec(any::<u8>(), 0..40))
+            .prop_map(|(kind, body)| Step::Garbage { kind, body }),
     ]
 }
 
@@ -46,8 +49,8 @@ fn step() -> impl Strategy<Value = Step> {
 struct Client {
     generation: Generation,
     consumes: BTreeSet<TopicPartition>,
-    /// The number of this client among those that used its member id. Answers to an earlier client are dropped, as they
-    /// would be with that client's connection.
+    /// The number of this client among those that used its member id. Responses to an earlier client are dropped, as
+    /// they would be with that client's connection.
     life: u64,
 }
 
@@ -94,6 +97,7 @@ impl World {
                     start: None,
                 };
                 assert!(matches!(self.apply(Command::Join(join).encode()), Reply::Joined { .. }));
+
                 self.lives += 1;
                 let life = self.lives;
                 self.clients.entry(name(*who)).or_insert(Client { life, ..Client::default() });
@@ -122,6 +126,7 @@ impl World {
                 let reply = self.apply(Command::Reconciled(report.clone()).encode());
                 let refused = matches!(reply, Reply::Refused(_));
                 assert_eq!(would_change, !refused && self.machine != before);
+
                 let group = self.machine.group(&g());
                 if let Some(assigned) = group.and_then(|group| group.assigned(&report.member)) {
                     let generation = group.unwrap().generation();
@@ -143,12 +148,13 @@ impl World {
                 let offset = CommitOffset { partition, offset: *offset, leader_epoch: 1, metadata: "m".into() };
                 let generation = Generation(client.generation.0.saturating_sub(*generation_back));
                 let commit = Commit { group: g(), member: Some(name(*who)), generation, n: 0, offsets: vec![offset] };
+
                 let owned = self.machine.group(&g()).and_then(|group| group.owner(partition)) == Some(&name(*who));
                 let taken = self.apply(Command::Commit(commit).encode()) == Reply::Committed { refused: Vec::new() };
-                assert!(owned || !taken, "only owners commit");
+                assert!(owned || !taken, "only the owner may commit");
                 let consumes = client.consumes.contains(&partition) && *generation_back == 0;
                 let known = self.machine.topics().contains_key(&partition.topic);
-                assert!(taken || !consumes || !known, "who consumes can commit");
+                assert!(taken || !consumes || !known, "a member must be able to commit the partitions it consumes");
             }
             Step::Topics { orders, logs } => {
                 let facts =
@@ -172,10 +178,11 @@ impl World {
             }
             Step::DeliverReport { .. } | Step::DeliverAnswer { .. } => {}
         }
+
         let mut consumed = BTreeSet::new();
         for (member, client) in &self.clients {
             for partition in client.consumes.iter().filter(|partition| self.ids.contains(&partition.topic)) {
-                assert!(consumed.insert(*partition), "{member} and another consume {partition}");
+                assert!(consumed.insert(*partition), "{partition} is consumed by both {member} and another member");
             }
         }
     }
@@ -186,19 +193,21 @@ impl World {
         let wants = |member: &Member, topic: TopicId| {
             self.machine.topics().get(&topic).is_some_and(|facts| member.topics.contains(&facts.name))
         };
+
         for (topic, facts) in self.machine.topics() {
             let wanted = group.members().values().any(|member| wants(member, *topic));
             for partition in (0..facts.partitions).map(|partition| TopicPartition { topic: *topic, partition }) {
                 match group.target(partition) {
                     Some(member) => assert!(wants(&group.members()[member], *topic)),
-                    None => assert!(!wanted, "{partition} is wanted and has no target"),
+                    None => assert!(!wanted, "{partition} has subscribers but no target"),
                 }
                 assert!(
                     group.target(partition).is_none() || group.owner(partition).is_some(),
-                    "nobody waits for nothing"
+                    "a partition with a target must have an owner"
                 );
             }
         }
+
         let Some(earlier) = before.group(&g()) else { return };
         assert!(group.generation() >= earlier.generation());
         for (partition, owner) in &earlier.owners {
@@ -208,15 +217,19 @@ impl World {
             if stayed && topic_there && now.is_none_or(|now| now.member != owner.member) {
                 assert!(
                     owner.revoked.is_some() && raw.kind == RECONCILED,
-                    "{partition} was taken from {}",
+                    "{partition} was taken from {} before that member released it",
                     owner.member
                 );
             }
             if let Some(now) = now.filter(|now| now.member == owner.member) {
                 let rejoined = [LEAVE, EXPIRE].contains(&raw.kind);
-                assert!(now.granted == owner.granted || rejoined, "kept, and never paused");
+                assert!(
+                    now.granted == owner.granted || rejoined,
+                    "a partition that keeps its owner must not be granted again"
+                );
             }
         }
+
         if ![COMMIT, START, RESET, TOPICS_CHANGED].contains(&raw.kind) {
             for partition in earlier.partitions() {
                 assert_eq!(earlier.committed(partition), group.committed(partition));
@@ -224,10 +237,11 @@ impl World {
         }
     }
 
-    /// Exchanges reports and answers until the group is stable, then checks that each member consumes exactly the
+    /// Exchanges reports and responses until the group is stable, then checks that each member consumes exactly the
     /// partitions meant for it.
     fn settle(&mut self) {
-        (self.reports, self.answers) = (Vec::new(), Vec::new());
+        self.reports = Vec::new();
+        self.answers = Vec::new();
         for _ in 0..4 {
             for who in 0..NAMES.len() {
                 self.step(&Step::Report { who });
@@ -235,6 +249,7 @@ impl World {
                 self.step(&Step::DeliverAnswer { which: 0 });
             }
         }
+
         let Some(group) = self.machine.group(&g()) else { return };
         assert!(group.owners.values().all(|owner| owner.revoked.is_none()));
         let consumed =
@@ -308,9 +323,12 @@ mod shares {
             after in 1usize..8,
             left in 0usize..3,
         ) {
-            let partitions: BTreeMap<_, _> = (1u8..).zip(&counts).map(|(i, count)| (TopicId([i; 16]), *count)).collect();
+            let partitions: BTreeMap<_, _> =
+                (1u8..).zip(&counts).map(|(i, count)| (TopicId([i; 16]), *count)).collect();
             let all: BTreeSet<_> = partitions.keys().copied().collect();
-            let wants = |skip: usize, count: usize| -> Wants { members(count).skip(skip).map(|m| (m, all.clone())).collect() };
+            let wants = |skip: usize, count: usize| -> Wants {
+                members(count).skip(skip).map(|m| (m, all.clone())).collect()
+            };
             let previous = assign(&wants(0, before), &partitions, &BTreeMap::new());
             let wanted = wants(left, left + after);
             let next = assign(&wanted, &partitions, &previous);
@@ -318,7 +336,8 @@ mod shares {
             let total = counts.iter().sum::<u32>() as usize;
             prop_assert_eq!(next.len(), total, "each partition exactly once");
             let loads_now = loads(&wanted, &next);
-            let (least, most) = (total / wanted.len(), total.div_ceil(wanted.len()));
+            let least = total / wanted.len();
+            let most = total.div_ceil(wanted.len());
             prop_assert!(loads_now.values().all(|load| (least..=most).contains(load)), "{:?}", loads_now);
 
             let mut had: Vec<_> = loads(&wanted, &previous).into_values().collect();
@@ -329,7 +348,7 @@ mod shares {
             let free = previous.values().filter(|member| !wanted.contains_key(*member)).count();
             let moved = next.iter().filter(|(partition, member)| previous.get(partition) != Some(member)).count();
             prop_assert_eq!(moved, must_move + free);
-            prop_assert_eq!(&assign(&wanted, &partitions, &next), &next, "again changes nothing");
+            prop_assert_eq!(&assign(&wanted, &partitions, &next), &next, "assignment must be idempotent");
         }
 
         #[test]
@@ -338,28 +357,35 @@ mod shares {
             masks in prop::collection::vec(0u8..32, 1..7),
             masks_before in prop::collection::vec(0u8..32, 1..7),
         ) {
-            let partitions: BTreeMap<_, _> = (0u8..).zip(&counts).map(|(i, count)| (TopicId([i; 16]), *count)).collect();
+            let partitions: BTreeMap<_, _> =
+                (0u8..).zip(&counts).map(|(i, count)| (TopicId([i; 16]), *count)).collect();
             let wants = |masks: &[u8]| -> Wants {
-                let wanted = |mask: u8| partitions.keys().filter(move |topic| mask & (1 << topic.0[0]) != 0).copied().collect();
+                let wanted =
+                    |mask: u8| partitions.keys().filter(move |topic| mask & (1 << topic.0[0]) != 0).copied().collect();
                 members(masks.len()).zip(masks).map(|(m, mask)| (m, wanted(*mask))).collect()
             };
+
             let previous = assign(&wants(&masks_before), &partitions, &BTreeMap::new());
             let wanted = wants(&masks);
             let next = assign(&wanted, &partitions, &previous);
+
             for (topic, count) in &partitions {
                 let has_takers = wanted.values().any(|topics| topics.contains(topic));
                 for partition in (0..*count).map(|partition| TopicPartition { topic: *topic, partition }) {
                     prop_assert_eq!(next.contains_key(&partition), has_takers);
                 }
             }
+
             let loads_now = loads(&wanted, &next);
             for (partition, owner) in &next {
                 prop_assert!(wanted[owner].contains(&partition.topic));
                 for (other, _) in wanted.iter().filter(|(_, topics)| topics.contains(&partition.topic)) {
-                    prop_assert!(loads_now[other] + 2 > loads_now[owner], "{} should give {} to {}", owner, partition, other);
+                    let is_balanced = loads_now[other] + 2 > loads_now[owner];
+                    prop_assert!(is_balanced, "{} should transfer {} to {}", owner, partition, other);
                 }
             }
-            prop_assert_eq!(&assign(&wanted, &partitions, &next), &next, "again changes nothing");
+
+            prop_assert_eq!(&assign(&wanted, &partitions, &next), &next, "assignment must be idempotent");
         }
     }
 }

@@ -46,6 +46,7 @@ fn command(line: &str) -> Command {
     let group = || words[1].parse().unwrap();
     let who = || words[2].parse().unwrap();
     let generation = || Generation(words[3].parse().unwrap());
+
     match words[0] {
         "join" => Command::Join(Join {
             group: group(),
@@ -83,7 +84,7 @@ fn command(line: &str) -> Command {
             let set = words[2..].iter().filter_map(facts).collect();
             Command::TopicsChanged(TopicsChanged { version: words[1].parse().unwrap(), set, gone })
         }
-        other => panic!("no such command: {other}"),
+        other => panic!("unknown command: {other}"),
     }
 }
 
@@ -95,21 +96,23 @@ fn run(script: &str) -> String {
             out.push_str(&show(machine.group(&group.parse().unwrap()).unwrap()));
             continue;
         }
+
         let mut effects = Vec::new();
         let reply = machine.apply(AT, &command(line).encode(), &mut effects);
         writeln!(out, "{line}: {}", named(&told(reply))).unwrap();
         for effect in effects {
             match effect {
                 Effect::Assigned { generation, members, .. } => {
-                    writeln!(out, "  tell {members:?} generation {generation}")
+                    writeln!(out, "  notify {members:?} of generation {generation}")
                 }
                 Effect::Watch { member, session, session_ms, .. } => {
-                    writeln!(out, "  watch {member} #{session} {session_ms} ms")
+                    writeln!(out, "  start timer {member} #{session} {session_ms} ms")
                 }
-                Effect::Gone { member, .. } => writeln!(out, "  gone {member}"),
+                Effect::Gone { member, .. } => writeln!(out, "  removed {member}"),
             }
             .unwrap();
         }
+
         machine = restored(&machine);
     }
     out
@@ -119,8 +122,8 @@ fn told(reply: Reply) -> String {
     match reply {
         Reply::Joined { member, generation, created, start, .. } => {
             format!(
-                "{member} joined in {generation}{}",
-                if created { format!(", made it from {start}") } else { String::new() }
+                "{member} joined in generation {generation}{}",
+                if created { format!(", created group with start {start}") } else { String::new() }
             )
         }
         Reply::Reconciled { generation } => format!("generation {generation}"),
@@ -132,7 +135,7 @@ fn told(reply: Reply) -> String {
             let all: Vec<_> = offsets.iter().map(|(at, offset)| format!("{at} at {offset}")).collect();
             format!("starts {}", if all.is_empty() { "nothing".into() } else { all.join(", ") })
         }
-        Reply::Refused(refusal) => format!("refused: {refusal}"),
+        Reply::Refused(refusal) => format!("rejected: {refusal}"),
         other => format!("{other:?}"),
     }
 }
@@ -147,15 +150,15 @@ fn show(group: &Group) -> String {
     for member in group.members.keys() {
         let assigned = group.assigned(member).unwrap().into_iter().map(|a| {
             let committed = a.committed.map_or(String::new(), |offset| format!("@{offset}"));
-            let to =
-                if a.delivered == DELIVERED_UNKNOWN { "nobody knows where".into() } else { a.delivered.to_string() };
-            let again = if a.attempts == 0 { String::new() } else { format!(" (to {to} x{})", a.attempts) };
+            let to = if a.delivered == DELIVERED_UNKNOWN { "unknown".into() } else { a.delivered.to_string() };
+            let again = if a.attempts == 0 { String::new() } else { format!(" (delivered to {to} x{})", a.attempts) };
             format!("{}{committed}{again}", a.partition)
         });
         let leaving = group.owners.iter().filter(|(_, o)| o.member == *member && o.revoked.is_some());
-        let all: Vec<_> = assigned.chain(leaving.map(|(p, _)| format!("{p} to be given up"))).collect();
+        let all: Vec<_> = assigned.chain(leaving.map(|(p, _)| format!("{p} (revoked)"))).collect();
         writeln!(out, "  {member}: {}", if all.is_empty() { "nothing".into() } else { all.join(", ") }).unwrap();
     }
+
     if group.members.is_empty() {
         for (partition, cursor) in &group.cursors {
             writeln!(out, "  {partition} {:?}", cursor.committed.as_ref().map(|c| c.offset)).unwrap();
@@ -172,7 +175,7 @@ pub(super) fn restored(machine: &CoordinatorMachine) -> CoordinatorMachine {
     other
 }
 
-/// Restoring refuses a checkpoint that decodes well but holds counters that would overflow later, or a huge partition
+/// Restoring rejects a checkpoint that decodes well but holds counters that would overflow later, or a huge partition
 /// count.
 #[test]
 fn a_checkpoint_with_numbers_that_cannot_be_is_refused() {
@@ -186,11 +189,12 @@ fn a_checkpoint_with_numbers_that_cannot_be_is_refused() {
         let mut machine = CoordinatorMachine::default();
         change(&mut machine);
         let why = CoordinatorMachine::default().restore(&machine.checkpoint()).unwrap_err().to_string();
-        assert!(why.contains("a counter is beyond all"), "{why}");
+        assert!(why.contains("a counter is out of range"), "{why}");
     }
+
     let mut machine = CoordinatorMachine::default();
     let facts = TopicFacts { name: "orders".parse().unwrap(), partitions: u32::MAX };
     machine.topics.insert(topic("orders"), facts);
     let why = CoordinatorMachine::default().restore(&machine.checkpoint()).unwrap_err().to_string();
-    assert!(why.contains("topic orders has 4294967295 partitions"), "{why}");
+    assert!(why.contains("topic orders has too many partitions (4294967295)"), "{why}");
 }

@@ -20,8 +20,8 @@ enum Step {
     Expire {
         who: usize,
     },
-    /// A member reports that it consumes just its assigned partitions. It states the current generation if `knows`,
-    /// else the one before.
+    /// A member reports that it consumes just its assigned partitions. It states the current generation if
+    /// `is_current`, else the one before.
     Report {
         who: usize,
         knows: bool,
@@ -50,19 +50,27 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (who, partition, offset) = (0..NAMES.len(), 0..PARTITIONS + 1, 0u64..40);
+    let who = 0..NAMES.len();
+    let partition = 0..PARTITIONS + 1;
+    let offset = 0u64..40;
     let back = prop_oneof![4 => Just(0u64), 1 => 1u64..4];
     let n = prop_oneof![1 => Just(0u64), 3 => 1u64..9];
     let member = prop_oneof![9 => who.clone().prop_map(Some), 1 => Just(None)];
+
     prop_oneof![
         4 => who.clone().prop_map(|who| Step::Join { who }),
         1 => who.clone().prop_map(|who| Step::Leave { who }),
         1 => who.clone().prop_map(|who| Step::Expire { who }),
-        6 => (who.clone(), prop::bool::weighted(0.8)).prop_map(|(who, knows)| Step::Report { who, knows }),
+        6 => (who.clone(), prop::bool::weighted(0.8))
+            .prop_map(|(who, knows)| Step::Report { who, knows }),
         8 => (member, partition.clone(), offset.clone(), back.clone(), n)
-            .prop_map(|(who, partition, offset, back, n)| Step::Commit { who, partition, offset, back, n }),
+            .prop_map(|(who, partition, offset, back, n)| {
+                Step::Commit { who, partition, offset, back, n }
+            }),
         3 => (who, partition.clone(), offset.clone(), back)
-            .prop_map(|(who, partition, offset, back)| Step::Start { who, partition, offset, back }),
+            .prop_map(|(who, partition, offset, back)| {
+                Step::Start { who, partition, offset, back }
+            }),
         1 => (partition, offset).prop_map(|(partition, offset)| Step::Reset { partition, offset }),
         1 => Just(Step::Delete),
         1 => Just(Step::Again),
@@ -75,7 +83,7 @@ struct Model {
     /// Each partition's owner, with the generation in which it got the partition.
     owners: BTreeMap<u32, (MemberId, Generation)>,
     committed: BTreeMap<u32, u64>,
-    /// The serial number that each member gave its last commit.
+    /// The sequence number of each member's last commit.
     counted: BTreeMap<MemberId, u64>,
     generation: Generation,
 }
@@ -130,18 +138,23 @@ impl World {
                 })
                 .collect::<BTreeMap<_, _>>()
         };
-        let (before, known) = (held(&self.machine), self.model.generation);
+
+        let before = held(&self.machine);
+        let known = self.model.generation;
         let reply = self.machine.apply(AT, &command.encode(), &mut Vec::new());
         let after = held(&self.machine);
+
         let Some(group) = self.machine.group(&g()) else { return reply };
-        assert!(group.generation() >= known, "generations rise, also over a group's end");
+        assert!(group.generation() >= known, "generation must never decrease, even across group deletion");
         self.model.generation = group.generation();
+
         for (who, now) in &after {
-            // A changed assignment must be news to a member that knows the previous generation.
+            // A changed assignment must be reported to a member that knows the previous generation.
             if before.get(who) != Some(now) {
-                assert_eq!(group.is_news(who, known), Some(true), "{who} is not told: {before:?} to {after:?}");
+                assert_eq!(group.is_news(who, known), Some(true), "{who} was not notified: {before:?} to {after:?}");
             }
         }
+
         for partition in 0..PARTITIONS {
             let place = TopicPartition { topic: self.topic, partition };
             let owner = group.owner(place).cloned();
@@ -149,7 +162,7 @@ impl World {
             match owner {
                 None => drop(self.model.owners.remove(&partition)),
                 Some(owner) if was.is_none_or(|was| was.0 != owner) => {
-                    assert!(group.generation() > known, "a new owner is a new generation");
+                    assert!(group.generation() > known, "a new owner requires a new generation");
                     self.model.owners.insert(partition, (owner, group.generation()));
                 }
                 // The owner is the same, but may have been granted the partition anew within this step.
@@ -162,6 +175,7 @@ impl World {
                 }
             }
         }
+
         reply
     }
 
@@ -221,7 +235,8 @@ impl World {
             }
             Step::Commit { who, partition, offset, back, n } => self.commit(who.map(name), partition, offset, back, n),
             Step::Start { who, partition, offset, back } => {
-                let (member, generation) = (name(who), self.generation(back));
+                let member = name(who);
+                let generation = self.generation(back);
                 let may = self.is_member(&member) && self.may_commit(&member, partition, generation);
                 let offsets = vec![(self.at(partition), offset)];
                 let reply = self.apply(Command::Start(Start { group: g(), member, generation, offsets }));
@@ -268,6 +283,7 @@ impl World {
             }
             Step::Restart => self.machine = restored(&self.machine),
         }
+
         let committed = |partition: &u32| {
             let group = self.machine.group(&g())?;
             group.committed(self.at(*partition)).map(|committed| (*partition, committed.offset))
@@ -285,6 +301,7 @@ impl World {
         };
         let known = partition < PARTITIONS;
         let may = heard && known && member.as_ref().is_none_or(|who| self.may_commit(who, partition, generation));
+
         let offsets =
             vec![CommitOffset { partition: self.at(partition), offset, leader_epoch: 1, metadata: String::new() }];
         let commit = Commit { group: g(), member: member.clone(), generation, n, offsets };
@@ -294,6 +311,7 @@ impl World {
             Reply::Refused(refusal) => assert!(!heard, "{refusal}"),
             other => panic!("{other:?}"),
         }
+
         if let Some(who) = member.filter(|_| heard) {
             self.model.counted.insert(who, n.max(last));
         }

@@ -15,27 +15,27 @@ fn partitions_move_only_after_their_owner_gave_them_up() {
         report g a 4 orders/0=5 orders/1=5
         show g
     ", @r#"
-        topics 1 orders:4: TopicsKnown { version: 1 }
-        join g a orders start=earliest: a joined in 2, made it from earliest
-          watch a #1 10000 ms
-          tell ["a"] generation 2
-        join g b orders: b joined in 4
-          watch b #2 10000 ms
-          tell ["a"] generation 4
+        topics 1 orders:4: TopicsUpdated { version: 1 }
+        join g a orders start=earliest: a joined in generation 2, created group with start earliest
+          start timer a #1 10000 ms
+          notify ["a"] of generation 2
+        join g b orders: b joined in generation 4
+          start timer b #2 10000 ms
+          notify ["a"] of generation 4
           generation 4
-          a: orders/0, orders/1, orders/2 to be given up, orders/3 to be given up
+          a: orders/0, orders/1, orders/2 (revoked), orders/3 (revoked)
           b: nothing
         report g a 2 orders/0=5 orders/1=5: generation 4
           generation 4
-          a: orders/0, orders/1, orders/2 to be given up, orders/3 to be given up
+          a: orders/0, orders/1, orders/2 (revoked), orders/3 (revoked)
           b: nothing
         report g a 4 orders/0=5 orders/1=5 orders/2=9: generation 5
-          tell ["b"] generation 5
+          notify ["b"] of generation 5
         report g a 4 orders/0=5 orders/1=5: generation 6
-          tell ["b"] generation 6
+          notify ["b"] of generation 6
           generation 6
           a: orders/0, orders/1
-          b: orders/2 (to 9 x1), orders/3
+          b: orders/2 (delivered to 9 x1), orders/3
         "#);
 }
 
@@ -56,25 +56,25 @@ fn how_far_a_member_that_expired_was_given_records_is_unknown_until_its_successo
         commit g b 4 orders/0=30
         show g
     ", @r#"
-        topics 1 orders:1: TopicsKnown { version: 1 }
-        join g a orders: a joined in 2, made it from latest
-          watch a #1 10000 ms
-          tell ["a"] generation 2
+        topics 1 orders:1: TopicsUpdated { version: 1 }
+        join g a orders: a joined in generation 2, created group with start latest
+          start timer a #1 10000 ms
+          notify ["a"] of generation 2
         report g a 2 orders/0=10: generation 2
         expire g a 1: Expired
-          gone a
-        join g b orders: b joined in 4
-          watch b #2 10000 ms
-          tell ["b"] generation 4
+          removed a
+        join g b orders: b joined in generation 4
+          start timer b #2 10000 ms
+          notify ["b"] of generation 4
           generation 4
-          b: orders/0 (to nobody knows where x1)
+          b: orders/0 (delivered to unknown x1)
         commit g b 4 orders/0=20: committed
         report g b 4 orders/0=0: generation 4
           generation 4
-          b: orders/0@20 (to nobody knows where x1)
+          b: orders/0@20 (delivered to unknown x1)
         report g b 4 orders/0=30: generation 4
           generation 4
-          b: orders/0@20 (to 30 x1)
+          b: orders/0@20 (delivered to 30 x1)
         commit g b 4 orders/0=30: committed
           generation 4
           b: orders/0@30
@@ -103,38 +103,38 @@ fn what_was_given_and_not_committed_is_given_again_and_says_so() {
         join g d orders
         show g
     ", @r#"
-        topics 1 orders:1: TopicsKnown { version: 1 }
-        join g a orders: a joined in 2, made it from latest
-          watch a #1 10000 ms
-          tell ["a"] generation 2
-        join g b orders: b joined in 3
-          watch b #2 10000 ms
+        topics 1 orders:1: TopicsUpdated { version: 1 }
+        join g a orders: a joined in generation 2, created group with start latest
+          start timer a #1 10000 ms
+          notify ["a"] of generation 2
+        join g b orders: b joined in generation 3
+          start timer b #2 10000 ms
         commit g a 2 orders/0=10: committed
         report g a 2 orders/0=30: generation 3
         leave g a: Left
-          gone a
-          tell ["b"] generation 4
+          removed a
+          notify ["b"] of generation 4
           generation 4
-          b: orders/0@10 (to 30 x1)
+          b: orders/0@10 (delivered to 30 x1)
         report g b 4 orders/0=25: generation 4
         leave g b: Left
-          gone b
-        join g c orders: c joined in 6
-          watch c #3 10000 ms
-          tell ["c"] generation 6
+          removed b
+        join g c orders: c joined in generation 6
+          start timer c #3 10000 ms
+          notify ["c"] of generation 6
           generation 6
-          c: orders/0@10 (to 30 x2)
+          c: orders/0@10 (delivered to 30 x2)
         commit g c 6 orders/0=29: committed
           generation 6
-          c: orders/0@29 (to 30 x2)
+          c: orders/0@29 (delivered to 30 x2)
         commit g c 6 orders/0=30: committed
           generation 6
           c: orders/0@30
         leave g c: Left
-          gone c
-        join g d orders: d joined in 8
-          watch d #4 10000 ms
-          tell ["d"] generation 8
+          removed c
+        join g d orders: d joined in generation 8
+          start timer d #4 10000 ms
+          notify ["d"] of generation 8
           generation 8
           d: orders/0@30
         "#);
@@ -159,26 +159,26 @@ fn only_the_owner_commits_and_only_from_when_it_owned() {
         commit g a 6 orders/0=4
         show g
     ", @r#"
-        commit g a 1 orders/0=1: refused: group g does not exist
-        topics 1 orders:1 logs:1: TopicsKnown { version: 1 }
-        join g a orders: a joined in 2, made it from latest
-          watch a #1 10000 ms
-          tell ["a"] generation 2
-        join g b logs: b joined in 4
-          watch b #2 10000 ms
-          tell ["b"] generation 4
-        commit g a 2 orders/0=7 logs/0=7 orders/1=1 orders/0=9: [1] partition logs/0 is not assigned to the member; [2] partition orders/1 is not known
+        commit g a 1 orders/0=1: rejected: consumer group g does not exist
+        topics 1 orders:1 logs:1: TopicsUpdated { version: 1 }
+        join g a orders: a joined in generation 2, created group with start latest
+          start timer a #1 10000 ms
+          notify ["a"] of generation 2
+        join g b logs: b joined in generation 4
+          start timer b #2 10000 ms
+          notify ["b"] of generation 4
+        commit g a 2 orders/0=7 logs/0=7 orders/1=1 orders/0=9: [1] partition logs/0 is not assigned to the member; [2] unknown partition orders/1
         commit g a 2 orders/0=3: committed
-        commit g b 1 logs/0=1: [0] generation 1 is older than 4, in which partition logs/0 was assigned to the member
-        commit g c 9 orders/0=1: refused: c is not a member of group g (any more)
-        commit g - 9 orders/0=1: refused: group g has 2 members
+        commit g b 1 logs/0=1: [0] stale generation 1: partition logs/0 was assigned to the member in generation 4
+        commit g c 9 orders/0=1: rejected: c is not a member of consumer group g
+        commit g - 9 orders/0=1: rejected: consumer group g is not empty: it has 2 members
         commit h - 0 orders/0=1: committed
         leave g a: Left
-          gone a
-        join g a orders: a joined in 6
-          watch a #3 10000 ms
-          tell ["a"] generation 6
-        commit g a 2 orders/0=9: [0] generation 2 is older than 6, in which partition orders/0 was assigned to the member
+          removed a
+        join g a orders: a joined in generation 6
+          start timer a #3 10000 ms
+          notify ["a"] of generation 6
+        commit g a 2 orders/0=9: [0] stale generation 2: partition orders/0 was assigned to the member in generation 6
         commit g a 6 orders/0=4: committed
           generation 6
           a: orders/0@4
@@ -204,27 +204,27 @@ fn commits_of_a_member_count_in_the_order_in_which_it_made_them() {
         join g a orders
         commit g a 5 #1 orders/0=6
     ", @r#"
-        topics 1 orders:1: TopicsKnown { version: 1 }
-        join g a orders: a joined in 2, made it from latest
-          watch a #1 10000 ms
-          tell ["a"] generation 2
+        topics 1 orders:1: TopicsUpdated { version: 1 }
+        join g a orders: a joined in generation 2, created group with start latest
+          start timer a #1 10000 ms
+          notify ["a"] of generation 2
         commit g a 2 #1 orders/0=10: committed
         commit g a 2 #3 orders/0=30: committed
-        commit g a 2 #2 orders/0=20: refused: commit 2 of the member came behind its commit 3
+        commit g a 2 #2 orders/0=20: rejected: commit 2 arrived out of order, after the member's commit 3
         commit g a 2 #3 orders/0=30: committed
           generation 2
           a: orders/0@30
         commit g a 2 #4 orders/0=5: committed
-        join g a orders: a joined in 3
-          watch a #2 10000 ms
-        commit g a 3 #3 orders/0=30: refused: commit 3 of the member came behind its commit 4
+        join g a orders: a joined in generation 3
+          start timer a #2 10000 ms
+        commit g a 3 #3 orders/0=30: rejected: commit 3 arrived out of order, after the member's commit 4
           generation 3
           a: orders/0@5
         leave g a: Left
-          gone a
-        join g a orders: a joined in 5
-          watch a #3 10000 ms
-          tell ["a"] generation 5
+          removed a
+        join g a orders: a joined in generation 5
+          start timer a #3 10000 ms
+          notify ["a"] of generation 5
         commit g a 5 #1 orders/0=6: committed
         "#);
 }
@@ -239,16 +239,16 @@ fn a_member_that_joined_again_does_not_expire_for_its_old_session() {
         expire g member-1 2
         expire g member-1 2
     ", @r#"
-        topics 1 orders:1: TopicsKnown { version: 1 }
-        join g - orders: member-1 joined in 2, made it from latest
-          watch member-1 #1 10000 ms
-          tell ["member-1"] generation 2
-        join g member-1 orders logs: member-1 joined in 3
-          watch member-1 #2 10000 ms
-        expire g member-1 1: Kept
+        topics 1 orders:1: TopicsUpdated { version: 1 }
+        join g - orders: member-1 joined in generation 2, created group with start latest
+          start timer member-1 #1 10000 ms
+          notify ["member-1"] of generation 2
+        join g member-1 orders logs: member-1 joined in generation 3
+          start timer member-1 #2 10000 ms
+        expire g member-1 1: ExpiryIgnored
         expire g member-1 2: Expired
-          gone member-1
-        expire g member-1 2: refused: member-1 is not a member of group g (any more)
+          removed member-1
+        expire g member-1 2: rejected: member-1 is not a member of consumer group g
         "#);
 }
 
@@ -266,21 +266,21 @@ fn offsets_of_a_group_without_members_can_be_moved() {
         delete g
         reset g orders/0=5
     ", @r#"
-        topics 1 orders:2: TopicsKnown { version: 1 }
-        join g a orders: a joined in 2, made it from latest
-          watch a #1 10000 ms
-          tell ["a"] generation 2
-        reset g orders/0=5: refused: group g has 1 members
-        delete g: refused: group g has 1 members
+        topics 1 orders:2: TopicsUpdated { version: 1 }
+        join g a orders: a joined in generation 2, created group with start latest
+          start timer a #1 10000 ms
+          notify ["a"] of generation 2
+        reset g orders/0=5: rejected: consumer group g is not empty: it has 1 members
+        delete g: rejected: consumer group g is not empty: it has 1 members
         leave g a: Left
-          gone a
+          removed a
         reset g orders/0=5 orders/1=9: Reset
-        reset g orders/0=1 orders/7=1: refused: partition orders/7 is not known
+        reset g orders/0=1 orders/7=1: rejected: unknown partition orders/7
           generation 2
           orders/0 Some(5)
           orders/1 Some(9)
         delete g: Deleted
-        reset g orders/0=5: refused: group g does not exist
+        reset g orders/0=5: rejected: consumer group g does not exist
         "#);
 }
 
@@ -300,21 +300,21 @@ fn a_start_is_fixed_once() {
         start g b 4 orders/0=300
         show g
     ", @r#"
-        topics 1 orders:2: TopicsKnown { version: 1 }
-        join g a orders: a joined in 2, made it from latest
-          watch a #1 10000 ms
-          tell ["a"] generation 2
+        topics 1 orders:2: TopicsUpdated { version: 1 }
+        join g a orders: a joined in generation 2, created group with start latest
+          start timer a #1 10000 ms
+          notify ["a"] of generation 2
         commit g a 2 orders/1=3: committed
         start g a 1 orders/0=90: starts nothing
         start g a 2 orders/0=100 orders/1=100 orders/7=1: starts orders/0 at 100, orders/1 at 3
         start g a 2 orders/0=200: starts orders/0 at 100
-        start g b 2 orders/0=200: refused: b is not a member of group g (any more)
+        start g b 2 orders/0=200: rejected: b is not a member of consumer group g
         leave g a: Left
-          gone a
-        join g b orders: b joined in 4
-          watch b #2 10000 ms
-          tell ["b"] generation 4
-        start g a 4 orders/0=300: refused: a is not a member of group g (any more)
+          removed a
+        join g b orders: b joined in generation 4
+          start timer b #2 10000 ms
+          notify ["b"] of generation 4
+        start g a 4 orders/0=300: rejected: a is not a member of consumer group g
         start g b 4 orders/0=300: starts orders/0 at 100
           generation 4
           b: orders/0@100, orders/1@3
@@ -335,23 +335,23 @@ fn partitions_that_appear_later_start_at_zero() {
         topics 4 orders:1
         show g
     ", @r#"
-        topics 1 orders:1: TopicsKnown { version: 1 }
-        join g a orders logs: a joined in 2, made it from latest
-          watch a #1 10000 ms
-          tell ["a"] generation 2
+        topics 1 orders:1: TopicsUpdated { version: 1 }
+        join g a orders logs: a joined in generation 2, created group with start latest
+          start timer a #1 10000 ms
+          notify ["a"] of generation 2
           generation 2
           a: orders/0
-        topics 2 orders:2 logs:1: TopicsKnown { version: 2 }
-          tell ["a"] generation 3
+        topics 2 orders:2 logs:1: TopicsUpdated { version: 2 }
+          notify ["a"] of generation 3
           generation 3
           a: logs/0@0, orders/0, orders/1@0
-        topics 2 orders:3: TopicsKnown { version: 2 }
-        topics 3 -orders: TopicsKnown { version: 3 }
-          tell ["a"] generation 4
+        topics 2 orders:3: TopicsUpdated { version: 2 }
+        topics 3 -orders: TopicsUpdated { version: 3 }
+          notify ["a"] of generation 4
           generation 4
           a: logs/0@0
-        topics 4 orders:1: TopicsKnown { version: 4 }
-          tell ["a"] generation 5
+        topics 4 orders:1: TopicsUpdated { version: 4 }
+          notify ["a"] of generation 5
           generation 5
           a: logs/0@0, orders/0@0
         "#);
@@ -367,11 +367,11 @@ fn partitions_of_the_first_topic_start_at_zero_for_who_came_before_it() {
         topics 2 orders:1
         show g
     ", @r#"
-        topics 1: TopicsKnown { version: 1 }
-        join g a orders: a joined in 1, made it from latest
-          watch a #1 10000 ms
-        topics 2 orders:1: TopicsKnown { version: 2 }
-          tell ["a"] generation 2
+        topics 1: TopicsUpdated { version: 1 }
+        join g a orders: a joined in generation 1, created group with start latest
+          start timer a #1 10000 ms
+        topics 2 orders:1: TopicsUpdated { version: 2 }
+          notify ["a"] of generation 2
           generation 2
           a: orders/0@0
         "#);
@@ -394,6 +394,7 @@ fn a_session_is_within_its_limits() {
             other => panic!("{other:?}"),
         }
     };
+
     let asked = [0, 1, 999, 1_000, 60_000, u32::MAX];
     assert_eq!(asked.map(session), [10_000, 1_000, 1_000, 1_000, 60_000, 1_800_000]);
 }
@@ -412,27 +413,27 @@ fn a_partition_given_back_before_it_was_given_up_stays() {
         report g a 7 orders/0=1
         show g
     ", @r#"
-        topics 1 orders:2: TopicsKnown { version: 1 }
-        join g a orders: a joined in 2, made it from latest
-          watch a #1 10000 ms
-          tell ["a"] generation 2
-        join g b orders: b joined in 4
-          watch b #2 10000 ms
-          tell ["a"] generation 4
+        topics 1 orders:2: TopicsUpdated { version: 1 }
+        join g a orders: a joined in generation 2, created group with start latest
+          start timer a #1 10000 ms
+          notify ["a"] of generation 2
+        join g b orders: b joined in generation 4
+          start timer b #2 10000 ms
+          notify ["a"] of generation 4
           generation 4
-          a: orders/0, orders/1 to be given up
+          a: orders/0, orders/1 (revoked)
           b: nothing
         leave g b: Left
-          gone b
-          tell ["a"] generation 5
+          removed b
+          notify ["a"] of generation 5
           generation 5
           a: orders/0, orders/1
-        join g b orders: b joined in 7
-          watch b #3 10000 ms
-          tell ["a"] generation 7
+        join g b orders: b joined in generation 7
+          start timer b #3 10000 ms
+          notify ["a"] of generation 7
         report g a 3 orders/0=1: generation 7
         report g a 7 orders/0=1: generation 8
-          tell ["b"] generation 8
+          notify ["b"] of generation 8
           generation 8
           a: orders/0
           b: orders/1
@@ -451,6 +452,7 @@ fn leases_and_limits_are_refused_with_reasons() {
         start: Some(Position::Time(5)),
     };
     let mut say = |command: Command| told(machine.apply(AT, &command.encode(), &mut Vec::new()));
+
     let mut out = vec![say(Command::Join(Join { kind: Kind::Lease, ..join("queue") }))];
     let many = (0..=crate::limits::TOPICS_PER_MEMBER_MAX).map(|i| format!("t{i}").parse().unwrap()).collect();
     out.push(say(Command::Join(Join { topics: many, ..join("g") })));
@@ -459,14 +461,15 @@ fn leases_and_limits_are_refused_with_reasons() {
     }
     out.push(say(Command::Join(join("g"))));
     insta::assert_snapshot!(out.join("\n"), @"
-        refused: group queue asks for leases: a work queue has no members
-        refused: the member subscribes to 1001 topics, at most 1000 are accepted
-        refused: group g has 1000 members, no more are accepted
+        rejected: cannot join queue for leases: a work queue has no members
+        rejected: subscription to 1001 topics exceeds the limit of 1000
+        rejected: consumer group g has reached the limit of 1000 members
         ");
+
     let members = machine.group(&"g".parse().unwrap()).unwrap().members();
     let ceiling = u32::try_from(crate::limits::SESSION_GRACE_MS_MAX).unwrap();
     assert!(members.values().all(|member| member.session_ms == ceiling));
-    assert!(machine.group(&"queue".parse().unwrap()).is_none(), "a refused join makes no group");
+    assert!(machine.group(&"queue".parse().unwrap()).is_none(), "a rejected join must not create a group");
 }
 
 #[test]

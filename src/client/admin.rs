@@ -1,7 +1,7 @@
-//! Administration: creates, changes and describes topics and groups, and asks for the state of the cluster.
+//! Administration: creates, changes and describes topics and consumer groups, and queries the state of the cluster.
 //!
-//! A group's coordinator is the Raft group that stores its members and offsets; a cluster has a fixed number of them,
-//! which its groups share.
+//! A consumer group's coordinator is the Raft group that stores its members and offsets. A cluster has a fixed number
+//! of coordinators, which its consumer groups share.
 
 use super::{
     Inner, LookupError, RequestError,
@@ -21,15 +21,17 @@ use crate::{
     wire::Frame,
 };
 use futures_util::future::join_all;
+use highwater_util::Backoff;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
 };
 
-/// Shortest and longest pause before a request is repeated.
+/// Delay before a request is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Backoff between attempts to list offsets.
+const LIST_OFFSETS_BACKOFF: Backoff = Backoff::new(PAUSE_MIN, Duration::from_millis(500));
 
 /// Topic to be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,7 +68,7 @@ impl NewTopic {
     }
 }
 
-/// Groups of a cluster, as far as their coordinators answered.
+/// Consumer groups of a cluster, from the coordinators that responded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupListing {
     /// Groups that were found, sorted by name.
@@ -74,12 +76,12 @@ pub struct GroupListing {
     /// Nodes that returned no list, each with its error. Groups whose coordinators these nodes lead are missing in
     /// `groups`.
     pub missing: BTreeMap<NodeId, RequestError>,
-    /// Numbers (from 1) of the coordinators that have no responsive leader, according to a node that answered. Their
+    /// Numbers (from 1) of the coordinators that have no responsive leader, according to a node that responded. Their
     /// groups are missing in `groups`, too.
     pub homes_missing: BTreeSet<u64>,
 }
 
-/// Description of a group, with its lag.
+/// Description of a consumer group, with its lag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupDetails {
     /// Name of the group.
@@ -104,7 +106,7 @@ impl GroupDetails {
     }
 }
 
-/// Offsets and lag of a group in one partition.
+/// Offsets and lag of a consumer group in one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupLag {
     /// Id of the topic.
@@ -115,7 +117,7 @@ pub struct GroupLag {
     pub partition: u32,
     /// Offset that the group has committed in this partition; absent when it has committed none.
     pub committed: Option<u64>,
-    /// High watermark of the partition; absent when its leader did not answer.
+    /// High watermark of the partition; absent when its leader did not respond.
     pub high_watermark: Option<u64>,
     /// Number of retained records between the committed offset and the high watermark; without a committed offset,
     /// counted from the group's start position. Absent when the offsets for it could not be looked up.
@@ -130,11 +132,11 @@ pub enum AdminError {
     /// The topic could not be looked up.
     #[error(transparent)]
     Lookup(#[from] LookupError),
-    /// The request was refused, or got no answer.
+    /// The request was rejected, or got no response.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The partition has no leader that answers.
-    #[error("{topic}/{partition} has no leader that answers: {why}")]
+    /// The partition has no reachable leader.
+    #[error("no leader available for {topic}/{partition}: {why}")]
     NoLeader {
         /// Topic of the partition.
         topic: String,
@@ -143,20 +145,20 @@ pub enum AdminError {
         /// Description of the last failed attempt to reach a leader.
         why: String,
     },
-    /// The request was refused for one partition.
+    /// The request was rejected for one partition.
     #[error("{topic}/{partition}: {}", refused.message)]
     Partition {
         /// Topic of the partition.
         topic: String,
         /// Number of the partition.
         partition: u32,
-        /// Refusal of the partition's leader.
+        /// Error returned by the partition's leader.
         refused: Refused,
     },
 }
 
 impl AdminError {
-    /// Code of the broker's refusal; absent when no broker refused.
+    /// Returns the broker's error code, or `None` if the error did not come from a broker.
     pub fn code(&self) -> Option<Code> {
         match self {
             Self::Request(error) => error.code(),
@@ -181,15 +183,15 @@ impl Advice for AdminError {
         match self {
             Self::Lookup(error) => error.advice(),
             Self::Request(error) => error.advice(),
-            Self::NoLeader { .. } => "bring back enough nodes for a majority (highwater cluster status)".into(),
+            Self::NoLeader { .. } => "restart enough nodes to restore a majority (highwater cluster status)".into(),
             Self::Partition { refused, .. } => refusal_advice(refused.code).into(),
         }
     }
 }
 
-/// Administers topics, groups and the cluster.
+/// Administers topics, consumer groups and the cluster.
 #[derive(Clone)]
-#[must_use = "it does nothing by itself: ask it for something"]
+#[must_use = "an admin handle does nothing unless its methods are called"]
 pub struct Admin {
     inner: Arc<Inner>,
 }
@@ -212,20 +214,27 @@ impl Admin {
     // ---- topics
 
     /// Creates a topic; returns when it can be used.
+    ///
+    /// # Errors
+    /// - [`AdminError::Request`] if no node responds or the request is rejected, for example with
+    ///   [`Code::TopicExists`].
+    /// - [`AdminError::Lookup`] if the topic was created but could not be looked up afterwards.
     pub async fn create_topic(&self, topic: NewTopic) -> Result<Arc<super::Topic>, AdminError> {
         let NewTopic { name, partitions, replication_factor, settings } = topic;
         let mut random = [0; 16];
         random[..8].copy_from_slice(&self.inner.host.random_u64().to_le_bytes());
         random[8..].copy_from_slice(&self.inner.host.random_u64().to_le_bytes());
-        // With the id a repeat after a lost answer finds the topic, and is not refused because it exists.
+
+        // The id makes the request idempotent: a retry after a lost response does not fail with `TopicExists`.
         let id = Some(TopicId::from_random(random));
+
         let create = CreateTopic { name: name.clone(), id, partitions, replication_factor, settings };
         let frame = self.inner.cluster.one(create).await?;
         let Message::TopicCreated(_) = frame.message else { return Err(answered("CreateTopic", &frame)) };
         Ok(self.created(name).await?)
     }
 
-    /// Looks up a topic that was just created, and retries until the request time-out: nodes that lag behind or have
+    /// Looks up a topic that was just created, and retries until the request timeout: nodes that lag behind or have
     /// restarted may not know the topic yet.
     async fn created(&self, topic: TopicName) -> Result<Arc<super::Topic>, LookupError> {
         let begun = clock::now();
@@ -233,7 +242,7 @@ impl Admin {
             match self.inner.cluster.topic(&topic).await {
                 Err(LookupError::UnknownTopic { .. }) if begun.elapsed() < self.inner.request_timeout => {}
                 Err(LookupError::UnknownTopic { .. }) => {
-                    let why = "it was created, but no node that answers knows it".into();
+                    let why = "the topic was created, but no reachable node has its metadata yet".into();
                     return Err(LookupError::Unreachable { topic, why });
                 }
                 found => return found,
@@ -242,17 +251,23 @@ impl Admin {
     }
 
     /// Deletes a topic with all its records; a topic that is created under the same name meanwhile stays.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if no node responds or the request is rejected, for example with
+    /// [`Code::UnknownTopic`].
     pub async fn delete_topic(&self, name: &TopicName) -> Result<(), AdminError> {
         let id = match self.describe_topic(name).await {
             Ok(topic) => Some(topic.id),
             // The node may lag behind and not know the topic yet.
             Err(_) => self.inner.cluster.known(name).map(|topic| topic.id),
         };
+
         let answer = self.inner.cluster.one(DeleteTopic { name: name.clone(), id }).await;
         self.inner.cluster.ask();
+
         match answer {
             Ok(frame) => done("DeleteTopic", &frame),
-            // An earlier attempt, whose answer got lost, deleted it.
+            // An earlier attempt, whose response was lost, deleted it.
             Err(RequestError::Refused { refused }) if id.is_some() && refused.code == Code::UnknownTopic => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -260,6 +275,10 @@ impl Admin {
 
     /// Changes settings of a topic; a value of `None` resets a setting to its default. Also grows the topic to
     /// `partitions` partitions, unless that number is 0.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if no node responds or the request is rejected, for example because the topic
+    /// does not exist or a setting is invalid.
     pub async fn alter_topic(
         &self,
         name: &TopicName,
@@ -272,20 +291,27 @@ impl Admin {
     }
 
     /// Describes all topics, sorted by name.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if the metadata request fails.
     pub async fn topics(&self) -> Result<Vec<TopicMetadata>, AdminError> {
         self.metadata(None).await
     }
 
     /// Describes a topic: partitions, leaders, replicas, settings.
+    ///
+    /// # Errors
+    /// - [`AdminError::Lookup`] if the topic does not exist or could not be looked up.
+    /// - [`AdminError::Request`] if the metadata request fails.
     pub async fn describe_topic(&self, name: &TopicName) -> Result<TopicMetadata, AdminError> {
-        // A node that lags behind may not know the topic: the client's own look-up asks others too.
+        // A node that lags behind may not know the topic: the client's own lookup also tries other nodes.
         self.inner.cluster.topic(name).await?;
         let found = self.metadata(Some(vec![name.clone()])).await?.into_iter().next();
         found.ok_or_else(|| LookupError::UnknownTopic { topic: name.clone() }.into())
     }
 
-    /// Requests topic metadata until an answer is at least as new as this client's own view; after the request
-    /// time-out, returns the last answer.
+    /// Requests topic metadata until a response is at least as new as this client's own view; after the request
+    /// timeout, returns the last response.
     async fn metadata(&self, topics: Option<Vec<TopicName>>) -> Result<Vec<TopicMetadata>, AdminError> {
         let cluster = &self.inner.cluster;
         let begun = clock::now();
@@ -297,21 +323,30 @@ impl Admin {
                 topics.sort_by(|a, b| a.name.cmp(&b.name));
                 return Ok(topics);
             }
+
             // The next request goes to another node.
             cluster.ask();
             tokio::time::sleep(PAUSE_MIN).await;
         }
     }
 
-    /// Looks up the offset at a position in each partition of a topic. Leaders answer, so offsets are up to date; the
-    /// call fails if any leader does not answer.
+    /// Looks up the offset at a position in each partition of a topic. The offsets come from the leaders, so they are
+    /// up to date.
+    ///
+    /// # Errors
+    /// - [`AdminError::NoLeader`] if any partition has no reachable leader within the request timeout.
+    /// - [`AdminError::Partition`] if a partition is offline or its leader rejects the request.
+    /// - The errors of [`describe_topic`](Self::describe_topic).
     pub async fn list_offsets(&self, name: &TopicName, at: Position) -> Result<BTreeMap<u32, u64>, AdminError> {
         let (found, failed) = self.offsets_of(name, at).await?;
         failed.map_or(Ok(found), Err)
     }
 
     /// Looks up offsets like [`list_offsets`](Self::list_offsets), but leaves out partitions whose leaders do not
-    /// answer.
+    /// respond.
+    ///
+    /// # Errors
+    /// The same as for [`describe_topic`](Self::describe_topic).
     pub async fn list_known_offsets(&self, name: &TopicName, at: Position) -> Result<BTreeMap<u32, u64>, AdminError> {
         Ok(self.offsets_of(name, at).await?.0)
     }
@@ -321,25 +356,26 @@ impl Admin {
         name: &TopicName,
         at: Position,
     ) -> Result<(BTreeMap<u32, u64>, Option<AdminError>), AdminError> {
-        // Partitions may have been added since this client heard of the topic.
+        // Partitions may have been added since this client cached the topic.
         let topic = self.describe_topic(name).await?;
         let at = |(partition, _)| (TopicPartition { topic: topic.id, partition }, name.to_string(), at);
         let (found, failed) = self.offsets((0..).zip(&topic.partitions).map(at).collect()).await;
         Ok((found.into_iter().map(|(partition, offset)| (partition.partition, offset)).collect(), failed))
     }
 
-    /// Asks each leader for its partitions' offsets, and retries those without an answer. Returns the offsets that were
-    /// found, and the first error.
+    /// Queries each leader for its partitions' offsets, and retries those without a response. Returns the offsets that
+    /// were found, and the first error.
     async fn offsets(
         &self,
         mut open: Vec<(TopicPartition, String, Position)>,
     ) -> (BTreeMap<TopicPartition, u64>, Option<AdminError>) {
         let cluster = &self.inner.cluster;
         let begun = clock::now();
-        let mut pause = PAUSE_MIN;
+        let mut backoff = LIST_OFFSETS_BACKOFF;
         let mut found = BTreeMap::new();
         let mut failed = None;
         let mut why = String::from("no leader is known");
+
         loop {
             let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();
             let mut again = Vec::new();
@@ -348,13 +384,15 @@ impl Admin {
                     Some(route) => by_node.entry((route.node, route.epoch)).or_default().push(question),
                     None => match cluster.offline(question.0) {
                         Some(refused) => {
-                            let (topic, partition) = (question.1, question.0.partition);
+                            let topic = question.1;
+                            let partition = question.0.partition;
                             failed.get_or_insert(AdminError::Partition { topic, partition, refused });
                         }
                         None => again.push(question),
                     },
                 }
             }
+
             for ((node, epoch), questions) in by_node {
                 let query = |(p, _, at): &(TopicPartition, String, Position)| OffsetQuery {
                     topic: p.topic,
@@ -375,6 +413,7 @@ impl Admin {
                         continue;
                     }
                 };
+
                 for (question, answer) in questions.into_iter().zip(listed) {
                     match answer.refused {
                         None => drop(found.insert(question.0, answer.offset)),
@@ -386,35 +425,43 @@ impl Admin {
                             again.push(question);
                         }
                         Some(refused) => {
-                            let (topic, partition) = (question.1, question.0.partition);
+                            let topic = question.1;
+                            let partition = question.0.partition;
                             failed.get_or_insert(AdminError::Partition { topic, partition, refused });
                         }
                     }
                 }
             }
+
             let Some((partition, topic, _)) = again.first() else { return (found, failed) };
             if begun.elapsed() >= self.inner.request_timeout {
-                let (topic, partition) = (topic.clone(), partition.partition);
+                let topic = topic.clone();
+                let partition = partition.partition;
                 return (found, failed.or(Some(AdminError::NoLeader { topic, partition, why })));
             }
+
             cluster.ask();
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            tokio::time::sleep(backoff.next_delay()).await;
             open = again;
         }
     }
 
-    // ---- groups
+    // ---- consumer groups
 
-    /// Lists all groups whose coordinators answer, and the nodes that do not. Fails when no node answers.
+    /// Lists the consumer groups of all coordinators that respond, and reports the nodes that do not.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if no node responds, or a node sends an unexpected response.
     pub async fn groups(&self) -> Result<GroupListing, AdminError> {
         self.inner.cluster.refresh().await?;
+
         let mut groups = BTreeMap::new();
         let mut missing = BTreeMap::new();
         let mut homes_missing = BTreeSet::new();
         let nodes = self.inner.cluster.pool.nodes();
         let ask = async |node: &NodeId| self.inner.cluster.call(*node, ListGroups {}, self.inner.request_timeout).await;
-        // Nodes are asked at the same time, as several may be silent.
+
+        // The nodes are queried concurrently, as several may be unresponsive.
         for (node, answer) in nodes.iter().zip(join_all(nodes.iter().map(ask)).await) {
             match answer {
                 Ok(Frame { message: Message::GroupList(list), .. }) => {
@@ -425,33 +472,45 @@ impl Admin {
                 Err(error) => drop(missing.insert(*node, error)),
             }
         }
+
         if missing.len() == nodes.len()
             && let Some((_, error)) = missing.pop_last()
         {
             return Err(error.into());
         }
+
         Ok(GroupListing { groups: groups.into_values().collect(), missing, homes_missing })
     }
 
-    /// Committed offsets of a group in a topic, by partition; partitions without one are left out.
+    /// Returns a consumer group's committed offsets in a topic, by partition; partitions without one are left out.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if the coordinator is unreachable or rejects the request, for example with
+    /// [`Code::UnknownGroup`].
     pub async fn committed(&self, group: &GroupName, topic: &TopicName) -> Result<BTreeMap<u32, u64>, AdminError> {
         let partitions = self.group_description(group).await?.partitions.into_iter();
         let of_topic = partitions.filter(|p| p.name == topic.as_str());
         Ok(of_topic.filter_map(|p| Some((p.partition, p.committed?))).collect())
     }
 
-    /// Describes a group with its lag.
+    /// Describes a consumer group with its lag.
+    ///
+    /// # Errors
+    /// The same as for [`committed`](Self::committed). An unreachable partition leader is not an error: the lag of that
+    /// partition is `None`.
     pub async fn describe_group(&self, group: &GroupName) -> Result<GroupDetails, AdminError> {
         let mut description = self.group_description(group).await?;
         self.add_untouched(&mut description).await;
+
         let known = || description.partitions.iter().filter(|p| !p.name.is_empty());
         let question =
             |p: &GroupPartition, at| (TopicPartition { topic: p.topic, partition: p.partition }, p.name.clone(), at);
         let start = |p: &GroupPartition| if p.committed.is_some() { Position::Earliest } else { description.start };
         let starts = known().map(|p| question(p, start(p))).collect();
         let ends = known().map(|p| question(p, Position::Latest)).collect();
-        // A partition whose leader does not answer has an unknown lag, and does not fail the others.
+        // A partition whose leader does not respond has an unknown lag, and does not fail the others.
         let ((starts, _), (ends, _)) = tokio::join!(self.offsets(starts), self.offsets(ends));
+
         let partitions = description.partitions.into_iter().map(|p| {
             let at = TopicPartition { topic: p.topic, partition: p.partition };
             let high_watermark = ends.get(&at).copied();
@@ -467,6 +526,7 @@ impl Admin {
                 member: p.member,
             }
         });
+
         Ok(GroupDetails {
             group: group.clone(),
             kind: description.kind,
@@ -483,6 +543,7 @@ impl Admin {
         let there: BTreeSet<_> = description.partitions.iter().map(|p| (p.topic, p.partition)).collect();
         let names: BTreeSet<_> =
             description.partitions.iter().filter_map(|p| p.name.parse::<TopicName>().ok()).collect();
+
         for name in names {
             // A topic that was deleted meanwhile has no lag.
             let Ok(topic) = self.inner.cluster.topic(&name).await else { continue };
@@ -495,6 +556,7 @@ impl Admin {
                 member: None,
             }));
         }
+
         description.partitions.sort_by(|one, other| (&one.name, one.partition).cmp(&(&other.name, other.partition)));
     }
 
@@ -502,12 +564,15 @@ impl Admin {
         let frame = self.ask_coordinator(group, DescribeGroup { group: group.clone() }).await?;
         match frame.message {
             Message::GroupDescription(description) => Ok(description),
-            other => Err(unexpected("the group's coordinator", "DescribeGroup", &other).into()),
+            other => Err(unexpected("the consumer group coordinator", "DescribeGroup", &other).into()),
         }
     }
 
     /// Moves the group's committed offsets in these topics, or in all of the group's topics when `topics` is empty. The
     /// group must have no members. Returns the new offsets.
+    ///
+    /// # Errors
+    /// The same as for [`reset_partitions`](Self::reset_partitions).
     pub async fn reset_group(
         &self,
         group: &GroupName,
@@ -523,16 +588,25 @@ impl Admin {
             }
             named => named.to_vec(),
         };
+
         let mut places = Vec::new();
         for name in topics {
             let partitions = self.inner.cluster.topic(&name).await?.partitions;
             places.extend((0..partitions).map(|partition| (name.clone(), partition)));
         }
+
         self.reset_partitions(group, &places, to).await
     }
 
     /// Moves the group's committed offsets in these partitions, all or none of them; the group must have no members.
     /// Returns the new offsets.
+    ///
+    /// # Errors
+    /// - [`AdminError::Lookup`] if a topic does not exist or could not be looked up.
+    /// - [`AdminError::Partition`] if a partition does not exist, is offline, or its leader rejects the offset lookup.
+    /// - [`AdminError::NoLeader`] if a partition has no reachable leader within the request timeout.
+    /// - [`AdminError::Request`] if the coordinator is unreachable or rejects the request, for example with
+    ///   [`Code::GroupNotEmpty`].
     pub async fn reset_partitions(
         &self,
         group: &GroupName,
@@ -543,30 +617,48 @@ impl Admin {
         for (name, partition) in places {
             let topic = self.inner.cluster.topic_with(name, *partition).await?;
             if *partition >= topic.partitions {
-                let said = format!("the topic has {} partitions, from 0: there is no {partition}", topic.partitions);
-                let (topic, refused) = (name.to_string(), Refused::new(Code::UnknownPartition, said));
+                let said = format!(
+                    "partition {partition} not found: the topic has {} partitions, numbered from 0",
+                    topic.partitions
+                );
+                let topic = name.to_string();
+                let refused = Refused::new(Code::UnknownPartition, said);
                 return Err(AdminError::Partition { topic, partition: *partition, refused });
             }
             questions.push((TopicPartition { topic: topic.id, partition: *partition }, name.to_string(), to));
         }
+
         let (found, failed) = self.offsets(questions.clone()).await;
         failed.map_or(Ok(()), Err)?;
-        let (mut moved, mut offsets) = (Vec::new(), Vec::new());
+
+        let mut moved = Vec::new();
+        let mut offsets = Vec::new();
         for ((at, ..), (name, _)) in questions.iter().zip(places) {
-            let (leader_epoch, metadata, offset) = (0, String::new(), found[at]);
-            offsets.push(CommitOffset { topic: at.topic, partition: at.partition, offset, leader_epoch, metadata });
+            let offset = found[at];
+            offsets.push(CommitOffset {
+                topic: at.topic,
+                partition: at.partition,
+                offset,
+                leader_epoch: 0,
+                metadata: String::new(),
+            });
             moved.push((name.clone(), at.partition, offset));
         }
+
         let frame = self.ask_coordinator(group, ResetGroup { group: group.clone(), offsets }).await?;
         done("ResetGroup", &frame).map(|()| moved)
     }
 
-    /// Deletes a group; it must have no members.
+    /// Deletes a consumer group; it must have no members.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if the coordinator is unreachable or rejects the request, for example with
+    /// [`Code::UnknownGroup`] or [`Code::GroupNotEmpty`].
     pub async fn delete_group(&self, group: &GroupName) -> Result<(), AdminError> {
         let existed = self.group_description(group).await.is_ok();
         match self.ask_coordinator(group, DeleteGroup { group: group.clone() }).await {
             Ok(frame) => done("DeleteGroup", &frame),
-            // An earlier attempt, whose answer got lost, deleted it.
+            // An earlier attempt, whose response was lost, deleted it.
             Err(error) if existed && error.code() == Some(Code::UnknownGroup) => Ok(()),
             Err(error) => Err(error),
         }
@@ -579,7 +671,10 @@ impl Admin {
 
     // ---- the cluster
 
-    /// State of the cluster, as one node sees it.
+    /// Returns the state of the cluster, as one node sees it.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if no node responds or the request is rejected.
     pub async fn cluster_status(&self) -> Result<ClusterStatusAnswer, AdminError> {
         let (_, frame) = self.inner.cluster.any(ClusterStatus {}).await?;
         match frame.message {
@@ -589,6 +684,12 @@ impl Admin {
     }
 
     /// Asks the leader of a partition to hand over leadership to another node with a replica.
+    ///
+    /// # Errors
+    /// - [`AdminError::Lookup`] if the topic does not exist or could not be looked up.
+    /// - [`AdminError::NoLeader`] if the partition has no reachable leader within the request timeout.
+    /// - [`AdminError::Request`] if the leader rejects the request, or the request times out; after a timeout the
+    ///   transfer may still take effect.
     pub async fn transfer_leader(&self, name: &TopicName, partition: u32, to: NodeId) -> Result<(), AdminError> {
         let topic = self.inner.cluster.topic(name).await?;
         let transfer = TransferLeader { topic: topic.id, partition, to };
@@ -597,14 +698,16 @@ impl Admin {
         done("TransferLeader", &frame)
     }
 
-    /// Asks a partition's leader, and looks for it again when it moves.
+    /// Sends a request to a partition's leader, and retries with the new leader after a leader change.
     pub(super) async fn ask_leader(
         &self,
         name: &TopicName,
         at: TopicPartition,
         request: Message,
     ) -> Result<Frame, AdminError> {
-        let (begun, mut why) = (clock::now(), String::from("no leader is known"));
+        let begun = clock::now();
+        let mut why = String::from("no leader is known");
+
         loop {
             if let Some(route) = self.inner.cluster.route(at) {
                 let live = self.inner.cluster.connection(route.node).await;
@@ -624,9 +727,11 @@ impl Admin {
                     Err(error) => return Err(error.into()),
                 }
             }
+
             if begun.elapsed() >= self.inner.request_timeout {
                 return Err(AdminError::NoLeader { topic: name.to_string(), partition: at.partition, why });
             }
+
             self.inner.cluster.ask();
             tokio::time::sleep(PAUSE_MIN).await;
         }

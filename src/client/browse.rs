@@ -28,6 +28,9 @@ struct Part {
 
 impl Client {
     /// Reads the records of a topic that a work queue has not settled, including those that are leased to workers now.
+    ///
+    /// # Errors
+    /// Fails if the topic does not exist, the group has no work queue in it, or a partition has no reachable leader.
     pub async fn browse(&self, group: &GroupName, topic: &TopicName) -> Result<Browse, WorkError> {
         let states = self.admin().queue_states(group, std::slice::from_ref(topic), None, true).await;
         let part = |state: super::QueueState| {
@@ -39,6 +42,9 @@ impl Client {
     }
 
     /// Reads all records that the topic has now.
+    ///
+    /// # Errors
+    /// Fails if the topic does not exist, or a partition is offline or has no reachable leader.
     pub async fn read_all(&self, topic: &TopicName) -> Result<Browse, WorkError> {
         let ends = self.admin().list_offsets(topic, Position::Latest).await.map_err(WorkError::asked)?;
         let parts = ends.into_iter().map(|(partition, end)| (partition, 0, Part { end, settled: Vec::new() }));
@@ -47,11 +53,13 @@ impl Client {
 
     async fn read_parts(&self, topic: &TopicName, parts: Vec<(u32, u64, Part)>) -> Result<Browse, ConsumeError> {
         let parts = parts.into_iter().filter(|(_, start, part)| *start < part.end);
-        let (mut left, mut from) = (BTreeMap::new(), Vec::new());
+        let mut left = BTreeMap::new();
+        let mut from = Vec::new();
         for (partition, start, part) in parts {
             from.push((topic.clone(), partition, Position::Offset(start)));
             left.insert(partition, part);
         }
+
         let consumer = self.consumer().assign(from).await?;
         Ok(Browse { consumer, topic: topic.clone(), left })
     }
@@ -60,6 +68,9 @@ impl Client {
 impl Browse {
     /// Reads some more records, in the order of each partition; `None` at the end. The future may be dropped without
     /// loss.
+    ///
+    /// # Errors
+    /// Returns [`WorkError::Consume`] if the underlying [`Consumer::poll`] fails.
     pub async fn next(&mut self) -> Result<Option<Vec<Delivery>>, WorkError> {
         loop {
             let Self { consumer, topic, left } = self;
@@ -67,6 +78,7 @@ impl Browse {
             if left.is_empty() {
                 return Ok(None);
             }
+
             let mut records = consumer.poll(POLL).await?;
             records.retain(|record| left.get(&record.partition).is_some_and(|part| part.has(record.offset)));
             if !records.is_empty() {

@@ -1,14 +1,14 @@
 //! The client's view of the cluster: nodes, topics and the leader of each partition.
 //!
 //! Invariants:
-//! - a partition's leader epoch never goes back, whatever node is asked;
-//! - after a node refused a request as a partition's leader of epoch e, other than for lack of memory or disk space,
+//! - a partition's leader epoch never decreases, whichever node reports it;
+//! - after a node rejected a request as a partition's leader of epoch e, other than for lack of memory or disk space,
 //!   that node is banned: the partition has no route (leader to send to) until a later epoch, or another node of at
 //!   least e, is known ([`Cluster::refused`]). The client may have learned of an election before the winner did, so the
-//!   ban expires after a time that doubles with each refusal;
-//! - a deleted topic is forgotten completely, and metadata of a lagging node do not bring it back;
-//! - one metadata refresh is under way at a time, in a task called the refresher ([`super::refresher`]); a caller that
-//!   waits for a refresh gets one that began after its call.
+//!   ban expires after a time that doubles with each rejection;
+//! - a deleted topic is removed completely, and stale metadata from a lagging node does not bring it back;
+//! - one metadata refresh is in flight at a time, in a task called the refresher ([`super::refresher`]); a caller that
+//!   waits for a refresh gets one that started after its call.
 
 use super::{
     error::{LookupError, RequestError},
@@ -23,7 +23,7 @@ use crate::{
     wire::Frame,
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use highwater_util::Bug;
+use highwater_util::{Backoff, Bug};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,26 +38,26 @@ use tokio::{
     time::Instant,
 };
 
-/// Time without an answer after which a request without side effects, such as one for metadata, is also sent to the
+/// Time without a response after which a request without side effects, such as one for metadata, is also sent to the
 /// next node.
 pub(super) const HEDGE_AFTER: Duration = Duration::from_millis(200);
-/// Time without an answer after which a request that changes something is also sent to the next node. It is long
+/// Time without a response after which a request that changes something is also sent to the next node. It is long
 /// because such a request may take seconds, and not every node should carry it out.
 const NEXT_AFTER: Duration = Duration::from_secs(2);
 /// Longest wait for metadata from the node that has just carried out a change for this client.
 const LEARN_MAX: Duration = Duration::from_secs(1);
-/// Shortest and longest pause between two attempts at a request that any node can answer.
-pub(super) const PACE_MIN: Duration = Duration::from_millis(20);
+/// Longest delay between two attempts at a request that any node can serve.
 pub(super) const PACE_MAX: Duration = Duration::from_millis(250);
-/// Shortest and longest ban on a leader that refused a request. The ban doubles with each further refusal by the same
-/// leader.
+/// Backoff between attempts at a request that any node can serve.
+pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), PACE_MAX);
+/// Shortest and longest ban on a leader that rejected a request. The ban doubles with each further rejection by the
+/// same leader.
 const BAN_MIN: Duration = Duration::from_millis(50);
 const BAN_MAX: Duration = Duration::from_secs(3);
-/// Time for which the client trusts metadata that call a partition offline; while requests wait, the metadata are
+/// How long the client trusts metadata that reports a partition as offline. While requests are waiting, the metadata is
 /// refreshed sooner.
 const OFFLINE_FRESH: Duration = Duration::from_secs(1);
-/// Time for which the look-up of an unknown topic is repeated before it fails: a node that lags behind may not have
-/// heard of the topic yet.
+/// How long the lookup of an unknown topic is retried before it fails: a lagging node may not know the topic yet.
 const UNKNOWN_TOPIC_PATIENCE: Duration = Duration::from_millis(600);
 
 /// Topic as clients see it.
@@ -82,13 +82,15 @@ pub(super) struct Route {
     pub(super) epoch: u64,
 }
 
-/// Ban on a leader that refused: no request goes to it, or to a leader of an earlier epoch, until the time is up.
+/// Ban on a leader that rejected a request: no request goes to it, or to a leader of an earlier epoch, until the time
+/// is up.
 #[derive(Clone, Copy)]
 struct LeaderBan {
     banned: Route,
     until: Instant,
-    /// Duration of this ban; `again` says whether the same leader was banned before.
-    lasts: Duration,
+    /// Yields the duration of the next ban on the same leader.
+    backoff: Backoff,
+    /// Whether the same leader was banned before.
     again: bool,
 }
 
@@ -97,7 +99,7 @@ struct Known {
     leader: Option<NodeId>,
     epoch: u64,
     ban: Option<LeaderBan>,
-    /// Refusal for a partition whose replicas are damaged on a majority, and the time at which metadata last said so.
+    /// Error for a partition with a majority of damaged replicas, and the time at which metadata last reported that.
     offline: Option<(Refused, Instant)>,
 }
 
@@ -113,32 +115,35 @@ impl Known {
         self.ban.filter(|ban| route == ban.banned || route.epoch < ban.banned.epoch)
     }
 
-    /// Bans a leader that refused a request: for longer with each refusal, and for `BAN_MAX` at once if the node shuts
-    /// down.
+    /// Bans a leader that rejected a request: for longer with each rejection, and for `BAN_DURATION_MAX` at once if the
+    /// node shuts down.
     fn refuse(&mut self, by: Route, code: Code) {
         // A node that is short of memory or disk still leads, and a ban would hold up this client's other requests for
         // the partition.
         if matches!(code, Code::Overloaded | Code::DiskFull) {
             return;
         }
+
         let now = clock::now();
         let before = self.ban(by);
         if before.is_some_and(|ban| now < ban.until || by.epoch < ban.banned.epoch) {
-            // The refusal answers a request that was under way before the ban.
+            // The rejected request was already in flight before the ban.
             return;
         }
+
         // A node that shuts down does not lead again.
         let is_sure = code == Code::ShuttingDown || Bug::FencedTooLong.is_injected();
-        let lasts = match before {
-            _ if is_sure => BAN_MAX,
-            Some(ban) => (ban.lasts * 2).min(BAN_MAX),
-            None => BAN_MIN,
+        let mut backoff = match before {
+            _ if is_sure => Backoff::new(BAN_MAX, BAN_MAX),
+            Some(ban) => ban.backoff,
+            None => Backoff::new(BAN_MIN, BAN_MAX),
         };
-        self.ban = Some(LeaderBan { banned: by, until: now + lasts, lasts, again: before.is_some() });
+        let until = now + backoff.next_delay();
+        self.ban = Some(LeaderBan { banned: by, until, backoff, again: before.is_some() });
     }
 
     /// Whether requests to this leader are retries after an expired ban. They still count as such when a newer leader
-    /// has become known before their answer comes.
+    /// has become known before their response comes.
     fn is_retried(&self, route: Route) -> bool {
         self.ban(route).is_some_and(|ban| ban.again || ban.until <= clock::now())
     }
@@ -150,7 +155,8 @@ impl Known {
         // A first leader may be known before its epoch is.
         let news = news || leader.is_some() && epoch == 0 && self.epoch == 0 && self.leader != leader;
         if news {
-            (self.leader, self.epoch) = (leader, epoch);
+            self.leader = leader;
+            self.epoch = epoch;
         }
         news
     }
@@ -163,9 +169,9 @@ struct State {
     topics: BTreeMap<TopicName, Arc<Topic>>,
     /// Topics whose metadata each refresh asks for.
     interest: BTreeSet<TopicName>,
-    /// Number of look-ups in progress for each topic that is not known yet.
+    /// Number of lookups in progress for each topic that is not known yet.
     sought: BTreeMap<TopicName, usize>,
-    /// Last value of each node's metadata change counter (`MetadataAnswer::news`).
+    /// Last value of each node's metadata change counter (`MetadataAnswer::change_count`).
     heard: BTreeMap<NodeId, u64>,
     routes: BTreeMap<TopicPartition, Known>,
 }
@@ -175,7 +181,7 @@ impl State {
         self.topics.values().any(|known| known.id == topic)
     }
 
-    /// Forgets a deleted topic and its routes (topic ids are never reused); returns whether the topic was known.
+    /// Removes a deleted topic and its routes (topic ids are never reused); returns whether the topic was known.
     fn forget(&mut self, name: &TopicName) -> bool {
         let Some(topic) = self.topics.remove(name) else { return false };
         self.interest.remove(name);
@@ -184,7 +190,7 @@ impl State {
     }
 }
 
-/// Guard for the look-up of a topic that is not known yet: refreshes ask for the topic as long as such a guard exists.
+/// Guard for the lookup of a topic that is not known yet: refreshes ask for the topic as long as such a guard exists.
 struct Search<'a>(&'a Cluster, &'a TopicName);
 
 impl<'a> Search<'a> {
@@ -213,14 +219,16 @@ pub(super) struct Cluster {
     counters: Arc<Counters>,
     state: Mutex<State>,
     changed: watch::Sender<u64>,
-    /// Request counter, which rotates the node that is asked first.
+    /// Request counter, which rotates the node that is tried first.
     turn: AtomicUsize,
+    /// Number of refreshes requested so far; a request's number is its ticket.
     pub(super) asked: AtomicU64,
+    /// Highest ticket that a finished refresh covers, and the error of that refresh if it failed.
     pub(super) answered: watch::Sender<(u64, Option<RequestError>)>,
     wake: mpsc::Sender<()>,
     /// Time until which a caller wants the refresher to watch for changes of leaders or topics.
     pub(super) wanted_until: Mutex<Option<Instant>>,
-    /// Wakes the refresher for a caller that needs an answer, whether or not the metadata changed.
+    /// Wakes the refresher for a caller that needs a response, whether or not the metadata changed.
     pub(super) hurried: Notify,
 }
 
@@ -268,8 +276,8 @@ impl Cluster {
         lock(&self.state).routes.get(&partition).and_then(Known::route)
     }
 
-    /// Whether requests for the partition go to this leader as retries: it refused before, and its ban expired while no
-    /// other leader was known.
+    /// Whether requests for the partition go to this leader as retries: it rejected one before, and its ban expired
+    /// while no other leader was known.
     pub(super) fn is_retried(&self, partition: TopicPartition, route: Route) -> bool {
         lock(&self.state).routes.get(&partition).is_some_and(|known| known.is_retried(route))
     }
@@ -279,21 +287,22 @@ impl Cluster {
         lock(&self.state).has(topic)
     }
 
-    /// Returns the refusal to report for a partition that is deleted, or offline (a majority of its replicas is
+    /// Returns the error to report for a partition that is deleted, or offline (a majority of its replicas is
     /// damaged). Returns `None` for a partition that is only between two leaders, where waiting helps.
     pub(super) fn offline(&self, partition: TopicPartition) -> Option<Refused> {
         let state = lock(&self.state);
         if !state.routes.contains_key(&partition) && !state.has(partition.topic) {
-            let said = format!("there is no topic {} any more: it was deleted", partition.topic);
+            let said = format!("topic {} no longer exists: it was deleted", partition.topic);
             return Some(Refused::new(Code::UnknownTopic, said));
         }
+
         let known = state.routes.get(&partition).filter(|known| known.route().is_none())?;
         let (refused, since) = known.offline.as_ref()?;
         (since.elapsed() < OFFLINE_FRESH).then(|| refused.clone())
     }
 
-    /// Handles a leader's refusal of a partition: bans that leader until the ban expires or a newer leader is known,
-    /// and follows the refusal's leader hint if it has one.
+    /// Handles a leader's rejection of a request for a partition: bans that leader until the ban expires or a newer
+    /// leader is known, and follows the rejection's leader hint if it has one.
     pub(super) fn refused(&self, partition: TopicPartition, by: Route, refused: &Refused) {
         let changed = {
             let mut state = lock(&self.state);
@@ -305,6 +314,7 @@ impl Cluster {
                 hint.is_some() && refused.leader_epoch > 0 && known.learn(hint, refused.leader_epoch)
             })
         };
+
         if changed {
             Counters::one(&self.counters.leader_changes);
             self.changed.send_modify(|n| *n += 1);
@@ -322,8 +332,8 @@ impl Cluster {
         let _ = self.wake.try_send(());
     }
 
-    /// Requests an immediate refresh; returns a ticket number, which the number in `answered` reaches when that refresh
-    /// is done.
+    /// Requests an immediate refresh; returns a ticket number, which the number in `last_refresh` reaches when that
+    /// refresh is done.
     fn hurry(&self) -> u64 {
         let ticket = self.asked.fetch_add(1, Relaxed) + 1;
         self.hurried.notify_one();
@@ -331,7 +341,7 @@ impl Cluster {
         ticket
     }
 
-    /// Waits for a refresh that begins after this call.
+    /// Waits for a refresh that starts after this call.
     pub(super) async fn refresh(&self) -> Result<(), RequestError> {
         let mut answered = self.answered.subscribe();
         let ticket = self.hurry();
@@ -346,11 +356,12 @@ impl Cluster {
         }
     }
 
-    /// Looks up a topic in the cached metadata, and asks the nodes if it is not there.
+    /// Looks up a topic in the cached metadata, and queries the nodes if it is not there.
     pub(super) async fn topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
         if let Some(topic) = self.known(name) {
             return Ok(topic);
         }
+
         let _search = Search::new(self, name);
         let begun = clock::now();
         loop {
@@ -358,6 +369,7 @@ impl Cluster {
             if let Some(topic) = self.known(name) {
                 return Ok(topic);
             }
+
             match refreshed {
                 Err(error) if begun.elapsed() >= self.request_timeout || error == RequestError::Closed => {
                     return Err(LookupError::Unreachable { topic: name.clone(), why: error.to_string() });
@@ -377,7 +389,7 @@ impl Cluster {
         if partition < topic.partitions {
             return Ok(topic);
         }
-        // Without an answer the known topic is as good as before.
+        // If the refresh fails, the cached topic is used.
         let _ = self.refresh().await;
         self.topic(name).await
     }
@@ -393,7 +405,7 @@ impl Cluster {
         }
     }
 
-    /// Partitions of the topic that have a leader now.
+    /// Returns the partitions of the topic that currently have a usable leader.
     pub(super) fn led(&self, topic: &Topic) -> Vec<u32> {
         let state = lock(&self.state);
         let led = |p: &u32| {
@@ -404,14 +416,14 @@ impl Cluster {
     }
 
     /// Sends a request without side effects to any node, and to further nodes when that one is slow; retries until the
-    /// request time-out.
+    /// request timeout.
     pub(super) async fn any(&self, message: impl Into<Message>) -> Result<(NodeId, Frame), RequestError> {
         let (live, frame) = self.insist(HEDGE_AFTER, message.into()).await?;
         Ok((live.node(), frame))
     }
 
-    /// Sends a request that changes something to one node, and to another when the first does not answer, so the
-    /// request may be carried out twice. Then refreshes the cached metadata from the node that answered, so that the
+    /// Sends a request that changes something to one node, and to another when the first does not respond, so the
+    /// request may be carried out twice. Then refreshes the cached metadata from the node that responded, so that the
     /// cache contains the change.
     pub(super) async fn one(&self, message: impl Into<Message>) -> Result<Frame, RequestError> {
         let (live, frame) = self.insist(NEXT_AFTER, message.into()).await?;
@@ -421,12 +433,14 @@ impl Cluster {
 
     async fn insist(&self, next_after: Duration, message: Message) -> Result<(Arc<Live>, Frame), RequestError> {
         let begun = clock::now();
-        let mut pause = PACE_MIN;
+        let mut backoff = RETRY_BACKOFF;
+
         loop {
             let error = match self.hedged(self.targets(), next_after, |_| message.clone()).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
+
             let hopeless = match &error {
                 RequestError::Refused { refused } => !refused.code.is_retriable(),
                 RequestError::Unexpected { .. } | RequestError::Closed => true,
@@ -435,17 +449,17 @@ impl Cluster {
             if hopeless || begun.elapsed() >= self.request_timeout {
                 return Err(error);
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PACE_MAX);
+
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
-    /// Merges the metadata of the node that made a change, so that older metadata of other nodes are recognized as
+    /// Merges the metadata of the node that made a change, so that older metadata from other nodes is recognized as
     /// stale.
     async fn learn_from(&self, live: &Live) {
         let (topics, _) = self.heard();
         let asked = live.call(Metadata { topics: Some(topics.clone()), ..Metadata::default() }, LEARN_MAX).await;
-        // The change is made even when this request fails.
+        // The change has been applied even if this request fails.
         if let Ok(Frame { message: Message::MetadataAnswer(answer), .. }) = asked {
             self.merge(live.node(), answer, &topics);
         }
@@ -456,42 +470,45 @@ impl Cluster {
         lock(&self.state).version
     }
 
-    /// Sends a hedged request: asks one more node after each `pause` or failure, and returns the first answer. A node
-    /// with a retriable refusal is asked again while others have still to answer.
+    /// Sends a hedged request: tries one more node after each `hedge_delay` or failure, and returns the first response.
+    /// A node that returned a retriable error is retried while other nodes have yet to respond.
     pub(super) async fn hedged(
         &self,
         targets: Vec<Target>,
         pause: Duration,
         message: impl Fn(&Target) -> Message,
     ) -> Result<(Arc<Live>, Frame), RequestError> {
-        let ask = |to: Target, after: Option<Duration>| {
+        let ask = |to: Target, attempt: u32| {
             let message = message(&to);
             async move {
-                if let Some(after) = after {
-                    tokio::time::sleep(after).await;
+                if let Some(retries) = attempt.checked_sub(1) {
+                    tokio::time::sleep(RETRY_BACKOFF.delay(retries)).await;
                 }
                 let answer = self.ask_one(&to, message).await;
-                (to, after, answer)
+                (to, attempt, answer)
             }
         };
+
         let mut targets = targets.into_iter();
         let mut asked = FuturesUnordered::new();
         let mut last = None;
-        // Nodes that have been asked and have not answered once.
+        // Number of nodes whose first attempt is still in flight.
         let mut open = 0_usize;
+
         loop {
             if let Some(target) = targets.next() {
-                asked.push(ask(target, None));
+                asked.push(ask(target, 0));
                 open += 1;
             }
+
             let more = targets.len() > 0;
             tokio::select! {
                 biased;
                 answer = asked.next() => {
-                    let Some((to, after, answer)) = answer else {
-                        return Err(last.unwrap_or_else(|| super::pool::unreachable(&NodeId(0), "no node is known")));
+                    let Some((to, attempt, answer)) = answer else {
+                        return Err(last.unwrap_or_else(|| super::pool::unreachable(&NodeId(0), "no known nodes")));
                     };
-                    open -= usize::from(after.is_none());
+                    open -= usize::from(attempt == 0);
                     match answer {
                         Ok(answer) => return Ok(answer),
                         Err(RequestError::Refused { refused }) if !refused.code.is_retriable() => {
@@ -499,8 +516,7 @@ impl Cluster {
                         }
                         Err(error) => {
                             if matches!(error, RequestError::Refused { .. }) && (open > 0 || more) {
-                                let after = after.map_or(PACE_MIN, |after| (after * 2).min(PACE_MAX));
-                                asked.push(ask(to, Some(after)));
+                                asked.push(ask(to, attempt.saturating_add(1)));
                             }
                             last = Some(error);
                         }
@@ -520,13 +536,13 @@ impl Cluster {
         match &answer.message {
             // Another node may know the coordinator.
             Message::GroupFound(found) if found.node.is_none() => Err(RequestError::Refused {
-                refused: Refused::new(Code::NotReady, "the coordinator of the group elects"),
+                refused: Refused::new(Code::NotReady, "the consumer group coordinator is electing a leader"),
             }),
             _ => Ok((live, answer)),
         }
     }
 
-    /// Returns the nodes to ask, starting with a different one each time, so that a node that lags or hangs is not
+    /// Returns the nodes to try, starting with a different one each time, so that a node that lags or hangs is not
     /// always first.
     pub(super) fn targets(&self) -> Vec<Target> {
         self.targets_from(self.turn.fetch_add(1, Relaxed))
@@ -551,6 +567,7 @@ impl Cluster {
     pub(super) fn merge(&self, from: NodeId, answer: MetadataAnswer, asked: &[TopicName]) -> bool {
         Counters::one(&self.counters.metadata_answers);
         let mut leaders = 0;
+
         let (news, nodes) = {
             let mut state = lock(&self.state);
             state.heard.insert(from, answer.news);
@@ -563,6 +580,7 @@ impl Cluster {
                     news |= state.forget(gone);
                 }
             }
+
             for topic in answer.topics {
                 let is_known = state.topics.get(&topic.name).is_some_and(|known| known.id == topic.id);
                 if !is_known && !current {
@@ -570,9 +588,10 @@ impl Cluster {
                     continue;
                 }
                 if !is_known {
-                    // A topic of the same name that was known before is another one, with another id.
+                    // Any cached topic with this name has a different id, so it was deleted.
                     state.forget(&topic.name);
                 }
+
                 for (partition, said) in topic.partitions.iter().enumerate() {
                     let partition =
                         TopicPartition { topic: topic.id, partition: u32::try_from(partition).unwrap_or(u32::MAX) };
@@ -586,6 +605,7 @@ impl Cluster {
                         known.offline = offline.map(|refused| (refused, clock::now()));
                     }
                 }
+
                 if current {
                     let partitions = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
                     let name = topic.name.clone();
@@ -603,6 +623,7 @@ impl Cluster {
             }
             (news || leaders > 0, state.nodes.clone())
         };
+
         self.pool.set_addresses(&nodes);
         Counters::add(&self.counters.leader_changes, leaders);
         if news {
@@ -611,7 +632,7 @@ impl Cluster {
         news
     }
 
-    /// Nodes, with the addresses at which clients reach them.
+    /// Returns the nodes, with the addresses at which clients reach them.
     pub(super) fn nodes(&self) -> BTreeMap<NodeId, String> {
         lock(&self.state).nodes.clone()
     }
@@ -621,7 +642,7 @@ impl Cluster {
         self.pool.connection(node).await
     }
 
-    /// Sends a request to a node and waits for the answer, as [`Live::call`] does; dials the node when there is no
+    /// Sends a request to a node and waits for the response, as [`Live::call`] does; dials the node when there is no
     /// connection.
     pub(super) async fn call(
         &self,
@@ -644,20 +665,25 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_second_try_stays_one_when_the_next_leader_is_known_before_its_refusal() {
-        let (mut known, first) = (Known::default(), Route { node: NodeId(1), epoch: 1 });
+        let mut known = Known::default();
+        let first = Route { node: NodeId(1), epoch: 1 };
         known.learn(Some(first.node), first.epoch);
         known.refuse(first, Code::NotLeader);
         assert!(!known.is_retried(first));
+
         tokio::time::advance(BAN_MIN).await;
         assert_eq!(known.route(), Some(first));
+
         known.learn(Some(NodeId(2)), 2);
         assert!(known.is_retried(first));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_without_room_is_not_banned() {
-        let (mut known, leader) = (Known::default(), Route { node: NodeId(1), epoch: 1 });
+        let mut known = Known::default();
+        let leader = Route { node: NodeId(1), epoch: 1 };
         known.learn(Some(leader.node), leader.epoch);
+
         for code in [Code::Overloaded, Code::DiskFull] {
             known.refuse(leader, code);
             assert_eq!(known.route(), Some(leader), "{code:?}");

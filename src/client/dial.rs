@@ -10,13 +10,16 @@ use futures_util::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// Time without an answer from one address after which the next address is dialled in parallel.
+/// Time without a response from one address after which the next address is dialled in parallel.
 const NEXT_DIAL: Duration = Duration::from_millis(250);
 
-/// Transport that makes connections to nodes. The caller applies the time-out, and keeps the connections for reuse.
+/// Transport that opens connections to nodes. The caller applies the timeout, and keeps the connections for reuse.
 pub trait Dialer: Send + Sync + 'static {
     /// Connects to the node at `address` (`host:port`). `node` is absent for a bootstrap address, as its node is not
     /// known yet. `address` is empty for a node without a listener, which only a dialer in the same process reaches.
+    ///
+    /// # Errors
+    /// The future resolves to an error with the reason if the connection cannot be established.
     fn dial(&self, node: Option<NodeId>, address: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, LinkClosed>>;
 
     /// Waits until the nodes have been notified of all closed connections. Returns at once unless the dialer's network
@@ -26,8 +29,8 @@ pub trait Dialer: Send + Sync + 'static {
     }
 }
 
-/// Dials addresses in order and returns the first connection, or all errors. An address that does not answer delays the
-/// next one only by `NEXT_DIAL`; then both attempts run in parallel (RFC 8305).
+/// Dials addresses in order and returns the first connection, or all errors. An address that does not respond delays
+/// the next one only by `NEXT_DIAL`; then both attempts run in parallel (RFC 8305).
 pub(super) async fn first_of<A, T, E, F: Future<Output = Result<T, E>>>(
     addresses: impl IntoIterator<Item = A>,
     dial: impl Fn(A) -> F,
@@ -35,6 +38,7 @@ pub(super) async fn first_of<A, T, E, F: Future<Output = Result<T, E>>>(
     let mut waiting = addresses.into_iter().peekable();
     let mut dialling = FuturesUnordered::new();
     let mut failed = Vec::new();
+
     loop {
         dialling.extend(waiting.next().map(&dial));
         let more = waiting.peek().is_some();
@@ -55,20 +59,21 @@ mod tests {
     use super::*;
     use tokio::time::Instant;
 
-    /// A silent address delays the next one only by `NEXT_DIAL`. Over UDP an address at which nobody listens is silent,
-    /// and does not refuse.
+    /// Over UDP, an address without a listener does not refuse the connection; it just never responds.
     #[tokio::test(start_paused = true)]
     async fn a_silent_address_holds_up_the_next_one_for_a_moment() {
         let begun = Instant::now();
         let dial = |address: &'static str| async move {
             match address {
-                "silent" => std::future::pending().await,
+                "unresponsive" => std::future::pending().await,
                 "refuses" => Err(address),
                 _ => Ok(address),
             }
         };
-        assert_eq!(first_of(["silent", "silent", "refuses", "node"], dial).await, Ok("node"));
+
+        assert_eq!(first_of(["unresponsive", "unresponsive", "refuses", "node"], dial).await, Ok("node"));
         assert_eq!(begun.elapsed(), NEXT_DIAL * 2);
+
         assert_eq!(first_of(["refuses", "refuses"], dial).await, Err(vec!["refuses"; 2]));
         assert_eq!(first_of([], dial).await, Err(vec![]));
     }

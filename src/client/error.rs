@@ -12,17 +12,20 @@ use std::time::Duration;
 /// Error of connecting to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
-    /// No address was given.
-    #[error("no bootstrap address was given")]
+    /// No bootstrap address was specified.
+    #[error("no bootstrap address specified")]
     NoBootstrap,
-    /// No address answered.
-    #[error("no node answers: {}", attempts.iter().map(|(a, why)| format!("{a}: {why}")).collect::<Vec<_>>().join("; "))]
+    /// No bootstrap address could be reached.
+    #[error(
+    "failed to connect to any node: {}",
+    attempts.iter().map(|(address, reason)| format!("{address}: {reason}")).collect::<Vec<_>>().join("; ")
+    )]
     Unreachable {
         /// Each bootstrap address, with the reason why connecting to it failed.
         attempts: Vec<(String, String)>,
     },
     /// The client's own TLS settings or socket cannot be used.
-    #[error("the client cannot be set up: {why}")]
+    #[error("failed to initialize the client: {why}")]
     Setup {
         /// Description of what is wrong with the TLS settings or the socket.
         why: String,
@@ -39,14 +42,16 @@ impl Advice for ConnectError {
 
     fn advice(&self) -> String {
         match self {
-            Self::NoBootstrap => "give at least one address of a node, host:port".into(),
+            Self::NoBootstrap => "specify at least one node address as host:port".into(),
             Self::Unreachable { attempts } if attempts.iter().any(|(_, why)| why.contains(NEEDS_CERTIFICATE)) => {
-                "show a certificate that its CA signed (command line: --certificate FILE --key FILE; `highwater cert \
-                 client` makes one)"
+                "present a client certificate signed by the cluster CA (command line: --certificate FILE --key FILE; \
+                 create one with `highwater cert client`)"
                     .into()
             }
-            Self::Unreachable { .. } => "check that a node runs and that address and certificates fit".into(),
-            Self::Setup { .. } => "check the certificates that the client was given".into(),
+            Self::Unreachable { .. } => {
+                "check that a node is running and that the address and certificates are correct".into()
+            }
+            Self::Setup { .. } => "check the client's TLS certificates".into(),
         }
     }
 }
@@ -54,36 +59,36 @@ impl Advice for ConnectError {
 /// Error of a request to a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// A broker refused the request.
+    /// A broker rejected the request.
     #[error("{}", refused.message)]
     Refused {
-        /// Refusal of the broker.
+        /// Error returned by the broker.
         refused: Refused,
     },
-    /// The connection broke, or could not be made.
-    #[error("{node} is not reachable: {why}")]
+    /// The connection was lost or could not be established.
+    #[error("{node} is unreachable: {why}")]
     Unreachable {
-        /// Node or address that was asked.
+        /// Node or address that the request was for.
         node: String,
-        /// Description of why the connection broke or could not be made.
+        /// Reason why the connection was lost or could not be established.
         why: String,
     },
-    /// No answer came in time; the outcome is unknown.
-    #[error("no answer from {node} within {} ms", waited.as_millis())]
+    /// No response arrived in time; the outcome is unknown.
+    #[error("request to {node} timed out after {} ms", waited.as_millis())]
     TimedOut {
-        /// Node or address that was asked.
+        /// Node or address that the request was for.
         node: String,
         /// Time that the client waited.
         waited: Duration,
     },
-    /// The node answered with a type of message that does not fit the request.
-    #[error("{node} answered with {found}, which is no answer to {asked}")]
+    /// The type of the response does not match the request.
+    #[error("{node} sent an unexpected response to the {asked} request: {found}")]
     Unexpected {
-        /// Node that answered.
+        /// Node that responded.
         node: String,
         /// Message type of the request.
         asked: &'static str,
-        /// Message type of the answer.
+        /// Message type of the response.
         found: String,
     },
     /// The client was closed.
@@ -92,7 +97,7 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// Code of the broker's refusal; absent when no broker refused.
+    /// Returns the broker's error code, or `None` if the error did not come from a broker.
     pub fn code(&self) -> Option<Code> {
         match self {
             Self::Refused { refused } => Some(refused.code),
@@ -114,10 +119,12 @@ impl Advice for RequestError {
     fn advice(&self) -> String {
         match self {
             Self::Refused { refused } => refusal_advice(refused.code).into(),
-            Self::Unreachable { .. } => "check that the node runs and is reachable from here".into(),
-            Self::TimedOut { .. } => "look whether it took effect before asking again".into(),
-            Self::Unexpected { .. } => "report it: client and broker do not understand each other".into(),
-            Self::Closed => "make a new client".into(),
+            Self::Unreachable { .. } => "check that the node is running and reachable from this host".into(),
+            Self::TimedOut { .. } => "check whether the request took effect before retrying".into(),
+            Self::Unexpected { .. } => {
+                "report this as a bug: the client and the broker disagree on the protocol".into()
+            }
+            Self::Closed => "create a new client".into(),
         }
     }
 }
@@ -126,13 +133,13 @@ impl Advice for RequestError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
     /// No node knows the topic.
-    #[error("there is no topic {topic}")]
+    #[error("topic {topic} does not exist")]
     UnknownTopic {
         /// Name of the topic.
         topic: TopicName,
     },
-    /// No node gave a usable answer to the look-up.
-    #[error("topic {topic} could not be looked up: {why}")]
+    /// No node returned a usable response to the lookup.
+    #[error("failed to look up topic {topic}: {why}")]
     Unreachable {
         /// Name of the topic.
         topic: TopicName,
@@ -154,19 +161,19 @@ impl Advice for LookupError {
             Self::UnknownTopic { topic } => {
                 format!("create it with `highwater topic create {topic}`, or check its name")
             }
-            Self::Unreachable { .. } => "check that a node runs and is reachable from here".into(),
+            Self::Unreachable { .. } => "check that a node is running and reachable from this host".into(),
         }
     }
 }
 
-/// Error of a record that was not taken into a producer's buffer.
+/// Error of a record that was not accepted into a producer's buffer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// The topic could not be looked up.
     #[error(transparent)]
     Lookup(#[from] LookupError),
     /// The record names a partition that the topic does not have.
-    #[error("topic {topic} has partitions 0 to {}, not {partition}", partitions.saturating_sub(1))]
+    #[error("partition {partition} not found: topic {topic} has partitions 0 to {}", partitions.saturating_sub(1))]
     UnknownPartition {
         /// Topic of the record.
         topic: TopicName,
@@ -178,8 +185,8 @@ pub enum SendError {
     /// The record cannot be encoded into a batch, not even into one of its own.
     #[error(transparent)]
     Record(#[from] BuildError),
-    /// The record is larger than the producer's whole buffer.
-    #[error("the record takes {bytes} bytes, the producer's buffer has {buffer_bytes}")]
+    /// The record is larger than the producer's entire buffer.
+    #[error("record of {bytes} bytes exceeds the producer's buffer size of {buffer_bytes} bytes")]
     TooLarge {
         /// Bytes that the record would take in the producer's buffer.
         bytes: usize,
@@ -204,33 +211,33 @@ impl Advice for SendError {
         match self {
             Self::Lookup(error) => error.advice(),
             Self::Record(error) => error.advice(),
-            Self::UnknownPartition { .. } => "leave the partition to the producer, or name one that exists".into(),
-            Self::TooLarge { .. } => "give the producer a larger buffer, or send smaller records".into(),
-            Self::Closed => "make a new producer".into(),
+            Self::UnknownPartition { .. } => "specify an existing partition, or let the producer choose one".into(),
+            Self::TooLarge { .. } => "increase the producer's buffer size, or send smaller records".into(),
+            Self::Closed => "create a new producer".into(),
         }
     }
 }
 
-/// Error of a record that a producer took into its buffer, but that was not acknowledged.
+/// Error of a record that a producer accepted into its buffer, but that was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProduceError {
-    /// The broker refused the batch with an error that a retry cannot cure. `maybe_appended` says whether the batch may
-    /// be in the log all the same.
-    #[error("{topic}/{partition} refused the batch: {}", refused.message)]
+    /// The broker rejected the batch with a non-retriable error. `maybe_appended` says whether the batch may still be
+    /// in the log.
+    #[error("batch for {topic}/{partition} was rejected: {}", refused.message)]
     Refused {
         /// Topic of the batch.
         topic: TopicName,
         /// Partition of the batch.
         partition: u32,
-        /// Refusal of the broker.
+        /// Error returned by the broker.
         refused: Refused,
         /// Whether the batch may be in the log, because an earlier attempt to send it has an unknown outcome.
         maybe_appended: bool,
     },
-    /// The record was not acknowledged within the delivery time-out. `maybe_appended` says whether it may be in the log
-    /// all the same.
+    /// The record was not acknowledged within the delivery timeout. `maybe_appended` says whether it may still be in
+    /// the log.
     #[error(
-        "{topic}/{partition} did not acknowledge within {} ms (sent {sends} times; last: {last})",
+        "delivery to {topic}/{partition} timed out after {} ms (attempts: {sends}; last error: {last})",
         waited.as_millis()
     )]
     TimedOut {
@@ -248,8 +255,8 @@ pub enum ProduceError {
         maybe_appended: bool,
     },
     /// An attempt may have succeeded, and sending again could store the batch twice: the producer is not idempotent, or
-    /// the partition has forgotten the producer.
-    #[error("a batch for {topic}/{partition} may or may not be in the log (last: {last})")]
+    /// the partition no longer has the producer's state.
+    #[error("outcome unknown: a batch for {topic}/{partition} may or may not have been written (last error: {last})")]
     OutcomeUnknown {
         /// Topic of the batch.
         topic: TopicName,
@@ -258,15 +265,15 @@ pub enum ProduceError {
         /// Description of the last failed attempt.
         last: String,
     },
-    /// A majority of the partition's replicas is damaged: the partition takes no records until an operator has repaired
-    /// it.
-    #[error("{topic}/{partition} takes no records: {}", refused.message)]
+    /// A majority of the partition's replicas is damaged: the partition accepts no records until an operator has
+    /// repaired it.
+    #[error("cannot produce to {topic}/{partition}: {}", refused.message)]
     Offline {
         /// Topic of the record.
         topic: TopicName,
         /// Partition of the record.
         partition: u32,
-        /// Refusal of the broker, which names the damaged replicas.
+        /// Error returned by the broker, which names the damaged replicas.
         refused: Refused,
         /// Whether the record may be in the log, because an attempt to send it has an unknown outcome.
         maybe_appended: bool,
@@ -297,19 +304,18 @@ impl Advice for ProduceError {
             Self::Refused { refused, maybe_appended: false, .. } => refusal_advice(refused.code).into(),
             Self::Refused { refused, .. } => {
                 let advice = refusal_advice(refused.code);
-                format!("{advice}; read the end of the partition before sending it again: it may be there")
+                format!("{advice}; check the end of the partition before resending: the batch may have been written")
             }
             Self::OutcomeUnknown { .. } => {
-                "read the end of the partition before sending it again; an idempotent producer sends again by itself"
-                    .into()
+                "check the end of the partition before resending; an idempotent producer retries automatically".into()
             }
             Self::TimedOut { maybe_appended: true, .. } => {
-                "read the end of the partition before sending it again: it may be there".into()
+                "check the end of the partition before resending: the record may have been written".into()
             }
-            Self::TimedOut { .. } => "check the cluster (highwater cluster status), then send it again".into(),
+            Self::TimedOut { .. } => "check the cluster (highwater cluster status), then resend the record".into(),
             Self::Offline { refused, maybe_appended: false, .. } => refusal_advice(refused.code).into(),
             Self::Offline { refused, .. } => {
-                format!("{}; read its end before sending the record again", refusal_advice(refused.code))
+                format!("{}; check the end of the partition before resending the record", refusal_advice(refused.code))
             }
             Self::Batch(error) => error.advice(),
             Self::Closed => "close the producer before its client".into(),
@@ -324,7 +330,7 @@ pub enum ConsumeError {
     #[error(transparent)]
     Lookup(#[from] LookupError),
     /// The topic has no such partition.
-    #[error("{topic} has no partition {partition}")]
+    #[error("partition {partition} not found in topic {topic}")]
     UnknownPartition {
         /// Topic that was asked for.
         topic: TopicName,
@@ -333,7 +339,7 @@ pub enum ConsumeError {
     },
     /// The consumer's position is below the log start or above the end of the log, and its policy for that case is
     /// `OutOfRange::Error`.
-    #[error("{topic}/{partition} {}", not_there(*offset, *nearest))]
+    #[error("offset {offset} is out of range: {topic}/{partition} {}", not_there(*offset, *nearest))]
     OutOfRange {
         /// Topic of the partition.
         topic: TopicName,
@@ -344,8 +350,8 @@ pub enum ConsumeError {
         /// Nearest valid offset: the log start, or the end of the log.
         nearest: u64,
     },
-    /// A batch is damaged: its checksum or its records do not decode.
-    #[error("{topic}/{partition} at offset {offset}: {why}")]
+    /// A batch is corrupt: its checksum does not match, or its records cannot be decoded.
+    #[error("failed to decode {topic}/{partition} at offset {offset}: {why}")]
     Damaged {
         /// Topic of the partition.
         topic: TopicName,
@@ -356,25 +362,25 @@ pub enum ConsumeError {
         /// Description of the damage.
         why: String,
     },
-    /// The partition's leader refused the fetch or offset look-up.
+    /// The partition's leader rejected the fetch or offset lookup.
     #[error("{topic}/{partition}: {}", refused.message)]
     Refused {
         /// Topic of the partition.
         topic: TopicName,
         /// Number of the partition.
         partition: u32,
-        /// Refusal of the broker.
+        /// Error returned by the broker.
         refused: Refused,
     },
-    /// The group's coordinator refused a request.
-    #[error("group {group}: {}", refused.message)]
+    /// The consumer group's coordinator rejected a request.
+    #[error("consumer group {group}: {}", refused.message)]
     Group {
         /// Name of the group.
         group: GroupName,
-        /// Refusal of the coordinator.
+        /// Error returned by the coordinator.
         refused: Refused,
     },
-    /// A request failed, or got no answer in time.
+    /// A request failed, or got no response in time.
     #[error(transparent)]
     Request(#[from] RequestError),
     /// The partition is not assigned to this consumer now.
@@ -386,7 +392,7 @@ pub enum ConsumeError {
         partition: u32,
     },
     /// A commit was requested, but the consumer belongs to no group.
-    #[error("the consumer belongs to no group, so there is nothing to commit to")]
+    #[error("cannot commit offsets: the consumer is not in a consumer group")]
     NoGroup,
     /// The consumer is closed.
     #[error("the consumer is closed")]
@@ -395,8 +401,8 @@ pub enum ConsumeError {
 
 fn not_there(offset: u64, nearest: u64) -> String {
     match offset < nearest {
-        true => format!("begins at offset {nearest}, offset {offset} is gone"),
-        false => format!("ends at offset {nearest}, offset {offset} is not there yet"),
+        true => format!("starts at offset {nearest}, and earlier records were deleted"),
+        false => format!("currently ends at offset {nearest}"),
     }
 }
 
@@ -421,23 +427,26 @@ impl Advice for ConsumeError {
             Self::Lookup(error) => error.advice(),
             Self::Request(error) => error.advice(),
             Self::Refused { refused, .. } if refused.code == Code::Internal => {
-                "start the nodes with its other replicas: what is damaged is copied from there; without any, go on behind it"
+                "start the nodes with the partition's other replicas so that the damaged data is repaired from them; \
+                 if there are none, seek past the damaged data"
                     .into()
             }
             Self::Refused { refused, .. } | Self::Group { refused, .. } => refusal_advice(refused.code).into(),
             Self::UnknownPartition { topic, .. } => {
-                format!("look at the partitions (highwater topic describe {topic})")
+                format!("check the topic's partitions (highwater topic describe {topic})")
             }
-            Self::OutOfRange { .. } => "choose where to go on: earliest, latest or an offset".into(),
-            Self::Damaged { .. } => "go on behind it, and look at the log of the partition's leader".into(),
-            Self::NotAssigned { .. } => "assign the partition first, or wait until the group gives it to you".into(),
-            Self::NoGroup => "subscribe with a group, or keep positions yourself".into(),
-            Self::Closed => "make a new consumer".into(),
+            Self::OutOfRange { .. } => "choose where to resume: earliest, latest or a specific offset".into(),
+            Self::Damaged { .. } => "seek past the corrupt batch, and check the logs of the partition's leader".into(),
+            Self::NotAssigned { .. } => {
+                "assign the partition first, or wait until the consumer group assigns it".into()
+            }
+            Self::NoGroup => "subscribe with a consumer group, or store the offsets yourself".into(),
+            Self::Closed => "create a new consumer".into(),
         }
     }
 }
 
-/// Returns how an application should react to a refusal with this code: retry, refresh its metadata, or give up.
+/// Returns how an application should react to this error code: retry, refresh its metadata, or give up.
 pub(super) fn refusal_reaction(code: Code) -> Reaction {
     match code {
         Code::NotLeader | Code::NotCoordinator | Code::ShuttingDown | Code::UnknownPartition | Code::OutcomeUnknown => {
@@ -468,36 +477,40 @@ pub(super) fn refusal_reaction(code: Code) -> Reaction {
     }
 }
 
-/// Returns the advice that is shown to a person together with a refusal of this code.
+/// Returns the advice that is shown to the user for this error code.
 pub(super) fn refusal_advice(code: Code) -> &'static str {
     match code {
-        Code::NotLeader | Code::NotCoordinator => "ask for the leader again, then retry",
-        Code::OutcomeUnknown => "send the same batch with the same sequence to the new leader: it drops what it has",
-        Code::NotReady => "retry in a moment: an election has just ended",
-        Code::ShuttingDown => "retry at another node",
-        Code::Overloaded => "send less at a time, or retry later",
-        Code::NoQuorum => "bring back enough nodes for a majority (highwater cluster status)",
-        Code::TimedOut => "look whether it took effect before asking again",
-        Code::DiskFull => "free space in the node's data directory, or shorten retention",
-        Code::BadRequest | Code::Internal => "report it with the node's log",
-        Code::UnsupportedVersion | Code::Unsupported => "use versions of client and broker that fit together",
+        Code::NotLeader | Code::NotCoordinator => "refresh the metadata to find the leader, then retry",
+        Code::OutcomeUnknown => {
+            "resend the batch with the same sequence number to the new leader, which discards duplicates"
+        }
+        Code::NotReady => "retry shortly: a leader election has just finished",
+        Code::ShuttingDown => "retry on another node",
+        Code::Overloaded => "reduce the load, or retry later",
+        Code::NoQuorum => "restart enough nodes to restore a majority (highwater cluster status)",
+        Code::TimedOut => "check whether the request took effect before retrying",
+        Code::DiskFull => "free up space in the node's data directory, or reduce retention",
+        Code::BadRequest | Code::Internal => "report this as a bug, and include the node's logs",
+        Code::UnsupportedVersion | Code::Unsupported => "use compatible client and broker versions",
         Code::UnknownTopic => "create the topic, or check its name",
-        Code::UnknownPartition => "look at the topic's partitions (highwater topic describe)",
-        Code::TopicExists => "choose another name, or use the topic that is there",
-        Code::BadName => "use letters, digits, '.', '_' and '-'",
-        Code::OffsetOutOfRange => "choose where to go on: earliest, latest or an offset",
+        Code::UnknownPartition => "check the topic's partitions (highwater topic describe)",
+        Code::TopicExists => "choose another name, or use the existing topic",
+        Code::BadName => "use only letters, digits, '.', '_' and '-'",
+        Code::OffsetOutOfRange => "choose where to resume: earliest, latest or a specific offset",
         Code::BatchTooLarge => "send smaller batches",
         Code::BadBatch => {
-            "correct what it names; if the program has no say in that, report it: the client made a batch that is wrong"
+            "fix the reported problem; if the application does not control it, report this as a bug: the client built \
+             an invalid batch"
         }
-        Code::OutOfOrderSequence | Code::UnknownProducer | Code::ProducerFenced => "make a new producer",
-        Code::UnknownGroup => "check the group's name (highwater group list)",
-        Code::UnknownMember | Code::StaleGeneration => "join the group again",
-        Code::GroupNotEmpty => "stop the group's members first",
-        Code::BadSetting => "choose a value that the cluster can serve",
+        Code::OutOfOrderSequence | Code::UnknownProducer | Code::ProducerFenced => "create a new producer",
+        Code::UnknownGroup => "check the consumer group's name (highwater group list)",
+        Code::UnknownMember | Code::StaleGeneration => "rejoin the consumer group",
+        Code::GroupNotEmpty => "stop the consumer group's members first",
+        Code::BadSetting => "choose a value that the cluster supports",
         Code::Offline => {
-            "start one of these nodes with the data directory that it had, if that was only moved or not mounted; otherwise keep copies of what is left, delete the topic and create it again"
+            "start one of these nodes with its original data directory, if that was only moved or not mounted; \
+             otherwise back up the remaining data, then delete and recreate the topic"
         }
-        Code::Denied => "ask for the permission, or use another principal",
+        Code::Denied => "request the permission, or use another principal",
     }
 }

@@ -1,4 +1,4 @@
-//! Wall clock, randomness and tasks of a client; timers are those of `tokio::time`. A simulation hands in its own
+//! Wall clock, randomness and tasks of a client; timers are those of `tokio::time`. A simulation supplies its own
 //! [`Host`], so that the same seed gives the same run.
 
 use futures_util::future::BoxFuture;
@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, Hasher};
 pub trait Host: Send + Sync + 'static {
     /// Time in milliseconds since 1970, for the timestamps of records.
     fn now_ms(&self) -> i64;
-    /// Returns a random number, which is not fit for cryptography.
+    /// Returns a random number, which is not cryptographically secure.
     fn random_u64(&self) -> u64;
     /// Starts a task in the background; the task runs until its future completes.
     fn spawn(&self, task: BoxFuture<'static, ()>);
@@ -24,7 +24,7 @@ pub struct TokioHost {
 }
 
 impl TokioHost {
-    /// Makes a host that runs tasks on the current tokio runtime.
+    /// Creates a host that runs tasks on the current tokio runtime.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
@@ -35,7 +35,7 @@ impl TokioHost {
 }
 
 impl Host for TokioHost {
-    #[allow(clippy::disallowed_methods, reason = "the client's one place that reads the wall clock")]
+    #[allow(clippy::disallowed_methods, reason = "this is the only place where the client reads the wall clock")]
     fn now_ms(&self) -> i64 {
         let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         i64::try_from(since.as_millis()).unwrap_or(i64::MAX)

@@ -15,7 +15,7 @@ const SCHEDULE: &str = "schedule";
 impl Record {
     /// Schedules the record for the time `at_ms`, in milliseconds since 1970; until then it has no offset in its
     /// destination topic. `schedule` is the topic that [`Admin::ensure_schedule`] returned for that topic. A time in
-    /// the past means at once; the broker refuses a time that is more than ten years ahead.
+    /// the past means at once; the broker rejects a time that is more than ten years ahead.
     pub fn deliver_at(mut self, schedule: &TopicName, at_ms: u64) -> Self {
         self.topic = schedule.clone();
         self.headers.retain(|header| header.name != SCHEDULE_HEADER);
@@ -28,21 +28,27 @@ impl Admin {
     /// Returns the group whose work queue tracks the waiting records of a schedule, for
     /// [`Client::browse`](super::Client::browse).
     pub fn schedule_group() -> GroupName {
-        SCHEDULE.parse().expect("a good name")
+        SCHEDULE.parse().expect("the schedule group name is valid")
     }
 
     /// Returns the schedule of `topic`, in which its scheduled records wait. Creates the schedule if it does not exist,
     /// and adds partitions to it if `topic` has more by now.
+    ///
+    /// # Errors
+    /// - [`Code::BadName`] if the name of `topic` is too long to derive the schedule's name from it.
+    /// - [`Code::TopicExists`] if a topic with the schedule's name exists but is not the schedule of `topic`.
+    /// - The errors of [`describe_topic`](Self::describe_topic), [`create_topic`](Self::create_topic) and
+    ///   [`alter_topic`](Self::alter_topic).
     pub async fn ensure_schedule(&self, topic: &TopicName) -> Result<TopicName, AdminError> {
         let described = self.describe_topic(topic).await?;
+
         let invalid = |error: crate::types::NameError| {
-            let said = format!(
-                "scheduled records wait in a topic named after theirs, and {topic} is too long for that: {error}"
-            );
+            let said = format!("topic name {topic} is too long to derive the name of its schedule topic: {error}");
             let refused = crate::api::Refused::new(Code::BadName, said);
             AdminError::Request(RequestError::Refused { refused })
         };
         let schedule = topic.schedule().map_err(invalid)?;
+
         let spec = QueueSpec { mode: QueueMode::Schedule, dead_letter: Some(topic.clone()), ..QueueSpec::default() };
         // With equal numbers of partitions a key's records wait in the partition that they will have.
         let partitions = u32::try_from(described.partitions.len()).unwrap_or(u32::MAX);
@@ -53,7 +59,8 @@ impl Admin {
             .setting("retention.ms", "3600000")
             .setting("retention.hold.bytes", "unlimited")
             .setting(format!("{QUEUE_SETTING}{SCHEDULE}"), spec.to_string());
-        // The look-up of a topic that does not exist takes long, and a known one may have been deleted since.
+
+        // The lookup of a topic that does not exist takes long, and a known one may have been deleted since.
         let known = match self.inner().cluster.known(&schedule) {
             Some(_) => self.describe_topic(&schedule).await.ok(),
             None => None,
@@ -65,22 +72,31 @@ impl Admin {
                 made => return made.map(|_| schedule),
             },
         };
+
         let queues = known.settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING));
         let mut queues = queues.filter_map(|(_, queue)| queue.parse::<QueueSpec>().ok());
         if !queues.any(|queue| queue.mode == spec.mode && queue.dead_letter == spec.dead_letter) {
-            let said = format!("topic {schedule} exists and is not the schedule of {topic}, which needs that name");
+            let said = format!(
+                "cannot create the schedule topic for {topic}: an unrelated topic named {schedule} already exists"
+            );
             let refused = crate::api::Refused::new(Code::TopicExists, said);
             return Err(AdminError::Request(RequestError::Refused { refused }));
         }
+
         if known.partitions.len() < described.partitions.len() {
             self.alter_topic(&schedule, Vec::new(), partitions).await?;
         }
+
         Ok(schedule)
     }
 
     /// Cancels the scheduled record at this partition and offset of `schedule`. Returns `false` when the record was
-    /// delivered, is about to be, or was cancelled before, possibly by an earlier attempt of this call whose answer got
-    /// lost.
+    /// delivered, is about to be, or was cancelled before, possibly by an earlier attempt of this call whose response
+    /// was lost.
+    ///
+    /// # Errors
+    /// - [`AdminError::Partition`] with [`Code::OffsetOutOfRange`] if there is no record at `offset`.
+    /// - The errors of [`purge_queue`](Self::purge_queue) and [`describe_queue`](Self::describe_queue).
     pub async fn cancel(&self, schedule: &TopicName, partition: u32, offset: u64) -> Result<bool, AdminError> {
         let group = Self::schedule_group();
         let cancelled =
@@ -88,6 +104,7 @@ impl Admin {
         if cancelled > 0 {
             return Ok(true);
         }
+
         // Nothing was cancelled: that is `false` for a record that exists, and an error for an offset without a record.
         let states = self.describe_queue(&group, std::slice::from_ref(schedule), Some(offset)).await?;
         let state = states.into_iter().find(|state| state.partition == partition).and_then(|state| state.state.record);
@@ -95,7 +112,7 @@ impl Admin {
             Some(Stage::Unborn) => Err(AdminError::Partition {
                 topic: schedule.to_string(),
                 partition,
-                refused: crate::api::Refused::new(Code::OffsetOutOfRange, format!("there is no record {offset}")),
+                refused: crate::api::Refused::new(Code::OffsetOutOfRange, format!("no record at offset {offset}")),
             }),
             _ => Ok(false),
         }

@@ -10,7 +10,7 @@
 //! # Ok(()) }
 //! ```
 //! # Produce
-//! `send` waits for room in the buffer. Its receipt resolves when a majority has the record on disk.
+//! `send` waits for space in the buffer. Its receipt resolves when a majority has the record on disk.
 //! ```
 //! # use {highwater::*, std::time::Duration};
 //! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
@@ -22,8 +22,8 @@
 //! assert_eq!(receipt.await?.offset, Some(0));
 //! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
-//! # Consume in a group
-//! Members share the partitions. A new group begins at the end unless it has a `start`.
+//! # Consume in a consumer group
+//! Members share the partitions. A new group starts at the end unless it has a `start`.
 //! ```
 //! # use {highwater::*, std::time::Duration};
 //! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
@@ -39,7 +39,7 @@
 //! consumer.commit().await?;
 //! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
-//! # Have records pushed
+//! # Push delivery
 //! The credit bounds the records that are sent and not handled yet.
 //! ```
 //! # use {highwater::*, std::time::Duration};
@@ -58,24 +58,24 @@
 //! listening.stop().await?;
 //! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
 //! ```
-//! # Inside
+//! # Architecture
 //! ```text
-//!  Producer ─ window per partition ─┐                        ┌ pipeline: pipelined produce, answers in order
-//!  Consumer ─ cursors ─ fetchers ───┼─ Cluster (who leads) ─ Pool (one connection per node) ─┼ link per long poll, heartbeat, question
-//!  Worker ─ jobs ───────────────────┤
-//!  Admin ───────────────────────────┘                        └ link per push subscription
+//!  Producer ─ window per partition ─┐                             ┌ pipelines: produce requests, responses in order
+//!  Consumer ─ cursors ─ fetchers ───┼─ Cluster ── ConnectionPool ─┼ stream per long poll, heartbeat or other request
+//!  Worker ─ jobs ───────────────────┤  (leaders)  (one connection └ stream per push subscription
+//!  Admin ───────────────────────────┘              per node)
 //! ```
 //! The rules are in state machines without a runtime ([`producer`]'s window, [`consumer`]'s cursors); tasks only carry
 //! out their decisions.
 //!
 //! **Invariants**
-//! - A request in flight is refused at most once per change of leader, and after the first refusal nothing new goes to
-//!   the old node; [`Stats`] counts violations.
+//! - A request in flight is rejected at most once per change of leader, and after the first rejection nothing new goes
+//!   to the old node; [`Stats`] counts violations.
 //! - Records of one producer to one partition are acknowledged in the order in which they were sent, and never twice in
 //!   the log.
 //! - A consumer holds no more than its prefetch budget, a subscription no more than its credit.
 //!
-//! Deliberately not here: storage, Raft, actors (`embed` connects actix actors).
+//! Out of scope: storage, Raft, actors (`embed` connects actix actors).
 
 #![deny(missing_debug_implementations)]
 
@@ -112,7 +112,7 @@ pub use record::{Acked, Delivery, Record};
 pub use stats::Stats;
 pub use worker::{Failure, Job, Jobs, WorkError, Worker};
 
-// Types that answers are made of, so that programs need not know the protocol.
+// Types that appear in responses, re-exported so that applications need not know the protocol.
 pub use crate::api::{
     Blocked, ClusterStatusAnswer as ClusterStatus, Code, GroupKind, GroupSummary, NodeStatus, PartitionMetadata,
     QueuePartition, RecordState, Refused, ReplicaState, ReplicaStatus, Stage, TopicMetadata,
@@ -127,27 +127,28 @@ use dial::first_of;
 use pool::Pool;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-/// Default time that a request waits for its answer. A node that has to ask other nodes to serve a request gives up
+/// Default time that a request waits for its response. A node that has to ask other nodes to serve a request gives up
 /// sooner than this (asserted in `broker/mod.rs`).
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time-out of one offset look-up at one node. After it the partition's leader is looked up again, as the leader may
+/// Timeout of one offset lookup at one node. After it the partition's leader is looked up again, as the leader may
 /// have changed.
 const OFFSETS_WAIT: Duration = Duration::from_secs(2);
-/// Default time in which a connection must be made.
+/// Default time in which a connection must be established.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Upper limit (one year) of the client's time-outs and other durations; longer settings are reduced to it.
+/// Upper limit (one year) of the client's timeouts and other durations; longer settings are reduced to it.
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(limits::PATIENCE_MS_MAX);
 /// Longest wait for nodes to be notified of closed connections. A node that misses the notification finds out when the
-/// connection stays silent.
+/// connection times out.
 const GOODBYE_MAX: Duration = Duration::from_millis(100);
 
-/// Client of a cluster, from which producers, consumers and workers are made. Clones share connections, metadata and
+/// Client of a cluster, from which producers, consumers and workers are created. Clones share connections, metadata and
 /// counters.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
 }
 
+/// State shared by a client and all its producers, consumers and workers.
 pub(crate) struct Inner {
     cluster: Arc<Cluster>,
     host: Arc<dyn Host>,
@@ -156,7 +157,7 @@ pub(crate) struct Inner {
 }
 
 /// Settings of a [`Client`]; [`connect`](Self::connect) creates the client from them.
-#[must_use = "settings make no client: call connect"]
+#[must_use = "a builder does nothing until `connect` is called"]
 pub struct Builder {
     bootstrap: Vec<String>,
     dialer: Option<Arc<dyn Dialer>>,
@@ -206,27 +207,33 @@ impl Builder {
         self
     }
 
-    /// Limits the time that a request waits for its answer, repeats included. Default: 10 s.
+    /// Limits the time that a request waits for its response, retries included. Default: 10 s.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = timeout.min(WAIT_MAX);
         self
     }
 
-    /// Limits the time in which a connection must be made. Default: 2 s.
+    /// Limits the time in which a connection must be established. Default: 2 s.
     pub fn dial_timeout(mut self, timeout: Duration) -> Self {
         self.dial_timeout = timeout.min(WAIT_MAX);
         self
     }
 
-    /// Connects to the cluster; returns when one node has answered.
+    /// Connects to the cluster; returns when one node has responded.
     ///
     /// The client's background tasks run on the current tokio runtime, unless the client has a [`host`](Self::host).
     /// While that runtime does not run, as between two `block_on` calls on a single-threaded runtime, nothing is sent,
     /// and consumer groups may drop the client's members. The client is closed when the runtime is dropped.
+    ///
+    /// # Errors
+    /// - [`ConnectError::NoBootstrap`] if no bootstrap address was added.
+    /// - [`ConnectError::Setup`] if neither TLS settings nor a dialer were set, or [`QuicDialer::new`] fails.
+    /// - [`ConnectError::Unreachable`] if connecting fails for every bootstrap address.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         if self.bootstrap.is_empty() {
             return Err(ConnectError::NoBootstrap);
         }
+
         let dialer = match (self.dialer, self.tls) {
             (Some(dialer), _) => dialer,
             (None, Some(tls)) => {
@@ -237,14 +244,16 @@ impl Builder {
                 })
             }
             (None, None) => {
-                let why = "over the network a client needs TLS settings: Builder::tls".into();
+                let why = "TLS settings are required to connect over the network: set them with `Builder::tls`".into();
                 return Err(ConnectError::Setup { why });
             }
         };
+
         let host = self.host.unwrap_or_else(|| Arc::new(TokioHost::current()));
         let counters = Arc::<stats::Counters>::default();
         let pool = Pool::new(dialer, host.clone(), self.name, self.dial_timeout, counters.clone());
         reach(&pool, &self.bootstrap).await?;
+
         let (cluster, refresher) = Cluster::new(pool, self.bootstrap, self.request_timeout, counters.clone());
         host.spawn(Box::pin(refresher));
         let inner = Inner { cluster, host, counters, request_timeout: self.request_timeout };
@@ -264,7 +273,7 @@ impl fmt::Debug for Client {
     }
 }
 
-/// Connects to the first node that answers.
+/// Connects to the first node that responds.
 async fn reach(pool: &Pool, bootstrap: &[String]) -> Result<(), ConnectError> {
     let dial = async |address: &String| match pool.bootstrap(address).await {
         Ok(_) => Ok(()),
@@ -289,6 +298,9 @@ impl Client {
     }
 
     /// Connects over QUIC to the cluster that the nodes at these addresses (`host:port`) belong to.
+    ///
+    /// # Errors
+    /// The same as for [`Builder::connect`].
     pub async fn connect(
         bootstrap: impl IntoIterator<Item = impl Into<String>>,
         tls: rustls::ClientConfig,
@@ -313,23 +325,30 @@ impl Client {
         Worker::new(self.inner.clone(), group)
     }
 
-    /// Returns a handle for administering topics, groups and the cluster.
+    /// Returns a handle for administering topics, consumer groups and the cluster.
     pub fn admin(&self) -> Admin {
         Admin::new(self.inner.clone())
     }
 
-    /// Looks up a topic. The answer may come from the client's cached metadata, and so be slightly stale.
+    /// Looks up a topic. The result may come from the client's cached metadata, and so be slightly stale.
+    ///
+    /// # Errors
+    /// - [`LookupError::UnknownTopic`] if the topic does not exist.
+    /// - [`LookupError::Unreachable`] if no node responds within the request timeout, or the client is closed.
     pub async fn topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
         self.inner.cluster.topic(name).await
     }
 
     /// Refreshes the metadata, and returns the cluster's nodes with the addresses at which clients reach them.
+    ///
+    /// # Errors
+    /// Fails if no node returns metadata, or the client is closed.
     pub async fn nodes(&self) -> Result<BTreeMap<NodeId, String>, RequestError> {
         self.inner.cluster.refresh().await?;
         Ok(self.inner.cluster.nodes())
     }
 
-    /// Counters of this client since it was made.
+    /// Returns the counters of this client since its creation.
     pub fn stats(&self) -> Stats {
         self.inner.counters.snapshot()
     }
@@ -344,7 +363,7 @@ impl Client {
     /// Closes all connections like [`close`](Self::close), and waits up to 100 ms until the nodes have been notified.
     pub async fn disconnect(&self) {
         self.close();
-        // A node that does not confirm in time finds out by itself.
+        // A node that does not confirm in time detects the closed connection by its idle timeout.
         let _ = tokio::time::timeout(GOODBYE_MAX, self.inner.cluster.pool.told()).await;
     }
 }

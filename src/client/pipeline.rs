@@ -1,10 +1,10 @@
-//! Pipelined requests: they follow each other on one link (an ordered stream of frames within a connection) without
-//! waiting for answers, and the answers come in the same order.
+//! Pipelined requests: they follow each other on one stream of a connection without waiting for responses, and the
+//! responses arrive in the same order.
 //!
 //! Invariants:
-//! - each request's answer is given exactly once: the broker's, or [`Lost`] when the pipeline ends before it;
-//! - a pipeline that gets no answer times out, but not because the network is slow: the time counts from its last
-//!   answer, and is extended by the time needed to transmit the bytes in flight on the connection.
+//! - each request completes exactly once: with the broker's response, or with [`Lost`] if the pipeline stops first;
+//! - a pipeline that gets no response times out, but not because the network is slow: the time counts from its last
+//!   response, and is extended by the time needed to transmit the bytes in flight on the connection.
 
 use super::pool::lock;
 use crate::{
@@ -31,11 +31,11 @@ use tokio::{
 const TOGETHER_MAX: usize = 32;
 /// Bandwidth of the slowest expected network path, in bytes per millisecond (half a megabit per second).
 const LINE_BYTES_PER_MS: usize = 64;
-/// Upper limit of the transmission time that is added to a pipeline's time-out for the bytes in flight. After a longer
-/// wait a record could not be sent again within the producer's default delivery time-out.
+/// Upper limit of the transmission time that is added to a pipeline's timeout for the bytes in flight. After a longer
+/// wait a record could not be sent again within the producer's default delivery timeout.
 const LINE_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Failure of a request whose connection ended before the answer came: its outcome is unknown.
+/// Failure of a request whose connection ended before the response came: its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Lost(pub(super) String);
 
@@ -45,21 +45,21 @@ struct Outgoing {
     answer: oneshot::Sender<Result<Frame, Lost>>,
 }
 
-/// Handle for sending requests into a pipeline. The pipeline ends when all clones are dropped and all requests are
-/// answered.
+/// Handle for sending requests into a pipeline. The pipeline ends when all clones are dropped and all requests have
+/// completed.
 #[derive(Clone)]
 pub(super) struct Pipeline {
     // The channel is unbounded in number but not in bytes: each partition has a window of batches, whose bytes hold
     // permits.
     queue: mpsc::UnboundedSender<Outgoing>,
-    /// Bytes of unanswered requests in all pipelines of the connection.
+    /// Bytes of in-flight requests in all pipelines of the connection.
     unanswered: Arc<AtomicUsize>,
 }
 
 impl Pipeline {
-    /// Makes a pipeline over a link of `connection`, and the task that drives it. `patience` is the time that a node
-    /// has to answer, not counting transmission; `unanswered` counts the bytes in flight on the connection; `ended` is
-    /// called with the reason for the end.
+    /// Creates a pipeline over a stream of `connection`, and the task that drives it. `response_timeout` is the time
+    /// that a node has to respond, not counting transmission; `in_flight_bytes` counts the bytes in flight on the
+    /// connection; `on_close` is called with the reason when the pipeline stops.
     pub(super) fn new(
         connection: Arc<dyn Connection>,
         patience: Duration,
@@ -68,12 +68,14 @@ impl Pipeline {
     ) -> (Self, impl Future<Output = ()> + Send) {
         let (queue, requests) = mpsc::unbounded_channel();
         let under_way = unanswered.clone();
+
         let driver = async move {
             let why = match timeout(patience, connection.open()).await {
-                Err(_) => "no link is free".into(),
+                Err(_) => "timed out waiting for a free stream".into(),
                 Ok(Err(LinkClosed(why))) => why,
                 Ok(Ok(Link { sender, receiver })) => {
-                    let (pending, begun) = (Mutex::new(Pending::default()), Notify::new());
+                    let pending = Mutex::new(Pending::default());
+                    let begun = Notify::new();
                     let why = tokio::select! {
                         biased;
                         why = read(receiver, &pending, &under_way) => why,
@@ -86,10 +88,11 @@ impl Pipeline {
             };
             ended(&why);
         };
+
         (Self { queue, unanswered }, driver)
     }
 
-    /// Queues a request; requests are sent in the order of the calls. Returns the receiver of the request's answer.
+    /// Queues a request; requests are sent in the order of the calls. Returns the receiver of the request's response.
     pub(super) fn send(&self, message: Message, body: Vec<Bytes>) -> oneshot::Receiver<Result<Frame, Lost>> {
         let (answer, receiver) = oneshot::channel();
         self.unanswered.fetch_add(len(&body), Relaxed);
@@ -108,7 +111,7 @@ fn len(body: &[Bytes]) -> usize {
     body.iter().map(Bytes::len).sum()
 }
 
-/// Request that was written, or is about to be, and waits for its answer.
+/// Request that was written, or is about to be, and waits for its response.
 struct Waiting {
     correlation: u32,
     bytes: usize,
@@ -119,7 +122,7 @@ struct Waiting {
 struct Pending {
     next_correlation: u32,
     waiting: VecDeque<Waiting>,
-    /// Start of the current wait (the last answer, or the first request after an idle time), with the bytes that were
+    /// Start of the current wait (the last response, or the first request after an idle time), with the bytes that were
     /// in flight on the connection then.
     heard: Option<(Instant, usize)>,
     no_more: bool,
@@ -145,10 +148,11 @@ async fn write(
         if requests.recv_many(&mut together, TOGETHER_MAX).await == 0 {
             lock(pending).no_more = true;
             if lock(pending).waiting.is_empty() {
-                return "no longer used".into();
+                return "pipeline no longer in use".into();
             }
             return std::future::pending().await;
         }
+
         let frames = {
             let mut pending = lock(pending);
             if pending.waiting.is_empty() {
@@ -163,6 +167,7 @@ async fn write(
             };
             together.drain(..).map(frame).collect()
         };
+
         if let Err(LinkClosed(why)) = sender.send(frames).await {
             return why;
         }
@@ -175,6 +180,7 @@ async fn read(mut receiver: Box<dyn LinkReceiver>, pending: &Mutex<Pending>, una
             Ok(frame) => frame,
             Err(LinkClosed(why)) => return why,
         };
+
         let mut pending = lock(pending);
         pending.heard = Some((clock::now(), unanswered.load(Relaxed)));
         match pending.waiting.pop_front() {
@@ -183,20 +189,21 @@ async fn read(mut receiver: Box<dyn LinkReceiver>, pending: &Mutex<Pending>, una
                 drop(answer.send(Ok(frame)));
             }
             Some(Waiting { correlation: expected, answer, .. }) => {
-                let why = format!("the answer to request {expected} was expected, {} came", frame.correlation);
+                let why = format!("correlation id mismatch: expected {expected}, got {}", frame.correlation);
                 let _ = answer.send(Err(Lost(why.clone())));
                 return why;
             }
-            None => return "an answer came that nobody asked for".into(),
+            None => return "received a response with no request in flight".into(),
         }
+
         if pending.no_more && pending.waiting.is_empty() {
-            return "no longer used".into();
+            return "pipeline no longer in use".into();
         }
     }
 }
 
-/// Waits until requests have gone unanswered for longer than `patience` plus the time to transmit the bytes in flight;
-/// returns the reason for ending the pipeline.
+/// Waits until requests have gone unanswered for longer than `response_timeout` plus the time to transmit the bytes in
+/// flight; returns the reason for ending the pipeline.
 async fn silence(pending: &Mutex<Pending>, begun: &Notify, patience: Duration, unanswered: &AtomicUsize) -> String {
     loop {
         let since = {
@@ -207,13 +214,15 @@ async fn silence(pending: &Mutex<Pending>, begun: &Notify, patience: Duration, u
             begun.notified().await;
             continue;
         };
+
         let bytes = under_way.max(unanswered.load(Relaxed));
         let line = u64::try_from(bytes / LINE_BYTES_PER_MS).unwrap_or(u64::MAX);
         let until = since + patience + Duration::from_millis(line).min(LINE_WAIT_MAX);
         if clock::now() >= until {
-            return "a produce request stays without an answer".into();
+            return "produce request timed out".into();
         }
-        // Bytes in flight on other pipelines may be answered meanwhile, which shortens the deadline, so it is computed
+
+        // Bytes in flight on other pipelines may complete meanwhile, which shortens the deadline, so it is computed
         // again.
         sleep_until(until.min(clock::now() + patience)).await;
     }

@@ -1,15 +1,14 @@
-//! Connections of a client, one per node, which are made again with back-off when they break.
+//! Connections of a client, one per node, which are re-established with backoff when they break.
 //!
-//! A link is one ordered stream of frames within a connection. A pipeline is a link on which produce requests follow
-//! each other without waiting for their answers.
+//! A pipeline is a stream on which produce requests follow each other without waiting for their responses.
 //!
 //! Invariants:
-//! - at most one dial per node is under way, and the next one waits for its back-off: a request that needs the
-//!   connection during the back-off fails at once;
-//! - a link is used by one request at a time, except by pipelines; the link of a cancelled request is dropped, not
+//! - at most one dial per node is in progress, and the next one waits for its backoff: a request that needs the
+//!   connection during the backoff fails at once;
+//! - a stream is used by one request at a time, except by pipelines; the stream of a cancelled request is dropped, not
 //!   reused;
-//! - a request's time-out covers only the start of its answer: an answer that is arriving is not given up;
-//! - all connections are to one cluster, the first that answered;
+//! - a request's timeout covers only the start of its response: a response that is arriving is not abandoned;
+//! - all connections are to one cluster, the first that responded;
 //! - a connection on which anything broke is never used again.
 
 use super::{dial::Dialer, error::RequestError, host::Host, pipeline::Pipeline, stats::Counters};
@@ -19,7 +18,7 @@ use crate::{
     types::NodeId,
     wire::{Connection, Frame, Link, LinkClosed},
 };
-use highwater_util::Bug;
+use highwater_util::{Backoff, Bug};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
@@ -36,18 +35,17 @@ use tokio::{
 
 /// Oldest version of the native protocol that this client speaks.
 const PROTOCOL_MIN: u16 = 1;
-/// Newest version of the native protocol that this client speaks. From version 2 on, answers may carry longer lists,
+/// Newest version of the native protocol that this client speaks. From version 2 on, responses may carry longer lists,
 /// such as those of all topics.
 const PROTOCOL_MAX: u16 = 2;
-/// Maximum number of idle links that a connection keeps for reuse.
+/// Maximum number of idle streams that a connection keeps for reuse.
 const IDLE_LINKS_MAX: usize = 8;
 /// Maximum number of pipelines per connection. Partitions are spread over them, so that a slow partition holds up few
 /// others.
 const PIPELINES: usize = 16;
-/// Shortest and longest pause after a failed attempt to connect to a node.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Number of consecutive requests without an answer after which a connection counts as broken.
+/// Backoff after a failed attempt to connect to a node.
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+/// Number of consecutive requests without a response after which a connection counts as broken.
 const SILENT_MAX: u32 = 2;
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -71,14 +69,15 @@ struct Peer {
     node: NodeId,
     address: Mutex<String>,
     live: Mutex<Option<Arc<Live>>>,
-    dialing: tokio::sync::Mutex<Backoff>,
+    dialing: tokio::sync::Mutex<DialState>,
 }
 
+/// Failed attempts to connect to a node since the last successful one.
 #[derive(Default)]
-struct Backoff {
+struct DialState {
     failures: u32,
-    again_at: Option<Instant>,
-    why: String,
+    retry_at: Option<Instant>,
+    last_error: String,
 }
 
 impl Pool {
@@ -89,7 +88,9 @@ impl Pool {
         dial_timeout: Duration,
         counters: Arc<Counters>,
     ) -> Self {
-        let (peers, cluster, closed) = (Mutex::default(), OnceLock::new(), watch::Sender::new(false));
+        let peers = Mutex::default();
+        let cluster = OnceLock::new();
+        let closed = watch::Sender::new(false);
         Self { dialer, host, name, dial_timeout, counters, peers, cluster, closed }
     }
 
@@ -130,30 +131,33 @@ impl Pool {
         if self.is_closed() {
             return Err(RequestError::Closed);
         }
+
         let peer = lock(&self.peers).get(&node).cloned();
-        let peer = peer.ok_or_else(|| unreachable(&node, "its address is not known"))?;
+        let peer = peer.ok_or_else(|| unreachable(&node, "its address is unknown"))?;
         if let Some(live) = peer.current() {
             return Ok(live);
         }
-        let mut backoff = peer.dialing.lock().await;
+
+        let mut state = peer.dialing.lock().await;
         if let Some(live) = peer.current() {
             return Ok(live);
         }
-        if backoff.again_at.is_some_and(|at| at > clock::now()) {
-            return Err(unreachable(&node, &backoff.why));
+        if state.retry_at.is_some_and(|at| at > clock::now()) {
+            return Err(unreachable(&node, &state.last_error));
         }
+
         let address = lock(&peer.address).clone();
         match self.dial(Some(node), &address).await {
             Ok(live) => {
-                *backoff = Backoff::default();
+                *state = DialState::default();
                 self.keep(&peer, live)
             }
             Err(error) => {
-                let pause = BACKOFF_MIN.saturating_mul(1 << backoff.failures.min(8)).min(BACKOFF_MAX);
+                let delay = RECONNECT_BACKOFF.delay(state.failures);
                 let jitter = u8::try_from(self.host.random_u64() % 256).unwrap_or(0);
-                backoff.failures += 1;
-                backoff.again_at = Some(clock::now() + pause + pause.mul_f64(f64::from(jitter) / 1024.0));
-                backoff.why = error.to_string();
+                state.failures += 1;
+                state.retry_at = Some(clock::now() + delay + delay.mul_f64(f64::from(jitter) / 1024.0));
+                state.last_error = error.to_string();
                 Err(error)
             }
         }
@@ -186,14 +190,16 @@ impl Pool {
         let _ = self.closed.subscribe().wait_for(|closed| *closed).await;
     }
 
-    /// Waits until the nodes have heard of all connections that were closed.
+    /// Waits until the nodes have been notified of all connections that were closed.
     pub(super) async fn told(&self) {
         self.dialer.told().await;
     }
 
     fn peer(&self, node: NodeId, address: &str) -> Arc<Peer> {
         let make = || {
-            let (address, live, dialing) = (Mutex::new(address.to_owned()), Mutex::default(), Default::default());
+            let address = Mutex::new(address.to_owned());
+            let live = Mutex::default();
+            let dialing = Default::default();
             Arc::new(Peer { node, address, live, dialing })
         };
         lock(&self.peers).entry(node).or_insert_with(make).clone()
@@ -214,6 +220,7 @@ impl Pool {
         let lost = |LinkClosed(why)| RequestError::Unreachable { node: label.to_owned(), why };
         let connection = self.dialer.dial(node, address).await.map_err(lost)?;
         let mut link = connection.open().await.map_err(lost)?;
+
         let hello = Hello { version_min: PROTOCOL_MIN, version_max: PROTOCOL_MAX, client: self.name.clone() };
         link.sender.send(vec![Frame::new(0, hello)]).await.map_err(lost)?;
         let welcome = match link.receiver.receive().await.map_err(lost)?.message {
@@ -221,15 +228,19 @@ impl Pool {
             Message::Refused(refused) => return Err(RequestError::Refused { refused }),
             other => return Err(unexpected(label, "Hello", &other)),
         };
+
         if let Some(expected) = node.filter(|node| *node != welcome.node) {
-            let why = format!("node {} answers where node {expected} was expected", welcome.node);
+            let why = format!("node id mismatch: expected node {expected}, found node {}", welcome.node);
             return Err(RequestError::Unreachable { node: label.to_owned(), why });
         }
+
         // A node that has just been started may not know its cluster's id yet.
         if welcome.cluster_id != 0 && *self.cluster.get_or_init(|| welcome.cluster_id) != welcome.cluster_id {
-            let why = "it belongs to another cluster than the nodes before it".to_owned();
+            let why =
+                "cluster id mismatch: it belongs to a different cluster than the nodes contacted earlier".to_owned();
             return Err(RequestError::Unreachable { node: label.to_owned(), why });
         }
+
         Ok(Arc::new(Live {
             welcome,
             connection,
@@ -259,7 +270,7 @@ pub(super) struct Live {
     counters: Arc<Counters>,
     idle: Mutex<Vec<Link>>,
     pipelines: Mutex<BTreeMap<usize, Pipeline>>,
-    /// Bytes of unanswered requests in all pipelines.
+    /// Bytes of in-flight requests in all pipelines.
     unanswered: Arc<AtomicUsize>,
     broken: AtomicBool,
     /// Whether the connection ended because the client was closed.
@@ -276,18 +287,18 @@ impl Live {
         self.broken.load(Relaxed)
     }
 
-    /// Ends the connection because the client is closed.
+    /// Closes the connection because the client is closed.
     fn end(&self) {
         self.ended.store(true, Relaxed);
         self.broken.store(true, Relaxed);
-        self.connection.close("the client was closed");
+        self.connection.close("client closed");
     }
 
-    /// Ends the connection after a failure; it is never used again.
+    /// Closes the connection after a failure; it is never used again.
     pub(super) fn break_off(&self, why: &str) {
         if !self.broken.swap(true, Relaxed) {
             Counters::one(&self.counters.connections_lost);
-            tracing::debug!(node = %self.node(), why, "connection lost");
+            tracing::debug!(node = %self.node(), reason = why, "connection lost");
             self.connection.close(why);
         }
     }
@@ -298,21 +309,24 @@ impl Live {
         if self.ended.load(Relaxed) { RequestError::Closed } else { unreachable(&self.node(), why) }
     }
 
-    /// Sends a request on a link of its own and waits for the answer. `wait` limits the time until the answer's first
-    /// byte; the rest may take longer, as long as bytes keep coming. The future may be dropped at any point.
+    /// Sends a request on a stream of its own and waits for the response. `timeout` limits the time until the
+    /// response's first byte; the rest may take longer, as long as bytes keep coming. The future may be dropped at any
+    /// point.
     pub(super) async fn call(&self, message: impl Into<Message>, wait: Duration) -> Result<Frame, RequestError> {
         let message = message.into();
         let until = clock::now() + wait;
         let timed_out = || RequestError::TimedOut { node: format!("node {}", self.node()), waited: wait };
-        // A time-out while all links are taken by other requests does not count as silence of the node.
+
+        // A timeout while all streams are in use by other requests does not count against the node.
         let link = timeout_at(until, self.link()).await.map_err(|_| timed_out())?;
         let mut link = link.map_err(|closed| self.lost(&closed))?;
-        // Nor does a time-out while the request is still being sent.
+        // Nor does a timeout while the request is still being sent.
         let sent = timeout_at(until, link.sender.send(vec![Frame::new(0, message)])).await.map_err(|_| timed_out())?;
         let answer = match sent {
             Ok(()) => self.answer(link, until).await,
             Err(closed) => Err(closed),
         };
+
         match answer {
             Ok(Some(frame)) => {
                 self.silent.store(0, Relaxed);
@@ -324,7 +338,7 @@ impl Live {
             Err(closed) => Err(self.lost(&closed)),
             Ok(None) => {
                 if self.silent.fetch_add(1, Relaxed) + 1 >= SILENT_MAX {
-                    self.break_off("requests stay without an answer");
+                    self.break_off("too many consecutive request timeouts");
                 }
                 Err(timed_out())
             }
@@ -339,8 +353,8 @@ impl Live {
         }
     }
 
-    /// Waits for the answer on a link, and keeps the link for reuse; `None` when no byte of the answer has come by
-    /// `until`.
+    /// Waits for the response on a stream, and keeps the stream for reuse; `None` when no byte of the response has come
+    /// by `deadline`.
     async fn answer(&self, mut link: Link, until: Instant) -> Result<Option<Frame>, LinkClosed> {
         let answer = match timeout_at(until, link.receiver.receive()).await {
             Ok(answer) => answer?,
@@ -356,18 +370,19 @@ impl Live {
         Ok(Some(answer))
     }
 
-    /// Opens a new link for a push subscription, on which the node streams records to a consumer.
+    /// Opens a new stream for a push subscription, on which the node streams records to a consumer.
     pub(super) async fn open(&self) -> Result<Link, RequestError> {
         self.connection.open().await.map_err(|closed| self.lost(&closed))
     }
 
-    /// Returns the pipeline for produce requests that `key` maps to, and starts it if needed. `patience` is the time
-    /// that the node has for an answer.
+    /// Returns the pipeline for produce requests that `key` maps to, and starts it if needed. `response_timeout` is the
+    /// time that the node has to respond.
     pub(super) fn pipeline(self: &Arc<Self>, key: usize, patience: Duration) -> Pipeline {
         let mut pipelines = lock(&self.pipelines);
         if let Some(pipeline) = pipelines.get(&(key % PIPELINES)).filter(|pipeline| !pipeline.is_closed()) {
             return pipeline.clone();
         }
+
         let live = Arc::downgrade(self);
         let ended = move |why: &str| {
             if let Some(live) = live.upgrade() {
@@ -395,7 +410,7 @@ mod tests {
     use crate::{api::Metadata, client::testing::TestHost};
     use futures_util::future::BoxFuture;
 
-    /// Fake connection on which opening a link waits for ever, as if all links were in use.
+    /// Fake connection on which opening a stream never completes, as if all streams were in use.
     struct Full;
 
     impl Connection for Full {
@@ -422,10 +437,12 @@ mod tests {
             ended: AtomicBool::new(false),
             silent: AtomicU32::new(0),
         };
+
         for _ in 0..=SILENT_MAX {
             let asked = live.call(Metadata::default(), Duration::from_secs(1)).await;
             assert!(matches!(asked, Err(RequestError::TimedOut { .. })), "{asked:?}");
         }
-        assert!(!live.is_broken(), "what waits on its links would be lost");
+
+        assert!(!live.is_broken(), "closing the connection would fail the requests in flight on its streams");
     }
 }

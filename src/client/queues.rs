@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-/// Pause before a leader is asked again.
+/// Delay before a request to a leader is retried.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Description of a work queue to be created: a group whose workers get the records of the given topics one by one.
@@ -26,8 +26,8 @@ pub struct NewQueue {
 }
 
 impl NewQueue {
-    /// Describes a queue with the defaults: five attempts per record, a lease of 30 s, and a back-off of 1 s that
-    /// doubles. The queue begins at the earliest record of each partition.
+    /// Describes a queue with the defaults: five attempts per record, a lease of 30 s, and a backoff of 1 s that
+    /// doubles. The queue starts at the earliest record of each partition.
     pub fn new(group: GroupName, topics: impl IntoIterator<Item = TopicName>) -> Self {
         Self { group, topics: topics.into_iter().collect(), spec: QueueSpec::default() }
     }
@@ -44,7 +44,7 @@ impl NewQueue {
         self
     }
 
-    /// Sets the pause before a record is delivered again after its first failure; the pause doubles with each further
+    /// Sets the delay before a record is delivered again after its first failure; the delay doubles with each further
     /// failure.
     pub fn backoff(mut self, pause: Duration) -> Self {
         self.spec.backoff_ms = ms(pause);
@@ -63,7 +63,7 @@ impl NewQueue {
         self
     }
 
-    /// Sets where the queue begins in each partition: at the earliest record, at the next record to be produced, or at
+    /// Sets where the queue starts in each partition: at the earliest record, at the next record to be produced, or at
     /// an offset.
     pub fn start(mut self, start: Position) -> Self {
         self.spec.start = start;
@@ -101,11 +101,15 @@ pub struct QueueState {
 impl Admin {
     /// Creates the work queue in each of its topics, unless that topic already has a queue for the group. Existing
     /// queues are left unchanged.
+    ///
+    /// # Errors
+    /// The same as for [`describe_topic`](Self::describe_topic) and [`alter_topic`](Self::alter_topic). Queues that
+    /// were created before the error remain.
     pub async fn ensure_queue(&self, queue: NewQueue) -> Result<(), AdminError> {
         let (name, spec) = queue.setting();
         for topic in &queue.topics {
-            let known = self.describe_topic(topic).await?;
-            if !known.settings.iter().any(|(known, _)| *known == name) {
+            let metadata = self.describe_topic(topic).await?;
+            if !metadata.settings.iter().any(|(key, _)| *key == name) {
                 self.alter_topic(topic, vec![(name.clone(), Some(spec.clone()))], 0).await?;
             }
         }
@@ -113,6 +117,9 @@ impl Admin {
     }
 
     /// Returns the topics that have a work queue for the group, each with the settings of that queue.
+    ///
+    /// # Errors
+    /// The same as for [`topics`](Self::topics).
     pub async fn queues_of(&self, group: &GroupName) -> Result<BTreeMap<TopicName, QueueSpec>, AdminError> {
         let name = format!("{QUEUE_SETTING}{group}");
         let of = |topic: super::TopicMetadata| {
@@ -124,6 +131,11 @@ impl Admin {
 
     /// Describes a work queue in each partition of these topics; with `record`, also the state of the record at that
     /// offset.
+    ///
+    /// # Errors
+    /// - [`AdminError::Partition`] if a leader rejects the request, for example because the queue does not exist.
+    /// - [`AdminError::NoLeader`] if a partition has no reachable leader within the request timeout.
+    /// - The errors of [`describe_topic`](Self::describe_topic).
     pub async fn describe_queue(
         &self,
         group: &GroupName,
@@ -135,6 +147,13 @@ impl Admin {
 
     /// Removes ranges of offsets, each `first .. end`, from a work queue: no worker gets those records any more. They
     /// stay in the topic. Returns the number removed.
+    ///
+    /// # Errors
+    /// - [`AdminError::Lookup`] if the topic does not exist or could not be looked up.
+    /// - [`AdminError::Partition`] if the partition does not exist.
+    /// - [`AdminError::NoLeader`] if the partition has no reachable leader within the request timeout.
+    /// - [`AdminError::Request`] if the leader rejects the request, or the request times out; after a timeout the
+    ///   records may still be removed.
     pub async fn purge_queue(
         &self,
         group: &GroupName,
@@ -155,15 +174,19 @@ impl Admin {
     ) -> Result<u64, AdminError> {
         let known = self.inner().cluster.topic_with(topic, partition).await?;
         if partition >= known.partitions {
-            let said = format!("the topic has partitions 0 to {}, not {partition}", known.partitions.saturating_sub(1));
+            let said = format!(
+                "partition {partition} not found: the topic has partitions 0 to {}",
+                known.partitions.saturating_sub(1)
+            );
             let refused = Refused::new(Code::UnknownPartition, said);
             return Err(AdminError::Partition { topic: topic.to_string(), partition, refused });
         }
+
         let at = TopicPartition { topic: known.id, partition };
         let purge = PurgeQueue { group: group.clone(), topic: at.topic, partition, records, cancel };
         match self.ask_leader(topic, at, purge.into()).await?.message {
             Message::Purged(purged) => Ok(purged.records),
-            other => Err(unexpected("the leader", "PurgeQueue", &other).into()),
+            other => Err(unexpected("the partition leader", "PurgeQueue", &other).into()),
         }
     }
 
@@ -181,7 +204,10 @@ impl Admin {
             let partitions = (0..).zip(&topic.partitions);
             open.extend(partitions.map(|(n, _)| (TopicPartition { topic: topic.id, partition: n }, name.clone())));
         }
-        let (begun, mut found, mut why) = (clock::now(), Vec::new(), String::from("no leader is known"));
+
+        let begun = clock::now();
+        let mut found = Vec::new();
+        let mut why = String::from("no leader is known");
         while !open.is_empty() {
             let mut by_node: BTreeMap<_, Vec<(TopicPartition, Route)>> = BTreeMap::new();
             for partition in open.keys() {
@@ -189,6 +215,7 @@ impl Admin {
                     by_node.entry(route.node).or_default().push((*partition, route));
                 }
             }
+
             for (node, asked) in by_node {
                 let partitions = asked.iter().map(|(it, _)| (it.topic, it.partition)).collect();
                 let describe = DescribeQueue { group: group.clone(), partitions, record, with_settled };
@@ -201,6 +228,7 @@ impl Admin {
                         continue;
                     }
                 };
+
                 for ((partition, route), state) in asked.into_iter().zip(described) {
                     let Entry::Occupied(entry) = open.entry(partition) else { continue };
                     match &state.refused {
@@ -212,19 +240,23 @@ impl Admin {
                             inner.cluster.refused(partition, route, refused);
                         }
                         Some(refused) => {
-                            let (topic, refused) = (entry.remove().to_string(), refused.clone());
+                            let topic = entry.remove().to_string();
+                            let refused = refused.clone();
                             return Err(AdminError::Partition { topic, partition: partition.partition, refused });
                         }
                     }
                 }
             }
+
             let Some((partition, topic)) = open.first_key_value() else { break };
             if begun.elapsed() >= inner.request_timeout {
                 return Err(AdminError::NoLeader { topic: topic.to_string(), partition: partition.partition, why });
             }
+
             inner.cluster.ask();
             tokio::time::sleep(PAUSE).await;
         }
+
         found.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         Ok(found)
     }

@@ -39,7 +39,7 @@ struct Ways {
 }
 
 impl Ways {
-    /// Connects to the first of these socket addresses that answers; `name` is the server name that its certificate
+    /// Connects to the first of these socket addresses that responds; `name` is the server name that its certificate
     /// must have.
     async fn connect(
         &self,
@@ -48,7 +48,8 @@ impl Ways {
     ) -> Result<Arc<dyn Connection>, Vec<LinkClosed>> {
         let connect = async |socket: SocketAddr| {
             let endpoint = if socket.is_ipv4() { Some(&self.v4) } else { self.v6.as_ref() };
-            let endpoint = endpoint.ok_or_else(|| LinkClosed(format!("no way to {socket}: no IPv6 here")))?;
+            let endpoint =
+                endpoint.ok_or_else(|| LinkClosed(format!("cannot connect to {socket}: IPv6 is not available")))?;
             let config = match Way::to(socket) {
                 Way::Loopback => self.loopback.clone(),
                 Way::Network => self.network.clone(),
@@ -60,8 +61,11 @@ impl Ways {
 }
 
 impl QuicDialer {
-    /// Makes a dialer with these TLS settings (trusted roots, and a client certificate where the cluster asks for one),
-    /// on the current tokio runtime.
+    /// Creates a dialer with these TLS settings (trusted roots, and a client certificate where the cluster asks for
+    /// one), on the current tokio runtime.
+    ///
+    /// # Errors
+    /// Returns [`ConnectError::Setup`] if the TLS settings cannot be used for QUIC, or no IPv4 UDP socket can be bound.
     pub fn new(tls: rustls::ClientConfig) -> Result<Self, ConnectError> {
         let setup = |why: String| ConnectError::Setup { why };
         let config = |way| quic::client_config(tls.clone(), way).map_err(|e| setup(e.to_string()));
@@ -70,15 +74,21 @@ impl QuicDialer {
             quic::take_large_packets(&mut config);
             Endpoint::new(config, None, quic::bind(address)?.0, Arc::new(TokioRuntime))
         };
-        let v4 = endpoint((Ipv4Addr::UNSPECIFIED, 0).into()).map_err(|e| setup(format!("no UDP socket: {e}")))?;
-        // A machine without IPv6 does without this socket.
+
+        let v4 = endpoint((Ipv4Addr::UNSPECIFIED, 0).into())
+            .map_err(|e| setup(format!("failed to bind a UDP socket: {e}")))?;
+        // This socket is optional, as the machine may not support IPv6.
         let v6 = endpoint((Ipv6Addr::UNSPECIFIED, 0).into()).ok();
+
         let ways = Ways { v4, v6, loopback: config(Way::Loopback)?, network: config(Way::Network)? };
         Ok(Self { ways, server_name: None })
     }
 
-    /// Makes a dialer over an existing QUIC endpoint, such as that of a simulated network. `prepare` may change the
+    /// Creates a dialer over an existing QUIC endpoint, such as that of a simulated network. `prepare` may change the
     /// QUIC settings; it is called once for loopback addresses and once for all others.
+    ///
+    /// # Errors
+    /// Returns [`ConnectError::Setup`] if the TLS settings cannot be used for QUIC.
     pub fn over(
         endpoint: Endpoint,
         tls: rustls::ClientConfig,
@@ -90,7 +100,9 @@ impl QuicDialer {
             prepare(&mut config);
             Ok(config)
         };
-        let (loopback, network) = (config(Way::Loopback)?, config(Way::Network)?);
+
+        let loopback = config(Way::Loopback)?;
+        let network = config(Way::Network)?;
         Ok(Self { ways: Ways { v4: endpoint, v6: None, loopback, network }, server_name: None })
     }
 
@@ -107,15 +119,23 @@ impl Dialer for QuicDialer {
         _node: Option<NodeId>,
         address: &str,
     ) -> BoxFuture<'static, Result<Arc<dyn Connection>, LinkClosed>> {
-        let (ways, server_name) = (self.ways.clone(), self.server_name.clone());
+        let ways = self.ways.clone();
+        let server_name = self.server_name.clone();
         let address = address.to_owned();
         Box::pin(async move {
             let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
             let name = server_name.unwrap_or_else(|| host.trim_matches(['[', ']']).to_owned());
-            let found = tokio::net::lookup_host(&address).await.map_err(|e| LinkClosed(format!("{address}: {e}")))?;
+
+            let found = tokio::net::lookup_host(&address)
+                .await
+                .map_err(|e| LinkClosed(format!("failed to resolve {address}: {e}")))?;
             ways.connect(found, &name).await.map_err(|failed| {
                 let failed: Vec<_> = failed.into_iter().map(|LinkClosed(why)| why).collect();
-                LinkClosed(if failed.is_empty() { format!("{address} has no address") } else { failed.join("; ") })
+                LinkClosed(if failed.is_empty() {
+                    format!("{address} did not resolve to any IP address")
+                } else {
+                    failed.join("; ")
+                })
             })
         })
     }
@@ -137,8 +157,7 @@ mod tests {
     use crate::tls::{self, Authority, ClientCertificates};
     use std::{net::UdpSocket, time::Duration};
 
-    /// A host name connects through its second address when the first is silent. UDP does not report that nobody
-    /// listens, and `localhost` may resolve to `::1` first.
+    /// UDP does not report that an address has no listener, and `localhost` may resolve to `::1` first.
     #[tokio::test]
     async fn a_name_is_reached_by_its_second_address_when_the_first_is_silent() {
         let now_ms = highwater_raft::env::Env::real().now_ms();
@@ -146,15 +165,17 @@ mod tests {
         let identity = ca.issue_node(NodeId(1), &[], 1).unwrap().identity().unwrap();
         let roots = ca.roots().unwrap();
         let server = tls::server_config(&identity, &roots, ClientCertificates::Ignored).unwrap();
+
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let node = Endpoint::server(quic::server_config(server, Way::Loopback).unwrap(), any).unwrap();
         let silent = UdpSocket::bind(any).unwrap();
+
         let dialer = QuicDialer::new(tls::client_config(&roots, None).unwrap()).unwrap();
         let addresses = [silent.local_addr().unwrap(), node.local_addr().unwrap()];
         let (connected, _accepted) = tokio::join!(
             tokio::time::timeout(Duration::from_secs(5), dialer.ways.connect(addresses, "localhost")),
             tokio::time::timeout(Duration::from_secs(5), async { node.accept().await.unwrap().await }),
         );
-        assert!(connected.expect("in time").is_ok());
+        assert!(connected.expect("connect timed out").is_ok());
     }
 }

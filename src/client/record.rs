@@ -1,4 +1,4 @@
-//! Records as programs send and receive them, and their acknowledgements.
+//! Records as applications send and receive them, and their acknowledgements.
 
 use crate::{
     api::EXPIRY_HEADER,
@@ -26,7 +26,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Makes a record without a key.
+    /// Creates a record without a key.
     pub fn new(topic: TopicName, value: impl Into<Bytes>) -> Self {
         Self { topic, partition: None, timestamp: None, key: None, value: Some(value.into()), headers: Vec::new() }
     }
@@ -55,7 +55,7 @@ impl Record {
         self
     }
 
-    /// Sets the record's expiry time, in milliseconds since 1970. From then on work queues give the record to no
+    /// Sets the record's expiry time, in milliseconds since 1970. From then on work queues deliver the record to no
     /// worker, and count it as expired. Ordinary consumers of the topic still get it.
     pub fn expires_at(mut self, at_ms: u64) -> Self {
         self.headers.retain(|header| header.name != EXPIRY_HEADER);
@@ -96,7 +96,7 @@ pub struct Acked {
     pub quorum: u32,
     /// Number of voting replicas of the partition.
     pub voters: u32,
-    /// Whether the log had the batch already, because an earlier acknowledgement got lost.
+    /// Whether the log had the batch already, because an earlier acknowledgement was lost.
     pub duplicate: bool,
 }
 
@@ -119,8 +119,8 @@ pub struct Delivery {
     pub headers: Vec<RecordHeader>,
     /// Epoch of the leader that appended the record.
     pub leader_epoch: u64,
-    /// Number of times that the record was given to members of the group, this time included; 1 without a group.
+    /// Number of times that the record was delivered to members of the group, this time included; 1 without a group.
     pub attempt: u32,
-    /// Whether a member of the group was given the record before, and may have worked on it.
+    /// Whether the record was delivered to a member of the group before, which may have processed it.
     pub redelivered: bool,
 }

@@ -1,11 +1,10 @@
-//! Counters of a client. Tests use them to check that requests go to the right nodes. "The program" is the application
-//! that uses the client.
+//! Counters of a client. Tests use them to check that requests go to the right nodes.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// Counters since the client was made.
+        /// Counters since the client was created.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Stats { $($(#[$doc])* pub $name: u64),* }
 
@@ -21,17 +20,17 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Connections that were made.
+    /// Connections that were established.
     connections,
     /// Attempts to connect that failed.
     dials_failed,
     /// Connections that broke.
     connections_lost,
-    /// Answers to metadata requests that the client received.
+    /// Metadata responses received.
     metadata_answers,
     /// Changes of partition leaders that the client learned of.
     leader_changes,
-    /// Produce requests, repeated ones included.
+    /// Produce requests, retries included.
     produce_requests,
     /// Produce requests that carried a batch which had been sent before.
     produce_repeats,
@@ -39,30 +38,30 @@ counters! {
     batches_acknowledged,
     /// Batches that the log had already when they were sent again.
     duplicates,
-    /// Produce requests that were refused because the node does not lead the partition, or shuts down.
+    /// Produce requests that were rejected because the node does not lead the partition, or shuts down.
     produce_refused_not_leader,
-    /// Requests (a batch, or a request for a partition's records or offsets) that the same leader refused twice in one
-    /// epoch, not counting deliberate retries after a back-off. Any value above 0 means a bug in the client's routing.
+    /// Requests (a batch, or a request for a partition's records or offsets) that the same leader rejected twice in one
+    /// epoch, not counting deliberate retries after a backoff. Any value above 0 means a bug in the client's routing.
     refused_twice,
-    /// Requests that a producer or consumer sent to a leader that had already refused the same partition in the same
-    /// epoch, not counting deliberate retries after a back-off. Any value above 0 means a bug in the client's routing.
+    /// Requests that a producer or consumer sent to a leader that had already rejected the same partition in the same
+    /// epoch, not counting deliberate retries after a backoff. Any value above 0 means a bug in the client's routing.
     sent_after_refusal,
     /// Fetch requests (long polls for records) that were sent.
     fetch_requests,
-    /// Refusals of a partition in a fetch, offset look-up or push subscription, because the node does not lead the
+    /// Rejections of a partition in a fetch, offset lookup or push subscription, because the node does not lead the
     /// partition or shuts down.
     fetch_refused_not_leader,
     /// Push subscriptions started.
     subscriptions,
-    /// Records that consumers delivered to the program.
+    /// Records that consumers delivered to the application.
     records_delivered,
-    /// Records that consumers delivered to the program and that a member of the same group had received before.
+    /// Records that consumers delivered to the application and that a member of the same group had received before.
     records_redelivered,
     /// Records that were removed from the log before a consumer got to them.
     records_removed,
     /// Offset commits that a group's coordinator accepted, counted per partition.
     commits,
-    /// Joins of a group, repeated ones included.
+    /// Consumer group joins, rejoins included.
     joins,
 }
 

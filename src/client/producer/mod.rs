@@ -1,7 +1,7 @@
 //! Producers: records become batches, which the partition's leader acknowledges in order, whichever node that is.
 //!
-//! Each partition that is produced to has a `window` (a state machine with its unacknowledged batches) and a worker
-//! (the task that sends them). Records wait in a buffer that is bounded in bytes; [`Producer::send`] waits for room in
+//! Each partition that is produced to has a `window` (a state machine with its unacknowledged batches) and a sender
+//! (the task that sends them). Records wait in a buffer that is bounded in bytes; [`Producer::send`] waits for space in
 //! it and for nothing else.
 
 mod receipt;
@@ -40,7 +40,7 @@ use worker::{Lot, Worker};
 const IN_FLIGHT_MAX: usize = limits::PRODUCER_BATCHES_REMEMBERED as usize;
 
 /// Settings of a [`Producer`].
-#[must_use = "settings make no producer: call build"]
+#[must_use = "a builder does nothing until `build` is called"]
 pub struct Builder {
     inner: Arc<Inner>,
     settings: Settings,
@@ -62,7 +62,7 @@ impl Builder {
     }
 
     /// Sets how long the first record of a batch waits for more records. Default: zero; while earlier batches are in
-    /// flight, records gather anyway.
+    /// flight, records accumulate anyway.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.settings.linger = linger.min(WAIT_MAX);
         self
@@ -104,7 +104,7 @@ impl Builder {
         self
     }
 
-    /// Limits the time from [`Producer::send`] to a record's acknowledgement, repeats included. Default: 2 min.
+    /// Limits the time from [`Producer::send`] to a record's acknowledgement, retries included. Default: 2 min.
     pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
         self.settings.delivery_timeout = timeout.min(WAIT_MAX);
         self
@@ -131,10 +131,10 @@ impl Builder {
 
 /// Producer of records. Clones share buffer, order and producer id.
 ///
-/// When the last clone is dropped, records that were taken are still sent, but the program does not learn their
-/// outcome: call [`close`](Self::close).
+/// When the last clone is dropped, buffered records are still sent, but the application does not learn their outcome:
+/// call [`close`](Self::close).
 #[derive(Clone)]
-#[must_use = "a producer does nothing by itself: send records"]
+#[must_use = "a producer does nothing unless records are sent with it"]
 pub struct Producer {
     shared: Arc<Shared>,
 }
@@ -152,38 +152,45 @@ struct Shared {
     closed: AtomicBool,
 }
 
-/// Partition that currently gets a topic's records without a key, with the bytes that it still takes before another one
-/// is chosen.
+/// Partition that currently receives a topic's records without a key, and the bytes left until another one is chosen.
 struct Sticky {
     partition: u32,
     bytes_left: usize,
 }
 
 impl Producer {
-    /// Takes a record into the producer's buffer, waiting while the buffer is full. Within a partition, records keep
+    /// Adds a record to the producer's buffer, waiting while the buffer is full. Within a partition, records keep
     /// the order of the calls.
     ///
-    /// The future may be dropped while it waits: then the record was not taken.
+    /// The future may be dropped while it waits: then the record was not added.
+    ///
+    /// # Errors
+    /// - [`SendError::Lookup`] or [`SendError::UnknownPartition`] if the topic or partition cannot be found.
+    /// - [`SendError::TooLarge`] or [`SendError::Record`] if the record does not fit into the buffer or into a batch.
+    /// - [`SendError::Closed`] if the producer or its client is closed.
+    ///
+    /// Delivery errors are reported by the [`Receipt`].
     pub async fn send(&self, record: Record) -> Result<Receipt, SendError> {
         self.room_for(&record)?;
         let topic = self.topic(&record).await?;
         self.send_to(topic, record).await
     }
 
-    /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the whole buffer, or the
-    /// client is closed.
+    /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the entire buffer, or
+    /// the client is closed.
     fn room_for(&self, record: &Record) -> Result<usize, SendError> {
-        let (bytes, buffer_bytes) = (record.cost(), self.shared.buffer_bytes);
+        let bytes = record.cost();
+        let buffer_bytes = self.shared.buffer_bytes;
         if self.shared.inner.cluster.pool.is_closed() {
             return Err(SendError::Closed);
         }
         if bytes > buffer_bytes { Err(SendError::TooLarge { bytes, buffer_bytes }) } else { Ok(bytes) }
     }
 
-    /// Takes a record like [`send`](Self::send), for a topic that was looked up already: waits only for room in the
-    /// buffer.
+    /// Adds a record like [`send`](Self::send), for a topic that was looked up already: waits only for buffer space.
     pub(crate) async fn send_to(&self, mut topic: Arc<Topic>, record: Record) -> Result<Receipt, SendError> {
-        let (shared, bytes) = (&self.shared, self.room_for(&record)?);
+        let shared = &self.shared;
+        let bytes = self.room_for(&record)?;
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
         let permit = match shared.room.clone().try_acquire_many_owned(permits) {
             Ok(permit) => permit,
@@ -194,6 +201,7 @@ impl Producer {
                 room
             }
         };
+
         let lot = shared.lot(&topic, shared.choose(&topic, &record)?)?;
         let timed = Timed {
             timestamp: record.timestamp.unwrap_or_else(|| shared.inner.host.now_ms()),
@@ -201,6 +209,7 @@ impl Producer {
             value: record.value.as_deref(),
             headers: &record.headers,
         };
+
         let (receipt, wake) = {
             let mut window = lock(&lot.window);
             window.follow(&topic);
@@ -209,6 +218,7 @@ impl Producer {
         if wake {
             lot.wake.notify_one();
         }
+
         Ok(receipt)
     }
 
@@ -231,8 +241,11 @@ impl Producer {
         (record.partition.unwrap_or(0) < known.partitions).then_some(known)
     }
 
-    /// Sends all buffered records without lingering, and waits until each is acknowledged or has failed. The error
-    /// covers records that were unacknowledged at the call, and earlier failures that no [`Receipt`] reported.
+    /// Sends all buffered records without lingering, and waits until each is acknowledged or has failed.
+    ///
+    /// # Errors
+    /// Fails if any record that was unacknowledged at the time of the call fails, or if an earlier failure was not
+    /// reported by any [`Receipt`].
     pub async fn flush(&self) -> Result<(), FlushError> {
         let lots: Vec<_> = lock(&self.shared.lots).values().cloned().collect();
         let mut open = VecDeque::new();
@@ -243,11 +256,12 @@ impl Producer {
         self.shared.untold.all(open).await
     }
 
-    /// Describes the oldest batch that has waited for more than `after` beyond its linger time, as a `TimedOut` error
-    /// with its last failure. The batch has not failed and is still retried: this lets a program report why it makes no
-    /// progress.
+    /// Describes the oldest batch that has waited for more than `threshold` beyond its linger time, as a `TimedOut`
+    /// error with its last failure. The batch has not failed and is still retried: this lets an application report why
+    /// it makes no progress.
     pub fn stalled(&self, after: Duration) -> Option<ProduceError> {
-        let (lots, now) = (lock(&self.shared.lots), clock::now());
+        let lots = lock(&self.shared.lots);
+        let now = clock::now();
         let waited = |error: &ProduceError| match error {
             ProduceError::TimedOut { waited, .. } => *waited,
             _ => Duration::ZERO,
@@ -261,7 +275,10 @@ impl Producer {
         self.shared.inner.host.clone()
     }
 
-    /// Closes the producer: refuses further records, and waits for the buffered ones as `flush` does.
+    /// Closes the producer: rejects further records, and waits for the buffered ones as `flush` does.
+    ///
+    /// # Errors
+    /// The same as for [`flush`](Self::flush). The producer is closed in either case.
     pub async fn close(&self) -> Result<(), FlushError> {
         self.shared.closed.store(true, Relaxed);
         self.shared.room.close();
@@ -276,8 +293,8 @@ impl Shared {
         match (record.partition, &record.key) {
             (Some(partition), _) if partition < topic.partitions => Ok(partition),
             (Some(partition), _) => {
-                let (topic, partitions) = (topic.name.clone(), topic.partitions);
-                Err(SendError::UnknownPartition { topic, partition, partitions })
+                let topic_name = topic.name.clone();
+                Err(SendError::UnknownPartition { topic: topic_name, partition, partitions: topic.partitions })
             }
             (None, Some(key)) => Ok(partition_of_key(key, topic.partitions)),
             (None, None) => Ok(self.stick(topic, record.size())),
@@ -292,6 +309,7 @@ impl Shared {
             let cluster = &self.inner.cluster;
             cluster.route(TopicPartition { topic: topic.id, partition }).is_some() || cluster.led(topic).is_empty()
         };
+
         match sticky.get_mut(&topic.id) {
             Some(current) if current.bytes_left > 0 && is_led(current.partition) => {
                 current.bytes_left = current.bytes_left.saturating_sub(bytes);
@@ -314,11 +332,13 @@ impl Shared {
         if self.closed.load(Relaxed) {
             return Err(SendError::Closed);
         }
+
         let key = TopicPartition { topic: topic.id, partition };
         let first = TopicPartition { topic: topic.id, partition: 0 };
         if lots.range(first..).next().is_none_or(|(known, _)| known.topic != topic.id) {
             self.end_gone(&mut lots);
         }
+
         let lot = lots.entry(key).or_insert_with(|| {
             let place = Arc::new(Place { topic: topic.clone(), partition });
             let window = Mutex::new(Window::new(self.settings.clone(), place.clone(), self.untold.clone()));
@@ -330,13 +350,13 @@ impl Shared {
         Ok(lot.clone())
     }
 
-    /// Ends the idle workers of deleted topics. The caller holds the lock on `lots`, under which windows are handed
-    /// out, so no record can go to a window whose worker is ending.
+    /// Stops the idle senders of deleted topics. The caller holds the lock on `buffers`, under which windows are handed
+    /// out, so no record can go to a window whose sender is stopping.
     fn end_gone(&self, lots: &mut BTreeMap<TopicPartition, Arc<Lot>>) {
         lots.retain(|_, lot| {
             let Place { topic, .. } = &*lot.place;
             let is_known = self.inner.cluster.known(&topic.name).is_some_and(|known| known.id == topic.id);
-            // The worker holds two references, this map the third.
+            // The sender holds two references, this map the third.
             if is_known || Arc::strong_count(lot) > 3 || !lock(&lot.window).is_empty() {
                 return true;
             }
@@ -375,15 +395,15 @@ impl fmt::Debug for Producer {
     }
 }
 
-/// Producer id, which is asked for when it is first needed.
+/// Source of the producer id, which is requested when it is first needed.
 #[derive(Default)]
 struct Idempotence {
     first: OnceCell<ProducerIdentity>,
 }
 
 impl Idempotence {
-    /// Returns the producer's id and epoch; with `renewed`, requests a fresh id for a partition that has used up the
-    /// first id's epochs.
+    /// Returns the producer's id and epoch; with `needs_new_id`, requests a fresh id for a partition that has used up
+    /// the first id's epochs.
     async fn identity(&self, inner: &Inner, renewed: bool) -> Result<ProducerIdentity, RequestError> {
         if renewed {
             return init(inner).await;
@@ -404,7 +424,7 @@ async fn init(inner: &Inner) -> Result<ProducerIdentity, RequestError> {
 
 /// Failure of [`flush`](Producer::flush): some batches are not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{failures} batches are not acknowledged; the first: {first}")]
+#[error("{failures} batches were not acknowledged; first error: {first}")]
 pub struct FlushError {
     /// Number of batches that were not acknowledged.
     pub failures: u64,
@@ -427,7 +447,7 @@ mod tests {
     use super::*;
     use crate::client::testing::World;
 
-    /// A record that reaches its window after `close` is refused. This happens when another thread closes the producer
+    /// A record that reaches its window after `close` is rejected. This happens when another thread closes the producer
     /// in the middle of `send`.
     #[tokio::test(start_paused = true)]
     async fn a_record_that_comes_behind_the_end_is_refused() {
@@ -437,8 +457,10 @@ mod tests {
         let producer = client.producer().build();
         let topic = client.topic(&name).await.unwrap();
         let lot = producer.shared.lot(&topic, 0).unwrap();
+
         producer.close().await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
+
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
         let record = Timed { timestamp: 0, key: None, value: None, headers: &[] };
         let pushed = lock(&lot.window).push(&record, permit, clock::now());
@@ -452,10 +474,12 @@ mod tests {
         let client = world.client().await;
         let producer = client.producer().linger(Duration::from_secs(10)).build();
         let slow = Duration::from_secs(1);
+
         let receipt = producer.send(Record::new(name.clone(), "x")).await.unwrap();
         tokio::time::sleep(Duration::from_secs(9)).await;
-        assert_eq!(producer.stalled(slow), None, "it is meant to linger");
+        assert_eq!(producer.stalled(slow), None, "a lingering batch is not stalled");
         assert_eq!(producer.stalled(Duration::MAX), None);
+
         world.silence(1);
         tokio::time::sleep(Duration::from_secs(5)).await;
         let waits = producer.stalled(slow);

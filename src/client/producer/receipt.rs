@@ -60,7 +60,7 @@ impl Drop for Failure {
 pub(super) struct Untold(Mutex<Option<FlushError>>);
 
 impl Untold {
-    /// Makes the outcome of a batch that failed.
+    /// Creates the outcome of a batch that failed.
     pub(super) fn outcome(self: &Arc<Self>, error: ProduceError) -> Outcome {
         Outcome::Failed(Arc::new(Failure { error, told: AtomicBool::new(false), untold: self.clone() }))
     }
@@ -84,6 +84,7 @@ impl Untold {
                 Err(_) => failures.push(None),
             }
         }
+
         let mut failed = lock(&self.0).take();
         for failure in failures {
             let error = failure.map_or(ProduceError::Closed, |failure| failure.tell());
@@ -102,7 +103,7 @@ pub(super) struct Place {
 
 /// Future that resolves when a record is acknowledged or has failed. Dropping the receipt does not cancel the record.
 #[derive(Clone)]
-#[must_use = "an error of the record shows only here (or in Producer::flush)"]
+#[must_use = "delivery errors are reported only by the receipt or by `Producer::flush`"]
 pub struct Receipt {
     pub(super) outcome: Told,
     pub(super) index: u32,
@@ -131,6 +132,7 @@ impl Future for Receipt {
                 Err(_) => return Poll::Ready(Err(ProduceError::Closed)),
             }
         };
+
         Poll::Ready(Ok(Acked {
             topic: self.place.topic.name.clone(),
             partition: self.place.partition,

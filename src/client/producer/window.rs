@@ -1,22 +1,22 @@
 //! Window of a producer: its unacknowledged batches for one partition. A state machine without a clock, I/O or tasks.
 //!
-//! A batch is sealed when it is encoded for sending. A hold is a stop to sending after a refusal or a lost answer. A
-//! batch is given up when the producer stops waiting for its answer.
+//! A batch is sealed when it is encoded for sending. A hold suspends sending after a rejection or a lost response. A
+//! batch is abandoned when the producer stops waiting for its response.
 //!
 //! ```text
-//!  acknowledged │ in flight (≤ 5, in sequence) │ waiting, sealed or not │ open: takes records
+//!  acknowledged │ in flight (≤ 5, in sequence) │ waiting, sealed or not │ open: accepts records
 //!               └ front                                                 back ┘
 //! ```
 //! **Invariants**
 //! - batches are sent in the order of their records, and numbered in that order when they are first sent;
-//! - after a refusal or a lost answer nothing is sent (a [`Hold`]) until every batch in flight is answered or given up;
-//!   then all unacknowledged batches are sent again, from the front;
+//! - after a rejection or a lost response nothing is sent (see [`Hold`]) until every batch in flight has a response or
+//!   is abandoned; then all unacknowledged batches are resent, from the front;
 //! - a batch with an unknown outcome is only ever sent again under its own sequence number. Before the sequence
 //!   restarts, such batches fail ([`ProduceError::OutcomeUnknown`]), so nothing is in the log twice;
-//! - the sequence restarts under the next epoch of the same producer id, so the partition refuses a batch that was
-//!   given up and arrives after a later one;
-//! - a batch of several records that is refused as too large is split in two, which keep its sequence numbers;
-//! - each record's outcome is given exactly once; a window that has ended takes no record.
+//! - the sequence restarts under the next epoch of the same producer id, so the partition rejects a batch that was
+//!   abandoned and arrives after a later one;
+//! - a batch of several records that is rejected as too large is split in two, which keep its sequence numbers;
+//! - each record's outcome is reported exactly once; a closed window accepts no records.
 
 use super::receipt::{Outcome, Place, Receipt, Told, Untold};
 use crate::{
@@ -33,8 +33,8 @@ use tokio::{
     time::Instant,
 };
 
-/// Number of consecutive `OutOfOrderSequence` refusals of the oldest batch after which sequence numbers restart under a
-/// new producer epoch.
+/// Number of consecutive `OutOfOrderSequence` rejections of the oldest batch after which sequence numbers restart under
+/// a new producer epoch.
 const MISORDERED_MAX: u32 = 4;
 
 /// Largest sequence number; Kafka's numbers wrap from here to 0.
@@ -66,7 +66,7 @@ pub(super) struct ProducerIdentity {
 pub(super) enum Hold {
     /// A batch is too large, and has to be split.
     Split,
-    /// The refusal is transient: the same node may accept the batch after a pause.
+    /// The rejection is transient: the same node may accept the batch after a delay.
     Pause,
     /// The connection broke.
     Reconnect,
@@ -136,7 +136,7 @@ impl Entry {
 pub(super) struct Window {
     /// Settings as the application chose them for the producer.
     wanted: Settings,
-    /// Settings in effect: `wanted`, adjusted to the topic's compression and batch size limit.
+    /// Settings in effect: `configured`, adjusted to the topic's compression and batch size limit.
     settings: Settings,
     topic: Arc<Topic>,
     place: Arc<Place>,
@@ -150,7 +150,7 @@ pub(super) struct Window {
     renewed: bool,
     hold: Option<Hold>,
     misordered: u32,
-    /// Number of holds since the last acknowledgement; the pause before a retry grows with it.
+    /// Number of holds since the last acknowledgement; the delay before a retry grows with it.
     setbacks: u32,
 }
 
@@ -193,6 +193,7 @@ impl Window {
         if self.ended {
             return Err(SendError::Closed);
         }
+
         let mut begun = false;
         let fits = self.entries.back().is_some_and(|entry| match &entry.content {
             Content::Open(builder) if !entry.closed => {
@@ -212,7 +213,8 @@ impl Window {
         } else if let Some(Entry { content: Content::Open(builder), .. }) = self.entries.back_mut() {
             push(builder, record)?;
         }
-        let entry = self.entries.back_mut().expect("an entry was begun if there was none");
+
+        let entry = self.entries.back_mut().expect("a batch was started if the window had none");
         match &mut entry.permit {
             Some(held) => held.merge(permit),
             none => *none = Some(permit),
@@ -220,6 +222,7 @@ impl Window {
         if let Content::Open(builder) = &entry.content {
             entry.closed |= builder.bytes_len() >= self.settings.batch_bytes;
         }
+
         let receipt = Receipt { outcome: entry.told.clone(), index: entry.count() - 1, place: self.place.clone() };
         Ok((receipt, begun || entry.closed))
     }
@@ -237,7 +240,7 @@ impl Window {
             unknown: false,
             refused_by: None,
             born: now,
-            last: "it was not sent yet".into(),
+            last: "not sent yet".into(),
             too_large: false,
             permit: None,
             outcome,
@@ -259,11 +262,12 @@ impl Window {
         self.entries.iter().map(|entry| entry.told.clone()).collect()
     }
 
-    /// Ends the window: it takes no more records, and all unacknowledged batches fail.
+    /// Closes the window: it accepts no more records, and all unacknowledged batches fail.
     pub(super) fn end(&mut self, why: &str) {
         self.ended = true;
         while let Some(entry) = self.entries.front() {
-            let (topic, partition) = (self.place.topic.name.clone(), self.place.partition);
+            let topic = self.place.topic.name.clone();
+            let partition = self.place.partition;
             let error = match entry.unknown || entry.in_flight {
                 true => ProduceError::OutcomeUnknown { topic, partition, last: why.to_owned() },
                 false => ProduceError::Closed,
@@ -282,7 +286,10 @@ impl Window {
     }
 
     pub(super) fn identify(&mut self, identity: ProducerIdentity) {
-        debug_assert!(self.entries.iter().all(|entry| entry.sequence.is_none()), "numbers belong to one identity");
+        debug_assert!(
+            self.entries.iter().all(|entry| entry.sequence.is_none()),
+            "the producer identity must not change while batches have sequence numbers"
+        );
         self.identity = Some(identity);
     }
 
@@ -293,6 +300,7 @@ impl Window {
         if self.hold.is_some() || in_flight >= self.settings.in_flight_max {
             return Due::Never;
         }
+
         let span_max = u64::try_from(self.settings.in_flight_max).unwrap_or(u64::MAX);
         let front = self.entries.front().map_or(0, |entry| entry.id);
         match self.entries.iter().find(|entry| !entry.in_flight) {
@@ -317,11 +325,12 @@ impl Window {
                 self.fail(at, error.into());
                 continue;
             }
+
             let entry = &mut self.entries[at];
             entry.in_flight = true;
             entry.sent_at = now;
             entry.sends += 1;
-            let Content::Sealed(batch) = &entry.content else { unreachable!("it was sealed above") };
+            let Content::Sealed(batch) = &entry.content else { unreachable!("the batch was sealed above") };
             return Some(Shipment { id: entry.id, batch: batch.bytes().clone(), repeated: entry.sends > 1 });
         }
         None
@@ -332,6 +341,7 @@ impl Window {
         let producer = self.identity.map(|ProducerIdentity { id, epoch }| Producer { id, epoch, sequence });
         let entry = &mut self.entries[at];
         entry.closed = true;
+
         match &mut entry.content {
             Content::Open(builder) => {
                 let mut builder = std::mem::take(&mut **builder);
@@ -344,6 +354,7 @@ impl Window {
                 }
             }
         }
+
         if producer.is_some() && entry.sequence.is_none() {
             entry.sequence = Some(sequence);
             self.next_sequence = sequence.wrapping_add(entry.count()) & SEQUENCE_MAX;
@@ -351,15 +362,17 @@ impl Window {
         Ok(())
     }
 
-    /// Applies the answer to a batch. Answers to batches that were given up are ignored.
+    /// Applies the result of a batch's produce request. Results for abandoned batches are ignored.
     pub(super) fn answered(&mut self, id: u64, from: Route, answer: BatchOutcome) -> Option<Noted> {
         let at = self.entries.iter().position(|entry| entry.id == id && entry.in_flight)?;
         let first = at == 0;
         let entry = &mut self.entries[at];
         entry.in_flight = false;
+
         match answer {
             BatchOutcome::Acked(produced) => {
-                (self.misordered, self.setbacks) = (0, 0);
+                self.misordered = 0;
+                self.setbacks = 0;
                 let duplicate = produced.duplicate;
                 if let Some(entry) = self.entries.remove(at) {
                     let _ = entry.outcome.send(Outcome::Acked(produced));
@@ -382,8 +395,8 @@ impl Window {
                         self.hold(Hold::Reroute);
                         return Some(Noted::NotLeader { again });
                     }
-                    // A node that lags behind does not know the topic yet; if it was deleted, the next metadata show
-                    // it.
+                    // A lagging node may not know the topic yet. If it was deleted, the next metadata refresh shows
+                    // that.
                     Code::NotReady | Code::Overloaded | Code::DiskFull | Code::UnknownTopic => self.hold(Hold::Pause),
                     Code::NoQuorum | Code::TimedOut | Code::Internal => {
                         self.lose(at, refused.message);
@@ -405,11 +418,12 @@ impl Window {
                         self.hold(Hold::Split);
                     }
                     // For a later batch this only means that earlier ones are not in the log yet; for the first, the
-                    // producer is forgotten.
+                    // partition has lost the producer's state.
                     Code::UnknownProducer => self.hold(if first { Hold::Renew } else { Hold::Pause }),
                     _ => {
                         let maybe_appended = entry.unknown;
-                        let (topic, partition) = (self.place.topic.name.clone(), self.place.partition);
+                        let topic = self.place.topic.name.clone();
+                        let partition = self.place.partition;
                         self.fail(at, ProduceError::Refused { topic, partition, refused, maybe_appended });
                         if self.settings.idempotent {
                             self.hold(Hold::Renew);
@@ -421,14 +435,16 @@ impl Window {
         }
     }
 
-    /// Notes that the outcome of a batch is unknown. An idempotent producer keeps the batch to send it again; otherwise
-    /// the batch fails.
+    /// Records that the outcome of a batch is unknown. An idempotent producer keeps the batch to send it again;
+    /// otherwise the batch fails.
     fn lose(&mut self, at: usize, why: String) {
         if self.settings.idempotent {
             let entry = &mut self.entries[at];
-            (entry.unknown, entry.last) = (true, why);
+            entry.unknown = true;
+            entry.last = why;
         } else {
-            let (topic, partition) = (self.place.topic.name.clone(), self.place.partition);
+            let topic = self.place.topic.name.clone();
+            let partition = self.place.partition;
             self.fail(at, ProduceError::OutcomeUnknown { topic, partition, last: why });
         }
     }
@@ -439,14 +455,17 @@ impl Window {
         for at in (0..self.entries.len()).rev().filter(|at| !self.entries[*at].in_flight).collect::<Vec<_>>() {
             let entry = &self.entries[at];
             hole |= entry.sequence.is_some();
-            let (topic, partition) = (self.place.topic.name.clone(), self.place.partition);
-            let (refused, maybe_appended) = (refused.clone(), entry.unknown);
+            let topic = self.place.topic.name.clone();
+            let partition = self.place.partition;
+            let refused = refused.clone();
+            let maybe_appended = entry.unknown;
             let error = match refused.code {
                 Code::Offline => ProduceError::Offline { topic, partition, refused, maybe_appended },
                 _ => ProduceError::Refused { topic, partition, refused, maybe_appended },
             };
             self.fail(at, error);
         }
+
         if hole {
             self.hold(Hold::Renew);
         }
@@ -465,10 +484,12 @@ impl Window {
         if self.in_flight() > 0 {
             return None;
         }
+
         let hold = self.hold.take()?;
         if hold == Hold::Renew {
             self.renumber();
         }
+
         for at in (0..self.entries.len()).rev().filter(|at| self.entries[*at].too_large).collect::<Vec<_>>() {
             self.split(at);
         }
@@ -480,12 +501,16 @@ impl Window {
         let entry = &mut self.entries[at];
         entry.too_large = false;
         let Content::Sealed(batch) = &entry.content else { return };
-        let records: Vec<_> = batch.records().map(|record| record.expect("this window made the batch")).collect();
+
+        let records: Vec<_> =
+            batch.records().map(|record| record.expect("a batch built by this window is valid")).collect();
         let cut = records.len() / 2;
         let (first, second) = records.split_at(cut);
-        let cut = u32::try_from(cut).expect("fewer than a batch has");
+        let cut = u32::try_from(cut).expect("a batch's record count fits in u32");
+
         let producer = |skipped: u32| {
-            let (ProducerIdentity { id, epoch }, sequence) = (self.identity?, entry.sequence?);
+            let ProducerIdentity { id, epoch } = self.identity?;
+            let sequence = entry.sequence?;
             Some(Producer { id, epoch, sequence: sequence.wrapping_add(skipped) & SEQUENCE_MAX })
         };
         let compression = self.settings.compression.unwrap_or_default();
@@ -498,6 +523,7 @@ impl Window {
                 return self.renumber();
             }
         };
+
         let permit = entry.permit.as_mut().and_then(|permit| permit.split(permit.num_permits() / 2));
         let [(outcome, told), (other_outcome, other_told)] = [(), ()].map(|()| {
             let (outcome, told) = oneshot::channel();
@@ -513,12 +539,14 @@ impl Window {
             told: other_told.clone(),
             ..*entry
         };
+
         entry.content = Content::Sealed(first);
         entry.told = told.clone();
         let whole = std::mem::replace(&mut entry.outcome, outcome);
         let _ = whole.send(Outcome::Split(cut, [told, other_told]));
         self.entries.insert(at + 1, other);
-        // All batches get new consecutive ids, so that late answers to batches that were given up match none of them.
+
+        // All batches get new consecutive ids, so that late responses to abandoned batches match none of them.
         for entry in &mut self.entries {
             entry.id = self.next_id;
             self.next_id += 1;
@@ -530,11 +558,14 @@ impl Window {
             self.identity = (epoch < EPOCH_MAX).then(|| ProducerIdentity { id, epoch: epoch + 1 });
             self.renewed |= self.identity.is_none();
         }
+
         self.next_sequence = 0;
         self.misordered = 0;
+
         for at in (0..self.entries.len()).rev() {
             if self.entries[at].unknown {
-                let (topic, partition) = (self.place.topic.name.clone(), self.place.partition);
+                let topic = self.place.topic.name.clone();
+                let partition = self.place.partition;
                 let last = self.entries[at].last.clone();
                 self.fail(at, ProduceError::OutcomeUnknown { topic, partition, last });
             } else {
@@ -543,7 +574,7 @@ impl Window {
         }
     }
 
-    /// Stops waiting for the answers to all batches in flight, whose outcome is then unknown. Starts no hold, so
+    /// Stops waiting for the responses to all batches in flight, whose outcome is then unknown. Starts no hold, so
     /// unacknowledged batches may be sent again at once.
     pub(super) fn give_up(&mut self, why: &str) {
         for at in (0..self.entries.len()).rev() {
@@ -560,8 +591,8 @@ impl Window {
         }
     }
 
-    /// Returns the time-out error that the oldest batch would get if it expired now; `None` unless that batch has
-    /// waited for `after` beyond its linger time.
+    /// Returns the timeout error that the oldest batch would get if it expired now; `None` unless that batch has
+    /// waited for `threshold` beyond its linger time.
     pub(super) fn stalled(&self, after: Duration, now: Instant) -> Option<ProduceError> {
         let patience = self.settings.linger.saturating_add(after);
         let entry = self.entries.front().filter(|entry| now.duration_since(entry.born) >= patience)?;
@@ -579,8 +610,8 @@ impl Window {
         }
     }
 
-    /// Fails batches whose delivery time-out is over. If such a batch has a sequence number, numbering restarts, and
-    /// all other batches of unknown outcome fail too: sent again under new numbers, they could be in the log twice.
+    /// Fails batches whose delivery timeout has expired. If such a batch has a sequence number, numbering restarts,
+    /// and all other batches of unknown outcome fail too: sent again under new numbers, they could be in the log twice.
     pub(super) fn expire(&mut self, now: Instant) {
         let over = |entry: &Entry| now >= entry.born + self.settings.delivery_timeout;
         let expired = self.entries.iter().take_while(|entry| over(entry)).count();
@@ -588,12 +619,14 @@ impl Window {
         if expired == 0 {
             return;
         }
+
         for at in (0..self.entries.len()).rev() {
             let entry = &self.entries[at];
             if at < expired || hole && (entry.unknown || entry.in_flight) {
                 self.fail(at, self.timed_out(entry, now));
             }
         }
+
         if hole {
             self.hold = self.hold.filter(|hold| *hold != Hold::Renew);
             self.renumber();
@@ -615,18 +648,18 @@ impl Window {
         self.hold.is_some()
     }
 
-    /// Time at which the oldest request without an answer was sent.
+    /// Time at which the oldest request without a response was sent.
     pub(super) fn waits_since(&self) -> Option<Instant> {
         self.entries.iter().find(|entry| entry.in_flight).map(|entry| entry.sent_at)
     }
 
-    /// Returns when to check for time-outs next: the oldest record's deadline, or in an empty window that of a record
+    /// Returns when to check for timeouts next: the oldest record's deadline, or in an empty window that of a record
     /// added now.
     pub(super) fn looks_at(&self, now: Instant) -> Instant {
         self.expires_at().unwrap_or(now + self.settings.delivery_timeout)
     }
 
-    /// Returns when the delivery time-out of the oldest batch ends; `None` in an empty window.
+    /// Returns when the delivery timeout of the oldest batch ends; `None` in an empty window.
     pub(super) fn expires_at(&self) -> Option<Instant> {
         self.entries.front().map(|entry| entry.born + self.settings.delivery_timeout)
     }
@@ -640,7 +673,7 @@ pub(super) enum Due {
     Never,
 }
 
-/// Summary of an answer for the client's counters and routing: an acknowledgement, or a refusal by a node that no
+/// Summary of a response for the client's counters and routing: an acknowledgement, or a rejection by a node that no
 /// longer leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Noted {

@@ -1,6 +1,6 @@
-//! Worker: the task that sends a producer's batches to one partition. It carries out the decisions of the partition's
-//! [`Window`], the state machine with the unacknowledged batches: finds the leader, sends, waits for answers, and times
-//! batches out.
+//! The task that sends a producer's batches to one partition. It carries out the decisions of the partition's
+//! [`Window`], the state machine with the unacknowledged batches: finds the leader, sends, waits for responses, and
+//! times batches out.
 
 use super::{
     Idempotence,
@@ -24,7 +24,7 @@ use futures_util::{
     future::{BoxFuture, FutureExt},
     stream::{FuturesUnordered, StreamExt},
 };
-use highwater_util::Bug;
+use highwater_util::{Backoff, Bug};
 use parking_lot::Mutex;
 use std::{
     sync::{
@@ -38,16 +38,17 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Time without an answer after which the client refreshes its metadata, in case the leader has changed.
+/// Time without a response after which the client refreshes its metadata, in case the leader has changed.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
-/// Shortest and longest pause before batches are sent again after a transient refusal.
+/// Shortest delay before another attempt to send.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Time that the answer to a produce request may take beyond the time-out that the request gives the broker.
+/// Backoff before batches are resent after a transient error.
+const RESEND_BACKOFF: Backoff = Backoff::new(PAUSE_MIN, Duration::from_millis(500));
+/// Time that the response to a produce request may take beyond the timeout that the request gives the broker.
 const ANSWER_SLACK: Duration = Duration::from_secs(1);
 
-/// State of one partition that the producer's handle and the worker share: the window, and signals to wake and end the
-/// worker.
+/// State of one partition that the producer's handle and the sender share: the window, and signals to wake and stop the
+/// sender.
 pub(super) struct Lot {
     pub(super) place: Arc<Place>,
     pub(super) window: Mutex<Window>,
@@ -56,13 +57,13 @@ pub(super) struct Lot {
 }
 
 impl Lot {
-    /// Tells the worker to end once all records in the window are acknowledged or have failed.
+    /// Signals the sender to stop once all records in the window are acknowledged or have failed.
     pub(super) fn end(&self) {
         self.closing.store(true, Relaxed);
         self.wake.notify_one();
     }
 
-    /// Fails each batch of the window when its delivery time-out ends. Never returns.
+    /// Fails each batch of the window when its delivery timeout ends. Never returns.
     async fn expire(&self) {
         loop {
             let at = lock(&self.window).looks_at(clock::now());
@@ -76,7 +77,7 @@ impl Lot {
 /// dropped.
 impl Drop for Worker {
     fn drop(&mut self) {
-        lock(&self.lot.window).end("the producer's task has ended");
+        lock(&self.lot.window).end("the producer's sender task stopped");
     }
 }
 
@@ -115,8 +116,10 @@ impl Worker {
     }
 
     pub(super) async fn run(mut self) {
-        let (lot, inner) = (self.lot.clone(), self.inner.clone());
+        let lot = self.lot.clone();
+        let inner = self.inner.clone();
         let mut changes = inner.cluster.changes();
+
         loop {
             changes.mark_unchanged();
             self.settle();
@@ -126,51 +129,54 @@ impl Worker {
                     return window.end("the client was closed");
                 }
             }
+
             tokio::select! {
                 biased;
                 () = self.ship(&mut changes) => self.wait(&mut changes).await,
-                // A dial or look-up may outlast the records' time-outs: they expire meanwhile, and the attempt goes on
-                // for later ones.
+                // A dial or lookup may outlast the records' timeouts: they expire meanwhile, and the attempt
+                // continues for later ones.
                 () = lot.expire() => {}
                 () = inner.cluster.pool.closed() => {}
             }
         }
     }
 
-    /// Updates the window before sending: fails expired batches, stops waiting for a replaced leader, and lifts the
-    /// stop on sending that follows a refusal once all answers are in.
+    /// Updates the window before sending: fails expired batches, stops waiting for a replaced leader, and releases the
+    /// hold that follows a rejection once all responses have arrived.
     fn settle(&mut self) {
         let now = clock::now();
-        // An expired pause is forgotten: as a timer it would wake the task without end.
+        // An expired backoff is cleared: as a timer it would wake the task in a busy loop.
         self.paused_until = self.paused_until.filter(|until| *until > now);
+
         let route = self.inner.cluster.route(self.partition);
         let mut window = lock(&self.lot.window);
         window.expire(now);
         if self.lot.closing.load(Relaxed) {
             window.flush();
         }
+
         if let Some(since) = window.waits_since() {
             let moved = self.sent_over.as_ref().and_then(|(sent, _)| route.filter(|route| route.epoch > sent.epoch));
-            // Right after a refusal the answers to the other batches are on their way: they tell which batches are in
-            // the log.
+            // Right after a rejection the responses to the other batches are on their way: they show which batches are
+            // in the log.
             let coming = window.is_held() && now < since + SUSPECT_AFTER;
             if let Some(route) = moved.filter(|_| !coming) {
-                window.give_up(&format!("node {} leads now", route.node));
+                window.give_up(&format!("leadership moved to node {}", route.node));
                 self.in_flight.clear();
             } else if now >= since + SUSPECT_AFTER && now >= self.asked_at + SUSPECT_AFTER {
                 self.asked_at = now;
                 self.inner.cluster.ask();
             }
         }
+
         if let Some((hold, setbacks)) = window.release() {
             match hold {
                 Hold::Pause => {
-                    let pause = PAUSE_MIN.saturating_mul(1 << setbacks.min(8)).min(PAUSE_MAX);
-                    self.paused_until = Some(now + pause);
+                    self.paused_until = Some(now + RESEND_BACKOFF.delay(setbacks));
                     self.inner.cluster.ask();
                 }
                 Hold::Reconnect => self.inner.cluster.ask(),
-                // The refusal has already triggered a metadata refresh, unless it named the leader.
+                // The rejection has already triggered a metadata refresh, unless it named the leader.
                 Hold::Split | Hold::Reroute | Hold::Renew => {}
             }
         }
@@ -182,6 +188,7 @@ impl Worker {
         if self.paused_until.is_some() || lock(&self.lot.window).due(now) != Due::Now {
             return;
         }
+
         let (needed, renewed) = {
             let window = lock(&self.lot.window);
             (window.needs_identity(), window.renewed())
@@ -192,6 +199,7 @@ impl Worker {
                 Err(error) => return self.pause(&error.to_string()),
             }
         }
+
         let Some(route) = self.inner.cluster.route(self.partition) else {
             match self.inner.cluster.offline(self.partition) {
                 Some(refused) => lock(&self.lot.window).unserved(&refused),
@@ -200,6 +208,7 @@ impl Worker {
             self.look_again_at = Some(now + PAUSE_MIN);
             return self.inner.cluster.ask();
         };
+
         let cluster = &self.inner.cluster;
         let live = {
             let mut dialled = std::pin::pin!(cluster.connection(route.node));
@@ -215,6 +224,7 @@ impl Worker {
                 }
             }
         };
+
         match live {
             Err(error) => {
                 self.inner.cluster.ask();
@@ -229,27 +239,31 @@ impl Worker {
         // Batches never use two connections at a time: one that overtook another would be out of order.
         let same = self.sent_over.as_ref().is_some_and(|(_, sent)| Arc::ptr_eq(sent, &live));
         if !same && window.in_flight() > 0 {
-            window.give_up("the connection was made anew");
+            window.give_up("the connection was replaced");
             self.in_flight.clear();
         }
+
         let counters = &self.inner.counters;
         if self.refused_by == Some(route) && !self.inner.cluster.is_retried(self.partition, route) {
             Counters::one(&counters.sent_after_refusal);
         }
+
         let key = usize::try_from(self.partition.partition).unwrap_or(0) + usize::from(self.partition.topic.0[0]);
         let pipeline = live.pipeline(key, self.inner.request_timeout + ANSWER_SLACK);
         let timeout_ms = u32::try_from(self.inner.request_timeout.as_millis()).unwrap_or(u32::MAX);
         let now = clock::now();
+
         while let Some(shipment) = window.take(now) {
             Counters::one(&counters.produce_requests);
             Counters::add(&counters.produce_repeats, u64::from(shipment.repeated));
             let TopicPartition { topic, partition } = self.partition;
             let produce = Produce { topic, partition, ack: self.ack, timeout_ms };
             let answer = pipeline.send(produce.into(), vec![shipment.batch]);
-            let lost = |_: oneshot::error::RecvError| Err(Lost("the connection broke".into()));
+            let lost = |_: oneshot::error::RecvError| Err(Lost("connection lost".into()));
             let answer = answer.map(move |answer| (shipment.id, route, answer.unwrap_or_else(lost)));
             self.in_flight.push(answer.boxed());
         }
+
         self.sent_over = Some((route, live.clone()));
     }
 
@@ -258,7 +272,7 @@ impl Worker {
         self.paused_until = Some(clock::now() + PAUSE_MIN * 5);
     }
 
-    /// Waits for the next event: an answer (which it applies), a wake-up by the producer, a metadata change, or a
+    /// Waits for the next event: a response (which it applies), a wake-up by the producer, a metadata change, or a
     /// timer.
     async fn wait(&mut self, changes: &mut watch::Receiver<u64>) {
         let now = clock::now();
@@ -266,8 +280,8 @@ impl Worker {
             let window = lock(&self.lot.window);
             let due = match window.due(now) {
                 Due::At(at) => Some(at),
-                // The batch came due after the last attempt to send. A timer is set only when no pause holds it up.
                 Due::Now if Bug::LingerForgotten.is_injected() => None,
+                // The batch became due after the last attempt to send. A timer is set only if no backoff delays it.
                 Due::Now if self.paused_until.is_none() && self.look_again_at.is_none() => Some(now),
                 Due::Now | Due::Never => None,
             };
@@ -278,6 +292,7 @@ impl Worker {
                 .min();
             (at, !window.is_empty())
         };
+
         tokio::select! {
             biased;
             Some((id, from, answer)) = self.in_flight.next() => self.take_answer(id, from, answer),
@@ -291,17 +306,22 @@ impl Worker {
         let answer = match answer {
             Ok(Frame { message: Message::Produced(produced), .. }) => BatchOutcome::Acked(Produced { ..produced }),
             Ok(Frame { message: Message::Refused(refused), .. }) => BatchOutcome::Refused(refused),
-            Ok(frame) => BatchOutcome::Lost(format!("a {:?} came as an answer to Produce", frame.message.kind())),
+            Ok(frame) => BatchOutcome::Lost(format!(
+                "unexpected response: received {:?} for a Produce request",
+                frame.message.kind()
+            )),
             Err(Lost(why)) => BatchOutcome::Lost(why),
         };
+
         let refused = match &answer {
             BatchOutcome::Refused(refused) => Some(refused.clone()),
             _ => None,
         };
         if refused.as_ref().is_some_and(|refused| refused.code == Code::BatchTooLarge) {
-            // The topic has another limit than this client knows.
+            // The client's cached batch size limit for the topic is stale.
             self.inner.cluster.ask();
         }
+
         let counters = &self.inner.counters;
         match lock(&self.lot.window).answered(id, from, answer) {
             Some(Noted::Acked { duplicate }) => {

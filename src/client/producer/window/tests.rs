@@ -1,5 +1,5 @@
-//! Tests of how a producer's window (its unacknowledged batches for one partition) handles refusals, time-outs and late
-//! answers.
+//! Tests of how a producer's window (its unacknowledged batches for one partition) handles rejections, timeouts and
+//! late responses.
 
 use super::*;
 use crate::{
@@ -33,10 +33,11 @@ fn window(idempotent: bool) -> Window {
     window
 }
 
-/// Sends one record, refuses each attempt with the next of these codes, and returns the error that the program gets.
+/// Sends one record, rejects each attempt with the next of these codes, and returns the error that the application
+/// gets.
 fn refused_by(codes: &[Code]) -> ProduceError {
     let (_, receipt) = refused(window(true), codes);
-    receipt.now_or_never().expect("it is told").unwrap_err()
+    receipt.now_or_never().expect("the receipt should be resolved").unwrap_err()
 }
 
 fn refused(mut window: Window, codes: &[Code]) -> (Window, Receipt) {
@@ -44,9 +45,10 @@ fn refused(mut window: Window, codes: &[Code]) -> (Window, Receipt) {
     let record = Timed { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
     let now = Instant::now();
     let (receipt, _) = window.push(&record, permit, now).unwrap();
+
     for code in codes {
-        let shipment = window.take(now).expect("it is due");
-        window.answered(shipment.id, NODE, BatchOutcome::Refused(Refused::new(*code, "no")));
+        let shipment = window.take(now).expect("the batch should be ready to send");
+        window.answered(shipment.id, NODE, BatchOutcome::Refused(Refused::new(*code, "test error")));
         window.release();
     }
     (window, receipt)
@@ -57,21 +59,26 @@ fn without_numbers_nothing_is_sent_again_that_may_be_in_the_log() {
     for code in [Code::NoQuorum, Code::TimedOut, Code::Internal, Code::ShuttingDown, Code::OutcomeUnknown] {
         let (mut window, receipt) = refused(window(false), &[code]);
         assert!(window.take(Instant::now()).is_none(), "{code:?}");
-        let error = receipt.now_or_never().expect("it is told").unwrap_err();
+        let error = receipt.now_or_never().expect("the receipt should be resolved").unwrap_err();
         assert!(matches!(error, ProduceError::OutcomeUnknown { .. }), "{code:?}: {error:?}");
     }
+
     for code in [Code::NotLeader, Code::NotReady, Code::Overloaded, Code::DiskFull] {
         let (mut window, _receipt) = refused(window(false), &[code]);
-        assert!(window.take(Instant::now()).is_some(), "{code:?} is a sure refusal");
+        assert!(
+            window.take(Instant::now()).is_some(),
+            "{code:?} means the batch was not appended, so it should be resent"
+        );
     }
 }
 
 #[test]
 fn a_topic_that_a_node_does_not_know_yet_is_waited_for_until_it_is_gone() {
     let (mut window, receipt) = refused(window(true), &[Code::TimedOut, Code::UnknownTopic]);
-    assert!(receipt.clone().now_or_never().is_none(), "a node that lags behind decides nothing");
-    window.unserved(&Refused::new(Code::UnknownTopic, "it is gone"));
-    let error = receipt.now_or_never().expect("it is told").unwrap_err();
+    assert!(receipt.clone().now_or_never().is_none(), "UnknownTopic from a lagging node should not fail the batch");
+
+    window.unserved(&Refused::new(Code::UnknownTopic, "topic deleted"));
+    let error = receipt.now_or_never().expect("the receipt should be resolved").unwrap_err();
     assert!(matches!(error, ProduceError::Refused { maybe_appended: true, .. }), "{error:?}");
 }
 
@@ -89,8 +96,8 @@ fn a_refusal_says_whether_an_earlier_attempt_may_be_in_the_log() {
     }
 }
 
-/// A late answer to a batch that has timed out must not be taken as the answer to one half of a batch that was split
-/// afterwards.
+/// A late response to a batch that has timed out must not be taken as the response to one half of a batch that was
+/// split afterwards.
 #[test]
 fn a_late_answer_is_of_no_batch_that_was_split_off() {
     let mut window = window(true);
@@ -101,19 +108,23 @@ fn a_late_answer_is_of_no_batch_that_was_split_off() {
         let record = Timed { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
         window.push(&record, room.clone().try_acquire_owned().unwrap(), now).unwrap().0
     };
+
     let mut receipts = vec![push(&mut window, begun)];
     window.settings.batch_bytes = 1_000;
     receipts.extend([push(&mut window, later), push(&mut window, later)]);
     window.flush();
     receipts.push(push(&mut window, later));
+
     let sent: Vec<_> = std::iter::from_fn(|| window.take(later)).map(|shipment| shipment.id).collect();
     assert_eq!(sent.len(), 3);
-    window.answered(sent[1], NODE, BatchOutcome::Refused(Refused::new(Code::BatchTooLarge, "no")));
-    // The first batch's time is up, and the last one fails with it.
+    window.answered(sent[1], NODE, BatchOutcome::Refused(Refused::new(Code::BatchTooLarge, "test error")));
+
+    // The first batch times out, and the last one fails with it.
     window.expire(begun + window.settings.delivery_timeout);
     window.release();
     let again: Vec<_> = std::iter::from_fn(|| window.take(later)).map(|shipment| shipment.id).collect();
     assert_eq!(again.len(), 2);
+
     for late in sent {
         assert_eq!(window.answered(late, NODE, BatchOutcome::Acked(Produced::default())), None);
     }
@@ -124,7 +135,9 @@ fn a_late_answer_is_of_no_batch_that_was_split_off() {
 /// producer id, which fences the old batch; a new id would not.
 #[test]
 fn records_behind_one_that_was_given_up_fence_it() {
-    let (mut window, room, mut now) = (window(true), Arc::new(Semaphore::new(1)), Instant::now());
+    let mut window = window(true);
+    let room = Arc::new(Semaphore::new(1));
+    let mut now = Instant::now();
     let mut give_up_one = |window: &mut Window| {
         let record = Timed { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
         drop(window.push(&record, room.clone().try_acquire_owned().unwrap(), now).unwrap());
@@ -133,9 +146,11 @@ fn records_behind_one_that_was_given_up_fence_it() {
         window.expire(now);
         sent
     };
+
     for epoch in 0..3 {
         assert_eq!(give_up_one(&mut window), Some(Producer { id: ProducerId(9), epoch, sequence: 0 }));
     }
+
     window.identify(ProducerIdentity { id: ProducerId(9), epoch: EPOCH_MAX });
     assert_eq!(give_up_one(&mut window).map(|producer| producer.epoch), Some(EPOCH_MAX));
     assert!(window.needs_identity() && window.renewed());

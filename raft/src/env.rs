@@ -13,16 +13,6 @@ mod udp;
 pub use quic::{AnyId, Datagrams, Socket};
 pub(crate) use seldom::Seldom;
 
-/// Old paths of the supervisor's items, for callers that have not moved to [`supervisor`] yet.
-pub(crate) mod vital {
-    pub(crate) use super::supervisor::{catch_panic as caught, report_panic as told};
-
-    #[cfg(test)]
-    pub(crate) mod tests {
-        pub(crate) use crate::env::supervisor::testing::{kill_oldest as kill, killed_tasks_exited as is_dead};
-    }
-}
-
 use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use std::{

@@ -14,7 +14,7 @@ use crate::{
     auth::{Admission, admission},
     config::Listener,
     metrics,
-    runtime::{Env, vital},
+    runtime::{Env, run_critical},
 };
 use axum::{
     Router,
@@ -58,7 +58,7 @@ impl Admin {
         let address = socket.local_addr().map_err(refused)?;
 
         let serving = axum::serve(Incoming::new(socket), routes(node)).with_graceful_shutdown(until);
-        env.spawn(vital(env.clone(), "the HTTP listener", async move {
+        env.spawn(run_critical(env.clone(), "the HTTP listener", async move {
             if let Err(error) = serving.await {
                 tracing::warn!(%error, "HTTP listener failed");
             }

@@ -16,7 +16,7 @@ use crate::{
     },
     partition::Partitions,
     peer::gossip,
-    runtime::{Env, PeerClient, Phase, Phases, guard, keep},
+    runtime::{Env, PeerClient, Phase, Phases, catch_panic, restart_on_panic},
 };
 use highwater_raft::{
     ReplicaId,
@@ -117,7 +117,7 @@ impl Startup {
             tokio::select! {
                 biased;
                 () = phases.reached(Phase::Closing) => {}
-                ended = guard(what, task) => if let Err(why) = ended {
+                ended = catch_panic(what, task) => if let Err(why) = ended {
                     failure.set(NodeError::Threads(why));
                 }
             }
@@ -135,7 +135,7 @@ impl Startup {
             tokio::select! {
                 biased;
                 () = phases.reached(Phase::Closing) => {}
-                () = keep(what, begin) => {}
+                () = restart_on_panic(what, begin) => {}
             }
         });
     }
@@ -171,7 +171,7 @@ impl Startup {
         // From here on the reconciler runs, and reopens the controller's replica if it fails.
         tokio::select! {
             biased;
-            followed = keep("replica reconciler", || self.manager.clone().follow()) => followed,
+            followed = restart_on_panic("replica reconciler", || self.manager.clone().follow()) => followed,
             failed = self.serve(&raft, register) => failed,
         }
     }

@@ -104,5 +104,5 @@ where
 
 /// Formats the payload of a panic in a turn as the reason for the replica's failure.
 pub(super) fn panicked(panic: &(dyn Any + Send)) -> String {
-    format!("replica actor panicked: {}", runtime::words(panic))
+    format!("replica actor panicked: {}", runtime::panic_message(panic))
 }

@@ -1,7 +1,7 @@
 //! Arbiters: the threads that run actors. A real node has threads of its own; in simulation everything runs on the
 //! current thread. Work is placed on them through [`Arbiters::run`] only.
 
-use super::guard;
+use super::catch_panic;
 use crate::{
     advice::{Advice, Reaction},
     clock,
@@ -238,7 +238,7 @@ pub fn start<A: Actor<Context = Context<A>>>(env: &Env, create: impl FnOnce(&mut
     let actor = create(&mut context);
     let address = context.address();
     env.spawn_local(async move {
-        if let Err(why) = guard(std::any::type_name::<A>(), context.into_future(actor)).await {
+        if let Err(why) = catch_panic(std::any::type_name::<A>(), context.into_future(actor)).await {
             tracing::error!(error = why, "actor panicked; please report this bug");
         }
     });

@@ -11,7 +11,6 @@
 //! Out of scope: the work done in a turn (`replica/`), and the listeners (`gateway/`).
 
 mod arbiters;
-mod guard;
 mod peer_client;
 mod permit;
 mod phase;
@@ -20,9 +19,11 @@ mod wake;
 
 pub use arbiters::{Arbiters, ArbitersError, start};
 #[cfg(test)]
-pub use guard::testing;
-pub use guard::{guard, keep, vital, words};
-pub use highwater_raft::env::{Env, TaskSet};
+pub use highwater_raft::env::supervisor::testing;
+pub use highwater_raft::env::{
+    Env, TaskSet,
+    supervisor::{catch_panic, panic_message, restart_on_panic, run_critical},
+};
 pub use peer_client::{PeerClient, PeerClientError, Service};
 pub use permit::{BytePermit, BytePool, PoolFull};
 pub use phase::{Phase, Phases};

@@ -473,7 +473,7 @@ impl ConsumerSession {
             None => {
                 let to = me.came.clone();
                 self.broker.env.spawn_local(async move {
-                    let came = runtime::guard("consumer session read", reading).await;
+                    let came = runtime::catch_panic("consumer session read", reading).await;
                     to.do_send(came.unwrap_or_else(|why| Came::Panicked { why }));
                 });
             }

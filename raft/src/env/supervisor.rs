@@ -97,7 +97,7 @@ fn describe_panic(name: &str, panic: &(dyn Any + Send)) -> String {
 
 impl Env {
     /// Spawns a critical task: its error or panic fails the node.
-    pub(crate) fn spawn_vital(&self, name: &'static str, task: impl Future<Output = TaskResult> + Send + 'static) {
+    pub(crate) fn spawn_critical(&self, name: &'static str, task: impl Future<Output = TaskResult> + Send + 'static) {
         self.spawn(self.supervise(name, task));
     }
 
@@ -120,7 +120,7 @@ impl Env {
 
     /// Runs `step`, one of several independent steps. A panic in it fails the node but is caught, so that the other
     /// steps still run and the node can stop cleanly.
-    pub(crate) fn attempt(&self, name: &'static str, step: impl FnOnce()) {
+    pub(crate) fn run_critical_step(&self, name: &'static str, step: impl FnOnce()) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(step)) {
             self.fail(describe_panic(name, &*panic));
         }
@@ -161,14 +161,14 @@ mod tests {
     #[tokio::test]
     async fn node_fails_with_first_error_of_a_critical_task() {
         let env = Env::real();
-        env.spawn_vital("cleaner", async { Ok(()) });
+        env.spawn_critical("cleaner", async { Ok(()) });
         yield_now().await;
         assert!(env.failed().now_or_never().is_none());
 
-        env.spawn_vital("writer", async { Err("disk full".into()) });
+        env.spawn_critical("writer", async { Err("disk full".into()) });
         assert_eq!(env.failed().await, "writer failed: disk full");
 
-        env.spawn_vital("reader", async { panic!("bad frame") });
+        env.spawn_critical("reader", async { panic!("bad frame") });
         yield_now().await;
         assert_eq!(env.failed().await, "writer failed: disk full", "the first reason must be kept");
     }
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(env.failed().await, "reader panicked: bad frame at 7");
 
         let env = Env::real();
-        env.attempt("callback", || panic!("bad state"));
+        env.run_critical_step("callback", || panic!("bad state"));
         assert_eq!(env.failed().await, "callback panicked: bad state");
     }
 

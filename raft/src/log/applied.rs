@@ -132,7 +132,7 @@ impl Group {
             if state.segments.last().is_some_and(|open| open.first == first) {
                 drop(state);
                 // The open segment has no end yet, so a peer cannot replace it as a whole.
-                self.mark_faulty(format!("the open segment from entry {first}: {error}"));
+                self.mark_faulty(format!("open segment starting at entry {first}: {error}"));
                 return Err(ReadError::Damaged { first, end });
             }
             (self.id(), path)
@@ -435,7 +435,7 @@ async fn collect(
     while let Some((applied, _)) = cursor.next().await? {
         let index = applied.entry.index;
         if next.is_some_and(|next| next != index) || index >= found.end {
-            return Err(super::io::damaged(format!("entry {index} stands where {next:?} should")));
+            return Err(super::io::damaged(format!("unexpected entry {index} in segment, expected {next:?}")));
         }
         next = Some(index + 1);
 

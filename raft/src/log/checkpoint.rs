@@ -67,5 +67,5 @@ pub(super) async fn read(disk: &dyn Disk, owner: Owner, path: &str) -> io::Resul
     // The page cache may hold wrong bytes: read again from the disk itself.
     file.forget().await?;
     let again = decode(owner, &file.read_at(0, len).await?);
-    again.map(Some).ok_or_else(|| damaged(format!("{path} does not verify")))
+    again.map(Some).ok_or_else(|| damaged(format!("checkpoint file {path} is corrupt")))
 }

@@ -80,17 +80,17 @@ async fn segments(
     let open = match open {
         // A reader renamed it as a damaged sealed segment, but the process exited before the WAL recorded the seal.
         Some(open) if open.damaged => {
-            return Ok(Err(format!("the open segment from entry {} is damaged", open.first)));
+            return Ok(Err(format!("open segment starting at entry {} is damaged", open.first)));
         }
         Some(open) => {
             let len = common.disk.open(&open.path(owner), false).await?.len().await?;
             if len < open.len {
-                return Ok(Err(format!("{} has {len} bytes, {} were synced", open.path(owner), open.len)));
+                return Ok(Err(format!("{} is truncated: {len} bytes, expected {}", open.path(owner), open.len)));
             }
             open
         }
         None if moved.segment_len > 0 => {
-            return Ok(Err(format!("the open segment from entry {} is missing", moved.segment)));
+            return Ok(Err(format!("open segment starting at entry {} is missing", moved.segment)));
         }
         None => Segment::behind(moved_some.then_some(moved.upto).filter(|_| moved.segment > 0), moved.segment_offset),
     };
@@ -163,10 +163,10 @@ async fn restart(common: &Common, owner: Owner, state: &mut State) -> io::Result
 
     let restart = state.restart.as_ref().map(|c| c.last);
     if restart < state.purged {
-        return Ok(Err(format!("no checkpoint reaches the purge point {:?}", state.purged)));
+        return Ok(Err(format!("no checkpoint at or after the purge point {:?}", state.purged)));
     }
     if restart > state.last && !Bug::CheckpointAhead.is_injected() {
-        return Ok(Err(format!("the checkpoint {restart:?} runs ahead of the log, which ends at {:?}", state.last)));
+        return Ok(Err(format!("checkpoint {restart:?} is past the end of the log at {:?}", state.last)));
     }
     Ok(Ok(()))
 }

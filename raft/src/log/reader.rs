@@ -111,7 +111,10 @@ pub(super) async fn read_wal(common: &Common, shared: &Shared, colds: &[Cold]) -
     let mut rest = colds;
     while let Some(first) = rest.first().copied() {
         let (count, len) = run(rest);
-        let file = common.files.file(first.file).ok_or_else(|| moved_or_damaged(shared, &first, "is gone with it"))?;
+        let file = common
+            .files
+            .file(first.file)
+            .ok_or_else(|| moved_or_damaged(shared, &first, "was not found: the file is gone"))?;
         let len = usize::try_from(len).map_err(io::Error::other)?;
 
         let mut found = take_apart(&file.read_at(first.position, len).await?, shared.owner, &rest[..count]);
@@ -122,7 +125,7 @@ pub(super) async fn read_wal(common: &Common, shared: &Shared, colds: &[Cold]) -
         }
 
         for (entry, cold) in found.into_iter().zip(rest) {
-            entries.push(entry.ok_or_else(|| moved_or_damaged(shared, cold, "does not verify"))?);
+            entries.push(entry.ok_or_else(|| moved_or_damaged(shared, cold, "is corrupt"))?);
         }
         rest = &rest[count..];
     }
@@ -150,7 +153,10 @@ fn moved_or_damaged(shared: &Shared, cold: &Cold, what: &str) -> io::Error {
     let still = state.slot(index).is_some_and(|slot| slot.head == cold.head && slot.place == place);
     // No file is kept for a replica that was removed.
     if still && !state.gone {
-        damaged(format!("entry {term}.{index} of group {} in WAL file {:016x} {what}", shared.owner.group, cold.file))
+        damaged(format!(
+            "entry {term}.{index} of Raft group {} in WAL file {:016x} {what}",
+            shared.owner.group, cold.file
+        ))
     } else {
         io::ErrorKind::NotFound.into()
     }

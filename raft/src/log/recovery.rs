@@ -154,7 +154,7 @@ async fn newest(
                     return Ok(Some((scan, file, table)));
                 }
             }
-            _ if scan.elements.len() > 1 => replay.damaged_directory(*sequence, 0, "its first frame does not verify"),
+            _ if scan.elements.len() > 1 => replay.damaged_directory(*sequence, 0, "first frame is corrupt"),
             _ => {}
         }
     }

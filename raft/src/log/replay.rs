@@ -69,7 +69,7 @@ impl Replay {
                     end = frame.end;
                 }
                 Element::Gap { at } => {
-                    self.damaged_directory(scan.sequence, *at, "a frame does not verify, and later ones do")
+                    self.damaged_directory(scan.sequence, *at, "corrupt frame followed by valid frames")
                 }
             }
         }
@@ -111,13 +111,13 @@ impl Replay {
             // The group was removed since, so a later table does not have it.
             (Some(_), None) if replica.is_none() && item.kind != kind::CREATE => {}
             (Some(_), None) if item.kind == kind::CREATE => {
-                self.damaged_directory(file, at, "it is not known which replica was made");
+                self.damaged_directory(file, at, "corrupt create record: replica id unknown");
             }
             (Some(group), None) => {
-                let why = format!("{} in WAL file {file:016x} at {at} do not verify", describe(item));
+                let why = format!("corrupt record ({}) in WAL file {file:016x} at {at}", describe(item));
                 self.damaged_group(group, (file, at), why);
             }
-            (None, _) => self.damaged_directory(file, at, "a record of the directory does not verify"),
+            (None, _) => self.damaged_directory(file, at, "corrupt record that belongs to the whole data directory"),
         }
     }
 

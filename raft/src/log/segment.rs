@@ -148,9 +148,7 @@ fn check_header(bytes: &[u8], owner: Owner, segment: &Segment, path: &str) -> io
         return Ok(());
     }
     let version = bytes.get(4..6).map_or(0, |mut b| b.get_u16_le());
-    Err(damaged(format!(
-        "{path}: the header (version {version}, this release writes {VERSION}) is not the one that belongs here"
-    )))
+    Err(damaged(format!("{path}: segment header mismatch (version {version}, this release writes {VERSION})")))
 }
 
 /// Appends an encoded applied entry to `parts`: its header with the note, then the payload's parts. Returns the encoded
@@ -217,7 +215,7 @@ impl Cursor {
 
         let len = file.len().await?;
         if open && len < segment.len {
-            return Err(damaged(format!("{path} has {len} bytes, {} were synced", segment.len)));
+            return Err(damaged(format!("{path} is truncated: {len} bytes, expected {}", segment.len)));
         }
         let end = if open { segment.len } else { len };
 
@@ -229,16 +227,16 @@ impl Cursor {
     async fn fill(&mut self, need: usize) -> io::Result<()> {
         let left = usize::try_from(self.end - self.position).unwrap_or(usize::MAX);
         if need > left {
-            return Err(self.bad("is cut off"));
+            return Err(self.bad("is truncated"));
         }
         if self.buffer.len() < need {
             self.buffer = self.file.read_at(self.position, need.max(CHUNK).min(left)).await?;
         }
-        if self.buffer.len() < need { Err(self.bad("is cut off")) } else { Ok(()) }
+        if self.buffer.len() < need { Err(self.bad("is truncated")) } else { Ok(()) }
     }
 
     fn bad(&self, what: &str) -> io::Error {
-        damaged(format!("{}: the entry at {} {what}", self.path, self.position))
+        damaged(format!("{}: entry at byte {} {what}", self.path, self.position))
     }
 
     /// Returns the unverified payload length of the next entry, without reading the payload; 0 at the end.
@@ -307,7 +305,7 @@ impl Cursor {
         let crc = crc32c::crc32c_append(self.owner.seed(), &self.buffer[..ENTRY - 4]);
         let crc = crc32c::crc32c_append(crc, &self.buffer[ENTRY..ENTRY + note]);
         if (&self.buffer[ENTRY - 4..ENTRY]).get_u32_le() != crc {
-            return Err(self.bad("does not verify"));
+            return Err(self.bad("has a header checksum mismatch"));
         }
 
         self.fill((ENTRY + note).saturating_add(len)).await?;
@@ -319,12 +317,12 @@ impl Cursor {
         let offset_end = head.get_u64_le();
         let max_timestamp = head.get_i64_le();
         if index >= INDEX_END {
-            return Err(self.bad("has an index that no log has"));
+            return Err(self.bad("has an out-of-range index"));
         }
 
         let payload = self.buffer.slice(ENTRY + note..ENTRY + note + len).into();
         if !same_crc(head.get_u32_le(), payload_crc(&payload)) {
-            return Err(self.bad("has a payload that does not verify"));
+            return Err(self.bad("has a payload checksum mismatch"));
         }
 
         let note_bytes = self.buffer.slice(ENTRY..ENTRY + note);

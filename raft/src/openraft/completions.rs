@@ -38,12 +38,12 @@ impl Completions {
 
         let (sender, mut completed) = mpsc::unbounded_channel::<Completed>();
         let vital = env.clone();
-        env.spawn_vital("log completion dispatcher", async move {
+        env.spawn_critical("log completion dispatcher", async move {
             let mut taken = Vec::new();
             while completed.recv_many(&mut taken, AT_ONCE).await > 0 {
                 for (done, result) in taken.drain(..) {
                     // A panicking callback fails the node, but the remaining callbacks still run.
-                    vital.attempt("log completion callback", || done(result));
+                    vital.run_critical_step("log completion callback", || done(result));
                 }
             }
             Ok(())

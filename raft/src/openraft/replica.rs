@@ -173,17 +173,17 @@ impl Replica {
         });
 
         this.publish();
-        this.spawn_vital("Raft monitor", watch_raft(this.clone(), panic_report.subscribe()));
-        this.spawn_vital("checkpoint task", checkpoints(this.clone()));
-        this.spawn_vital("proposer", proposer::propose(this.clone(), proposed));
-        this.spawn_vital("Raft request server", serve::serve(this.clone(), messages));
-        this.spawn_vital("election driver", driver::drive(this.clone(), orders));
+        this.spawn_critical("Raft monitor", watch_raft(this.clone(), panic_report.subscribe()));
+        this.spawn_critical("checkpoint task", checkpoints(this.clone()));
+        this.spawn_critical("proposer", proposer::propose(this.clone(), proposed));
+        this.spawn_critical("Raft request server", serve::serve(this.clone(), messages));
+        this.spawn_critical("election driver", driver::drive(this.clone(), orders));
         Ok(this)
     }
 
     /// Spawns a task that is critical to this replica: a panic in the task fails the replica, which the owner may then
     /// open again.
-    fn spawn_vital(self: &Arc<Self>, what: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_critical(self: &Arc<Self>, what: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let this = self.clone();
         self.spawn(async move {
             if let Err(why) = supervisor::catch_panic(what, task).await {

@@ -5,7 +5,7 @@ use crate::{
     auth::{Admission, Caller, admission},
     config::Listener,
     gateway::{Certificates, Gateway, ListenError, clients::Seat},
-    runtime::{Phase, vital},
+    runtime::{Phase, run_critical},
     tls,
 };
 use arc_swap::ArcSwapOption;
@@ -59,7 +59,7 @@ impl Gateway {
                 let renewed = tls.clone();
                 let take = move |config| renewed.store(answer(config));
                 let renewal = self.clone().renew(certificates.clone(), listener.clone(), take);
-                self.0.env.spawn(vital(self.0.env.clone(), "the certificate reload task", renewal));
+                self.0.env.spawn(run_critical(self.0.env.clone(), "the certificate reload task", renewal));
             }
             Err(error) if needs_tls => return Err(error.into()),
             Err(error) => tracing::debug!(%error, "no usable certificate: Kafka listener accepts plaintext only"),
@@ -74,7 +74,11 @@ impl Gateway {
         self.0.broker.announce_rack();
 
         let shared = Shared { tls, needs_tls, caller: Caller::at(address, listener.manage), listener: place };
-        self.0.env.spawn(vital(self.0.env.clone(), "the Kafka listener", self.clone().accept_kafka(socket, shared)));
+        self.0.env.spawn(run_critical(
+            self.0.env.clone(),
+            "the Kafka listener",
+            self.clone().accept_kafka(socket, shared),
+        ));
         Ok(address)
     }
 

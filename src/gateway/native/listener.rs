@@ -5,7 +5,7 @@ use crate::{
     config::Listener,
     gateway::{Certificates, Gateway, ListenError, clients::Seat},
     limits,
-    runtime::{Env, Phase, vital},
+    runtime::{Env, Phase, run_critical},
     tls::{self, Identity},
     wire::quic::{self, QuicConnection, Way, server_config},
 };
@@ -67,14 +67,14 @@ impl Gateway {
             }
         };
         let renewal = self.clone().renew(certificates.clone(), listener.clone(), take);
-        env.spawn(vital(env.clone(), "the certificate reload task", renewal));
+        env.spawn(run_critical(env.clone(), "the certificate reload task", renewal));
 
         tracing::info!(listener = %listener.bind, auth, manage = listener.manage, "listening for clients");
         let gateway = self.clone();
         let listening = endpoint.clone();
         let caller = Caller::at(listener.bind, listener.manage);
         let env = env.clone();
-        self.start(move || vital(env, "the native listener", gateway.accept(listening, loopback, caller)));
+        self.start(move || run_critical(env, "the native listener", gateway.accept(listening, loopback, caller)));
         Ok(Native { endpoint })
     }
 

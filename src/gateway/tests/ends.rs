@@ -1,7 +1,7 @@
 //! Tests that the failure of a gateway task stops the node or closes the connection, so that clients fail over.
 
 use super::*;
-use crate::runtime::testing::{guarded, kill};
+use crate::runtime::testing::{kill, task_counts};
 
 #[tokio::test]
 async fn a_listener_that_ends_by_itself_is_its_nodes_end() {
@@ -42,7 +42,7 @@ async fn a_session_that_fails_or_loses_a_read_ends_its_connection() {
             client.send(world.poll(30_000, 0), None).await;
             settle().await;
 
-            kill(guarded().into_keys().find(|name| name.contains(part)).unwrap());
+            kill(task_counts().into_keys().find(|name| name.contains(part)).unwrap());
             let ended = async { while client.link.receiver.receive().await.is_ok() {} };
             timeout(Duration::from_secs(1), ended).await.expect(part);
         }

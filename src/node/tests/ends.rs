@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     api,
-    runtime::testing::{guarded, kill},
+    runtime::testing::{kill, task_counts},
 };
 
 /// Checks that the node works: a new topic gets a leader that stores and serves a record, and consumer groups and
@@ -37,7 +37,7 @@ async fn whatever_part_of_a_node_fails_it_goes_on_or_ends_with_the_reason() {
             send(&mut reader, fetch, None).await;
             tokio::time::sleep(secs(1)).await;
 
-            let begun = guarded();
+            let begun = task_counts();
             if parts.is_empty() {
                 parts = begun.iter().filter(|(_, (_, living))| *living > 0).map(|(part, _)| *part).collect();
                 assert!(parts.len() > 10, "{parts:?}");
@@ -55,7 +55,7 @@ async fn whatever_part_of_a_node_fails_it_goes_on_or_ends_with_the_reason() {
 
             match &ended {
                 Some(why) => assert!(why.contains(part), "{part}: {why}"),
-                None => assert!(guarded()[part].0 > begun[part].0, "{part} must be restarted"),
+                None => assert!(task_counts()[part].0 > begun[part].0, "{part} must be restarted"),
             }
             if part.contains("Session") || part.contains("LeaderActor<highwater::partition") || ended.is_some() {
                 // The waiting fetch gets a response, or its connection closes.

@@ -269,7 +269,7 @@ impl QuicNetwork {
 
         let quic = endpoint(false).listen(data_socket)?;
         let data = endpoint(false);
-        env.spawn_vital(data.what(), data.run(quic, data_links));
+        env.spawn_critical(data.what(), data.run(quic, data_links));
 
         let control = endpoint(true);
         let supervisor = env.clone();
@@ -576,7 +576,7 @@ impl Running {
             for lane in lanes {
                 let (shared, profile) = (self.shared.clone(), self.profile.clone());
                 let dialler = dialler::run(shared, quic.clone(), profile, link.clone(), *lane);
-                env.spawn_vital("peer dialler", dialler.map(Ok));
+                env.spawn_critical("peer dialler", dialler.map(Ok));
             }
         };
 

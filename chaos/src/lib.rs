@@ -4,7 +4,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by panicking"))]
 #![forbid(unsafe_code)]
 
-// The tests of `controls` inject no bug, so they also run without the feature.
+// The tests of `injected_bugs` inject no bug, so they also run without the feature.
 #[cfg(any(test, feature = "injected-bugs"))]
 pub mod controls;
 pub mod observe;

@@ -1,6 +1,6 @@
 //! The `highwater-chaos` command.
 
-#![allow(clippy::print_stdout, reason = "a command speaks on stdout")]
+#![allow(clippy::print_stdout, reason = "a CLI prints its results to stdout")]
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
@@ -42,7 +42,7 @@ enum Command {
     Soak(soak::Args),
     /// Rerun saved simulations: scripts of a seed and its faults
     Replay {
-        /// Script files, as `sim --keep` writes them
+        /// Script files, as `sim --save-script` writes them
         #[arg(required = true)]
         scripts: Vec<PathBuf>,
     },
@@ -51,12 +51,13 @@ enum Command {
         /// History file: one JSON event per line, as `sim --history` writes it
         history: PathBuf,
     },
-    /// Switch on each deliberate bug in turn, and verify that the checker finds it
+    /// Inject each known bug in turn, and verify that the checker detects it
     #[cfg(feature = "injected-bugs")]
+    #[command(name = "injected-bugs", alias = "controls")]
     Controls(controls::Args),
-    /// Test one deliberate bug, in this process
+    /// Test one injected bug, in this process
     #[cfg(feature = "injected-bugs")]
-    #[command(hide = true)]
+    #[command(name = "injected-bug", alias = "control", hide = true)]
     Control(controls::One),
 }
 
@@ -92,24 +93,24 @@ struct Sim {
     /// Add a work queue of this mode: any, keyed, exclusive or failover
     #[arg(long, value_name = "MODE")]
     queue: Option<highwater::types::QueueMode>,
-    /// Switch on a deliberate bug, by its name in `controls`
+    /// Inject a bug, by the name that `injected-bugs` prints
     #[cfg(feature = "injected-bugs")]
-    #[arg(long, value_name = "BUG")]
+    #[arg(long = "inject", alias = "plant", value_name = "BUG")]
     plant: Option<String>,
     /// Stop at the first seed whose history shows an anomaly, and fail if none does
-    #[arg(long)]
+    #[arg(long = "until-anomaly", alias = "until-caught")]
     until_caught: bool,
     /// Fail unless the seeds together reach every coverage point and kind of fault
-    #[arg(long)]
+    #[arg(long = "require-coverage", alias = "require-sometimes")]
     require_sometimes: bool,
     /// Print the totals of all seeds at the end, as one line of JSON
-    #[arg(long)]
+    #[arg(long = "totals", alias = "tally")]
     tally: bool,
     /// Write the last run's history here
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
     /// Write the last run's seed and faults to this file, as a script for `replay`
-    #[arg(long, value_name = "FILE")]
+    #[arg(long = "save-script", alias = "keep", value_name = "FILE")]
     keep: Option<PathBuf>,
 }
 
@@ -131,6 +132,7 @@ fn main() -> ExitCode {
         #[cfg(feature = "injected-bugs")]
         Command::Control(args) => controls::one(&args, say),
     };
+
     match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
@@ -151,6 +153,7 @@ fn simulate(args: &Sim) -> anyhow::Result<bool> {
     if let Some(bug) = &args.plant {
         controls::plant(bug)?;
     }
+
     let options = |seed| {
         let base = args.which.options(seed);
         sim::Options { nodes: args.nodes.unwrap_or(base.nodes), queue: args.queue, ..base }
@@ -165,6 +168,7 @@ fn simulate(args: &Sim) -> anyhow::Result<bool> {
         tally: args.tally,
     };
     let (good, last) = sim::run_many(&many, options, say)?;
+
     if let (Some(path), Some((_, outcome))) = (&args.history, &last) {
         outcome.history.write(&mut std::io::BufWriter::new(std::fs::File::create(path)?))?;
     }
@@ -185,13 +189,18 @@ fn replay(scripts: &[PathBuf]) -> anyhow::Result<bool> {
 }
 
 fn check(path: &Path) -> anyhow::Result<bool> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
     let events = serde_json::Deserializer::from_str(&text).into_iter().collect::<Result<_, _>>();
-    let verdict =
-        checker::check(&History { events: events.with_context(|| format!("{} is no history", path.display()))? });
+    let verdict = checker::check(&History {
+        events: events.with_context(|| format!("invalid history file {}", path.display()))?,
+    });
+
     verdict.lines().for_each(say);
     let checker::Verdict { sent, acked, read, ref anomalies, .. } = verdict;
     say(format!("{sent} sent, {acked} acknowledged, {read} read at the end, {} anomalies", anomalies.len()));
-    anyhow::ensure!(read > 0 || !verdict.is_clean(), "the history has no final read, so no loss could show");
+    anyhow::ensure!(
+        read > 0 || !verdict.is_clean(),
+        "the history has no final read, so lost records cannot be detected"
+    );
     Ok(verdict.is_clean())
 }

@@ -1,4 +1,4 @@
-//! Collection of nodes' internal events ([`Fact`]) into the history of this thread's simulation.
+//! Collection of nodes' internal events ([`NodeEvent`]) into the history of this thread's simulation.
 
 use crate::history::Fact;
 use highwater::chaos::recorder::is_fact;
@@ -21,21 +21,21 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-/// A callback that receives each fact with the label of the emitting task, which identifies the node and the run of its
-/// process.
+/// A callback that receives each node event with the label of the emitting task, which identifies the node and its
+/// incarnation.
 type Sink = Rc<dyn Fn(u64, Fact)>;
 
 thread_local! {
     static SINK: RefCell<Option<Sink>> = const { RefCell::new(None) };
 }
 
-/// Sets the sink for this thread's facts.
+/// Sets the sink for this thread's node events.
 pub fn listen(sink: Option<Sink>) {
     SINK.replace(sink);
 }
 
-/// Sends logs to stderr as `RUST_LOG` says, and facts to the [sink](listen). Only the first call in a process has an
-/// effect.
+/// Sends logs to stderr as `RUST_LOG` says, and node events to the [sink](set_sink). Only the first call in a process
+/// has an effect.
 pub fn install() {
     let filter = EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| EnvFilter::new("error,openraft=off,highwater=off,highwater_raft=off"));
@@ -66,7 +66,7 @@ impl<S: Subscriber + for<'l> LookupSpan<'l>> Layer<S> for Facts {
         event.record(&mut fields);
         match serde_json::from_value(Value::Object(fields.0)) {
             Ok(fact) => sink(TaskSet::current().map_or(0, |tasks| tasks.label()), fact),
-            Err(error) => panic!("a fact that the history does not know: {error}: {event:?}"),
+            Err(error) => panic!("unknown node event: {error}: {event:?}"),
         }
     }
 }

@@ -67,12 +67,16 @@ impl Seeds {
     fn start(&self, seed: u64, runs: u64, jobs: u64) -> anyhow::Result<Block> {
         let mut command = Command::new(std::env::current_exe()?);
         let numbers = [seed, runs, jobs, self.seconds(), self.full_every].map(|number| number.to_string());
-        command.args(["sim", "--tally"]).args(self.brief.then_some("--brief")).args(self.uneven.then_some("--uneven"));
+        command.args(["sim", "--totals"]).args(self.brief.then_some("--brief")).args(self.uneven.then_some("--uneven"));
         for (name, number) in ["--seed", "--runs", "--jobs", "--seconds", "--full-every"].into_iter().zip(&numbers) {
             command.args([name, number]);
         }
         // Panics are reported on stdout, so stderr is not needed.
-        let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().context("could not start a block")?;
+        let child = command
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .context("failed to start a simulation process")?;
         Ok(Block { seed, runs, child })
     }
 }
@@ -90,6 +94,7 @@ impl Block {
         let Self { seed, runs, child } = self;
         let output = child.wait_with_output()?;
         let text = String::from_utf8_lossy(&output.stdout);
+
         let mut wrong = false;
         for line in text.lines().take_while(|line| !line.contains(" seeds in ")) {
             wrong = if line.starts_with(' ') { wrong } else { line.contains(" WRONG ") };
@@ -97,9 +102,14 @@ impl Block {
                 say(line.to_owned());
             }
         }
+
         let tally = text.lines().rev().find_map(|line| serde_json::from_str(line).ok());
         Ok(tally.unwrap_or_else(|| {
-            say(format!("the process of seeds {seed} to {} ended with {}", seed + runs - 1, output.status));
+            say(format!(
+                "the process for seeds {seed} to {} ended without a result ({})",
+                seed + runs - 1,
+                output.status
+            ));
             Tally { runs, wrong: (seed..seed + runs).collect(), ..Tally::default() }
         }))
     }
@@ -113,7 +123,10 @@ pub fn run(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     let minutes = args.minutes.or(args.hours.map(|hours| hours * 60.0));
     let length = sim::Length::new(args.which.seed + args.seeds.unwrap_or(0), minutes);
     let begun = Instant::now();
-    let (mut all, mut next, mut running) = (Tally::default(), args.which.seed, std::collections::VecDeque::new());
+    let mut all = Tally::default();
+    let mut next = args.which.seed;
+    let mut running = std::collections::VecDeque::new();
+
     loop {
         while running.len() < args.jobs.max(1) {
             let runs = length.left(next, BLOCK);
@@ -123,6 +136,7 @@ pub fn run(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
             running.push_back(args.which.start(next, runs, 1)?);
             next += runs;
         }
+
         let Some(block) = running.pop_front() else { break };
         all.add(&block.end(&mut say)?);
         say(format!("{} min: {}", begun.elapsed().as_secs() / 60, line(args.which.seed, &all)));
@@ -132,8 +146,9 @@ pub fn run(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
 
 fn line(first: u64, all: &Tally) -> String {
     let Tally { runs, wrong, mild, sums, .. } = all;
-    let (last, crashes) = (first + runs - 1, sums.crashes);
-    format!("seeds {first} to {last}, {crashes} crashes, {} of mild storms, wrong {wrong:?}", mild.len())
+    let last = first + runs - 1;
+    let crashes = sums.crashes;
+    format!("seeds {first} to {last}, {crashes} crashes, {} with low coverage, failed {wrong:?}", mild.len())
 }
 
 #[cfg(test)]
@@ -145,6 +160,6 @@ mod tests {
         let mut all = Tally::default();
         all.add(&Tally { runs: 8, mild: vec![12], ..Tally::default() });
         all.add(&Tally { runs: 8, mild: vec![20, 21], wrong: vec![22], ..Tally::default() });
-        assert_eq!(line(11, &all), "seeds 11 to 26, 0 crashes, 3 of mild storms, wrong [22]");
+        assert_eq!(line(11, &all), "seeds 11 to 26, 0 crashes, 3 with low coverage, failed [22]");
     }
 }

@@ -1,4 +1,4 @@
-//! Work queues in storms.
+//! Work queues under simulated faults.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -16,7 +16,7 @@ fn storm(seed: u64, mode: QueueMode) {
     assert!(jobs_done(&outcome.history.events) > 20, "seed {seed}, {mode}: {}", jobs_done(&outcome.history.events));
 }
 
-/// `HIGHWATER_SEEDS=100..120` looks at others.
+/// Simulates seed 1, or the range in `HIGHWATER_SEEDS`, such as `100..120`.
 fn storms(mode: QueueMode) {
     let seeds = std::env::var("HIGHWATER_SEEDS").unwrap_or_else(|_| "1..2".into());
     let (first, end) = seeds.split_once("..").unwrap();

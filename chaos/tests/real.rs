@@ -1,8 +1,8 @@
-//! Real nodes under `highwater-chaos run`: what they say of themselves is judged, and a cluster that runs from config
-//! files is killed and judged as well as one of `highwater dev`.
+//! Real nodes under `highwater-chaos run`: their node events are checked, and faults are injected into a cluster that
+//! runs from config files just as into one of `highwater dev`.
 
-#![allow(clippy::disallowed_methods, reason = "threads and waiting of a test of real processes")]
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "tests of real processes use threads and wall-clock waits")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod common;
 
@@ -40,9 +40,9 @@ fn told(output: &Output) -> (String, String) {
     (String::from_utf8_lossy(&output.stdout).into_owned(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// Says so where the output of tests is captured too: that is what macros print, not what is written.
+/// Reports a skipped test. Writes to stderr directly, since the test harness captures the output of the print macros.
 fn not_shown(why: &str) {
-    let line = format!("NOT SHOWN HERE: {}; {why}\n", std::thread::current().name().unwrap_or("a test"));
+    let line = format!("SKIPPED: {}; {why}\n", std::thread::current().name().unwrap_or("a test"));
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
@@ -75,6 +75,7 @@ fn progress_is_shown_on_a_terminal() {
         }
         output => output.unwrap(),
     };
+
     let (stdout, stderr) = told(&output);
     assert!(output.status.success() && stdout.contains(" · lost 0 · "), "{stdout}{stderr}");
     assert!(progress(&stdout).len() > 3, "{stdout}");
@@ -89,16 +90,18 @@ fn no_node_outlives_a_run_that_is_stopped() {
         let dir = tempfile::tempdir().unwrap();
         let typed = kills(dir.path());
         let port: u16 = typed.rsplit_once(' ').unwrap().1.parse().unwrap();
-        // Of clients, node by node.
+        // The client port of each node.
         let serving = || [0, 10, 20].map(|node| UdpSocket::bind(("127.0.0.1", port + node)).is_err());
+
         let run = chaos(&typed.split(' ').collect::<Vec<_>>(), dir.path()).spawn().unwrap();
-        // Trying a port takes it for a moment: not while nodes start.
-        wait("all nodes have their ports", || {
+        // Probing a port binds it briefly, so wait until the nodes have bound theirs.
+        wait("all nodes have bound their ports", || {
             let table = std::fs::read_to_string("/proc/net/udp").unwrap();
             let is_bound = |node: u16| table.contains(&format!(":{:04X} 00000000:0000 ", port + node));
             [0, 10, 20].into_iter().all(is_bound).then_some(())
         });
         wait("all nodes serve", || (serving() == [true; 3]).then_some(()));
+
         kill_process(Pid::from_raw(i32::try_from(run.id()).unwrap()).unwrap(), signal).unwrap();
         let output = run.wait_with_output().unwrap();
         let (stdout, stderr) = told(&output);
@@ -108,9 +111,9 @@ fn no_node_outlives_a_run_that_is_stopped() {
     }
 }
 
-// ---- facts
+// ---- node events
 
-/// Kills on nodes that say what clients cannot see.
+/// Starts a run that kills leaders and records node events.
 fn with_facts(dir: &Path) -> Child {
     let words = format!("{} --facts --json --history history.jsonl", kills(dir));
     chaos(&words.split(' ').collect::<Vec<_>>(), dir).spawn().unwrap()
@@ -123,12 +126,13 @@ fn what_nodes_say_of_themselves_is_judged() {
     let output = with_facts(dir.path()).wait_with_output().unwrap();
     let (stdout, stderr) = told(&output);
     assert!(output.status.success(), "{stdout}{stderr}");
+
     let report: Value = serde_json::from_str(&stdout).unwrap();
     assert!(report["facts"].as_u64().unwrap() > report["acked"].as_u64().unwrap(), "{report}");
     assert!(report["faults"]["kill of a leader"].as_u64().unwrap() >= 1, "{report}");
-    assert_eq!(progress(&stderr), BTreeSet::new(), "progress is for terminals");
+    assert_eq!(progress(&stderr), BTreeSet::new(), "progress is shown only on a terminal");
 
-    // Administrative requests are in the history too, around all else that clients do.
+    // Administrative requests are in the history too, before and after all other client operations.
     let history = std::fs::read_to_string(dir.path().join("history.jsonl")).unwrap();
     let events: Vec<Value> = history.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let kinds = ["admin", "admin_ok", "admin_fail", "admin_info", "topics", "send", "final"];
@@ -136,6 +140,7 @@ fn what_nodes_say_of_themselves_is_judged() {
     let mut told: Vec<_> =
         events.iter().filter_map(|event| Some((kind(event)?, event["operation"]["do"].as_str()))).collect();
     told.dedup();
+
     let around = [(0, ("admin", Some("create"))), (1, ("admin_ok", Some("create"))), (2, ("send", None))];
     assert!(around.into_iter().all(|(at, event)| told[at] == event), "{:?}", &told[..3]);
     let end =
@@ -149,14 +154,16 @@ fn a_node_that_lies_of_itself_fails_the_run() {
     let dir = tempfile::tempdir().unwrap();
     let child = with_facts(dir.path());
     let at = |life: u32, node: u32| dir.path().join(format!("nodes/facts/life-{life}-of-node-{node}.jsonl"));
+
     // Node 2 repeats node 1's report of an entry with another digest, so their replicas seem to differ.
     let mut fact = wait("an entry is applied", || {
         let text = std::fs::read_to_string(at(0, 1)).ok()?;
         text.lines().find_map(|line| serde_json::from_str(line).ok().filter(|fact: &Value| fact["fact"] == "applied"))
     });
     fact["digest"] = (fact["digest"].as_u64().unwrap() ^ 1).into();
-    let mut other = wait("node 2 has a life", || std::fs::File::options().append(true).open(at(1, 2)).ok());
+    let mut other = wait("node 2 has an event file", || std::fs::File::options().append(true).open(at(1, 2)).ok());
     other.write_all(format!("{fact}\n").as_bytes()).unwrap();
+
     let output = child.wait_with_output().unwrap();
     let (stdout, stderr) = told(&output);
     assert!(!output.status.success(), "{stdout}{stderr}");
@@ -167,8 +174,7 @@ fn a_node_that_lies_of_itself_fails_the_run() {
 
 // ---- a cluster from config files
 
-/// Nodes, each started again whenever it ends, as a service supervisor does; killed when they are forgotten, with who
-/// kills them.
+/// Nodes that are restarted whenever they exit, as by a service supervisor. Dropping this kills them and the chaos run.
 struct Supervised<'d> {
     dir: &'d Path,
     nodes: Vec<Child>,
@@ -181,7 +187,8 @@ impl<'d> Supervised<'d> {
     }
 
     fn serve(dir: &Path, id: usize) -> Child {
-        let (config, log) = (format!("config/node-{id}.toml"), dir.join(format!("node-{id}.log")));
+        let config = format!("config/node-{id}.toml");
+        let log = dir.join(format!("node-{id}.log"));
         let log = std::fs::File::options().create(true).append(true).open(log).unwrap();
         chaos(&["serve", "--config", &config], dir).stdout(Stdio::null()).stderr(log).spawn().unwrap()
     }
@@ -191,7 +198,7 @@ impl<'d> Supervised<'d> {
         (1..=3).map(|id| std::fs::read_to_string(self.dir.join(format!("node-{id}.log"))).unwrap()).collect()
     }
 
-    /// How many had ended.
+    /// Restarts the nodes that have exited, and returns their number.
     fn look(&mut self) -> usize {
         let mut ended = 0;
         for (node, id) in self.nodes.iter_mut().zip(1..) {
@@ -213,9 +220,10 @@ impl Drop for Supervised<'_> {
     }
 }
 
-/// `config/node-1.toml` to `node-3.toml` as they are shipped, but for their ports; gives where HTTP is answered.
+/// Copies the shipped `config/node-1.toml` to `node-3.toml` with free ports; returns the nodes' HTTP addresses.
 fn shipped(dir: &Path) -> Vec<String> {
-    let (shipped, first) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../config"), free_ports());
+    let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config");
+    let first = free_ports();
     make_certificates(&dir.join("highwater-certs"), "highwater", 3, |_| None).unwrap();
     std::fs::create_dir(dir.join("config")).unwrap();
     for id in 1..=3 {
@@ -239,6 +247,7 @@ fn nodes_of_config_files_are_killed_and_judged() {
     for address in &http {
         wait("a node is ready", || asks.block_on(is_ready(address)).then_some(()));
     }
+
     let load = ["--partitions", "2", "--producers", "1", "--rate", "200"];
     let kills = ["run", "--cluster", "config/node-2.toml", "--kill", "leader", "--every", "2s", "--for", "8s"];
     nodes.storm = Some(chaos(&[&kills[..], &load].concat(), dir.path()).spawn().unwrap());
@@ -247,37 +256,42 @@ fn nodes_of_config_files_are_killed_and_judged() {
         ended += nodes.look();
         nodes.storm.as_mut().unwrap().try_wait().unwrap()
     });
+
     let output = nodes.storm.take().unwrap().wait_with_output().unwrap();
     let (stdout, stderr) = told(&output);
-    assert!(output.status.success() && ended >= 1, "{ended} ended\n{stdout}{stderr}{}", nodes.logs());
+    assert!(output.status.success() && ended >= 1, "{ended} nodes exited\n{stdout}{stderr}{}", nodes.logs());
     let line = stdout.lines().last().unwrap();
     let (acked, rest) = line.strip_prefix("acked ").unwrap().split_once(" · ").unwrap();
     assert!(acked.parse::<u64>().unwrap() > 500, "{line}");
     let same = format!("read {acked} · lost 0 · duplicated 0 · reordered 0 · other 0 · failovers ");
     assert!(rest.starts_with(&same) && rest.contains(" · write gap p50 "), "{line}");
     assert!(stdout.contains(&format!("kill of a leader {ended}\n")), "{stdout}");
-    assert_eq!(asks.block_on(left(dir.path())), (0, 0), "topics and groups that stay");
+    assert_eq!(asks.block_on(left(dir.path())), (0, 0), "leftover topics and consumer groups");
 
-    // An interrupted run leaves nothing either. However late that is, it has not killed or ended by then.
+    // An interrupted run cleans up too. Its interval is so long that it neither kills nor finishes before the signal.
     let kills = ["run", "--cluster", "config/node-2.toml", "--kill", "leader", "--every", "200s", "--for", "400s"];
     let mut storm = chaos(&[&kills[..], &load].concat(), dir.path()).spawn().unwrap();
-    wait("a run has its group", || (asks.block_on(left(dir.path())) == (1, 1)).then_some(()));
+    wait("the run has created its topic and consumer group", || {
+        (asks.block_on(left(dir.path())) == (1, 1)).then_some(())
+    });
     kill_process(Pid::from_raw(i32::try_from(storm.id()).unwrap()).unwrap(), Signal::INT).unwrap();
     assert_eq!(wait("the run ends", || storm.try_wait().unwrap()).code(), Some(130));
     let (_, stderr) = told(&storm.wait_with_output().unwrap());
-    assert_eq!(asks.block_on(left(dir.path())), (0, 0), "topics and groups that stay: {stderr}");
+    assert_eq!(asks.block_on(left(dir.path())), (0, 0), "leftover topics and consumer groups: {stderr}");
 }
 
-/// Topics and groups of the cluster.
+/// Returns the numbers of topics and consumer groups in the cluster.
 async fn left(dir: &Path) -> (usize, usize) {
-    // As typed in the folder that the nodes run in: the config names its certificates from there.
+    // The config's certificate paths are relative to the nodes' working directory.
     let before = std::env::current_dir().unwrap();
     std::env::set_current_dir(dir).unwrap();
     let cluster = find(Some("config/node-2.toml".as_ref())).unwrap();
     let roots = Roots::read(&cluster.ca).unwrap();
     std::env::set_current_dir(before).unwrap();
+
     let client = Client::connect(cluster.addresses(), tls::client_config(&roots, None).unwrap()).await.unwrap();
-    let (topics, groups) = (client.admin().topics().await.unwrap(), client.admin().groups().await.unwrap());
+    let topics = client.admin().topics().await.unwrap();
+    let groups = client.admin().groups().await.unwrap();
     client.close();
     (topics.len(), groups.groups.len())
 }

@@ -1,11 +1,12 @@
-//! The command as a whole: equal seeds give equal histories, whoever runs them.
+//! End-to-end tests of the simulator: equal seeds give equal histories in any process, and coverage is counted
+//! correctly.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use highwater_chaos::sim::{self, Options, Step};
 use std::{collections::BTreeMap, process::Command, rc::Rc};
 
-/// The hash that a process of its own prints for a seed.
+/// Runs a seed in a separate process and returns the hash of its history.
 fn hash_of(seed: &str) -> String {
     let ran = Command::new(env!("CARGO_BIN_EXE_highwater-chaos"))
         .args(["sim", "--uneven", "--seed", seed, "--nodes", "3", "--seconds", "4"])
@@ -18,10 +19,10 @@ fn hash_of(seed: &str) -> String {
 
 #[test]
 fn the_same_seed_gives_the_same_history_in_two_processes() {
-    // `.ci/run` compares longer storms with an optimised build, also over QUIC and with five nodes.
+    // `.ci/run` compares longer runs with an optimised build, also over QUIC and with five nodes.
     let [first, again, other] = ["8", "8", "9"].map(hash_of);
     assert_eq!(first, again);
-    assert_ne!(first, other, "the seed decides");
+    assert_ne!(first, other, "different seeds give different histories");
 }
 
 /// Runs a script and returns the counts of the states it reached.
@@ -59,7 +60,7 @@ fn only_faults_that_did_something_count() {
         down,
         r#"{"pause_ms": 0, "do": "wipe", "node": 1, "down_ms": 10}"#,
     ];
-    // The first of each pair took node 1 down; of two at once one hit a node that lived.
+    // Each `down` with a power loss hit a running node 1; of the two concurrent stalls, one hit a running node.
     let counted = BTreeMap::from([("down".into(), 4), ("stall".into(), 1)]);
     assert_eq!(reached(&nothing).made, counted);
 
@@ -69,7 +70,7 @@ fn only_faults_that_did_something_count() {
         r#"{"pause_ms": 0, "do": "full", "node": 1, "ms": 400}"#,
         r#"{"pause_ms": 0, "do": "crash", "node": 3, "down_ms": 10}"#,
         r#"{"pause_ms": 500, "do": "sync_error", "node": 2}"#,
-        // At the end of a storm what was to fail and did not is forgotten.
+        // Gives the sync time to fail: pending disk errors are cleared when the fault phase ends.
         r#"{"pause_ms": 1000, "do": "jump", "node": 3, "by_ms": 0}"#,
     ];
     let counted = ["jump", "alone", "full", "crash", "sync_error"].map(|kind| (kind.to_owned(), 1));
@@ -80,7 +81,7 @@ fn only_faults_that_did_something_count() {
 fn a_node_that_is_back_at_once_was_not_suspected() {
     let times = |steps: &[&str]| reached(steps).times("node back before it was suspected");
     let at_once = r#"{"pause_ms": 300, "do": "crash", "node": 1, "down_ms": 20}"#;
-    assert_eq!(times(&[at_once]), 2, "the two others were told");
+    assert_eq!(times(&[at_once]), 2, "both peers observed the restart");
     let late = r#"{"pause_ms": 300, "do": "crash", "node": 1, "down_ms": 1500}"#;
     assert_eq!(times(&[late]), 0);
 }

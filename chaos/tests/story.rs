@@ -1,11 +1,11 @@
-//! A new user's session: a cluster by `highwater dev`, lines piped in, two groups out, nodes killed by
-//! `highwater chaos` meanwhile, everything stopped and started again.
+//! A new user's session: start a cluster with `highwater dev`, pipe lines in, read them with two consumer groups while
+//! `highwater chaos` kills nodes, then stop and restart everything.
 //!
 //! Needs the `highwater` program beside `highwater-chaos`, so it runs by name:
 //! `cargo build --release && cargo test --release -p highwater-chaos --test story`.
 
-#![allow(clippy::disallowed_methods, reason = "wall-clock time and threads of a test of real processes")]
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "tests of real processes use wall-clock time and threads")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod common;
 
@@ -29,7 +29,7 @@ struct Terminal {
     port: u16,
 }
 
-/// Killed when it is forgotten.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {
@@ -48,7 +48,8 @@ impl Running {
     }
 }
 
-/// `(partition, offset)` to what was given there, and how often anything came again without saying so.
+/// A consumer group's values by `(partition, offset)`, and counts of all duplicates and of those not marked as
+/// redelivered.
 #[derive(Default)]
 struct Seen {
     values: BTreeMap<(u64, u64), String>,
@@ -73,17 +74,18 @@ impl Terminal {
     fn dev(&self) -> Running {
         let mut command = self.command(&["dev", "--port", &self.port.to_string()]);
         let dev = Running(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
-        wait("the cluster answers", || {
+        wait("the cluster responds", || {
             self.command(&["cluster", "status"]).output().unwrap().status.success().then_some(())
         });
         dev
     }
 
-    /// A member that prints for as long as it runs.
+    /// Starts a consumer group member, whose output is collected in `received` until it is stopped.
     fn member(&self, group: &str, seen: &Arc<Mutex<Seen>>) -> Running {
         let mut command = self.command(&["-o", "json", "consume", "lines", "-g", group, "--follow"]);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        let (stdout, seen) = (child.stdout.take().unwrap(), seen.clone());
+        let stdout = child.stdout.take().unwrap();
+        let seen = seen.clone();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines() {
                 let said: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
@@ -98,12 +100,12 @@ impl Terminal {
         Running(child)
     }
 
-    /// As through a pipe: `… | highwater produce lines`.
+    /// Pipes lines into `highwater produce lines`.
     fn produce(&self, lines: std::ops::Range<usize>) {
         let text: String = lines.map(|n| format!("key-{:04}|line {n:06}\n", n % 1_000)).collect();
         let mut command = self.command(&["produce", "lines", "--key-separator", "|"]);
         let mut child = Running(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
-        // Dropped at the end: the program reads to the end of what comes.
+        // Dropping stdin closes the pipe, which ends the program's input.
         child.0.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
         let status = child.0.wait().unwrap();
         assert!(status.success(), "produce: {status}");
@@ -114,14 +116,17 @@ impl Terminal {
 fn groups_see_everything_over_kills_and_a_restart_of_all() {
     let chaos = Path::new(env!("CARGO_BIN_EXE_highwater-chaos"));
     let highwater = chaos.with_file_name("highwater");
-    assert!(highwater.exists(), "build it first: `cargo build --release` makes {}", highwater.display());
+    assert!(highwater.exists(), "{} not found; build it with `cargo build --release`", highwater.display());
     let terminal = Terminal { dir: tempfile::tempdir().unwrap(), highwater, port: free_ports() };
+
     let dev = terminal.dev();
     terminal.types(&["topic", "create", "lines", "--partitions", "12"]);
-    let (a, b) = (Arc::<Mutex<Seen>>::default(), Arc::<Mutex<Seen>>::default());
+    let a = Arc::<Mutex<Seen>>::default();
+    let b = Arc::<Mutex<Seen>>::default();
     let members = [terminal.member("a", &a), terminal.member("a", &a), terminal.member("b", &b)];
     terminal.produce(0..LINES);
-    // Kills under a load of its own, while these groups go on.
+
+    // `chaos` kills leaders under its own load, while these consumer groups keep reading.
     let args = ["chaos", "--kill", "leader", "--every", "5s", "--for", "25s", "--json"];
     let told = std::thread::scope(|scope| {
         let storm = scope.spawn(|| terminal.types(&args));
@@ -131,40 +136,45 @@ fn groups_see_everything_over_kills_and_a_restart_of_all() {
         }
         storm.join().unwrap()
     });
+
     let told: serde_json::Value = serde_json::from_str(&told).unwrap();
     eprintln!("{told}");
     let kills: u64 = told["faults"].as_object().unwrap().values().filter_map(serde_json::Value::as_u64).sum();
     assert!(kills >= 3, "{told}");
     assert!(told["failovers"].as_u64().unwrap() > 0 && told["acked"].as_u64() == told["read"].as_u64(), "{told}");
     assert!(terminal.dir.path().join("highwater-chaos.html").exists());
+
     let has = |seen: &Mutex<Seen>, count| (seen.lock().values.len() >= count).then_some(());
     for seen in [&a, &b] {
-        wait("the group has everything", || has(seen, 5 * LINES));
+        wait("the consumer group has received all records", || has(seen, 5 * LINES));
     }
     members.into_iter().for_each(Running::interrupt);
 
-    // Everything stops, and starts: each group goes on from where it was, and is given nothing twice.
+    // After a clean restart, each consumer group resumes at its committed offsets and receives no duplicates.
     let again = [&a, &b].map(|seen| seen.lock().again);
     dev.interrupt();
     let dev = terminal.dev();
     terminal.produce(5 * LINES..6 * LINES);
     let members = [terminal.member("a", &a), terminal.member("a", &a), terminal.member("b", &b)];
+
     for ((name, seen), again) in [("a", &a), ("b", &b)].into_iter().zip(again) {
-        wait("the group has the rest", || has(seen, 6 * LINES));
+        wait("the consumer group has received the remaining records", || has(seen, 6 * LINES));
         let seen = seen.lock();
         let mut found: Vec<&String> = seen.values.values().collect();
         found.sort_unstable();
         let sent: Vec<String> = (0..6 * LINES).map(|n| format!("line {n:06}")).collect();
-        assert!(found.into_iter().eq(&sent), "group {name}: not what was sent");
+        assert!(found.into_iter().eq(&sent), "consumer group {name}: received records differ from those sent");
+
         eprintln!(
-            "group {name}: {} records, {} of them again, {} without saying so",
+            "consumer group {name}: {} records, {} duplicates, {} not marked as redelivered",
             seen.values.len(),
             seen.again,
             seen.unsaid
         );
-        assert_eq!(seen.unsaid, 0, "group {name}");
-        assert_eq!(seen.again, again, "group {name}: records came again after a clean stop");
+        assert_eq!(seen.unsaid, 0, "consumer group {name}: duplicates not marked as redelivered");
+        assert_eq!(seen.again, again, "consumer group {name}: duplicates after a clean stop");
     }
+
     members.into_iter().for_each(Running::interrupt);
     dev.interrupt();
 }

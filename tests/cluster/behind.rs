@@ -1,4 +1,4 @@
-//! A node that was away for longer than the others keep their log: it is given a checkpoint, with all producers in it.
+//! A node that was down for longer than the others retain their log receives a checkpoint with all producers' state.
 
 use crate::support::{self, BINARY, Cluster, Wire, seconds, topic};
 use highwater::{
@@ -28,13 +28,13 @@ free_bytes_min = 134_217_728
 [retention]
 check_ms = 1_000
 ";
-/// As large as two segments: the records of the producers go soon.
+/// Retention size of two segments, so that the producers' records are soon deleted.
 const KEPT: &str = "2097152";
-/// Records that it has before it goes.
+/// Number of records that node 3 has before it is killed.
 const FEW: u64 = 10;
-/// Requests on their way at a time; a link takes 256.
+/// Number of requests in flight at a time; a stream allows 256.
 const CHUNK: usize = 200;
-/// Bytes of a checkpoint file before and behind the checkpoint itself: format and replica, checksum.
+/// Sizes of a checkpoint file's header (format and replica) and trailer (checksum).
 const FILE_HEAD: usize = 24;
 const FILE_TAIL: usize = 4;
 
@@ -55,7 +55,8 @@ struct Bed {
 }
 
 impl Bed {
-    /// Makes a node lead. To whom the lead belongs gets it back soon, so it is asked for until it is seen.
+    /// Makes a node the leader. Leadership soon returns to the preferred leader, so the transfer is retried until it is
+    /// observed.
     async fn lead(&self, node: u32) {
         support::wait_for(&format!("node {node} leads"), || async {
             let admin = self.client.admin();
@@ -66,7 +67,7 @@ impl Bed {
         .await;
     }
 
-    /// Sends batches to a node, again until it takes them: so a batch of no producer may come twice.
+    /// Sends batches to a node, retrying until it accepts them, so a batch without a producer id may be duplicated.
     async fn produce(&self, cluster: &Cluster, node: u32, batches: &[Batch]) -> Vec<Produced> {
         let mut wire = cluster.wire(node).await;
         let mut taken = Vec::new();
@@ -80,7 +81,7 @@ impl Bed {
         taken
     }
 
-    /// Produces the batches; fails with one of the refusals, if there are any.
+    /// Produces the batches; fails with one of the rejections, if there are any.
     async fn try_produce(&self, wire: &mut Wire, batches: &[Batch]) -> Result<Vec<Produced>, Message> {
         let frame = |batch: &Batch| {
             let produce = Produce { topic: self.id, partition: 0, ack: AckLevel::Quorum, timeout_ms: 10_000 };
@@ -90,7 +91,7 @@ impl Bed {
         let mut answers = Vec::new();
         for _ in batches {
             let answer = tokio::time::timeout(support::SOON, wire.first.receiver.receive()).await;
-            answers.push(match answer.expect("an answer in time").unwrap().message {
+            answers.push(match answer.expect("timed out waiting for a response").unwrap().message {
                 Message::Produced(produced) => Ok(produced),
                 other => Err(other),
             });
@@ -105,14 +106,17 @@ impl Bed {
             let partition = FetchPartition { topic: self.id, partition: 0, offset, bytes_max: 0, from_follower: true };
             Frame::new(1, Fetch { partitions: vec![partition], ..Fetch::default() })
         };
-        let (mut start, mut end, mut log) = (0, u64::MAX, Vec::new());
+
+        let mut start = 0;
+        let mut end = u64::MAX;
+        let mut log = Vec::new();
         let mut next = 0;
         while next < end {
             let answer = wire.ask(ask(next)).await;
             let Message::Fetched(fetched) = &answer.message else { panic!("{answer:?}") };
             let found = fetched.partitions.first()?;
             if found.refused.is_some() {
-                // A fetch below the log start is refused, and the answer names the start.
+                // A fetch below the log start is rejected, and the response names the start.
                 if next >= found.log_start {
                     return None;
                 }
@@ -120,6 +124,7 @@ impl Bed {
                 log.clear();
                 continue;
             }
+
             end = found.high_watermark;
             let body = answer.body();
             next = next_offset(&body)?;
@@ -129,7 +134,7 @@ impl Bed {
     }
 }
 
-/// The offset behind the last of these batches.
+/// Returns the offset after the last of these batches.
 fn next_offset(mut batches: &[u8]) -> Option<u64> {
     let mut next = None;
     while !batches.is_empty() {
@@ -141,12 +146,12 @@ fn next_offset(mut batches: &[u8]) -> Option<u64> {
     next
 }
 
-/// The only partition's files at a node with this end, by the index that their names begin with.
+/// Returns a node's files of the only partition that have this suffix, by the index that their names start with.
 fn files(data: &Path, end: &str) -> BTreeMap<u64, PathBuf> {
     let hex = |name: &str| u64::from_str_radix(name.get(..16)?, 16).ok();
     let name = |path: &Path| path.file_name().unwrap().to_string_lossy().into_owned();
     let groups = fs::read_dir(data.join("groups")).into_iter().flatten().map(|folder| folder.unwrap().path());
-    // Groups below belong to the cluster itself.
+    // Raft groups with lower ids are internal to the cluster.
     let folders = groups.filter(|folder| hex(&name(folder)).is_some_and(|group| group >= limits::PARTITION_GROUP_MIN));
     let files = folders.flat_map(|folder| fs::read_dir(folder).into_iter().flatten()).map(|file| file.unwrap().path());
     files.filter(|path| name(path).ends_with(end)).filter_map(|path| Some((hex(&name(&path))?, path))).collect()
@@ -159,21 +164,23 @@ fn a_node_behind_the_log_start_is_given_a_checkpoint_with_all_its_producers() {
     let runtime = support::runtime();
     let settings = ["--set", &format!("retention.bytes={KEPT}"), "--set", "retention.ms=-1"];
     cluster.run(&[&["topic", "create", "orders"][..], &settings].concat());
-    let (client, name) = (runtime.block_on(cluster.client()), topic("orders"));
+    let client = runtime.block_on(cluster.client());
+    let name = topic("orders");
     let id = runtime.block_on(client.topic(&name)).unwrap().id;
     let bed = Bed { client, name, id };
     let earliest = async || bed.client.admin().list_offsets(&bed.name, Position::Earliest).await.ok()?.get(&0).copied();
 
-    // It has the beginning, and nothing of what follows.
+    // Node 3 gets only the first records.
     let few: Vec<Batch> = (0..FEW).map(|_| batch(None, 10)).collect();
     runtime.block_on(async {
         bed.lead(1).await;
         bed.produce(&cluster, 1, &few).await;
-        support::wait_for("node 3 has the beginning", || async {
+        support::wait_for("node 3 has the first records", || async {
             bed.holds(&cluster, 3).await.filter(|(_, end, _)| *end >= FEW)
         })
         .await;
     });
+
     cluster.kill(3);
     let batches: Vec<Batch> = (0..PRODUCERS).map(|n| batch(Some(n), 10)).collect();
     let large: Vec<Batch> = (0..16).map(|_| batch(None, 64 << 10)).collect();
@@ -183,7 +190,7 @@ fn a_node_behind_the_log_start_is_given_a_checkpoint_with_all_its_producers() {
         let originals: Vec<u64> =
             bed.produce(&cluster, 1, &batches).await.into_iter().map(|p| p.base_offset.unwrap()).collect();
         let last = *originals.iter().max().unwrap();
-        let start = support::wait_for("what node 3 lacks goes from the others", || async {
+        let start = support::wait_for("nodes 1 and 2 delete the records that node 3 lacks", || async {
             bed.produce(&cluster, 1, &large).await;
             let gone = |node| files(&cluster.data_of(node), ".seg").keys().next().is_some_and(|first| *first > FEW);
             earliest().await.filter(|start| *start > last && gone(1) && gone(2))
@@ -193,7 +200,8 @@ fn a_node_behind_the_log_start_is_given_a_checkpoint_with_all_its_producers() {
     });
     eprintln!("{PRODUCERS} producers and a log that starts at {start}: {}", seconds(begun.elapsed()));
 
-    let (from, begun) = (cluster.log_of(3).len(), Instant::now());
+    let from = cluster.log_of(3).len();
+    let begun = Instant::now();
     let mut command = Command::new(BINARY);
     command.env("RUST_LOG", "info,highwater::observe=trace");
     cluster.start_by(command, 3);
@@ -205,17 +213,24 @@ fn a_node_behind_the_log_start_is_given_a_checkpoint_with_all_its_producers() {
         }
         logs.windows(2).all(|two| two[0].0 == two[1].0 && two[0].1 == two[1].1).then_some(logs)
     }));
+
     let (start, end, log) = &logs[0];
     eprintln!("node 3 has offsets {start} to {end}, {} bytes, {} after its start", log.len(), seconds(begun.elapsed()));
     for (node, (_, _, other)) in (1..).zip(&logs) {
         let differs = log.iter().zip(other).position(|(here, there)| here != there);
-        assert!(log == other, "node {node} has {} bytes of {}, other ones from {differs:?} on", other.len(), log.len());
+        assert!(
+            log == other,
+            "node {node} has {} bytes of {}, first difference at {differs:?}",
+            other.len(),
+            log.len()
+        );
     }
+
     let said = cluster.log_of(3).split_off(from);
     assert!(said.contains("checkpoint installed"), "{said}");
 
-    // The state at a boundary of segments, which all replicas have at the same index, is in files of the same bytes.
-    let (index, bases) = support::wait("all have the same checkpoint", || {
+    // All replicas have a segment boundary at the same index, and their checkpoints there must be identical.
+    let (index, bases) = support::wait("all nodes have the same checkpoint", || {
         let all = [1, 2, 3].map(|node| files(&cluster.data_of(node), ".base"));
         let index = all[2].keys().copied().find(|index| all.iter().all(|bases| bases.contains_key(index)))?;
         let read = |bases: &BTreeMap<u64, PathBuf>| fs::read(&bases[&index]).ok();
@@ -224,9 +239,9 @@ fn a_node_behind_the_log_start_is_given_a_checkpoint_with_all_its_producers() {
     let state = |file: &[u8]| file[FILE_HEAD..file.len() - FILE_TAIL].to_vec();
     eprintln!("a checkpoint file of {} bytes; the log of node 3 begins at entry {index}", bases[0].len());
     let first = || files(&cluster.data_of(3), ".seg").keys().next().copied();
-    assert!(index > FEW && first().is_none_or(|first| first > FEW), "its first segment is from {:?} on", first());
-    // The log start may have moved again, and each node removes files at a time of its own.
-    support::wait("its log begins at the checkpoint", || first().is_none_or(|first| first >= index).then_some(()));
+    assert!(index > FEW && first().is_none_or(|first| first > FEW), "node 3's first segment starts at {:?}", first());
+    // The log start may have moved again, and each node removes files independently.
+    support::wait("node 3's log starts at the checkpoint", || first().is_none_or(|first| first >= index).then_some(()));
     assert!(bases.iter().all(|base| state(base) == state(&bases[0])), "checkpoints differ");
 
     // A replica that installed the checkpoint knows the earlier producers and deduplicates their batches.
@@ -235,8 +250,9 @@ fn a_node_behind_the_log_start_is_given_a_checkpoint_with_all_its_producers() {
     for (n, (produced, original)) in again.iter().zip(&originals).enumerate() {
         assert_eq!((produced.base_offset, produced.duplicate), (Some(*original), true), "producer {n}");
     }
-    eprintln!("{} batches again, to node 3: {}", again.len(), seconds(begun.elapsed()));
+    eprintln!("{} batches resent to node 3: {}", again.len(), seconds(begun.elapsed()));
+
     let ends = runtime.block_on(bed.client.admin().list_offsets(&bed.name, Position::Latest)).unwrap();
-    assert_eq!(ends, BTreeMap::from([(0, *end)]), "nothing was taken");
+    assert_eq!(ends, BTreeMap::from([(0, *end)]), "no duplicate was appended");
     assert_eq!(again.len(), PRODUCERS as usize);
 }

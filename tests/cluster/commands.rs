@@ -1,4 +1,4 @@
-//! The command line, where it is refused, where it ends, and what it says of what it did before.
+//! The command line: rejected input, exit behaviour, and reports of partial progress.
 
 use crate::support::{self, BINARY, Cluster, Program, topic};
 use highwater::types::Position;
@@ -27,10 +27,11 @@ impl Run {
         run
     }
 
-    /// Its input goes on for as long as the pipe is kept.
+    /// Starts the command; its stdin stays open until the returned pipe is dropped.
     fn open(cluster: &Cluster, words: &[&str]) -> (Self, ChildStdin) {
         let path = |name: &str| cluster.dir.path().join(name);
-        let (out, error) = (path("out"), path("error"));
+        let out = path("out");
+        let error = path("error");
         let mut command = cluster.command(words);
         command.stdout(fs::File::create(&out).unwrap()).stderr(fs::File::create(&error).unwrap()).stdin(Stdio::piped());
         let mut program = Program(command.spawn().unwrap());
@@ -43,7 +44,7 @@ impl Run {
         fs::read_to_string(&self.out).unwrap()
     }
 
-    /// Its exit code and what it said, once it ended.
+    /// Waits for the command to exit; returns its exit code and stderr.
     fn ended(&mut self, what: &str) -> (Option<i32>, String) {
         let status = self.program.ended(what);
         let said = fs::read_to_string(&self.error).unwrap();
@@ -60,14 +61,15 @@ fn consume_does_not_wait_for_a_topic_that_is_not_there() {
         [&["-g", "billing", "--follow"][..], &["-g", "billing", "--count", "3"], &["-g", "billing"], &["--follow"]]
     {
         let words = [&["consume", "nowhere"], words].concat();
-        let (code, said) = Run::begin(&cluster, &words, b"").ended("a topic that is not there");
+        let (code, said) = Run::begin(&cluster, &words, b"").ended("consume of a missing topic");
         assert_eq!(code, Some(1), "{words:?}: {said}");
         assert!(
             said.contains("there is no topic nowhere") && said.contains("topic create nowhere"),
             "{words:?}: {said}"
         );
     }
-    assert_eq!(cluster.run(&["-o", "json", "group", "list"]).trim(), "[]", "no group was made for it");
+
+    assert_eq!(cluster.run(&["-o", "json", "group", "list"]).trim(), "[]", "no consumer group was created");
 }
 
 #[test]
@@ -76,20 +78,23 @@ fn a_line_that_can_be_no_record_fails_alone_and_by_its_number() {
     let cluster = Cluster::one("");
     cluster.run(&["topic", "create", "orders"]);
     cluster.run(&["topic", "create", "small", "--set", "max.batch.bytes=2048"]);
-    // Refused by the client, and by the topic.
+
+    // The first is rejected by the client, the second by the topic's limit.
     for (topic, long) in [("orders", 2 << 20), ("small", 4_000)] {
         let long = "x".repeat(long);
-        // A batch that waits for more is sent all the same.
+        // A lingering batch is still sent.
         let words = ["produce", topic, "--linger-ms", "60000"];
-        let (code, said) =
-            Run::begin(&cluster, &words, format!("one\ntwo\n{long}\nfour\n").as_bytes()).ended("a long line");
+        let (code, said) = Run::begin(&cluster, &words, format!("one\ntwo\n{long}\nfour\n").as_bytes())
+            .ended("produce of an oversized line");
         assert_eq!(code, Some(1), "{said}");
         assert!(said.contains("3 records acknowledged"), "{said}");
         let last = said.lines().last().unwrap();
         assert!(last.starts_with("error: 1 record failed, the first with: line 3: "), "{said}");
         assert_eq!(cluster.run(&["consume", topic]), "one\ntwo\nfour\n");
     }
-    let (code, said) = Run::begin(&cluster, &["produce", "orders", "--partition", "7"], b"one\n").ended("no partition");
+
+    let (code, said) = Run::begin(&cluster, &["produce", "orders", "--partition", "7"], b"one\n")
+        .ended("produce to a missing partition");
     assert_eq!(code, Some(1), "{said}");
     assert!(said.contains("0 records acknowledged") && said.contains("partitions 0 to 0, not 7"), "{said}");
 }
@@ -99,16 +104,18 @@ fn what_consume_prints_as_json_produce_takes() {
     let _turn = support::turn();
     let cluster = Cluster::one("");
     let sent = |words: &[&str], input: &[u8]| {
-        let (code, said) = Run::begin(&cluster, words, input).ended("lines");
+        let (code, said) = Run::begin(&cluster, words, input).ended("produce");
         assert_eq!(code, Some(0), "{words:?}: {said}");
         said
     };
+
     cluster.run(&["topic", "create", "orders"]);
     cluster.run(&["topic", "create", "copy"]);
-    // A tab as other tools take it; a header; a null value; bytes that are no text; a file as Windows saves it.
+    // Covers an escaped tab, a header, a null value, invalid UTF-8, and a Windows file with a BOM and CRLF.
     let words = ["produce", "orders", "--key-separator", "\\t", "-H", "from=crm", "--null-marker", "NULL"];
     let said = sent(&words, b"\xef\xbb\xbfanna\tcaf\xe9\r\nbert\tNULL\r\nnobody\r\n");
     assert!(said.contains("3 records acknowledged") && said.contains("1 of 3 lines had no separator"), "{said}");
+
     let printed = cluster.run(&["-o", "json", "consume", "orders"]);
     sent(&["produce", "copy", "--json"], printed.as_bytes());
     let records = |topic: &str| {
@@ -120,7 +127,9 @@ fn what_consume_prints_as_json_produce_takes() {
         };
         records.map(fields).collect::<Vec<_>>()
     };
-    let (orders, copy) = (records("orders"), records("copy"));
+
+    let orders = records("orders");
+    let copy = records("copy");
     assert_eq!(orders, copy);
     let of = |n: usize| (orders[n][0].as_str(), orders[n][1].as_str(), orders[n][2].as_str());
     assert_eq!(of(0), (Some("anna"), Some("caf\u{fffd}"), Some("Y2Fm6Q==")));
@@ -134,6 +143,7 @@ fn what_stands_still_says_why_and_ends_when_it_is_told_to() {
     let mut cluster = Cluster::one("");
     cluster.run(&["topic", "create", "orders"]);
     cluster.stop(1, Signal::INT);
+
     // More than any disk has free.
     let config = cluster.config_of(1);
     let text = fs::read_to_string(&config).unwrap();
@@ -141,38 +151,44 @@ fn what_stands_still_says_why_and_ends_when_it_is_told_to() {
     fs::write(&config, if text.contains("\n[log]\n") { text.replace("[log]\n", full) } else { text + "\n" + full })
         .unwrap();
     cluster.start(1);
-    // It is not ready, and answers all the same.
-    support::wait("it answers", || cluster.try_run(&["topic", "describe", "orders"]).status.success().then_some(()));
+
+    // The node is not ready, but it responds.
+    support::wait("the node responds", || {
+        cluster.try_run(&["topic", "describe", "orders"]).status.success().then_some(())
+    });
     let mut run = Run::begin(&cluster, &["produce", "orders"], b"one\ntwo\n");
     let said = |run: &Run| fs::read_to_string(&run.error).unwrap();
-    support::wait("the reason is said", || said(&run).contains("free space").then_some(()));
+    support::wait("produce reports the reason", || said(&run).contains("free space").then_some(()));
     run.program.signal(Signal::INT);
-    let (code, said) = run.ended("a writer without room");
+    let (code, said) = run.ended("produce to a full disk");
     assert_eq!(code, Some(130), "{said}");
     assert!(said.contains("0 records acknowledged") && said.contains("2 records not waited for"), "{said}");
-    // One waits for its next line, the other has more lines than may wait for their receipts.
+
+    // One command waits for its next line; the other has more lines than it may have in flight.
     fs::write(cluster.dir.path().join("many"), "x\n".repeat(200_000)).unwrap();
     for words in [&["produce", "orders"][..], &["produce", "orders", "--file", "many"]] {
         let (mut run, mut stdin) = Run::open(&cluster, words);
         stdin.write_all(b"three\n").unwrap();
-        support::wait("the reason is said", || {
+        support::wait("produce reports the reason", || {
             fs::read_to_string(&run.error).unwrap().contains("free space").then_some(())
         });
         run.program.signal(Signal::INT);
-        assert_eq!(run.ended("a writer with more to come").0, Some(130), "{words:?}");
+        assert_eq!(run.ended("produce with pending input").0, Some(130), "{words:?}");
     }
+
     let status = cluster.try_run(&["cluster", "status"]);
     assert!(!status.status.success() && String::from_utf8_lossy(&status.stdout).contains("full"), "{status:?}");
-    // Nobody answers at all.
+
+    // No node responds.
     cluster.node(1).signal(Signal::STOP);
     for words in [&["consume", "orders"][..], &["consume", "orders", "-g", "billing"], &["produce", "orders"]] {
         let (mut run, _stdin) = Run::open(&cluster, words);
-        support::wait("the wait is said", || {
+        support::wait("the command reports that it is waiting", || {
             fs::read_to_string(&run.error).unwrap().contains("waits for").then_some(())
         });
         run.program.signal(Signal::INT);
-        let (code, said) = run.ended("a command that nobody answers");
-        // On a busy machine it may have given up before.
+        let (code, said) = run.ended("a command without a response");
+        // On a busy machine it may have timed out already.
         assert!(matches!(code, None | Some(130)) || said.contains("no node answers"), "{words:?}: {said}");
     }
     cluster.node(1).signal(Signal::CONT);
@@ -183,12 +199,12 @@ fn a_member_that_is_stopped_does_not_wait_for_a_silent_group() {
     let _turn = support::turn();
     let cluster = Cluster::one("");
     cluster.run(&["topic", "create", "orders"]);
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\n").ended("lines").0, Some(0));
+    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\n").ended("produce").0, Some(0));
     let mut run = Run::begin(&cluster, &["consume", "orders", "-g", "billing", "--count", "3"], b"");
     support::wait("two records are printed", || (run.out() == "a\nb\n").then_some(()));
     cluster.node(1).signal(Signal::STOP);
     run.program.signal(Signal::INT);
-    let (_, said) = run.ended("a member whose group is silent");
+    let (_, said) = run.ended("consume with an unresponsive coordinator");
     cluster.node(1).signal(Signal::CONT);
     assert!(said.contains("the group does not answer: what was read last"), "{said}");
 }
@@ -202,6 +218,7 @@ fn a_node_goes_on_when_nobody_reads_its_log() {
     let (reader, log) = std::io::pipe().unwrap();
     let _node = Program(command.stderr(log).spawn().unwrap());
     drop(reader);
+
     let http = cluster.node(1).http;
     support::wait("the node is ready", || support::http(http, "/health/ready").filter(|answer| answer.0 == 200));
     for name in ["a", "b"] {
@@ -210,7 +227,7 @@ fn a_node_goes_on_when_nobody_reads_its_log() {
         cluster.run(&["topic", "delete", name]);
     }
     cluster.run(&["topic", "create", "orders"]);
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"one\n").ended("lines").0, Some(0));
+    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"one\n").ended("produce").0, Some(0));
 }
 
 #[test]
@@ -218,6 +235,7 @@ fn a_line_is_sent_before_the_next_one_is_typed() {
     let _turn = support::turn();
     let cluster = Cluster::one("");
     cluster.run(&["topic", "create", "orders"]);
+
     let mut command = cluster.command(&["produce", "orders"]);
     let mut producer = Program(command.stdin(Stdio::piped()).spawn().unwrap());
     let mut typed = producer.0.stdin.take().unwrap();
@@ -225,23 +243,26 @@ fn a_line_is_sent_before_the_next_one_is_typed() {
     for line in ["one\n", "two\n"] {
         typed.write_all(line.as_bytes()).unwrap();
         sent += line;
-        support::wait("what was typed is there", || (cluster.run(&["consume", "orders"]) == sent).then_some(()));
+        support::wait("the line is readable", || (cluster.run(&["consume", "orders"]) == sent).then_some(()));
     }
+
     drop(typed);
-    assert!(producer.ended("nobody types more").success());
+    assert!(producer.ended("produce exits at the end of its input").success());
 }
 
 #[test]
 fn produce_and_consume_show_on_a_terminal_how_far_they_are() {
     if Command::new("script").arg("--version").output().is_err() {
-        // Where the output of tests is captured too: that is what macros print, not what is written.
-        let line = "NOT SHOWN HERE: produce and consume on a terminal; `script` of util-linux is not installed\n";
+        // Written to stderr directly, since the test harness captures the output of the print macros.
+        let line = "SKIPPED: produce and consume on a terminal; `script` of util-linux is not installed\n";
         return std::io::stderr().write_all(line.as_bytes()).unwrap();
     }
+
     let _turn = support::turn();
     let cluster = Cluster::one("");
     cluster.run(&["topic", "create", "orders"]);
     fs::write(cluster.dir.path().join("lines"), "x\n".repeat(1_000)).unwrap();
+
     let on_terminal = |words: &str| {
         let mut command = Command::new("script");
         command.args(["-qec", &format!("'{BINARY}' {words}"), "/dev/null"]);
@@ -251,13 +272,16 @@ fn produce_and_consume_show_on_a_terminal_how_far_they_are() {
         assert!(output.status.success(), "{}: {shown:?}", output.status);
         shown
     };
+
     let shown = on_terminal("produce orders --file lines");
     assert!(shown.contains("/1.95 KiB") && shown.contains("1,000 records acknowledged"), "{shown:?}");
+
     // A bar between the records would garble them.
     for (words, has_bar) in [("consume orders --count 3 > out", true), ("consume orders --count 3", false)] {
         let shown = on_terminal(words);
         assert_eq!(shown.contains("/3 records"), has_bar, "{shown:?}");
     }
+
     // Output that is not for a terminal has no progress bar.
     let said = String::from_utf8(cluster.try_run(&["produce", "orders", "--file", "lines"]).stderr).unwrap();
     assert!(!said.contains("KiB") && said.contains("1,000 records acknowledged"), "{said:?}");
@@ -269,8 +293,9 @@ fn bench_leaves_no_topic_behind_however_it_ends() {
     let cluster = Cluster::one("");
     let topics = || cluster.run(&["-o", "json", "topic", "list"]);
     let none_is_left = || support::wait("no topic is left", || (topics().trim() == "[]").then_some(()));
+
     for (words, why) in [
-        // Found out when the topic is made, when it is filled, and by every record.
+        // These fail when the topic is created, when it is filled, and on every record.
         (&["latency", "--replicas", "3"][..], "error: "),
         (&["consume", "--megabytes", "1", "--cold"][..], "--cold is for a cluster of `highwater dev`"),
         (
@@ -278,20 +303,22 @@ fn bench_leaves_no_topic_behind_however_it_ends() {
             "records failed, the first with: ",
         ),
     ] {
-        let (code, said) = Run::begin(&cluster, &[&["bench"], words].concat(), b"").ended("a bench that fails");
+        let (code, said) = Run::begin(&cluster, &[&["bench"], words].concat(), b"").ended("a failing bench");
         assert_eq!(code, Some(1), "{words:?}: {said}");
         assert!(said.contains(why), "{words:?}: {said}");
         none_is_left();
     }
+
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
         let words = ["bench", "produce", "--inflight", "8", "--seconds", "600"];
         let mut bench = Run::begin(&cluster, &words, b"");
-        support::wait("a bench has its topic", || topics().contains("bench-").then_some(()));
+        support::wait("the bench has created its topic", || topics().contains("bench-").then_some(()));
         bench.program.signal(signal);
-        let (ended, said) = bench.ended("a bench that is stopped");
+        let (ended, said) = bench.ended("an interrupted bench");
         assert_eq!(ended, Some(code), "{said}");
         none_is_left();
     }
+
     let words = ["bench", "produce", "--inflight", "8", "--warm", "0", "--seconds", "1"];
     let (code, said) = Run::begin(&cluster, &words, b"").ended("a bench");
     assert_eq!(code, Some(0), "{said}");
@@ -305,6 +332,7 @@ fn a_cluster_is_looked_for_in_an_order() {
     for file in ["option.toml", "variable.toml", "highwater-dev/dev.toml"] {
         fs::write(dir.path().join(file), "neither of the two").unwrap();
     }
+
     for (option, variable, found) in [
         (Some("option.toml"), Some("variable.toml"), "option.toml"),
         (Some("option.toml"), None, "option.toml"),
@@ -325,25 +353,32 @@ fn dev_leaves_a_node_dead_when_it_is_told_to() {
     let _turn = support::turn();
     let dir = tempfile::tempdir().unwrap();
     let port = support::free_ports(1)[0].to_string();
-    let (out, error) = (dir.path().join("out"), dir.path().join("error"));
+    let out = dir.path().join("out");
+    let error = dir.path().join("error");
     let mut command = Command::new(BINARY);
     command.args(["dev", "--nodes", "1", "--no-restart", "--port", &port]).current_dir(dir.path());
     command.stdout(fs::File::create(&out).unwrap()).stderr(fs::File::create(&error).unwrap()).stdin(Stdio::null());
     let mut dev = Program(command.spawn().unwrap());
+
     let said = |path: &Path| fs::read_to_string(path).unwrap();
     support::wait("dev is ready", || said(&out).contains("Ctrl-C stops it").then_some(()));
     let file = dir.path().join("highwater-dev/dev.toml");
     assert!(said(&out).contains("the CA highwater-dev/certs/ca.pem"), "{}", said(&out));
     assert_eq!(fs::metadata(file.with_file_name("node-1.log")).unwrap().permissions().mode() & 0o077, 0);
+
     let second = Command::new(BINARY).args(["dev", "--nodes", "1"]).current_dir(dir.path()).output().unwrap();
     let advice = String::from_utf8(second.stderr).unwrap();
     assert!(advice.contains(&format!("or kill {};", support::pids(&file)[0])), "{advice}");
+
     support::kill(support::pids(&file)[0]);
-    support::wait("dev notices", || said(&error).contains("node 1 died (signal: 9 (SIGKILL))").then_some(()));
+    support::wait("dev reports the node's death", || {
+        said(&error).contains("node 1 died (signal: 9 (SIGKILL))").then_some(())
+    });
     support::wait("dev.toml names no process", || support::pids(&file).is_empty().then_some(()));
-    // Longer than it takes `dev` to start one again.
+    // Longer than it takes `dev` to restart a node.
     std::thread::sleep(Duration::from_secs(2));
     assert!(!said(&error).contains("started again") && support::pids(&file).is_empty(), "{}", said(&error));
+
     dev.signal(Signal::INT);
     assert!(dev.ended("dev stops").success());
 }
@@ -371,23 +406,27 @@ fn a_member_ends_where_the_topic_ended_whoever_read_the_rest() {
     cluster.run(&["topic", "create", "orders", "--partitions", "2"]);
     for partition in ["0", "1"] {
         let (code, said) =
-            Run::begin(&cluster, &["produce", "orders", "--partition", partition], b"a\nb\nc\n").ended("lines");
+            Run::begin(&cluster, &["produce", "orders", "--partition", partition], b"a\nb\nc\n").ended("produce");
         assert_eq!(code, Some(0), "{said}");
     }
+
     support::runtime().block_on(async {
         let client = cluster.client().await;
-        let (name, group) = (topic("orders"), "billing".parse().unwrap());
+        let name = topic("orders");
+        let group = "billing".parse().unwrap();
         let mut other = client.consumer().start(Position::Earliest).subscribe(group, [name]).await.unwrap();
         let mut command = Run::begin(&cluster, &["consume", "orders", "-g", "billing"], b"");
         support::wait("the command reads its partition", || (command.out() == "a\nb\nc\n").then_some(()));
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert!(command.program.0.try_wait().unwrap().is_none(), "three records are still to be read");
+
         let mut given = 0;
         while given < 3 {
             given += other.poll(Duration::from_secs(1)).await.unwrap().len();
         }
         other.commit().await.unwrap();
-        let (code, said) = command.ended("a member that has read its own");
+
+        let (code, said) = command.ended("consume after the group has reached the end");
         assert_eq!(code, Some(0), "{said}");
         assert!(said.contains("3 records"), "{said}");
         other.close().await.unwrap();
@@ -400,7 +439,8 @@ fn an_offset_that_is_not_there_is_answered_with_where_the_topic_ends() {
     let _turn = support::turn();
     let cluster = Cluster::one("");
     cluster.run(&["topic", "create", "orders"]);
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\n").ended("lines").0, Some(0));
+    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\n").ended("produce").0, Some(0));
+
     for words in [
         &[][..],
         &["--count", "1"],
@@ -410,18 +450,19 @@ fn an_offset_that_is_not_there_is_answered_with_where_the_topic_ends() {
         &["-g", "billing", "--follow"],
     ] {
         let words = [&["consume", "orders", "--from", "999999"], words].concat();
-        let (code, said) = Run::begin(&cluster, &words, b"").ended("an offset above the end");
+        let (code, said) = Run::begin(&cluster, &words, b"").ended("consume from an offset past the end");
         assert_eq!(code, Some(1), "{words:?}: {said}");
         assert!(said.contains("orders/0 ends at offset 2, offset 999999 is not there yet"), "{words:?}: {said}");
         assert!(said.contains("earliest, latest or an offset"), "{words:?}: {said}");
     }
-    assert_eq!(cluster.run(&["-o", "json", "group", "list"]).trim(), "[]", "no group was made for it");
-    // The end itself is a place to wait at.
+
+    assert_eq!(cluster.run(&["-o", "json", "group", "list"]).trim(), "[]", "no consumer group was created");
+    // The end offset itself is a valid position.
     assert_eq!(cluster.run(&["consume", "orders", "--from", "2"]), "");
     assert_eq!(cluster.run(&["consume", "orders", "--from", "1"]), "b\n");
 }
 
-/// Programs that were started in this folder.
+/// Returns the ids of the processes whose working directory is `dir`.
 fn processes_in(folder: &Path) -> Vec<String> {
     let is_there = |name: &String| fs::read_link(format!("/proc/{name}/cwd")).is_ok_and(|cwd| cwd == folder);
     let all = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -433,18 +474,19 @@ fn dev_leaves_no_node_behind_when_another_cannot_start() {
     let _turn = support::turn();
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().canonicalize().unwrap().join("dev");
-    // Where the second node's log would be.
+    // A directory in place of the second node's log file makes its start fail.
     fs::create_dir_all(folder.join("node-2.log")).unwrap();
     let port = support::free_ports(2).into_iter().min().unwrap().to_string();
     let mut command = Command::new(BINARY);
     command.args(["dev", "--nodes", "2", "--port", &port, "--data-dir"]).arg(&folder);
     let output = command.stdin(Stdio::null()).output().unwrap();
+
     let said = String::from_utf8(output.stderr).unwrap();
-    eprintln!("no log: {}", said.trim());
+    eprintln!("unwritable log: {}", said.trim());
     assert_eq!(output.status.code(), Some(1), "{said}");
     assert!(said.contains("could not write") && said.contains("node-2.log"), "{said}");
     assert_eq!(processes_in(&folder), Vec::<String>::new());
-    assert!(!fs::read_to_string(folder.join("dev.toml")).unwrap().contains("pid"), "nothing runs");
+    assert!(!fs::read_to_string(folder.join("dev.toml")).unwrap().contains("pid"), "dev.toml lists no process");
 }
 
 #[test]
@@ -452,23 +494,24 @@ fn a_reader_that_is_stopped_says_that_it_did_not_end() {
     let _turn = support::turn();
     let cluster = Cluster::one("");
     cluster.run(&["topic", "create", "orders"]);
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\n").ended("lines").0, Some(0));
+    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\n").ended("produce").0, Some(0));
+
     for (words, signal, code) in [
         (&["--count", "3"][..], Signal::INT, 130),
         (&["--count", "3"], Signal::TERM, 143),
-        // Nothing else ends it.
+        // A signal is the normal way to end `--follow`.
         (&["--follow"], Signal::INT, 0),
     ] {
         let mut run = Run::begin(&cluster, &[&["consume", "orders"], words].concat(), b"");
         support::wait("two records are printed", || (run.out() == "a\nb\n").then_some(()));
         run.program.signal(signal);
-        let (ended, said) = run.ended("a reader that is stopped");
+        let (ended, said) = run.ended("an interrupted consume");
         assert_eq!(ended, Some(code), "{words:?}: {said}");
         assert!(said.contains("2 records"), "{words:?}: {said}");
     }
 }
 
-/// The output blocks, as it does behind `| less`.
+/// The output blocks, as it does when piped into `less`.
 #[test]
 fn a_member_whose_output_stands_still_for_a_while_stays_one() {
     let _turn = support::turn();
@@ -476,7 +519,8 @@ fn a_member_whose_output_stands_still_for_a_while_stays_one() {
     cluster.run(&["topic", "create", "orders"]);
     // Much more than a pipe holds.
     let lines: String = (0..20_000).map(|n| format!("{n:0100}\n")).collect();
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], lines.as_bytes()).ended("lines").0, Some(0));
+    assert_eq!(Run::begin(&cluster, &["produce", "orders"], lines.as_bytes()).ended("produce").0, Some(0));
+
     let mut command = cluster.command(&["consume", "orders", "-g", "billing"]);
     let mut member = Program(command.stdout(Stdio::piped()).spawn().unwrap());
     let members = || {
@@ -484,6 +528,7 @@ fn a_member_whose_output_stands_still_for_a_while_stays_one() {
         serde_json::from_str::<serde_json::Value>(&said)
             .map_or(Vec::new(), |group| group["members"].as_array().unwrap().iter().map(ToString::to_string).collect())
     };
+
     let mut out = member.0.stdout.take().unwrap();
     let held = || rustix::io::ioctl_fionread(&out).unwrap();
     support::wait("the pipe is full", || {
@@ -491,13 +536,15 @@ fn a_member_whose_output_stands_still_for_a_while_stays_one() {
         std::thread::sleep(Duration::from_millis(300));
         (before > 0 && held() == before).then_some(())
     });
-    // Some sessions.
+
+    // Several session timeouts.
     std::thread::sleep(Duration::from_secs(5));
     assert_eq!(members().len(), 1);
+
     let mut read = String::new();
     out.read_to_string(&mut read).unwrap();
-    assert!(read == lines, "each line once: {} of {} bytes", read.len(), lines.len());
-    assert!(member.ended("all is read").success());
+    assert!(read == lines, "expected each line once, got {} of {} bytes", read.len(), lines.len());
+    assert!(member.ended("consume exits at the end of the topic").success());
 }
 
 #[test]
@@ -507,18 +554,20 @@ fn a_reader_that_waits_gets_what_comes_to_partitions_that_are_added() {
     cluster.run(&["topic", "create", "orders"]);
     let send = |line: &[u8], partition| {
         let words = ["produce", "orders", "--partition", partition];
-        assert_eq!(Run::begin(&cluster, &words, line).ended("a line").0, Some(0));
+        assert_eq!(Run::begin(&cluster, &words, line).ended("produce").0, Some(0));
     };
+
     send(b"a\n", "0");
-    // Files of its own: those of a run are written by the next one.
+    // A separate output file, since each `CliRun` overwrites the previous one's.
     let out = cluster.dir.path().join("followed");
     let mut command = cluster.command(&["consume", "orders", "--count", "2"]);
     let mut follower = Program(command.stdout(fs::File::create(&out).unwrap()).spawn().unwrap());
     let printed = || fs::read_to_string(&out).unwrap();
     support::wait("the first record is printed", || (printed() == "a\n").then_some(()));
+
     cluster.run(&["topic", "alter", "orders", "--partitions", "2"]);
     send(b"b\n", "1");
-    assert!(follower.ended("a reader that has all").success());
+    assert!(follower.ended("consume reaches its count").success());
     assert_eq!(printed(), "a\nb\n");
 }
 
@@ -528,13 +577,13 @@ fn a_group_gives_again_what_lay_in_the_pipe_of_a_reader_that_ended() {
     let cluster = Cluster::one("");
     cluster.run(&["topic", "create", "orders"]);
     let lines: String = (0..50_000).map(|n| format!("{n}\n")).collect();
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], lines.as_bytes()).ended("lines").0, Some(0));
+    assert_eq!(Run::begin(&cluster, &["produce", "orders"], lines.as_bytes()).ended("produce").0, Some(0));
     let mut command = cluster.command(&["consume", "orders", "-g", "billing"]);
     let mut consume = Program(command.stdout(Stdio::piped()).spawn().unwrap());
     let mut first = [0; 2];
     consume.0.stdout.take().unwrap().read_exact(&mut first).unwrap();
     assert_eq!(&first, b"0\n");
-    assert!(consume.ended("a command whose reader ended").success());
+    assert!(consume.ended("consume into a closed pipe").success());
     let rest = cluster.run(&["consume", "orders", "-g", "billing"]);
     assert!(rest.ends_with("\n49999\n") && ["0", "1"].contains(&rest.lines().next().unwrap()), "{:.40}", rest);
 }
@@ -544,14 +593,15 @@ fn a_group_gives_again_the_last_lines_of_an_output_that_fitted_the_pipe() {
     let _turn = support::turn();
     let cluster = Cluster::one("");
     cluster.run(&["topic", "create", "orders"]);
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\nc\n").ended("lines").0, Some(0));
+    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\nc\n").ended("produce").0, Some(0));
     let mut command = cluster.command(&["consume", "orders", "-g", "billing"]);
     let mut consume = Program(command.stdout(Stdio::piped()).spawn().unwrap());
     consume.0.stdout.take().unwrap().read_exact(&mut [0; 2]).unwrap();
-    assert!(consume.ended("a command whose reader ended").success());
+    assert!(consume.ended("consume into a closed pipe").success());
+
     // A program may also read only when the command has ended.
     let mut consume = Program(command.spawn().unwrap());
-    assert!(consume.ended("a command whose reader waits").success());
+    assert!(consume.ended("consume into an unread pipe").success());
     assert_eq!(std::io::read_to_string(consume.0.stdout.take().unwrap()).unwrap(), "b\nc\n");
     assert_eq!(cluster.run(&["consume", "orders", "-g", "billing"]), "");
 }
@@ -564,12 +614,13 @@ fn a_writer_that_is_stopped_waits_for_what_it_took() {
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
         let topic = format!("orders-{code}");
         cluster.run(&["topic", "create", &topic]);
-        // Nothing is sent before the end, which does not come by itself.
+        // With this linger, nothing is sent before the signal.
         let (mut run, mut stdin) = Run::open(&cluster, &["produce", &topic, "--linger-ms", "600000"]);
         stdin.write_all(b"one\ntwo\n").unwrap();
         support::wait("both lines are read", || (rustix::io::ioctl_fionread(&stdin).unwrap() == 0).then_some(()));
+
         run.program.signal(signal);
-        let (ended, said) = run.ended("a writer that is stopped");
+        let (ended, said) = run.ended("an interrupted produce");
         assert_eq!(ended, Some(code), "{said}");
         let found = cluster.run(&["consume", &topic]).lines().count();
         assert_eq!(taken(&said), Some(found), "{said}");
@@ -578,13 +629,15 @@ fn a_writer_that_is_stopped_waits_for_what_it_took() {
 
 #[test]
 fn chaos_is_the_program_beside_it_and_ends_with_it() {
-    // Nobody forks while the script is written.
+    // No other test may fork while the script is open for writing.
     let _turn = support::turn();
     let dir = tempfile::tempdir_in(Path::new(BINARY).parent().unwrap()).unwrap();
-    let (program, chaos) = (dir.path().join("highwater"), dir.path().join("highwater-chaos"));
+    let program = dir.path().join("highwater");
+    let chaos = dir.path().join("highwater-chaos");
     fs::hard_link(BINARY, &program).unwrap();
     fs::write(&chaos, "#!/bin/sh\necho \"$$ $*\"\nexit 3\n").unwrap();
     fs::set_permissions(&chaos, fs::Permissions::from_mode(0o755)).unwrap();
+
     for (words, passed) in [
         (&["chaos", "--kill", "any"][..], "run --kill any"),
         (&["-o", "json", "chaos", "--kill", "any"], "run --kill any --json"),
@@ -596,7 +649,7 @@ fn chaos_is_the_program_beside_it_and_ends_with_it() {
         let id = run.id();
         let output = run.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(3));
-        // A signal to this process is one to the other.
+        // The process id is unchanged, so signals reach the other program.
         assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{id} {passed} --cluster dev.toml\n"));
     }
 }

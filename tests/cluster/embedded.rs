@@ -1,4 +1,4 @@
-//! Nodes of one process: the failure of one leaves the host and the others alive, a panic costs one replica.
+//! Nodes in one process: a node's failure does not affect the host or the other nodes, and a panic affects one replica.
 
 use crate::support::{self, Cluster, seconds, topic};
 use bytes::Bytes;
@@ -69,7 +69,7 @@ impl File for FailingFile {
     }
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         match self.fails.load(Relaxed) {
-            true => Box::pin(async { Err(io::Error::other("the disk is gone")) }),
+            true => Box::pin(async { Err(io::Error::other("injected sync failure")) }),
             false => self.file.sync(),
         }
     }
@@ -81,7 +81,7 @@ impl File for FailingFile {
     }
 }
 
-/// A node of the cluster's folder in this process, and what makes its disk fail.
+/// Starts a node of the cluster in this process; returns it and the flag that makes its syncs fail.
 async fn start(cluster: &Cluster, id: u32) -> (Node, Arc<AtomicBool>) {
     let mut config = Config::load(&cluster.config_of(id)).unwrap();
     let dir = cluster.dir.path();
@@ -90,6 +90,7 @@ async fn start(cluster: &Cluster, id: u32) -> (Node, Arc<AtomicBool>) {
     for path in [&mut config.tls.ca, &mut config.tls.certificate, &mut config.tls.key] {
         *path = dir.join(&*path);
     }
+
     let fails = Arc::<AtomicBool>::default();
     let disk = Failing { disk: RealDisk::new(&config.node.data_dir).unwrap(), fails: fails.clone() };
     let node = Node::builder(config).disk(Arc::new(disk)).start().await.unwrap();
@@ -101,7 +102,7 @@ async fn produce(client: &Client, partition: u32, count: u64, expected: &mut u64
     for _ in 0..count {
         let record = Record::new(topic("ledger"), expected.to_string()).partition(partition);
         let at = producer.send(record).await.unwrap().await.unwrap();
-        assert_eq!(at.offset, Some(*expected), "one after the other, none twice");
+        assert_eq!(at.offset, Some(*expected), "offsets are consecutive, without duplicates");
         *expected += 1;
     }
     producer.close().await.unwrap();
@@ -118,8 +119,9 @@ fn embedded_nodes_survive_the_failure_of_one_and_a_panic_of_a_replica() {
             nodes.push(start(&cluster, id).await);
         }
         for (node, _) in &nodes {
-            tokio::time::timeout(support::SOON, node.serving()).await.expect("it serves");
+            tokio::time::timeout(support::SOON, node.serving()).await.expect("timed out waiting for the node to serve");
         }
+
         let client = Client::in_process(nodes.iter().map(|(node, _)| node)).await.unwrap();
         let name = topic("ledger");
         support::create(&client, &name, 2).await;
@@ -129,7 +131,7 @@ fn embedded_nodes_survive_the_failure_of_one_and_a_panic_of_a_replica() {
             produce(&client, partition, 20, &mut counts[partition as usize]).await;
         }
 
-        // A panic in the leader of one partition: another one leads it, and the node goes on with everything else.
+        // A partition's leader panics: another replica takes over, and the rest of the node keeps running.
         let first = TopicPartition { topic: id, partition: 0 };
         let leads = |at: TopicPartition| {
             nodes.iter().position(|(node, _)| {
@@ -144,23 +146,29 @@ fn embedded_nodes_survive_the_failure_of_one_and_a_panic_of_a_replica() {
             produce(&client, partition, 20, &mut counts[partition as usize]).await;
         }
         let end = counts[0];
-        support::wait_for("the replica is opened again", || async {
+        support::wait_for("the replica is reopened", || async {
             let handle = nodes[victim].0.partitions().find(first)?;
             (handle.marks().role != Role::Gone && handle.marks().high_watermark >= end).then_some(())
         })
         .await;
-        eprintln!("a replica panicked: it has everything again after {}", seconds(at.elapsed()));
+        eprintln!("a replica panicked: caught up again after {}", seconds(at.elapsed()));
 
-        // A disk fails: its node ends with an error, the host and the others live.
+        // A disk fails: its node stops with an error, while the host and the other nodes keep running.
         let victim = support::wait_for("a leader", || async { leads(first) }).await;
         nodes[victim].1.store(true, Relaxed);
         let at = Instant::now();
         for partition in [0, 1] {
             produce(&client, partition, 20, &mut counts[partition as usize]).await;
         }
-        let ended = tokio::time::timeout(support::SOON, nodes[victim].0.run()).await.expect("the node ends");
+        let ended = tokio::time::timeout(support::SOON, nodes[victim].0.run())
+            .await
+            .expect("timed out waiting for the node to stop");
         assert!(matches!(ended, Err(NodeError::Storage(_))), "{ended:?}");
-        eprintln!("a disk failed: written on by the others, its node ended, after {}", seconds(at.elapsed()));
+        eprintln!(
+            "a disk failed: writes resumed on the other nodes and its node stopped after {}",
+            seconds(at.elapsed())
+        );
+
         client.close();
         for (n, (node, _)) in nodes.iter().enumerate() {
             if n != victim {
@@ -171,7 +179,7 @@ fn embedded_nodes_survive_the_failure_of_one_and_a_panic_of_a_replica() {
     });
 }
 
-/// Sockets of this process that the system lists among those of TCP and UDP.
+/// Returns the inodes of this process's TCP and UDP sockets.
 fn ports() -> BTreeSet<String> {
     let listed = ["tcp", "tcp6", "udp", "udp6"].map(|kind| fs::read_to_string(format!("/proc/self/net/{kind}")));
     let listed: BTreeSet<String> = listed
@@ -181,6 +189,7 @@ fn ports() -> BTreeSet<String> {
             text.lines().filter_map(|line| Some(line.split_whitespace().nth(9)?.to_owned())).collect::<Vec<_>>()
         })
         .collect();
+
     let own = fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
     let own = own.filter_map(|to| Some(to.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned()));
     own.filter(|inode| listed.contains(inode)).collect()
@@ -192,14 +201,15 @@ fn a_node_that_is_told_nothing_opens_no_port() {
     let files = tempfile::tempdir().unwrap();
     let before = ports();
     let probe = UdpSocket::bind("127.0.0.1:0").unwrap();
-    assert_eq!(ports().len(), before.len() + 1, "what is looked for is found");
+    assert_eq!(ports().len(), before.len() + 1, "an open socket is detected");
     drop(probe);
+
     support::runtime().block_on(async {
         let mut config = Config::default();
         config.node.data_dir = files.path().join("data");
         config.log.free_bytes_min = 1 << 20;
         let node = Node::builder(config).start().await.unwrap();
-        tokio::time::timeout(support::SOON, node.serving()).await.expect("it serves");
+        tokio::time::timeout(support::SOON, node.serving()).await.expect("timed out waiting for the node to serve");
         let client = Client::in_process([&node]).await.unwrap();
         support::create(&client, &topic("ledger"), 1).await;
         produce(&client, 0, 3, &mut 0).await;

@@ -1,6 +1,6 @@
-//! A node whose disk takes no more writes: it stops, says where, and the others go on. A limit on the size of files is
-//! set on the running process, which needs no rights: what it writes behind that size fails as on a disk that is full
-//! or broken.
+//! A node whose disk rejects writes stops and reports the path, while the others keep serving. The test sets a file
+//! size limit on the running process, which needs no privileges: writes past that size fail as on a full or broken
+//! disk.
 
 use crate::support::{self, BINARY, Cluster, topic};
 use bytes::Bytes;
@@ -11,11 +11,11 @@ use highwater::{
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::{process::Command, time::Duration};
 
-/// The write-ahead log is behind it by then, and the node's own output is not.
+/// File size limit: when it is set, the write-ahead log is already larger, and the node's log output is smaller.
 const FILE_BYTES: usize = 1 << 20;
 const RECORD_BYTES: usize = 64 << 10;
 
-/// The binary with the signal ignored that would kill it; the write then fails with EFBIG.
+/// Returns a command for the binary that ignores SIGXFSZ, so that a write fails with EFBIG instead of killing it.
 fn deaf() -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", "trap '' XFSZ; exec \"$0\" \"$@\"", BINARY]);
@@ -26,7 +26,7 @@ fn no_larger_files(pid: u32) {
     let pid = Pid::from_raw(i32::try_from(pid).unwrap()).unwrap();
     let before =
         prlimit(Some(pid), Resource::Fsize, Rlimit { current: Some(FILE_BYTES as u64), maximum: None }).unwrap();
-    assert_eq!(before.current, None, "it had no limit");
+    assert_eq!(before.current, None, "the process had no file size limit before");
 }
 
 /// Writes records of 64 KiB and waits for each.
@@ -50,10 +50,12 @@ fn a_node_whose_disk_fails_stops_and_says_where() {
         let name = topic("orders");
         support::create(&client, &name, 1).await;
         write(&client, &name, 2 * FILE_BYTES / RECORD_BYTES).await;
+
         let failing = support::leaders(&client, &name).await[&0];
         no_larger_files(cluster.node(failing).pid());
-        // Of what is under way at its leader nothing is lost: the producer follows the next one.
+        // No record in flight at the failing leader is lost: the producer retries at the next leader.
         write(&client, &name, 10).await;
+
         let status = cluster.ended(failing);
         let said = cluster.log_of(failing);
         let last = said.trim_end().lines().last().unwrap_or_default();
@@ -62,15 +64,16 @@ fn a_node_whose_disk_fails_stops_and_says_where() {
         let words = ["storage failed", &format!("node-{failing}/wal/"), "File too large", "check the disk"];
         let end: Vec<&str> = said.lines().rev().take(2).collect();
         for word in words {
-            assert!(end.iter().any(|line| line.contains(word)), "{word:?} is not in the last words {end:?}");
+            assert!(end.iter().any(|line| line.contains(word)), "{word:?} is not in the last log lines {end:?}");
         }
         assert!(!said.contains("panicked"), "{said}");
-        // On a disk that takes writes it is what it was.
+
+        // Without the limit, the node recovers.
         cluster.start(failing);
         cluster.ready();
         write(&client, &name, 10).await;
         support::settled(&client).await;
         let ends = client.admin().list_offsets(&name, Position::Latest).await.unwrap();
-        assert_eq!(ends[&0], (2 * FILE_BYTES / RECORD_BYTES + 20) as u64, "none is missing and none is there twice");
+        assert_eq!(ends[&0], (2 * FILE_BYTES / RECORD_BYTES + 20) as u64, "no record is lost or duplicated");
     });
 }

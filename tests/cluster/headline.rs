@@ -1,4 +1,5 @@
-//! The main use case: keyed lines in through `produce`, out through two groups, each node killed meanwhile.
+//! The main use case: keyed lines go in through `produce` and out through two consumer groups, while each node is
+//! killed in turn.
 
 use crate::{
     gap::gap,
@@ -27,14 +28,14 @@ use std::{
 
 const KEYS: u64 = 10_000;
 const PARTITIONS: u32 = 12;
-/// Prime to `KEYS`: neighbours have different keys, and each key comes again after exactly `KEYS` lines.
+/// Coprime to `KEYS`: neighbours have different keys, and each key repeats after exactly `KEYS` lines.
 const STRIDE: u64 = 7_919;
-/// How long a node stands still before it is killed: what is sent to it meanwhile is in flight for certain. Shorter
-/// than the silence after which another leads.
+/// How long a node is paused before it is killed, so that requests to it are certainly in flight. Shorter than the
+/// election timeout.
 const STILL: Duration = Duration::from_millis(300);
-/// Interval between checks of the groups' members.
+/// Interval between checks of the consumer groups' membership.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Between the acknowledgement of a probe's record and its next one.
+/// Delay between the acknowledgement of a probe's record and its next send.
 const PACE: Duration = Duration::from_millis(20);
 
 fn key(line: u64) -> u64 {
@@ -45,7 +46,7 @@ fn key_text(line: u64) -> String {
     format!("key-{:05}", key(line))
 }
 
-/// At least 100 bytes that say which line it is.
+/// Returns a value of at least 100 bytes that encodes the line number.
 fn value(line: u64) -> String {
     format!(
         "{line:012} {}",
@@ -56,7 +57,7 @@ fn value(line: u64) -> String {
     )
 }
 
-/// A record as a member of a group was given it.
+/// A record as it was delivered to a consumer group member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Given {
     member: u32,
@@ -67,7 +68,7 @@ struct Given {
     at: Instant,
 }
 
-/// The line that a record holds; it must be that line to the byte.
+/// Returns a record's line number, and checks that its key and value match that line exactly.
 fn line_of(key: &[u8], found: &[u8]) -> u64 {
     let number = std::str::from_utf8(&found[..12]).unwrap().parse().unwrap();
     assert_eq!(found, value(number).as_bytes(), "the value of line {number}");
@@ -82,7 +83,7 @@ struct Verdict {
     reordered: u64,
 }
 
-/// A log against what was sent: the lines of each key must come once, and in the order of the file.
+/// Compares the log with what was sent: the lines of each key must appear once, in input order.
 fn judge(logs: &BTreeMap<u32, Vec<(u64, u64)>>, lines: u64) -> Verdict {
     let mut verdict = Verdict::default();
     let mut seen = BTreeSet::new();
@@ -92,6 +93,7 @@ fn judge(logs: &BTreeMap<u32, Vec<(u64, u64)>>, lines: u64) -> Verdict {
         verdict.duplicated += u64::from(!seen.insert(*line));
         verdict.reordered += u64::from(last.insert(key(*line), *line).is_some_and(|before| before > *line));
     }
+
     verdict.lost = (0..lines).filter(|line| !seen.contains(line)).count() as u64;
     verdict
 }
@@ -104,23 +106,23 @@ fn the_verdict_can_be_bad() {
     assert_eq!(judge(&log(&[0, 0]), 2), Verdict { lost: 1, duplicated: 1, ..Verdict::default() });
 }
 
-/// A group's deliveries, compared with the log.
+/// A consumer group's deliveries, compared with the log.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Share {
-    /// Records that came again, by whichever member.
+    /// Number of repeated deliveries, to any member.
     again: u64,
-    /// How many of those said so.
+    /// Number of those that were marked as redelivered.
     said: u64,
     /// Descriptions of the violations.
     faults: Vec<String>,
 }
 
-/// Members came or went, so many times, not before this moment.
+/// The earliest possible time of some membership changes, and their number.
 type Change = (Instant, u64);
 
-/// Gapless, in order, nothing but what the log has, and again only what members that went may have left undone: once
-/// more at most for each change of members before it. `given` is the order over all members: a partition goes from one
-/// member to another, and the order within a partition is the order of each of its keys.
+/// Checks that deliveries have no gaps, are in order and match the log, and that a record is repeated at most once per
+/// earlier membership change. `deliveries` is in order across all members, since partitions move between members; the
+/// order within a partition is also the order of each of its keys.
 fn judge_group(given: &[Given], logs: &BTreeMap<u32, Vec<(u64, u64)>>, changes: &[Change]) -> Share {
     let mut share = Share::default();
     let mut seen: BTreeMap<(u32, u64), u64> = BTreeMap::new();
@@ -130,25 +132,29 @@ fn judge_group(given: &[Given], logs: &BTreeMap<u32, Vec<(u64, u64)>>, changes: 
         if in_log != Some(&(one.offset, one.line)) {
             share.faults.push(format!("{one:?}, but the log has {in_log:?}"));
         }
+
         let times = seen.entry((one.partition, one.offset)).or_default();
         if *times > 0 {
             share.again += 1;
             share.said += u64::from(one.redelivered);
             let changed: u64 = changes.iter().filter(|(at, _)| *at < one.at).map(|(_, times)| times).sum();
             if *times > changed {
-                share.faults.push(format!("{one:?} came again, after {changed} changes of members and {times} times"));
+                share
+                    .faults
+                    .push(format!("{one:?} was repeated after {times} deliveries and {changed} membership changes"));
             }
         } else if let Some(before) = last.insert(one.partition, *one)
             && before.offset > one.offset
         {
-            share.faults.push(format!("{one:?} came after {before:?}"));
+            share.faults.push(format!("{one:?} was delivered after {before:?}"));
         }
         *times += 1;
     }
+
     let all: BTreeSet<(u32, u64)> =
         logs.iter().flat_map(|(p, log)| log.iter().map(|(offset, _)| (*p, *offset))).collect();
     let missing = support::missing(&all, &seen.into_keys().collect());
-    share.faults.extend(missing.iter().map(|(partition, offset)| format!("nobody was given {partition}/{offset}")));
+    share.faults.extend(missing.iter().map(|(partition, offset)| format!("{partition}/{offset} was never delivered")));
     share
 }
 
@@ -172,27 +178,34 @@ fn the_verdict_on_a_group_can_be_bad() {
     };
     let judge = |given: &[Given]| judge_with(given, &[(after(0), 1)]);
     let [first, second, third] = [0, 1, 2].map(|offset| given(0, offset, false));
+
     assert_eq!(judge(&[first, second, third]), (0, 0, 0));
-    assert_eq!(judge(&[first, given(1, 2, false), second]), (0, 0, 1), "members are judged together");
+    assert_eq!(judge(&[first, given(1, 2, false), second]), (0, 0, 1), "order is checked across members");
     assert_eq!(judge(&[first, second, third, given(1, 1, true)]), (1, 1, 0));
     assert_eq!(judge(&[first, second, third, given(1, 1, false)]), (1, 0, 0));
-    assert_eq!(judge(&[first, third, given(1, 1, true)]), (0, 0, 1), "whatever it says, it was given to nobody before");
-    assert_eq!(judge(&[first, third]), (0, 0, 1), "one is missing");
-    assert_eq!(judge(&[first, second, Given { line: 1, ..third }]), (0, 0, 1), "another line");
+    assert_eq!(
+        judge(&[first, third, given(1, 1, true)]),
+        (0, 0, 1),
+        "a first delivery is out of order despite its flag"
+    );
+    assert_eq!(judge(&[first, third]), (0, 0, 1), "a record is missing");
+    assert_eq!(judge(&[first, second, Given { line: 1, ..third }]), (0, 0, 1), "a record differs from the log");
+
     let again = [first, second, third, given(1, 1, true)];
-    assert_eq!(judge_with(&again, &[]), (1, 1, 1), "no member came or went");
-    assert_eq!(judge_with(&again, &[(after(20), 1)]), (1, 1, 1), "one did, but later");
+    assert_eq!(judge_with(&again, &[]), (1, 1, 1), "repeated without a membership change");
+    assert_eq!(judge_with(&again, &[(after(20), 1)]), (1, 1, 1), "repeated before the membership change");
     let twice = [first, second, third, given(1, 1, true), given(0, 1, true)];
-    assert_eq!(judge(&twice), (2, 2, 1), "for one change once more");
+    assert_eq!(judge(&twice), (2, 2, 1), "one membership change allows only one repeat");
     assert_eq!(judge_with(&twice, &[(after(0), 2)]), (2, 2, 0));
+
     assert_eq!(changes(&[(after(0), 3), (after(5), 3), (after(9), 5), (after(12), 5)]), [(after(5), 2)]);
 }
 
-/// An observation of a group: when it was asked for, and the generation that the answer said. It counts members that
-/// come, leave and time out, and what goes from one to another by that.
+/// A sample of a consumer group: the time of the request, and the generation in the response. The generation counts
+/// members that join, leave and time out, and the resulting reassignments.
 type Look = (Instant, u64);
 
-/// Looks at the groups until all is over, and once more.
+/// Samples the consumer groups until `stop` is set, and once more.
 async fn watch(client: Client, groups: [GroupName; 2], looks: Arc<Mutex<[Vec<Look>; 2]>>, over: Arc<AtomicBool>) {
     loop {
         let last = over.load(Relaxed);
@@ -209,7 +222,7 @@ async fn watch(client: Client, groups: [GroupName; 2], looks: Arc<Mutex<[Vec<Loo
     }
 }
 
-/// Between two looks that differ; it came about after the first of them was asked for.
+/// Derives membership changes from consecutive samples that differ; each happened after the first sample's request.
 fn changes(looks: &[Look]) -> Vec<Change> {
     let differ = looks.windows(2).filter(|two| two[0].1 < two[1].1);
     differ.map(|two| (two[0].0, two[1].1 - two[0].1)).collect()
@@ -239,14 +252,14 @@ impl Probe {
         self.acks.lock().last().copied()
     }
 
-    /// Whether a record is under way, and none was acknowledged since.
+    /// Whether a record is in flight, and none has been acknowledged since `at`.
     fn waits_since(&self, at: Instant) -> bool {
         let acks = self.acks.lock();
         self.sent.load(Relaxed) > acks.len() as u64 && acks.last().is_some_and(|last| *last < at)
     }
 }
 
-/// Lines into the pipe of `produce` at a steady rate until all is killed that is to be killed, then as fast as it goes.
+/// Writes lines to the stdin of `produce`: at a steady rate until all kills are done, then at full speed.
 fn feed(mut pipe: std::process::ChildStdin, lines: u64, fed: &AtomicU64, killed: &AtomicBool) {
     let steady = lines / 60;
     let tenth = Duration::from_millis(100);
@@ -262,7 +275,7 @@ fn feed(mut pipe: std::process::ChildStdin, lines: u64, fed: &AtomicU64, killed:
     }
 }
 
-/// Reads what `consume -o json` prints: the only member of its group.
+/// Collects the output of `consume -o json`, the only member of its consumer group.
 fn collect(stdout: std::process::ChildStdout, into: &Mutex<Vec<Given>>) {
     for line in BufReader::new(stdout).lines() {
         let line = line.unwrap();
@@ -291,8 +304,8 @@ fn given(member: u32, record: &Delivery) -> Given {
     }
 }
 
-/// Runs a member of a group. It notes its records before it asks for more, and only then may the partition go to
-/// another member, so the list of all members has the order of delivery.
+/// Runs a consumer group member. It stores its records before it polls again, and only then may the partition move to
+/// another member, so the shared list is in delivery order.
 async fn read(mut consumer: Consumer, member: u32, into: Arc<Mutex<Vec<Given>>>, over: Arc<AtomicBool>) {
     while !over.load(Relaxed) {
         let records = consumer.poll(Duration::from_millis(200)).await.unwrap();
@@ -320,14 +333,15 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
     let mut cluster = Cluster::three("\n[log]\nwal_file_bytes = 16_777_216\nfree_bytes_min = 134_217_728\n");
     let runtime = support::runtime();
     let client = runtime.block_on(cluster.client());
-    let (name, probes) = (topic("lines"), topic("probes"));
+    let name = topic("lines");
+    let probes = topic("probes");
     runtime.block_on(async {
         support::create(&client, &name, PARTITIONS).await;
         support::create(&client, &probes, PARTITIONS).await;
         support::settled(&client).await;
     });
 
-    // A group of two members by the library, and one of one by the command line.
+    // One consumer group has two library members; the other has one command-line member.
     let over = Arc::new(AtomicBool::new(false));
     let pair: Arc<Mutex<Vec<Given>>> = Arc::default();
     let members: Vec<_> = (0..2)
@@ -339,22 +353,27 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
             runtime.spawn(read(consumer, member, pair.clone(), over.clone()))
         })
         .collect();
+
     let alone: Arc<Mutex<Vec<Given>>> = Arc::default();
     let mut command = cluster.command(&["-o", "json", "consume", "lines", "-g", "alone", "--follow"]);
     let mut consuming = Program(command.stdout(Stdio::piped()).spawn().unwrap());
-    let (stdout, into) = (consuming.0.stdout.take().unwrap(), alone.clone());
+    let stdout = consuming.0.stdout.take().unwrap();
+    let into = alone.clone();
     let reading = std::thread::spawn(move || collect(stdout, &into));
+
     let generation = |group: &str| {
         let details = runtime.block_on(client.admin().describe_group(&group.parse().unwrap()));
         details.ok().filter(|d| d.partitions.iter().filter(|p| p.member.is_some()).count() == PARTITIONS as usize)
     };
     wait("the group of one has all partitions", || generation("alone"));
     wait("two members share the partitions", || generation("pair").filter(|d| d.members.len() == 2));
+
     let groups = ["pair", "alone"].map(|group| group.parse().unwrap());
     let looks: Arc<Mutex<[Vec<Look>; 2]>> = Arc::default();
-    let (ended, watched) = (Arc::<AtomicBool>::default(), looks.clone());
+    let ended = Arc::<AtomicBool>::default();
+    let watched = looks.clone();
     let watching = runtime.spawn(watch(client.clone(), groups, watched, ended.clone()));
-    wait("both groups are looked at", || looks.lock().iter().all(|looks| !looks.is_empty()).then_some(()));
+    wait("both consumer groups have been sampled", || looks.lock().iter().all(|looks| !looks.is_empty()).then_some(()));
 
     let probing: Vec<Arc<Probe>> = (0..PARTITIONS).map(|_| Arc::default()).collect();
     let writers: Vec<_> = (0..PARTITIONS)
@@ -363,14 +382,17 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
             runtime.spawn(probe.clone().write(client.clone(), probes.clone(), partition, over.clone()))
         })
         .collect();
+
     let begun = Instant::now();
     let mut command = cluster.command(&["produce", "lines", "--key-separator", "|"]);
     let mut producing = Program(command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
-    let (pipe, fed, killed) =
-        (producing.0.stdin.take().unwrap(), Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-    let (counted, all_killed) = (fed.clone(), killed.clone());
+    let pipe = producing.0.stdin.take().unwrap();
+    let fed = Arc::new(AtomicU64::new(0));
+    let killed = Arc::new(AtomicBool::new(false));
+    let counted = fed.clone();
+    let all_killed = killed.clone();
     let feeding = std::thread::spawn(move || feed(pipe, lines, &counted, &all_killed));
-    wait("lines flow", || (alone.lock().len() > 1_000).then_some(()));
+    wait("lines are being consumed", || (alone.lock().len() > 1_000).then_some(()));
 
     let mut kills = Vec::new();
     for victim in 1..=3 {
@@ -379,9 +401,11 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
             leaders.into_iter().filter(|(_, node)| *node == victim).map(|(partition, _)| partition).collect()
         };
         let (led, probed) = wait(&format!("node {victim} leads partitions of both topics"), || {
-            let (led, probed) = (led_of(&name), led_of(&probes));
+            let led = led_of(&name);
+            let probed = led_of(&probes);
             (!led.is_empty() && !probed.is_empty()).then_some((led, probed))
         });
+
         let polls = runtime.block_on(park(&cluster, &client, victim, &name, &led));
         cluster.node(victim).signal(Signal::STOP);
         // Acknowledgements that it sent before have arrived by then.
@@ -390,39 +414,44 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
         sleep(STILL / 2);
         let produces = probed.iter().filter(|partition| probing[**partition as usize].waits_since(silent)).count();
         let fetches = runtime.block_on(unanswered(polls));
+
         let at = Instant::now();
         cluster.kill(victim);
         assert!(produces > 0 && fetches > 0, "node {victim}: {produces} produces and {fetches} fetches in flight");
         let line = fed.load(Relaxed);
+
         cluster.start(victim);
         cluster.ready();
         runtime.block_on(support::settled(&client));
         eprintln!(
-            "kill of node {victim} at line {line}: led {} of {PARTITIONS} and {} probes, {produces} produces and {fetches} fetches in flight; whole again after {}",
+            "kill of node {victim} at line {line}: led {} of {PARTITIONS} and {} probes, {produces} produces and \
+             {fetches} fetches in flight; healthy again after {}",
             led.len(),
             probed.len(),
             seconds(at.elapsed()),
         );
+
         for partition in &probed {
             let probe = &probing[*partition as usize];
             wait("a probe is acknowledged again", || probe.last_ack().filter(|last| *last > at));
         }
         kills.push((victim, probed, (at, Instant::now())));
     }
+
     killed.store(true, Relaxed);
     feeding.join().unwrap();
-    let status = wait("produce ends", || producing.0.try_wait().unwrap());
+    let status = wait("produce exits", || producing.0.try_wait().unwrap());
     let mut said = String::new();
     producing.0.stderr.take().unwrap().read_to_string(&mut said).unwrap();
     assert!(status.success(), "produce: {status}\n{said}");
     eprintln!("produce: {} ({} in all)", said.trim(), seconds(begun.elapsed()));
 
     for (victim, probed, times) in kills {
-        assert!(!probed.is_empty(), "node {victim} led no probe: there is no gap to be seen");
+        assert!(!probed.is_empty(), "node {victim} led no probe: no write gap can be measured");
         let gaps = probed.iter().map(|partition| gap(&probing[*partition as usize].acks, times));
         let gap = gaps.max().unwrap_or_default();
         eprintln!(
-            "write gap of the kill of node {victim}: {}, {} of it before the kill, as it stood still",
+            "write gap of the kill of node {victim}: {}, {} of it before the kill, while it was paused",
             seconds(gap),
             seconds(STILL)
         );
@@ -438,11 +467,12 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
         let different = || given.iter().map(|one| (one.partition, one.offset)).collect::<BTreeSet<_>>().len();
         (given.len() as u64 >= lines && different() as u64 >= lines).then_some(())
     };
-    wait("the group of one has all", || has_all(&alone));
-    wait("the group of two has all", || has_all(&pair));
-    wait("the group of two is whole", || generation("pair"));
-    wait("the group of one is whole", || generation("alone"));
-    // Reports of members during their shutdown are not counted.
+    wait("the group of one has received all records", || has_all(&alone));
+    wait("the group of two has received all records", || has_all(&pair));
+    wait("the group of two has all partitions assigned", || generation("pair"));
+    wait("the group of one has all partitions assigned", || generation("alone"));
+
+    // Membership changes caused by the members' shutdown are not counted.
     ended.store(true, Relaxed);
     runtime.block_on(watching).unwrap();
     over.store(true, Relaxed);
@@ -450,30 +480,38 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
         runtime.block_on(task).unwrap();
     }
     consuming.signal(Signal::INT);
-    assert!(consuming.ended("the member of the group of one ends").success());
+    assert!(consuming.ended("the member of the group of one exits").success());
     reading.join().unwrap();
-    let (pair, alone) = (pair.lock(), alone.lock());
+
+    let pair = pair.lock();
+    let alone = alone.lock();
     let shares = [0, 1].map(|member| pair.iter().filter(|one| one.member == member).count());
-    assert!(shares.iter().all(|share| *share > 0), "both members get something: {shares:?}");
+    assert!(shares.iter().all(|share| *share > 0), "both members receive records: {shares:?}");
+
     let looks = looks.lock();
     for (name, given, looks) in [("two", &pair, &looks[0]), ("one", &alone, &looks[1])] {
         let changes = changes(looks);
         let Share { again, said, faults } = judge_group(given, &logs, &changes);
         eprintln!(
-            "group of {name}: {} records, {again} again, {said} of them said so, generation {} -> {} in {} looks",
+            "group of {name}: {} records, {again} repeated, {said} marked as such, generation {} -> {} in {} samples",
             given.len(),
             looks[0].1,
             looks[looks.len() - 1].1,
             looks.len()
         );
-        assert!(faults.is_empty(), "group of {name}: {} faults, {:#?}", faults.len(), &faults[..faults.len().min(10)]);
-        assert_eq!(said, again, "group of {name}: what comes again says so");
-        assert!(again == 0 || !changes.is_empty(), "group of {name}: {again} again, and no member left or timed out");
+        assert!(
+            faults.is_empty(),
+            "group of {name}: {} violations, {:#?}",
+            faults.len(),
+            &faults[..faults.len().min(10)]
+        );
+        assert_eq!(said, again, "group of {name}: every repeat is marked as redelivered");
+        assert!(again == 0 || !changes.is_empty(), "group of {name}: {again} repeats without a membership change");
     }
-    eprintln!("shares of the group of two: {shares:?}");
+    eprintln!("records per member of the group of two: {shares:?}");
 }
 
-/// Parks a fetch on each of these partitions of the node: at its end, so that it waits.
+/// Parks a fetch at the end of each of these partitions on the node.
 async fn park(
     cluster: &Cluster,
     client: &Client,
@@ -500,7 +538,7 @@ async fn park(
     wires
 }
 
-/// How many of them have no answer.
+/// Counts the connections that have received no response.
 async fn unanswered(wires: Vec<Wire>) -> usize {
     let mut waiting = 0;
     for mut wire in wires {

@@ -1,11 +1,11 @@
-//! Many groups that do nothing: what they cost.
+//! The resource use of many idle Raft groups.
 
 use crate::support::{self, Cluster, seconds, topic};
 use std::time::{Duration, Instant};
 
-/// Groups per topic: creation is one command of the controller each.
+/// Raft groups per topic: each topic is created by one controller command.
 const PER_TOPIC: u64 = 100;
-/// A group that took an entry is heartbeaten for five seconds more.
+/// Wait before measuring: a Raft group sends heartbeats for five seconds after its last entry.
 const QUIET: Duration = Duration::from_secs(8);
 
 #[test]
@@ -18,18 +18,22 @@ fn a_thousand_idle_groups_cost_next_to_nothing() {
     runtime.block_on(async {
         let client = cluster.client().await;
         support::settled(&client).await;
+
         let look = || -> Vec<_> {
             let one = |node: &support::Node| (support::used(node.pid()).cpu_ms, support::rss_kib(node.pid()));
             cluster.nodes.iter().map(one).collect()
         };
         let measure = async || {
             tokio::time::sleep(QUIET).await;
-            let (before, begun) = (look(), Instant::now());
+            let before = look();
+            let begun = Instant::now();
             tokio::time::sleep(time).await;
-            let (after, wall_ms) = (look(), u64::try_from(begun.elapsed().as_millis()).unwrap());
+            let after = look();
+            let wall_ms = u64::try_from(begun.elapsed().as_millis()).unwrap();
             let of = |(before, after): (&(u64, u64), &(u64, u64))| ((after.0 - before.0) * 1_000 / wall_ms, after.1);
             before.iter().zip(&after).map(of).collect::<Vec<_>>()
         };
+
         let without = measure().await;
         let begun = Instant::now();
         for n in 0..groups.div_ceil(PER_TOPIC) {
@@ -39,7 +43,8 @@ fn a_thousand_idle_groups_cost_next_to_nothing() {
         support::settled(&client).await;
         let made = begun.elapsed();
         let with = measure().await;
-        eprintln!("{groups} groups of three replicas made in {}", seconds(made));
+
+        eprintln!("{groups} Raft groups of three replicas created in {}", seconds(made));
         for (node, (without, with)) in (1..).zip(without.iter().zip(&with)) {
             eprintln!(
                 "node {node}: {} ms of CPU a second without, {} with them; RSS {} -> {} KiB ({:.0} KiB a replica)",
@@ -50,6 +55,7 @@ fn a_thousand_idle_groups_cost_next_to_nothing() {
                 with.1.saturating_sub(without.1) as f64 / groups as f64,
             );
         }
+
         let status = client.admin().cluster_status().await.unwrap();
         assert_eq!((u64::from(status.partitions), status.leaderless, status.offline), (groups, 0, 0));
     });

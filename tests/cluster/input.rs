@@ -1,4 +1,4 @@
-//! Bytes and requests that make no sense, against a node that must live on.
+//! Malformed frames and invalid requests, which a node must reject and survive.
 
 use crate::support::{self, Cluster, Wire, topic};
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -12,8 +12,8 @@ use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 /// Allowed growth of the node's memory over all kinds of bad input together.
 const RSS_GROWTH_MAX_KIB: u64 = 48 << 10;
-/// Allowed growth in a second round: buffers and pools are as large as they get, so what is left is what is kept for
-/// good. Measured: 28 to 620 KiB.
+/// Allowed growth in a second round: buffers and pools have reached their full size, so further growth is a leak.
+/// Measured: 28 to 620 KiB.
 const RSS_AGAIN_MAX_KIB: u64 = 2 << 10;
 
 /// A frame of each kind, as the golden files have it.
@@ -45,7 +45,7 @@ impl Raw {
         Self { endpoint, address: cluster.node(1).native }
     }
 
-    /// A connection that has said Hello.
+    /// Opens a connection and completes the Hello handshake.
     async fn connect(&self) -> quinn::Connection {
         let connection = self.endpoint.connect(self.address, "127.0.0.1").unwrap().await.unwrap();
         let (mut send, mut receive) = connection.open_bi().await.unwrap();
@@ -56,14 +56,15 @@ impl Raw {
         connection
     }
 
-    /// Sends bytes and the end of the stream; gives why the node closed the connection, `None` if it lives.
+    /// Sends bytes and finishes the stream; returns the node's reason for closing the connection, or `None` if it stays
+    /// open.
     async fn closed_by(&self, bytes: &[u8]) -> Option<String> {
         let connection = self.connect().await;
         let (mut send, mut receive) = connection.open_bi().await.unwrap();
         let _ = send.write_all(bytes).await;
         let _ = send.finish();
         let rest = receive.read_to_end(1 << 20);
-        let ended = tokio::time::timeout(Duration::from_secs(30), rest).await.expect("the node answers or closes");
+        let ended = tokio::time::timeout(Duration::from_secs(30), rest).await.expect("no response or close in time");
         // A connection's close arrives before or with the end of its streams.
         match (ended, connection.close_reason()) {
             (_, Some(quinn::ConnectionError::ApplicationClosed(why))) => {
@@ -86,7 +87,7 @@ fn header(version: u8, kind: u8, head_len: u32, body_len: u32) -> Vec<u8> {
     header.to_vec()
 }
 
-/// A frame whose head is any serialisable thing.
+/// Encodes a frame with any serialisable value as its message.
 fn head(kind: Kind, head: &impl serde::Serialize) -> Vec<u8> {
     let mut bytes = Vec::new();
     head.serialize(&mut rmp_serde::Serializer::new(&mut bytes).with_struct_map()).unwrap();
@@ -112,14 +113,14 @@ struct AnyPlace {
 }
 
 fn assert_says(what: &str, found: Option<String>, expected: &str) {
-    let found = found.unwrap_or_else(|| panic!("{what}: the connection lives, {expected:?} was expected"));
-    assert!(found.contains(expected), "{what}: {found:?} does not say {expected:?}");
+    let found = found.unwrap_or_else(|| panic!("{what}: expected a close with {expected:?}, still open"));
+    assert!(found.contains(expected), "{what}: {found:?} does not contain {expected:?}");
 }
 
 async fn malformed(raw: &Raw) -> usize {
     let mut tried = 0;
     for (name, frame) in frames() {
-        // At each byte, the stream given up there: the connection goes on with its other links.
+        // Reset the stream after each prefix of the frame: the connection's other streams keep working.
         let connection = raw.connect().await;
         for cut in 0..frame.len() {
             let (mut send, _receive) = connection.open_bi().await.unwrap();
@@ -127,6 +128,7 @@ async fn malformed(raw: &Raw) -> usize {
             let _ = send.reset(0u8.into());
             tried += 1;
         }
+
         let (mut send, mut receive) = connection.open_bi().await.unwrap();
         send.write_all(&Frame::new(9, api::Metadata::default()).encode_head()).await.unwrap();
         let mut answer = [0; HEADER_LEN];
@@ -135,7 +137,8 @@ async fn malformed(raw: &Raw) -> usize {
             .await
             .unwrap_or_else(|error| panic!("{name}: {error}: {:?}", connection.close_reason()));
         connection.close(0u8.into(), b"");
-        // The stream ended there: the node says so and closes.
+
+        // Finish the stream within the frame: the node closes the connection with a reason.
         let body = frame.len().saturating_sub(HEADER_LEN);
         for cut in [1, 2, 8, HEADER_LEN - 1, HEADER_LEN + body / 2, frame.len() - 1]
             .into_iter()
@@ -144,20 +147,23 @@ async fn malformed(raw: &Raw) -> usize {
             assert_says(&format!("{name} cut at {cut}"), raw.closed_by(&frame[..cut]).await, "cut off");
             tried += 1;
         }
+
         for (what, at, said) in [("head", 8, "head of 2147483648 bytes"), ("body", 12, "body of 2147483648 bytes")] {
             let mut long = frame.clone();
             long[at..at + 4].copy_from_slice(&(1u32 << 31).to_be_bytes());
             assert_says(&format!("{name}, long {what}"), raw.closed_by(&long).await, said);
             tried += 1;
         }
+
         let other = [&[9], &frame[1..]].concat();
         assert_says(&name, raw.closed_by(&other).await, "frame version 9, this side speaks 1");
-        // A head of this kind that is no head.
+        // A valid frame kind with an undecodable message.
         let garbage: Vec<u8> = (0..64u32).map(|n| u8::try_from(n * 167 % 251).unwrap()).collect();
         let garbage = [header(1, frame[1], 64, 0), garbage].concat();
         assert_says(&name, raw.closed_by(&garbage).await, "does not decode");
         tried += 2;
     }
+
     for kind in [0, 99, 200, 255] {
         assert_says("kind", raw.closed_by(&header(1, kind, 0, 0)).await, &format!("unknown frame kind {kind}"));
         tried += 1;
@@ -176,12 +182,14 @@ async fn names(raw: &Raw, cluster: &Cluster) {
         assert_eq!(output.status.code(), Some(2), "{name:?}: {error}");
         assert!(error.contains(said), "{name:?}: {error}");
     }
-    // A count below zero is no count.
+
+    // A negative partition count does not decode.
     assert_says(
         "partitions",
         raw.closed_by(&head(Kind::CreateTopic, &AnyTopic { n: "x".into(), p: -1, r: 1 })).await,
         "does not decode",
     );
+
     let mut wire = cluster.wire(1).await;
     for (partitions, copies) in [(1_000_000, 1), (1, 100)] {
         let create = api::CreateTopic {
@@ -203,13 +211,14 @@ fn refused(frame: Frame, expected: Code) -> Refused {
 }
 
 async fn offsets(raw: &Raw, wire: &mut Wire, id: TopicId) {
-    // An offset below zero is no offset.
+    // A negative offset does not decode.
     let place = AnyPlace { t: id, o: 0 };
     assert_eq!(raw.closed_by(&head(Kind::Fetch, &AnyFetch { p: [place] })).await, None);
     for kind in [Kind::Fetch, Kind::Subscribe] {
         let below = head(kind, &AnyFetch { p: [AnyPlace { t: id, o: -1 }] });
         assert_says("offset -1", raw.closed_by(&below).await, "does not decode: invalid value: integer `-1`");
     }
+
     let fetch = |topic, partition, offset| api::Fetch {
         wait_ms_max: 100,
         partitions: vec![FetchPartition { topic, partition, offset, bytes_max: 0, from_follower: false }],
@@ -228,14 +237,16 @@ async fn offsets(raw: &Raw, wire: &mut Wire, id: TopicId) {
         let Message::Fetched(fetched) = answer.message else { panic!("{answer:?}") };
         let refused = fetched.partitions[0].refused.as_ref().unwrap();
         assert_eq!(refused.code, code, "{refused:?}");
+
         let query = OffsetQuery { topic, partition, at: highwater::types::Position::Latest };
         let answer = wire.ask(Frame::new(2, ListOffsets { partitions: vec![query] })).await;
         let Message::ListedOffsets(listed) = answer.message else { panic!("{answer:?}") };
         let said = listed.partitions[0].refused.as_ref().map(|refused| refused.code);
         assert_eq!(said, Some(code).filter(|code| *code != Code::NotReady));
         let end = listed.partitions[0].offset;
+
         if code == Code::NotReady {
-            // Whether it is only unknown to this leader, the leader finds out when it is asked for the offset.
+            // A leader finds out whether the offset really does not exist when it is queried for that offset.
             let query = OffsetQuery { topic, partition, at: highwater::types::Position::Offset(offset) };
             let answer = wire.ask(Frame::new(3, ListOffsets { partitions: vec![query] })).await;
             let Message::ListedOffsets(listed) = answer.message else { panic!("{answer:?}") };
@@ -245,7 +256,8 @@ async fn offsets(raw: &Raw, wire: &mut Wire, id: TopicId) {
             assert!(refused.message.contains(&said), "{refused:?}");
         }
     }
-    // Answers are no questions.
+
+    // Response frames are not valid requests.
     for (name, frame) in frames() {
         let kind = Kind::from_u8(frame[1]).unwrap();
         if matches!(kind, Kind::Welcome | Kind::Produced | Kind::Fetched | Kind::Refused | Kind::Done) {
@@ -263,7 +275,7 @@ fn batch(values: usize) -> Vec<u8> {
     builder.build().unwrap().bytes().to_vec()
 }
 
-/// The checksum of a batch, over what lies behind it.
+/// Recomputes a batch's checksum, which covers all bytes after it.
 fn seal(mut batch: Vec<u8>) -> Vec<u8> {
     let crc = crc32c::crc32c(&batch[21..]);
     batch[17..21].copy_from_slice(&crc.to_be_bytes());
@@ -287,6 +299,7 @@ async fn batches(wire: &mut Wire, id: TopicId) {
         large[8..12].copy_from_slice(&length.to_be_bytes());
         seal(large)
     };
+
     for (what, body, code) in [
         ("oversized", large, Code::BatchTooLarge),
         ("wrong checksum", with(80, b"x"), Code::BadBatch),
@@ -297,7 +310,7 @@ async fn batches(wire: &mut Wire, id: TopicId) {
         ("length below the header", with(8, &3u32.to_be_bytes()), Code::BadBatch),
         ("length above the body", with(8, &100_000u32.to_be_bytes()), Code::BadBatch),
         ("length of 2^31 - 1", with(8, &i32::MAX.to_be_bytes()), Code::BatchTooLarge),
-        // The field has a sign: this length is below zero.
+        // The field is signed, so this length is negative.
         ("length of 2^31", with(8, &(1u32 << 31).to_be_bytes()), Code::BadBatch),
         ("cut", batch(3)[..100].to_vec(), Code::BadBatch),
         ("cut in the header", batch(3)[..20].to_vec(), Code::BadBatch),
@@ -309,17 +322,19 @@ async fn batches(wire: &mut Wire, id: TopicId) {
         let said = refused(answer, code);
         eprintln!("  {}", said.message);
     }
+
     let whole = wire.ask(produce(batch(3))).await;
     assert!(matches!(whole.message, Message::Produced(_)), "{:?}", whole.message);
 }
 
-/// All kinds of nonsense; gives how many malformed frames that were.
+/// Sends all kinds of invalid input; returns the number of malformed frames.
 async fn everything(raw: &Raw, cluster: &Cluster, id: TopicId) -> usize {
     let tried = malformed(raw).await;
     names(raw, cluster).await;
     offsets(raw, &mut cluster.wire(1).await, id).await;
     batches(&mut cluster.wire(1).await, id).await;
-    // A connection that does not begin with Hello, and one that speaks no version that the node does.
+
+    // A connection that does not start with Hello, and one that offers only unsupported versions.
     let versions = api::Hello { version_min: 7, version_max: 9, client: "test".into() };
     for (first, code) in
         [(Message::from(api::Metadata::default()), Code::BadRequest), (versions.into(), Code::UnsupportedVersion)]
@@ -345,7 +360,8 @@ fn nonsense_is_refused_and_the_node_lives() {
         support::create(&client, &name, 1).await;
         let id = client.topic(&name).await.unwrap().id;
         let raw = Raw::new(&cluster);
-        // Buffers that stay are there before memory is looked at.
+
+        // Allocate long-lived buffers before measuring memory.
         assert_eq!(raw.closed_by(&[]).await, None);
         let before = support::rss_kib(node.pid());
         let tried = everything(&raw, &cluster, id).await;
@@ -353,6 +369,7 @@ fn nonsense_is_refused_and_the_node_lives() {
         everything(&raw, &cluster, id).await;
         let twice = support::rss_kib(node.pid());
         eprintln!("{tried} malformed frames; RSS {before} -> {once} KiB, the same again -> {twice} KiB");
+
         assert_eq!(
             support::http(node.http, "/health/ready").map(|answer| answer.0),
             Some(200),
@@ -360,7 +377,10 @@ fn nonsense_is_refused_and_the_node_lives() {
             cluster.log_of(1)
         );
         assert!(once < before + RSS_GROWTH_MAX_KIB, "RSS grew from {before} to {once} KiB");
-        assert!(twice < once + RSS_AGAIN_MAX_KIB, "RSS grew from {once} to {twice} KiB by the same nonsense again");
+        assert!(
+            twice < once + RSS_AGAIN_MAX_KIB,
+            "RSS grew from {once} to {twice} KiB in a second round of the same input"
+        );
         let log = cluster.log_of(1);
         assert!(!log.contains("panicked"), "{log}");
     });

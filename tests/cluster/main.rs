@@ -1,19 +1,19 @@
 //! Real nodes: processes of the built binary, with sockets, certificates, files and signals.
 //!
-//! Each test starts its own cluster on free ports in a temporary folder, and one test runs at a time. Times are
-//! printed, never asserted; what waits has a generous deadline.
+//! Each test starts its own cluster on free ports in a temporary directory, and one test runs at a time. Times are
+//! printed, never asserted; every wait has a generous deadline.
 //!
-//! | variable | what it changes |
+//! | variable | effect |
 //! |---|---|
-//! | `HIGHWATER_LINES` | lines through the groups |
-//! | `HIGHWATER_KILLS` | kills whose write gap is measured |
-//! | `HIGHWATER_PARKED`, `HIGHWATER_GROUPS` | waiting fetches, idle groups |
-//! | `HIGHWATER_IDLE_SECONDS`, `HIGHWATER_OVERLOAD_SECONDS` | how long is looked |
-//! | `HIGHWATER_LOGS` | a folder for the nodes' logs |
-//! | `HIGHWATER_SLOWER` | stretches the cluster's timings on a machine that has other work |
+//! | `HIGHWATER_LINES` | number of lines in the end-to-end test |
+//! | `HIGHWATER_KILLS` | number of kills whose write gap is measured |
+//! | `HIGHWATER_PARKED`, `HIGHWATER_GROUPS` | numbers of parked fetches and idle Raft groups |
+//! | `HIGHWATER_IDLE_SECONDS`, `HIGHWATER_OVERLOAD_SECONDS` | duration of the measurement |
+//! | `HIGHWATER_LOGS` | a directory for the nodes' logs |
+//! | `HIGHWATER_SLOWER` | multiplies the cluster's timeouts, for a busy machine |
 
-#![allow(clippy::disallowed_methods, reason = "wall-clock time and threads of a test of real processes")]
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "tests of real processes use wall-clock time and threads")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod behind;
 mod certificates;

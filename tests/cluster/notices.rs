@@ -1,4 +1,4 @@
-//! Messages of commands on stderr where a result would else look like plain success, and commands whose stderr is gone.
+//! Notices on stderr where a result would otherwise look like plain success, and commands whose stderr is closed.
 
 use crate::support::{self, BINARY, Cluster, Program};
 use rustix::process::Signal;
@@ -22,21 +22,24 @@ fn readers_are_told_of_records_that_retention_took_from_them() {
     cluster.run(&["topic", "create", "orders"]);
     produce(&cluster, "orders", "a\n");
     assert_eq!(cluster.run(&["consume", "orders", "-g", "billing"]), "a\n");
+
     let [out, error] = ["out", "error"].map(|name| cluster.dir.path().join(name));
     let mut command = cluster.command(&["consume", "orders", "--follow"]);
     command.stdout(fs::File::create(&out).unwrap()).stderr(fs::File::create(&error).unwrap());
     let follower = Program(command.spawn().unwrap());
     let printed = |last| support::wait(last, || fs::read_to_string(&out).unwrap().ends_with(last).then_some(()));
     printed("a\n");
+
     follower.signal(Signal::STOP);
     // A fetch that is parked may still get the first of the two batches.
     produce(&cluster, "orders", "b\n");
     produce(&cluster, "orders", "c\nd\n");
     cluster.run(&["topic", "alter", "orders", "--set", "retention.ms=1"]);
-    support::wait("all is removed", || {
+    support::wait("retention has deleted all records", || {
         let topic = cluster.run(&["-o", "json", "topic", "describe", "orders"]);
         (serde_json::from_str::<serde_json::Value>(&topic).unwrap()["partitions"][0]["log_start"] == 4).then_some(())
     });
+
     cluster.run(&["topic", "alter", "orders", "--unset", "retention.ms"]);
     produce(&cluster, "orders", "e\n");
     follower.signal(Signal::CONT);
@@ -59,6 +62,7 @@ fn words_that_do_not_do_what_they_seem_to_are_explained() {
         assert!(said.contains("retention.ms is 10"), "{said}");
         produce(&cluster, topic, "1\n2\n");
     }
+
     assert_eq!(cluster.run(&["consume", "a", "-g", "g"]), "1\n2\n");
     assert_eq!(cluster.run(&["consume", "b", "-g", "g", "--from", "latest"]), "");
     let (read, said) = run(&cluster, &["consume", "a", "-g", "g", "--from", "earliest"]);
@@ -78,9 +82,10 @@ fn commands_end_well_without_stderr_and_leave_no_connections() {
         let output = cluster.command(&words.split(' ').collect::<Vec<_>>()).stderr(writer).output().unwrap();
         assert_eq!(output.status.code(), Some(0), "{words}");
     }
+
     let (_, page) = support::wait("metrics", || support::http(cluster.node(1).http, "/metrics"));
     let open = page.lines().find_map(|line| line.strip_prefix("highwater_connections ")?.parse::<usize>().ok());
-    // The node may not have heard of the last ones yet.
+    // The node may not have noticed the last disconnects yet.
     assert!(open.unwrap() < commands.len() - 1, "{open:?}");
 }
 

@@ -1,4 +1,4 @@
-//! Mistakes of operators that a node has to notice: a restored disk, open files and keys, a low limit of file
+//! Operator errors that a node must detect: a restored disk, world-readable files and keys, a low limit of file
 //! descriptors.
 
 use crate::support::{self, BINARY, Cluster};
@@ -10,14 +10,16 @@ fn an_older_copy_of_a_disk_stays_refused_over_restarts_and_the_newest_is_let_in(
     let _turn = support::turn();
     let mut cluster = Cluster::three("\n[log]\nwal_file_bytes = 8388608\n");
     let data = cluster.data_of(2);
-    let (older, newest) = (data.with_extension("older"), data.with_extension("newest"));
+    let older = data.with_extension("older");
+    let newest = data.with_extension("newest");
     cluster.stop(2, Signal::INT);
     assert!(Command::new("cp").arg("-a").args([&data, &older]).status().unwrap().success());
-    // Gives whether both peers let node 2 in; its log is that of this start alone.
+
+    // Starts node 2 with a fresh log, and returns whether both peers accept it.
     let is_let_in = |cluster: &mut Cluster| {
         fs::remove_file(cluster.dir.path().join("node-2.log")).unwrap();
         cluster.start(2);
-        let is_let_in = support::wait("the peers answer", || {
+        let is_let_in = support::wait("the peers respond", || {
             let log = cluster.log_of(2);
             let is_connected = [1, 3].iter().all(|peer| log.contains(&format!("connected node={peer}")));
             (is_connected || log.contains("a restart does not change that")).then_some(is_connected)
@@ -25,24 +27,28 @@ fn an_older_copy_of_a_disk_stays_refused_over_restarts_and_the_newest_is_let_in(
         cluster.stop(2, Signal::INT);
         is_let_in
     };
+
     assert!(is_let_in(&mut cluster));
-    // Both peers write this behind their notes of that start.
+    // Both peers write this entry after their records of that start, which makes those durable.
     support::runtime().block_on(async { support::create(&cluster.client().await, &support::topic("t"), 1).await });
     for id in [1, 3] {
         cluster.stop(id, Signal::INT);
         cluster.start(id);
     }
     cluster.ready();
+
     fs::rename(&data, &newest).unwrap();
     fs::rename(&older, &data).unwrap();
     assert_eq!([(); 3].map(|()| is_let_in(&mut cluster)), [false; 3]);
     let pages =
         [1, 3].map(|id| support::wait("metrics", || support::http(cluster.node(id).http, "/metrics")).1).concat();
     assert!(pages.contains("highwater_connections_refused_total{reason=\"peer_port\"}"), "{pages}");
+
     fs::rename(&data, &older).unwrap();
     fs::rename(&newest, &data).unwrap();
     assert!(is_let_in(&mut cluster));
-    // The operator may insist.
+
+    // The operator can override the check.
     fs::rename(&data, &newest).unwrap();
     fs::rename(&older, &data).unwrap();
     cluster.kill_all();
@@ -60,12 +66,14 @@ fn an_older_copy_is_refused_after_starts_that_no_peer_saw() {
     let older = data.with_extension("older");
     cluster.stop(2, Signal::INT);
     assert!(Command::new("cp").arg("-a").args([&data, &older]).status().unwrap().success());
+
     // Without node 3, node 2 gets ready only by what node 1 writes after it has seen this start.
     cluster.kill(3);
     cluster.start(2);
     cluster.ready();
     cluster.stop(1, Signal::INT);
     cluster.kill(2);
+
     fs::remove_dir_all(&data).unwrap();
     fs::rename(&older, &data).unwrap();
     for _ in 0..2 {
@@ -73,8 +81,9 @@ fn an_older_copy_is_refused_after_starts_that_no_peer_saw() {
         cluster.start(2);
         support::wait("node 2 has started", || support::http(cluster.node(2).http, "/health"));
     }
+
     cluster.start(1);
-    support::wait("node 2 is refused", || cluster.log_of(2).contains("a restart does not change that").then_some(()));
+    support::wait("node 2 is rejected", || cluster.log_of(2).contains("a restart does not change that").then_some(()));
 }
 
 #[test]
@@ -84,18 +93,22 @@ fn a_certificate_that_changes_during_the_start_is_used_for_peers() {
     let mut cluster = Cluster::prepared(1, &format!("\n[[listener]]\n{listener}\n"));
     let tls = highwater::config::Config::load(&cluster.config_of(1)).unwrap().tls;
     let [ca, own, clients] = [tls.ca, tls.certificate, "clients.pem".into()].map(|file| cluster.dir.path().join(file));
+
     // A named pipe holds the start at the listeners, after the certificate was read for peers.
     assert!(Command::new("mkfifo").arg(&clients).status().unwrap().success());
     cluster.start(1);
     let path = clients.clone();
     let opening = std::thread::spawn(move || fs::File::create(path).unwrap());
     support::wait("the node reads the pipe", || opening.is_finished().then_some(()));
+
     fs::write(&own, fs::read_to_string(&own).unwrap() + "\n").unwrap();
     fs::remove_file(&clients).unwrap();
     fs::copy(&ca, &clients).unwrap();
     opening.join().unwrap().write_all(&fs::read(&ca).unwrap()).unwrap();
     cluster.ready();
-    support::wait("the change is seen", || cluster.log_of(1).contains("are used for other nodes").then_some(()));
+    support::wait("the new certificate is loaded", || {
+        cluster.log_of(1).contains("are used for other nodes").then_some(())
+    });
 }
 
 #[test]
@@ -108,6 +121,7 @@ fn a_start_says_what_is_empty_or_open_and_raises_the_limit_of_files() {
     };
     assert_eq!(said(&cluster), [1, 0, 0]);
     assert!(cluster.log_of(1).contains("admits=\"everybody who reaches it\""), "{}", cluster.log_of(1));
+
     cluster.stop(1, Signal::INT);
     for (path, mode) in [(cluster.dir.path().join("highwater-certs/node-1.key"), 0o644), (cluster.data_of(1), 0o755)] {
         fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
@@ -117,6 +131,7 @@ fn a_start_says_what_is_empty_or_open_and_raises_the_limit_of_files() {
     cluster.start_by(limited, 1);
     cluster.ready();
     assert_eq!(said(&cluster), [1, 1, 1]);
+
     let limits = fs::read_to_string(format!("/proc/{}/limits", cluster.node(1).pid())).unwrap();
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     let mut soft_and_hard = files.split_whitespace();
@@ -128,7 +143,7 @@ fn a_node_that_has_not_found_its_cluster_reports_no_empty_one() {
     let _turn = support::turn();
     let mut cluster = Cluster::prepared(3, "");
     cluster.start(1);
-    support::wait("status says so", || {
+    support::wait("status reports that the cluster was not found", || {
         let status = cluster.try_run(&["cluster", "status"]);
         assert!(!status.status.success(), "{status:?}");
         String::from_utf8_lossy(&status.stderr).contains("has not found its cluster").then_some(())

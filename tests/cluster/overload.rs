@@ -1,4 +1,4 @@
-//! More than a node has room for.
+//! More load than a node has capacity for.
 
 use crate::support::{self, Cluster, topic};
 use highwater::{
@@ -22,13 +22,13 @@ const BATCH: u64 = 256 << 10;
 /// Sizes of the node's caches of entries and of batches at the end of partitions.
 const CACHE: u64 = 16 << 20;
 const TAIL: u64 = 4 << 20;
-/// Bytes of one link that QUIC takes before they are read (`wire::quic`); a client here has one.
+/// Bytes that QUIC buffers per stream before they are read (`wire::quic`); each client here has one stream.
 const LINK_WINDOW: u64 = 2 << 20;
-/// Bytes that the limits let the node hold at a time: what is admitted, kept, under way on each link, and one frame of
-/// each that is being put together.
+/// Bytes that the limits let the node hold at a time: the pool, the caches, and per stream its window and one partially
+/// received frame.
 const HELD: u64 = POOL + CACHE + TAIL + CLIENTS * (LINK_WINDOW + BATCH);
 /// Allowed memory growth over the idle node: as much again for the rest of the packets that batches are slices of, and
-/// for what the allocator has not given back.
+/// for memory that the allocator has not returned.
 const RSS_GROWTH_MAX_KIB: u64 = (2 * HELD) >> 10;
 
 #[derive(Default)]
@@ -37,12 +37,13 @@ struct Count {
     refused: AtomicU64,
 }
 
-/// Keeps a tenth of what all hold in flight, whatever is answered.
+/// Keeps requests in flight until the deadline, regardless of the responses: ten times the pool, over all clients.
 async fn press(mut link: Link, frame: Frame, count: Arc<Count>, until: Instant) {
     let in_flight = 10 * POOL / CLIENTS / BATCH;
     let many = |n: u64| (0..n).map(|_| frame.clone()).collect::<Vec<_>>();
     let mut open = in_flight;
     link.sender.send(many(in_flight)).await.unwrap();
+
     while open > 0 {
         let answer = link.receiver.receive().await.unwrap();
         open -= 1;
@@ -52,7 +53,7 @@ async fn press(mut link: Link, frame: Frame, count: Arc<Count>, until: Instant) 
                 assert!(refused.message.contains("produce"), "{refused:?}");
                 count.refused.fetch_add(1, Relaxed)
             }
-            other => panic!("neither taken nor refused for want of room: {other:?}"),
+            other => panic!("expected an acknowledgement or an overload error, got {other:?}"),
         };
         if Instant::now() < until {
             link.sender.send(many(1)).await.unwrap();
@@ -76,12 +77,15 @@ fn overload_is_refused_by_name_and_leaves_no_trace() {
         let name = topic("orders");
         support::create(&client, &name, 4).await;
         let id = client.topic(&name).await.unwrap().id;
+
         let mut builder = Builder::new(Compression::None);
         builder.push(1, None, Some(&vec![b'x'; usize::try_from(BATCH).unwrap() - 200]), &[]).unwrap();
         let body = builder.build().unwrap().bytes().clone();
         let pid = cluster.node(1).pid();
         let idle = support::rss_kib(pid);
-        let (count, until) = (Arc::<Count>::default(), Instant::now() + time);
+
+        let count = Arc::<Count>::default();
+        let until = Instant::now() + time;
         let mut pressing = tokio::task::JoinSet::new();
         let mut connections = Vec::new();
         for client in 0..CLIENTS {
@@ -93,10 +97,13 @@ fn overload_is_refused_by_name_and_leaves_no_trace() {
             connections.push(wire);
             pressing.spawn(press(link, frame, count.clone(), until));
         }
-        let (mut peak, mut asked, mut slowest) = (idle, 0, Duration::ZERO);
+
+        let mut peak = idle;
+        let mut asked = 0;
+        let mut slowest = Duration::ZERO;
         let mut other = cluster.wire(1).await;
         while Instant::now() < until {
-            // Clients that do not produce are served all the while.
+            // Clients that do not produce are served throughout.
             let begun = Instant::now();
             let answer = other.ask(Frame::new(1, Metadata::default())).await;
             assert!(matches!(answer.message, Message::MetadataAnswer(_)), "{answer:?}");
@@ -104,31 +111,35 @@ fn overload_is_refused_by_name_and_leaves_no_trace() {
             peak = peak.max(support::rss_kib(pid));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
+
         while let Some(ended) = pressing.join_next().await {
             ended.unwrap();
         }
         peak = peak.max(support::rss_kib(pid));
-        let (acked, refused) = (count.acked.load(Relaxed), count.refused.load(Relaxed));
+        let acked = count.acked.load(Relaxed);
+        let refused = count.refused.load(Relaxed);
         drop(connections);
+
         let producer = client.producer().build();
         let mut receipts = Vec::new();
         for n in 0..1_000 {
             receipts.push(producer.send(Record::new(name.clone(), format!("after {n}"))).await.unwrap());
         }
-        producer.flush().await.expect("normal again");
+        producer.flush().await.expect("produce succeeds after the overload");
         for receipt in receipts {
-            receipt.await.expect("normal again");
+            receipt.await.expect("produce succeeds after the overload");
         }
+
         eprintln!(
-            "{} MiB in flight against a pool of {} MiB for {} s: {acked} batches acknowledged, {refused} refused; \
-             {asked} other questions, slowest {} ms; RSS idle {idle}, peak {peak}, after {} KiB",
+            "{} MiB in flight against a pool of {} MiB for {} s: {acked} batches acknowledged, {refused} rejected; \
+             {asked} metadata requests, slowest {} ms; RSS idle {idle}, peak {peak}, after {} KiB",
             (10 * POOL) >> 20,
             POOL >> 20,
             time.as_secs(),
             slowest.as_millis(),
             support::rss_kib(pid)
         );
-        assert!(refused > 0 && acked > 0, "{acked} acknowledged, {refused} refused");
+        assert!(refused > 0 && acked > 0, "{acked} acknowledged, {refused} rejected");
         assert!(peak < idle + RSS_GROWTH_MAX_KIB, "RSS grew from {idle} to {peak} KiB: more than {RSS_GROWTH_MAX_KIB}");
     });
 }

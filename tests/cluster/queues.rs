@@ -1,11 +1,11 @@
-//! Work queues from the command line: `work`, `dlq`, `why`, `schedule`, and what `group` and `topic` say of queues.
+//! Work queues from the command line: `work`, `dlq`, `why`, `schedule`, and the queue output of `group` and `topic`.
 
 use crate::support::{self, Cluster, Program};
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 use std::{collections::BTreeSet, fs};
 
-/// Runs a command that has to end with `code`; returns its stdout and stderr.
+/// Runs a command that must exit with `code`; returns its stdout and stderr.
 fn ends(cluster: &Cluster, words: &str, code: i32) -> (String, String) {
     let output = cluster.try_run(&words.split(' ').collect::<Vec<_>>());
     let said = String::from_utf8(output.stderr).unwrap();
@@ -56,7 +56,7 @@ fn drain(cluster: &Cluster, topic: &str, script: &str) {
     assert!(status.success(), "{}", read(cluster, "said"));
 }
 
-/// Jobs from 30 on wait for the file `gate` to go, so that the kill falls in the middle of the work.
+/// Jobs from 30 on wait for the file `gate` to be removed, so that the kill happens in the middle of the work.
 const JOB: &str = r#"
 read n
 echo "$n" >> ran
@@ -75,12 +75,14 @@ fn two_workers_do_each_keys_jobs_in_order_while_a_node_is_killed() {
     let lines: Vec<_> = (0..60).map(|n| format!("k{}:{n}\n", n % 7)).collect();
     produce(&cluster, "jobs", &lines.concat());
     write(&cluster, "gate", "");
+
     let workers = ["sound", "crashing"].map(|name| (name, worker(&cluster, "jobs", name, JOB)));
     for (name, _) in &workers {
         support::wait("each worker has a job", || {
             cluster.dir.path().join(format!("{name}.waits")).exists().then_some(())
         });
     }
+
     let leader = support::wait("a job's partition has a leader", || {
         let queue = document(&cluster, "group describe workers");
         let busy = queue.as_array()?.iter().position(|partition| partition["leased"] != 0)?;
@@ -90,6 +92,7 @@ fn two_workers_do_each_keys_jobs_in_order_while_a_node_is_killed() {
     cluster.kill(leader);
     fs::remove_file(cluster.dir.path().join("gate")).unwrap();
     cluster.start(leader);
+
     for (name, mut worker) in workers {
         assert!(worker.ended("the queue is drained").success(), "{}", read(&cluster, name));
     }
@@ -98,11 +101,13 @@ fn two_workers_do_each_keys_jobs_in_order_while_a_node_is_killed() {
     let numbers = |text: String| text.lines().map(|n| n.parse::<u32>().unwrap()).collect::<Vec<_>>();
     let healthy: BTreeSet<u32> = (0..60).filter(|n| ![13, 59].contains(n)).collect();
     assert_eq!(BTreeSet::from_iter(numbers(read(&cluster, "finished"))), healthy);
-    // A job may be repeated, but neither begins nor ends once its key's next one has begun.
+
+    // A job may be repeated, but neither starts nor finishes once its key's next one has started.
     let ran = numbers(read(&cluster, "ran"));
     for key in 0..7 {
         assert!(ran.iter().filter(|n| **n % 7 == key).is_sorted(), "k{key}: {ran:?}");
     }
+
     let mut dead = numbers(run(&cluster, "dlq show jobs"));
     dead.sort_unstable();
     assert_eq!(dead, [13, 59]);
@@ -122,6 +127,7 @@ fn dead_records_are_listed_shown_replayed_and_purged_by_their_queue() {
         produce(&cluster, topic, "x:one\ny:two\nz:three\n");
         drain(&cluster, topic, "echo no $(cat) >&2; exit 65");
     }
+
     assert_eq!(run(&cluster, "dlq show a"), "one\ntwo\nthree\n");
     assert_eq!(run(&cluster, "dlq show a --with-key y"), "two\n");
     assert_eq!(records(&cluster, "dlq replay a --reason three --dry-run")[0]["from"], "a/0:2");
@@ -138,6 +144,7 @@ fn dead_records_are_listed_shown_replayed_and_purged_by_their_queue() {
     assert_eq!(read(&cluster, "again"), "x one\n");
     let life = &document(&cluster, "why a/0:3")[0];
     assert_eq!((&life["state"], &life["attempts"]), (&json!("settled"), &Value::Null));
+
     assert_eq!(document(&cluster, "dlq replay a 1 --to b")["replayed"], 1);
     assert_eq!(run(&cluster, "consume b"), "one\ntwo\nthree\ntwo\n");
     assert_eq!(document(&cluster, "dlq purge a")["purged"], 1);
@@ -163,6 +170,7 @@ fn scheduled_records_wait_are_cancelled_or_come_to_their_keys_partition() {
     produce(&cluster, "t --delay 1h", "a:late\n");
     assert_eq!(run(&cluster, "consume t"), "");
     assert_eq!(document(&cluster, "group list"), json!([]));
+
     says(&cluster, "schedule cancel t 0:0 0:1", 1, "no id 0:1");
     says(&cluster, "schedule cancel t 9:0", 1, "no id 9:0");
     assert_eq!(document(&cluster, "schedule list t")[0]["id"], "0:0");
@@ -179,7 +187,7 @@ fn scheduled_records_wait_are_cancelled_or_come_to_their_keys_partition() {
     run(&cluster, "topic alter t --partitions 3");
     produce(&cluster, "t", "a:now\n");
     produce(&cluster, "t --delay 1s", "a:soon\n");
-    let both = support::wait("it comes", || {
+    let both = support::wait("the scheduled record is delivered", || {
         let all = records(&cluster, "consume t");
         (all.len() >= 2).then_some(all)
     });
@@ -196,10 +204,12 @@ fn a_job_has_its_headers_and_comes_neither_before_its_time_nor_after_its_end() {
     let _turn = support::turn();
     let cluster = Cluster::one("");
     run(&cluster, "topic create jobs --queue workers");
+
     produce(&cluster, "jobs --ttl 1ms", "a:stale\n");
     produce(&cluster, "jobs --ttl 1h -H content-type=text", "a:fresh\n");
     let now_ms = records(&cluster, "consume jobs")[0]["timestamp"].as_u64().unwrap();
     produce(&cluster, &format!("jobs --at @{}", now_ms + 86_400_000), "a:later\n");
+
     drain(&cluster, "jobs", "echo $HIGHWATER_HEADER_CONTENT_TYPE $(cat) >> ran");
     assert_eq!(read(&cluster, "ran"), "text fresh\n");
     assert_eq!(document(&cluster, "group describe workers")[0]["expired"], 1);
@@ -215,11 +225,13 @@ fn a_queue_is_altered_and_started_anew_as_a_setting_of_its_topic() {
     says(&cluster, "topic alter jobs --set queue.workers=attempts=7", 0, "mode=keyed attempts=7");
     produce(&cluster, "jobs", "a:1\n");
     drain(&cluster, "jobs", "cat >> ran");
+
     for words in ["group delete workers", "group reset workers --to earliest"] {
         says(&cluster, words, 1, "topic alter jobs --unset queue.workers");
     }
     run(&cluster, "topic alter jobs --unset queue.workers");
     says(&cluster, "group delete workers", 1, "does not exist");
+
     run(&cluster, "topic alter jobs --set queue.workers=start=earliest");
     drain(&cluster, "jobs", "cat >> ran");
     assert_eq!(read(&cluster, "ran"), "11");
@@ -247,10 +259,12 @@ fn a_queue_and_a_consumer_group_of_one_name_are_told_apart() {
     run(&cluster, "consume jobs -g workers");
     assert_eq!(ends(&cluster, "topic alter jobs --set queue.others=", 0).1, "");
     says(&cluster, "topic alter jobs --set queue.workers=", 0, "its consumers cannot join any more");
+
     let described = run(&cluster, "group describe workers");
     assert!(described.contains("AT WORK") && described.contains("COMMITTED"), "{described}");
     assert!(document(&cluster, "group describe workers").is_array());
     says(&cluster, "-o json group describe workers", 0, "also a consumer group");
+
     says(&cluster, "group reset workers --to latest", 0, "start=latest");
     for words in ["group reset workers --to earliest", "group delete workers"] {
         says(&cluster, words, 0, "topic alter jobs --unset queue.workers");
@@ -274,14 +288,18 @@ fn a_worker_copes_with_huge_keys_endless_lines_and_commands_that_ignore_signals(
     fs::set_permissions(cluster.dir.path().join("job.sh"), std::os::unix::fs::PermissionsExt::from_mode(0o755))
         .unwrap();
     says(&cluster, "work jobs -g workers -- ./job.sh", 1, "end as on Windows");
+
     let mut worker =
         worker(&cluster, "jobs", "said", "trap '' TERM; echo $$ > pid; while [ -e pid ]; do sleep 1; done");
     let pid = support::wait("the job runs", || Pid::from_raw(read(&cluster, "pid").trim().parse().ok()?));
     assert_eq!(document(&cluster, "why jobs/0:2")[0]["state"], "at work");
+
     worker.signal(Signal::TERM);
-    support::wait("the signal is heard", || read(&cluster, "said").contains("waits for 1 command").then_some(()));
+    support::wait("the worker reports the signal", || {
+        read(&cluster, "said").contains("waits for 1 command").then_some(())
+    });
     worker.signal(Signal::TERM);
-    assert!(worker.ended("the worker ends").success());
-    support::wait("the job is gone", || rustix::process::test_kill_process(pid).err());
+    assert!(worker.ended("the worker exits").success());
+    support::wait("the job's process has exited", || rustix::process::test_kill_process(pid).err());
     assert!(!read(&cluster, "said").contains("another worker"));
 }

@@ -1,4 +1,4 @@
-//! Disks that lost something: said, not served, not voted with, repaired from peers.
+//! Lost or damaged data on disk is reported, neither served nor used for voting, and repaired from peers.
 
 use crate::{
     drain::read_all,
@@ -18,7 +18,7 @@ use std::{
 use tokio::runtime::Runtime;
 
 const PARTITIONS: u32 = 3;
-/// Small files, so that some megabytes make segments and checkpoints of all kinds.
+/// Small files, so that some megabytes produce segments and checkpoints of all kinds.
 const SMALL: &str = "\n[log]\nwal_file_bytes = 4_194_304\nsegment_bytes = 1_048_576\ncache_bytes = 4_194_304\nfree_bytes_min = 134_217_728\n";
 
 type Acked = BTreeMap<(u32, u64), String>;
@@ -31,6 +31,7 @@ async fn fill(client: &Client, name: &TopicName, what: &str, (count, bytes): (u3
         let record = Record::new(name.clone(), value.clone()).partition(n % PARTITIONS);
         open.push((value, producer.send(record).await.unwrap()));
     }
+
     let mut acked = BTreeMap::new();
     for (value, receipt) in open {
         let at = receipt.await.unwrap();
@@ -56,32 +57,36 @@ impl Ledger {
         runtime.block_on(support::create(&client, &name, PARTITIONS));
         let mut acked = runtime.block_on(fill(&client, &name, "before", (count, bytes)));
         acked.extend(runtime.block_on(fill(&client, &name, "and after", (300, 0))));
-        // Sealed: behind the last flush is another frame.
+        // Wait until the last flush is sealed by a following frame.
         std::thread::sleep(Duration::from_secs(1));
         Self { cluster, runtime, client, name, acked }
     }
 
-    /// Node 3 comes back, says what is wrong, and is made whole; the repair is seen in the cluster's status.
+    /// Restarts node 3, and waits until it has logged `expected` and the cluster's status shows it as repaired.
     fn back(&mut self, what: &str, said: &str) {
-        let (from, begun) = (self.cluster.log_of(3).len(), Instant::now());
+        let from = self.cluster.log_of(3).len();
+        let begun = Instant::now();
         self.cluster.start(3);
         self.cluster.ready();
-        let log = support::wait("it is said", || {
+
+        let log = support::wait("node 3 logs the expected message", || {
             let log = self.cluster.log_of(3).split_off(from);
             log.contains(said).then_some(log)
         });
         for line in log.lines().filter(|line| line.contains("ERROR")).take(3) {
             eprintln!("{what}: {line}");
         }
+
         let seen = self.runtime.block_on(support::repaired(&self.client));
-        eprintln!("{what}: whole again after {}; seen meanwhile: {seen:?}", seconds(begun.elapsed()));
+        eprintln!("{what}: repaired after {}; states observed: {seen:?}", seconds(begun.elapsed()));
         assert!(!log.contains("panicked"), "{log}");
     }
 
-    /// Nodes 2 and 3 alone serve all that was acknowledged, and take more.
+    /// Checks that nodes 2 and 3 alone serve all acknowledged records and accept new ones.
     fn whole_without_node_1(&mut self) {
         self.cluster.kill(1);
-        let (client, name) = (&self.client, &self.name);
+        let client = &self.client;
+        let name = &self.name;
         let records = self.runtime.block_on(async {
             let ends = support::wait_for("two nodes serve", || async {
                 client.admin().list_offsets(name, Position::Latest).await.ok()
@@ -89,6 +94,7 @@ impl Ledger {
             read_all(client, name, &ends.await).await
         });
         assert!(records == self.acked, "{} of {} records", records.len(), self.acked.len());
+
         self.acked.extend(self.runtime.block_on(fill(client, name, "by two", (30, 0))));
         self.cluster.start(1);
         self.cluster.ready();
@@ -102,15 +108,17 @@ fn a_wiped_node_comes_back_as_somebody_else() {
     let mut ledger = Ledger::new("", (1_500, 0));
     let directory = |ledger: &Ledger| fs::read(ledger.cluster.data_of(3).join("directory")).unwrap();
     let before = directory(&ledger);
+
     ledger.cluster.kill(3);
     fs::remove_dir_all(ledger.cluster.data_of(3)).unwrap();
     ledger.acked.extend(ledger.runtime.block_on(fill(&ledger.client, &ledger.name, "meanwhile", (300, 0))));
+
     ledger.back("wiped", "serving");
-    assert_ne!(directory(&ledger), before, "the directory has a new id, so its replicas do");
+    assert_ne!(directory(&ledger), before, "the directory, and thus its replicas, must have a new id");
     ledger.whole_without_node_1();
 }
 
-/// The last write-ahead log file that holds these bytes, and where in it they are last.
+/// Returns the last write-ahead log file that contains these bytes, and their last position in it.
 fn find(cluster: &Cluster, node: u32, bytes: &[u8]) -> (PathBuf, u64) {
     let files = fs::read_dir(cluster.data_of(node).join("wal")).unwrap().map(|file| file.unwrap().path());
     let mut files: Vec<_> = files.filter(|path| path.extension().is_some_and(|end| end == "wal")).collect();
@@ -123,12 +131,12 @@ fn find(cluster: &Cluster, node: u32, bytes: &[u8]) -> (PathBuf, u64) {
     found.next_back().expect("the record is in the log")
 }
 
-/// A frame of the write-ahead log begins with this, on a page of its own; its directory follows behind so many bytes.
+/// A write-ahead log frame starts with this magic at a page boundary; its directory is at a fixed offset within it.
 const FRAME: [u8; 4] = *b"HWWF";
 const PAGE: u64 = 4_096;
 const DIRECTORY: u64 = 36;
 
-/// Where the frame begins that this byte belongs to.
+/// Returns the start of the frame that contains this byte.
 fn frame_of(path: &Path, at: u64) -> u64 {
     let file = fs::File::open(path).unwrap();
     let mut starts = (0..=at / PAGE).rev().map(|page| page * PAGE);
@@ -137,7 +145,7 @@ fn frame_of(path: &Path, at: u64) -> u64 {
         file.read_exact_at(&mut magic, *start).unwrap();
         magic == FRAME
     };
-    starts.find(begins).expect("a frame begins before it")
+    starts.find(begins).expect("a frame starts at or before the position")
 }
 
 fn flip(path: &Path, at: u64) {
@@ -163,6 +171,7 @@ fn flipped_bits_and_a_missing_file_of_the_log_are_said_and_repaired() {
         ledger.back(what, said);
         ledger.whole_without_node_1();
     }
+
     ledger.cluster.kill(3);
     let (path, _) = find(&ledger.cluster, 3, b"by two 000029");
     fs::remove_file(path).unwrap();
@@ -170,11 +179,11 @@ fn flipped_bits_and_a_missing_file_of_the_log_are_said_and_repaired() {
     ledger.whole_without_node_1();
 }
 
-/// Files of node 3's partitions with this end, largest first.
+/// Returns the files of node 3's partitions that have this suffix, largest first.
 fn files(cluster: &Cluster, end: &str) -> Vec<PathBuf> {
     let folders = fs::read_dir(cluster.data_of(3).join("groups")).unwrap().map(|folder| folder.unwrap().path());
     let all = folders.flat_map(|folder| fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()));
-    // The partitions' groups begin at 1,024.
+    // The partitions' Raft group ids start at 1,024.
     let is_partition = |path: &PathBuf| {
         let folder = path.parent().unwrap().file_name().unwrap().to_str().unwrap();
         u64::from_str_radix(&folder[..16], 16).unwrap() >= 1_024
@@ -185,7 +194,7 @@ fn files(cluster: &Cluster, end: &str) -> Vec<PathBuf> {
 }
 
 /// The first record of node 3's oldest replica: its segment, and where it is. Other bytes of a segment may be padding,
-/// which nobody reads, and newer records may still be read from the write-ahead log.
+/// which is never read, and newer records may still be read from the write-ahead log.
 fn oldest_record(cluster: &Cluster) -> (PathBuf, u64) {
     let first = b"before 00000";
     let found = files(cluster, ".seg").into_iter().filter_map(|path| {
@@ -202,19 +211,21 @@ fn flipped_bits_of_checkpoints_and_segments_are_said_and_repaired() {
     support::wait("there are segments and checkpoints", || {
         (!files(&ledger.cluster, "/restart").is_empty() && files(&ledger.cluster, ".seg").len() > 3).then_some(())
     });
+
     ledger.cluster.kill(3);
     let path = files(&ledger.cluster, "/restart").remove(0);
     flip(&path, fs::metadata(&path).unwrap().len() / 2);
     ledger.back("a checkpoint", "does not verify");
     ledger.whole_without_node_1();
 
-    // A sealed segment, while the node runs: whoever reads it finds the damage, and nobody is given it.
+    // Damage a sealed segment while the node runs: a read must detect the damage and never serve it.
     let (path, at) = oldest_record(&ledger.cluster);
     flip(&path, at);
-    // A life that has nothing of it in memory, and leads.
+    // Restart the node to empty its caches, and make it the leader.
     ledger.cluster.kill(3);
     ledger.cluster.start(3);
     ledger.cluster.ready();
+
     let begun = Instant::now();
     ledger.runtime.block_on(async {
         support::settled(&ledger.client).await;
@@ -228,9 +239,11 @@ fn flipped_bits_of_checkpoints_and_segments_are_said_and_repaired() {
             .await;
         }
     });
+
     let ends = ledger.runtime.block_on(ledger.client.admin().list_offsets(&ledger.name, Position::Latest)).unwrap();
     let records = ledger.runtime.block_on(read_all(&ledger.client, &ledger.name, &ends));
     assert!(records == ledger.acked, "{} of {} records", records.len(), ledger.acked.len());
+
     let log = support::wait("the segment is replaced", || {
         let log = ledger.cluster.log_of(3);
         log.contains("a damaged segment was replaced").then_some(log)
@@ -238,6 +251,6 @@ fn flipped_bits_of_checkpoints_and_segments_are_said_and_repaired() {
     for line in log.lines().filter(|line| line.contains("damaged")) {
         eprintln!("a segment: {line}");
     }
-    eprintln!("a segment: whole again after {}", seconds(begun.elapsed()));
+    eprintln!("a segment: repaired after {}", seconds(begun.elapsed()));
     ledger.whole_without_node_1();
 }

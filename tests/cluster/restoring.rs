@@ -1,4 +1,4 @@
-//! Copies of a data directory: one that takes the place of a node's disk, and one that runs beside its node.
+//! Copies of a data directory: one that replaces a node's disk, and one that runs alongside its node.
 
 use crate::support::{self, BINARY, Cluster, Program};
 use rustix::process::Signal;
@@ -14,7 +14,8 @@ pub(crate) fn start_accepting(cluster: &mut Cluster, id: u32) {
     cluster.start_by(command, id);
 }
 
-/// Returns a stopped cluster: nodes 1 and 2 have acknowledged the record `kept`, then node 2 went back to its backup.
+/// Returns a stopped cluster: nodes 1 and 2 have acknowledged the record `kept`, then node 2 was restored from its
+/// backup.
 fn restored() -> Cluster {
     let mut cluster = Cluster::three("\n[log]\nwal_file_bytes = 8388608\n");
     cluster.run(&["topic", "create", "t", "--partitions", "1"]);
@@ -51,14 +52,14 @@ fn produce(cluster: &Cluster, id: u32, value: &str) {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Starts two nodes with new logs, and returns whether the second one refuses the first one for this `reason`.
+/// Starts two nodes with new logs, and returns whether the second one rejects the first one for this `reason`.
 fn is_refused(cluster: &mut Cluster, [id, by]: [u32; 2], reason: &str) -> bool {
     cluster.kill_all();
     for id in [id, by] {
         fs::remove_file(cluster.dir.path().join(format!("node-{id}.log"))).unwrap();
         cluster.start(id);
     }
-    support::wait("the peer answers", || {
+    support::wait("the peer responds", || {
         let log = cluster.log_of(id);
         let is_connected = log.contains(&format!("connected node={by}"));
         (is_connected || log.contains(reason)).then_some(!is_connected)
@@ -71,13 +72,18 @@ fn two_histories_stay_apart_until_the_operator_chooses_one() {
     let mut cluster = restored();
     [2, 3].into_iter().for_each(|id| cluster.start(id));
     cluster.ready();
-    // A single refusal does not end a node of a majority.
+
+    // A rejection by a single peer does not stop a node that is part of a majority.
     cluster.start(1);
-    support::wait("node 2 is told", || cluster.log_of(2).contains("a peer knows another copy").then_some(()));
+    support::wait("node 2 logs the rejection", || {
+        cluster.log_of(2).contains("a peer knows another copy").then_some(())
+    });
     cluster.kill(1);
     produce(&cluster, 2, "other");
-    assert!(is_refused(&mut cluster, [3, 1], "two histories"), "node 1 takes entries of the other history");
+
+    assert!(is_refused(&mut cluster, [3, 1], "two histories"), "node 1 must not accept entries of the other history");
     assert!(is_refused(&mut cluster, [1, 3], "two histories"));
+
     cluster.kill_all();
     restore(&cluster);
     fs::remove_dir_all(cluster.data_of(3)).unwrap();
@@ -92,9 +98,11 @@ fn a_refused_copy_ends_and_does_not_start_again() {
     let mut cluster = restored();
     assert!(is_refused(&mut cluster, [2, 1], "older copy"));
     assert!(!cluster.ended(2).success());
+
     cluster.kill(1);
     cluster.start(2);
-    assert!(!cluster.ended(2).success(), "it could form a majority with node 3");
+    assert!(!cluster.ended(2).success(), "the stale copy must not start: it could form a majority with node 3");
+
     fs::remove_dir_all(cluster.data_of(2)).unwrap();
     (1..=3).for_each(|id| cluster.start(id));
     cluster.ready();
@@ -116,15 +124,17 @@ fn a_copy_that_runs_beside_its_node_ends() {
     let _turn = support::turn();
     let mut cluster = Cluster::three("\n[log]\nwal_file_bytes = 8388608\n");
     cluster.kill_all();
-    let (data, dir) = (cluster.data_of(1), cluster.dir.path().to_owned());
+    let data = cluster.data_of(1);
+    let dir = cluster.dir.path().to_owned();
     assert!(Command::new("cp").arg("-a").args([&data, &dir.join("copy")]).status().unwrap().success());
     (1..=3).for_each(|id| cluster.start(id));
     cluster.ready();
+
     let ports = [support::free_ports(1)[0], cluster.node(2).native.port(), cluster.node(3).native.port()];
     fs::write(dir.join("copy.toml"), support::config(1, &ports, 3).replace("highwater-data/node-1", "copy")).unwrap();
     let mut command = cluster.command(&["serve", "--config", "copy.toml"]);
     let mut copy = Program(command.stderr(fs::File::create(dir.join("copy.log")).unwrap()).spawn().unwrap());
-    assert!(!copy.ended("the copy ends").success());
+    assert!(!copy.ended("the copy exits").success());
     let log = fs::read_to_string(dir.join("copy.log")).unwrap();
     assert!(log.contains("node 1 runs twice"), "{log}");
     support::runtime().block_on(async { support::settled(&cluster.client().await).await });

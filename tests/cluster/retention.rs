@@ -1,4 +1,5 @@
-//! Records that retention removes are gone from the files of every node, by size and by age, over a kill of all.
+//! Retention by size and by age removes records from every node's files, and they stay removed after all nodes are
+//! killed.
 
 use crate::support::{self, Cluster, topic};
 use bytes::Bytes;
@@ -25,7 +26,7 @@ const RECORDS: u64 = 2_048;
 /// Bytes in the segments of a node's partitions.
 fn segments(data: &Path) -> u64 {
     let groups = fs::read_dir(data.join("groups")).into_iter().flatten();
-    // Groups below belong to the cluster itself.
+    // Raft groups with lower ids are internal to the cluster.
     let of_partition = |name: &str| u64::from_str_radix(name.get(..16).unwrap_or(""), 16).is_ok_and(|id| id >= 1_024);
     let partitions = groups.filter_map(Result::ok).filter(|entry| of_partition(&entry.file_name().to_string_lossy()));
     let files = partitions.flat_map(|entry| fs::read_dir(entry.path()).into_iter().flatten()).filter_map(Result::ok);
@@ -46,14 +47,15 @@ async fn start_of(client: &Client, name: &TopicName) -> Option<u64> {
     client.admin().list_offsets(name, Position::Earliest).await.ok()?.get(&0).copied()
 }
 
-/// All that is still there, in order and as it was written.
+/// Reads and verifies all remaining records; returns the first one's offset.
 async fn read(client: &Client, name: &TopicName) -> u64 {
     let mut consumer = client.consumer().assign([(name.clone(), 0, Position::Earliest)]).await.unwrap();
-    let (mut first, mut next) = (None, 0);
+    let mut first = None;
+    let mut next = 0;
     while next < RECORDS {
         for record in consumer.poll(support::SOON).await.unwrap() {
             let start = *first.get_or_insert(record.offset);
-            assert!(record.offset == start || record.offset == next, "{} behind {next}", record.offset);
+            assert!(record.offset == start || record.offset == next, "got offset {}, expected {next}", record.offset);
             assert_eq!(record.value.unwrap()[..8], *format!("{:08}", record.offset).as_bytes());
             next = record.offset + 1;
         }
@@ -70,38 +72,43 @@ fn what_is_too_much_or_too_old_leaves_every_disk() {
     let data: Vec<_> = (1..=3).map(|id| cluster.data_of(id)).collect();
     let bytes = || data.iter().map(|data| segments(data)).collect::<Vec<_>>();
 
-    // By size: what is in segments is at most two of them above the limit; the newest records are not in segments yet.
+    // By size: the segments exceed the limit by at most two segments; the newest records are not in segments yet.
     cluster.run(&["topic", "create", "many", "--set", &format!("retention.bytes={KEPT}"), "--set", "retention.ms=-1"]);
-    let (client, name) = (runtime.block_on(cluster.client()), topic("many"));
+    let client = runtime.block_on(cluster.client());
+    let name = topic("many");
     runtime.block_on(fill(&client, &name));
     let small = || bytes().iter().all(|bytes| (1..=KEPT + 2 * SEGMENT_BYTES).contains(bytes));
     let start = || async { start_of(&client, &name).await.filter(|start| *start > 0) };
-    runtime.block_on(support::wait_for("the oldest records go", start));
-    support::wait("old segments go everywhere", || small().then_some(()));
+    runtime.block_on(support::wait_for("the oldest records are deleted", start));
+    support::wait("old segments are deleted on all nodes", || small().then_some(()));
+
     cluster.kill_all();
     (1..=3).for_each(|id| cluster.start(id));
     cluster.ready();
     let first = runtime.block_on(read(&client, &name));
-    eprintln!("{} of {RECORDS} records stay, {:?} bytes of segments", RECORDS - first, bytes());
-    assert!(first > 0 && (RECORDS - first) * RECORD_BYTES as u64 >= KEPT, "from {first} on");
-    support::wait("the files stay away", || small().then_some(()));
+    eprintln!("{} of {RECORDS} records remain, {:?} bytes of segments", RECORDS - first, bytes());
+    assert!(first > 0 && (RECORDS - first) * RECORD_BYTES as u64 >= KEPT, "the log starts at {first}");
+    support::wait("the segments stay deleted", || small().then_some(()));
+
     cluster.run(&["topic", "delete", "many"]);
     support::wait("a deleted topic leaves no segment", || bytes().iter().all(|bytes| *bytes == 0).then_some(()));
 
-    // By age: everything goes, but for the segment that is open.
+    // By age: everything is deleted except the open segment.
     cluster.run(&["topic", "create", "old", "--set", "retention.ms=-1"]);
     let name = topic("old");
     runtime.block_on(fill(&client, &name));
-    // A follower may be behind: the others are a majority.
+    // A follower may lag, since the other two nodes form a majority.
     let all = || Some(bytes()).filter(|bytes| bytes.iter().all(|bytes| *bytes > 4 * SEGMENT_BYTES));
     let before = support::wait("every node has written segments", all);
-    assert_eq!(runtime.block_on(start_of(&client, &name)), Some(0), "nothing goes without a limit");
+    assert_eq!(runtime.block_on(start_of(&client, &name)), Some(0), "nothing is deleted without a limit");
+
     cluster.run(&["topic", "alter", "old", "--set", "retention.ms=2000"]);
-    runtime.block_on(support::wait_for("all records are too old", || async {
+    runtime.block_on(support::wait_for("all records have expired", || async {
         (start_of(&client, &name).await == Some(RECORDS)).then_some(())
     }));
-    support::wait("their segments go", || bytes().iter().all(|bytes| *bytes <= SEGMENT_BYTES).then_some(()));
+    support::wait("their segments are deleted", || bytes().iter().all(|bytes| *bytes <= SEGMENT_BYTES).then_some(()));
     eprintln!("bytes of segments: {before:?} before, {:?} after", bytes());
+
     // Offsets continue after the removed records.
     let producer = client.producer().build();
     let next = runtime.block_on(async {

@@ -1,4 +1,4 @@
-//! Clusters of processes, and what the tests read off them.
+//! Test helpers: clusters of real processes, and ways to inspect them.
 
 use highwater::{
     api::{Hello, Message},
@@ -30,7 +30,7 @@ pub(crate) fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// Tests of real nodes take turns: two cores are not enough for two clusters under load.
+/// Serialises the tests of real nodes: two cores are not enough for two clusters under load.
 pub(crate) fn turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     TURN.lock()
@@ -40,38 +40,39 @@ pub(crate) fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 }
 
-/// Waits until `done` gives something.
+/// Polls `done` until it returns a value.
 pub(crate) fn wait<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {
         if let Some(done) = done() {
             return done;
         }
-        assert!(begun.elapsed() < SOON, "{what}: not within {} s", SOON.as_secs());
+        assert!(begun.elapsed() < SOON, "timed out after {} s waiting for: {what}", SOON.as_secs());
         sleep(LOOK);
     }
 }
 
-/// The same for a question to the cluster.
+/// Like [`wait_until`], for an async condition.
 pub(crate) async fn wait_for<T, F: Future<Output = Option<T>>>(what: &str, mut done: impl FnMut() -> F) -> T {
     let begun = Instant::now();
     loop {
         if let Some(done) = done().await {
             return done;
         }
-        assert!(begun.elapsed() < SOON, "{what}: not within {} s", SOON.as_secs());
+        assert!(begun.elapsed() < SOON, "timed out after {} s waiting for: {what}", SOON.as_secs());
         tokio::time::sleep(LOOK).await;
     }
 }
 
-/// `count` runs of five ports that nobody uses now, UDP and TCP, below those that the system gives to sockets without a
-/// port: a node that is killed must get its own back.
+/// Returns the first ports of `count` ranges of five free UDP and TCP ports. They are below the ephemeral range, so
+/// that a killed node can bind them again.
 pub(crate) fn free_ports(count: usize) -> Vec<u16> {
     let start = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let end = start.split_whitespace().next().and_then(|n| n.parse::<u16>().ok()).unwrap_or(32_768);
     let nanos = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().subsec_nanos();
     let seed = ((nanos / 1_000) ^ std::process::id().wrapping_mul(7919)) % 10_000;
     let first = end - 12_000 + u16::try_from(seed).unwrap() / 10 * 10;
+
     let is_free =
         |port: u16| UdpSocket::bind(("127.0.0.1", port)).is_ok() && TcpListener::bind(("127.0.0.1", port)).is_ok();
     let runs = (0..1_000).map(|i| first - (10_000_u16).min(i * 10)).filter(|port| (0..5).all(|i| is_free(port + i)));
@@ -80,7 +81,7 @@ pub(crate) fn free_ports(count: usize) -> Vec<u16> {
     ports
 }
 
-/// A program that is killed when it is forgotten.
+/// A child process that is killed on drop.
 pub(crate) struct Program(pub(crate) Child);
 
 impl Drop for Program {
@@ -91,7 +92,8 @@ impl Drop for Program {
 }
 
 impl Program {
-    /// Sends a signal. After `STOP` it waits until all threads stand: on a busy machine they run on for a moment.
+    /// Sends a signal. After `STOP` it waits until all threads have stopped: on a busy machine they run on for a
+    /// moment.
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
         use rustix::process::{Pid, Signal, WaitId, WaitIdOptions as Until, kill_process, waitid};
         let pid = Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap();
@@ -106,13 +108,13 @@ impl Program {
     }
 }
 
-/// The processes that a `dev.toml` names.
+/// Returns the process ids in a `dev.toml`.
 pub(crate) fn pids(file: &Path) -> Vec<i32> {
     let text = fs::read_to_string(file).unwrap();
     text.lines().filter_map(|line| line.strip_prefix("pid = ")?.parse().ok()).collect()
 }
 
-/// Kills a process that is not ours to wait for.
+/// Kills a node process that `highwater dev` started, and that the test therefore cannot wait for.
 pub(crate) fn kill(pid: i32) {
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
@@ -128,18 +130,18 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn pid(&self) -> u32 {
-        self.program.as_ref().expect("it runs").0.id()
+        self.program.as_ref().expect("the node is running").0.id()
     }
 
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
-        self.program.as_ref().expect("it runs").signal(signal);
+        self.program.as_ref().expect("the node is running").signal(signal);
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.program = None);
-        // For whoever looks into a failure.
+        // Keep the logs for debugging.
         if let Ok(folder) = std::env::var("HIGHWATER_LOGS") {
             let _ = fs::create_dir_all(&folder);
             for node in &self.nodes {
@@ -150,19 +152,19 @@ impl Drop for Cluster {
     }
 }
 
-/// Nodes in a folder of their own.
+/// Nodes in their own temporary directory.
 pub(crate) struct Cluster {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) nodes: Vec<Node>,
 }
 
 impl Cluster {
-    /// Three nodes from `config/node-N.toml`, with other ports and `more` at the end of each file.
+    /// Starts three nodes from `config/node-N.toml`, with free ports and `extra_config` appended to each file.
     pub(crate) fn three(more: &str) -> Self {
         Self::new(3, more)
     }
 
-    /// A node, from `config/node-1.toml`.
+    /// Starts one node from `config/node-1.toml`.
     pub(crate) fn one(more: &str) -> Self {
         Self::new(1, more)
     }
@@ -174,11 +176,11 @@ impl Cluster {
             cluster.start(id);
         }
         cluster.ready();
-        eprintln!("start to ready of {count}: {:.1} s", begun.elapsed().as_secs_f64());
+        eprintln!("{count} nodes ready after {:.1} s", begun.elapsed().as_secs_f64());
         cluster
     }
 
-    /// Config files and certificates; nothing runs yet.
+    /// Writes config files and certificates, without starting any node.
     pub(crate) fn prepared(count: u32, more: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let ports = free_ports(count as usize);
@@ -189,6 +191,7 @@ impl Cluster {
             Node { id, native: at(0), http: at(3), program: None }
         });
         let cluster = Self { nodes: nodes.collect(), dir };
+
         cluster.run(&["cert", "ca"]);
         let ids: Vec<String> = (1..=count).flat_map(|id| ["--node".into(), id.to_string()]).collect();
         let mut words = vec!["cert", "node"];
@@ -218,7 +221,7 @@ impl Cluster {
         self.start_by(Command::new(BINARY), id);
     }
 
-    /// The same with another program in front, which ends in the binary and its arguments.
+    /// Starts a node through `command`, which must run the binary with the arguments that are appended here.
     pub(crate) fn start_by(&mut self, mut command: Command, id: u32) {
         let dir = self.dir.path();
         let log = fs::File::options().create(true).append(true).open(dir.join(format!("node-{id}.log"))).unwrap();
@@ -227,26 +230,26 @@ impl Cluster {
         self.nodes[id as usize - 1].program = Some(Program(command.spawn().unwrap()));
     }
 
-    /// Waits until all nodes that run are ready.
+    /// Waits until all running nodes are ready.
     pub(crate) fn ready(&mut self) {
         for node in &mut self.nodes {
             let Some(program) = &mut node.program else { continue };
             let log = self.dir.path().join(format!("node-{}.log", node.id));
             wait(&format!("node {} is ready", node.id), || {
                 if let Some(status) = program.0.try_wait().unwrap() {
-                    panic!("node {} ended: {status}\n{}", node.id, tail(&log));
+                    panic!("node {} exited: {status}\n{}", node.id, tail(&log));
                 }
                 http(node.http, "/health/ready").filter(|answer| answer.0 == 200)
             });
         }
     }
 
-    /// SIGKILL.
+    /// Kills a node with SIGKILL.
     pub(crate) fn kill(&mut self, id: u32) {
         self.nodes[id as usize - 1].program = None;
     }
 
-    /// SIGKILL to all, before any of them is waited for.
+    /// Sends SIGKILL to all nodes before waiting for any of them.
     pub(crate) fn kill_all(&mut self) {
         for node in &mut self.nodes {
             let _ = node.program.as_mut().map(|program| program.0.kill());
@@ -256,20 +259,20 @@ impl Cluster {
         }
     }
 
-    /// Sends a signal and waits for the end.
+    /// Sends a signal and waits for the node to exit.
     pub(crate) fn stop(&mut self, id: u32, signal: rustix::process::Signal) -> ExitStatus {
-        let mut program = self.nodes[id as usize - 1].program.take().expect("it runs");
+        let mut program = self.nodes[id as usize - 1].program.take().expect("the node is running");
         program.signal(signal);
-        program.ended(&format!("node {id} ends by {signal:?}"))
+        program.ended(&format!("node {id} exits on {signal:?}"))
     }
 
-    /// Waits until a node ends by itself.
+    /// Waits until a node exits by itself.
     pub(crate) fn ended(&mut self, id: u32) -> ExitStatus {
-        let mut program = self.nodes[id as usize - 1].program.take().expect("it runs");
-        program.ended(&format!("node {id} ends"))
+        let mut program = self.nodes[id as usize - 1].program.take().expect("the node is running");
+        program.ended(&format!("node {id} exits"))
     }
 
-    /// The command line, with this cluster; what it does must work.
+    /// Runs a CLI command against this cluster, asserts success, and returns its stdout.
     pub(crate) fn run(&self, words: &[&str]) -> String {
         let output = self.try_run(words);
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -281,7 +284,7 @@ impl Cluster {
         self.command(words).output().unwrap()
     }
 
-    /// The command line, to be started.
+    /// Builds a CLI command for this cluster.
     pub(crate) fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(BINARY);
         command.current_dir(self.dir.path()).env("HIGHWATER_CLUSTER", "node-1.toml").args(words);
@@ -293,13 +296,13 @@ impl Cluster {
         tls::client_config(&roots, None).unwrap()
     }
 
-    /// A client that knows all nodes.
+    /// Connects a client, with all nodes as bootstrap addresses.
     pub(crate) async fn client(&self) -> Client {
         let addresses: Vec<String> = self.nodes.iter().map(|node| node.native.to_string()).collect();
         wait_for("a client connects", || async { Client::connect(addresses.clone(), self.tls()).await.ok() }).await
     }
 
-    /// A connection below the client.
+    /// Opens a native protocol connection to a node, bypassing the client.
     pub(crate) async fn wire(&self, id: u32) -> Wire {
         Wire::connect(self.node(id).native, self.tls()).await
     }
@@ -318,12 +321,13 @@ pub(crate) fn config(id: u32, ports: &[u16], count: u32) -> String {
         let kafka = ports.get(usize::from(node)).map(|port| format!(":{}", port + 4));
         text = text.replace(&format!(":{}", 9092 + node), kafka.as_deref().unwrap_or("gone"));
     }
+
     let kept = |line: &&str| !((count + 1)..=3).any(|id| line.trim_start().starts_with(&format!("{{ id = {id},")));
     text.lines().filter(kept).map(|line| line.to_owned() + "\n").collect()
 }
 
-/// `HIGHWATER_SLOWER=3` for a machine that has other work: the defaults take a node that gets no processor for half a
-/// second for dead.
+/// Returns Raft timeouts scaled by `HIGHWATER_SLOWER`, for a busy machine: with the defaults, a node that gets no CPU
+/// for half a second is considered dead.
 fn slower() -> String {
     let times = number("HIGHWATER_SLOWER", 1);
     if times == 1 {
@@ -340,7 +344,7 @@ fn tail(log: &Path) -> String {
     lines[lines.len().saturating_sub(20)..].join("\n")
 }
 
-/// Status and body of a page.
+/// Sends a GET request; returns the status and body.
 pub(crate) fn http(address: SocketAddr, path: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).ok()?;
@@ -362,9 +366,9 @@ pub(crate) fn rss_kib(pid: u32) -> u64 {
 #[derive(Clone, Copy)]
 pub(crate) struct Used {
     pub(crate) cpu_ms: u64,
-    /// Times that its threads went to sleep.
+    /// Voluntary context switches: times that its threads went to sleep.
     pub(crate) voluntary: u64,
-    /// Times that other programs took the processor from them, which is no work of theirs.
+    /// Involuntary context switches, which other programs cause.
     pub(crate) involuntary: u64,
 }
 
@@ -373,6 +377,7 @@ pub(crate) fn used(pid: u32) -> Used {
     // The name in brackets may have spaces; utime and stime are fields 14 and 15, in hundredths of a second.
     let fields: Vec<&str> = stat.rsplit_once(')').unwrap().1.split_whitespace().collect();
     let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
+
     let mut used = Used { cpu_ms: ticks * 10, voluntary: 0, involuntary: 0 };
     for task in fs::read_dir(format!("/proc/{pid}/task")).unwrap() {
         let status = fs::read_to_string(task.unwrap().path().join("status")).unwrap_or_default();
@@ -410,9 +415,10 @@ pub(crate) async fn read_to(
     let all = ends.keys().map(|partition| (name.clone(), *partition, Position::Earliest));
     let mut consumer = client.consumer().assign(all).await.unwrap();
     let mut next: BTreeMap<u32, u64> = ends.keys().map(|partition| (*partition, 0)).collect();
+
     let begun = Instant::now();
     while ends.iter().any(|(partition, end)| next[partition] < *end) {
-        assert!(begun.elapsed() < SOON, "read up to {next:?} of {ends:?}");
+        assert!(begun.elapsed() < SOON, "timed out after reading up to {next:?} of {ends:?}");
         for record in consumer.poll(Duration::from_millis(200)).await.unwrap() {
             next.insert(record.partition, record.offset + 1);
             put(record);
@@ -421,9 +427,9 @@ pub(crate) async fn read_to(
     consumer.close().await.unwrap();
 }
 
-/// Waits until every node hears every other and nothing is missing.
+/// Waits until all nodes are alive and no partition is leaderless or offline.
 pub(crate) async fn settled(client: &Client) {
-    wait_for("all nodes are alive and lead", || async {
+    wait_for("all nodes are alive and all partitions have leaders", || async {
         let status = client.admin().cluster_status().await.ok()?;
         let well = status.leaderless + status.offline == 0 && status.nodes.iter().all(|node| node.alive);
         well.then_some(())
@@ -431,20 +437,22 @@ pub(crate) async fn settled(client: &Client) {
     .await;
 }
 
-/// Waits until every replica is a sound member of its group; gives what was seen to be under repair meanwhile.
+/// Waits until every replica is a healthy member of its Raft group; returns the repair states observed meanwhile.
 pub(crate) async fn repaired(client: &Client) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     let begun = Instant::now();
     let mut well = 0;
-    // A node's health report reaches the others within five seconds: it must look well for longer than that.
+    // A node's health report reaches the others within five seconds: it must stay healthy for longer than that.
     while well < 60 {
-        assert!(begun.elapsed() < 2 * SOON, "not whole again: {seen:?}");
+        assert!(begun.elapsed() < 2 * SOON, "timed out waiting for repair: {seen:?}");
         if let Ok(status) = client.admin().cluster_status().await {
             let sound = status.leaderless + status.offline == 0 && status.nodes.iter().all(|node| node.alive);
             well = if sound && status.replicas.is_empty() { well + 1 } else { 0 };
             seen.extend(status.replicas.iter().map(|one| {
-                let of =
-                    one.topic.as_ref().map_or(format!("group {}", one.group), |t| format!("{t}/{}", one.partition));
+                let of = one
+                    .topic
+                    .as_ref()
+                    .map_or(format!("Raft group {}", one.group), |t| format!("{t}/{}", one.partition));
                 format!("{of} at node {}: {:?}", one.node, one.state)
             }));
         }
@@ -453,9 +461,9 @@ pub(crate) async fn repaired(client: &Client) -> BTreeSet<String> {
     seen
 }
 
-/// A topic, made even while leaders are being elected.
+/// Creates a topic, retrying while leaders are being elected.
 pub(crate) async fn create(client: &Client, name: &TopicName, partitions: u32) {
-    wait_for("the topic is made", || async {
+    wait_for("the topic is created", || async {
         let new = highwater::client::NewTopic::new(name.clone()).partitions(partitions);
         match client.admin().create_topic(new).await {
             Ok(_) => Some(()),
@@ -467,19 +475,20 @@ pub(crate) async fn create(client: &Client, name: &TopicName, partitions: u32) {
     leaders(client, name).await;
 }
 
-/// Frames by hand.
+/// A native protocol connection on which tests send their own frames.
 pub(crate) struct Wire {
     pub(crate) connection: Arc<dyn Connection>,
     pub(crate) first: Link,
 }
 
 impl Wire {
-    /// Dials and says Hello.
+    /// Connects and completes the Hello handshake.
     pub(crate) async fn connect(address: SocketAddr, tls: rustls::ClientConfig) -> Self {
         use highwater::client::Dialer as _;
         let dialer = QuicDialer::new(tls).unwrap();
         let address = address.to_string();
         let connection = wait_for("a connection", || async { dialer.dial(None, &address).await.ok() }).await;
+
         let mut first = connection.open().await.unwrap();
         let hello = Hello { version_min: 1, version_max: 1, client: "test".into() };
         first.sender.send(vec![Frame::new(0, hello)]).await.unwrap();
@@ -488,19 +497,22 @@ impl Wire {
         Self { connection, first }
     }
 
-    /// Sends a request and awaits its answer on the first link.
+    /// Sends a request and awaits its response on the first stream.
     pub(crate) async fn ask(&mut self, frame: Frame) -> Frame {
         self.first.sender.send(vec![frame]).await.unwrap();
-        tokio::time::timeout(SOON, self.first.receiver.receive()).await.expect("an answer in time").unwrap()
+        tokio::time::timeout(SOON, self.first.receiver.receive())
+            .await
+            .expect("timed out waiting for a response")
+            .unwrap()
     }
 }
 
-/// Numbers as the tests print them.
+/// Formats a duration for test output.
 pub(crate) fn seconds(time: Duration) -> String {
     format!("{:.2} s", time.as_secs_f64())
 }
 
-/// Members of a set that are missing in another, at most ten.
+/// Returns up to ten members of `expected` that are missing from `actual`.
 pub(crate) fn missing<T: Ord + Clone>(of: &BTreeSet<T>, from: &BTreeSet<T>) -> Vec<T> {
     of.difference(from).take(10).cloned().collect()
 }

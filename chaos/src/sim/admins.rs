@@ -1,5 +1,5 @@
 //! Simulated administrators: the first creates, alters, deletes and lists topics, the second resets a consumer group's
-//! offsets. Their requests and answers are recorded in the history, under the client id `process`.
+//! offsets. Their requests and responses are recorded in the history, under the client id `process`.
 
 use super::{clients, jobs, world::World};
 use crate::{
@@ -54,7 +54,7 @@ pub(super) async fn set(world: &World, client: &Client, process: u32, name: &str
     let setting = || vec![(name.to_owned(), Some(value.to_owned()))];
     let admin = client.admin();
     while let Err(error) = ask(world, process, operation(), admin.alter_topic(&clients::topic(), setting(), 0)).await {
-        world.waits(format!("{name} of the topic to be {value}: {error}"));
+        world.waits(format!("setting {name} of the topic to {value}: {error}"));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -66,8 +66,9 @@ pub(super) async fn churn(world: Rc<World>, process: u32) {
     let mut count = 0;
     while !world.is_calm() {
         count += 1;
-        let name: TopicName = format!("side-{count}").parse().expect("a good name");
+        let name: TopicName = format!("side-{count}").parse().expect("valid name");
         let partitions = 1 + clients::below(&world, 3);
+
         if create(&world, &client, process, &name, partitions, None).await.is_ok() {
             let producer = client.producer().delivery_timeout(Duration::from_secs(5)).build();
             for n in 0..clients::below(&world, 50) {
@@ -75,16 +76,19 @@ pub(super) async fn churn(world: Rc<World>, process: u32) {
             }
             let _ = producer.close().await;
         }
+
         match clients::below(&world, 4) {
             0 => drop(create(&world, &client, process, &name, partitions, None).await),
             1 => alter(&world, &client, process, &name, partitions + 1).await,
             2 => drop(list(&world, &client, process, false).await),
             _ => {}
         }
+
         tokio::time::sleep(Duration::from_millis(500 + u64::from(clients::below(&world, 4_000)))).await;
         if clients::below(&world, 8) == 0 {
             continue;
         }
+
         let operation = Operation::Delete { topic: name.to_string() };
         let _ = ask(&world, process, operation, client.admin().delete_topic(&name)).await;
         if clients::below(&world, 4) == 0 {
@@ -106,22 +110,26 @@ pub(super) async fn list(world: &World, client: &Client, process: u32, last: boo
     true
 }
 
-/// Id in the history of the consumer group whose offsets `reset` resets.
+/// Id in the history of the consumer group whose offsets `reset_offsets` resets.
 const GROUP: u32 = 2;
 
-/// Repeatedly lets a group's only member join, commit and leave, then resets the group and queries its offsets.
+/// Repeatedly lets a consumer group's only member join, commit and leave, then resets the group and queries its
+/// offsets.
 pub(super) async fn reset(world: Rc<World>, process: u32) {
     let client = clients::connect(&world, process).await;
-    let group: GroupName = "rereaders".parse().expect("a good name");
+    let group: GroupName = "rereaders".parse().expect("valid name");
     while !world.is_calm() {
         consume(&world, &client, process, &group).await;
+
         let partition = clients::below(&world, world.options.partitions.into());
         if let Some(offset) = somewhere(&world, &client, partition).await {
             let operation = Operation::Reset { group: GROUP, of: group.to_string(), partition, offset };
-            let (admin, place) = (client.admin(), [(clients::topic(), partition)]);
+            let admin = client.admin();
+            let place = [(clients::topic(), partition)];
             let asking = admin.reset_partitions(&group, &place, Position::Offset(offset));
             let _ = ask(&world, process, operation, asking).await;
         }
+
         for _ in 0..=clients::below(&world, 3) {
             clients::ask_committed(&world, &client, process, GROUP, &group).await;
             tokio::time::sleep(Duration::from_millis(clients::below(&world, 500).into())).await;
@@ -137,6 +145,7 @@ async fn consume(world: &World, client: &Client, process: u32, group: &GroupName
     let Ok(mut consumer) = builder.poll_records_max(50).subscribe(group.clone(), [clients::topic()]).await else {
         return;
     };
+
     for _ in 0..=clients::below(world, 3) {
         let polled = consumer.poll(Duration::from_millis(500)).await;
         let given = polled.unwrap_or_else(|error| {
@@ -148,12 +157,13 @@ async fn consume(world: &World, client: &Client, process: u32, group: &GroupName
     let _ = consumer.close().await;
 }
 
-/// Commits the consumer's offsets, and records the outcome for the partitions of the records in `given`: other
+/// Commits the consumer's offsets, and records the outcome for the partitions of the records in `delivered`: other
 /// partitions have not moved.
 async fn commit(world: &World, process: u32, consumer: &Consumer, given: &[Delivery]) {
     let ends: BTreeMap<u32, u64> = given.iter().map(|record| (record.partition, record.offset + 1)).collect();
     let asked = world.now();
     let taken = consumer.commit().await.is_ok();
+
     for (partition, offset) in ends {
         // A partition that was reassigned meanwhile is not part of the commit.
         let stays = consumer.position(&clients::topic(), partition) == Some(offset);

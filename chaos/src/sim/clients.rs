@@ -1,9 +1,9 @@
 //! The simulated workload: pipelining producers, readers of assigned partitions, a slow push subscriber (the listener),
-//! a group whose members come and go, and a watcher that queries the watermark. Each records its operations and
-//! results. Administrators are in `admins`.
+//! a consumer group whose members join and leave, and a watcher that queries the watermark. Each records its operations
+//! and results. Administrators are in `admins`.
 //!
-//! The storm is the phase of a run in which faults are injected; healing ends them all. A process is a client, by its
-//! id in the history (the list of events that the checker reads). The world is the shared state of the simulation.
+//! A process is a client, by its id in the history (the list of events that the checker reads). The world is the shared
+//! state of the simulation.
 
 use super::{admins, world::World};
 use crate::{
@@ -21,7 +21,7 @@ use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 
 /// Returns the name of the run's topic.
 pub(super) fn topic() -> TopicName {
-    "storm".parse().expect("a good name")
+    "storm".parse().expect("valid name")
 }
 
 /// Connects a new client with the id `process`, retrying until it succeeds.
@@ -43,11 +43,12 @@ pub(super) async fn connect(world: &World, process: u32) -> Client {
     }
 }
 
-/// Pause before a client retries after an error.
+/// Delay before a client retries after an error.
 const AGAIN: Duration = Duration::from_millis(50);
 
-/// Returns a producer's delivery timeout. That of producer `IMPATIENT` is short, so that some records time out before
-/// they are sent and thus certainly fail; it still allows for a slow disk, so that records do not fail without a fault.
+/// Returns a producer's delivery timeout. That of `SHORT_TIMEOUT_PRODUCER` is short, so that some records time out
+/// before they are sent and thus certainly fail; it still allows for a slow disk, so that records do not fail without a
+/// fault.
 fn patience(world: &World, process: u32) -> Duration {
     let disk = Duration::from_micros(world.options.storm.sync_us) * 40;
     if process == IMPATIENT {
@@ -59,12 +60,13 @@ fn patience(world: &World, process: u32) -> Duration {
 
 const IMPATIENT: u32 = 3;
 
-/// Runs a producer: sends records to random partitions until the storm is over, then waits for every outcome.
+/// Runs a producer: sends records to random partitions until the fault phase ends, then waits for every outcome.
 pub(super) async fn produce(world: Rc<World>, process: u32) {
     let client = connect(&world, process).await;
     let patience = patience(&world, process);
     let producer = client.producer().linger(Duration::from_millis(2)).delivery_timeout(patience).build();
     world.note(process, What::Patience { ms: u64::try_from(patience.as_millis()).unwrap_or(u64::MAX) });
+
     let mut count = 0u64;
     let mut outcomes = tokio::task::JoinSet::new();
     while !world.is_calm() {
@@ -97,16 +99,18 @@ pub(super) async fn produce(world: Rc<World>, process: u32) {
             }
             Some(Err(_)) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
+
         let pause = world.env.random_below(40);
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
+
     let _ = producer.close().await;
     while outcomes.join_next().await.is_some() {}
     client.close();
 }
 
-/// Reads all partitions from the start without a group, and now and then starts over as a new reader. A `busy` reader
-/// spends time on each poll and has a small prefetch buffer.
+/// Reads all partitions from the start without a consumer group, and now and then starts over as a new reader. A `busy`
+/// reader spends time on each poll and has a small prefetch buffer.
 pub(super) async fn read(world: Rc<World>, process: u32, busy: bool) {
     let client = connect(&world, process).await;
     while !world.is_calm() {
@@ -116,6 +120,7 @@ pub(super) async fn read(world: Rc<World>, process: u32, busy: bool) {
             builder = builder.prefetch_bytes(64 << 10).poll_records_max(50);
         }
         let Ok(mut consumer) = builder.assign(all).await else { continue };
+
         let late = world.reads_late_by(process, busy);
         if late > 0 {
             world.note(process, What::Patience { ms: late });
@@ -123,6 +128,7 @@ pub(super) async fn read(world: Rc<World>, process: u32, busy: bool) {
         for partition in 0..world.options.partitions {
             world.note(process, What::Seek { partition });
         }
+
         let rounds = 20 + world.env.random_below(100);
         for _ in 0..rounds {
             if world.is_calm() {
@@ -146,6 +152,7 @@ pub(super) async fn read(world: Rc<World>, process: u32, busy: bool) {
                 }
             }
         }
+
         world.note(process, What::Rests);
         let _ = consumer.close().await;
     }
@@ -165,7 +172,7 @@ thread_local! {
 }
 
 /// Runs the listener: a slow push subscriber of all partitions, with little credit, which now and then restarts at the
-/// latest offsets. Its last subscription begins during the storm and must reach the records written after the storm.
+/// latest offsets. Its last subscription begins during the fault phase and must reach the records written after it.
 pub(super) async fn listen(world: Rc<World>, process: u32) {
     LISTENS.set(Some(world.clone()));
     let client = connect(&world, process).await;
@@ -178,6 +185,7 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
                 world.heard.borrow_mut().entry(partition).or_insert(start);
             }
         }
+
         // `Latest` may resolve to an offset past the last record: then the listener must restart from its last
         // delivery.
         let before = (!world.is_calm()).then(|| world.heard.borrow().clone());
@@ -190,6 +198,7 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
             Some(next) => Position::Offset(*next),
             None => Position::Earliest,
         };
+
         let all = (0..world.options.partitions).map(|partition| (topic(), partition, from(partition)));
         let builder = client.consumer().out_of_range(OutOfRange::Error);
         let Ok(consumer) = builder.assign(all).await else {
@@ -199,6 +208,7 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
         for partition in 0..world.options.partitions {
             world.note(process, What::Seek { partition });
         }
+
         let credit = Credit { records: 1 + below(&world, 40) + world.farthest(), bytes: 1 << 20 };
         let mut listening = consumer.listen(credit, move |delivery: Delivery| {
             let noted = LISTENS.with_borrow(|world| {
@@ -209,12 +219,13 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
             });
             tokio::time::sleep(Duration::from_millis(noted.unwrap_or_default().into()))
         });
+
         let rest = Duration::from_millis(2_000 + u64::from(below(&world, 18_000)));
         let over = async {
             tokio::time::sleep(rest).await;
             while world.is_calm() && !world.has_arrived() && !may_be_past() {
                 tokio::time::sleep(AGAIN).await;
-                world.waits(format!("the listener stands at {:?}", world.heard.borrow()));
+                world.waits(format!("the listener is at offsets {:?}", world.heard.borrow()));
             }
         };
         let ended = tokio::select! {
@@ -223,6 +234,7 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
             () = over => None,
             () = ask_for_leaders(&client), if world.farthest() > 0 => None,
         };
+
         world.note(process, What::Rests);
         match ended {
             Some(ConsumeError::OutOfRange { partition, offset, .. }) => {
@@ -231,12 +243,13 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
             }
             Some(error) => {
                 note_damage(&world, &error);
-                // A partition known to be offline fails at once, so pause before the retry.
+                // A partition known to be offline fails at once, so wait before the retry.
                 tokio::time::sleep(AGAIN).await;
             }
             None => drop(tokio::time::timeout(Duration::from_secs(5), listening.stop()).await),
         }
     }
+
     LISTENS.set(None);
     client.close();
 }
@@ -244,7 +257,7 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
 /// Refreshes the client's metadata forever, as other users of a shared client would, so that the client may learn of a
 /// new leader before the old leader's last delivery arrives.
 async fn ask_for_leaders(client: &Client) {
-    let absent = "absent".parse().expect("a good name");
+    let absent = "absent".parse().expect("valid name");
     loop {
         // Looking up an unknown topic refreshes the metadata of all topics.
         let _ = client.topic(&absent).await;
@@ -263,6 +276,7 @@ pub(super) async fn ask_all(world: Rc<World>, process: u32) {
     let producer = client.producer().delivery_timeout(Duration::from_secs(120)).build();
     let served = |what: String, asked| world.note(process, What::Served { what, asked });
     let mut values = (u64::from(process) << 32)..;
+
     for partition in 0..world.options.partitions {
         let (asked, what) = (world.now(), format!("a record in partition {partition}"));
         for value in values.by_ref() {
@@ -283,6 +297,7 @@ pub(super) async fn ask_all(world: Rc<World>, process: u32) {
         served(what, asked);
     }
     let _ = producer.close().await;
+
     let asked = world.now();
     admins::set(&world, &client, process, "max.batch.bytes", "1000000").await;
     served("a change of the topic".into(), asked);
@@ -308,17 +323,19 @@ fn polled(world: &World, process: u32, records: &[Delivery]) {
 }
 
 fn group() -> GroupName {
-    "readers".parse().expect("a good name")
+    "readers".parse().expect("valid name")
 }
 
-/// Id in the history of the consumer group whose members [`join`] runs.
+/// Id in the history of the consumer group whose members [`run_group_member`] runs.
 pub(super) const GROUP: u32 = 1;
 
-/// Runs a group member that joins, consumes for a while, leaves or vanishes, and rejoins, until the whole run is over.
+/// Runs a consumer group member that joins, consumes for a while, leaves or vanishes, and rejoins, until the whole run
+/// is over.
 pub(super) async fn join(world: Rc<World>, process: u32) {
     let mut client = connect(&world, process).await;
     let group = group();
     world.note(process, What::Joined { group: GROUP });
+
     while !world.is_over() {
         let builder = client
             .consumer()
@@ -330,6 +347,7 @@ pub(super) async fn join(world: Rc<World>, process: u32) {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         };
+
         let least = world.options.storm.member_polls;
         let rounds = least + world.env.random_below(5 * least);
         for _ in 0..rounds {
@@ -351,6 +369,7 @@ pub(super) async fn join(world: Rc<World>, process: u32) {
                 }
             }
         }
+
         if world.env.random_below(2) == 0 {
             let _ = consumer.close().await;
         } else {
@@ -363,7 +382,7 @@ pub(super) async fn join(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Queries the watermarks and the group's committed offsets repeatedly until the storm is over.
+/// Queries the watermarks and the consumer group's committed offsets repeatedly until the fault phase ends.
 pub(super) async fn watch(world: Rc<World>, process: u32) {
     let client = connect(&world, process).await;
     while !world.is_calm() {
@@ -379,7 +398,7 @@ pub(super) async fn watch(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Queries a group's committed offsets and records them.
+/// Queries a consumer group's committed offsets and records them.
 pub(super) async fn ask_committed(world: &World, client: &Client, process: u32, group: u32, of: &GroupName) {
     let asked = world.now();
     if let Ok(offsets) = client.admin().committed(of, &topic()).await {

@@ -1,5 +1,4 @@
-//! Faults of a simulation as data. A storm (the phase of a run in which faults are injected) draws them from its seed,
-//! or a script lists them.
+//! Faults of a simulation as data. They are drawn from the run's seed, or listed in a script.
 //!
 //! In frames mode the simulated network carries whole messages in memory; in full mode it carries datagrams, with QUIC
 //! and TLS on top.
@@ -256,7 +255,7 @@ pub enum Fault {
         down_ms: u64,
     },
     /// Assigns a `Role` to each node with a voter of a partition, for later faults to refer to. The variants from `Cut`
-    /// on do not delay the next fault: their effect lasts until it is undone or the storm is over.
+    /// on do not delay the next fault: their effect lasts until it is undone or the fault phase ends.
     Choose {
         /// The partition.
         partition: u32,
@@ -281,7 +280,7 @@ pub enum Fault {
         /// The target node.
         node: Who,
     },
-    /// A node goes down, and stays down until an `Up` or the end of the storm.
+    /// A node goes down, and stays down until an `Up` or the end of the fault phase.
     Down {
         /// The target node.
         node: Who,
@@ -387,10 +386,10 @@ impl Fault {
     }
 }
 
-/// A fault with the pause before it.
+/// A fault with the delay before it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// Pause before the fault, in virtual milliseconds.
+    /// Delay before the fault, in virtual milliseconds.
     pub pause_ms: u64,
     /// The fault.
     #[serde(flatten)]

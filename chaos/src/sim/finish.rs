@@ -59,7 +59,7 @@ pub(super) async fn list_topics(world: &World) {
         if versions.len() == 1 && admins::list(world, &client, 99, true).await {
             return client.close();
         }
-        world.waits(format!("equal metadata: {versions:?}"));
+        world.waits(format!("metadata versions differ: {versions:?}"));
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -76,7 +76,7 @@ async fn offsets(world: &World, client: &Client, at: Position) -> BTreeMap<u32, 
                 }
                 return offsets;
             }
-            answer => world.waits(format!("the {at:?} offsets of all partitions: {answer:?}")),
+            answer => world.waits(format!("listing the {at:?} offsets of all partitions: {answer:?}")),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -91,12 +91,13 @@ async fn read(world: &World, client: &Client, starts: &BTreeMap<u32, u64>, ends:
             Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
         }
     };
+
     let stands = |logs: &Logs, partition: &u32| logs[partition].last().map_or(starts[partition], |last| last.0 + 1);
     while !ends.iter().all(|(partition, end)| stands(&logs, partition) >= *end) {
         let at: Vec<_> = logs.keys().map(|partition| stands(&logs, partition)).collect();
         match consumer.poll(Duration::from_millis(500)).await {
             Ok(records) => {
-                world.waits(format!("reads up to {ends:?}, stands at {at:?}"));
+                world.waits(format!("reading up to {ends:?}, now at {at:?}"));
                 for record in records {
                     logs.entry(record.partition).or_default().push((record.offset, workload::decode(&record)));
                 }
@@ -104,10 +105,11 @@ async fn read(world: &World, client: &Client, starts: &BTreeMap<u32, u64>, ends:
             Err(ConsumeError::OutOfRange { .. }) => return None,
             Err(error) => {
                 clients::note_damage(world, &error);
-                world.waits(format!("reads up to {ends:?}, stands at {at:?}: {error}"));
+                world.waits(format!("reading up to {ends:?}, now at {at:?}: {error}"));
             }
         }
     }
+
     let _ = consumer.close().await;
     Some(logs)
 }
@@ -121,10 +123,11 @@ pub(super) async fn compare_replicas(world: &World, logs: &Logs) {
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     };
+
     for (partition, log) in logs {
         let end = log.last().map_or(0, |last| last.0 + 1);
         let replicas = loop {
-            // A trim that was under way when retention ended may have come since.
+            // A trim that was in progress when retention was turned off may have completed since.
             let start = offsets(world, &client, Position::Earliest).await[partition].min(end);
             match read_replicas(world, TopicPartition { topic: id, partition: *partition }, start..end).await {
                 Ok(replicas) => break replicas,
@@ -132,6 +135,7 @@ pub(super) async fn compare_replicas(world: &World, logs: &Logs) {
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         };
+
         for (node, (log_start, high_watermark, digest)) in replicas {
             world.note(99, What::Replica { node, partition: *partition, log_start, high_watermark, digest });
         }
@@ -149,7 +153,7 @@ async fn read_replicas(world: &World, at: TopicPartition, range: std::ops::Range
     for node in hosts(world, at).await {
         let read = match world.node(node) {
             Some(lives) => workload::read_replica(&lives.local(), NodeId(node), at, range.clone(), damaged).await,
-            None => Err("it is down".into()),
+            None => Err("node is down".into()),
         };
         replicas.push((node, read.map_err(|why| format!("node {node}, partition {partition}: {why}"))?));
     }

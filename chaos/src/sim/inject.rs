@@ -22,7 +22,7 @@ const RECOVERS: Duration = Duration::from_secs(20);
 #[derive(Default)]
 pub(super) struct Chosen {
     partition: u32,
-    /// Number of the run of the leader's process, which tells a restarted leader from the one that was chosen.
+    /// Incarnation of the leader, which distinguishes a restarted leader from the one that was chosen.
     life: Option<u64>,
     nodes: Vec<u32>,
 }
@@ -40,11 +40,13 @@ impl Chosen {
     fn choose(&mut self, world: &World, partition: u32, draw: u64) -> bool {
         *self = Chosen { partition, ..Chosen::default() };
         let Some((life, leader)) = world.leading(partition) else { return false };
+
         let mut nodes: Vec<u32> = world.voters_of(partition).into_iter().filter(|node| *node != leader).collect();
         if !draw.is_multiple_of(2) {
             nodes.reverse();
         }
         nodes.insert(0, leader);
+
         world.fault(format!("roles in partition {partition}: {nodes:?}"));
         (self.life, self.nodes) = (Some(life), nodes);
         true
@@ -173,7 +175,7 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
             true
         }
         Fault::Together { faults } => {
-            // Each fault gets its own choice of roles.
+            // Each fault gets its own role assignment.
             let alone = async |fault: &Fault| Box::pin(make(world, &mut Chosen::default(), fault)).await;
             let bit = futures_util::future::join_all(faults.iter().map(alone)).await;
             bit.into_iter().filter(|bit| *bit).count() > 1
@@ -212,7 +214,8 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
             world.on_disk(node, |disk| disk.fail_next_read());
             world.is_ill_for(node, RECOVERS);
             // The next read may come much later, as when a replica is opened again.
-            let (world, before) = (world.clone(), world.failures_of(node).reads);
+            let world = world.clone();
+            let before = world.failures_of(node).reads;
             tokio::task::spawn_local(async move {
                 while world.failures_of(node).reads <= before {
                     wait(100).await;
@@ -332,8 +335,9 @@ fn lasting(world: &World, node: u32, fault: &Fault) -> bool {
             world.on_disk(node, |disk| disk.drag(within, *times));
             world.is_dragged(node, *times > 1);
         }
-        _ => unreachable!("over when it is made"),
+        _ => unreachable!("not a lasting fault"),
     }
+
     lives
 }
 
@@ -390,6 +394,7 @@ async fn transfer(world: &Rc<World>, partition: u32, unreachable: bool) -> bool 
         world.sums.borrow_mut().partitions += u64::from(world.lives(to));
         world.partition(from, to);
     }
+
     let asked = super::clients::transfer(world, partition, to);
     let done = tokio::time::timeout(Duration::from_secs(3), asked).await.unwrap_or(false);
     if unreachable {

@@ -36,7 +36,7 @@ impl Run for World {
     }
 }
 
-/// Creates the work queue, if the run's options ask for one.
+/// Creates the work queue, if the run's options specify one.
 pub(super) async fn create(world: &World, client: &Client) {
     if let Some(mode) = world.options.queue {
         jobs::create(world, client, mode).await;

@@ -1,8 +1,7 @@
 //! Parallel runs of many seeds, reported in seed order.
 //!
-//! A seed determines one simulation; a set is all seeds of one command. A storm is the faults of one run. Its minimum
-//! coverage is the number of acknowledged records, crashes that lose data and network partitions without which the run
-//! tests too little.
+//! A seed determines one simulation; a set is all seeds of one command. A run's minimum coverage is the number of
+//! acknowledged records, crashes that lose data and network partitions without which it tests too little.
 
 use super::{Options, Outcome, Sums, run, table};
 use highwater_raft::observe::digest;
@@ -30,7 +29,7 @@ impl Length {
         Self { end, until: minutes.map(|minutes| Instant::now() + Duration::from_secs_f64(minutes * 60.0)) }
     }
 
-    /// Returns how many seeds from `seed` on may start now, up to `most`.
+    /// Returns how many seeds from `seed` on may start now, up to `max`.
     pub fn left(&self, seed: u64, most: u64) -> u64 {
         let in_time = self.until.is_some_and(|until| Instant::now() < until);
         if in_time { most } else { self.end.saturating_sub(seed).min(most) }
@@ -42,14 +41,13 @@ impl Length {
 pub struct Many {
     /// The first seed.
     pub seed: u64,
-    /// Minimum number of seeds. The storm of each of these seeds must reach the minimum coverage, or the set fails.
+    /// Minimum number of seeds. Each of these seeds must reach the minimum coverage, or the set fails.
     pub runs: u64,
     /// Minutes of wall time, from the start, during which seeds beyond `runs` are started.
     pub minutes: Option<f64>,
     /// Number of seeds that run in parallel.
     pub jobs: u64,
-    /// Whether to stop at the first seed with an anomaly and count that as success: for runs with a deliberate bug
-    /// switched on.
+    /// Whether to stop at the first seed with an anomaly and count that as success: for runs with an injected bug.
     pub until_caught: bool,
     /// Whether the set fails unless its runs together reach every coverage point and every kind of fault.
     pub require_sometimes: bool,
@@ -64,7 +62,7 @@ pub struct Tally {
     pub runs: u64,
     /// Seeds whose run had an anomaly, got stuck, or had another failure.
     pub wrong: Vec<u64>,
-    /// Seeds whose storm fell short of the minimum coverage. This is no bug in the product: among many seeds a few
+    /// Seeds whose run fell short of the minimum coverage. This is no bug in the product: among many seeds a few
     /// always do.
     pub mild: Vec<u64>,
     /// Hash over the histories' hashes, in seed order.
@@ -77,7 +75,8 @@ pub struct Tally {
 impl Tally {
     fn of(options: &Options, outcome: &Outcome) -> Self {
         let seed_if = |told: bool| told.then_some(options.seed).into_iter().collect();
-        let (wrong, mild) = (seed_if(!outcome.is_good()), seed_if(outcome.sums.short_of(options).is_some()));
+        let wrong = seed_if(!outcome.is_good());
+        let mild = seed_if(outcome.sums.short_of(options).is_some());
         Self { runs: 1, wrong, mild, hash: outcome.history.hash(), sums: outcome.sums.clone() }
     }
 
@@ -95,12 +94,12 @@ impl Many {
     /// Lists the reasons why the set as a whole fails.
     fn complaints(&self, tally: &Tally) -> Vec<String> {
         let never = tally.sums.never();
-        let wrong = (!tally.wrong.is_empty()).then(|| format!("wrong seeds: {:?}", tally.wrong));
+        let wrong = (!tally.wrong.is_empty()).then(|| format!("failed seeds: {:?}", tally.wrong));
         let chosen = self.seed..self.seed + self.runs;
         let mild: Vec<_> = tally.mild.iter().filter(|seed| chosen.contains(seed)).collect();
-        let mild = (!mild.is_empty()).then(|| format!("seeds whose storm is too mild: {mild:?}"));
+        let mild = (!mild.is_empty()).then(|| format!("seeds below the minimum coverage: {mild:?}"));
         let little = (self.require_sometimes && !never.is_empty())
-            .then(|| format!("never reached, so this set proves little: {never:?}"));
+            .then(|| format!("insufficient coverage, never reached: {never:?}"));
         wrong.into_iter().chain(mild).chain(little).collect()
     }
 }
@@ -126,7 +125,7 @@ impl Queue {
     }
 }
 
-/// Runs all seeds, configured by `options`, and reports each through `say`. Returns whether the set passed, and the
+/// Runs all seeds, configured by `options`, and reports each through `print`. Returns whether the set passed, and the
 /// last run.
 ///
 /// # Errors
@@ -138,11 +137,16 @@ pub fn run_many(
 ) -> anyhow::Result<(bool, Option<(Options, Outcome)>)> {
     let begun = Instant::now();
     let length = Length::new(many.seed + many.runs, many.minutes);
-    let (queue, stop) = (Queue { length, next: Mutex::new(many.seed) }, AtomicBool::new(false));
+    let queue = Queue { length, next: Mutex::new(many.seed) };
+    let stop = AtomicBool::new(false);
     let (done, outcomes) = mpsc::channel();
+
     std::thread::scope(|scope| {
         for _ in 0..many.jobs.max(1) {
-            let (done, queue, stop, options) = (done.clone(), &queue, &stop, &options);
+            let done = done.clone();
+            let queue = &queue;
+            let stop = &stop;
+            let options = &options;
             scope.spawn(move || {
                 while let Some(seed) = queue.take() {
                     if stop.load(Relaxed) || done.send((seed, run(&options(seed)))).is_err() {
@@ -152,17 +156,22 @@ pub fn run_many(
             });
         }
         drop(done);
-        let (mut waiting, mut last) = (BTreeMap::new(), None);
-        let (mut caught, mut tally) = (None, Tally::default());
+
+        let mut waiting = BTreeMap::new();
+        let mut last = None;
+        let mut caught = None;
+        let mut tally = Tally::default();
         for seed in many.seed.. {
             let Some(came) = next_of(seed, &mut waiting, &outcomes) else {
                 anyhow::ensure!(seed == queue.end(), "the run of seed {seed} panicked");
                 break;
             };
             let came = came.inspect_err(|_| stop.store(true, Relaxed));
-            let (ran, outcome) = (options(seed), came.map_err(anyhow::Error::msg)?);
+            let ran = options(seed);
+            let outcome = came.map_err(anyhow::Error::msg)?;
             tally.add(&Tally::of(&ran, &outcome));
             tell(&ran, &outcome, &mut say);
+
             let clean = outcome.verdict.is_clean();
             last = Some((ran, outcome));
             if many.until_caught && !clean {
@@ -171,7 +180,9 @@ pub fn run_many(
                 break;
             }
         }
-        let (seconds, sums) = (begun.elapsed().as_secs(), &tally.sums);
+
+        let seconds = begun.elapsed().as_secs();
+        let sums = &tally.sums;
         say(format!(
             "{} seeds in {seconds} s: {}",
             tally.runs,
@@ -182,13 +193,15 @@ pub fn run_many(
         if many.tally {
             say(serde_json::to_string(&tally)?);
         }
+
         if many.until_caught {
             say(caught.map_or_else(
-                || "not caught: no history of these seeds shows the planted bug".into(),
-                |seed| format!("caught by the history of seed {seed}"),
+                || "no anomaly found: no history of these seeds shows the injected bug".into(),
+                |seed| format!("anomaly found in the history of seed {seed}"),
             ));
             return Ok((caught.is_some(), last));
         }
+
         let complaints = many.complaints(&tally);
         let good = complaints.is_empty();
         complaints.into_iter().for_each(say);
@@ -211,7 +224,8 @@ fn next_of(seed: u64, waiting: &mut BTreeMap<u64, Came>, outcomes: &mpsc::Receiv
 
 /// Prints a line for the seed, and one for each problem.
 fn tell(options: &Options, outcome: &Outcome, say: &mut impl FnMut(String)) {
-    let (seed, short) = (options.seed, outcome.sums.short_of(options));
+    let seed = options.seed;
+    let short = outcome.sums.short_of(options);
     let word = match (outcome.is_good(), &short) {
         (false, _) => "WRONG",
         (true, Some(_)) => "mild",
@@ -222,7 +236,8 @@ fn tell(options: &Options, outcome: &Outcome, say: &mut impl FnMut(String)) {
         "seed {seed} {word} hash {:016x} acked {acked} crashes {crashes} lossy {lossy_crashes} partitions {partitions}",
         outcome.history.hash(),
     ));
-    short.into_iter().for_each(|short| say(format!("  too little: {short}")));
+
+    short.into_iter().for_each(|short| say(format!("  low coverage: {short}")));
     outcome.stuck.iter().for_each(|stuck| say(format!("  stuck: {stuck}")));
     outcome.failures.iter().for_each(|failure| say(format!("  {failure}")));
     outcome.verdict.lines().for_each(|line| say(format!("  {line}")));
@@ -241,15 +256,21 @@ mod tests {
     async fn behind_its_runs_a_set_goes_on_until_its_minutes_are_over() {
         let fixed = queue(2, None);
         assert_eq!([(); 4].map(|()| fixed.take()), [Some(10), Some(11), None, None]);
+
         let longer = queue(2, Some(4.0));
         assert_eq!([(); 4].map(|()| longer.take()), [10, 11, 12, 13].map(Some));
         tokio::time::advance(Duration::from_secs(239)).await;
         assert_eq!(longer.take(), Some(14));
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!((longer.take(), longer.end()), (None, 15));
+
         let slow = queue(2, Some(0.5));
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!([(); 3].map(|()| slow.take()), [Some(10), Some(11), None], "its runs all the same");
+        assert_eq!(
+            [(); 3].map(|()| slow.take()),
+            [Some(10), Some(11), None],
+            "the fixed seeds run even after the deadline"
+        );
     }
 
     #[test]
@@ -265,15 +286,17 @@ mod tests {
         };
         let all = Tally { sums: Sums::of_everything(), ..Tally::default() };
         assert_eq!(many.complaints(&all), [""; 0]);
+
         let mut less = all.clone();
         less.sums.reached.remove("split vote");
-        assert_eq!(many.complaints(&less), ["never reached, so this set proves little: [\"split vote\"]"]);
+        assert_eq!(many.complaints(&less), ["insufficient coverage, never reached: [\"split vote\"]"]);
         let reached = [("split vote".to_owned(), 1)].into();
         less.add(&Tally { sums: Sums { reached, ..Sums::default() }, ..Tally::default() });
-        assert_eq!(many.complaints(&less), [""; 0], "one of its seeds is enough");
+        assert_eq!(many.complaints(&less), [""; 0], "one seed that reaches the point is enough");
+
         let any = Many { require_sometimes: false, ..many };
         assert_eq!(any.complaints(&Tally::default()), [""; 0]);
-        assert_eq!(any.complaints(&Tally { wrong: vec![7], ..Tally::default() }), ["wrong seeds: [7]"]);
+        assert_eq!(any.complaints(&Tally { wrong: vec![7], ..Tally::default() }), ["failed seeds: [7]"]);
     }
 
     #[test]
@@ -288,6 +311,7 @@ mod tests {
             tell(&Options::new(seed), &outcome, &mut |line| said.push(line));
             (Tally::of(&Options::new(seed), &outcome), said)
         };
+
         let mut all = Tally::default();
         let word = |seed| format!("seed {seed}");
         for (seed, lossy, stuck, told) in [(4, 5, None, "ok"), (5, 3, None, "mild"), (6, 3, Some("it".into()), "WRONG")]
@@ -295,11 +319,12 @@ mod tests {
             let (tally, said) = of(seed, lossy, stuck);
             assert!(said[0].starts_with(&format!("{} {told} ", word(seed))), "{said:?}");
             let little =
-                said.iter().any(|line| line == "  too little: 3 crashes that lose bytes, at least 5 are needed");
+                said.iter().any(|line| line == "  low coverage: 3 crashes that lose bytes, expected at least 5");
             assert_eq!(little, lossy < 5, "{said:?}");
             all.add(&tally);
         }
         assert_eq!((&all.wrong, &all.mild), (&vec![6], &vec![5, 6]));
+
         let mut many = Many {
             seed: 1,
             runs: 5,
@@ -310,16 +335,17 @@ mod tests {
             tally: false,
         };
         let mild = Tally { mild: vec![5, 6], ..Tally::default() };
-        assert_eq!(many.complaints(&mild), ["seeds whose storm is too mild: [5]"], "one of those that were chosen");
+        assert_eq!(many.complaints(&mild), ["seeds below the minimum coverage: [5]"], "seed 5 is in the fixed range");
         many.runs = 4;
-        assert_eq!(many.complaints(&mild), [""; 0], "behind them");
+        assert_eq!(many.complaints(&mild), [""; 0], "both seeds are past the fixed range");
     }
 
     #[test]
     fn at_least_a_tenth_of_seeds_and_of_simulated_time_is_in_full_mode() {
         for (brief, runs) in [(false, 100), (true, 150)] {
             let seeds = Seeds { seed: 1, seconds: None, brief, uneven: false, full_every: super::super::FULL_EVERY };
-            let (mut full, mut all) = ((0, 0), (0, 0));
+            let mut full = (0, 0);
+            let mut all = (0, 0);
             for options in (1..=runs).map(|seed| seeds.options(seed)) {
                 for (count, seconds) in [Some(&mut all), options.full.then_some(&mut full)].into_iter().flatten() {
                     (*count, *seconds) = (*count + 1, *seconds + options.seconds);

@@ -4,17 +4,16 @@
 //!
 //! ```text
 //!  seed ─▶ runtime (paused clock, seeded scheduler)
-//!            ├─ nodes 1..n: Env::simulated + SimDisk + network, each life in a TaskSet ─▶ facts ─┐
-//!            ├─ clients: producers, readers, a listener, a group, watchers, topics that come and go ─▶ history ─▶ checker
-//!            └─ nemesis: faults drawn from the seed, or as a script says
+//!            ├─ nodes 1..n: Env::simulated + SimDisk + network, one TaskSet each ─▶ events ─┐
+//!            ├─ clients: producers, readers, a listener, a consumer group, admins ──────▶ history ─▶ checker
+//!            └─ nemesis: faults drawn from the seed, or listed in a script
 //! ```
 //! In frames mode the network carries whole frames in memory (the transport is replaced); in full mode it carries
 //! datagrams, with quinn and TLS on top.
 //!
-//! A run has three phases: set-up; the storm, in which the nemesis injects faults for `seconds` of virtual time; then
-//! healing, in which everything must become available again within a bound, and all partitions are read once more. A
-//! storm draws its faults from a deck, a weighted list of kinds of fault; a wide storm has more kinds. Facts are the
-//! nodes' internal events; a life is one run of a node's process.
+//! A run has three phases: set-up; the fault phase, in which the nemesis injects faults for `seconds` of virtual time;
+//! then healing, in which everything must become available again within a bound, and all partitions are read once more.
+//! Faults are drawn from the weighted kinds of a [`FaultSchedule`]. An incarnation is one run of a node's process.
 
 mod admins;
 mod clients;
@@ -63,11 +62,11 @@ pub struct Options {
     pub nodes: u32,
     /// Number of partitions of the run's topic, each replicated on three nodes (or all, if there are fewer).
     pub partitions: u32,
-    /// Duration of the storm in virtual seconds.
+    /// Duration of the fault phase in virtual seconds.
     pub seconds: u64,
     /// The topic's retention time in milliseconds; unlimited if absent.
     pub retention_ms: Option<u64>,
-    /// The storm's mix of faults, and the settings of disks, network and clients.
+    /// The mix of faults, and the settings of disks, network and clients.
     pub storm: Arc<Storm>,
     /// Scripted faults, used instead of those that the seed would draw.
     pub script: Option<Rc<Vec<Step>>>,
@@ -80,17 +79,17 @@ pub struct Options {
     pub queue: Option<highwater::types::QueueMode>,
 }
 
-/// The pattern in which a storm draws its faults.
+/// The pattern in which faults are drawn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Course {
-    /// Faults are drawn from the storm's deck, one after the other.
+    /// Faults are drawn by the schedule's weights, one after the other.
     #[default]
     Deck,
-    /// A wide storm: like `Deck`, plus pauses, bad links, failing reads and writes, simultaneous faults, and successive
+    /// Like `Standard`, plus pauses, bad links, failing reads and writes, simultaneous faults, and successive
     /// disk losses.
     Wide,
     /// In three of four runs a healthy cluster loses a disk; then come just one to three faults of any kind, close
-    /// together. Hitting the cluster before it has recovered reveals stalls that a long storm misses.
+    /// together. Hitting the cluster before it has recovered reveals stalls that a long run misses.
     Brief,
 }
 
@@ -99,8 +98,8 @@ pub const FULL_EVERY: u64 = 7;
 
 impl Options {
     /// Returns the options for a run of 60 virtual seconds. Every fourth seed has five nodes, every third a retention
-    /// time short enough to delete records, and every seventh runs in full mode; every fifth and every seventh have a
-    /// wide storm.
+    /// time short enough to delete records, and every seventh runs in full mode; every fifth and every seventh use the
+    /// extended fault pattern.
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -116,13 +115,13 @@ impl Options {
         }
     }
 
-    /// Like [`Self::new`], but for 12 virtual seconds of a [brief](Course::Brief) storm, with settings varied by the
-    /// seed.
+    /// Like [`Self::new`], but for 12 virtual seconds of the [brief](FaultPattern::Brief) pattern, with settings varied
+    /// by the seed.
     pub fn brief(seed: u64) -> Self {
         Self { seconds: 12, course: Course::Brief, storm: Arc::new(Storm::varied(seed)), ..Self::new(seed) }
     }
 
-    /// Returns these options with [`Uneven`] timing, drawn from the seed.
+    /// Returns these options with [`Perturbations`] drawn from the seed.
     pub fn uneven(self) -> Self {
         let storm = Storm { uneven: Uneven::drawn(self.seed), ..Storm::clone(&self.storm) };
         Self { storm: Arc::new(storm), ..self }
@@ -152,7 +151,7 @@ impl Outcome {
         self.verdict.is_clean() && self.stuck.is_none() && self.failures.is_empty()
     }
 
-    /// Returns the findings that count as detecting a deliberate bug: anomalies, or a livelock. A panic or a stuck run
+    /// Returns the findings that count as detecting an injected bug: anomalies, or a livelock. A panic or a stuck run
     /// does not count.
     pub fn evidence(&self) -> Vec<String> {
         let livelock = self.stuck.iter().filter(|stuck| stuck.starts_with(LIVELOCK));
@@ -207,15 +206,18 @@ pub fn run(options: &Options) -> Result<Outcome, String> {
     watch_panics();
     let runtime = seeded_runtime(options.seed)?;
     Uneven::begin(options);
+
     let history = Rc::new(RefCell::new(History::default()));
     let local = tokio::task::LocalSet::new();
     let running = AssertUnwindSafe(|| local.block_on(&runtime, world::run(options.clone(), history.clone())));
     let panicked = |_| (Some("the run panicked".into()), Sums::default(), Vec::new());
     let (stuck, sums, faults) = catch_unwind(running).unwrap_or_else(panicked);
+
     drop(local);
     drop(runtime);
     crate::observe::listen(None);
     set_begun(None);
+
     let failures = FAILURES.take();
     let history = history.take();
     Ok(Outcome { verdict: checker::check(&history), stuck, failures, sums, faults, history })
@@ -225,7 +227,7 @@ fn seeded_runtime(seed: u64) -> Result<tokio::runtime::Runtime, String> {
     if !testing::REPLAYS {
         return Err(format!("this build cannot replay a seed: {}", testing::HOW_TO_REPLAY));
     }
-    testing::runtime(seed).map_err(|error| format!("no runtime: {error}"))
+    testing::runtime(seed).map_err(|error| format!("failed to build the runtime: {error}"))
 }
 
 #[cfg(test)]
@@ -235,16 +237,20 @@ mod tests {
 
     #[test]
     fn a_history_or_a_livelock_gives_a_bug_away_and_a_panic_does_not() {
-        let (sums, faults, history) = (Sums::default(), Vec::new(), History::default());
+        let sums = Sums::default();
+        let faults = Vec::new();
+        let history = History::default();
         let failures = vec!["panicked at log.rs: a frame went back".into()];
         let stuck = Some("the run panicked".into());
         let mut outcome = Outcome { verdict: checker::check(&history), stuck, failures, sums, faults, history };
         assert!(outcome.verdict.is_clean() && !outcome.is_good());
         assert_eq!(outcome.evidence(), [""; 0]);
-        outcome.stuck = Some("waited 90 virtual s for the storm to end".into());
+
+        outcome.stuck = Some("timed out after 90 virtual s waiting for fault injection to end".into());
         assert_eq!(outcome.evidence(), [""; 0]);
-        outcome.stuck = Some(format!("{LIVELOCK}: more polls than time allows"));
-        assert_eq!(outcome.evidence(), ["livelock: more polls than time allows"]);
+        outcome.stuck = Some(format!("{LIVELOCK}: task poll budget exceeded"));
+        assert_eq!(outcome.evidence(), ["livelock: task poll budget exceeded"]);
+
         outcome.history.push(0, 1, What::SendOk { partition: 0, value: 10, offset: 0, epoch: 2 });
         outcome.history.push(1, 99, What::Final { partition: 0, start: 0, records: Vec::new() });
         outcome.verdict = checker::check(&outcome.history);

@@ -1,9 +1,7 @@
-//! The nemesis: injects one fault after the other, drawn by the seed from a deck of cards (kinds of fault), or listed
-//! in a script.
+//! The nemesis: injects one fault after the other, drawn by the seed from the schedule's kinds of fault, or listed in a
+//! script.
 //!
-//! The storm is the phase of a run in which faults are injected. A wide storm has more kinds of fault; a brief one has
-//! only a few faults. A step is a fault with the pause before it. A role names a node as a partition's leader or
-//! follower.
+//! A step is a fault with the delay before it. A role names a node as a partition's leader or follower.
 
 use super::{
     Course,
@@ -16,10 +14,10 @@ use super::{
 };
 use std::rc::Rc;
 
-/// Number of `Card::Wide` cards that are added to the deck of a wide or brief storm.
+/// Weight of `FaultKind::Extended` in the extended and brief patterns.
 const WIDE: usize = 8;
 
-/// Injects faults until the storm is over, then heals the cluster.
+/// Injects faults until the fault phase ends, then heals the cluster.
 pub(super) async fn storm(world: Rc<World>) {
     let mut chosen = Chosen::default();
     world.net.be(world.options.storm.usual());
@@ -28,6 +26,7 @@ pub(super) async fn storm(world: Rc<World>) {
         None if world.options.course == Course::Brief => brief(&world, &mut chosen).await,
         None => draw_on(&world, &mut chosen).await,
     }
+
     world.heal();
     world.net.be(Rough::default());
     for node in world.everybody() {
@@ -38,6 +37,7 @@ pub(super) async fn storm(world: Rc<World>) {
             disk.drag("", 1);
         });
     }
+
     for node in world.everybody() {
         world.start(node).await;
     }
@@ -61,6 +61,7 @@ async fn draw_on(world: &Rc<World>, chosen: &mut Chosen) {
             }
             deck.extend(uneven(&storm));
         }
+
         let card = usize::try_from(world.env.random_below(deck.len() as u64)).unwrap_or(0);
         let card = lacking(world).unwrap_or_else(|| deck.swap_remove(card));
         let mut steps = match card {
@@ -69,6 +70,7 @@ async fn draw_on(world: &Rc<World>, chosen: &mut Chosen) {
             Card::OldDisk if world.options.full && world.is_sound() => old_disk(world),
             card => one_or_more(world, draw(world, card)),
         };
+
         if let Some(first) = steps.first_mut() {
             first.pause_ms += between(world, storm.pause_ms.0, storm.pause_ms.1);
         }
@@ -76,8 +78,8 @@ async fn draw_on(world: &Rc<World>, chosen: &mut Chosen) {
     }
 }
 
-/// Returns the extra cards for a simulation with irregular timing (`Storm::uneven`); none if the storm has fault
-/// groups, since it then targets a single weakness.
+/// Returns the extra kinds of fault for a simulation with perturbations; none if the schedule has fault sequences,
+/// since it then targets a single weakness.
 fn uneven(storm: &Storm) -> &'static [Card] {
     let has_more = !storm.uneven.is_even() && storm.groups.is_empty();
     if has_more { &[Card::Stutter, Card::Stutter, Card::Close, Card::Fail, Card::NoFiles, Card::OldDisk] } else { &[] }
@@ -89,7 +91,7 @@ async fn make(world: &Rc<World>, chosen: &mut Chosen, steps: Vec<Step>) {
     play(world, chosen, &steps).await;
 }
 
-/// Runs a brief storm: a disk loss in three of four runs, then a few faults close together.
+/// Runs the brief pattern: a disk loss in three of four runs, then a few faults close together.
 async fn brief(world: &Rc<World>, chosen: &mut Chosen) {
     let pause_ms = between(world, 300, 3_000);
     let roles = Fault::Choose { partition: partition(world), draw: world.env.random_below(2) };
@@ -100,9 +102,11 @@ async fn brief(world: &Rc<World>, chosen: &mut Chosen) {
         steps.push(Step { pause_ms: one_of(world, &[20, 300, 1_500]), fault: Fault::Up { node } });
     }
     make(world, chosen, steps).await;
+
     let mut deck = world.options.storm.cards();
     deck.extend([Card::Wide; WIDE]);
     deck.extend(uneven(&world.options.storm));
+
     for _ in 0..=world.env.random_below(3) {
         let any = || draw(world, one_of(world, &deck));
         let fault = match world.env.random_below(4) {
@@ -119,8 +123,8 @@ async fn brief(world: &Rc<World>, chosen: &mut Chosen) {
     }
 }
 
-/// Turns a fault into steps. In wide storms a disk loss is usually followed by more, each as soon as the lost voters
-/// are replaced.
+/// Turns a fault into steps. In the extended pattern a disk loss is usually followed by more, each as soon as the lost
+/// voters are replaced.
 fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
     let more = if world.options.course == Course::Wide && matches!(fault, Fault::Wipe { .. }) {
         world.env.random_below(4)
@@ -139,7 +143,7 @@ fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
     [Step { pause_ms: 0, fault }].into_iter().chain(follow).collect()
 }
 
-/// Draws steps that back up a node's disk, restart the node, and restore the backup. Peers then refuse the node, so the
+/// Draws steps that back up a node's disk, restart the node, and restore the backup. Peers then reject the node, so the
 /// last steps wipe its disk, as their error message advises.
 fn old_disk(world: &World) -> Vec<Step> {
     let node = Who::Node(any(world));
@@ -153,8 +157,7 @@ fn old_disk(world: &World) -> Vec<Step> {
         .collect()
 }
 
-/// Draws one of the storm's fault groups (fixed sequences of steps), and randomises its partition, follower order and
-/// pauses.
+/// Draws one of the schedule's fault sequences, and randomises its partition, follower order and delays.
 fn group(world: &World, storm: &Storm) -> Vec<Step> {
     let which = usize::try_from(world.env.random_below(storm.groups.len() as u64)).unwrap_or(0);
     let mut steps = storm.groups.get(which).cloned().unwrap_or_default();
@@ -162,6 +165,7 @@ fn group(world: &World, storm: &Storm) -> Vec<Step> {
     if steps.iter().any(takes_a_disk) && !world.is_sound() {
         return vec![Step { pause_ms: 0, fault: draw(world, Card::Break) }];
     }
+
     for step in &mut steps {
         let most = step.pause_ms * storm.wobble / 100;
         step.pause_ms = between(world, step.pause_ms - most, step.pause_ms + most + 1);
@@ -172,7 +176,7 @@ fn group(world: &World, storm: &Storm) -> Vec<Step> {
     steps
 }
 
-/// Returns a card for a leader crash or a network partition if the run has had too few so far to reach its required
+/// Returns a leader crash or a network partition if the run has had too few so far to reach its required
 /// minimum of them. Aims a little higher, so that the minimum is reached well before the end.
 fn lacking(world: &World) -> Option<Card> {
     let total = world.options.seconds.max(1) * 1_000_000;
@@ -230,7 +234,7 @@ fn draw(world: &World, card: Card) -> Fault {
     }
 }
 
-/// Draws one of the faults that only wide storms have.
+/// Draws one of the faults that only `FaultKind::Extended` adds.
 fn wide(world: &World) -> Fault {
     match world.env.random_below(12) {
         0..3 => Fault::Pause { node: any(world), ms: between(world, 100, 4_000) },
@@ -254,7 +258,9 @@ fn link_quality(world: &World) -> Fault {
         _ => (0, 0),
     };
     let of_thousand = |most: u64| u16::try_from(world.env.random_below(most)).unwrap_or(0);
-    let (lost, twice, late) = (of_thousand(300), of_thousand(200), of_thousand(200));
+    let lost = of_thousand(300);
+    let twice = of_thousand(200);
+    let late = of_thousand(200);
     Fault::LinkQuality {
         from,
         to,

@@ -31,14 +31,14 @@ use std::{
     time::Duration,
 };
 
-/// Each node's port for native clients; `PEER` and `CONTROL` are its ports for other nodes.
+/// Each node's port for native clients; `PEER_PORT` and `CONTROL_PORT` are its ports for other nodes.
 pub(super) const NATIVE: u16 = 7420;
 pub(super) const PEER: u16 = 7421;
 pub(super) const CONTROL: u16 = 7422;
 
 /// The network of one simulation, in one of the two modes.
 pub(super) enum Net {
-    /// Frames mode: messages between nodes arrive whole and in order, or are lost with their connection.
+    /// Frames mode: messages between nodes arrive intact and in order, or are lost with their connection.
     Frames(Hub),
     /// Full mode: datagrams, with QUIC and TLS above them.
     Full(Lan),
@@ -71,7 +71,7 @@ pub(super) struct Rough {
     pub(super) apart_ms: u64,
     /// In frames mode: a message breaks its connection with a chance of 1 in this number; 0: never.
     pub(super) break_one_in: u64,
-    /// Datagrams lost, per thousand; `twice` and `late` are the rates of duplicated and of long delayed ones.
+    /// Datagrams lost, per thousand; `duplicated` and `delayed` are the rates of duplicated and of long delayed ones.
     pub(super) lost: u16,
     pub(super) twice: u16,
     pub(super) late: u16,
@@ -236,7 +236,7 @@ impl Net {
         }
     }
 
-    /// Cuts a client off from all nodes until it is [reconnected](Net::hear).
+    /// Cuts a client off from all nodes until it is [reconnected](Net::reconnect_client).
     pub(super) fn deafen(&self, way: &ClientPath, time: Duration) {
         match (way, self) {
             (ClientPath::Frames(dialer), _) => dialer.deafen(time),
@@ -245,7 +245,7 @@ impl Net {
         }
     }
 
-    /// Reconnects a client to all nodes except those in `parted`.
+    /// Reconnects a client to all nodes except those in `unreachable_nodes`.
     pub(super) fn hear(&self, way: &ClientPath, parted: &BTreeSet<u32>) {
         if let (ClientPath::Full(_, client), Net::Full(lan)) = (way, self) {
             (1..=lan.nodes).filter(|node| !parted.contains(node)).for_each(|node| lan.join(*client, node));

@@ -1,4 +1,4 @@
-//! Simulated nodes: their start, crash and restart, and their disks. A "life" or "boot" is one run of a node's process.
+//! Simulated nodes: their start, crash and restart, and their disks. An incarnation is one run of a node's process.
 
 use super::{
     Options,
@@ -39,7 +39,7 @@ pub(super) struct Place {
     server: Server,
     /// A backup of the disk, which a fault may restore.
     backup: Option<OldCopy>,
-    /// Whether the disk was restored from the backup: peers refuse the node until it has an empty disk.
+    /// Whether the disk was restored from the backup: peers reject the node until it has an empty disk.
     went_back: bool,
     starting: bool,
     life: Option<Boot>,
@@ -48,7 +48,8 @@ pub(super) struct Place {
 impl Place {
     /// Creates a slot with an empty disk and no running node.
     pub(super) fn new(world: &World, id: u32) -> Self {
-        let (config, env) = (config(&world.options, &world.net, id), world.env_of(TaskSet::default()));
+        let config = config(&world.options, &world.net, id);
+        let env = world.env_of(TaskSet::default());
         let server = Server::new(config, env, limits(&world.options), world.net.hub());
         Self { server, backup: None, went_back: false, starting: false, life: None }
     }
@@ -56,7 +57,7 @@ impl Place {
 
 struct Boot {
     number: u64,
-    /// Whether the node was told to close, so that it is not restarted automatically.
+    /// Whether the node is being shut down on request, so that it is not restarted automatically.
     closes: Cell<bool>,
 }
 
@@ -67,11 +68,13 @@ pub(super) async fn start_again(world: std::rc::Weak<World>, mut stops: mpsc::Un
         if !world.is_life(id, number) || world.closes(id) {
             continue;
         }
+
         world.fault(format!("node {id} stopped: {why}"));
         if world.is_refused_copy(id, &why) {
             world.end(id, Outage::Killed);
             continue;
         }
+
         let disk_failed = Failures { files: 0, ..world.failures_of(id) } != Failures::default();
         world.note(id, What::Stopped { why, disk_failed });
         world.end(id, Outage::PowerLost);
@@ -94,13 +97,13 @@ impl World {
         self.nodes.borrow().get(&node)?.server.node.clone()
     }
 
-    /// Whether the error `why` says that peers refuse the node because its disk was restored from a backup. Such a node
-    /// stays down until it gets an empty disk.
+    /// Whether the error `reason` says that peers reject the node because its disk was restored from a backup. Such a
+    /// node stays down until it gets an empty disk.
     fn is_refused_copy(&self, id: u32, why: &str) -> bool {
         why.contains("is an older copy") && self.on_place(id, |place| place.went_back)
     }
 
-    /// Whether the node was told to close.
+    /// Whether the node is being shut down on request.
     fn closes(&self, node: u32) -> bool {
         self.nodes.borrow().get(&node).and_then(|place| place.life.as_ref()).is_some_and(|life| life.closes.get())
     }
@@ -109,7 +112,7 @@ impl World {
         self.node(node).is_some()
     }
 
-    /// Returns the tasks of a node's current boot, if it is up.
+    /// Returns the tasks of a node's current incarnation, if it is up.
     pub(super) fn tasks_of(&self, node: u32) -> Option<TaskSet> {
         self.nodes.borrow().get(&node).filter(|place| place.life.is_some()).map(|place| place.server.tasks.clone())
     }
@@ -119,27 +122,30 @@ impl World {
         for attempt in 1.. {
             {
                 let mut nodes = self.nodes.borrow_mut();
-                let place = nodes.get_mut(&id).expect("all nodes have a place");
+                let place = nodes.get_mut(&id).expect("every node has a slot");
                 if place.life.is_some() || place.starting {
                     return;
                 }
                 place.starting = true;
             }
+
             let started = self.try_start(id).await;
             if let Some(place) = self.nodes.borrow_mut().get_mut(&id) {
                 place.starting = false;
             }
             let Err(why) = started else { return };
+
             self.net.cut(id);
             self.fault(format!("node {id} does not start: {why}"));
             if self.is_refused_copy(id, &why) {
                 return;
             }
+
             if self.damaged.get().is_some_and(|damage| damage.node == id) && attempt > 1 {
                 // A damaged disk may be unusable: then the node gets an empty one.
                 self.wipe(id);
             } else if attempt == STARTS_MAX {
-                return super::note_failure(format!("node {id} did not start: {why}"));
+                return super::note_failure(format!("failed to start node {id}: {why}"));
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
@@ -157,8 +163,10 @@ impl World {
             env.jump_clock(self.wrong_by(id));
             self.note(id, What::Clock { ahead_ms: self.wrong_by(id) });
         }
+
         let builder = self.on_place(id, |Place { server, .. }| {
-            let (lost, torn) = (server.disk.lost_bytes(), server.disk.torn_writes());
+            let lost = server.disk.lost_bytes();
+            let torn = server.disk.torn_writes();
             let builder = server.boot(env.clone(), tasks.clone());
             let lost = server.disk.lost_bytes() - lost;
             let mut sums = self.sums.borrow_mut();
@@ -171,13 +179,16 @@ impl World {
             Some(pem) => builder.certificates(pem),
             None => builder,
         };
+
         let node =
             tasks.tag(builder.start()).await.inspect_err(|_| tasks.crash()).map_err(|error| error.to_string())?;
         let runs = self.on_place(id, |place| {
             place.life = Some(Boot { number, closes: Cell::default() });
             place.server.serve(node)
         });
-        let (stopped, gives_up) = (self.stopped.clone(), self.gives_up(number));
+
+        let stopped = self.stopped.clone();
+        let gives_up = self.gives_up(number);
         tasks.spawn_local(async move {
             let ran = tokio::select! {
                 biased;
@@ -188,6 +199,7 @@ impl World {
             let why = ran.err().map_or_else(|| "it was closed".into(), |error| error.to_string());
             let _ = stopped.send((id, number, why));
         });
+
         self.fault(format!("node {id} is up"));
         self.is_up(id, true);
         Ok(())
@@ -213,8 +225,8 @@ impl World {
         lived
     }
 
-    /// Starts a node's shutdown and cancels it after `patience`; a second shutdown must then finish. Returns whether
-    /// the node was up.
+    /// Starts a node's shutdown and cancels it after `cancel_after`; a second shutdown must then finish. Returns
+    /// whether the node was up.
     pub(super) async fn close(&self, id: u32, patience: Duration) -> bool {
         let (Some(node), Some(tasks)) = (self.node(id), self.tasks_of(id)) else { return false };
         if let Some(life) = self.nodes.borrow().get(&id).and_then(|place| place.life.as_ref()) {
@@ -222,15 +234,16 @@ impl World {
         }
         self.fault(format!("node {id} closes"));
         self.is_up(id, false);
+
         let given_up = tokio::time::timeout(patience, tasks.tag(node.shutdown())).await.is_err();
         if given_up && tokio::time::timeout(CLOSES, tasks.tag(node.shutdown())).await.is_err() && self.lives(id) {
-            super::note_failure(format!("node {id} does not close after that was given up once"));
+            super::note_failure(format!("shutdown of node {id} timed out after an earlier shutdown was cancelled"));
         }
         self.kill(id)
     }
 
     fn on_place<T>(&self, id: u32, act: impl FnOnce(&mut Place) -> T) -> T {
-        act(self.nodes.borrow_mut().get_mut(&id).expect("all nodes have a place"))
+        act(self.nodes.borrow_mut().get_mut(&id).expect("every node has a slot"))
     }
 
     fn end(&self, id: u32, outage: Outage) -> bool {
@@ -255,6 +268,7 @@ impl World {
         self.votes.borrow_mut().lose(id);
         self.failed.borrow_mut().remove(&id);
         self.count_failures(id);
+
         let disk = SimDisk::new(self.env_of(TaskSet::default()), limits(&self.options));
         let went_back = self.on_place(id, |place| {
             (place.server.disk, place.backup) = (disk, None);
@@ -281,8 +295,8 @@ impl World {
         self.is_ill(id, true);
     }
 
-    /// Flips a bit, chosen by the random number `draw`, in one of the node's files whose path contains `within`.
-    /// Returns whether there was such a file.
+    /// Flips a bit, chosen by the random number `random`, in one of the node's files whose path contains
+    /// `path_contains`. Returns whether there was such a file.
     pub(super) fn flip(&self, id: u32, within: &str, draw: u64) -> bool {
         let mut bit = false;
         self.on_disk(id, |disk| {
@@ -292,12 +306,14 @@ impl World {
             else {
                 return;
             };
+
             let byte = (draw >> 8) % len;
             disk.flip_bit(path, byte, u8::try_from(draw >> 40 & 7).unwrap_or(0));
             self.note(id, What::Tampered);
             self.fault(format!("a bit of {path} turns at byte {byte}"));
             bit = true;
         });
+
         if bit {
             // Damage in a segment stays unnoticed until it is read, so no other node's files may be damaged for the
             // rest of the run.
@@ -363,7 +379,7 @@ fn limits(options: &Options) -> SimLimits {
 
 /// Builds a node's config, with log files and segments small enough to be recycled and sealed within a run.
 fn config(options: &Options, net: &Net, id: u32) -> Config {
-    let small = |n: u32| u16::try_from(n).expect("few nodes");
+    let small = |n: u32| u16::try_from(n).expect("node count fits in u16");
     let mut config = Config::local(small(id), small(options.nodes));
     config.cluster.name = "sim".into();
     config.cluster.home_groups = 2;
@@ -372,6 +388,7 @@ fn config(options: &Options, net: &Net, id: u32) -> Config {
     config.log.free_bytes_min = 1 << 20;
     config.retention.check_ms = 1_000;
     config.listeners.0.clear();
+
     if let Some(address) = net.address_of(id) {
         (config.node.peer_bind, config.node.control_bind) =
             ((address, net::PEER).into(), (address, net::CONTROL).into());

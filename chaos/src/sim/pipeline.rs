@@ -1,6 +1,5 @@
-//! A simulated producer that is not idempotent and does not wait for answers: it fills a link (one stream of a
-//! connection) with batches of one record and never resends one. The batches that the broker accepts must keep their
-//! order.
+//! A simulated producer that is not idempotent and does not wait for responses: it fills a stream with batches of one
+//! record and never resends one. The batches that the broker accepts must keep their order.
 
 use super::{clients, world::World};
 use crate::history::What;
@@ -13,10 +12,10 @@ use highwater::{
 };
 use std::{rc::Rc, sync::Arc, time::Duration};
 
-/// Number of batches that the producer sends on one link before it opens another.
+/// Number of batches that the producer sends on one stream before it opens another.
 const FRAMES: u64 = 400;
 
-/// Sends for as long as faults are injected. Each link appears in the history as its own client, with ids counting up
+/// Sends for as long as faults are injected. Each stream appears in the history as its own client, with ids counting up
 /// from `process + 1`.
 pub(super) async fn produce(world: Rc<World>, process: u32) {
     let client = clients::connect(&world, process).await;
@@ -28,6 +27,7 @@ pub(super) async fn produce(world: Rc<World>, process: u32) {
         }
     };
     client.close();
+
     let mut links = process;
     while !world.is_calm() {
         links += 1;
@@ -54,16 +54,21 @@ async fn fill(
     let hello = Hello { version_min: 1, version_max: 1, client: "pipeline".into() };
     link.sender.send(vec![Frame::new(0, hello)]).await?;
     link.receiver.receive().await?;
-    let (world, mut sender, receiver) = (world.clone(), link.sender, link.receiver);
+
+    let world = world.clone();
+    let mut sender = link.sender;
+    let receiver = link.receiver;
     let answers = tokio::task::spawn_local(note_answers(world.clone(), receiver, process, partition));
     for count in 1..=FRAMES {
         if world.is_calm() || answers.is_finished() {
             break;
         }
+
         let value = (u64::from(process) << 32) | count;
         let mut batch = Builder::new(Compression::None);
         let pushed = batch.push(world.host(process).now_ms(), None, Some(&crate::workload::encode(value)), &[]);
         let Ok(batch) = pushed.and_then(|()| batch.build()) else { break };
+
         world.note(process, What::Send { partition, value });
         let produce = Produce { topic, partition, ack: AckLevel::Quorum, timeout_ms: 10_000 };
         let correlation = u32::try_from(count).unwrap_or(u32::MAX);
@@ -73,11 +78,13 @@ async fn fill(
         }
         tokio::time::sleep(Duration::from_millis(world.env.random_below(6))).await;
     }
+
     let _ = tokio::time::timeout(Duration::from_secs(10), answers).await;
     Ok(())
 }
 
-/// Records the answers, which come in request order. Unanswered and refused requests have an unknown outcome.
+/// Records the responses, which arrive in request order. A request that is rejected or gets no response has an unknown
+/// outcome.
 async fn note_answers(world: Rc<World>, mut receiver: Box<dyn LinkReceiver>, process: u32, partition: u32) {
     while let Ok(frame) = receiver.receive().await {
         let value = (u64::from(process) << 32) | u64::from(frame.correlation);

@@ -1,5 +1,5 @@
-//! The quorum guard: decides whose files may be damaged next, so that no majority of a group's voters ever loses its
-//! disks.
+//! The quorum guard: decides whose files may be damaged next, so that no majority of a Raft group's voters ever loses
+//! its disks.
 
 use super::world::World;
 use crate::history::Fact;
@@ -27,7 +27,7 @@ pub(super) struct Damage {
 /// The voters of each Raft group, and the disks that they are on.
 #[derive(Default)]
 pub(super) struct Votes {
-    /// Per group, the index and voters of the newest membership entry: two sets during a change.
+    /// Per Raft group, the index and voters of the newest membership entry: two sets during a change.
     newest: BTreeMap<u64, (u64, Vec<BTreeSet<u64>>)>,
     /// Per Raft group and replica: the node that first opened it, and how many disks that node had lost by then, which
     /// identifies its disk.
@@ -57,7 +57,7 @@ impl Votes {
         *self.lost.entry(node).or_default() += 1;
     }
 
-    /// Whether a group has a single voter set, all on disks that still exist.
+    /// Whether a Raft group has a single voter set, all on disks that still exist.
     fn is_whole(&self, group: u64) -> bool {
         let stands = |replica: &u64| {
             let began = self.began.get(&(group, *replica));
@@ -111,7 +111,7 @@ impl World {
         self.everybody().filter_map(|node| Some((node, self.node(node)?.controller().metadata())))
     }
 
-    /// Whether all voters of every group are on existing disks, whether or not the nodes know it yet.
+    /// Whether all voters of every Raft group are on existing disks, whether or not the nodes know it yet.
     fn is_replaced(&self) -> bool {
         let votes = self.votes.borrow();
         self.newest().is_some_and(|metadata| metadata.groups.keys().all(|group| votes.is_whole(group.0)))
@@ -129,8 +129,8 @@ impl World {
         newest.filter(|metadata| metadata.version >= self.known.get())
     }
 
-    /// Records the metadata version of a node that is about to stop, so that `newest` does not take an older version
-    /// for the newest.
+    /// Records the metadata version of a node that is about to stop, so that `newest_metadata` does not take an older
+    /// version for the newest.
     pub(super) fn note_known(&self, id: u32) {
         let version = self.node(id).map_or(0, |node| node.controller().metadata().version);
         self.known.set(self.known.get().max(version));
@@ -143,7 +143,10 @@ impl World {
             let mut replicas =
                 metadata.groups.iter().flat_map(|(group, it)| it.replicas.iter().map(move |r| (group, r)));
             let (group, replica) = replicas.find(|(_, replica)| !settled(replica.state))?;
-            Some(format!("node {id} at version {} knows in group {} of {replica:?}", metadata.version, group.0))
+            Some(format!(
+                "node {id} (metadata version {}) shows a replica of Raft group {} being replaced: {replica:?}",
+                metadata.version, group.0
+            ))
         })
     }
 }
@@ -157,22 +160,26 @@ mod tests {
         let mut votes = Votes::default();
         let voters = |index, sets: &str| Fact::Voters { group: 7, index, sets: sets.into() };
         let opened = |replica| Fact::Opened { group: 7, replica, end: 0, state: 0 };
-        assert!(!votes.is_whole(7), "nobody has said who votes");
+        assert!(!votes.is_whole(7), "no membership has been reported yet");
+
         for (node, replica) in [(1, 10), (2, 20), (3, 30)] {
             votes.hear(node, &opened(replica));
         }
         votes.hear(1, &voters(1, "10,20,30"));
         assert!(votes.is_whole(7));
+
         votes.lose(3);
         assert!(!votes.is_whole(7));
+
         votes.hear(3, &opened(31));
         votes.hear(1, &voters(8, "10,20,30 10,20,31"));
-        assert!(!votes.is_whole(7), "the former voters decide as well");
+        assert!(!votes.is_whole(7), "the old voters still count during a joint configuration");
         votes.hear(1, &voters(9, "10,20,31"));
         votes.hear(2, &voters(8, "10,20,30 10,20,31"));
-        assert!(votes.is_whole(7), "another may be later to apply what is older");
+        assert!(votes.is_whole(7), "a late report of an older membership is ignored");
+
         votes.lose(3);
         votes.hear(3, &opened(31));
-        assert!(!votes.is_whole(7), "a replica that comes back empty has lost what it held");
+        assert!(!votes.is_whole(7), "a replica that reopens on an empty disk has lost its data");
     }
 }

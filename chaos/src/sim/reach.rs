@@ -86,7 +86,7 @@ impl World {
         });
     }
 
-    /// Marks a node as impaired for `time`, which it may need to recover.
+    /// Marks a node as impaired for `duration`, which it may need to recover.
     pub(super) fn is_ill_for(self: &Rc<Self>, node: u32, time: Duration) {
         self.is_ill(node, true);
         let world = self.clone();

@@ -1,13 +1,14 @@
-//! Scripts: runs saved as a seed plus the faults that it drew, so that a finding stays reproducible when storms change.
+//! Scripts: runs saved as a seed plus the faults that it drew, so that a finding stays reproducible when fault
+//! schedules change.
 //!
-//! A storm is the mix of random faults that a simulation injects. An interesting state is a named coverage point, such
-//! as a split vote. A control is a script that tests the checker: it runs with a deliberate bug switched on.
+//! A coverage point is a named rare state, such as a split vote. The scripts in `chaos/controls` test the checker: they
+//! run with an injected bug.
 
 use super::{Course, Options, Outcome, Step, Storm, run};
 use serde::{Deserialize, Serialize};
 use std::{path::Path, rc::Rc, sync::Arc};
 
-/// Maximum number of seeds that a replay tries in order to reach the states in the script's `reaches`.
+/// Maximum number of seeds that a replay tries in order to reach the script's `required_coverage`.
 const TRIES: u64 = 40;
 
 /// A saved simulation: its settings and faults, stored in a file as one JSON object.
@@ -23,7 +24,7 @@ pub struct Script {
     /// Number of partitions of the topic; two, if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partitions: Option<u32>,
-    /// Duration of the storm in virtual seconds.
+    /// Duration of the fault phase in virtual seconds.
     pub seconds: u64,
     /// The topic's retention time in milliseconds; unlimited if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -34,17 +35,17 @@ pub struct Script {
     /// Mode of a work queue beside the topic; no queue, if absent.
     #[serde(default, with = "crate::jobs::by_name", skip_serializing_if = "Option::is_none")]
     pub queue: Option<highwater::types::QueueMode>,
-    /// The storm's mix of faults and its settings; the default storm if absent.
+    /// The mix of faults and the world's settings; the default schedule if absent.
     #[serde(default, skip_serializing_if = "Storm::is_ordinary")]
     pub storm: Storm,
-    /// Interesting states that a replay must reach, and kinds of fault that must have an effect in it, or it fails. A
+    /// Coverage points that a replay must reach, and kinds of fault that must have an effect in it, or it fails. A
     /// newly saved script lists all that its run reached: remove those that are irrelevant.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reaches: Vec<String>,
-    /// For a control, the name of the checker's rule that its bug must break; any rule, if absent.
+    /// For an injected bug, the name of the checker's rule that it must break; any rule, if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub breaks: Option<String>,
-    /// The faults in order; if empty, the storm draws them.
+    /// The faults in order; if empty, they are drawn from the schedule.
     #[serde(default)]
     pub faults: Vec<Step>,
 }
@@ -84,8 +85,8 @@ impl Script {
         Ok(format!("{head}[\n    {}\n  ]\n}}\n", faults.join(",\n    ")))
     }
 
-    /// Runs the script with successive seeds until a run reaches all states in `reaches`, and reports the result. Each
-    /// run must pass.
+    /// Runs the script with successive seeds until a run reaches all of `required_coverage`, and reports the result.
+    /// Each run must pass.
     ///
     /// # Errors
     /// When this build cannot run a seed deterministically.
@@ -93,7 +94,7 @@ impl Script {
         Ok(self.judge(&self.search(TRIES)?, &mut say))
     }
 
-    /// Returns the first run that fails or reaches all states in `reaches`, or else the last of `tries` runs.
+    /// Returns the first run that fails or reaches all of `required_coverage`, or else the last of `tries` runs.
     fn search(&self, tries: u64) -> anyhow::Result<(u64, Outcome)> {
         let mut seed = self.seed;
         loop {
@@ -105,10 +106,10 @@ impl Script {
         }
     }
 
-    /// Reports the script's outcome. Missing a state in `reaches` is a failure.
+    /// Reports the script's outcome. Missing any of `required_coverage` is a failure.
     fn judge(&self, (seed, outcome): &(u64, Outcome), say: &mut impl FnMut(String)) -> bool {
         let missed = self.missed(outcome);
-        missed.iter().for_each(|what| say(format!("  ERROR: no longer reached: {what}")));
+        missed.iter().for_each(|what| say(format!("  ERROR: required coverage not reached: {what}")));
         let good = outcome.is_good() && missed.is_empty();
         say(format!("  {} hash {:016x} seed {seed}", if good { "ok" } else { "WRONG" }, outcome.history.hash()));
         tell_wrong(outcome, say);
@@ -130,7 +131,7 @@ impl Script {
             queue: self.queue,
             storm: Arc::new(self.storm.clone()),
             script: (!self.faults.is_empty()).then(|| Rc::new(self.faults.clone())),
-            // The file defines the deck, so it must not vary with the seed as in `Options::new`.
+            // The file defines the mix of faults, so it must not vary with the seed as in `Options::new`.
             course: Course::Deck,
             ..Options::new(self.seed)
         }
@@ -150,7 +151,7 @@ mod tests {
     fn kept_scripts_read_and_are_written_as_they_are_read() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
         let mut count = 0;
-        // Controls are scripts too.
+        // The scripts of the injected bugs have the same format.
         let folders = [folder.join("../controls"), folder];
         let kept = folders.iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten();
         for path in
@@ -181,7 +182,7 @@ mod tests {
         lines.clear();
         let misses = script(&["crash", "wipe"]);
         assert!(!misses.judge(&misses.search(2).unwrap(), &mut |line| lines.push(line)));
-        assert_eq!(lines[0], "  ERROR: no longer reached: wipe");
+        assert_eq!(lines[0], "  ERROR: required coverage not reached: wipe");
         assert!(lines.len() == 2 && lines[1].starts_with("  WRONG hash "), "{lines:?}");
         assert!(lines[1].ends_with("seed 2"), "{lines:?}");
     }

@@ -1,6 +1,5 @@
-//! Coverage of simulations. A storm (the faults of one run) that did little proves little: a run below the minima is
-//! flagged, and so is a set of runs that never reached one of the interesting states, which are named coverage points
-//! such as a split vote.
+//! Coverage of simulations. A run whose faults did little proves little: a run below the minima is flagged, and so is a
+//! set of runs that never reached one of the coverage points, which are named rare states such as a split vote.
 
 use super::{Course, Fault, Options};
 use std::{collections::BTreeMap, fmt::Write as _};
@@ -62,15 +61,15 @@ pub struct Sums {
     pub full_ms: u64,
     /// Number of faults that had an effect, by kind.
     pub made: BTreeMap<String, u64>,
-    /// How often each interesting state was reached.
+    /// How often each coverage point was reached.
     pub reached: BTreeMap<String, u64>,
 }
 
-/// Minimum number of crashes that lose bytes in a storm of 60 s.
+/// Minimum number of crashes that lose bytes in a fault phase of 60 s.
 pub(super) const LOSSY_CRASHES_MIN: u64 = 5;
-/// Minimum number of network partitions in a storm of 60 s.
+/// Minimum number of network partitions in a fault phase of 60 s.
 pub(super) const PARTITIONS_MIN: u64 = 3;
-/// Minimum coverage of a storm of 60 s: acknowledged records, crashes that lose bytes, partitions.
+/// Minimum coverage of a fault phase of 60 s: acknowledged records, crashes that lose bytes, partitions.
 const LEAST: [u64; 3] = [1_000, LOSSY_CRASHES_MIN, PARTITIONS_MIN];
 
 impl Sums {
@@ -108,21 +107,25 @@ impl Sums {
     /// Formats the simulated hours, separately for runs with and without QUIC.
     pub fn hours(&self) -> String {
         let hours = |ms: u64| ms as f64 / 3_600_000.0;
-        format!("simulated: {:.2} h of frames, {:.2} h of QUIC over UDP", hours(self.frames_ms), hours(self.full_ms))
+        format!(
+            "simulated: {:.2} h of in-memory frames, {:.2} h of QUIC over UDP",
+            hours(self.frames_ms),
+            hours(self.full_ms)
+        )
     }
 
-    /// Describes the first counter that is below its minimum in `LEAST`, scaled by the storm's length; `None` if there
-    /// is none. A run of `Course::Brief` only needs the minimum of acknowledged records.
+    /// Describes the first counter that is below its minimum in `COVERAGE_MIN`, scaled by the length of the fault
+    /// phase; `None` if there is none. A run of `Course::Brief` only needs the minimum of acknowledged records.
     pub fn short_of(&self, options: &Options) -> Option<String> {
         let reached = [self.acked, self.lossy_crashes, self.partitions];
-        let names = ["acknowledged records", "crashes that lose bytes", "partitions"];
+        let names = ["acknowledged records", "crashes that lose bytes", "network partitions"];
         let least = LEAST.map(|least| least * options.seconds / 60);
         let asked = if options.course == Course::Brief { 1 } else { LEAST.len() };
         let first = (0..asked).find(|i| reached[*i] < least[*i])?;
-        Some(format!("{} {}, at least {} are needed", reached[first], names[first], least[first]))
+        Some(format!("{} {}, expected at least {}", reached[first], names[first], least[first]))
     }
 
-    /// Returns how often an interesting state was reached, or a kind of fault had an effect.
+    /// Returns how often a coverage point was reached, or a kind of fault had an effect.
     pub fn times(&self, what: &str) -> u64 {
         match what {
             LOSSY => self.lossy_crashes,
@@ -130,16 +133,16 @@ impl Sums {
         }
     }
 
-    /// Returns the interesting states that were never reached, and the kinds of fault that never had an effect.
+    /// Returns the coverage points that were never reached, and the kinds of fault that never had an effect.
     pub fn never(&self) -> Vec<&'static str> {
         let states = INTERESTING.into_iter().filter(|what| self.times(what) == 0);
         states.chain(Fault::KINDS.into_iter().filter(|kind| !self.made.contains_key(*kind))).collect()
     }
 }
 
-/// Formats how often each interesting state was reached, one line per state.
+/// Formats how often each coverage point was reached, one line per point.
 pub fn table(sums: &Sums) -> String {
-    INTERESTING.iter().fold(String::from("sometimes:\n"), |mut out, what| {
+    INTERESTING.iter().fold(String::from("coverage:\n"), |mut out, what| {
         let _ = writeln!(out, "{:>10}  {what}", sums.times(what));
         out
     })
@@ -150,7 +153,7 @@ mod tests {
     use super::*;
 
     impl Sums {
-        /// Returns counters in which each state was reached once.
+        /// Returns counters in which each coverage point was reached once.
         pub(in crate::sim) fn of_everything() -> Self {
             let once = |what: &str| (what.to_owned(), 1);
             let reached = INTERESTING.into_iter().filter(|what| *what != LOSSY).map(once).collect();

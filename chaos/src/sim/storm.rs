@@ -1,15 +1,14 @@
-//! The definition of a storm (the random faults of one simulation) as data: which faults occur, how often, and the
-//! settings of the simulated world. The default is the ordinary storm; a script may define another that targets a
-//! single weakness.
+//! The fault schedule of a simulation as data: which faults occur, how often, and the settings of the simulated world.
+//! A script may replace the default with a schedule that targets a single weakness.
 //!
-//! Faults are drawn like cards from a deck, in which each kind of fault has a number of cards.
+//! Faults are drawn without replacement from a pool, which holds each kind of fault as often as its weight.
 
 use super::{faults::Step, net::Rough, uneven::Uneven};
 use highwater_raft::observe::digest;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A kind of fault that a storm may draw.
+/// A kind of fault that the nemesis may draw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Card {
@@ -47,10 +46,10 @@ pub enum Card {
     NoFiles,
     /// A disk is restored from a backup, and wiped a while later.
     OldDisk,
-    /// A fault of the kinds that `Course::Wide` adds, such as a paused node, a bad link, a failed read or write, or two
-    /// faults at once.
+    /// A fault of the kinds that `FaultPattern::Extended` adds, such as a paused node, a bad link, a failed read or
+    /// write, or two faults at once.
     Wide,
-    /// A fault group from the storm's [groups](Storm::groups).
+    /// One of the schedule's [sequences](FaultSchedule::sequences).
     Group,
 }
 
@@ -58,14 +57,15 @@ pub enum Card {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Storm {
-    /// Number of cards for each kind of fault. Cards are drawn until the deck is empty; then it is refilled.
+    /// Number of entries in the pool for each kind of fault. Entries are drawn until the pool is empty; then it is
+    /// refilled.
     pub deck: BTreeMap<Card, usize>,
-    /// Fault groups: fixed sequences of faults, of which `Card::Group` draws one as a whole.
+    /// Fixed sequences of faults, of which `FaultKind::Sequence` draws one as a whole.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<Vec<Step>>,
-    /// Random variation of the pauses within a group of faults, in per cent.
+    /// Random variation of the delays within a sequence of faults, in per cent.
     pub wobble: u64,
-    /// Range of the pause between two draws, in virtual milliseconds.
+    /// Range of the delay between two draws, in virtual milliseconds.
     pub pause_ms: (u64, u64),
     /// Maximum duration of a normal disk sync, microseconds: the longer, the more unsynced data a crash can lose.
     pub sync_us: u64,
@@ -75,7 +75,7 @@ pub struct Storm {
     pub segment_bytes: u64,
     /// Maximum random extra delay of each message between nodes, milliseconds.
     pub jitter_ms: u64,
-    /// Whether other topics are created and deleted throughout the storm, so that the metadata keeps changing.
+    /// Whether other topics are created and deleted throughout the fault phase, so that the metadata keeps changing.
     pub topics: bool,
     /// Number of members of the consumer group.
     pub members: u32,
@@ -99,6 +99,7 @@ impl Default for Storm {
             (Card::Jump, 1),
             (Card::Rare, 4),
         ];
+
         Self {
             deck: deck.into(),
             groups: Vec::new(),
@@ -117,7 +118,7 @@ impl Default for Storm {
 }
 
 impl Storm {
-    /// Returns the ordinary storm with disk, file, network and member settings drawn from the seed.
+    /// Returns the default schedule with disk, file, network and member settings drawn from the seed.
     pub fn varied(seed: u64) -> Self {
         let mut bits = digest([b"storm", &seed.to_be_bytes()[..]]);
         let mut one_of = |of: &[u64]| {
@@ -126,6 +127,7 @@ impl Storm {
             bits /= many;
             drawn
         };
+
         Self {
             sync_us: one_of(&[500, 8_000, 8_000, 40_000]),
             wal_file_bytes: one_of(&[64 << 10, 256 << 10]),
@@ -137,7 +139,7 @@ impl Storm {
         }
     }
 
-    /// Returns the cards of a full deck, each repeated as often as `deck` says.
+    /// Returns a full pool: each kind of fault, repeated as often as its weight.
     pub(super) fn cards(&self) -> Vec<Card> {
         self.deck.iter().flat_map(|(card, times)| std::iter::repeat_n(*card, *times)).collect()
     }

@@ -1,4 +1,4 @@
-//! Irregularities of a simulated world: time passes while code runs, tasks start late, clocks are skewed, and some
+//! Perturbations of a simulated world: time passes while code runs, tasks start late, clocks are skewed, and some
 //! clients are farther away, have a slow link, or cancel calls midway.
 //!
 //! Settings marked "Frames" apply only when the simulated network passes whole messages in memory, not when it runs
@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 use std::{num::NonZeroU64, time::Duration};
 
 /// Maximum error of a wall clock in seconds. Two clocks stay within an hour of each other even if each jumps by ten
-/// minutes: leaders refuse records from further ahead, and a producer whose records are all refused tests nothing else.
+/// minutes: leaders reject records from further ahead, and a producer whose records are all rejected tests nothing
+/// else.
 const WRONG_S_MAX: u64 = 1_000;
 const _: () = assert!(2 * (WRONG_S_MAX + 600) * 1_000 < TIMESTAMP_AFTER_MS_DEFAULT, "clocks too far apart");
 
-/// Estimated bytes per record in a fetch answer, with the batch header: most records are alone in their batch.
+/// Estimated bytes per record in a fetch response, with the batch header: most records are alone in their batch.
 const RECORD_BYTES: u64 = 200;
 /// Bytes that QUIC delivers per round trip in a simulation. Simulated datagrams overtake each other, which QUIC takes
 /// for loss, so its congestion window stays small.
@@ -26,7 +27,7 @@ const POLLS: u64 = 10;
 /// are in flight.
 const TURNS: u64 = 2;
 
-/// Settings of the irregularities. All zero: time stands still while code runs, and all links are equal.
+/// Settings of the perturbations. All zero: no time passes while code runs, and all links are equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Uneven {
@@ -34,7 +35,7 @@ pub struct Uneven {
     pub look_us: u64,
     /// Each task poll of a node or client is delayed with a chance of 1 in this number; 0: never.
     pub late_one_in: u64,
-    /// Maximum delay of a task poll that `late_one_in` selects, in milliseconds.
+    /// Maximum delay of a task poll that `poll_delay_one_in` selects, in milliseconds.
     pub late_ms: u64,
     /// Frames: maximum delay between the two ends noticing a broken connection between nodes, milliseconds.
     pub apart_ms: u64,
@@ -61,6 +62,7 @@ impl Uneven {
             bits /= many;
             drawn
         };
+
         Self {
             look_us: one_of(&[5, 40, 200]),
             late_one_in: one_of(&[100, 1_000, 10_000]),
@@ -74,12 +76,12 @@ impl Uneven {
         }
     }
 
-    /// Whether all irregularities are off.
+    /// Whether all perturbations are off.
     pub fn is_even(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Makes each reading of the monotonic clock on this thread advance time by up to the options' `look_us`.
+    /// Makes each reading of the monotonic clock on this thread advance time by up to the options' `clock_read_us`.
     pub(super) fn begin(options: &Options) {
         let most = Duration::from_micros(options.storm.uneven.look_us);
         clock::let_time_pass((!most.is_zero()).then_some((options.seed, most)));
@@ -91,7 +93,7 @@ impl World {
         &self.options.storm.uneven
     }
 
-    /// Derives a pseudo-random number less than `below` from the run's seed, `what` and `of`; equal arguments give the
+    /// Derives a pseudo-random number less than `limit` from the run's seed, `label` and `id`; equal arguments give the
     /// same number.
     fn fixed(&self, what: &str, of: u64, below: u64) -> u64 {
         let parts = [what.as_bytes(), &self.options.seed.to_be_bytes(), &of.to_be_bytes()];
@@ -111,7 +113,7 @@ impl World {
     }
 
     /// Returns the milliseconds by which a reader that starts now may exceed the checker's usual limit for a delivery.
-    /// On a slow link an answer's first record arrives only with its last, and a busy reader works through one
+    /// On a slow link a response's first record arrives only with its last, and a busy reader works through one
     /// partition after the other.
     pub(super) fn reads_late_by(&self, process: u32, busy: bool) -> u64 {
         let rate = match self.options.full {
@@ -129,7 +131,7 @@ impl World {
         i64::try_from(self.fixed("clock", whose.into(), 2 * most + 1)).unwrap_or(0) - i64::try_from(most).unwrap_or(0)
     }
 
-    /// Enables random scheduling delays for `tasks`, if `late_one_in` is set.
+    /// Enables random scheduling delays for `tasks`, if `poll_delay_one_in` is set.
     pub(super) fn let_be_late(&self, tasks: &TaskSet) {
         let Uneven { late_one_in, late_ms, .. } = *self.uneven();
         if late_one_in > 0 {
@@ -137,7 +139,7 @@ impl World {
         }
     }
 
-    /// Whether the node start with number `life` has its `Node::run` future dropped during shutdown.
+    /// Whether this incarnation of a node has its `Node::run` future dropped during shutdown.
     pub(super) fn gives_up(&self, life: u64) -> bool {
         self.uneven().dropped_one_in > 0 && self.fixed("give up", life, 2) == 0
     }

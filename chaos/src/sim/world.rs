@@ -1,8 +1,8 @@
 //! The world of one simulation run: nodes with their disks, the network and the history, plus the phases of the run.
 //!
-//! The phases are set-up, the storm (in which faults are injected), and healing, in which the cluster must recover and
+//! The phases are set-up, the fault phase, and healing, in which the cluster must recover and
 //! is read once more. The history is the list of events that the checker reads; a process is a client, by its id there.
-//! A boot is one run of a node's process.
+//! An incarnation is one run of a node's process.
 
 use super::{
     Options, Step, Sums, admins, clients, finish, jobs, nemesis,
@@ -36,7 +36,7 @@ use tokio::{sync::mpsc, time::Instant};
 
 /// Time limit for set-up, and for each step of healing; beyond it the run counts as stuck.
 const BOUND: Duration = Duration::from_secs(90);
-/// Budget of task polls per virtual second, over all nodes: a hundred times what a storm needs. Exceeding it is a
+/// Budget of task polls per virtual second, over all nodes: a hundred times what a normal run needs. Exceeding it is a
 /// livelock.
 const POLLS_MAX: u64 = 20_000_000;
 
@@ -62,11 +62,11 @@ pub(super) struct World {
     /// The highest metadata version that any node had when it stopped.
     pub(super) known: Cell<u64>,
     pub(super) votes: RefCell<Votes>,
-    /// Number of injected I/O errors on each node's disk, as of the last call of `note_failures`.
+    /// Number of injected I/O errors on each node's disk, as of the last call of `record_disk_failures`.
     pub(super) failed: RefCell<BTreeMap<u32, u64>>,
-    /// Channel for nodes that stopped by themselves: node, boot number and reason.
+    /// Channel for nodes that stopped by themselves: node, incarnation and reason.
     pub(super) stopped: mpsc::UnboundedSender<(u32, u64, String)>,
-    /// The last known leader of each partition of the topic, as boot number and node id.
+    /// The last known leader of each partition of the topic, as incarnation and node id.
     leaders: RefCell<BTreeMap<u32, (u64, u32)>>,
     /// Raft groups of the topic's partitions.
     groups: RefCell<BTreeSet<u64>>,
@@ -76,7 +76,7 @@ pub(super) struct World {
     got: RefCell<BTreeMap<u32, BTreeSet<u64>>>,
     /// The next offset that the listener (the workload's push subscriber) expects, per partition.
     pub(super) heard: RefCell<BTreeMap<u32, u64>>,
-    /// Per partition, the offset of the record that was sent after the storm to probe its availability.
+    /// Per partition, the offset of the record that was sent after the fault phase to probe its availability.
     pub(super) asked: RefCell<BTreeMap<u32, u64>>,
 }
 
@@ -113,28 +113,33 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
         asked: RefCell::default(),
         options,
     });
+
     super::set_begun(Some(world.begun));
     world.let_be_late(&clients);
     if !world.options.storm.uneven.is_even() {
         world.note(0, What::RealTime);
     }
     highwater_raft::env::limit_polls(Some(POLLS_MAX));
+
     let hears = Rc::downgrade(&world);
     observe::listen(Some(Rc::new(move |label, fact| {
         if let Some(world) = hears.upgrade() {
             world.hear(label, fact);
         }
     })));
+
     let restarts = tokio::task::spawn_local(start_again(Rc::downgrade(&world), stops));
     let stuck = live(&world).await.err().map(|why| format!("{why}: {}", world.waits.borrow()));
     restarts.abort();
     let livelock = highwater_raft::env::limit_polls(None);
-    let stuck = if livelock { Some(format!("{}: more polls than time allows", super::LIVELOCK)) } else { stuck };
+    let stuck = if livelock { Some(format!("{}: task poll budget exceeded", super::LIVELOCK)) } else { stuck };
+
     observe::listen(None);
     for node in world.everybody() {
         world.crash(node);
         world.count_failures(node);
     }
+
     let mut sums = world.sums.borrow().clone();
     world.net.reached().into_iter().for_each(|(what, times)| sums.reach(what, times));
     sums.add_time(world.options.full, world.now() / 1_000);
@@ -142,12 +147,13 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
 }
 
 async fn live(world: &Rc<World>) -> Result<(), String> {
-    bounded("the nodes to make a cluster with a topic", async {
+    bounded("the nodes to form a cluster and create the topic", async {
         for node in world.everybody() {
             world.nodes.borrow_mut().insert(node, Place::new(world, node));
         }
         let starting = world.everybody().map(|node| world.start(node));
         futures_util::future::join_all(starting).await;
+
         let client = clients::connect(world, 0).await;
         let Options { partitions, retention_ms, .. } = world.options;
         while let Err(error) = admins::create(world, &client, 0, &clients::topic(), partitions, retention_ms).await {
@@ -156,12 +162,14 @@ async fn live(world: &Rc<World>) -> Result<(), String> {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+
         world.know_groups(&client).await;
         jobs::create(world, &client).await;
         world.note(0, What::Topic { retention: world.options.retention_ms.is_some() });
         client.close();
     })
     .await?;
+
     // Client tasks are tagged too, so that the poll budget catches a spinning client as it does a node.
     let workload = TaskSet::default();
     let mut tasks = tokio::task::JoinSet::new();
@@ -179,6 +187,7 @@ async fn live(world: &Rc<World>) -> Result<(), String> {
         tasks.spawn_local(workload.tag(admins::churn(world.clone(), 41)));
     }
     tasks.spawn_local(workload.tag(admins::reset(world.clone(), 42)));
+
     let mut workers = tokio::task::JoinSet::new();
     if world.options.queue.is_some() {
         tasks.spawn_local(workload.tag(jobs::produce(world.clone(), jobs::PRODUCER)));
@@ -186,31 +195,37 @@ async fn live(world: &Rc<World>) -> Result<(), String> {
             workers.spawn_local(workload.tag(jobs::work(world.clone(), process)));
         }
     }
+
     let mut members = tokio::task::JoinSet::new();
     for process in 21..21 + world.options.storm.members {
         members.spawn_local(workload.tag(clients::join(world.clone(), process)));
     }
+
     let storm = tokio::task::spawn_local(nemesis::storm(world.clone()));
     tokio::time::sleep(Duration::from_secs(world.options.seconds)).await;
     world.calm.set(true);
-    bounded("the storm to end", async { drop(storm.await) }).await?;
+    bounded("fault injection to end", async { drop(storm.await) }).await?;
+
     world.note(0, What::Healed);
-    bounded("all to be served again", workload.tag(clients::ask_all(world.clone(), 61))).await?;
-    bounded("producers, readers and watchers to end", async {
+    bounded("the cluster to become available", workload.tag(clients::ask_all(world.clone(), 61))).await?;
+    bounded("producers, readers and watchers to finish", async {
         while let Some(ended) = tasks.join_next().await {
             ended.expect("a client's task panicked");
         }
     })
     .await?;
+
     if world.options.queue.is_some() {
-        let finished = bounded("the queue to have no jobs left", jobs::finish(world)).await;
+        let finished = bounded("the queue to drain", jobs::finish(world)).await;
         world.drained.set(true);
         finished?;
-        bounded("workers to end", async { while workers.join_next().await.is_some() {} }).await?;
+        bounded("workers to finish", async { while workers.join_next().await.is_some() {} }).await?;
     }
+
     let logs = bounded("the final reads", finish::read_all(world)).await?;
-    bounded("all nodes to know all topics", finish::list_topics(world)).await?;
-    let waiting = bounded("the group to see everything", async {
+    bounded("metadata to converge", finish::list_topics(world)).await?;
+
+    let waiting = bounded("the consumer group to receive all records", async {
         while !world.group_has(&logs) {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -218,10 +233,11 @@ async fn live(world: &Rc<World>) -> Result<(), String> {
     let waiting = waiting.await.map_err(|why| format!("{why}: {}", world.group_misses(&logs)));
     world.over.set(true);
     waiting?;
-    bounded("members to leave", async { while members.join_next().await.is_some() {} }).await?;
-    let compared = bounded("replicas to be equal", finish::compare_replicas(world, &logs)).await;
+    bounded("consumer group members to leave", async { while members.join_next().await.is_some() {} }).await?;
+
+    let compared = bounded("replicas to converge", finish::compare_replicas(world, &logs)).await;
     compared?;
-    bounded("all replicas to be whole", async {
+    bounded("replica replacements to finish", async {
         while let Some(what) = world.unsettled() {
             world.waits(what);
             tokio::time::sleep(Duration::from_millis(200)).await;
@@ -231,7 +247,9 @@ async fn live(world: &Rc<World>) -> Result<(), String> {
 }
 
 async fn bounded<T>(what: &str, future: impl Future<Output = T>) -> Result<T, String> {
-    tokio::time::timeout(BOUND, future).await.map_err(|_| format!("waited {} virtual s for {what}", BOUND.as_secs()))
+    tokio::time::timeout(BOUND, future)
+        .await
+        .map_err(|_| format!("timed out after {} virtual s waiting for {what}", BOUND.as_secs()))
 }
 
 impl World {
@@ -253,23 +271,26 @@ impl World {
 
     /// Records the condition that the run is waiting for, to be reported if it gets stuck.
     pub(super) fn waits(&self, what: String) {
-        tracing::debug!(what, "waits");
+        tracing::debug!(what, "waiting");
         *self.waits.borrow_mut() = what;
     }
 
     pub(super) fn fault(&self, text: String) {
-        tracing::info!(text, "fault");
+        tracing::info!(text, "fault event");
         self.note(0, What::Fault { text });
     }
 
     pub(super) fn given(&self, process: u32, group: u32, record: &Delivery) {
-        let (partition, offset, redelivered) = (record.partition, record.offset, record.redelivered);
-        let (value, epoch) = (crate::workload::decode(record), record.leader_epoch);
+        let partition = record.partition;
+        let offset = record.offset;
+        let redelivered = record.redelivered;
+        let value = crate::workload::decode(record);
+        let epoch = record.leader_epoch;
         self.got.borrow_mut().entry(partition).or_default().insert(offset);
         self.note(process, What::Given { group, partition, offset, value, epoch, redelivered });
     }
 
-    /// Whether the group received every record in `logs`.
+    /// Whether the consumer group received every record in `logs`.
     fn group_has(&self, logs: &finish::Logs) -> bool {
         let got = self.got.borrow();
         let has = |(partition, log): (&u32, &Vec<(u64, u64)>)| {
@@ -282,7 +303,7 @@ impl World {
         let got = self.got.borrow();
         let line = |(partition, log): (&u32, &Vec<(u64, u64)>)| {
             let missing = log.iter().filter(|(offset, _)| got.get(partition).is_none_or(|got| !got.contains(offset)));
-            format!("{} of {} of partition {partition}", missing.count(), log.len())
+            format!("{} of {} records missing in partition {partition}", missing.count(), log.len())
         };
         logs.iter().map(line).collect::<Vec<_>>().join(", ")
     }
@@ -293,12 +314,13 @@ impl World {
     }
 
     /// Records a node's internal event in the history, and updates leaders, voters and coverage from it. `label` holds
-    /// the boot number and the node id.
+    /// the incarnation and the node id.
     fn hear(&self, label: u64, fact: Fact) {
         self.votes.borrow_mut().hear(node_of(label), &fact);
         if matches!(fact, Fact::Faulty { .. }) {
             self.note_failures(node_of(label));
         }
+
         match &fact {
             Fact::Reached { what } => *self.sums.borrow_mut().reached.entry(what.clone()).or_default() += 1,
             Fact::Marks { group, partition, leads: true, .. } if self.groups.borrow().contains(group) => {
@@ -314,7 +336,7 @@ impl World {
         self.leading(partition).map(|(_, node)| node)
     }
 
-    /// Returns the boot and node of a partition's leader, if that boot still runs.
+    /// Returns the incarnation and node id of a partition's leader, if that incarnation still runs.
     pub(super) fn leading(&self, partition: u32) -> Option<(u64, u32)> {
         self.leaders.borrow().get(&partition).copied().filter(|(life, node)| self.is_life(*node, *life))
     }
@@ -324,6 +346,7 @@ impl World {
         let group = usize::try_from(partition).ok().and_then(|nth| self.groups.borrow().iter().nth(nth).copied());
         let known = self.everybody().filter_map(|node| self.node(node)).next();
         let (Some(group), Some(node)) = (group, known) else { return Vec::new() };
+
         let metadata = node.controller().metadata();
         let Some(placement) = metadata.groups.get(&GroupId(group)) else { return Vec::new() };
         let votes = placement.replicas.iter().filter(|replica| replica.state == ReplicaState::Voter);
@@ -337,6 +360,7 @@ impl World {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
+
         loop {
             let known = self.everybody().filter_map(|node| self.node(node)).find_map(|node| {
                 let metadata = node.controller().metadata();
@@ -350,15 +374,16 @@ impl World {
         }
     }
 
-    /// Whether the storm is over.
+    /// Whether the fault phase has ended.
     pub(super) fn is_calm(&self) -> bool {
         self.calm.get()
     }
 
-    /// Whether the storm is over and the listener (the push subscriber) has received each partition's record in
-    /// `asked`.
+    /// Whether the fault phase has ended and the listener (the push subscriber) has received each partition's record in
+    /// `probe_offsets`.
     pub(super) fn has_arrived(&self) -> bool {
-        let (heard, asked) = (self.heard.borrow(), self.asked.borrow());
+        let heard = self.heard.borrow();
+        let asked = self.asked.borrow();
         let has =
             |partition| asked.get(&partition).is_some_and(|at| heard.get(&partition).is_some_and(|next| next > at));
         self.is_calm() && (0..self.options.partitions).all(has)
@@ -395,14 +420,15 @@ impl World {
         way
     }
 
-    /// Cuts client `process` off from all nodes for `time`. Returns whether there is such a client; waits for `time` in
-    /// either case.
+    /// Cuts client `process` off from all nodes for `duration`. Returns whether there is such a client; waits for
+    /// `duration` in either case.
     pub(super) async fn deafen(&self, process: u32, time: Duration) -> bool {
         let way = self.ways.borrow().iter().find(|(of, _)| *of == process).map(|(_, way)| way.clone());
         let Some(way) = way else {
             tokio::time::sleep(time).await;
             return false;
         };
+
         self.is_deaf(process, true);
         self.net.deafen(&way, time);
         tokio::time::sleep(time).await;

@@ -8,10 +8,10 @@ use std::{
 
 const SOON: Duration = Duration::from_secs(180);
 
-/// Tests of one process do not meet.
+/// Counter that gives the tests of one process different port ranges.
 static NEXT: AtomicU16 = AtomicU16::new(0);
 
-/// The first of thirty, below those that the system gives away.
+/// Returns the first of 30 consecutive free ports, below the ephemeral range.
 pub(crate) fn free_ports() -> u16 {
     let is_free =
         |port: u16| UdpSocket::bind(("127.0.0.1", port)).is_ok() && TcpListener::bind(("127.0.0.1", port)).is_ok();
@@ -27,7 +27,7 @@ pub(crate) fn wait<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
         if let Some(done) = done() {
             return done;
         }
-        assert!(begun.elapsed() < SOON, "{what}: not within {} s", SOON.as_secs());
+        assert!(begun.elapsed() < SOON, "timed out after {} s waiting until {what}", SOON.as_secs());
         std::thread::sleep(Duration::from_millis(20));
     }
 }

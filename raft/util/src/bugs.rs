@@ -29,15 +29,15 @@ macro_rules! bugs {
 bugs! {
     /// An append is reported as flushed before it has been synced to disk.
     AckBeforeSync = "ack-before-fsync",
-    /// A vote is given before it is on disk.
+    /// A vote is granted before it is on disk.
     VoteNotSynced = "vote-not-synced",
-    /// A restarted leader goes on leading in its old term, without a new election.
+    /// A restarted leader keeps leading in its old term, without a new election.
     LeaderRestore = "leader-restore",
     /// A batch gets the offset that the leader guessed at the proposal, instead of one assigned when the batch is
     /// applied.
     OffsetsAtPropose = "offsets-at-propose",
     /// Apply accepts proposals without checking that their numbers within the term are consecutive. The proposal queue
-    /// also keeps proposing after Raft refused a proposal, since its usual pause would hide the bug.
+    /// also keeps proposing after Raft rejected a proposal, since its usual backoff would hide the bug.
     Unfenced = "unfenced-proposal",
     /// A partition forgets its producers' sequence numbers at each new term.
     ProducersDropped = "producers-dropped",
@@ -46,7 +46,7 @@ bugs! {
     ParkBlind = "park-without-compare",
     /// A leader serves records that it has proposed but that are not committed.
     ReadAboveMark = "read-above-watermark",
-    /// A leader answers requests without confirming with a quorum that it still leads.
+    /// A leader serves requests without confirming with a quorum that it still leads.
     StaleLeader = "stale-leader",
     /// Checksums of data on disk are not verified.
     CrcIgnored = "crc-ignored",
@@ -61,7 +61,7 @@ bugs! {
     /// Deliveries to a subscription are not charged to its credit (the records and bytes that the consumer has allowed
     /// the broker to send).
     CreditOvershot = "credit-overshot",
-    /// Retention goes by the node's wall clock, whatever the other nodes' clocks say.
+    /// Retention trusts the node's wall clock, even if the other nodes' clocks disagree.
     ClockBelieved = "clock-believed",
     /// Peers accept a node whose disk was replaced by an older copy of that disk.
     OldDiskVotes = "old-disk-votes",
@@ -69,21 +69,21 @@ bugs! {
     NoFilesFatal = "no-files-fatal",
     /// A producer sets no timer for a batch whose linger ends between two clock readings.
     LingerForgotten = "linger-forgotten",
-    /// A consumer gives up a fetch whose answer is still arriving.
+    /// A consumer abandons a fetch whose response is still arriving.
     FetchCutShort = "fetch-cut-short",
     /// A consumer discards deliveries that begin before its fetch position.
     OverlapDropped = "overlap-dropped",
     /// A leader that is cut off from its peers keeps acting as leader, and clients keep sending to that leader.
     CutLeaderKept = "cut-leader-kept",
-    /// A client that a node refused once avoids that node for seconds, even if it is the new leader.
+    /// A client that a node rejected once avoids that node for seconds, even if it is the new leader.
     FencedTooLong = "fenced-too-long",
     /// A consumer with little buffer space always fetches from the first node, instead of from each node in turn.
     FirstNodeOnly = "first-node-only",
     /// A failed replica is not restarted on time if its back-off ends while another replica is being opened.
     PauseForgotten = "pause-forgotten",
-    /// Calls whose answers were sent over a lost connection wait until their deadline.
+    /// Calls whose responses were sent over a lost connection wait until their deadline.
     AnswersIntoNothing = "answers-into-nothing",
-    /// A leader whose own task runs late concludes that its followers have stopped answering.
+    /// A leader whose own task runs late concludes that its followers have stopped responding.
     LateLeaderGivesUp = "late-leader-gives-up",
     /// Replication to a peer stays in back-off if the failure detector suspected the peer and cleared it again between
     /// two checks.
@@ -91,7 +91,7 @@ bugs! {
     /// Leases (which worker holds which job) of an ordered queue are not written to the log, so they are lost with the
     /// leader.
     LeasesNotLogged = "leases-not-logged",
-    /// A worker's request to settle (accept, reject or release) a job is answered when it is proposed, before it is
+    /// A worker's request to settle (accept, reject or release) a job is confirmed when it is proposed, before it is
     /// committed.
     SettleNotAwaited = "settle-not-awaited",
     /// A job that its worker releases with an explicit delay does not have that delivery attempt counted.
@@ -103,8 +103,8 @@ bugs! {
     /// Scheduled records that fall due are appended to their topic without a producer sequence number, so a retry
     /// duplicates them.
     ReleaseNotIdempotent = "release-not-idempotent",
-    /// A job that is handed to a worker is not charged to the worker's credit (the amount of work that it has asked
-    /// for).
+    /// A job that is delivered to a worker is not charged to the worker's credit (the amount of work that it has
+    /// requested).
     JobsTakeNoCredit = "jobs-take-no-credit",
 }
 

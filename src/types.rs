@@ -1,9 +1,11 @@
 //! Ids and small value types that every layer shares. Names are validated when parsed or decoded, so a name is always
 //! valid.
 
+mod msgpack;
 mod name;
 mod queue;
 
+pub(crate) use msgpack::decode;
 pub use name::{GroupName, MemberId, NAME_BYTES_MAX, NameError, TopicName};
 pub use queue::{
     QUEUE_ATTEMPTS_MAX, QUEUE_BACKOFF_MS_MAX, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QUEUE_SETTING, QueueMode,
@@ -12,18 +14,6 @@ pub use queue::{
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
-
-/// Deepest nesting of maps and lists that is accepted in untrusted input; the project's own messages have a few levels.
-const NESTED_MAX: usize = 32;
-
-/// Decodes untrusted MessagePack with bounded recursion. Each level of nesting takes stack, even inside an unknown
-/// field: the 1,024 levels that rmp-serde allows take up to 128 KiB, and in an unoptimized build more than a thread's 2
-/// MiB stack.
-pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
-    let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
-    from.set_max_depth(NESTED_MAX);
-    T::deserialize(&mut from)
-}
 
 /// Encodes a value as MessagePack with the names of its fields, so that a reader can skip those that it does not know.
 #[cfg(feature = "node")]

@@ -58,7 +58,7 @@ pub const PARTITIONS_PER_TOPIC_MAX: u32 = 1_000;
 pub const REPLICAS_PER_NODE_MAX: u32 = 4_000;
 /// Maximum number of topics, and of pairs of consumer group and topic, that get a metric label of their own, so that a
 /// scrape stays small. Further topics share one label; of the pairs, those with the least lag are left out.
-pub const NAMED_IN_METRICS_MAX: usize = 200;
+pub const METRIC_LABEL_VALUES_MAX: usize = 200;
 /// Upper estimate of the memory of a replica that has ever been active, in bytes.
 pub const REPLICA_BYTES: u32 = 1_400_000;
 /// Lower bound of the replica limit that a node derives from its memory. It may exceed what the memory allows for
@@ -77,10 +77,10 @@ pub const RETENTION_CHECK_MS_DEFAULT: u64 = 30_000;
 pub const TIMESTAMP_AFTER_MS_DEFAULT: u64 = 3_600_000;
 /// Difference between two wall clocks, in milliseconds, above which one of them counts as wrong. Without time
 /// synchronization, clocks drift by about a second a day.
-pub const CLOCK_APART_MS_MAX: u64 = 60_000;
+pub const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 /// Time for which retention distrusts a wall clock that jumped when no other node can confirm it, in milliseconds: an
 /// operator can correct the clock meanwhile.
-pub const CLOCK_DOUBT_MS: u64 = 3_600_000;
+pub const CLOCK_JUMP_GRACE_MS: u64 = 3_600_000;
 /// Maximum number of idempotent producers that a partition remembers: 10,000 with five batches each are about 1 MB of
 /// checkpoint.
 pub const PRODUCERS_PER_PARTITION_MAX: u32 = 10_000;
@@ -125,16 +125,16 @@ pub const QUEUE_LEASED_MAX: usize = 100_000;
 pub const QUEUE_SETTLED_MAX: usize = 10_000;
 /// Cap on the delay between two attempts at a record, in milliseconds: 10 minutes. The delay doubles with each failure
 /// up to this cap, before jitter; a queue whose initial backoff is longer keeps that delay.
-pub const QUEUE_PAUSE_MS_MAX: u64 = 600_000;
+pub const QUEUE_RETRY_DELAY_MS_MAX: u64 = 600_000;
 /// Maximum number of a partition's records that are waiting to be copied to the dead-letter topic. At the limit the
 /// queue pauses deliveries.
-pub const QUEUE_DYING_MAX: u64 = 1_000;
+pub const QUEUE_PENDING_DEAD_LETTERS_MAX: u64 = 1_000;
 /// Maximum number of a partition's records that are blocked by an earlier record with the same key, at most 16 bytes of
 /// memory each. At the limit a queue that keeps the order of keys reads the keys of no further records.
 pub const QUEUE_PARKED_MAX: usize = 2_000_000;
 /// Size of a node's cache of decoded batches for queues, in bytes. It holds two batches of the largest size, or one
 /// typical batch for each of a hundred partitions.
-pub const QUEUE_TABLES_BYTES_MAX: usize = 32 << 20;
+pub const QUEUE_CACHE_BYTES_MAX: usize = 32 << 20;
 /// Longest delay with which a record can be scheduled, in milliseconds: ten years. A later time is taken for a mistake
 /// in its unit.
 pub const SCHEDULE_AHEAD_MS_MAX: u64 = 3_653 * 86_400_000;
@@ -145,10 +145,10 @@ pub const QUEUE_REASON_BYTES_MAX: usize = 500;
 
 /// Maximum bytes of a frame's encoded message in the native protocol. The message holds a request's fields (names and
 /// numbers), never its records.
-pub const FRAME_HEAD_BYTES_MAX: u32 = MIB;
+pub const FRAME_MESSAGE_BYTES_MAX: u32 = MIB;
 /// Maximum bytes of a response's encoded message for clients of protocol version 2 and later: it may list all topics or
 /// groups of a large cluster.
-pub const ANSWER_HEAD_BYTES_MAX: u32 = 32 * MIB;
+pub const RESPONSE_MESSAGE_BYTES_MAX: u32 = 32 * MIB;
 /// Maximum bytes of a frame's body: the batches of one request.
 pub const FRAME_BODY_BYTES_MAX: u32 = 64 * MIB;
 /// Maximum bytes of a fetch response.
@@ -167,7 +167,7 @@ pub const CONNECTIONS_DEFAULT: u32 = 10_000;
 pub const CONNECTIONS_SHARE: u32 = 10;
 /// Share of the connection limit, as a divisor, that is reserved for clients on the node's own machine, so that an
 /// operator can always connect.
-pub const CONNECTIONS_KEPT: u32 = 100;
+pub const RESERVED_CONNECTIONS_DIVISOR: u32 = 100;
 /// Flow-control budget of all client connections together, in bytes. Each new connection gets an equal share as its
 /// window, from [`CONNECTION_WINDOW_BYTES_MIN`] to [`CONNECTION_WINDOW_BYTES_MAX`].
 pub const CONNECTION_WINDOWS_BYTES: u32 = 256 * MIB;
@@ -185,7 +185,7 @@ pub const POOL_SHARE: u64 = 8;
 
 /// Longest timeout that an application can set in the client, in milliseconds: a year. Longer timeouts are cut to this:
 /// they mean "never", and could overflow a clock.
-pub const PATIENCE_MS_MAX: u64 = 365 * 24 * 3_600_000;
+pub const CLIENT_TIMEOUT_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
 // ---- back-pressure: bytes reserved at admission and held until the response
 
@@ -206,7 +206,7 @@ pub const REQUEST_BYTES_MIN: u32 = 1_024;
 pub const TURN_US_MAX: u64 = 200;
 /// Maximum number of waiters (such as fetches that wait for the high watermark to advance) that one message to a thread
 /// of actors wakes.
-pub const FIRES_PER_MESSAGE_MAX: usize = 256;
+pub const WAKEUPS_PER_MESSAGE_MAX: usize = 256;
 /// Bytes of responses that a connection's writer gathers before it stops to write them out and yields.
 pub const WRITER_YIELD_BYTES: usize = 256 * 1_024;
 /// Number of leaderships that a node transfers at the same time while it drains (shuts down gracefully).
@@ -302,8 +302,8 @@ const _: () = {
     assert!(FETCH_PARTITION_BYTES_MAX <= FETCH_BYTES_MAX);
     assert!(PRODUCE_POOL_BYTES_DEFAULT >= FRAME_BODY_BYTES_MAX as u64, "the pool must fit the largest request");
     assert!(RESPONSE_POOL_BYTES_DEFAULT >= FETCH_BYTES_MAX as u64);
-    assert!(RESPONSE_POOL_BYTES_DEFAULT >= ANSWER_HEAD_BYTES_MAX as u64, "the pool must fit the largest response");
-    assert!(CONTROL_POOL_BYTES_DEFAULT >= FRAME_HEAD_BYTES_MAX as u64);
+    assert!(RESPONSE_POOL_BYTES_DEFAULT >= RESPONSE_MESSAGE_BYTES_MAX as u64, "the pool must fit the largest response");
+    assert!(CONTROL_POOL_BYTES_DEFAULT >= FRAME_MESSAGE_BYTES_MAX as u64);
     assert!(CONNECTION_WINDOW_BYTES_MIN >= BATCH_BYTES_MAX && CONNECTION_WINDOW_BYTES_MAX <= CONNECTION_WINDOWS_BYTES);
     assert!(REQUEST_BYTES_MIN <= BATCH_BYTES_MAX);
     assert!(TAIL_BYTES_DEFAULT >= 4 * BATCH_BYTES_MAX as u64, "the tail cache must hold several batches");

@@ -43,22 +43,22 @@ const DEPRECATED_ALIASES: [(&str, &str); 3] = [
 
 /// Converts the text of [`Metrics::encode`] to Prometheus' older format: the same samples, with families named like
 /// their samples.
-pub fn as_text(open_metrics: &str) -> String {
-    let mut kinds = BTreeMap::new();
-    let described = open_metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-    kinds.extend(described);
+pub fn to_prometheus_text(open_metrics: &str) -> String {
+    let mut types = BTreeMap::new();
+    let declarations = open_metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+    types.extend(declarations);
 
-    let named = |family: &str| match kinds.get(family) {
+    let sample_name = |family: &str| match types.get(family) {
         Some(&"counter") => format!("{family}_total"),
         Some(&"info") => format!("{family}_info"),
         _ => family.to_owned(),
     };
 
-    let line = |line: &str| match line.strip_prefix("# ").and_then(|said| said.split_once(' ')) {
-        Some((what @ ("HELP" | "TYPE"), said)) => {
-            let (family, said) = said.split_once(' ').unwrap_or((said, ""));
-            let said = if what == "TYPE" && said == "info" { "gauge" } else { said };
-            Some(format!("# {what} {} {said}\n", named(family)))
+    let line = |line: &str| match line.strip_prefix("# ").and_then(|rest| rest.split_once(' ')) {
+        Some((keyword @ ("HELP" | "TYPE"), rest)) => {
+            let (family, rest) = rest.split_once(' ').unwrap_or((rest, ""));
+            let rest = if keyword == "TYPE" && rest == "info" { "gauge" } else { rest };
+            Some(format!("# {keyword} {} {rest}\n", sample_name(family)))
         }
         _ if line.starts_with('#') => None,
         _ => Some(format!("{line}\n")),
@@ -69,19 +69,19 @@ pub fn as_text(open_metrics: &str) -> String {
 
 /// All metrics of a node. Clones share the same values.
 #[derive(Clone, Debug)]
-pub struct Metrics(Arc<Inner>);
+pub struct Metrics(Arc<MetricsInner>);
 
 #[derive(Debug)]
-struct Inner {
+struct MetricsInner {
     registry: Registry,
-    families: Families,
+    families: MetricFamilies,
     /// The topics that have a label of their own.
     topics: RwLock<BTreeSet<String>>,
 }
 
 /// The metrics by name, without their prefix `highwater_`.
 #[derive(Debug)]
-pub struct Families {
+pub struct MetricFamilies {
     /// Batches that were acknowledged. Written by the broker.
     pub produce_batches: Counter,
     /// Records that were acknowledged. Written by the broker.
@@ -89,7 +89,7 @@ pub struct Families {
     /// Bytes of the batches that were acknowledged. Written by the broker.
     pub produce_bytes: Counter,
     /// Produce requests that were rejected, by reason. Written by the broker.
-    pub produce_refused: Family<Reason, Counter>,
+    pub produce_rejected: Family<ReasonLabel, Counter>,
     /// Time from admission of a produce request to its response. Written by the broker.
     pub produce_seconds: Histogram,
     /// Fetches that were completed. Written by sessions.
@@ -97,17 +97,17 @@ pub struct Families {
     /// Bytes of batches that were sent to consumers. Written by the broker.
     pub fetch_bytes: Counter,
     /// Records that were acknowledged, by topic. Written by the broker.
-    pub topic_produce_records: Family<OfTopic, Counter>,
+    pub topic_produce_records: Family<TopicLabel, Counter>,
     /// Bytes of the batches that were acknowledged, by topic. Written by the broker.
-    pub topic_produce_bytes: Family<OfTopic, Counter>,
+    pub topic_produce_bytes: Family<TopicLabel, Counter>,
     /// Bytes of batches that were sent to consumers, by topic. Written by the broker.
-    pub topic_fetch_bytes: Family<OfTopic, Counter>,
+    pub topic_fetch_bytes: Family<TopicLabel, Counter>,
     /// Records that a consumer group has not committed yet. Written periodically by the node that leads its
     /// coordinator.
-    pub group_lag_records: Family<OfGroup, Gauge>,
+    pub group_lag_records: Family<ConsumerGroupLabels, Gauge>,
     /// Approximate age of a consumer group's oldest uncommitted record. Written periodically by the node that leads the
     /// group's coordinator.
-    pub group_lag_seconds: Family<OfGroup, Gauge>,
+    pub group_lag_seconds: Family<ConsumerGroupLabels, Gauge>,
     /// Fetches that wait for records. Written by sessions.
     pub fetches_parked: Gauge,
     /// Subscriptions that records are pushed to. Written by sessions.
@@ -115,15 +115,15 @@ pub struct Families {
     /// Connections of clients. Written by the node at each scrape.
     pub connections: Gauge,
     /// Connections that were rejected, by reason. Written by gateways.
-    pub connections_refused: Family<Reason, Counter>,
+    pub connections_rejected: Family<ReasonLabel, Counter>,
     /// Expiry of the certificate that a listener presents, in seconds since 1970. Written by gateways.
-    pub certificate_expiration_timestamp_seconds: Family<OfListener, Gauge>,
+    pub certificate_expiration_timestamp_seconds: Family<ListenerLabel, Gauge>,
     /// Partitions that this node leads. Written by the node at each scrape.
     pub partitions_led: Gauge,
     /// Partitions of which this node has a replica. Written by the node at each scrape.
     pub partitions_hosted: Gauge,
     /// Replicas of this node that are damaged, under repair, or failed. Written by the node at each scrape.
-    pub replicas_unwell: Gauge,
+    pub replicas_unhealthy: Gauge,
     /// Number of times that this node became the leader of a partition. Written by the partitions' leaders.
     pub leaderships_won: Counter,
     /// Consumer groups whose coordinator this node leads. Written by coordinators.
@@ -131,11 +131,11 @@ pub struct Families {
     /// Members of the groups whose coordinator this node leads. Written by coordinators.
     pub group_members: Gauge,
     /// Bytes in use of each memory pool (see `PoolLabel`). Written by the node at each scrape.
-    pub pool_used_bytes: Family<Pool, Gauge>,
+    pub pool_used_bytes: Family<PoolLabel, Gauge>,
     /// Capacity of each memory pool, in bytes. Written by the node at each scrape.
-    pub pool_size_bytes: Family<Pool, Gauge>,
+    pub pool_size_bytes: Family<PoolLabel, Gauge>,
     /// Number of peers by liveness, as this node sees them. Written by the node at each scrape.
-    pub peers: Family<PeerState, Gauge>,
+    pub peers: Family<PeerStateLabel, Gauge>,
     /// How long a flush of the write-ahead log took, `fdatasync` included. Written by the log.
     pub wal_flush_seconds: Histogram,
     /// Bytes in the write-ahead log. Written by the node at each scrape.
@@ -148,7 +148,7 @@ pub struct Families {
 
 /// Metric label that says why a request or a connection was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct Reason {
+pub struct ReasonLabel {
     /// An error code ([`Code::name`](crate::api::Code::name)); for a rejected connection `too_many`, `handshake` or
     /// `hello`.
     pub reason: &'static str,
@@ -156,21 +156,21 @@ pub struct Reason {
 
 /// Metric label that names a listener by its bind address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct OfListener {
+pub struct ListenerLabel {
     /// The bind address, as in the config.
     pub listener: String,
 }
 
 /// Metric label that names a topic, or is [`OTHER_TOPICS`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct OfTopic {
+pub struct TopicLabel {
     /// The topic's name.
     pub topic: String,
 }
 
 /// Metric labels that name a consumer group and a topic that it reads.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct OfGroup {
+pub struct ConsumerGroupLabels {
     /// The group's name.
     pub group: String,
     /// The topic's name.
@@ -178,11 +178,11 @@ pub struct OfGroup {
 }
 
 /// Label value shared by all topics without a label of their own; it is not a valid topic name.
-pub const OTHERS: &str = "(others)";
+pub const OTHER_TOPICS: &str = "(others)";
 
 /// Metric label that names a memory pool: a budget of bytes for requests in flight, or a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct Pool {
+pub struct PoolLabel {
     /// The pool's name. `produce`, `response` and `control` reject requests when they are full; `tail` and `cache`
     /// evict their oldest entries.
     pub pool: &'static str,
@@ -190,7 +190,7 @@ pub struct Pool {
 
 /// The label for a peer's liveness.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct PeerState {
+pub struct PeerStateLabel {
     /// `alive`, `suspected` or `unknown`.
     pub state: &'static str,
 }
@@ -201,31 +201,31 @@ impl Metrics {
         let mut registry = Registry::with_prefix("highwater");
         let labels = vec![("version", env!("CARGO_PKG_VERSION").to_owned()), ("node", node.to_string())];
         registry.register("build", "Version and id of the node", Info::new(labels));
-        let families = Families::default();
+        let families = MetricFamilies::default();
         families.register(&mut registry);
-        Self(Arc::new(Inner { registry, families, topics: RwLock::default() }))
+        Self(Arc::new(MetricsInner { registry, families, topics: RwLock::default() }))
     }
 
     /// Returns a topic's label: its name for the first `METRIC_LABEL_VALUES_MAX` topics, `OTHER_TOPICS` for the rest.
-    pub fn topic(&self, name: &str) -> OfTopic {
+    pub fn topic_label(&self, name: &str) -> TopicLabel {
         let topics = &self.0.topics;
         let is_known = topics.read().contains(name);
-        let is_named = is_known || {
+        let has_own_label = is_known || {
             let mut topics = topics.write();
-            topics.len() < limits::NAMED_IN_METRICS_MAX && (topics.insert(name.to_owned()) || topics.contains(name))
+            topics.len() < limits::METRIC_LABEL_VALUES_MAX && (topics.insert(name.to_owned()) || topics.contains(name))
         };
-        OfTopic { topic: if is_named { name } else { OTHERS }.to_owned() }
+        TopicLabel { topic: if has_own_label { name } else { OTHER_TOPICS }.to_owned() }
     }
 
     /// Drops the series of deleted topics, which frees their labels for other topics.
-    pub fn keep_topics(&self, exists: impl Fn(&str) -> bool) {
+    pub fn retain_topics(&self, exists: impl Fn(&str) -> bool) {
         let mut topics = self.0.topics.write();
-        let gone: Vec<_> = topics.iter().filter(|topic| !exists(topic)).cloned().collect();
-        for topic in gone {
+        let deleted: Vec<_> = topics.iter().filter(|topic| !exists(topic)).cloned().collect();
+        for topic in deleted {
             topics.remove(&topic);
-            let of = OfTopic { topic };
+            let label = TopicLabel { topic };
             for family in [&self.topic_produce_records, &self.topic_produce_bytes, &self.topic_fetch_bytes] {
-                family.remove(&of);
+                family.remove(&label);
             }
         }
     }
@@ -239,22 +239,22 @@ impl Metrics {
 }
 
 impl std::ops::Deref for Metrics {
-    type Target = Families;
-    fn deref(&self) -> &Families {
+    type Target = MetricFamilies;
+    fn deref(&self) -> &MetricFamilies {
         &self.0.families
     }
 }
 
-impl Default for Families {
+impl Default for MetricFamilies {
     fn default() -> Self {
         // 0.1 ms to 6.5 s: a flush of a fast disk is at the lower end, an election at the upper.
-        let seconds = || Histogram::new(exponential_buckets(0.000_1, 2.0, 17));
+        let latency_histogram = || Histogram::new(exponential_buckets(0.000_1, 2.0, 17));
         Self {
             produce_batches: Counter::default(),
             produce_records: Counter::default(),
             produce_bytes: Counter::default(),
-            produce_refused: Family::default(),
-            produce_seconds: seconds(),
+            produce_rejected: Family::default(),
+            produce_seconds: latency_histogram(),
             fetch_requests: Counter::default(),
             fetch_bytes: Counter::default(),
             topic_produce_records: Family::default(),
@@ -265,18 +265,18 @@ impl Default for Families {
             fetches_parked: Gauge::default(),
             subscriptions: Gauge::default(),
             connections: Gauge::default(),
-            connections_refused: Family::default(),
+            connections_rejected: Family::default(),
             certificate_expiration_timestamp_seconds: Family::default(),
             partitions_led: Gauge::default(),
             partitions_hosted: Gauge::default(),
-            replicas_unwell: Gauge::default(),
+            replicas_unhealthy: Gauge::default(),
             leaderships_won: Counter::default(),
             groups: Gauge::default(),
             group_members: Gauge::default(),
             pool_used_bytes: Family::default(),
             pool_size_bytes: Family::default(),
             peers: Family::default(),
-            wal_flush_seconds: seconds(),
+            wal_flush_seconds: latency_histogram(),
             wal_bytes: Gauge::default(),
             wal_files: Gauge::default(),
             disk_free_bytes: Gauge::default(),
@@ -284,58 +284,95 @@ impl Default for Families {
     }
 }
 
-impl Families {
-    fn register(&self, to: &mut Registry) {
-        to.register("produce_batches", "Batches acknowledged", self.produce_batches.clone());
-        to.register("produce_records", "Records acknowledged", self.produce_records.clone());
-        to.register_with_unit("produce", "Bytes of batches acknowledged", Unit::Bytes, self.produce_bytes.clone());
-        register_with_alias(to, "produce_rejected", "Produce requests rejected, by reason", &self.produce_refused);
+impl MetricFamilies {
+    fn register(&self, registry: &mut Registry) {
+        registry.register("produce_batches", "Batches acknowledged", self.produce_batches.clone());
+        registry.register("produce_records", "Records acknowledged", self.produce_records.clone());
+        registry.register_with_unit(
+            "produce",
+            "Bytes of batches acknowledged",
+            Unit::Bytes,
+            self.produce_bytes.clone(),
+        );
+        register_with_alias(
+            registry,
+            "produce_rejected",
+            "Produce requests rejected, by reason",
+            &self.produce_rejected,
+        );
         let help = "Produce request latency, from admission to response";
-        to.register_with_unit("produce", help, Unit::Seconds, self.produce_seconds.clone());
-        to.register("fetch_requests", "Fetch requests completed", self.fetch_requests.clone());
-        to.register_with_unit("fetch", "Bytes of batches sent to consumers", Unit::Bytes, self.fetch_bytes.clone());
+        registry.register_with_unit("produce", help, Unit::Seconds, self.produce_seconds.clone());
+        registry.register("fetch_requests", "Fetch requests completed", self.fetch_requests.clone());
+        registry.register_with_unit(
+            "fetch",
+            "Bytes of batches sent to consumers",
+            Unit::Bytes,
+            self.fetch_bytes.clone(),
+        );
 
-        to.register("topic_produce_records", "Records acknowledged, by topic", self.topic_produce_records.clone());
+        registry.register(
+            "topic_produce_records",
+            "Records acknowledged, by topic",
+            self.topic_produce_records.clone(),
+        );
         let help = "Bytes of batches acknowledged, by topic";
-        to.register_with_unit("topic_produce", help, Unit::Bytes, self.topic_produce_bytes.clone());
+        registry.register_with_unit("topic_produce", help, Unit::Bytes, self.topic_produce_bytes.clone());
         let help = "Bytes of batches sent to consumers, by topic";
-        to.register_with_unit("topic_fetch", help, Unit::Bytes, self.topic_fetch_bytes.clone());
+        registry.register_with_unit("topic_fetch", help, Unit::Bytes, self.topic_fetch_bytes.clone());
 
         let help = "Records that a consumer group has not committed yet";
-        to.register("group_lag_records", help, self.group_lag_records.clone());
+        registry.register("group_lag_records", help, self.group_lag_records.clone());
         let help = "Age of the oldest record that a consumer group has not committed yet";
-        to.register_with_unit("group_lag", help, Unit::Seconds, self.group_lag_seconds.clone());
+        registry.register_with_unit("group_lag", help, Unit::Seconds, self.group_lag_seconds.clone());
 
-        to.register("fetches_parked", "Fetch requests waiting for records", self.fetches_parked.clone());
-        to.register("subscriptions", "Active push subscriptions", self.subscriptions.clone());
-        to.register("connections", "Open client connections", self.connections.clone());
-        register_with_alias(to, "connections_rejected", "Connections rejected, by reason", &self.connections_refused);
-        to.register_with_unit(
+        registry.register("fetches_parked", "Fetch requests waiting for records", self.fetches_parked.clone());
+        registry.register("subscriptions", "Active push subscriptions", self.subscriptions.clone());
+        registry.register("connections", "Open client connections", self.connections.clone());
+        register_with_alias(
+            registry,
+            "connections_rejected",
+            "Connections rejected, by reason",
+            &self.connections_rejected,
+        );
+        registry.register_with_unit(
             "certificate_expiration_timestamp",
             "Expiry time of the listener's certificate, in seconds since the Unix epoch",
             Unit::Seconds,
             self.certificate_expiration_timestamp_seconds.clone(),
         );
 
-        to.register("partitions_led", "Partitions that this node leads", self.partitions_led.clone());
-        to.register("partitions_hosted", "Partitions with a replica on this node", self.partitions_hosted.clone());
+        registry.register("partitions_led", "Partitions that this node leads", self.partitions_led.clone());
+        registry.register(
+            "partitions_hosted",
+            "Partitions with a replica on this node",
+            self.partitions_hosted.clone(),
+        );
         let help = "Replicas on this node that are damaged, under repair or failed";
-        register_with_alias(to, "replicas_unhealthy", help, &self.replicas_unwell);
-        to.register("leaderships_won", "Times that this node became a partition leader", self.leaderships_won.clone());
-        to.register("groups", "Consumer groups coordinated by this node", self.groups.clone());
+        register_with_alias(registry, "replicas_unhealthy", help, &self.replicas_unhealthy);
+        registry.register(
+            "leaderships_won",
+            "Times that this node became a partition leader",
+            self.leaderships_won.clone(),
+        );
+        registry.register("groups", "Consumer groups coordinated by this node", self.groups.clone());
         let help = "Members of the consumer groups coordinated by this node";
-        to.register("group_members", help, self.group_members.clone());
+        registry.register("group_members", help, self.group_members.clone());
 
-        to.register_with_unit("pool_used", "Bytes in use, by memory pool", Unit::Bytes, self.pool_used_bytes.clone());
-        to.register_with_unit("pool_size", "Capacity, by memory pool", Unit::Bytes, self.pool_size_bytes.clone());
-        to.register("peers", "Peer nodes by liveness state, as seen by this node", self.peers.clone());
+        registry.register_with_unit(
+            "pool_used",
+            "Bytes in use, by memory pool",
+            Unit::Bytes,
+            self.pool_used_bytes.clone(),
+        );
+        registry.register_with_unit("pool_size", "Capacity, by memory pool", Unit::Bytes, self.pool_size_bytes.clone());
+        registry.register("peers", "Peer nodes by liveness state, as seen by this node", self.peers.clone());
 
         let help = "Duration of write-ahead log flushes";
-        to.register_with_unit("wal_flush", help, Unit::Seconds, self.wal_flush_seconds.clone());
-        to.register_with_unit("wal", "Bytes in the write-ahead log", Unit::Bytes, self.wal_bytes.clone());
-        to.register("wal_files", "Number of write-ahead log files", self.wal_files.clone());
+        registry.register_with_unit("wal_flush", help, Unit::Seconds, self.wal_flush_seconds.clone());
+        registry.register_with_unit("wal", "Bytes in the write-ahead log", Unit::Bytes, self.wal_bytes.clone());
+        registry.register("wal_files", "Number of write-ahead log files", self.wal_files.clone());
         let help = "Free space on the data directory's file system";
-        to.register_with_unit("disk_free", help, Unit::Bytes, self.disk_free_bytes.clone());
+        registry.register_with_unit("disk_free", help, Unit::Bytes, self.disk_free_bytes.clone());
     }
 }
 
@@ -352,12 +389,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_counted_is_shown() {
+    fn recorded_values_appear_in_encoded_output() {
         let metrics = Metrics::new(NodeId(3));
         metrics.clone().produce_bytes.inc_by(1_234);
         metrics.fetches_parked.set(7);
-        metrics.produce_refused.get_or_create(&Reason { reason: "full" }).inc();
-        metrics.pool_used_bytes.get_or_create(&Pool { pool: "produce" }).set(99);
+        metrics.produce_rejected.get_or_create(&ReasonLabel { reason: "full" }).inc();
+        metrics.pool_used_bytes.get_or_create(&PoolLabel { pool: "produce" }).set(99);
         metrics.wal_flush_seconds.observe(0.001);
 
         let text = metrics.encode();
@@ -377,9 +414,9 @@ mod tests {
     #[test]
     fn deprecated_aliases_export_the_same_values() {
         let metrics = Metrics::new(NodeId(1));
-        metrics.connections_refused.get_or_create(&Reason { reason: "too_many" }).inc();
-        metrics.produce_refused.get_or_create(&Reason { reason: "overloaded" }).inc_by(2);
-        metrics.replicas_unwell.set(3);
+        metrics.connections_rejected.get_or_create(&ReasonLabel { reason: "too_many" }).inc();
+        metrics.produce_rejected.get_or_create(&ReasonLabel { reason: "overloaded" }).inc_by(2);
+        metrics.replicas_unhealthy.set(3);
 
         let text = metrics.encode();
         let samples = |name: &str| {
@@ -394,25 +431,25 @@ mod tests {
     }
 
     #[test]
-    fn topics_are_named_up_to_a_number() {
+    fn topics_beyond_label_limit_share_one_label() {
         let metrics = Metrics::new(NodeId(1));
-        for n in 0..=limits::NAMED_IN_METRICS_MAX {
+        for n in 0..=limits::METRIC_LABEL_VALUES_MAX {
             for _ in 0..2 {
-                metrics.topic_produce_records.get_or_create(&metrics.topic(&format!("t{n}"))).inc();
+                metrics.topic_produce_records.get_or_create(&metrics.topic_label(&format!("t{n}"))).inc();
             }
         }
 
-        let shown = |line: &str| metrics.encode().lines().any(|found| found == line);
-        assert!(shown("highwater_topic_produce_records_total{topic=\"t0\"} 2"));
-        assert!(shown("highwater_topic_produce_records_total{topic=\"(others)\"} 2"));
+        let has_line = |line: &str| metrics.encode().lines().any(|found| found == line);
+        assert!(has_line("highwater_topic_produce_records_total{topic=\"t0\"} 2"));
+        assert!(has_line("highwater_topic_produce_records_total{topic=\"(others)\"} 2"));
 
-        metrics.keep_topics(|topic| topic != "t0");
+        metrics.retain_topics(|topic| topic != "t0");
         assert!(!metrics.encode().contains("\"t0\""));
-        assert_eq!(metrics.topic("t-new").topic, "t-new");
+        assert_eq!(metrics.topic_label("t-new").topic, "t-new");
     }
 
     #[test]
-    fn every_family_has_a_name_of_its_own() {
+    fn metric_family_names_are_unique() {
         let text = Metrics::new(NodeId(1)).encode();
         let mut names: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")).collect();
         let registered = names.len();

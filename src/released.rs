@@ -26,17 +26,19 @@ pub(crate) mod limits {
 #[cfg(feature = "node")]
 pub(crate) mod node {
     pub(crate) mod controller {
-        pub use crate::controller::{ReplicaHealth as Ailing, ReplicaTrouble as Ailment};
+        pub use crate::controller::{ReplicaHealth as Ailing, ReplicaProblem as Ailment};
     }
     pub(crate) mod gateway {
         pub use crate::gateway::http as admin;
     }
     /// Consumer groups.
     pub mod group {
-        pub use crate::consumer_group::{ClusterView as Surroundings, Groups, Listed};
+        pub use crate::consumer_group::{ClusterView as Surroundings, GroupListing, Groups};
         /// Their replicated state.
         pub mod machine {
-            pub use crate::consumer_group::machine::{CoordinatorMachine as HomeMachine, coordinator_of as home_of, *};
+            pub use crate::consumer_group::machine::{
+                CoordinatorMachine as HomeMachine, coordinator_index as home_of, *,
+            };
         }
     }
     pub(crate) mod partition {
@@ -46,7 +48,9 @@ pub(crate) mod node {
         pub use crate::peer::{PeerServer as Desk, ServiceHandler as Answer, ServiceHandler as Entries};
     }
     pub(crate) mod replica {
-        pub use crate::partition::{Waiter, Waiters as Parked, WakeAt, WakeTarget as Doorman, Wakeup as Fired, Why};
+        pub use crate::partition::{
+            Waiter, Waiters as Parked, WakeAt, WakeReason, WakeTarget as Doorman, Wakeup as Fired,
+        };
         pub use crate::replica::{ActorAddress as Post, EventQueue as Queue, ProposalSequence as Fence};
         pub use crate::replica::{ReplicaHandle as Keeper, ReplicaIdentity as Identity, ReplicaLogic as Domain};
     }
@@ -81,7 +85,9 @@ mod tests {
             },
             partition::Around,
             peer::{Desk, Entries},
-            replica::{Domain, Doorman, Fence, Fired, Identity, Keeper, Parked, Post, Queue, Waiter, WakeAt, Why},
+            replica::{
+                Domain, Doorman, Fence, Fired, Identity, Keeper, Parked, Post, Queue, Waiter, WakeAt, WakeReason,
+            },
             runtime::{Courier, CourierError},
             session::Ground,
         };

@@ -82,8 +82,8 @@ mod serde_bytes_16 {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<[u8; 16], D::Error> {
-        struct Sixteen;
-        impl<'de> de::Visitor<'de> for Sixteen {
+        struct ByteArrayVisitor;
+        impl<'de> de::Visitor<'de> for ByteArrayVisitor {
             type Value = [u8; 16];
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("16 bytes")
@@ -100,7 +100,7 @@ mod serde_bytes_16 {
             }
         }
 
-        deserializer.deserialize_bytes(Sixteen)
+        deserializer.deserialize_bytes(ByteArrayVisitor)
     }
 }
 
@@ -214,14 +214,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn topic_ids_survive_encoding() {
+    fn topic_id_round_trips_through_messagepack() {
         let id = TopicId::from_random(*b"0123456789abcdef");
         let bytes = rmp_serde::to_vec(&id).unwrap();
         assert_eq!(rmp_serde::from_slice::<TopicId>(&bytes).unwrap(), id);
     }
 
     #[test]
-    fn positions_parse_as_they_print() {
+    fn position_round_trips_through_text() {
         for text in ["earliest", "latest", "17", "@1700000000000"] {
             assert_eq!(text.parse::<Position>().unwrap().to_string(), text);
         }

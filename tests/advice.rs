@@ -19,7 +19,7 @@ use highwater::{
     runtime::{ArbitersError, PeerClientError, PoolFull},
     tls::TlsError,
     types::{Generation, GroupName, MemberId, NameError, NodeId, ProducerId, TopicId, TopicName, TopicPartition},
-    wire::{FrameError, LinkClosed, quic::NEEDS_CERTIFICATE},
+    wire::{FrameError, StreamClosed, quic::CERTIFICATE_REQUIRED_MESSAGE},
 };
 use highwater_raft::{
     self as raft, GroupId, ReplicaId, group, log, machine,
@@ -31,63 +31,71 @@ use std::{fmt, fmt::Write as _, io, time::Duration};
 fn texts() {
     let mut out = String::new();
 
-    say(&mut out, "raft: open a log", opening_a_log());
-    say(&mut out, "raft: create a log", creating_a_log());
-    say(&mut out, "raft: read a log", reading_a_log());
-    say(&mut out, "raft: open a Raft group", opening_a_group());
-    say(&mut out, "raft: barrier", at_a_barrier());
-    say(&mut out, "raft: change members", changing_members());
-    say(&mut out, "raft: transfer", transferring());
-    say(&mut out, "raft: request", requests_of_a_host());
-    say(
+    write_section(&mut out, "raft: open a log", log_open_errors());
+    write_section(&mut out, "raft: create a log", log_create_errors());
+    write_section(&mut out, "raft: read a log", log_read_errors());
+    write_section(&mut out, "raft: open a Raft group", raft_group_open_errors());
+    write_section(&mut out, "raft: barrier", barrier_errors());
+    write_section(&mut out, "raft: change members", membership_change_errors());
+    write_section(&mut out, "raft: transfer", leader_transfer_errors());
+    write_section(&mut out, "raft: request", raft_request_errors());
+    write_section(
         &mut out,
         "raft: machines",
         [machine::Damaged { what: "partition checkpoint", why: "unexpected end of input".into() }],
     );
-    say(&mut out, "raft: send", sends_of_a_network());
-    say(&mut out, "raft: call", calls());
-    say(&mut out, "raft: trust", trust());
-    say(&mut out, "raft: identity", identities());
-    say(&mut out, "raft: start a network", starting_a_network());
+    write_section(&mut out, "raft: send", transport_send_errors());
+    write_section(&mut out, "raft: call", rpc_errors());
+    write_section(&mut out, "raft: trust", peer_certificate_errors());
+    write_section(&mut out, "raft: identity", identity_errors());
+    write_section(&mut out, "raft: start a network", transport_start_errors());
 
-    say(&mut out, "names", names());
-    say(&mut out, "batches", batches());
-    say(&mut out, "records", records());
-    say(&mut out, "building batches", building());
-    say(&mut out, "certificates", certificates());
-    say(&mut out, "frames", frames());
-    say(&mut out, "connections", [LinkClosed("reset by peer".into())]);
-    say(&mut out, "config", [Problems(vec![problem(Some(3), "unknown key nodes"), problem(None, "cannot be read")])]);
-    say(&mut out, "pools", [PoolFull { pool: "produce", wanted: 70_000, taken: 60_000, limit: 100_000 }]);
-    say(&mut out, "arbiters", [ArbitersError::Stopped { arbiter: 2 }]);
-    say(&mut out, "between nodes", between_nodes());
-    say(&mut out, "settings", settings());
-    say(&mut out, "listeners", listeners());
+    write_section(&mut out, "names", name_errors());
+    write_section(&mut out, "batches", batch_errors());
+    write_section(&mut out, "records", records_errors());
+    write_section(&mut out, "building batches", batch_build_errors());
+    write_section(&mut out, "certificates", tls_errors());
+    write_section(&mut out, "frames", frame_errors());
+    write_section(&mut out, "connections", [StreamClosed("reset by peer".into())]);
+    write_section(
+        &mut out,
+        "config",
+        [Problems(vec![config_problem(Some(3), "unknown key nodes"), config_problem(None, "cannot be read")])],
+    );
+    write_section(&mut out, "pools", [PoolFull { pool: "produce", requested: 70_000, used: 60_000, limit: 100_000 }]);
+    write_section(&mut out, "arbiters", [ArbitersError::Stopped { arbiter: 2 }]);
+    write_section(&mut out, "between nodes", peer_client_errors());
+    write_section(&mut out, "settings", setting_errors());
+    write_section(&mut out, "listeners", listen_errors());
 
-    say(&mut out, "partition: produce", produce_at_partition());
-    say(&mut out, "partition: fetch", fetch_at_partition());
-    say(&mut out, "partition: lead", leading());
-    say(&mut out, "partition: rejections", refusals_of_partition());
-    say(&mut out, "controller", at_controller());
-    say(&mut out, "controller: rejections", refusals_of_controller());
-    say(&mut out, "consumer group: rejections", refusals_of_group());
-    say(&mut out, "node", at_node());
+    write_section(&mut out, "partition: produce", partition_produce_errors());
+    write_section(&mut out, "partition: fetch", partition_fetch_errors());
+    write_section(&mut out, "partition: lead", partition_unavailable_errors());
+    write_section(&mut out, "partition: rejections", partition_rejections());
+    write_section(&mut out, "controller", controller_errors());
+    write_section(&mut out, "controller: rejections", controller_rejections());
+    write_section(&mut out, "consumer group: rejections", consumer_group_rejections());
+    write_section(&mut out, "node", node_errors());
 
-    say(&mut out, "client: connect", connecting());
-    say(&mut out, "client: request", requests());
-    say(&mut out, "client: topics", lookups());
-    say(&mut out, "client: send", sends());
-    say(&mut out, "client: produce", produce_at_client());
-    say(&mut out, "client: flush", [FlushError { failures: 3, first: client::ProduceError::Closed }]);
-    say(&mut out, "client: consume", consume_at_client());
-    say(&mut out, "client: admin", administering());
-    say(&mut out, "client: worker", working());
-    say(&mut out, "embed: publish", publishing());
+    write_section(&mut out, "client: connect", client_connect_errors());
+    write_section(&mut out, "client: request", client_request_errors());
+    write_section(&mut out, "client: topics", client_lookup_errors());
+    write_section(&mut out, "client: send", client_send_errors());
+    write_section(&mut out, "client: produce", client_produce_errors());
+    write_section(&mut out, "client: flush", [FlushError { failures: 3, first: client::ProduceError::Closed }]);
+    write_section(&mut out, "client: consume", client_consume_errors());
+    write_section(&mut out, "client: admin", client_admin_errors());
+    write_section(&mut out, "client: worker", client_worker_errors());
+    write_section(&mut out, "embed: publish", publish_errors());
 
     insta::assert_snapshot!(out);
 }
 
-fn say<E: Advice + fmt::Display + fmt::Debug>(out: &mut String, title: &str, errors: impl IntoIterator<Item = E>) {
+fn write_section<E: Advice + fmt::Display + fmt::Debug>(
+    out: &mut String,
+    title: &str,
+    errors: impl IntoIterator<Item = E>,
+) {
     writeln!(out, "== {title}").unwrap();
     for error in errors {
         let text = error.to_string();
@@ -105,39 +113,39 @@ fn topic() -> TopicName {
     "orders".parse().unwrap()
 }
 
-fn refused() -> Refused {
+fn not_leader_error() -> Refused {
     Refused::new(Code::NotLeader, "node 2 is the leader")
 }
 
-fn failed() -> io::Error {
+fn io_error() -> io::Error {
     io::Error::other("Input/output error")
 }
 
-fn opening_a_log() -> Vec<log::OpenError> {
+fn log_open_errors() -> Vec<log::OpenError> {
     use log::OpenError;
     vec![
-        OpenError::Io(failed()),
+        OpenError::Io(io_error()),
         OpenError::Damaged { file: "directory".into(), why: "checksum mismatch".into() },
         OpenError::Version { file: "wal/7".into(), found: 9, known: 1 },
     ]
 }
 
-fn creating_a_log() -> Vec<log::CreateError> {
+fn log_create_errors() -> Vec<log::CreateError> {
     use log::CreateError;
     let group = GroupId(1_024);
     vec![
         CreateError::Exists { group, existing: ReplicaId(65_536), wanted: ReplicaId(65_537) },
         CreateError::Dead { group, replica: ReplicaId(65_536) },
-        CreateError::Io(failed()),
+        CreateError::Io(io_error()),
     ]
 }
 
-fn reading_a_log() -> Vec<log::ReadError> {
+fn log_read_errors() -> Vec<log::ReadError> {
     use log::ReadError;
-    vec![ReadError::BelowStart { start: 300 }, ReadError::Damaged { first: 7, end: 90 }, ReadError::Io(failed())]
+    vec![ReadError::BelowStart { start: 300 }, ReadError::Damaged { first: 7, end: 90 }, ReadError::Io(io_error())]
 }
 
-fn opening_a_group() -> Vec<group::OpenError> {
+fn raft_group_open_errors() -> Vec<group::OpenError> {
     use group::OpenError;
     let group = GroupId(1_024);
     let replica = ReplicaId(65_536);
@@ -149,48 +157,48 @@ fn opening_a_group() -> Vec<group::OpenError> {
 }
 
 /// Returns a leader hint.
-fn hint() -> Option<(ReplicaId, raft::NodeId)> {
+fn leader_hint() -> Option<(ReplicaId, raft::NodeId)> {
     Some((ReplicaId(65_536), raft::NodeId(2)))
 }
 
-fn stopped() -> String {
+fn stop_reason() -> String {
     "replica has stopped".into()
 }
 
-fn at_a_barrier() -> Vec<group::BarrierError> {
+fn barrier_errors() -> Vec<group::BarrierError> {
     use group::BarrierError;
     vec![
-        BarrierError::NotLeader { hint: hint() },
+        BarrierError::NotLeader { hint: leader_hint() },
         BarrierError::NotLeader { hint: None },
         BarrierError::NoQuorum { after: Duration::from_millis(900) },
-        BarrierError::Gone { why: stopped() },
+        BarrierError::Gone { why: stop_reason() },
     ]
 }
 
-fn changing_members() -> Vec<group::ChangeError> {
+fn membership_change_errors() -> Vec<group::ChangeError> {
     use group::ChangeError;
     vec![
-        ChangeError::NotLeader { hint: hint() },
+        ChangeError::NotLeader { hint: leader_hint() },
         ChangeError::InProgress,
         ChangeError::Impossible { why: "Learner 65537 not found".into() },
         ChangeError::TimedOut { after: Duration::from_secs(10) },
-        ChangeError::Gone { why: stopped() },
+        ChangeError::Gone { why: stop_reason() },
     ]
 }
 
-fn transferring() -> Vec<group::TransferError> {
+fn leader_transfer_errors() -> Vec<group::TransferError> {
     use group::TransferError;
     let to = ReplicaId(65_537);
     vec![
-        TransferError::NotLeader { hint: hint() },
+        TransferError::NotLeader { hint: leader_hint() },
         TransferError::NotVoter { to },
         TransferError::NotReady { to, why: "node 3 is suspected".into() },
         TransferError::TimedOut { to, after: Duration::from_secs(1) },
-        TransferError::Gone { why: stopped() },
+        TransferError::Gone { why: stop_reason() },
     ]
 }
 
-fn requests_of_a_host() -> Vec<group::RequestError> {
+fn raft_request_errors() -> Vec<group::RequestError> {
     let node = raft::NodeId(2);
     vec![
         group::RequestError::Unreachable { node },
@@ -199,7 +207,7 @@ fn requests_of_a_host() -> Vec<group::RequestError> {
     ]
 }
 
-fn sends_of_a_network() -> Vec<transport::SendError> {
+fn transport_send_errors() -> Vec<transport::SendError> {
     use transport::SendError;
     let node = raft::NodeId(2);
     vec![
@@ -210,7 +218,7 @@ fn sends_of_a_network() -> Vec<transport::SendError> {
     ]
 }
 
-fn calls() -> Vec<rpc::CallError> {
+fn rpc_errors() -> Vec<rpc::CallError> {
     use rpc::CallError;
     let node = raft::NodeId(2);
     vec![
@@ -222,21 +230,21 @@ fn calls() -> Vec<rpc::CallError> {
     ]
 }
 
-fn trust() -> Vec<tls::NotTrusted> {
+fn peer_certificate_errors() -> Vec<tls::NotTrusted> {
     use tls::NotTrusted;
-    let whose = || "node 2".to_owned();
+    let subject = || "node 2".to_owned();
     vec![
-        NotTrusted::OtherCa { whose: whose() },
-        NotTrusted::Expired { whose: whose(), seconds_ago: 90 },
-        NotTrusted::NotYetValid { whose: whose(), seconds_ahead: 90 },
+        NotTrusted::OtherCa { whose: subject() },
+        NotTrusted::Expired { whose: subject(), seconds_ago: 90 },
+        NotTrusted::NotYetValid { whose: subject(), seconds_ahead: 90 },
         NotTrusted::OtherCluster { expected: "orders".into(), actual: "billing".into() },
         NotTrusted::OtherNode { expected: raft::NodeId(2), actual: raft::NodeId(3) },
         NotTrusted::NoNode,
-        NotTrusted::Other { whose: whose(), why: "invalid peer certificate: Revoked".into() },
+        NotTrusted::Other { whose: subject(), why: "invalid peer certificate: Revoked".into() },
     ]
 }
 
-fn identities() -> Vec<tls::IdentityError> {
+fn identity_errors() -> Vec<tls::IdentityError> {
     use tls::IdentityError;
     vec![
         IdentityError::ClusterName { name: "Köln".into() },
@@ -247,28 +255,28 @@ fn identities() -> Vec<tls::IdentityError> {
     ]
 }
 
-fn starting_a_network() -> Vec<quic::StartError> {
+fn transport_start_errors() -> Vec<quic::StartError> {
     use quic::StartError;
     vec![
         StartError::Identity(tls::IdentityError::Pem { what: "private key", why: "no items found".into() }),
         StartError::Bind { address: ([127, 0, 0, 1], 7421).into(), error: io::ErrorKind::AddrInUse.into() },
         StartError::Mtu { mtu: 1_000, why: "QUIC requires at least 1200" },
         StartError::Tls("no initial cipher suite found".into()),
-        StartError::Thread(failed()),
+        StartError::Thread(io_error()),
     ]
 }
 
-fn names() -> Vec<NameError> {
-    let what = "topic";
+fn name_errors() -> Vec<NameError> {
+    let kind = "topic";
     vec![
-        NameError::Empty { what },
-        NameError::TooLong { what, len: 300 },
-        NameError::Character { what, found: '/' },
-        NameError::Reserved { what, name: "..".into() },
+        NameError::Empty { what: kind },
+        NameError::TooLong { what: kind, len: 300 },
+        NameError::Character { what: kind, found: '/' },
+        NameError::Reserved { what: kind, name: "..".into() },
     ]
 }
 
-fn batches() -> Vec<BatchError> {
+fn batch_errors() -> Vec<BatchError> {
     vec![
         BatchError::Truncated { needed: 100, actual: 61 },
         BatchError::Trailing { extra: 3 },
@@ -284,7 +292,7 @@ fn batches() -> Vec<BatchError> {
     ]
 }
 
-fn records() -> Vec<RecordsError> {
+fn records_errors() -> Vec<RecordsError> {
     vec![
         RecordsError::Compressed { codec: Compression::Zstd, why: "unknown frame".into() },
         RecordsError::TooLarge { bytes_max: 16_777_216 },
@@ -293,7 +301,7 @@ fn records() -> Vec<RecordsError> {
     ]
 }
 
-fn building() -> Vec<BuildError> {
+fn batch_build_errors() -> Vec<BuildError> {
     vec![
         BuildError::Empty,
         BuildError::TooLarge { bytes: 2_000_000, bytes_max: 1_048_576 },
@@ -302,7 +310,7 @@ fn building() -> Vec<BuildError> {
     ]
 }
 
-fn certificates() -> Vec<TlsError> {
+fn tls_errors() -> Vec<TlsError> {
     vec![
         TlsError::Read { file: "certs/ca.pem".into(), why: "No such file or directory".into() },
         TlsError::Write { file: "certs/ca.pem".into(), why: "Permission denied".into() },
@@ -315,136 +323,139 @@ fn certificates() -> Vec<TlsError> {
     ]
 }
 
-fn frames() -> Vec<FrameError> {
+fn frame_errors() -> Vec<FrameError> {
     vec![
         FrameError::Version { found: 9 },
         FrameError::UnknownKind { found: 200 },
-        FrameError::TooLong { what: "message", len: u32::MAX, max: 1_048_576 },
-        FrameError::CutOff { found: 3, expected: 16 },
-        FrameError::Head { kind: Kind::Hello, why: "invalid type".into() },
+        FrameError::TooLong { part: "message", len: u32::MAX, max: 1_048_576 },
+        FrameError::Truncated { found: 3, expected: 16 },
+        FrameError::InvalidMessage { kind: Kind::Hello, reason: "invalid type".into() },
     ]
 }
 
-fn between_nodes() -> Vec<PeerClientError> {
+fn peer_client_errors() -> Vec<PeerClientError> {
     vec![
         PeerClientError::Unreachable { node: NodeId(2) },
-        PeerClientError::NoAnswer { node: NodeId(2), why: "connection lost".into() },
+        PeerClientError::NoResponse { node: NodeId(2), reason: "connection lost".into() },
     ]
 }
 
-fn settings() -> Vec<SettingError> {
+fn setting_errors() -> Vec<SettingError> {
     vec![
         SettingError::Unknown { name: "retention.mss".into(), nearest: Some("retention.ms") },
-        SettingError::Value { name: "retention.ms", value: "soon".into(), wanted: "milliseconds".into() },
+        SettingError::InvalidValue { name: "retention.ms", value: "soon".into(), expected: "milliseconds".into() },
     ]
 }
 
-fn listeners() -> Vec<ListenError> {
+fn listen_errors() -> Vec<ListenError> {
     let bind = ([0, 0, 0, 0], 7420).into();
     vec![
         ListenError::Admission(AdmissionError::OpenToNetwork { bind }),
         ListenError::Tls(TlsError::Host { host: "a b".into() }),
-        ListenError::NoCertificates { bind },
-        ListenError::Bind { bind, why: "Address already in use".into() },
+        ListenError::ClientCertificatesUnsupported { bind },
+        ListenError::Bind { bind, reason: "Address already in use".into() },
     ]
 }
 
-fn produce_at_partition() -> Vec<partition::ProduceError> {
-    use partition::{ProduceError, machine::Refusal};
+fn partition_produce_errors() -> Vec<partition::ProduceError> {
+    use partition::{ProduceError, machine::CommandRejection};
     vec![
         ProduceError::NotLeader { leader: Some(NodeId(2)), epoch: 7 },
-        ProduceError::Refused(Refusal::OutOfOrder { producer: ProducerId(77), expected: 5, found: 9 }),
-        ProduceError::Refused(Refusal::Fenced { producer: ProducerId(77), current: 3, found: 2 }),
-        ProduceError::Refused(Refusal::UnknownProducer { producer: ProducerId(77), found: 4 }),
-        ProduceError::Refused(Refusal::BadBatch(BatchError::Codec { id: 6 })),
+        ProduceError::Rejected(CommandRejection::OutOfOrder { producer: ProducerId(77), expected: 5, found: 9 }),
+        ProduceError::Rejected(CommandRejection::Fenced { producer: ProducerId(77), current: 3, found: 2 }),
+        ProduceError::Rejected(CommandRejection::UnknownProducer { producer: ProducerId(77), found: 4 }),
+        ProduceError::Rejected(CommandRejection::BadBatch(BatchError::Codec { id: 6 })),
         ProduceError::NoQuorum,
         ProduceError::DiskFull,
-        ProduceError::Unknown { leader: None, epoch: 7 },
+        ProduceError::OutcomeUnknown { leader: None, epoch: 7 },
         ProduceError::Gone,
     ]
 }
 
-fn leading() -> Vec<Unavailable> {
+fn partition_unavailable_errors() -> Vec<Unavailable> {
     vec![Unavailable::NotLeader { leader: Some(NodeId(2)), epoch: 7 }, Unavailable::NoQuorum, Unavailable::Gone]
 }
 
-fn refusals_of_partition() -> Vec<partition::machine::Refusal> {
-    use partition::machine::Refusal;
+fn partition_rejections() -> Vec<partition::machine::CommandRejection> {
+    use partition::machine::CommandRejection;
     vec![
-        Refusal::OutOfOrder { producer: ProducerId(77), expected: 5, found: 9 },
-        Refusal::Fenced { producer: ProducerId(77), current: 3, found: 2 },
-        Refusal::UnknownProducer { producer: ProducerId(77), found: 4 },
-        Refusal::BadBatch(BatchError::Codec { id: 6 }),
-        Refusal::NoOffsets { next_offset: u64::MAX >> 1, records: 3 },
-        Refusal::TrimBeyondEnd { offset: 300, next_offset: 200 },
-        Refusal::UnknownQueue { queue: 96 },
-        Refusal::TooManyQueues { queues: 64 },
-        Refusal::Malformed { kind: 2, why: "invalid type".into() },
-        Refusal::UnknownCommand { kind: 200 },
+        CommandRejection::OutOfOrder { producer: ProducerId(77), expected: 5, found: 9 },
+        CommandRejection::Fenced { producer: ProducerId(77), current: 3, found: 2 },
+        CommandRejection::UnknownProducer { producer: ProducerId(77), found: 4 },
+        CommandRejection::BadBatch(BatchError::Codec { id: 6 }),
+        CommandRejection::OffsetOverflow { next_offset: u64::MAX >> 1, records: 3 },
+        CommandRejection::TrimBeyondEnd { offset: 300, next_offset: 200 },
+        CommandRejection::UnknownQueue { queue: 96 },
+        CommandRejection::TooManyQueues { queues: 64 },
+        CommandRejection::Malformed { kind: 2, reason: "invalid type".into() },
+        CommandRejection::UnknownCommand { kind: 200 },
     ]
 }
 
-fn refusals_of_controller() -> Vec<highwater::controller::machine::Refusal> {
-    use highwater::controller::machine::Refusal;
+fn controller_rejections() -> Vec<highwater::controller::machine::Rejection> {
+    use highwater::controller::machine::Rejection;
     let name = topic;
     vec![
-        Refusal::NotBootstrapped,
-        Refusal::Bootstrapped { cluster_id: 77 },
-        Refusal::BadBootstrap { why: "expected 1 to 16 consumer group coordinators" },
-        Refusal::BadNode { node: NodeId(0) },
-        Refusal::UnknownNode { node: NodeId(4) },
-        Refusal::TopicExists { name: name() },
-        Refusal::TopicIdExists { id: TopicId([1; 16]) },
-        Refusal::TopicDeleted { name: "orders".parse().unwrap() },
-        Refusal::UnknownTopic { name: name() },
-        Refusal::TooFewNodes { replication_factor: 3, nodes: 1 },
-        Refusal::TooManyCopies { replication_factor: 9 },
-        Refusal::TooManyPartitions { partitions: 2_000 },
-        Refusal::FewerPartitions { name: name(), partitions: 12, wanted: 3 },
-        Refusal::NodesFull { node: NodeId(2) },
-        Refusal::NoMemory { node: NodeId(2), room: 300 },
-        Refusal::OlderNode { node: NodeId(2), setting: "message.timestamp.after.max.ms" },
-        Refusal::OtherNodesDirectory { owner: NodeId(2), node: NodeId(1) },
-        Refusal::BadSetting(SettingError::Unknown { name: "retention.mss".into(), nearest: Some("retention.ms") }),
-        Refusal::UnknownGroup { group: GroupId(1_024) },
-        Refusal::UnknownReplica { group: GroupId(1_024), replica: ReplicaId(65_536) },
-        Refusal::NoProducerIds,
-        Refusal::Malformed { kind: 3, why: "invalid type".into() },
-        Refusal::UnknownCommand { kind: 200 },
+        Rejection::NotBootstrapped,
+        Rejection::AlreadyBootstrapped { cluster_id: 77 },
+        Rejection::InvalidBootstrap { reason: "expected 1 to 16 consumer group coordinators" },
+        Rejection::InvalidNodeId { node: NodeId(0) },
+        Rejection::UnknownNode { node: NodeId(4) },
+        Rejection::TopicExists { name: name() },
+        Rejection::TopicIdExists { id: TopicId([1; 16]) },
+        Rejection::TopicDeleted { name: "orders".parse().unwrap() },
+        Rejection::UnknownTopic { name: name() },
+        Rejection::TooFewNodes { replication_factor: 3, nodes: 1 },
+        Rejection::ReplicationFactorTooHigh { replication_factor: 9 },
+        Rejection::TooManyPartitions { partitions: 2_000 },
+        Rejection::PartitionCountDecrease { name: name(), partitions: 12, requested: 3 },
+        Rejection::NodeReplicaLimit { node: NodeId(2) },
+        Rejection::InsufficientMemory { node: NodeId(2), replica_capacity: 300 },
+        Rejection::UnsupportedByNode { node: NodeId(2), setting: "message.timestamp.after.max.ms" },
+        Rejection::DirectoryMismatch { owner: NodeId(2), node: NodeId(1) },
+        Rejection::InvalidSetting(SettingError::Unknown {
+            name: "retention.mss".into(),
+            nearest: Some("retention.ms"),
+        }),
+        Rejection::UnknownRaftGroup { group: GroupId(1_024) },
+        Rejection::UnknownReplica { group: GroupId(1_024), replica: ReplicaId(65_536) },
+        Rejection::ProducerIdsExhausted,
+        Rejection::Malformed { kind: 3, reason: "invalid type".into() },
+        Rejection::UnknownCommand { kind: 200 },
     ]
 }
 
-fn refusals_of_group() -> Vec<highwater::consumer_group::machine::Refusal> {
-    use highwater::consumer_group::machine::Refusal;
+fn consumer_group_rejections() -> Vec<highwater::consumer_group::machine::Rejection> {
+    use highwater::consumer_group::machine::Rejection;
     let group = || -> GroupName { "billing".parse().unwrap() };
     let member = || -> MemberId { "billing-1".parse().unwrap() };
     let partition = TopicPartition { topic: TopicId([1; 16]), partition: 3 };
     vec![
-        Refusal::UnknownGroup { group: group() },
-        Refusal::UnknownMember { group: group(), member: member() },
-        Refusal::StaleGeneration { partition, granted: Generation(9), found: Generation(7) },
-        Refusal::NotOwner { partition, owner: Some(member()) },
-        Refusal::OldCommit { n: 4, last: 6 },
-        Refusal::UnknownPartition { partition },
-        Refusal::NotEmpty { group: group(), members: 2 },
-        Refusal::LeasesUnsupported { group: group() },
-        Refusal::TooManyMembers { group: group() },
-        Refusal::TooManyGroups { groups: 10_000 },
-        Refusal::TooManyTopics { topics: 5_000 },
-        Refusal::MetadataTooLong { bytes: 9_000 },
-        Refusal::BadOffset { offset: u64::MAX },
-        Refusal::Malformed { kind: 3, why: "invalid type".into() },
-        Refusal::UnknownCommand { kind: 200 },
+        Rejection::UnknownGroup { group: group() },
+        Rejection::UnknownMember { group: group(), member: member() },
+        Rejection::StaleGeneration { partition, assigned_generation: Generation(9), generation: Generation(7) },
+        Rejection::NotOwner { partition, owner: Some(member()) },
+        Rejection::OutOfOrderCommit { sequence: 4, last_sequence: 6 },
+        Rejection::UnknownPartition { partition },
+        Rejection::NotEmpty { group: group(), members: 2 },
+        Rejection::LeasesUnsupported { group: group() },
+        Rejection::TooManyMembers { group: group() },
+        Rejection::TooManyGroups { groups: 10_000 },
+        Rejection::TooManyTopics { topics: 5_000 },
+        Rejection::MetadataTooLong { bytes: 9_000 },
+        Rejection::InvalidOffset { offset: u64::MAX },
+        Rejection::Malformed { kind: 3, reason: "invalid type".into() },
+        Rejection::UnknownCommand { kind: 200 },
     ]
 }
 
-fn problem(line: Option<usize>, message: &str) -> Problem {
+fn config_problem(line: Option<usize>, message: &str) -> Problem {
     Problem { file: "node-1.toml".into(), line, message: message.into() }
 }
 
-fn at_controller() -> Vec<ExecuteError> {
+fn controller_errors() -> Vec<ExecuteError> {
     vec![
-        ExecuteError::Refused(Refused::new(
+        ExecuteError::Rejected(Refused::new(
             Code::TopicExists,
             "topic orders already exists; choose another name, or alter the topic",
         )),
@@ -454,7 +465,7 @@ fn at_controller() -> Vec<ExecuteError> {
     ]
 }
 
-fn at_node() -> Vec<NodeError> {
+fn node_errors() -> Vec<NodeError> {
     vec![
         NodeError::Directory("creating /data: permission denied".into()),
         NodeError::Log(log::OpenError::Version { file: "wal/7".into(), found: 9, known: 1 }),
@@ -470,30 +481,30 @@ fn at_node() -> Vec<NodeError> {
     ]
 }
 
-fn fetch_at_partition() -> Vec<FetchError> {
+fn partition_fetch_errors() -> Vec<FetchError> {
     vec![
         FetchError::OutOfRange { offset: 3, log_start: 100 },
-        FetchError::NotYet { offset: 300, high_watermark: 200 },
+        FetchError::AboveHighWatermark { offset: 300, high_watermark: 200 },
         FetchError::NotLeader { leader: None, epoch: 7 },
         FetchError::NotReady { epoch: 7 },
-        FetchError::Damaged { offset: 42, why: "checksum".into() },
-        FetchError::Io { why: "Input/output error".into() },
+        FetchError::Corrupt { offset: 42, reason: "checksum".into() },
+        FetchError::Io { reason: "Input/output error".into() },
     ]
 }
 
-fn connecting() -> Vec<ConnectError> {
+fn client_connect_errors() -> Vec<ConnectError> {
     vec![
         ConnectError::NoBootstrap,
         ConnectError::Unreachable { attempts: vec![("localhost:7420".into(), "timed out".into())] },
-        ConnectError::Unreachable { attempts: vec![("localhost:7420".into(), NEEDS_CERTIFICATE.into())] },
+        ConnectError::Unreachable { attempts: vec![("localhost:7420".into(), CERTIFICATE_REQUIRED_MESSAGE.into())] },
         ConnectError::Setup { why: "no certificate".into() },
     ]
 }
 
-fn requests() -> Vec<RequestError> {
+fn client_request_errors() -> Vec<RequestError> {
     let node = || "node 2".to_owned();
     vec![
-        RequestError::Refused { refused: refused() },
+        RequestError::Refused { refused: not_leader_error() },
         RequestError::Unreachable { node: node(), why: "connection lost".into() },
         RequestError::TimedOut { node: node(), waited: Duration::from_secs(5) },
         RequestError::Unexpected { node: node(), asked: "Fetch", found: "Produced".into() },
@@ -501,14 +512,14 @@ fn requests() -> Vec<RequestError> {
     ]
 }
 
-fn lookups() -> Vec<LookupError> {
+fn client_lookup_errors() -> Vec<LookupError> {
     vec![
         LookupError::UnknownTopic { topic: topic() },
         LookupError::Unreachable { topic: topic(), why: "no node responded".into() },
     ]
 }
 
-fn sends() -> Vec<SendError> {
+fn client_send_errors() -> Vec<SendError> {
     vec![
         SendError::Lookup(LookupError::UnknownTopic { topic: topic() }),
         SendError::UnknownPartition { topic: topic(), partition: 12, partitions: 12 },
@@ -518,7 +529,7 @@ fn sends() -> Vec<SendError> {
     ]
 }
 
-fn produce_at_client() -> Vec<client::ProduceError> {
+fn client_produce_errors() -> Vec<client::ProduceError> {
     use client::ProduceError;
     let timed_out = |maybe_appended| ProduceError::TimedOut {
         topic: topic(),
@@ -554,7 +565,7 @@ fn produce_at_client() -> Vec<client::ProduceError> {
     ]
 }
 
-fn administering() -> Vec<AdminError> {
+fn client_admin_errors() -> Vec<AdminError> {
     let topic = || "orders".to_owned();
     vec![
         AdminError::Lookup(LookupError::UnknownTopic { topic: self::topic() }),
@@ -566,7 +577,7 @@ fn administering() -> Vec<AdminError> {
     ]
 }
 
-fn working() -> Vec<client::WorkError> {
+fn client_worker_errors() -> Vec<client::WorkError> {
     use client::WorkError;
     let group = || "workers".parse().unwrap();
     vec![
@@ -575,13 +586,13 @@ fn working() -> Vec<client::WorkError> {
         WorkError::Consume(ConsumeError::Closed),
         WorkError::NoQueue { group: group(), topic: None },
         WorkError::NoQueue { group: group(), topic: Some(topic()) },
-        WorkError::Refused { topic: topic(), partition: 3, refused: refused() },
+        WorkError::Refused { topic: topic(), partition: 3, refused: not_leader_error() },
         WorkError::Lost { topic: topic(), partition: 3, offset: 4711 },
         WorkError::Closed,
     ]
 }
 
-fn publishing() -> Vec<highwater::embed::PublishError> {
+fn publish_errors() -> Vec<highwater::embed::PublishError> {
     use highwater::embed::PublishError;
     vec![
         PublishError::Full { bytes_max: 8 << 20 },
@@ -591,7 +602,7 @@ fn publishing() -> Vec<highwater::embed::PublishError> {
     ]
 }
 
-fn consume_at_client() -> Vec<ConsumeError> {
+fn client_consume_errors() -> Vec<ConsumeError> {
     let partition = 3;
     vec![
         ConsumeError::Lookup(LookupError::UnknownTopic { topic: topic() }),
@@ -599,13 +610,13 @@ fn consume_at_client() -> Vec<ConsumeError> {
         ConsumeError::OutOfRange { topic: topic(), partition, offset: 3, nearest: 100 },
         ConsumeError::OutOfRange { topic: topic(), partition, offset: 300, nearest: 100 },
         ConsumeError::Damaged { topic: topic(), partition, offset: 42, why: "record 2 is malformed".into() },
-        ConsumeError::Refused { topic: topic(), partition, refused: refused() },
+        ConsumeError::Refused { topic: topic(), partition, refused: not_leader_error() },
         ConsumeError::Refused {
             topic: topic(),
             partition,
             refused: Refused::new(Code::Internal, "damaged at offset 42"),
         },
-        ConsumeError::Group { group: "billing".parse().unwrap(), refused: refused() },
+        ConsumeError::Group { group: "billing".parse().unwrap(), refused: not_leader_error() },
         ConsumeError::Request(RequestError::Closed),
         ConsumeError::NotAssigned { topic: topic(), partition },
         ConsumeError::NoGroup,

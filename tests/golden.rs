@@ -15,7 +15,7 @@ use highwater::{
 };
 use highwater_raft::{
     DirectoryId, GroupId, ReplicaId,
-    machine::{At, Command, Machine},
+    machine::{Command, EntryContext, Machine},
     testing::{golden, golden_bytes, golden_text},
 };
 use std::{collections::BTreeSet, fmt::Debug};
@@ -23,11 +23,11 @@ use std::{collections::BTreeSet, fmt::Debug};
 /// Asserts that a machine's commands and checkpoint match the golden files, and that `commands` cover every command
 /// kind. `suffix` marks a checkpoint with fields that were added without a new version; `kinds_tested_elsewhere` are
 /// covered by other golden files.
-fn check<M: Machine<Reply: Debug> + Default>(
+fn assert_golden_format<M: Machine<Reply: Debug> + Default>(
     name: &str,
     version: u8,
-    later: &str,
-    elsewhere: &[u8],
+    suffix: &str,
+    kinds_tested_elsewhere: &[u8],
     commands: &[Command],
 ) {
     let lines = commands.iter().map(|Command { kind, body }| {
@@ -37,23 +37,26 @@ fn check<M: Machine<Reply: Debug> + Default>(
     golden_text(&format!("machines/{name}-commands.hex"), &lines.collect::<String>());
 
     let mut machine = M::default();
-    for (n, command) in (1..).zip(commands) {
-        let reply = machine.apply(At { index: n, term: 3, stamp_ms: 1_000 * n }, command, &mut Vec::new());
-        let said = format!("{reply:?}");
-        assert!(!said.contains("Malformed") && !said.contains("UnknownCommand"), "{name}, command {n}: {said}");
+    for (index, command) in (1..).zip(commands) {
+        let reply = machine.apply(EntryContext { index, term: 3, stamp_ms: 1_000 * index }, command, &mut Vec::new());
+        let reply_text = format!("{reply:?}");
+        assert!(
+            !reply_text.contains("Malformed") && !reply_text.contains("UnknownCommand"),
+            "{name}, command {index}: {reply_text}"
+        );
     }
 
     let is_known = |kind: &u8| {
         let command = Command { kind: *kind, body: Bytes::new() };
-        let reply = M::default().apply(At { index: 1, term: 3, stamp_ms: 0 }, &command, &mut Vec::new());
+        let reply = M::default().apply(EntryContext { index: 1, term: 3, stamp_ms: 0 }, &command, &mut Vec::new());
         !format!("{reply:?}").contains("UnknownCommand")
     };
     let known: BTreeSet<u8> = (0..=u8::MAX).filter(is_known).collect();
-    let covered_kinds = commands.iter().map(|command| command.kind).chain(elsewhere.iter().copied());
+    let covered_kinds = commands.iter().map(|command| command.kind).chain(kinds_tested_elsewhere.iter().copied());
     assert_eq!(known, covered_kinds.collect(), "{name}: golden files must cover every command kind");
 
     let written = machine.checkpoint();
-    golden(&format!("machines/{name}-checkpoint-v{version}{later}.hex"), &written);
+    golden(&format!("machines/{name}-checkpoint-v{version}{suffix}.hex"), &written);
     assert_eq!(written[0], version);
 
     let mut restored = M::default();
@@ -69,12 +72,12 @@ fn check<M: Machine<Reply: Debug> + Default>(
 
     let mut newer = written.to_vec();
     newer[0] += 100;
-    let refused = M::default().restore(&newer.into()).unwrap_err().to_string();
-    assert!(refused.contains("of another release"), "{refused}");
+    let error = M::default().restore(&newer.into()).unwrap_err().to_string();
+    assert!(error.contains("of another release"), "{error}");
 }
 
 #[test]
-fn partition_machine() {
+fn partition_machine_format_matches_golden_files() {
     let batch = |producer: Option<(i64, u32)>, records: usize| {
         let mut builder = Builder::new(Compression::None);
         for n in 0..records {
@@ -93,16 +96,18 @@ fn partition_machine() {
         partition::ExpireProducers { before_ms: 3_500 }.command(),
     ];
 
-    check::<partition::PartitionMachine>(
+    assert_golden_format::<partition::PartitionMachine>(
         "partition",
         partition::CHECKPOINT_VERSION,
         "",
-        &[&QUEUES[..], &[partition::RESUME]].concat(),
+        &[&QUEUE_COMMAND_KINDS[..], &[partition::RESUME_PRODUCE]].concat(),
         &commands,
     );
 
-    use partition::{Attach, Burial, BuryBy, Change, Detach, Step, Steps};
-    let attach = |queue| Attach {
+    use partition::{
+        AttachQueue, DeadLetterProducer, DetachQueue, RangeUpdate, RecordChange, SetDeadLetterProducer, UpdateRecords,
+    };
+    let attach = |queue| AttachQueue {
         queue,
         start: 0,
         mode: QueueMode::Keyed,
@@ -111,42 +116,44 @@ fn partition_machine() {
         lease_ms: 9_000,
         version: 0,
     };
-    let step = |first, end, change| Step { first, end, change };
+    let step = |first, end, change| RangeUpdate { first, end, change };
     let lease = 3 << 32 | 1;
     let reason = || "exit code 1".into();
     let steps = vec![
-        step(0, 2, Change::Lease { lease, until_ms: 10_000 }),
-        step(0, 1, Change::Accept),
-        step(1, 2, Change::Release { not_before_ms: 5_000, reason: reason() }),
-        step(2, 3, Change::Reject { reason: reason() }),
-        step(4, 5, Change::Accept),
-        step(5, 6, Change::Reject { reason: reason() }),
-        step(5, 6, Change::Buried),
-        step(6, 7, Change::Purge),
-        step(7, 9, Change::Lease { lease: lease + 1, until_ms: 12_000 }),
-        step(8, 9, Change::Return),
+        step(0, 2, RecordChange::Lease { lease, until_ms: 10_000 }),
+        step(0, 1, RecordChange::Accept),
+        step(1, 2, RecordChange::Release { not_before_ms: 5_000, reason: reason() }),
+        step(2, 3, RecordChange::Reject { reason: reason() }),
+        step(4, 5, RecordChange::Accept),
+        step(5, 6, RecordChange::Reject { reason: reason() }),
+        step(5, 6, RecordChange::DeadLettered),
+        step(6, 7, RecordChange::Purge),
+        step(7, 9, RecordChange::Lease { lease: lease + 1, until_ms: 12_000 }),
+        step(8, 9, RecordChange::Return),
     ];
 
-    let burial = Burial { producer: ProducerId(9), topic: TopicId([3; 16]), partition: 1, first: 1 };
+    let forwarding =
+        DeadLetterProducer { producer: ProducerId(9), topic: TopicId([3; 16]), partition: 1, first_ordinal: 1 };
     let commands = [
         attach(64).command(),
         attach(65).command(),
         batch(None, 10),
-        Steps { queue: 64, steps }.command(),
-        BuryBy { queue: 64, burial }.command(),
-        Detach { queue: 65, version: 0 }.command(),
+        UpdateRecords { queue: 64, updates: steps }.command(),
+        SetDeadLetterProducer { queue: 64, producer: forwarding }.command(),
+        DetachQueue { queue: 65, version: 0 }.command(),
     ];
 
-    let elsewhere = [partition::TRIM, partition::EXPIRE_PRODUCERS, partition::RESUME];
+    let other_kinds = [partition::TRIM, partition::EXPIRE_PRODUCERS, partition::RESUME_PRODUCE];
     let version = partition::CHECKPOINT_VERSION_QUEUES;
-    check::<partition::PartitionMachine>("partition-queues", version, "", &elsewhere, &commands);
+    assert_golden_format::<partition::PartitionMachine>("partition-queues", version, "", &other_kinds, &commands);
 }
 
 /// Command kinds of work queues.
-const QUEUES: [u8; 4] = [partition::ATTACH, partition::DETACH, partition::STEPS, partition::BURY_BY];
+const QUEUE_COMMAND_KINDS: [u8; 4] =
+    [partition::ATTACH_QUEUE, partition::DETACH_QUEUE, partition::UPDATE_RECORDS, partition::SET_DEAD_LETTER_PRODUCER];
 
 #[test]
-fn controller_machine() {
+fn controller_machine_format_matches_golden_files() {
     use controller::Command as C;
     let addresses = |node: u32| controller::Addresses {
         native: format!("node-{node}:7420"),
@@ -191,25 +198,25 @@ fn controller_machine() {
             avoid: Default::default(),
         }),
         C::DeleteTopic(controller::DeleteTopic { name: name("gone"), id: None }),
-        C::TakeProducerBlock(controller::TakeProducerBlock { node: NodeId(2) }),
+        C::AllocateProducerIds(controller::AllocateProducerIds { node: NodeId(2) }),
     ];
     let mut commands: Vec<Command> = commands.iter().map(C::encode).collect();
 
     // A damaged replica is replaced.
     let mut machine = controller::ControllerMachine::default();
     for command in &commands {
-        machine.apply(At { index: 1, term: 3, stamp_ms: 0 }, command, &mut Vec::new());
+        machine.apply(EntryContext { index: 1, term: 3, stamp_ms: 0 }, command, &mut Vec::new());
     }
     let faulty = machine.metadata().groups[&GroupId(1_024)].replicas[0].id;
     let faulty = C::ReplicaFaulty(controller::ReplicaFaulty { group: GroupId(1_024), replica: faulty }).encode();
-    machine.apply(At { index: 1, term: 3, stamp_ms: 0 }, &faulty, &mut Vec::new());
+    machine.apply(EntryContext { index: 1, term: 3, stamp_ms: 0 }, &faulty, &mut Vec::new());
 
     let replicas = &machine.metadata().groups[&GroupId(1_024)].replicas;
     let newest = replicas.iter().map(|replica| replica.id).max().unwrap();
     let voters: std::collections::BTreeSet<ReplicaId> = replicas.iter().map(|replica| replica.id).collect();
     commands.push(faulty);
     commands.push(C::ReplicaCaughtUp(controller::ReplicaCaughtUp { group: GroupId(1_024), replica: newest }).encode());
-    commands.push(C::Swapped(controller::Swapped { group: GroupId(1_024), voters }).encode());
+    commands.push(C::VotersChanged(controller::VotersChanged { group: GroupId(1_024), voters }).encode());
 
     // A node registers with a new directory: one of its two replicas is not replaced, and is healthy again if the old
     // directory returns.
@@ -217,45 +224,45 @@ fn controller_machine() {
     let directory = DirectoryId(22);
     commands.push(C::RegisterNode(controller::RegisterNode { node, directory, addresses: addresses(2) }).encode());
 
-    check::<controller::ControllerMachine>(
+    assert_golden_format::<controller::ControllerMachine>(
         "controller",
         controller::CHECKPOINT_VERSION,
         "",
-        &[controller::RAISE_LEVEL],
+        &[controller::RAISE_FEATURE_LEVEL],
         &commands,
     );
 
-    let others: Vec<_> = commands.iter().map(|command| command.kind).collect();
-    let raise = [C::RaiseLevel(controller::RaiseLevel { level: 2 }).encode()];
-    check::<controller::ControllerMachine>("controller-level", 2, "", &others, &raise);
+    let other_kinds: Vec<_> = commands.iter().map(|command| command.kind).collect();
+    let raise = [C::RaiseFeatureLevel(controller::RaiseFeatureLevel { level: 2 }).encode()];
+    assert_golden_format::<controller::ControllerMachine>("controller-level", 2, "", &other_kinds, &raise);
 }
 
 #[test]
-fn coordinator_machine() {
+fn coordinator_machine_format_matches_golden_files() {
     use coordinator::Command as C;
     let orders = TopicId([1; 16]);
-    let gone = TopicId([2; 16]);
-    let at = |partition| TopicPartition { topic: orders, partition };
+    let deleted = TopicId([2; 16]);
+    let orders_partition = |partition| TopicPartition { topic: orders, partition };
     let group = |name: &str| name.parse().unwrap();
     let member = |name: &str| name.parse().unwrap();
-    let facts = |name: &str, partitions| coordinator::TopicFacts { name: name.parse().unwrap(), partitions };
-    let join = |who: Option<&str>, start| {
+    let topic_info = |name: &str, partitions| coordinator::TopicInfo { name: name.parse().unwrap(), partitions };
+    let join = |member_id: Option<&str>, start| {
         C::Join(coordinator::Join {
             group: group("billing"),
-            member: who.map(member),
+            member: member_id.map(member),
             topics: vec!["orders".parse().unwrap()],
-            session_ms: 6_000,
+            session_timeout_ms: 6_000,
             kind: coordinator::Kind::Offset,
             start,
         })
     };
-    let report = |who: &str, generation, owned: &[(u32, u64)]| {
-        let owned = owned.iter().map(|(partition, delivered)| (at(*partition), *delivered)).collect();
+    let reconciled = |member_id: &str, generation, owned: &[(u32, u64)]| {
+        let owned = owned.iter().map(|(partition, delivered)| (orders_partition(*partition), *delivered)).collect();
         let generation = Generation(generation);
-        C::Reconciled(coordinator::Reconciled { group: group("billing"), member: member(who), generation, owned })
+        C::Reconcile(coordinator::Reconcile { group: group("billing"), member: member(member_id), generation, owned })
     };
     let offset = |partition, offset| coordinator::CommitOffset {
-        partition: at(partition),
+        partition: orders_partition(partition),
         offset,
         leader_epoch: 4,
         metadata: "by hand".into(),
@@ -264,34 +271,34 @@ fn coordinator_machine() {
     let commands = [
         C::TopicsChanged(coordinator::TopicsChanged {
             version: 3,
-            set: vec![(orders, facts("orders", 3)), (gone, facts("gone", 1))],
-            gone: Vec::new(),
+            updated: vec![(orders, topic_info("orders", 3)), (deleted, topic_info("gone", 1))],
+            deleted: Vec::new(),
         }),
         join(Some("one"), Some(Position::Earliest)),
         C::Start(coordinator::Start {
             group: group("billing"),
             member: member("one"),
             generation: Generation(1),
-            offsets: vec![(at(0), 0), (at(1), 5)],
+            offsets: vec![(orders_partition(0), 0), (orders_partition(1), 5)],
         }),
         join(Some("two"), None),
-        report("one", 2, &[(0, 7), (1, 9)]),
+        reconciled("one", 2, &[(0, 7), (1, 9)]),
         C::Commit(coordinator::Commit {
             group: group("billing"),
             member: Some(member("one")),
             generation: Generation(3),
-            n: 1,
+            sequence: 1,
             offsets: vec![offset(0, 6)],
         }),
         join(Some("three"), None),
-        C::Expire(coordinator::Expire { group: group("billing"), member: member("three"), session: 3 }),
+        C::Expire(coordinator::Expire { group: group("billing"), member: member("three"), session_id: 3 }),
         C::Leave(coordinator::Leave { group: group("billing"), member: member("two") }),
         join(None, None),
         C::Commit(coordinator::Commit {
             group: group("audit"),
             member: None,
             generation: Generation(0),
-            n: 0,
+            sequence: 0,
             offsets: vec![offset(2, 70)],
         }),
         C::Reset(coordinator::Reset { group: group("audit"), offsets: vec![offset(2, 60)] }),
@@ -299,15 +306,15 @@ fn coordinator_machine() {
             group: group("brief"),
             member: None,
             generation: Generation(0),
-            n: 0,
+            sequence: 0,
             offsets: vec![offset(0, 1)],
         }),
         C::Delete(coordinator::Delete { group: group("brief") }),
-        C::TopicsChanged(coordinator::TopicsChanged { version: 4, set: Vec::new(), gone: vec![gone] }),
+        C::TopicsChanged(coordinator::TopicsChanged { version: 4, updated: Vec::new(), deleted: vec![deleted] }),
     ];
 
     let commands = commands.iter().map(C::encode).collect::<Vec<_>>();
-    check::<coordinator::CoordinatorMachine>(
+    assert_golden_format::<coordinator::CoordinatorMachine>(
         "home",
         coordinator::CHECKPOINT_VERSION,
         "-idle",

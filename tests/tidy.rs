@@ -6,7 +6,7 @@
 #[path = "tidy/source.rs"]
 mod source;
 
-use source::{Source, sources};
+use source::{Source, read_sources};
 
 /// Modules of the root crate, lowest first, and which of the others each may use.
 const LAYERS: &[(&str, &str)] = &[
@@ -52,91 +52,105 @@ const LAYERS: &[(&str, &str)] = &[
     ("chaos", "types clock advice limits batch config tls api wire client cli"),
 ];
 /// Subcommands that start nodes or create their files.
-const CLI_WITH_NODE: &[&str] = &["serve", "dev", "cert", "config"];
+const CLI_MODULES_USING_NODE: &[&str] = &["serve", "dev", "cert", "config"];
 /// Modules that may use highwater-raft.
-const USE_RAFT: &[&str] =
+const MODULES_USING_RAFT: &[&str] =
     &["advice", "replica", "controller", "partition", "consumer_group", "peer", "node", "testing"];
 /// Items of highwater-raft that every layer may use: the clock and environment abstractions, and the ids.
-const RAFT_SEAMS: &[&str] =
+const RAFT_ITEMS_FOR_ALL_LAYERS: &[&str] =
     &["clock", "env", "observe", "signatures_by_inner", "NodeId", "GroupId", "ReplicaId", "BootId", "DirectoryId"];
 /// Items of highwater-raft that state machines may use.
-const RAFT_FOR_MACHINES: &[&str] = &["machine", "NodeId", "GroupId", "ReplicaId", "DirectoryId", "Payload"];
+const RAFT_ITEMS_FOR_MACHINES: &[&str] = &["machine", "NodeId", "GroupId", "ReplicaId", "DirectoryId", "Payload"];
 /// Modules whose state machines are replicated: even the identifier `now` is forbidden there.
-const REPLICATED: &[&str] = &["controller", "partition", "consumer_group"];
+const REPLICATED_MODULES: &[&str] = &["controller", "partition", "consumer_group"];
 
 /// Identifiers that no state machine may use.
-const IMPURE: &str = "SystemTime Env rand random random_u64 random_below random_bytes now_ms actix \
+const IMPURE_NAMES: &str = "SystemTime Env rand random random_u64 random_below random_bytes now_ms actix \
                       HashMap HashSet spawn sleep async tracing";
 
 #[test]
-fn modules_keep_to_their_layers_and_machines_are_pure() {
-    let all = ["src", "raft/src", "chaos/src"].into_iter().flat_map(sources);
+fn modules_respect_layering_and_state_machines_are_pure() {
+    let all = ["src", "raft/src", "chaos/src"].into_iter().flat_map(read_sources);
     let found: Vec<_> = all.flat_map(|source| violations(&source)).collect();
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
 fn violations(Source { file, paths }: &Source) -> Vec<String> {
-    let judge = |(line, path): &(usize, Vec<String>)| {
+    let check_path = |(line, path): &(usize, Vec<String>)| {
         let path: Vec<_> = path.iter().map(String::as_str).collect();
-        let rule = layers(file, &path).or_else(|| seams(file, &path)).or_else(|| purity(file, &path))?;
+        let rule = check_layering(file, &path)
+            .or_else(|| check_restricted_paths(file, &path))
+            .or_else(|| check_purity(file, &path))?;
         Some(format!("{file}:{line}: `{}`: {rule}", path.join("::")))
     };
-    paths.iter().filter_map(judge).collect()
+    paths.iter().filter_map(check_path).collect()
 }
 
-fn has(list: &str, name: &str) -> bool {
+fn contains_word(list: &str, name: &str) -> bool {
     list.split_whitespace().any(|listed| listed == name)
 }
 
 /// Module of the root crate that a file belongs to, and its submodule: `cli` and `dev` for `src/cli/dev.rs`.
-fn module(file: &str) -> Option<(&str, &str)> {
+fn module_of(file: &str) -> Option<(&str, &str)> {
     let mut names = file.strip_prefix("src/")?.trim_end_matches(".rs").split('/');
     Some((names.next()?, names.next().unwrap_or_default()))
 }
 
-fn layers(file: &str, path: &[&str]) -> Option<&'static str> {
-    let (own, part) = module(file).filter(|(own, _)| !has("lib main released testing", own))?;
-    let layer = |module: &str| LAYERS.iter().find(|(modules, _)| has(modules, module));
-    let Some((_, below)) = layer(own) else { return Some("module is missing from LAYERS") };
+fn check_layering(file: &str, path: &[&str]) -> Option<&'static str> {
+    let (own_module, submodule) =
+        module_of(file).filter(|(own_module, _)| !contains_word("lib main released testing", own_module))?;
+    let layer = |module: &str| LAYERS.iter().find(|(modules, _)| contains_word(modules, module));
+    let Some((_, allowed)) = layer(own_module) else { return Some("module is missing from LAYERS") };
 
-    let starts_nodes = own == "cli" && CLI_WITH_NODE.contains(&part);
-    let is_below = match *path {
+    let starts_nodes = own_module == "cli" && CLI_MODULES_USING_NODE.contains(&submodule);
+    let is_allowed = match *path {
         ["crate", "node" | "config", ..] if starts_nodes => true,
-        ["crate", used, ..] => used == own || has(below, used) || (layer(used).is_none() && used != "testing"),
-        ["highwater_raft", used, ..] => starts_nodes || USE_RAFT.contains(&own) || RAFT_SEAMS.contains(&used),
+        ["crate", used, ..] => {
+            used == own_module || contains_word(allowed, used) || (layer(used).is_none() && used != "testing")
+        }
+        ["highwater_raft", used, ..] => {
+            starts_nodes || MODULES_USING_RAFT.contains(&own_module) || RAFT_ITEMS_FOR_ALL_LAYERS.contains(&used)
+        }
         _ => true,
     };
-    (!is_below).then_some("a module may only depend on lower layers")
+    (!is_allowed).then_some("a module may only depend on lower layers")
 }
 
-fn seams(file: &str, path: &[&str]) -> Option<&'static str> {
-    let within = |places: &str| places.split(' ').any(|place| file.contains(place));
+fn check_restricted_paths(file: &str, path: &[&str]) -> Option<&'static str> {
+    let is_within = |locations: &str| locations.split(' ').any(|location| file.contains(location));
     match *path {
-        ["openraft" | "openraft_rt" | "openraft_rt_tokio", ..] if !within("raft/src/openraft raft/src/lib.rs") => {
+        ["openraft" | "openraft_rt" | "openraft_rt_tokio", ..] if !is_within("raft/src/openraft raft/src/lib.rs") => {
             Some("openraft may only be used in raft/src/openraft")
         }
-        ["kafka_wire" | "kafka_wire_core", ..] if !within("src/gateway/kafka") => {
+        ["kafka_wire" | "kafka_wire_core", ..] if !is_within("src/gateway/kafka") => {
             Some("the Kafka codec may only be used in src/gateway/kafka")
         }
-        [.., "Instant", "now"] if !within("src/clock.rs raft/src/env.rs /testing/ /fuzz/ chaos/") => {
+        [.., "Instant", "now"] if !is_within("src/clock.rs raft/src/env.rs /testing/ /fuzz/ chaos/") => {
             Some("use clock::now(), which the simulator advances on every call")
         }
         ["crate", "chaos", "checker" | "history", ..] => None,
-        ["crate" | "highwater" | "highwater_raft", _, ..] if within("src/chaos/checker src/chaos/history") => {
+        ["crate" | "highwater" | "highwater_raft", _, ..] if is_within("src/chaos/checker src/chaos/history") => {
             Some("the checker may depend only on histories, not on the broker or injected bugs")
         }
         _ => None,
     }
 }
 
-fn purity(file: &str, path: &[&str]) -> Option<&'static str> {
-    let (own, _) = module(file).filter(|(_, part)| *part == "machine")?;
-    let replicated = REPLICATED.contains(&own);
+fn check_purity(file: &str, path: &[&str]) -> Option<&'static str> {
+    let (own_module, _) = module_of(file).filter(|(_, submodule)| *submodule == "machine")?;
+    let replicated = REPLICATED_MODULES.contains(&own_module);
     let is_pure = match *path {
-        _ if path.iter().any(|name| has(IMPURE, name) || (replicated && has("now Instant", name))) => false,
-        ["crate", used, part, ..] if replicated && used == own => !has("actor leader follower observe", part),
-        ["crate", used, ..] if replicated => used == own || has("types limits batch advice", used),
-        ["highwater_raft", used, ..] => RAFT_FOR_MACHINES.contains(&used),
+        _ if path
+            .iter()
+            .any(|name| contains_word(IMPURE_NAMES, name) || (replicated && contains_word("now Instant", name))) =>
+        {
+            false
+        }
+        ["crate", used, submodule, ..] if replicated && used == own_module => {
+            !contains_word("actor leader follower observe", submodule)
+        }
+        ["crate", used, ..] if replicated => used == own_module || contains_word("types limits batch advice", used),
+        ["highwater_raft", used, ..] => RAFT_ITEMS_FOR_MACHINES.contains(&used),
         ["tokio", "time", "Instant" | "Duration", ..] => !replicated,
         ["tokio", ..] | ["std", "fs" | "net" | "thread", ..] => false,
         _ => true,
@@ -145,8 +159,8 @@ fn purity(file: &str, path: &[&str]) -> Option<&'static str> {
 }
 
 #[test]
-fn the_rules_find_what_is_planted() {
-    let planted = |file: &str, text: &str| violations(&Source::new(file, text));
+fn rules_detect_injected_violations() {
+    let violations_in = |file: &str, text: &str| violations(&Source::new(file, text));
     let bad = [
         ("src/batch/mod.rs", "use crate::wire;"),
         ("src/batch/mod.rs", "fn f() { crate::node::x() }"),
@@ -174,7 +188,7 @@ fn the_rules_find_what_is_planted() {
         ("src/chaos/checker/mod.rs", "use crate::chaos::{history::Event, real::Report};"),
     ];
     for (path, text) in bad {
-        assert!(!planted(path, text).is_empty(), "{path}: {text}");
+        assert!(!violations_in(path, text).is_empty(), "{path}: {text}");
     }
 
     let good = [
@@ -205,14 +219,15 @@ fn the_rules_find_what_is_planted() {
         ),
     ];
     for (path, text) in good {
-        assert_eq!(planted(path, text), [""; 0], "{path}: {text}");
+        assert_eq!(violations_in(path, text), [""; 0], "{path}: {text}");
     }
 }
 
 #[test]
-fn the_files_of_the_log_import_each_other_in_no_circle() {
+fn log_module_has_no_import_cycles() {
     let name = |source: &Source| source.file.strip_prefix("raft/src/log/").unwrap().trim_end_matches(".rs").to_owned();
-    let (index, mut left): (Vec<_>, Vec<_>) = sources("raft/src/log").into_iter().partition(|it| name(it) == "mod");
+    let (index, mut remaining): (Vec<_>, Vec<_>) =
+        read_sources("raft/src/log").into_iter().partition(|it| name(it) == "mod");
     // `super::Group` means the file that `mod.rs` exports it from.
     let exports = || index[0].paths.iter().map(|(_, path)| path).filter(|path| path.len() == 2);
     let imports = |source: &Source, file: &str| {
@@ -220,11 +235,13 @@ fn the_files_of_the_log_import_each_other_in_no_circle() {
         used.any(|used| used == file || exports().any(|path| path[0] == file && path[1] == *used))
     };
 
-    while let Some(leaf) = left.iter().position(|source| !left.iter().any(|other| imports(source, &name(other)))) {
-        left.remove(leaf);
+    while let Some(leaf) =
+        remaining.iter().position(|source| !remaining.iter().any(|other| imports(source, &name(other))))
+    {
+        remaining.remove(leaf);
     }
     assert_eq!(
-        left.iter().map(name).collect::<Vec<_>>(),
+        remaining.iter().map(name).collect::<Vec<_>>(),
         [""; 0],
         "these files are in an import cycle, or import from one"
     );

@@ -6,7 +6,7 @@
 
 // The tests of `injected_bugs` inject no bug, so they also run without the feature.
 #[cfg(any(test, feature = "injected-bugs"))]
-pub mod controls;
+pub mod injected_bugs;
 pub mod observe;
 pub mod sim;
 pub mod soak;

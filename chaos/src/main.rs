@@ -5,12 +5,12 @@
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 #[cfg(feature = "injected-bugs")]
-use highwater_chaos::controls;
+use highwater_chaos::injected_bugs;
 use highwater_chaos::{
     checker,
     history::History,
     observe,
-    sim::{self, Many, Script},
+    sim::{self, Script, SeedSet},
     soak,
 };
 use std::{
@@ -32,12 +32,12 @@ struct Args {
 enum Command {
     /// Inject faults into real nodes: the same as `highwater chaos`
     #[command(disable_help_flag = true)]
-    Run(Forwarded),
+    Run(ForwardedArgs),
     /// Run one node of a scenario: the same as `highwater serve`
     #[command(hide = true, disable_help_flag = true)]
-    Serve(Forwarded),
+    Serve(ForwardedArgs),
     /// Simulate whole clusters in virtual time, one per random seed
-    Sim(Sim),
+    Sim(SimArgs),
     /// Simulate many seeds, eight per process, and report those that fail
     Soak(soak::Args),
     /// Rerun saved simulations: scripts of a seed and its faults
@@ -54,30 +54,30 @@ enum Command {
     /// Inject each known bug in turn, and verify that the checker detects it
     #[cfg(feature = "injected-bugs")]
     #[command(name = "injected-bugs", alias = "controls")]
-    Controls(controls::Args),
+    Controls(injected_bugs::Args),
     /// Test one injected bug, in this process
     #[cfg(feature = "injected-bugs")]
     #[command(name = "injected-bug", alias = "control", hide = true)]
-    Control(controls::One),
+    Control(injected_bugs::SingleBugArgs),
 }
 
 /// Arguments of a command that `highwater` implements.
 #[derive(clap::Args)]
-struct Forwarded {
+struct ForwardedArgs {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     args: Vec<OsString>,
 }
 
-impl Forwarded {
+impl ForwardedArgs {
     fn run(self, command: &str) -> ExitCode {
         highwater::cli::run(["highwater", command].into_iter().map(OsString::from).chain(self.args))
     }
 }
 
 #[derive(clap::Args)]
-struct Sim {
+struct SimArgs {
     #[command(flatten)]
-    which: soak::Seeds,
+    which: soak::SeedArgs,
     /// Number of seeds to run
     #[arg(long, default_value_t = 1)]
     runs: u64,
@@ -124,13 +124,13 @@ fn main() -> ExitCode {
         Command::Run(args) => return args.run("chaos"),
         Command::Serve(args) => return args.run("serve"),
         Command::Sim(sim) => simulate(&sim),
-        Command::Soak(args) => soak::run(&args, say),
-        Command::Check { history } => check(&history),
+        Command::Soak(args) => soak::run(&args, print_line),
+        Command::Check { history } => check_history(&history),
         Command::Replay { scripts } => replay(&scripts),
         #[cfg(feature = "injected-bugs")]
-        Command::Controls(args) => controls::all(&args, say),
+        Command::Controls(args) => injected_bugs::test_all(&args, print_line),
         #[cfg(feature = "injected-bugs")]
-        Command::Control(args) => controls::one(&args, say),
+        Command::Control(args) => injected_bugs::test_one(&args, print_line),
     };
 
     match result {
@@ -144,60 +144,60 @@ fn main() -> ExitCode {
 }
 
 /// Prints a line and ignores a closed pipe (`| head`): the exit code is the verdict.
-fn say(line: String) {
+fn print_line(line: String) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-fn simulate(args: &Sim) -> anyhow::Result<bool> {
+fn simulate(args: &SimArgs) -> anyhow::Result<bool> {
     #[cfg(feature = "injected-bugs")]
     if let Some(bug) = &args.plant {
-        controls::plant(bug)?;
+        injected_bugs::inject(bug)?;
     }
 
     let options = |seed| {
         let base = args.which.options(seed);
         sim::Options { nodes: args.nodes.unwrap_or(base.nodes), queue: args.queue, ..base }
     };
-    let many = Many {
+    let seed_set = SeedSet {
         seed: args.which.seed,
         runs: args.runs,
         minutes: args.minutes,
         jobs: args.jobs,
-        until_caught: args.until_caught,
-        require_sometimes: args.require_sometimes,
-        tally: args.tally,
+        until_anomaly: args.until_caught,
+        require_coverage: args.require_sometimes,
+        print_totals: args.tally,
     };
-    let (good, last) = sim::run_many(&many, options, say)?;
+    let (passed, last) = sim::run_seeds(&seed_set, options, print_line)?;
 
     if let (Some(path), Some((_, outcome))) = (&args.history, &last) {
         outcome.history.write(&mut std::io::BufWriter::new(std::fs::File::create(path)?))?;
     }
     if let (Some(path), Some((options, outcome))) = (&args.keep, &last) {
-        std::fs::write(path, Script::of(options, outcome).to_text()?)?;
+        std::fs::write(path, Script::from_run(options, outcome).to_text()?)?;
     }
-    Ok(good)
+    Ok(passed)
 }
 
 fn replay(scripts: &[PathBuf]) -> anyhow::Result<bool> {
-    let mut good = true;
+    let mut passed = true;
     for path in scripts {
         let script = Script::read(path)?;
-        say(format!("{}: {}", path.display(), script.about));
-        good &= script.replay(say)?;
+        print_line(format!("{}: {}", path.display(), script.about));
+        passed &= script.replay(print_line)?;
     }
-    Ok(good)
+    Ok(passed)
 }
 
-fn check(path: &Path) -> anyhow::Result<bool> {
+fn check_history(path: &Path) -> anyhow::Result<bool> {
     let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
     let events = serde_json::Deserializer::from_str(&text).into_iter().collect::<Result<_, _>>();
     let verdict = checker::check(&History {
         events: events.with_context(|| format!("invalid history file {}", path.display()))?,
     });
 
-    verdict.lines().for_each(say);
+    verdict.lines().for_each(print_line);
     let checker::Verdict { sent, acked, read, ref anomalies, .. } = verdict;
-    say(format!("{sent} sent, {acked} acknowledged, {read} read at the end, {} anomalies", anomalies.len()));
+    print_line(format!("{sent} sent, {acked} acknowledged, {read} read at the end, {} anomalies", anomalies.len()));
     anyhow::ensure!(
         read > 0 || !verdict.is_clean(),
         "the history has no final read, so lost records cannot be detected"

@@ -1,7 +1,7 @@
 //! Collection of nodes' internal events ([`NodeEvent`]) into the history of this thread's simulation.
 
-use crate::history::Fact;
-use highwater::chaos::recorder::is_fact;
+use crate::history::NodeEvent;
+use highwater::chaos::recorder::is_node_event;
 use highwater_raft::env::TaskSet;
 use serde_json::{Map, Value};
 use std::{cell::RefCell, fmt, rc::Rc};
@@ -23,14 +23,14 @@ use tracing_subscriber::{
 
 /// A callback that receives each node event with the label of the emitting task, which identifies the node and its
 /// incarnation.
-type Sink = Rc<dyn Fn(u64, Fact)>;
+type Sink = Rc<dyn Fn(u64, NodeEvent)>;
 
 thread_local! {
     static SINK: RefCell<Option<Sink>> = const { RefCell::new(None) };
 }
 
 /// Sets the sink for this thread's node events.
-pub fn listen(sink: Option<Sink>) {
+pub fn set_sink(sink: Option<Sink>) {
     SINK.replace(sink);
 }
 
@@ -39,16 +39,16 @@ pub fn listen(sink: Option<Sink>) {
 pub fn install() {
     let filter = EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| EnvFilter::new("error,openraft=off,highwater=off,highwater_raft=off"));
-    let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_timer(Clock).with_filter(filter);
-    let facts = Facts.with_filter(filter_fn(is_fact));
+    let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_timer(LogTimer).with_filter(filter);
+    let facts = NodeEventLayer.with_filter(filter_fn(is_node_event));
     // An earlier test may have installed the subscriber already.
     let _ = tracing_subscriber::registry().with(logs).with(facts).try_init();
 }
 
 /// Timestamp source for log lines: virtual time in a simulation.
-struct Clock;
+struct LogTimer;
 
-impl FormatTime for Clock {
+impl FormatTime for LogTimer {
     fn format_time(&self, out: &mut Writer<'_>) -> fmt::Result {
         match crate::sim::virtual_time() {
             Some(time) => write!(out, "{:10.6}", time.as_secs_f64()),
@@ -57,12 +57,12 @@ impl FormatTime for Clock {
     }
 }
 
-struct Facts;
+struct NodeEventLayer;
 
-impl<S: Subscriber + for<'l> LookupSpan<'l>> Layer<S> for Facts {
+impl<S: Subscriber + for<'l> LookupSpan<'l>> Layer<S> for NodeEventLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let Some(sink) = SINK.with_borrow(Clone::clone) else { return };
-        let mut fields = Fields(Map::new());
+        let mut fields = JsonFields(Map::new());
         event.record(&mut fields);
         match serde_json::from_value(Value::Object(fields.0)) {
             Ok(fact) => sink(TaskSet::current().map_or(0, |tasks| tasks.label()), fact),
@@ -71,25 +71,25 @@ impl<S: Subscriber + for<'l> LookupSpan<'l>> Layer<S> for Facts {
     }
 }
 
-struct Fields(Map<String, Value>);
+struct JsonFields(Map<String, Value>);
 
-impl Fields {
-    fn put(&mut self, field: &Field, value: impl Into<Value>) {
+impl JsonFields {
+    fn insert(&mut self, field: &Field, value: impl Into<Value>) {
         self.0.insert(field.name().into(), value.into());
     }
 }
 
-impl Visit for Fields {
+impl Visit for JsonFields {
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.put(field, value);
+        self.insert(field, value);
     }
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.put(field, value);
+        self.insert(field, value);
     }
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.put(field, value);
+        self.insert(field, value);
     }
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.put(field, format!("{value:?}"));
+        self.insert(field, format!("{value:?}"));
     }
 }

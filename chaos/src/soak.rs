@@ -2,20 +2,20 @@
 //! use does not accumulate and a block that crashes is reported like any other failed block.
 
 use crate::sim;
-pub use crate::sim::Tally;
+pub use crate::sim::Totals;
 use anyhow::Context as _;
 use std::process::{Child, Command, Stdio};
 use tokio::time::Instant;
 
 /// Number of seeds per process.
-pub const BLOCK: u64 = 8;
+pub const SEEDS_PER_PROCESS: u64 = 8;
 
 /// Arguments of the `soak` command.
 #[derive(Clone, Debug, clap::Args)]
 #[group(id = "length", required = true, multiple = false, args = ["seeds", "minutes", "hours"])]
 pub struct Args {
     #[command(flatten)]
-    which: Seeds,
+    which: SeedArgs,
     /// Number of seeds to run
     #[arg(long, value_name = "N")]
     seeds: Option<u64>,
@@ -32,7 +32,7 @@ pub struct Args {
 
 /// Arguments that choose the first seed and the kind of simulation.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Seeds {
+pub struct SeedArgs {
     /// The first seed
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
@@ -46,17 +46,17 @@ pub struct Seeds {
     #[arg(long)]
     pub uneven: bool,
     /// Run every N-th seed with QUIC and TLS over simulated UDP; 1: all, 0: none
-    #[arg(long, default_value_t = sim::FULL_EVERY, value_name = "N")]
+    #[arg(long, default_value_t = sim::FULL_MODE_EVERY, value_name = "N")]
     pub full_every: u64,
 }
 
-impl Seeds {
+impl SeedArgs {
     /// Returns the simulation options for a seed.
     pub fn options(&self, seed: u64) -> sim::Options {
         let base = if self.brief { sim::Options::brief(seed) } else { sim::Options::new(seed) };
-        let full = self.full_every > 0 && seed.is_multiple_of(self.full_every);
-        let options = sim::Options { seconds: self.seconds.unwrap_or(base.seconds), full, ..base };
-        if self.uneven { options.uneven() } else { options }
+        let full_mode = self.full_every > 0 && seed.is_multiple_of(self.full_every);
+        let options = sim::Options { seconds: self.seconds.unwrap_or(base.seconds), full_mode, ..base };
+        if self.uneven { options.with_perturbations() } else { options }
     }
 
     /// Returns for how many virtual seconds each seed's simulation injects faults.
@@ -64,7 +64,7 @@ impl Seeds {
         self.options(self.seed).seconds
     }
 
-    fn start(&self, seed: u64, runs: u64, jobs: u64) -> anyhow::Result<Block> {
+    fn spawn_block(&self, seed: u64, runs: u64, jobs: u64) -> anyhow::Result<SeedBlock> {
         let mut command = Command::new(std::env::current_exe()?);
         let numbers = [seed, runs, jobs, self.seconds(), self.full_every].map(|number| number.to_string());
         command.args(["sim", "--totals"]).args(self.brief.then_some("--brief")).args(self.uneven.then_some("--uneven"));
@@ -77,40 +77,40 @@ impl Seeds {
             .stderr(Stdio::null())
             .spawn()
             .context("failed to start a simulation process")?;
-        Ok(Block { seed, runs, child })
+        Ok(SeedBlock { seed, runs, child })
     }
 }
 
 /// A child process that simulates `runs` consecutive seeds, from `seed` on.
-struct Block {
+struct SeedBlock {
     seed: u64,
     runs: u64,
     child: Child,
 }
 
-impl Block {
+impl SeedBlock {
     /// Waits for the process and reports its failed seeds.
-    fn end(self, say: &mut impl FnMut(String)) -> anyhow::Result<Tally> {
+    fn wait(self, print: &mut impl FnMut(String)) -> anyhow::Result<Totals> {
         let Self { seed, runs, child } = self;
         let output = child.wait_with_output()?;
         let text = String::from_utf8_lossy(&output.stdout);
 
-        let mut wrong = false;
+        let mut failed = false;
         for line in text.lines().take_while(|line| !line.contains(" seeds in ")) {
-            wrong = if line.starts_with(' ') { wrong } else { line.contains(" WRONG ") };
-            if wrong {
-                say(line.to_owned());
+            failed = if line.starts_with(' ') { failed } else { line.contains(" WRONG ") };
+            if failed {
+                print(line.to_owned());
             }
         }
 
-        let tally = text.lines().rev().find_map(|line| serde_json::from_str(line).ok());
-        Ok(tally.unwrap_or_else(|| {
-            say(format!(
+        let totals = text.lines().rev().find_map(|line| serde_json::from_str(line).ok());
+        Ok(totals.unwrap_or_else(|| {
+            print(format!(
                 "the process for seeds {seed} to {} ended without a result ({})",
                 seed + runs - 1,
                 output.status
             ));
-            Tally { runs, wrong: (seed..seed + runs).collect(), ..Tally::default() }
+            Totals { runs, failed: (seed..seed + runs).collect(), ..Totals::default() }
         }))
     }
 }
@@ -119,36 +119,36 @@ impl Block {
 ///
 /// # Errors
 /// When a process cannot be started.
-pub fn run(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
+pub fn run(args: &Args, mut print: impl FnMut(String)) -> anyhow::Result<bool> {
     let minutes = args.minutes.or(args.hours.map(|hours| hours * 60.0));
-    let length = sim::Length::new(args.which.seed + args.seeds.unwrap_or(0), minutes);
-    let begun = Instant::now();
-    let mut all = Tally::default();
+    let budget = sim::SeedBudget::new(args.which.seed + args.seeds.unwrap_or(0), minutes);
+    let started = Instant::now();
+    let mut totals = Totals::default();
     let mut next = args.which.seed;
     let mut running = std::collections::VecDeque::new();
 
     loop {
         while running.len() < args.jobs.max(1) {
-            let runs = length.left(next, BLOCK);
+            let runs = budget.remaining(next, SEEDS_PER_PROCESS);
             if runs == 0 {
                 break;
             }
-            running.push_back(args.which.start(next, runs, 1)?);
+            running.push_back(args.which.spawn_block(next, runs, 1)?);
             next += runs;
         }
 
         let Some(block) = running.pop_front() else { break };
-        all.add(&block.end(&mut say)?);
-        say(format!("{} min: {}", begun.elapsed().as_secs() / 60, line(args.which.seed, &all)));
+        totals.add(&block.wait(&mut print)?);
+        print(format!("{} min: {}", started.elapsed().as_secs() / 60, format_progress(args.which.seed, &totals)));
     }
-    Ok(all.wrong.is_empty())
+    Ok(totals.failed.is_empty())
 }
 
-fn line(first: u64, all: &Tally) -> String {
-    let Tally { runs, wrong, mild, sums, .. } = all;
+fn format_progress(first: u64, totals: &Totals) -> String {
+    let Totals { runs, failed, low_coverage, coverage, .. } = totals;
     let last = first + runs - 1;
-    let crashes = sums.crashes;
-    format!("seeds {first} to {last}, {crashes} crashes, {} with low coverage, failed {wrong:?}", mild.len())
+    let crashes = coverage.crashes;
+    format!("seeds {first} to {last}, {crashes} crashes, {} with low coverage, failed {failed:?}", low_coverage.len())
 }
 
 #[cfg(test)]
@@ -156,10 +156,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_of_mild_storms_are_counted_and_not_wrong() {
-        let mut all = Tally::default();
-        all.add(&Tally { runs: 8, mild: vec![12], ..Tally::default() });
-        all.add(&Tally { runs: 8, mild: vec![20, 21], wrong: vec![22], ..Tally::default() });
-        assert_eq!(line(11, &all), "seeds 11 to 26, 0 crashes, 3 with low coverage, failed [22]");
+    fn progress_counts_low_coverage_seeds_separately_from_failures() {
+        let mut totals = Totals::default();
+        totals.add(&Totals { runs: 8, low_coverage: vec![12], ..Totals::default() });
+        totals.add(&Totals { runs: 8, low_coverage: vec![20, 21], failed: vec![22], ..Totals::default() });
+        assert_eq!(format_progress(11, &totals), "seeds 11 to 26, 0 crashes, 3 with low coverage, failed [22]");
     }
 }

@@ -21,61 +21,61 @@ static ALLOCATED: PeakAlloc = PeakAlloc;
 /// Size limit of all corpora together, since every test run reads them.
 const CORPORA_BYTES_MAX: u64 = 768 << 10;
 
-fn folder() -> PathBuf {
+fn fuzz_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz")
 }
 
 /// Names and contents of the files in a directory, sorted.
-fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
-    let mut paths: Vec<_> = fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()).collect();
+fn read_files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
+    let mut paths: Vec<_> = fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     paths.into_iter().map(|path| (path.clone(), fs::read(&path).unwrap())).collect()
 }
 
-fn unhex(text: &str) -> Vec<u8> {
+fn decode_hex(text: &str) -> Vec<u8> {
     let digits: Vec<_> = text.chars().filter(char::is_ascii_hexdigit).collect();
     digits.chunks(2).map(|pair| u8::from_str_radix(&String::from_iter(pair), 16).unwrap()).collect()
 }
 
-fn corpus(target: &str) -> Vec<(String, Vec<u8>)> {
-    let text = fs::read_to_string(folder().join("corpus").join(target).with_extension("txt")).unwrap_or_default();
+fn read_corpus(target: &str) -> Vec<(String, Vec<u8>)> {
+    let text = fs::read_to_string(fuzz_dir().join("corpus").join(target).with_extension("txt")).unwrap_or_default();
     let input =
-        |line: &str| line.split_once(' ').map_or((line.into(), vec![]), |(name, hex)| (name.into(), unhex(hex)));
+        |line: &str| line.split_once(' ').map_or((line.into(), vec![]), |(name, hex)| (name.into(), decode_hex(hex)));
     text.lines().map(input).collect()
 }
 
 /// Runs an input; describes the failure if the target panics or allocates too much.
-fn fails(target: &Target, input: &[u8]) -> Option<String> {
+fn check_input(target: &Target, input: &[u8]) -> Option<String> {
     let before = ALLOCATED.current_usage();
     ALLOCATED.reset_peak_usage();
     let run = target.run;
     if catch_unwind(|| run(input)).is_err() {
         return Some("panicked".into());
     }
-    let most = target.allocates_max + 64 * input.len();
+    let limit = target.allocates_max + 64 * input.len();
     let allocated = ALLOCATED.peak_usage().saturating_sub(before);
-    (allocated > most).then(|| format!("allocated {allocated} bytes, more than the limit of {most}"))
+    (allocated > limit).then(|| format!("allocated {allocated} bytes, more than the limit of {limit}"))
 }
 
 // A single test, since allocations are measured for the whole process.
 #[test]
-fn every_input_that_was_kept_holds() {
+fn corpus_inputs_neither_panic_nor_exceed_allocation_limit() {
     if std::env::var_os("HIGHWATER_CORPUS").is_some_and(|v| v == "seed") {
-        seed();
+        write_seed_inputs();
     }
 
     let mut failed = Vec::new();
     let mut inputs = 0;
     let mut bytes = 0;
     for target in fuzz::targets() {
-        let corpus = corpus(target.name);
+        let corpus = read_corpus(target.name);
         assert!(corpus.len() >= 4, "{}: only {} inputs", target.name, corpus.len());
         // A warm-up run keeps one-time allocations from counting against an input.
         (target.run)(&corpus[0].1);
         for (name, input) in corpus {
             inputs += 1;
             bytes += input.len() as u64;
-            failed.extend(fails(&target, &input).map(|why| format!("{} {name}: {why}", target.name)));
+            failed.extend(check_input(&target, &input).map(|reason| format!("{} {name}: {reason}", target.name)));
         }
     }
 
@@ -84,68 +84,72 @@ fn every_input_that_was_kept_holds() {
 }
 
 #[test]
-fn every_body_has_its_shell() {
-    let manifest = fs::read_to_string(folder().join("Cargo.toml")).unwrap();
-    let mut shells: Vec<_> =
+fn every_fuzz_target_has_a_binary() {
+    let manifest = fs::read_to_string(fuzz_dir().join("Cargo.toml")).unwrap();
+    let mut binaries: Vec<_> =
         manifest.lines().filter_map(|line| line.strip_prefix("name = \"")?.strip_suffix('"')).collect();
-    shells.retain(|name| *name != "highwater-fuzz");
-    shells.sort_unstable();
+    binaries.retain(|name| *name != "highwater-fuzz");
+    binaries.sort_unstable();
 
     let targets = fuzz::targets();
-    let mut bodies: Vec<_> = targets.iter().map(|target| target.name).collect();
-    bodies.sort_unstable();
-    assert_eq!(shells, bodies);
+    let mut target_names: Vec<_> = targets.iter().map(|target| target.name).collect();
+    target_names.sort_unstable();
+    assert_eq!(binaries, target_names);
 
-    for name in bodies {
-        let shell = fs::read_to_string(folder().join("targets").join(name).with_extension("rs")).unwrap();
-        assert!(shell.contains(&format!("run(\"{name}\", data)")), "{shell}");
+    for name in target_names {
+        let source = fs::read_to_string(fuzz_dir().join("targets").join(name).with_extension("rs")).unwrap();
+        assert!(source.contains(&format!("run(\"{name}\", data)")), "{source}");
     }
 }
 
-fn seed() {
+fn write_seed_inputs() {
     for target in fuzz::targets() {
-        let mut kept: BTreeMap<_, _> = corpus(target.name).into_iter().collect();
-        let seeds = (target.seeds)().into_iter().chain(golden(target.name)).enumerate();
-        kept.extend(seeds.map(|(n, input)| (format!("seed-{n:02}"), input)));
+        let mut inputs: BTreeMap<_, _> = read_corpus(target.name).into_iter().collect();
+        let seeds = (target.seeds)().into_iter().chain(golden_inputs(target.name)).enumerate();
+        inputs.extend(seeds.map(|(n, input)| (format!("seed-{n:02}"), input)));
         let hex = |input: Vec<u8>| input.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        let lines = kept.into_iter().map(|(name, input)| format!("{name} {}\n", hex(input)));
-        fs::write(folder().join("corpus").join(target.name).with_extension("txt"), lines.collect::<String>()).unwrap();
+        let lines = inputs.into_iter().map(|(name, input)| format!("{name} {}\n", hex(input)));
+        fs::write(fuzz_dir().join("corpus").join(target.name).with_extension("txt"), lines.collect::<String>())
+            .unwrap();
     }
 }
 
 /// Returns the contents of the golden files for a target, each prefixed with the selector bytes that make the target
 /// decode it unchanged.
-fn golden(target: &str) -> Vec<Vec<u8>> {
-    let root = folder().join("../../tests/golden");
-    let hex = |path: &str| unhex(&fs::read_to_string(root.join(path)).unwrap());
-    let chosen = |choice: &[u8], bytes: Vec<u8>| [choice, &bytes].concat();
+fn golden_inputs(target: &str) -> Vec<Vec<u8>> {
+    let root = fuzz_dir().join("../../tests/golden");
+    let hex = |path: &str| decode_hex(&fs::read_to_string(root.join(path)).unwrap());
+    let with_selector = |selector: &[u8], bytes: Vec<u8>| [selector, &bytes].concat();
 
     match target {
-        "wire_frame" => {
-            files(&root.join("wire")).into_iter().map(|(_, text)| unhex(&String::from_utf8(text).unwrap())).collect()
+        "wire_frame" => read_files(&root.join("wire"))
+            .into_iter()
+            .map(|(_, text)| decode_hex(&String::from_utf8(text).unwrap()))
+            .collect(),
+        "record_batch" => {
+            read_files(&root.join("batch")).into_iter().map(|(_, bytes)| with_selector(&[0], bytes)).collect()
         }
-        "record_batch" => files(&root.join("batch")).into_iter().map(|(_, bytes)| chosen(&[0], bytes)).collect(),
-        "wal_frame" => vec![chosen(&[1], hex("log/wal-frame-v1.hex"))],
+        "wal_frame" => vec![with_selector(&[1], hex("log/wal-frame-v1.hex"))],
         "segment" => vec![
-            chosen(&[2], hex("log/segment-v1.hex")),
-            chosen(&[0], hex("log/segment-v1.hex")[64..].to_vec()),
-            chosen(&[3], hex("log/segment-index-v1.hex")),
+            with_selector(&[2], hex("log/segment-v1.hex")),
+            with_selector(&[0], hex("log/segment-v1.hex")[64..].to_vec()),
+            with_selector(&[3], hex("log/segment-index-v1.hex")),
         ],
         "log_checkpoint" => vec![
-            chosen(&[0], hex("log/checkpoint-v1.hex")),
-            chosen(&[2], hex("log/identity-v1.hex")),
-            chosen(&[3], hex("log/newest-v1.hex")),
+            with_selector(&[0], hex("log/checkpoint-v1.hex")),
+            with_selector(&[2], hex("log/identity-v1.hex")),
+            with_selector(&[3], hex("log/newest-v1.hex")),
         ],
-        "peer_message" => vec![chosen(&[8], hex("peers/heartbeat-v1.hex"))],
+        "peer_message" => vec![with_selector(&[8], hex("peers/heartbeat-v1.hex"))],
         "peer_service" => vec![
-            chosen(&[1], hex("peers/gossip.hex")),
-            chosen(&[2], hex("peers/seeding.hex")),
-            chosen(&[3], hex("peers/executed.hex")),
-            chosen(&[4], hex("peers/entries-wanted.hex")),
-            chosen(&[5, 0], hex("peers/entries-page.hex")),
+            with_selector(&[1], hex("peers/gossip.hex")),
+            with_selector(&[2], hex("peers/seeding.hex")),
+            with_selector(&[3], hex("peers/executed.hex")),
+            with_selector(&[4], hex("peers/entries-wanted.hex")),
+            with_selector(&[5, 0], hex("peers/entries-page.hex")),
         ],
-        "partition_checkpoint" => vec![chosen(&[1], hex("machines/partition-checkpoint-v1.hex"))],
-        "controller_checkpoint" => vec![chosen(&[1], hex("machines/controller-checkpoint-v1.hex"))],
+        "partition_checkpoint" => vec![with_selector(&[1], hex("machines/partition-checkpoint-v1.hex"))],
+        "controller_checkpoint" => vec![with_selector(&[1], hex("machines/controller-checkpoint-v1.hex"))],
         _ => Vec::new(),
     }
 }

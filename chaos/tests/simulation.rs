@@ -7,37 +7,37 @@ use highwater_chaos::sim::{self, Options, Step};
 use std::{collections::BTreeMap, process::Command, rc::Rc};
 
 /// Runs a seed in a separate process and returns the hash of its history.
-fn hash_of(seed: &str) -> String {
-    let ran = Command::new(env!("CARGO_BIN_EXE_highwater-chaos"))
+fn history_hash(seed: &str) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_highwater-chaos"))
         .args(["sim", "--uneven", "--seed", seed, "--nodes", "3", "--seconds", "4"])
         .output()
         .unwrap();
-    let text = String::from_utf8(ran.stdout).unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
     let line = text.lines().find(|line| line.starts_with("seed ")).unwrap_or_else(|| panic!("{text}"));
     line.split_whitespace().skip_while(|word| *word != "hash").nth(1).unwrap().to_owned()
 }
 
 #[test]
-fn the_same_seed_gives_the_same_history_in_two_processes() {
+fn same_seed_gives_same_history_in_two_processes() {
     // `.ci/run` compares longer runs with an optimised build, also over QUIC and with five nodes.
-    let [first, again, other] = ["8", "8", "9"].map(hash_of);
+    let [first, again, other] = ["8", "8", "9"].map(history_hash);
     assert_eq!(first, again);
     assert_ne!(first, other, "different seeds give different histories");
 }
 
 /// Runs a script and returns the counts of the states it reached.
-fn reached(steps: &[&str]) -> sim::Sums {
+fn run_script(steps: &[&str]) -> sim::Coverage {
     let steps = steps.iter().map(|step| serde_json::from_str::<Step>(step).unwrap()).collect();
     let options = Options { nodes: 3, seconds: 3, script: Some(Rc::new(steps)), ..Options::new(1) };
     let outcome = sim::run(&options).unwrap();
-    assert!(outcome.is_good(), "{:?} {:?} {:?}", outcome.stuck, outcome.failures, outcome.verdict);
-    outcome.sums
+    assert!(outcome.passed(), "{:?} {:?} {:?}", outcome.stuck, outcome.failures, outcome.verdict);
+    outcome.coverage
 }
 
 #[test]
-fn only_faults_that_did_something_count() {
+fn only_faults_with_an_effect_are_counted() {
     let down = r#"{"pause_ms": 0, "do": "down", "node": 1, "loses": "power"}"#;
-    let nothing = [
+    let ineffective = [
         down,
         r#"{"pause_ms": 0, "do": "down", "node": 1, "loses": "process"}"#,
         r#"{"pause_ms": 0, "do": "jump", "node": 1, "by_ms": 50}"#,
@@ -62,9 +62,9 @@ fn only_faults_that_did_something_count() {
     ];
     // Each `down` with a power loss hit a running node 1; of the two concurrent stalls, one hit a running node.
     let counted = BTreeMap::from([("down".into(), 4), ("stall".into(), 1)]);
-    assert_eq!(reached(&nothing).made, counted);
+    assert_eq!(run_script(&ineffective).effective_faults, counted);
 
-    let something = [
+    let effective = [
         r#"{"pause_ms": 0, "do": "jump", "node": 1, "by_ms": 50}"#,
         r#"{"pause_ms": 0, "do": "alone", "node": 1, "clients": true, "ms": 10}"#,
         r#"{"pause_ms": 0, "do": "full", "node": 1, "ms": 400}"#,
@@ -74,14 +74,14 @@ fn only_faults_that_did_something_count() {
         r#"{"pause_ms": 1000, "do": "jump", "node": 3, "by_ms": 0}"#,
     ];
     let counted = ["jump", "alone", "full", "crash", "sync_error"].map(|kind| (kind.to_owned(), 1));
-    assert_eq!(reached(&something).made, BTreeMap::from(counted));
+    assert_eq!(run_script(&effective).effective_faults, BTreeMap::from(counted));
 }
 
 #[test]
-fn a_node_that_is_back_at_once_was_not_suspected() {
-    let times = |steps: &[&str]| reached(steps).times("node back before it was suspected");
+fn quickly_restarted_node_is_not_suspected() {
+    let count = |steps: &[&str]| run_script(steps).count("node back before it was suspected");
     let at_once = r#"{"pause_ms": 300, "do": "crash", "node": 1, "down_ms": 20}"#;
-    assert_eq!(times(&[at_once]), 2, "both peers observed the restart");
+    assert_eq!(count(&[at_once]), 2, "both peers observed the restart");
     let late = r#"{"pause_ms": 300, "do": "crash", "node": 1, "down_ms": 1500}"#;
-    assert_eq!(times(&[late]), 0);
+    assert_eq!(count(&[late]), 0);
 }

@@ -9,7 +9,7 @@
 
 mod common;
 
-use common::{free_ports, wait};
+use common::{free_ports, wait_until};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -30,16 +30,16 @@ struct Terminal {
 }
 
 /// A child process that is killed on drop.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-impl Running {
+impl ChildGuard {
     fn interrupt(mut self) {
         let pid = rustix::process::Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap();
         rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
@@ -51,60 +51,60 @@ impl Running {
 /// A consumer group's values by `(partition, offset)`, and counts of all duplicates and of those not marked as
 /// redelivered.
 #[derive(Default)]
-struct Seen {
+struct ReceivedRecords {
     values: BTreeMap<(u64, u64), String>,
-    again: usize,
-    unsaid: usize,
+    duplicates: usize,
+    unmarked_duplicates: usize,
 }
 
 impl Terminal {
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.highwater);
-        command.args(words).current_dir(self.dir.path());
+        command.args(args).current_dir(self.dir.path());
         command
     }
 
-    fn types(&self, words: &[&str]) -> String {
-        let output = self.command(words).output().unwrap();
+    fn run(&self, args: &[&str]) -> String {
+        let output = self.command(args).output().unwrap();
         let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "highwater {words:?}: {}\n{error}", output.status);
+        assert!(output.status.success(), "highwater {args:?}: {}\n{error}", output.status);
         String::from_utf8(output.stdout).unwrap()
     }
 
-    fn dev(&self) -> Running {
+    fn start_dev(&self) -> ChildGuard {
         let mut command = self.command(&["dev", "--port", &self.port.to_string()]);
-        let dev = Running(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
-        wait("the cluster responds", || {
+        let dev = ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        wait_until("the cluster responds", || {
             self.command(&["cluster", "status"]).output().unwrap().status.success().then_some(())
         });
         dev
     }
 
     /// Starts a consumer group member, whose output is collected in `received` until it is stopped.
-    fn member(&self, group: &str, seen: &Arc<Mutex<Seen>>) -> Running {
+    fn start_member(&self, group: &str, received: &Arc<Mutex<ReceivedRecords>>) -> ChildGuard {
         let mut command = self.command(&["-o", "json", "consume", "lines", "-g", group, "--follow"]);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
         let stdout = child.stdout.take().unwrap();
-        let seen = seen.clone();
+        let received = received.clone();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines() {
-                let said: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
-                let at = (said["partition"].as_u64().unwrap(), said["offset"].as_u64().unwrap());
-                let mut seen = seen.lock();
-                if seen.values.insert(at, said["value"].as_str().unwrap().to_owned()).is_some() {
-                    seen.again += 1;
-                    seen.unsaid += usize::from(!said["redelivered"].as_bool().unwrap());
+                let record: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
+                let at = (record["partition"].as_u64().unwrap(), record["offset"].as_u64().unwrap());
+                let mut received = received.lock();
+                if received.values.insert(at, record["value"].as_str().unwrap().to_owned()).is_some() {
+                    received.duplicates += 1;
+                    received.unmarked_duplicates += usize::from(!record["redelivered"].as_bool().unwrap());
                 }
             }
         });
-        Running(child)
+        ChildGuard(child)
     }
 
     /// Pipes lines into `highwater produce lines`.
     fn produce(&self, lines: std::ops::Range<usize>) {
         let text: String = lines.map(|n| format!("key-{:04}|line {n:06}\n", n % 1_000)).collect();
         let mut command = self.command(&["produce", "lines", "--key-separator", "|"]);
-        let mut child = Running(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
+        let mut child = ChildGuard(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
         // Dropping stdin closes the pipe, which ends the program's input.
         child.0.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
         let status = child.0.wait().unwrap();
@@ -113,68 +113,71 @@ impl Terminal {
 }
 
 #[test]
-fn groups_see_everything_over_kills_and_a_restart_of_all() {
+fn consumer_groups_receive_all_records_across_kills_and_full_restart() {
     let chaos = Path::new(env!("CARGO_BIN_EXE_highwater-chaos"));
     let highwater = chaos.with_file_name("highwater");
     assert!(highwater.exists(), "{} not found; build it with `cargo build --release`", highwater.display());
     let terminal = Terminal { dir: tempfile::tempdir().unwrap(), highwater, port: free_ports() };
 
-    let dev = terminal.dev();
-    terminal.types(&["topic", "create", "lines", "--partitions", "12"]);
-    let a = Arc::<Mutex<Seen>>::default();
-    let b = Arc::<Mutex<Seen>>::default();
-    let members = [terminal.member("a", &a), terminal.member("a", &a), terminal.member("b", &b)];
+    let dev = terminal.start_dev();
+    terminal.run(&["topic", "create", "lines", "--partitions", "12"]);
+    let a = Arc::<Mutex<ReceivedRecords>>::default();
+    let b = Arc::<Mutex<ReceivedRecords>>::default();
+    let members = [terminal.start_member("a", &a), terminal.start_member("a", &a), terminal.start_member("b", &b)];
     terminal.produce(0..LINES);
 
     // `chaos` kills leaders under its own load, while these consumer groups keep reading.
     let args = ["chaos", "--kill", "leader", "--every", "5s", "--for", "25s", "--json"];
-    let told = std::thread::scope(|scope| {
-        let storm = scope.spawn(|| terminal.types(&args));
+    let report = std::thread::scope(|scope| {
+        let chaos_run = scope.spawn(|| terminal.run(&args));
         for part in 1..5 {
             terminal.produce(part * LINES..(part + 1) * LINES);
             sleep(Duration::from_secs(4));
         }
-        storm.join().unwrap()
+        chaos_run.join().unwrap()
     });
 
-    let told: serde_json::Value = serde_json::from_str(&told).unwrap();
-    eprintln!("{told}");
-    let kills: u64 = told["faults"].as_object().unwrap().values().filter_map(serde_json::Value::as_u64).sum();
-    assert!(kills >= 3, "{told}");
-    assert!(told["failovers"].as_u64().unwrap() > 0 && told["acked"].as_u64() == told["read"].as_u64(), "{told}");
+    let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+    eprintln!("{report}");
+    let kills: u64 = report["faults"].as_object().unwrap().values().filter_map(serde_json::Value::as_u64).sum();
+    assert!(kills >= 3, "{report}");
+    assert!(
+        report["failovers"].as_u64().unwrap() > 0 && report["acked"].as_u64() == report["read"].as_u64(),
+        "{report}"
+    );
     assert!(terminal.dir.path().join("highwater-chaos.html").exists());
 
-    let has = |seen: &Mutex<Seen>, count| (seen.lock().values.len() >= count).then_some(());
-    for seen in [&a, &b] {
-        wait("the consumer group has received all records", || has(seen, 5 * LINES));
+    let has_received = |received: &Mutex<ReceivedRecords>, count| (received.lock().values.len() >= count).then_some(());
+    for received in [&a, &b] {
+        wait_until("the consumer group has received all records", || has_received(received, 5 * LINES));
     }
-    members.into_iter().for_each(Running::interrupt);
+    members.into_iter().for_each(ChildGuard::interrupt);
 
     // After a clean restart, each consumer group resumes at its committed offsets and receives no duplicates.
-    let again = [&a, &b].map(|seen| seen.lock().again);
+    let duplicates = [&a, &b].map(|received| received.lock().duplicates);
     dev.interrupt();
-    let dev = terminal.dev();
+    let dev = terminal.start_dev();
     terminal.produce(5 * LINES..6 * LINES);
-    let members = [terminal.member("a", &a), terminal.member("a", &a), terminal.member("b", &b)];
+    let members = [terminal.start_member("a", &a), terminal.start_member("a", &a), terminal.start_member("b", &b)];
 
-    for ((name, seen), again) in [("a", &a), ("b", &b)].into_iter().zip(again) {
-        wait("the consumer group has received the remaining records", || has(seen, 6 * LINES));
-        let seen = seen.lock();
-        let mut found: Vec<&String> = seen.values.values().collect();
+    for ((name, received), duplicates) in [("a", &a), ("b", &b)].into_iter().zip(duplicates) {
+        wait_until("the consumer group has received the remaining records", || has_received(received, 6 * LINES));
+        let received = received.lock();
+        let mut found: Vec<&String> = received.values.values().collect();
         found.sort_unstable();
         let sent: Vec<String> = (0..6 * LINES).map(|n| format!("line {n:06}")).collect();
         assert!(found.into_iter().eq(&sent), "consumer group {name}: received records differ from those sent");
 
         eprintln!(
             "consumer group {name}: {} records, {} duplicates, {} not marked as redelivered",
-            seen.values.len(),
-            seen.again,
-            seen.unsaid
+            received.values.len(),
+            received.duplicates,
+            received.unmarked_duplicates
         );
-        assert_eq!(seen.unsaid, 0, "consumer group {name}: duplicates not marked as redelivered");
-        assert_eq!(seen.again, again, "consumer group {name}: duplicates after a clean stop");
+        assert_eq!(received.unmarked_duplicates, 0, "consumer group {name}: duplicates not marked as redelivered");
+        assert_eq!(received.duplicates, duplicates, "consumer group {name}: duplicates after a clean stop");
     }
 
-    members.into_iter().for_each(Running::interrupt);
+    members.into_iter().for_each(ChildGuard::interrupt);
     dev.interrupt();
 }

@@ -54,18 +54,18 @@ type Fallible<T = ()> = Result<T, Box<dyn Error>>;
 
 const CLUSTER: &str = "bare";
 /// Payload bytes of one entry, unless one request is larger.
-const ENTRY_BYTES: usize = 1 << 20;
+const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// File size and number of writes of the disk probe.
-const RAW_FILE: u64 = 64 << 20;
-const RAW_WRITES: usize = 1000;
+const PROBE_FILE_BYTES: u64 = 64 << 20;
+const PROBE_WRITES: usize = 1000;
 
 fn main() -> Fallible {
     let arguments = Arguments::parse(std::env::args().skip(1))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let local = LocalSet::new();
-    match arguments.follower.clone() {
-        Some(folder) => local.block_on(&runtime, follow(&arguments, Path::new(&folder))),
-        None => local.block_on(&runtime, measure(&arguments)),
+    match arguments.follower_directory.clone() {
+        Some(directory) => local.block_on(&runtime, run_follower(&arguments, Path::new(&directory))),
+        None => local.block_on(&runtime, run_benchmark(&arguments)),
     }
 }
 
@@ -74,45 +74,45 @@ struct Arguments {
     groups: u64,
     inflight: Vec<usize>,
     size: Vec<usize>,
-    secs: Duration,
-    warm: Duration,
+    duration: Duration,
+    warmup: Duration,
     /// The working directory, if node 1 started this process as the follower `node`.
-    follower: Option<String>,
+    follower_directory: Option<String>,
     node: u32,
 }
 
 impl Arguments {
-    fn parse(mut words: impl Iterator<Item = String>) -> Fallible<Self> {
-        let mut all = Arguments {
+    fn parse(mut args: impl Iterator<Item = String>) -> Fallible<Self> {
+        let mut arguments = Arguments {
             nodes: 3,
             groups: 1,
             inflight: vec![1, 64, 1000],
             size: vec![1024],
-            secs: Duration::from_secs(5),
-            warm: Duration::from_secs(2),
-            follower: None,
+            duration: Duration::from_secs(5),
+            warmup: Duration::from_secs(2),
+            follower_directory: None,
             node: 1,
         };
 
-        let numbers = |list: &str| list.split(',').map(str::parse).collect::<Result<Vec<usize>, _>>();
-        while let Some(key) = words.next() {
-            let value = words.next().ok_or_else(|| format!("missing value for {key}"))?;
+        let parse_list = |list: &str| list.split(',').map(str::parse).collect::<Result<Vec<usize>, _>>();
+        while let Some(key) = args.next() {
+            let value = args.next().ok_or_else(|| format!("missing value for {key}"))?;
             match key.as_str() {
-                "--nodes" => all.nodes = value.parse()?,
-                "--groups" => all.groups = value.parse()?,
-                "--inflight" => all.inflight = numbers(&value)?,
-                "--size" => all.size = numbers(&value)?,
-                "--secs" => all.secs = Duration::from_secs_f64(value.parse()?),
-                "--warm" => all.warm = Duration::from_secs_f64(value.parse()?),
-                "--follower" => all.follower = Some(value),
-                "--node" => all.node = value.parse()?,
+                "--nodes" => arguments.nodes = value.parse()?,
+                "--groups" => arguments.groups = value.parse()?,
+                "--inflight" => arguments.inflight = parse_list(&value)?,
+                "--size" => arguments.size = parse_list(&value)?,
+                "--secs" => arguments.duration = Duration::from_secs_f64(value.parse()?),
+                "--warm" => arguments.warmup = Duration::from_secs_f64(value.parse()?),
+                "--follower" => arguments.follower_directory = Some(value),
+                "--node" => arguments.node = value.parse()?,
                 _ => {
                     return Err(format!("unknown argument {key}; see the usage in examples/bare.rs").into());
                 }
             }
         }
 
-        Ok(all)
+        Ok(arguments)
     }
 }
 
@@ -127,10 +127,10 @@ struct Node {
 }
 
 impl Node {
-    async fn start(folder: &Path, node: u32) -> Fallible<Self> {
+    async fn start(directory_path: &Path, node: u32) -> Fallible<Self> {
         let env = Env::real();
         let boot = BootId(env.random_u64());
-        let read = |name: String| std::fs::read(folder.join(name));
+        let read = |name: String| std::fs::read(directory_path.join(name));
         let identity = NodeIdentity {
             cluster_name: CLUSTER.into(),
             node: NodeId(node),
@@ -139,11 +139,11 @@ impl Node {
             key_pem: read(format!("{node}.key"))?,
         };
 
-        let disk = Arc::new(RealDisk::new(folder.join(node.to_string()))?);
+        let disk = Arc::new(RealDisk::new(directory_path.join(node.to_string()))?);
         let directory = Directory::open(disk, Options::default(), env.clone()).await?;
 
-        let any = "127.0.0.1:0".parse()?;
-        let network = QuicNetwork::start(quic::Options::new(identity, boot, any, any), env.clone()).await?;
+        let any_port = "127.0.0.1:0".parse()?;
+        let network = QuicNetwork::start(quic::Options::new(identity, boot, any_port, any_port), env.clone()).await?;
         let host =
             RaftHost::start(HostOptions::new(NodeId(node), boot), directory.clone(), network.clone(), env.clone())?;
 
@@ -156,7 +156,7 @@ impl Node {
     }
 
     /// Sets the peers from the line that lists all nodes.
-    fn meet(&self, line: &str) -> Fallible {
+    fn set_peers(&self, line: &str) -> Fallible {
         let words: Vec<&str> = line.split_whitespace().collect();
         let peer = |peer: &[&str]| match peer {
             [node, data, control] => {
@@ -169,7 +169,7 @@ impl Node {
         Ok(())
     }
 
-    async fn open(
+    async fn open_group(
         &self,
         arguments: &Arguments,
         node: u32,
@@ -182,7 +182,7 @@ impl Node {
         let replica = ReplicaId(u64::from(node));
         let voters = (1..=arguments.nodes).map(|n| (ReplicaId(u64::from(n)), NodeId(n))).collect();
 
-        self.host.found(group, replica, &voters).await?;
+        self.host.bootstrap(group, replica, &voters).await?;
         let group = self.host.open(group, replica, owner).await?;
         Ok((group, events))
     }
@@ -198,18 +198,18 @@ impl Owner for Mailbox {
 
 /// A state machine that counts commands.
 #[derive(Default)]
-struct Tally {
+struct CommandCounter {
     offset: u64,
 }
 
-impl Tally {
+impl CommandCounter {
     fn apply(&mut self, entries: &[Committed]) -> Fallible<Vec<Stamp>> {
         let mut stamps = Vec::with_capacity(entries.len());
         for entry in entries {
             let offset = self.offset;
             if !entry.payload.is_empty() {
-                let (head, commands) = machine::decode(&entry.payload)?;
-                assert_eq!(head.term, entry.term, "entry committed in a different term than it was proposed in");
+                let (header, commands) = machine::decode(&entry.payload)?;
+                assert_eq!(header.term, entry.term, "entry committed in a different term than it was proposed in");
                 self.offset += u64::try_from(commands.len())?;
             }
             stamps.push(Stamp { index: entry.index, offset, offset_end: self.offset, ..Stamp::default() });
@@ -221,31 +221,31 @@ impl Tally {
         MachineState { machine: Bytes::copy_from_slice(&self.offset.to_le_bytes()), offset: self.offset }
     }
 
-    fn answer(&self, stamps: Vec<Stamp>, with_state: bool) -> AppliedAnswer {
+    fn reply(&self, stamps: Vec<Stamp>, with_state: bool) -> AppliedAnswer {
         AppliedAnswer { stamps, machine: with_state.then(|| self.state()) }
     }
 }
 
 /// Runs a follower node until its standard input closes.
-async fn follow(arguments: &Arguments, folder: &Path) -> Fallible {
-    let node = Node::start(folder, arguments.node).await?;
+async fn run_follower(arguments: &Arguments, directory: &Path) -> Fallible {
+    let node = Node::start(directory, arguments.node).await?;
     println!("{}", node.addresses());
 
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
-    node.meet(&line)?;
+    node.set_peers(&line)?;
 
     for number in 0..arguments.groups {
-        let (_, mut events) = node.open(arguments, arguments.node, number).await?;
+        let (_, mut events) = node.open_group(arguments, arguments.node, number).await?;
         node.env.spawn_local(async move {
-            let mut tally = Tally::default();
+            let mut counter = CommandCounter::default();
             while let Some(event) = events.recv().await {
                 match event {
                     Event::Committed { entries, checkpoint_after, done } => {
-                        let stamps = tally.apply(&entries).expect("the leader proposes only valid entries");
-                        let _ = done.send(tally.answer(stamps, checkpoint_after));
+                        let stamps = counter.apply(&entries).expect("the leader proposes only valid entries");
+                        let _ = done.send(counter.reply(stamps, checkpoint_after));
                     }
-                    Event::Checkpoint { reply } => drop(reply.send(tally.state())),
+                    Event::Checkpoint { reply } => drop(reply.send(counter.state())),
                     _ => {}
                 }
             }
@@ -254,14 +254,14 @@ async fn follow(arguments: &Arguments, folder: &Path) -> Fallible {
 
     println!("open");
 
-    let (sender, mut ended) = mpsc::unbounded_channel::<()>();
+    let (sender, mut stdin_closed) = mpsc::unbounded_channel::<()>();
     node.env.spawn_thread("stdin", move || {
         Box::pin(async move {
             let _ = std::io::stdin().read_line(&mut String::new());
             drop(sender);
         })
     })?;
-    let _ = ended.recv().await;
+    let _ = stdin_closed.recv().await;
 
     node.host.shutdown().await;
     Ok(())
@@ -275,10 +275,10 @@ struct Follower {
 }
 
 impl Follower {
-    fn start(arguments: &Arguments, folder: &Path, node: u32) -> Fallible<Self> {
+    fn start(arguments: &Arguments, directory: &Path, node: u32) -> Fallible<Self> {
         let mut process = std::process::Command::new(std::env::current_exe()?)
             .arg("--follower")
-            .arg(folder)
+            .arg(directory)
             .args(["--node", &node.to_string(), "--groups", &arguments.groups.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -306,13 +306,13 @@ impl Drop for Follower {
 }
 
 /// Writes a CA certificate, and a certificate and key per node, into `directory`.
-fn make_certificates(folder: &Path, nodes: u32) -> Fallible {
+fn generate_certificates(directory: &Path, nodes: u32) -> Fallible {
     use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType};
     let key = || KeyPair::generate_for(&rcgen::PKCS_ED25519);
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca_key = key()?;
-    std::fs::write(folder.join("ca.pem"), params.self_signed(&ca_key)?.pem())?;
+    std::fs::write(directory.join("ca.pem"), params.self_signed(&ca_key)?.pem())?;
     let ca = Issuer::new(params, ca_key);
 
     for node in 1..=nodes {
@@ -320,50 +320,50 @@ fn make_certificates(folder: &Path, nodes: u32) -> Fallible {
         let mut params = CertificateParams::new(vec![dns_name(CLUSTER, NodeId(node))])?;
         params.subject_alt_names.push(SanType::URI(uri_name(CLUSTER, NodeId(node)).try_into()?));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        std::fs::write(folder.join(format!("{node}.pem")), params.signed_by(&key, &ca)?.pem())?;
-        std::fs::write(folder.join(format!("{node}.key")), key.serialize_pem())?;
+        std::fs::write(directory.join(format!("{node}.pem")), params.signed_by(&key, &ca)?.pem())?;
+        std::fs::write(directory.join(format!("{node}.key")), key.serialize_pem())?;
     }
     Ok(())
 }
 
 // ---- measuring
 
-async fn measure(arguments: &Arguments) -> Fallible {
-    let folder = tempfile::Builder::new().prefix("highwater-bare-").tempdir()?;
-    make_certificates(folder.path(), arguments.nodes)?;
-    let node = Node::start(folder.path(), 1).await?;
+async fn run_benchmark(arguments: &Arguments) -> Fallible {
+    let directory = tempfile::Builder::new().prefix("highwater-bare-").tempdir()?;
+    generate_certificates(directory.path(), arguments.nodes)?;
+    let node = Node::start(directory.path(), 1).await?;
 
     let mut followers = (2..=arguments.nodes)
-        .map(|node| Follower::start(arguments, folder.path(), node))
+        .map(|node| Follower::start(arguments, directory.path(), node))
         .collect::<Fallible<Vec<_>>>()?;
 
-    let mut all = format!("1 {}", node.addresses());
+    let mut node_list = format!("1 {}", node.addresses());
     for (number, follower) in (2..).zip(&mut followers) {
-        all += &format!(" {number} {}", follower.read_line()?);
+        node_list += &format!(" {number} {}", follower.read_line()?);
     }
-    node.meet(&all)?;
+    node.set_peers(&node_list)?;
     for follower in &mut followers {
-        writeln!(follower.stdin.as_mut().ok_or("follower stdin is not piped")?, "{all}")?;
+        writeln!(follower.stdin.as_mut().ok_or("follower stdin is not piped")?, "{node_list}")?;
         follower.read_line()?;
     }
 
     let mut leaders = Vec::new();
     for number in 0..arguments.groups {
-        let (group, events) = node.open(arguments, 1, number).await?;
-        group.stand_first();
-        let (orders, taken) = mpsc::unbounded_channel();
+        let (group, events) = node.open_group(arguments, 1, number).await?;
+        group.campaign_first();
+        let (workloads, workload_receiver) = mpsc::unbounded_channel();
         let mut role = group.role();
         let leader = Leader::new(group, node.env.clone());
-        node.env.spawn_local(leader.run(events, taken));
+        node.env.spawn_local(leader.run(events, workload_receiver));
         role.wait_for(|role| role.ready).await?;
-        leaders.push(orders);
+        leaders.push(workloads);
     }
 
-    let raw = Raw::new(&node.env, RealDisk::new(folder.path().join("raw"))?)?;
+    let raw = DiskProbe::new(&node.env, RealDisk::new(directory.path().join("raw"))?)?;
     for &size in &arguments.size {
         for &inflight in &arguments.inflight {
-            let raw = raw.probe(size).await?;
-            load(arguments, &leaders, &node.directory, inflight, size, &raw).await?;
+            let raw = raw.measure(size).await?;
+            run_workload(arguments, &leaders, &node.directory, inflight, size, &raw).await?;
         }
     }
 
@@ -375,35 +375,35 @@ async fn measure(arguments: &Arguments) -> Fallible {
 }
 
 /// Handle of a thread that measures the disk's write latency.
-struct Raw(mpsc::UnboundedSender<(usize, oneshot::Sender<io::Result<Vec<u64>>>)>);
+struct DiskProbe(mpsc::UnboundedSender<(usize, oneshot::Sender<io::Result<Vec<u64>>>)>);
 
-impl Raw {
+impl DiskProbe {
     fn new(env: &Env, disk: RealDisk) -> Fallible<Self> {
-        let (sender, mut asked) = mpsc::unbounded_channel::<(usize, oneshot::Sender<_>)>();
+        let (sender, mut requests) = mpsc::unbounded_channel::<(usize, oneshot::Sender<_>)>();
         env.spawn_thread("raw", move || {
             Box::pin(async move {
-                while let Some((size, answer)) = asked.recv().await {
-                    let _ = answer.send(probe(&disk, size).await);
+                while let Some((size, reply)) = requests.recv().await {
+                    let _ = reply.send(measure_sync_latency(&disk, size).await);
                 }
             })
         })?;
-        Ok(Raw(sender))
+        Ok(DiskProbe(sender))
     }
 
-    async fn probe(&self, size: usize) -> Fallible<Vec<u64>> {
-        let (answer, probed) = oneshot::channel();
-        self.0.send((size, answer))?;
-        Ok(probed.await??)
+    async fn measure(&self, size: usize) -> Fallible<Vec<u64>> {
+        let (reply, latencies) = oneshot::channel();
+        self.0.send((size, reply))?;
+        Ok(latencies.await??)
     }
 }
 
 /// Returns the sorted latencies of writes with `fdatasync`, in microseconds.
-async fn probe(disk: &RealDisk, size: usize) -> io::Result<Vec<u64>> {
+async fn measure_sync_latency(disk: &RealDisk, size: usize) -> io::Result<Vec<u64>> {
     let file = disk.open("raw", true).await?;
-    if file.len().await? < RAW_FILE {
+    if file.len().await? < PROBE_FILE_BYTES {
         let zeros = Bytes::from(vec![0; 1 << 20]);
-        for at in (0..RAW_FILE).step_by(zeros.len()) {
-            file.write_at(at, std::slice::from_ref(&zeros)).await?;
+        for position in (0..PROBE_FILE_BYTES).step_by(zeros.len()) {
+            file.write_at(position, std::slice::from_ref(&zeros)).await?;
         }
         file.sync().await?;
         disk.sync_directory("").await?;
@@ -412,11 +412,11 @@ async fn probe(disk: &RealDisk, size: usize) -> io::Result<Vec<u64>> {
     let frame = size.next_multiple_of(4096);
     let bytes = Bytes::from(vec![0x5a; frame]);
     let mut micros = Vec::new();
-    for at in (0..=RAW_FILE - frame as u64).step_by(frame).cycle().take(RAW_WRITES) {
-        let begun = Instant::now();
-        file.write_at(at, std::slice::from_ref(&bytes)).await?;
+    for position in (0..=PROBE_FILE_BYTES - frame as u64).step_by(frame).cycle().take(PROBE_WRITES) {
+        let started = Instant::now();
+        file.write_at(position, std::slice::from_ref(&bytes)).await?;
         file.sync().await?;
-        micros.push(u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX));
+        micros.push(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
     }
 
     micros.sort_unstable();
@@ -424,53 +424,54 @@ async fn probe(disk: &RealDisk, size: usize) -> io::Result<Vec<u64>> {
 }
 
 /// Returns a quantile, given as numerator and denominator, of sorted values.
-fn at(sorted: &[u64], quantile: (usize, usize)) -> u64 {
+fn percentile(sorted: &[u64], quantile: (usize, usize)) -> u64 {
     sorted.get(sorted.len().saturating_sub(1) * quantile.0 / quantile.1).copied().unwrap_or(0)
 }
 
-async fn load(
+async fn run_workload(
     arguments: &Arguments,
-    leaders: &[mpsc::UnboundedSender<Order>],
+    leaders: &[mpsc::UnboundedSender<Workload>],
     directory: &Directory,
     inflight: usize,
     size: usize,
-    raw: &[u64],
+    disk_latencies: &[u64],
 ) -> Fallible {
-    let begun = Instant::now();
-    let from = begun + arguments.warm;
-    let until = begun + arguments.warm + arguments.secs;
-    let taken = Rc::new(RefCell::new(Taken {
-        last: from,
+    let started = Instant::now();
+    let from = started + arguments.warmup;
+    let until = started + arguments.warmup + arguments.duration;
+    let results = Rc::new(RefCell::new(Measurements {
+        last_ack: from,
         from,
         until,
-        gap: Duration::ZERO,
-        micros: Vec::new(),
+        gap_max: Duration::ZERO,
+        latencies_us: Vec::new(),
         entries: 0,
         errors: 0,
     }));
 
-    let mut waiting = Vec::new();
+    let mut completions = Vec::new();
     for (number, leader) in leaders.iter().enumerate() {
         let share = inflight / leaders.len() + usize::from(number < inflight % leaders.len());
-        let (done, ended) = oneshot::channel();
-        let order = Order { inflight: share, body: Bytes::from(vec![0x61; size]), taken: taken.clone(), done };
-        leader.send(order).map_err(|_| "leader task stopped unexpectedly")?;
-        waiting.push(ended);
+        let (done, finished) = oneshot::channel();
+        let workload =
+            Workload { inflight: share, body: Bytes::from(vec![0x61; size]), results: results.clone(), done };
+        leader.send(workload).map_err(|_| "leader task stopped unexpectedly")?;
+        completions.push(finished);
     }
 
     tokio::time::sleep_until(from).await;
     let flushes = directory.stats().sync_seq;
     tokio::time::sleep_until(until).await;
     let flushes = directory.stats().sync_seq - flushes;
-    for ended in waiting {
-        ended.await.map_err(|_| "leader task stopped unexpectedly")?;
+    for finished in completions {
+        finished.await.map_err(|_| "leader task stopped unexpectedly")?;
     }
 
-    let mut taken = taken.borrow_mut();
-    taken.micros.sort_unstable();
-    let secs = arguments.secs.as_secs_f64();
-    let ms = |thousandth| at(&taken.micros, (thousandth, 1000)) as f64 / 1e3;
-    let acks = taken.micros.len() as f64 / secs;
+    let mut results = results.borrow_mut();
+    results.latencies_us.sort_unstable();
+    let secs = arguments.duration.as_secs_f64();
+    let ms = |per_mille| percentile(&results.latencies_us, (per_mille, 1000)) as f64 / 1e3;
+    let acks = results.latencies_us.len() as f64 / secs;
 
     println!(
         "{{\"peer\":\"highwater-raft\",\"inflight\":{inflight},\"size\":{size},\"partitions\":{},\"replicas\":{},\
@@ -484,45 +485,45 @@ async fn load(
         ms(990),
         ms(999),
         ms(1000),
-        taken.errors,
-        taken.gap.as_millis(),
-        taken.entries as f64 / secs,
+        results.errors,
+        results.gap_max.as_millis(),
+        results.entries as f64 / secs,
         flushes as f64 / secs,
-        at(raw, (50, 100)),
-        at(raw, (99, 100)),
+        percentile(disk_latencies, (50, 100)),
+        percentile(disk_latencies, (99, 100)),
     );
     Ok(())
 }
 
 /// Results of a workload over all Raft groups; requests that complete outside of `from..until` are not counted.
-struct Taken {
+struct Measurements {
     from: Instant,
     until: Instant,
-    last: Instant,
-    gap: Duration,
-    micros: Vec<u64>,
+    last_ack: Instant,
+    gap_max: Duration,
+    latencies_us: Vec<u64>,
     entries: u64,
     errors: u64,
 }
 
-impl Taken {
-    fn acked(&mut self, sent: &[Instant], now: Instant) {
+impl Measurements {
+    fn record_acks(&mut self, sent: &[Instant], now: Instant) {
         if !(self.from..self.until).contains(&now) {
             return;
         }
-        self.gap = self.gap.max(now - self.last);
-        self.last = now;
+        self.gap_max = self.gap_max.max(now - self.last_ack);
+        self.last_ack = now;
         self.entries += 1;
         let micros = |sent: &Instant| u64::try_from((now - *sent).as_micros()).unwrap_or(u64::MAX);
-        self.micros.extend(sent.iter().map(micros));
+        self.latencies_us.extend(sent.iter().map(micros));
     }
 }
 
 /// The workload of one Raft group.
-struct Order {
+struct Workload {
     inflight: usize,
     body: Bytes,
-    taken: Rc<RefCell<Taken>>,
+    results: Rc<RefCell<Measurements>>,
     done: oneshot::Sender<()>,
 }
 
@@ -530,15 +531,15 @@ struct Order {
 struct Leader {
     group: Group,
     env: Env,
-    tally: Tally,
-    order: Option<Order>,
+    counter: CommandCounter,
+    workload: Option<Workload>,
     /// Send times of the requests that are not yet in an entry.
     waiting: VecDeque<Instant>,
     /// Proposals without an outcome, with the times of their requests.
     proposed: BTreeMap<u64, Vec<Instant>>,
-    last: u64,
+    last_proposal: u64,
     /// Whether a proposal has not yet been handed to the log's writer.
-    on_its_way: bool,
+    handover_pending: bool,
 }
 
 impl Leader {
@@ -546,32 +547,36 @@ impl Leader {
         Leader {
             group,
             env,
-            tally: Tally::default(),
-            order: None,
+            counter: CommandCounter::default(),
+            workload: None,
             waiting: VecDeque::new(),
             proposed: BTreeMap::new(),
-            last: 0,
-            on_its_way: false,
+            last_proposal: 0,
+            handover_pending: false,
         }
     }
 
-    async fn run(mut self, mut events: mpsc::UnboundedReceiver<Event>, mut orders: mpsc::UnboundedReceiver<Order>) {
+    async fn run(
+        mut self,
+        mut events: mpsc::UnboundedReceiver<Event>,
+        mut workloads: mpsc::UnboundedReceiver<Workload>,
+    ) {
         let mut batch = Vec::new();
         loop {
             tokio::select! {
                 biased;
                 count = events.recv_many(&mut batch, 64) => if count == 0 { return },
-                Some(order) = orders.recv() => {
-                    self.waiting.extend(std::iter::repeat_n(Instant::now(), order.inflight));
-                    self.order = Some(order);
+                Some(workload) = workloads.recv() => {
+                    self.waiting.extend(std::iter::repeat_n(Instant::now(), workload.inflight));
+                    self.workload = Some(workload);
                 }
             }
 
             for event in batch.drain(..) {
-                if let Err(why) = self.take(event).await {
+                if let Err(error) = self.handle_event(event).await {
                     // Raft is stopped after the last workload, so an error is expected then.
-                    if self.order.is_some() {
-                        eprintln!("workload aborted: {why}");
+                    if self.workload.is_some() {
+                        eprintln!("workload aborted: {error}");
                     }
                     return;
                 }
@@ -580,31 +585,31 @@ impl Leader {
             self.propose();
             if self.waiting.is_empty()
                 && self.proposed.is_empty()
-                && let Some(order) = self.order.take()
+                && let Some(workload) = self.workload.take()
             {
-                let _ = order.done.send(());
+                let _ = workload.done.send(());
             }
         }
     }
 
-    async fn take(&mut self, event: Event) -> Fallible {
+    async fn handle_event(&mut self, event: Event) -> Fallible {
         match event {
             Event::Committed { entries, checkpoint_after, done } => {
-                let stamps = self.tally.apply(&entries)?;
-                let _ = done.send(self.tally.answer(stamps, checkpoint_after));
+                let stamps = self.counter.apply(&entries)?;
+                let _ = done.send(self.counter.reply(stamps, checkpoint_after));
                 entries.iter().filter(|entry| !entry.payload.is_empty()).for_each(|_| self.acknowledge());
             }
-            Event::Checkpoint { reply } => drop(reply.send(self.tally.state())),
-            Event::HandedOver { .. } => self.on_its_way = false,
+            Event::Checkpoint { reply } => drop(reply.send(self.counter.state())),
+            Event::HandedOver { .. } => self.handover_pending = false,
             Event::Refused { proposal, why: Refusal::NotNow } => {
                 // The leader lease had expired: retry after a short delay, as a client would.
                 tokio::time::sleep(Duration::from_millis(20)).await;
-                self.on_its_way = false;
-                let again = self.proposed.remove(&proposal).unwrap_or_default();
-                if let Some(order) = &self.order {
-                    order.taken.borrow_mut().errors += 1;
+                self.handover_pending = false;
+                let retries = self.proposed.remove(&proposal).unwrap_or_default();
+                if let Some(workload) = &self.workload {
+                    workload.results.borrow_mut().errors += 1;
                 }
-                self.waiting.extend(again);
+                self.waiting.extend(retries);
             }
             Event::Refused { why, .. } => return Err(format!("leadership lost: {why:?}").into()),
             Event::Failed { why } => return Err(format!("replica failed: {why}").into()),
@@ -616,31 +621,31 @@ impl Leader {
     /// Acknowledges the requests of the oldest proposal, which was applied, and sends them again.
     fn acknowledge(&mut self) {
         let now = Instant::now();
-        let (Some((_, sent)), Some(order)) = (self.proposed.pop_first(), &self.order) else { return };
-        let mut taken = order.taken.borrow_mut();
-        taken.acked(&sent, now);
-        if now < taken.until {
+        let (Some((_, sent)), Some(workload)) = (self.proposed.pop_first(), &self.workload) else { return };
+        let mut results = workload.results.borrow_mut();
+        results.record_acks(&sent, now);
+        if now < results.until {
             self.waiting.extend(std::iter::repeat_n(now, sent.len()));
         }
     }
 
     /// Proposes all waiting requests as one entry.
     fn propose(&mut self) {
-        let Some(order) = &self.order else { return };
-        if self.on_its_way || self.waiting.is_empty() {
+        let Some(workload) = &self.workload else { return };
+        if self.handover_pending || self.waiting.is_empty() {
             return;
         }
 
-        let count = (ENTRY_BYTES / order.body.len().max(1)).clamp(1, self.waiting.len());
+        let count = (ENTRY_BYTES_MAX / workload.body.len().max(1)).clamp(1, self.waiting.len());
         let sent: Vec<Instant> = self.waiting.drain(..count).collect();
-        let command = Command { kind: 1, body: order.body.clone() };
+        let command = Command { kind: 1, body: workload.body.clone() };
         let commands = vec![command; count];
         let term = self.group.role().borrow().term;
 
-        self.last += 1;
-        let payload = machine::encode(term, self.last, self.env.now_ms(), &commands);
-        self.proposed.insert(self.last, sent);
-        self.on_its_way = true;
-        self.group.propose(self.last, term, payload);
+        self.last_proposal += 1;
+        let payload = machine::encode(term, self.last_proposal, self.env.now_ms(), &commands);
+        self.proposed.insert(self.last_proposal, sent);
+        self.handover_pending = true;
+        self.group.propose(self.last_proposal, term, payload);
     }
 }

@@ -9,15 +9,15 @@ use tokio::time::Instant;
 #[allow(clippy::disallowed_methods, reason = "the only place that reads the monotonic clock")]
 pub fn now() -> Instant {
     #[cfg(feature = "testing")]
-    passing::step();
+    auto_advance::advance();
     Instant::now()
 }
 
 #[cfg(feature = "testing")]
-pub use passing::let_time_pass;
+pub use auto_advance::advance_on_read;
 
 #[cfg(feature = "testing")]
-mod passing {
+mod auto_advance {
     use std::{
         cell::Cell,
         future::Future as _,
@@ -28,7 +28,7 @@ mod passing {
 
     /// Number of scales from which a simulated clock step is drawn: up to the maximum step, up to half of it, up to a
     /// quarter, and so on.
-    const SHARES: u64 = 8;
+    const STEP_SCALES: u64 = 8;
 
     thread_local! {
         static STEP: Cell<Option<(u64, u64)>> = const { Cell::new(None) };
@@ -36,15 +36,15 @@ mod passing {
 
     /// Simulation: with `Some((seed, max))`, each clock reading on this thread advances the paused clock by a random
     /// time of up to `max`, drawn from `seed`. With `None` the clock advances only to the next timer again.
-    pub fn let_time_pass(steps: Option<(u64, Duration)>) {
-        STEP.set(steps.map(|(seed, most)| (seed, u64::try_from(most.as_nanos()).unwrap_or(u64::MAX).max(1))));
+    pub fn advance_on_read(steps: Option<(u64, Duration)>) {
+        STEP.set(steps.map(|(seed, max)| (seed, u64::try_from(max.as_nanos()).unwrap_or(u64::MAX).max(1))));
     }
 
-    pub(super) fn step() {
-        let Some((mut seed, most)) = STEP.get() else { return };
+    pub(super) fn advance() {
+        let Some((mut seed, max)) = STEP.get() else { return };
         // Most steps are short, and a few are long.
-        let nanos = (crate::env::splitmix(&mut seed) % most) >> (crate::env::splitmix(&mut seed) % SHARES);
-        STEP.set(Some((seed, most)));
+        let nanos = (crate::env::splitmix(&mut seed) % max) >> (crate::env::splitmix(&mut seed) % STEP_SCALES);
+        STEP.set(Some((seed, max)));
         // `advance` moves the clock at its first poll and then only yields to other tasks, so one poll is enough.
         let _ = pin!(tokio::time::advance(Duration::from_nanos(nanos))).poll(&mut Context::from_waker(Waker::noop()));
     }

@@ -4,13 +4,13 @@
 //! (`testing::disk`) waits in virtual time, loses unsynced bytes, tears writes, flips bits, fills up, stalls and fails.
 //! Paths are relative to the data directory and use `/`.
 
+mod fd_retry;
 mod real;
 #[cfg(test)]
 mod tests;
-mod waiting;
 
+pub(crate) use fd_retry::FdRetryDisk;
 pub use real::{RealDisk, raise_files_limit};
-pub(crate) use waiting::Waiting;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -58,12 +58,12 @@ pub trait File: Send + Sync + 'static {
     /// Writes whole blocks: `position` and the sum of `parts` are multiples of [`BLOCK`]. Like `write_at`, but with
     /// direct I/O where the file system supports it: for data that is unlikely to be read soon.
     fn write_blocks<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
-        debug_assert!(is_whole(position, parts), "write must be block-aligned");
+        debug_assert!(is_block_aligned(position, parts), "write must be block-aligned");
         self.write_at(position, parts)
     }
 }
 
-fn is_whole(position: u64, parts: &[Bytes]) -> bool {
+fn is_block_aligned(position: u64, parts: &[Bytes]) -> bool {
     let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
     position.is_multiple_of(BLOCK) && bytes.is_multiple_of(BLOCK)
 }

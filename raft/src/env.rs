@@ -4,14 +4,14 @@
 //! environment comes from an [`Env`]. In simulation every task belongs to a node's [`TaskSet`]: any task that it
 //! spawns, through any library, joins the same set, so that a crash drops every task of the node.
 
+mod log_limiter;
 mod quic;
-mod seldom;
 #[doc(hidden)]
 pub mod supervisor;
 mod udp;
 
-pub use quic::{AnyId, Datagrams, Socket};
-pub(crate) use seldom::Seldom;
+pub(crate) use log_limiter::LogLimiter;
+pub use quic::{Datagrams, RandomConnectionIdGenerator, Socket};
 
 use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
@@ -36,19 +36,19 @@ pub type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 
 /// A node's source of wall-clock time, randomness, tasks and sockets. Clones share state.
 #[derive(Clone)]
-pub struct Env(Arc<Kind>, Failure);
+pub struct Env(Arc<EnvKind>, FailureSender);
 
 /// Watch channel with the reason for the node's fatal failure; `None` until the node fails.
-type Failure = Arc<tokio::sync::watch::Sender<Option<String>>>;
+type FailureSender = Arc<tokio::sync::watch::Sender<Option<String>>>;
 
-enum Kind {
+enum EnvKind {
     Real(Mutex<u64>),
     Simulated {
         rng: Mutex<u64>,
         epoch_ms: u64,
         start: tokio::time::Instant,
         skew_ms: std::sync::atomic::AtomicI64,
-        dawdles: AtomicBool,
+        injects_delays: AtomicBool,
         datagrams: std::sync::OnceLock<Arc<dyn Datagrams>>,
         tasks: TaskSet,
     },
@@ -59,35 +59,35 @@ impl Env {
     pub fn real() -> Self {
         use std::hash::{BuildHasher, Hasher};
         let entropy = std::collections::hash_map::RandomState::new().build_hasher().finish();
-        let kind = Kind::Real(Mutex::new(entropy ^ (u64::from(std::process::id()) << 32) ^ wall_ms()));
-        Self(Arc::new(kind), Failure::default())
+        let kind = EnvKind::Real(Mutex::new(entropy ^ (u64::from(std::process::id()) << 32) ^ wall_ms()));
+        Self(Arc::new(kind), FailureSender::default())
     }
 
     /// Creates an `Env` with virtual time and seeded randomness, whose tasks join `tasks`. Its wall clock starts at
     /// `epoch_ms`.
     pub fn simulated(seed: u64, epoch_ms: u64, tasks: TaskSet) -> Self {
-        let kind = Kind::Simulated {
+        let kind = EnvKind::Simulated {
             rng: Mutex::new(seed),
             epoch_ms,
             start: tokio::time::Instant::now(),
             skew_ms: Default::default(),
-            dawdles: Default::default(),
+            injects_delays: Default::default(),
             datagrams: Default::default(),
             tasks,
         };
-        Self(Arc::new(kind), Failure::default())
+        Self(Arc::new(kind), FailureSender::default())
     }
 
     /// Whether time is virtual.
     pub fn is_simulated(&self) -> bool {
-        matches!(*self.0, Kind::Simulated { .. })
+        matches!(*self.0, EnvKind::Simulated { .. })
     }
 
     /// Milliseconds since 1970 by the wall clock; may jump.
     pub fn now_ms(&self) -> u64 {
         match &*self.0 {
-            Kind::Real(_) => wall_ms(),
-            Kind::Simulated { epoch_ms, start, skew_ms, .. } => {
+            EnvKind::Real(_) => wall_ms(),
+            EnvKind::Simulated { epoch_ms, start, skew_ms, .. } => {
                 let elapsed = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
                 (epoch_ms + elapsed).saturating_add_signed(skew_ms.load(Relaxed))
             }
@@ -96,14 +96,14 @@ impl Env {
 
     /// Simulation: shifts the wall clock by `ms` milliseconds from now on; a negative value sets it back.
     pub fn jump_clock(&self, ms: i64) {
-        if let Kind::Simulated { skew_ms, .. } = &*self.0 {
+        if let EnvKind::Simulated { skew_ms, .. } = &*self.0 {
             skew_ms.fetch_add(ms, Relaxed);
         }
     }
 
     /// A random number (splitmix64 over the seed; not for secrets).
     pub fn random_u64(&self) -> u64 {
-        let (Kind::Real(rng) | Kind::Simulated { rng, .. }) = &*self.0;
+        let (EnvKind::Real(rng) | EnvKind::Simulated { rng, .. }) = &*self.0;
         splitmix(&mut rng.lock())
     }
 
@@ -114,21 +114,21 @@ impl Env {
 
     /// Simulation: enables the occasional short delays that [`Env::injected_delay`] returns to imitate thread
     /// interleaving.
-    pub fn let_dawdle(&self) {
-        if let Kind::Simulated { dawdles, .. } = &*self.0 {
+    pub fn enable_injected_delays(&self) {
+        if let EnvKind::Simulated { injects_delays: dawdles, .. } = &*self.0 {
             dawdles.store(true, Relaxed);
         }
     }
 
     /// Returns an occasional short delay in simulation, for places where another thread could interleave on a real
     /// node.
-    pub fn dawdle(&self) -> Option<Duration> {
+    pub fn injected_delay(&self) -> Option<Duration> {
         match &*self.0 {
-            Kind::Simulated { dawdles, .. } if dawdles.load(Relaxed) => {
-                let late = self.random_below(16) == 0;
-                late.then(|| Duration::from_millis(1 + self.random_below(4)))
+            EnvKind::Simulated { injects_delays: dawdles, .. } if dawdles.load(Relaxed) => {
+                let is_delayed = self.random_below(16) == 0;
+                is_delayed.then(|| Duration::from_millis(1 + self.random_below(4)))
             }
-            Kind::Simulated { .. } | Kind::Real(_) => None,
+            EnvKind::Simulated { .. } | EnvKind::Real(_) => None,
         }
     }
 
@@ -142,8 +142,8 @@ impl Env {
         // Boxed, so that tokio's task is compiled once and not for each future.
         let future = future.boxed();
         match &*self.0 {
-            Kind::Real(_) => drop(tokio::spawn(future)),
-            Kind::Simulated { tasks, .. } => tasks.spawn(future),
+            EnvKind::Real(_) => drop(tokio::spawn(future)),
+            EnvKind::Simulated { tasks, .. } => tasks.spawn(future),
         }
     }
 
@@ -151,8 +151,8 @@ impl Env {
     pub fn spawn_local(&self, future: impl Future<Output = ()> + 'static) {
         let future = future.boxed_local();
         match &*self.0 {
-            Kind::Real(_) => drop(tokio::task::spawn_local(future)),
-            Kind::Simulated { tasks, .. } => tasks.spawn_local(future),
+            EnvKind::Real(_) => drop(tokio::task::spawn_local(future)),
+            EnvKind::Simulated { tasks, .. } => tasks.spawn_local(future),
         }
     }
 
@@ -178,7 +178,7 @@ impl Env {
         name: &str,
         start: impl FnOnce() -> LocalFuture + Send + 'static,
     ) -> std::io::Result<()> {
-        self.spawn_on(name, Builder::enable_time, start)
+        self.spawn_runtime_thread(name, Builder::enable_time, start)
     }
 
     /// Starts a thread as [`spawn_thread`](Self::spawn_thread) does, but its runtime has an I/O driver and so can use
@@ -188,30 +188,30 @@ impl Env {
         name: &str,
         start: impl FnOnce() -> LocalFuture + Send + 'static,
     ) -> std::io::Result<()> {
-        self.spawn_on(name, Builder::enable_all, start)
+        self.spawn_runtime_thread(name, Builder::enable_all, start)
     }
 
-    fn spawn_on(
+    fn spawn_runtime_thread(
         &self,
         name: &str,
-        enable: fn(&mut Builder) -> &mut Builder,
+        enable_drivers: fn(&mut Builder) -> &mut Builder,
         start: impl FnOnce() -> LocalFuture + Send + 'static,
     ) -> std::io::Result<()> {
         match &*self.0 {
-            Kind::Real(_) => {
+            EnvKind::Real(_) => {
                 // A local runtime cannot leave the thread that builds it, so that thread reports whether building
                 // succeeded.
-                let (made, make) = std::sync::mpsc::channel();
-                std::thread::Builder::new().name(name.into()).spawn(move || match local_runtime(enable) {
+                let (started_sender, started) = std::sync::mpsc::channel();
+                std::thread::Builder::new().name(name.into()).spawn(move || match local_runtime(enable_drivers) {
                     Ok(runtime) => {
-                        let _ = made.send(Ok(()));
+                        let _ = started_sender.send(Ok(()));
                         runtime.block_on(start());
                     }
-                    Err(error) => drop(made.send(Err(error))),
+                    Err(error) => drop(started_sender.send(Err(error))),
                 })?;
-                make.recv().map_err(|_| std::io::Error::other("thread exited during startup"))??;
+                started.recv().map_err(|_| std::io::Error::other("thread exited during startup"))??;
             }
-            Kind::Simulated { tasks, .. } => tasks.spawn_local(async move { start().await }),
+            EnvKind::Simulated { tasks, .. } => tasks.spawn_local(async move { start().await }),
         }
         Ok(())
     }
@@ -219,10 +219,10 @@ impl Env {
 
 /// Task polls between two checks of the sockets on a busy runtime: each check is a system call, and handles all that
 /// arrived meanwhile.
-const POLLS_PER_LOOK: u32 = 128;
+const EVENT_INTERVAL: u32 = 128;
 /// Task polls between two checks for tasks woken by another thread (after a flush, say). An empty check costs next to
 /// nothing.
-const POLLS_PER_NEWS: u32 = 8;
+const GLOBAL_QUEUE_INTERVAL: u32 = 8;
 
 /// Advances the splitmix64 generator `state` and returns its next random number.
 pub(crate) fn splitmix(state: &mut u64) -> u64 {
@@ -235,16 +235,16 @@ pub(crate) fn splitmix(state: &mut u64) -> u64 {
 
 /// Builds a current-thread runtime that can run local tasks. All tasks share one queue: with a separate `LocalSet`,
 /// each wake-up between it and the runtime is a system call.
-fn local_runtime(enable: fn(&mut Builder) -> &mut Builder) -> std::io::Result<LocalRuntime> {
+fn local_runtime(enable_drivers: fn(&mut Builder) -> &mut Builder) -> std::io::Result<LocalRuntime> {
     let mut builder = Builder::new_current_thread();
-    builder.event_interval(POLLS_PER_LOOK).global_queue_interval(POLLS_PER_NEWS);
-    enable(&mut builder).build_local(LocalOptions::default())
+    builder.event_interval(EVENT_INTERVAL).global_queue_interval(GLOBAL_QUEUE_INTERVAL);
+    enable_drivers(&mut builder).build_local(LocalOptions::default())
 }
 
 #[allow(clippy::disallowed_methods, reason = "the only place that reads the wall clock")]
 fn wall_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 thread_local! {
@@ -253,36 +253,36 @@ thread_local! {
 
 /// All tasks of one run of a simulated node's process, so that they can be paused or aborted together.
 #[derive(Clone, Default)]
-pub struct TaskSet(Arc<Shared>);
+pub struct TaskSet(Arc<TaskSetState>);
 
 #[derive(Default)]
-struct Shared {
+struct TaskSetState {
     label: u64,
     paused: AtomicBool,
-    late: Mutex<Option<Late>>,
-    tasks: Mutex<Tasks>,
+    poll_delays: Mutex<Option<PollDelays>>,
+    tasks: Mutex<TaskList>,
 }
 
 /// Random scheduling delay of runnable tasks.
 #[derive(Clone, Copy)]
-struct Late {
+struct PollDelays {
     seed: u64,
     one_in: u64,
-    most: Duration,
+    max: Duration,
 }
 
 #[derive(Default)]
-struct Tasks {
-    dead: bool,
+struct TaskList {
+    crashed: bool,
     handles: Vec<AbortHandle>,
     /// Wakers of tasks that became runnable while the set was paused.
-    waiting: Vec<Waker>,
+    paused_wakers: Vec<Waker>,
 }
 
 impl TaskSet {
     /// Creates an empty set with a label by which a simulation identifies it.
     pub fn labelled(label: u64) -> TaskSet {
-        TaskSet(Arc::new(Shared { label, ..Shared::default() }))
+        TaskSet(Arc::new(TaskSetState { label, ..TaskSetState::default() }))
     }
 
     /// The set's label; 0 if it has none.
@@ -290,7 +290,7 @@ impl TaskSet {
         self.0.label
     }
 
-    fn tasks(&self) -> MutexGuard<'_, Tasks> {
+    fn tasks(&self) -> MutexGuard<'_, TaskList> {
         self.0.tasks.lock()
     }
 
@@ -302,26 +302,26 @@ impl TaskSet {
     /// Resumes the tasks, longest-waiting first.
     pub fn resume(&self) {
         self.0.paused.store(false, Relaxed);
-        let waiting = std::mem::take(&mut self.tasks().waiting);
+        let waiting = std::mem::take(&mut self.tasks().paused_wakers);
         waiting.iter().for_each(Waker::wake_by_ref);
     }
 
     /// Delays one in `one_in` task polls by up to `max`, drawn from `seed`, as on a busy thread; `one_in == 0`
     /// disables the delays. The event that woke a task, even a timer, may be long past when the task runs.
-    pub fn be_late(&self, seed: u64, one_in: u64, most: Duration) {
-        *self.late() = (one_in > 0 && !most.is_zero()).then_some(Late { seed, one_in, most });
+    pub fn set_poll_delays(&self, seed: u64, one_in: u64, max: Duration) {
+        *self.poll_delays() = (one_in > 0 && !max.is_zero()).then_some(PollDelays { seed, one_in, max });
     }
 
-    fn late(&self) -> MutexGuard<'_, Option<Late>> {
-        self.0.late.lock()
+    fn poll_delays(&self) -> MutexGuard<'_, Option<PollDelays>> {
+        self.0.poll_delays.lock()
     }
 
     /// Draws the delay of the next poll, if any.
-    fn lateness(&self) -> Option<Duration> {
-        let mut late = self.late();
-        let Late { seed, one_in, most } = late.as_mut()?;
-        let us = u64::try_from(most.as_micros()).unwrap_or(u64::MAX);
-        splitmix(seed).is_multiple_of(*one_in).then(|| Duration::from_micros(splitmix(seed) % us.saturating_add(1)))
+    fn next_poll_delay(&self) -> Option<Duration> {
+        let mut delays = self.poll_delays();
+        let PollDelays { seed, one_in, max } = delays.as_mut()?;
+        let max_us = u64::try_from(max.as_micros()).unwrap_or(u64::MAX);
+        splitmix(seed).is_multiple_of(*one_in).then(|| Duration::from_micros(splitmix(seed) % max_us.saturating_add(1)))
     }
 
     /// The set of the task that is being polled on this thread.
@@ -331,26 +331,29 @@ impl TaskSet {
 
     /// Spawns a task that belongs to this set.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.keep(tokio::spawn(Tagged { set: self.clone(), future: Box::pin(future), late: None }).abort_handle());
+        self.track(
+            tokio::spawn(TaggedFuture { set: self.clone(), future: Box::pin(future), delay: None }).abort_handle(),
+        );
     }
 
     /// Spawns a task that belongs to this set on the thread's `LocalSet`.
     pub fn spawn_local(&self, future: impl Future<Output = ()> + 'static) {
-        self.keep(
-            tokio::task::spawn_local(Tagged { set: self.clone(), future: Box::pin(future), late: None }).abort_handle(),
+        self.track(
+            tokio::task::spawn_local(TaggedFuture { set: self.clone(), future: Box::pin(future), delay: None })
+                .abort_handle(),
         );
     }
 
     /// Tags a future as belonging to this set without spawning it.
     pub fn tag<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
-        Tagged { set: self.clone(), future: Box::pin(future), late: None }
+        TaggedFuture { set: self.clone(), future: Box::pin(future), delay: None }
     }
 
     /// Adds a task that was spawned elsewhere to those that `crash` aborts. If the set has already crashed, aborts the
     /// task at once.
-    pub fn keep(&self, handle: AbortHandle) {
+    pub fn track(&self, handle: AbortHandle) {
         let mut tasks = self.tasks();
-        if tasks.dead {
+        if tasks.crashed {
             handle.abort();
         } else {
             if tasks.handles.len() >= 64 && tasks.handles.len().is_power_of_two() {
@@ -364,8 +367,8 @@ impl TaskSet {
     pub fn crash(&self) {
         let (handles, waiting) = {
             let mut tasks = self.tasks();
-            tasks.dead = true;
-            (std::mem::take(&mut tasks.handles), std::mem::take(&mut tasks.waiting))
+            tasks.crashed = true;
+            (std::mem::take(&mut tasks.handles), std::mem::take(&mut tasks.paused_wakers))
         };
         drop(waiting);
         handles.iter().for_each(AbortHandle::abort);
@@ -373,72 +376,72 @@ impl TaskSet {
 }
 
 /// A future that makes its task set the current one while it is polled.
-struct Tagged<F> {
+struct TaggedFuture<F> {
     set: TaskSet,
     future: Pin<Box<F>>,
     /// Injected delay: the task is not polled until it ends.
-    late: Option<Pin<Box<tokio::time::Sleep>>>,
+    delay: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
 /// Budget of task polls on this thread per virtual second.
 #[derive(Clone, Copy)]
-struct Budget {
-    most: u64,
-    left: u64,
-    until: tokio::time::Instant,
-    spent: bool,
+struct PollBudget {
+    limit: u64,
+    remaining: u64,
+    window_end: tokio::time::Instant,
+    exceeded: bool,
 }
 
 thread_local! {
-    static BUDGET: std::cell::Cell<Option<Budget>> = const { std::cell::Cell::new(None) };
+    static BUDGET: std::cell::Cell<Option<PollBudget>> = const { std::cell::Cell::new(None) };
 }
 
 /// Simulation: limits the polls per virtual second of all [`TaskSet`]s on this thread. Past the limit their tasks stop
 /// for good, which ends a livelock. Returns whether the previous limit was exceeded.
 pub fn limit_polls(per_second: Option<u64>) -> bool {
-    let budget = per_second.map(|most| {
+    let budget = per_second.map(|limit| {
         let until = tokio::time::Instant::now() + Duration::from_secs(1);
-        Budget { most, left: most, until, spent: false }
+        PollBudget { limit, remaining: limit, window_end: until, exceeded: false }
     });
-    BUDGET.replace(budget).is_some_and(|before| before.spent)
+    BUDGET.replace(budget).is_some_and(|previous| previous.exceeded)
 }
 
 /// Charges one poll to this thread's budget and returns whether the task may be polled.
-fn spend() -> bool {
+fn charge_poll() -> bool {
     let Some(mut budget) = BUDGET.get() else { return true };
-    if budget.left == 0 {
+    if budget.remaining == 0 {
         let now = tokio::time::Instant::now();
-        budget.spent |= now < budget.until;
-        budget.left = budget.most;
-        budget.until = now + Duration::from_secs(1);
+        budget.exceeded |= now < budget.window_end;
+        budget.remaining = budget.limit;
+        budget.window_end = now + Duration::from_secs(1);
     }
-    budget.left -= 1;
+    budget.remaining -= 1;
     BUDGET.set(Some(budget));
-    !budget.spent
+    !budget.exceeded
 }
 
-impl<F: Future> Future for Tagged<F> {
+impl<F: Future> Future for TaggedFuture<F> {
     type Output = F::Output;
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         if self.set.0.paused.load(Relaxed) {
-            self.set.tasks().waiting.push(cx.waker().clone());
+            self.set.tasks().paused_wakers.push(cx.waker().clone());
             return Poll::Pending;
         }
-        if !spend() {
+        if !charge_poll() {
             return Poll::Pending;
         }
 
-        if self.late.is_none() {
-            self.late = self.set.lateness().map(|time| Box::pin(tokio::time::sleep(time)));
+        if self.delay.is_none() {
+            self.delay = self.set.next_poll_delay().map(|time| Box::pin(tokio::time::sleep(time)));
         }
-        if let Some(late) = &mut self.late {
-            std::task::ready!(late.as_mut().poll(cx));
-            self.late = None;
+        if let Some(delay) = &mut self.delay {
+            std::task::ready!(delay.as_mut().poll(cx));
+            self.delay = None;
         }
 
-        let before = CURRENT.replace(Some(self.set.clone()));
+        let previous = CURRENT.replace(Some(self.set.clone()));
         let poll = self.future.as_mut().poll(cx);
-        CURRENT.replace(before);
+        CURRENT.replace(previous);
         poll
     }
 }
@@ -449,19 +452,19 @@ mod tests {
     use std::{cell::Cell, rc::Rc};
 
     #[test]
-    fn a_computation_leaves_its_callers_thread_to_other_tasks() {
-        let (go, goes) = std::sync::mpsc::channel();
+    fn compute_does_not_block_other_tasks_on_calling_thread() {
+        let (sender, receiver) = std::sync::mpsc::channel();
         let env = Env::real();
-        let waits = env.compute(move || goes.recv_timeout(Duration::from_secs(60)));
-        let both = async { tokio::join!(biased; waits, async { go.send(7) }).0 };
+        let computation = env.compute(move || receiver.recv_timeout(Duration::from_secs(60)));
+        let both = async { tokio::join!(biased; computation, async { sender.send(7) }).0 };
         assert_eq!(local_runtime(Builder::enable_time).unwrap().block_on(both), Ok(7));
     }
 
     #[test]
-    fn a_busy_thread_soon_takes_what_others_wake() {
+    fn busy_runtime_polls_remotely_woken_task_promptly() {
         let polls = Rc::new(Cell::new(0_u32));
         let (wake, mut woken) = tokio::sync::mpsc::unbounded_channel();
-        let seen = polls.clone();
+        let poll_count = polls.clone();
         let busy = std::future::poll_fn(move |cx| {
             polls.set(polls.get() + 1);
             let now = polls.get();
@@ -472,34 +475,35 @@ mod tests {
             Poll::<()>::Pending
         });
 
-        let latest = local_runtime(Builder::enable_time).unwrap().block_on(async {
+        let delay_max = local_runtime(Builder::enable_time).unwrap().block_on(async {
             tokio::task::spawn_local(busy);
             let count = async move {
-                let mut latest = 0;
+                let mut delay_max = 0;
                 for _ in 0..50 {
-                    latest = latest.max(woken.recv().await.map_or(u32::MAX, |then| seen.get() - then));
+                    delay_max =
+                        delay_max.max(woken.recv().await.map_or(u32::MAX, |woken_at| poll_count.get() - woken_at));
                 }
-                latest
+                delay_max
             };
             tokio::task::spawn_local(count).await.unwrap()
         });
 
-        assert!(latest <= POLLS_PER_NEWS, "{latest}");
+        assert!(delay_max <= GLOBAL_QUEUE_INTERVAL, "{delay_max}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_paused_set_stands_still_and_goes_on_where_it_was() {
+    async fn paused_task_set_does_not_run_until_resumed() {
         let local = tokio::task::LocalSet::new();
         let tasks = TaskSet::default();
         let ticks = Rc::new(Cell::new(0));
-        let counts = ticks.clone();
+        let task_ticks = ticks.clone();
 
         local
             .run_until(async {
                 tasks.spawn_local(async move {
                     loop {
                         tokio::time::sleep(Duration::from_millis(10)).await;
-                        counts.set(counts.get() + 1);
+                        task_ticks.set(task_ticks.get() + 1);
                     }
                 });
                 tokio::time::sleep(Duration::from_millis(55)).await;
@@ -523,37 +527,37 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_is_late_loses_nothing() {
+    async fn delayed_task_misses_no_wakeups() {
         let local = tokio::task::LocalSet::new();
         let tasks = TaskSet::default();
-        let times = Rc::new(std::cell::RefCell::new(Vec::new()));
-        let begun = tokio::time::Instant::now();
-        let noted = times.clone();
-        tasks.be_late(7, 2, Duration::from_millis(20));
+        let delays = Rc::new(std::cell::RefCell::new(Vec::new()));
+        let started = tokio::time::Instant::now();
+        let task_delays = delays.clone();
+        tasks.set_poll_delays(7, 2, Duration::from_millis(20));
 
         local
             .run_until(async {
                 tasks.spawn_local(async move {
-                    for beat in 1..=100 {
-                        let due = begun + Duration::from_secs(beat);
+                    for second in 1..=100 {
+                        let due = started + Duration::from_secs(second);
                         tokio::time::sleep_until(due).await;
-                        noted.borrow_mut().push(due.elapsed());
+                        task_delays.borrow_mut().push(due.elapsed());
                     }
                 });
                 tokio::time::sleep(Duration::from_secs(101)).await;
             })
             .await;
 
-        let late = times.borrow().iter().filter(|late| **late > Duration::ZERO).count();
-        assert_eq!(times.borrow().len(), 100);
+        let late = delays.borrow().iter().filter(|late| **late > Duration::ZERO).count();
+        assert_eq!(delays.borrow().len(), 100);
         assert!(
-            (25..75).contains(&late) && times.borrow().iter().all(|late| *late < Duration::from_millis(42)),
+            (25..75).contains(&late) && delays.borrow().iter().all(|late| *late < Duration::from_millis(42)),
             "{late}"
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_set_that_spins_stands_still_and_time_goes_on() {
+    async fn poll_limit_stops_spinning_task_so_time_advances() {
         let local = tokio::task::LocalSet::new();
         let tasks = TaskSet::default();
         local

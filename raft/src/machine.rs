@@ -17,7 +17,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The log position and timestamp of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct At {
+pub struct EntryContext {
     /// Raft index.
     pub index: u64,
     /// Raft term, the leader epoch.
@@ -45,7 +45,7 @@ pub trait Machine: Send + 'static {
     type Effect: Send + 'static;
 
     /// Applies one command.
-    fn apply(&mut self, at: At, command: &Command, effects: &mut Vec<Self::Effect>) -> Self::Reply;
+    fn apply(&mut self, at: EntryContext, command: &Command, effects: &mut Vec<Self::Effect>) -> Self::Reply;
     /// Serialises the whole state.
     fn checkpoint(&self) -> Bytes;
     /// Replaces the state by that of a checkpoint. Errors name what is wrong with the bytes.
@@ -67,7 +67,7 @@ pub struct Damaged {
 
 /// The header of an entry: the proposal's identity and the layout of its commands.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Head {
+pub struct EnvelopeHeader {
     /// The term in which the entry was proposed.
     pub term: u64,
     /// The proposal's number within its term, from 1.
@@ -83,43 +83,43 @@ pub const ENVELOPE_VERSION: u8 = 1;
 
 /// Puts commands into one payload. Bodies are shared, not copied.
 pub fn encode(term: u64, n: u64, stamp_ms: u64, commands: &[Command]) -> Payload {
-    let head_len = 1 + 8 * 3 + 4 + commands.len() * 5;
-    let mut head = BytesMut::with_capacity(4 + head_len);
-    head.put_u32(u32::try_from(head_len).expect("an entry has fewer than 2^29 commands"));
-    head.put_u8(ENVELOPE_VERSION);
-    head.put_u64(term);
-    head.put_u64(n);
-    head.put_u64(stamp_ms);
-    head.put_u32(u32::try_from(commands.len()).expect("an entry has fewer than 2^29 commands"));
+    let header_len = 1 + 8 * 3 + 4 + commands.len() * 5;
+    let mut header = BytesMut::with_capacity(4 + header_len);
+    header.put_u32(u32::try_from(header_len).expect("an entry has fewer than 2^29 commands"));
+    header.put_u8(ENVELOPE_VERSION);
+    header.put_u64(term);
+    header.put_u64(n);
+    header.put_u64(stamp_ms);
+    header.put_u32(u32::try_from(commands.len()).expect("an entry has fewer than 2^29 commands"));
     for command in commands {
-        head.put_u8(command.kind);
-        head.put_u32(u32::try_from(command.body.len()).expect("the batch size limit bounds a command body"));
+        header.put_u8(command.kind);
+        header.put_u32(u32::try_from(command.body.len()).expect("the batch size limit bounds a command body"));
     }
-    Payload::new(std::iter::once(head.freeze()).chain(commands.iter().map(|c| c.body.clone())))
+    Payload::new(std::iter::once(header.freeze()).chain(commands.iter().map(|c| c.body.clone())))
 }
 
 /// Reads an entry's timestamp without decoding its commands. `None` when the payload is not in this envelope format.
 pub fn stamp_ms(payload: &Payload) -> Option<u64> {
-    let mut head = payload.reader().take(4 + 1 + 8 * 3)?;
-    head.advance(4);
-    let version = head.get_u8();
-    head.advance(8 * 2);
-    (version == ENVELOPE_VERSION).then(|| head.get_u64())
+    let mut header = payload.reader().take(4 + 1 + 8 * 3)?;
+    header.advance(4);
+    let version = header.get_u8();
+    header.advance(8 * 2);
+    (version == ENVELOPE_VERSION).then(|| header.get_u64())
 }
 
 /// Decodes a payload into its header and commands. Command bodies are slices of the payload.
-pub fn decode(payload: &Payload) -> Result<(Head, Vec<Command>), Damaged> {
-    let damaged = |why: &str| Damaged { what: "entry", why: why.into() };
-    let mut rest = payload.reader();
+pub fn decode(payload: &Payload) -> Result<(EnvelopeHeader, Vec<Command>), Damaged> {
+    let damaged = |reason: &str| Damaged { what: "entry", why: reason.into() };
+    let mut reader = payload.reader();
 
-    let mut len = rest.take(4).ok_or_else(|| damaged("truncated header length"))?;
-    let head_len = len.get_u32() as usize;
-    let mut head = rest.take(head_len).ok_or_else(|| damaged("truncated header"))?;
-    if head.remaining() < 29 {
+    let mut len = reader.take(4).ok_or_else(|| damaged("truncated header length"))?;
+    let header_len = len.get_u32() as usize;
+    let mut header = reader.take(header_len).ok_or_else(|| damaged("truncated header"))?;
+    if header.remaining() < 29 {
         return Err(damaged("header too short"));
     }
 
-    let version = head.get_u8();
+    let version = header.get_u8();
     if version != ENVELOPE_VERSION {
         return Err(Damaged {
             what: "entry",
@@ -127,28 +127,28 @@ pub fn decode(payload: &Payload) -> Result<(Head, Vec<Command>), Damaged> {
         });
     }
 
-    let term = head.get_u64();
-    let n = head.get_u64();
-    let stamp_ms = head.get_u64();
-    let count = head.get_u32() as usize;
-    if head.remaining() != count.saturating_mul(5) {
+    let term = header.get_u64();
+    let n = header.get_u64();
+    let stamp_ms = header.get_u64();
+    let count = header.get_u32() as usize;
+    if header.remaining() != count.saturating_mul(5) {
         return Err(damaged("header length does not match the command count"));
     }
 
     let mut kinds = Vec::with_capacity(count);
     let mut commands = Vec::with_capacity(count);
     for _ in 0..count {
-        let kind = head.get_u8();
-        let len = head.get_u32();
-        let body = rest.take(len as usize).ok_or_else(|| damaged("truncated command"))?;
+        let kind = header.get_u8();
+        let len = header.get_u32();
+        let body = reader.take(len as usize).ok_or_else(|| damaged("truncated command"))?;
         kinds.push((kind, len));
         commands.push(Command { kind, body });
     }
 
-    if rest.remaining() > 0 {
+    if reader.remaining() > 0 {
         return Err(damaged("trailing bytes after the last command"));
     }
-    Ok((Head { term, n, stamp_ms, commands: kinds }, commands))
+    Ok((EnvelopeHeader { term, n, stamp_ms, commands: kinds }, commands))
 }
 
 #[cfg(test)]
@@ -157,7 +157,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn envelope_v1() {
+    fn envelope_v1_matches_golden_file() {
         let command = |kind, body: &'static str| Command { kind, body: Bytes::from_static(body.as_bytes()) };
         let payload = encode(7, 3, 1_700_000_000_000, &[command(1, "records"), command(200, "")]);
         crate::testing::golden("log/envelope-v1.hex", &payload.contiguous());
@@ -168,7 +168,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn what_is_encoded_decodes(
+        fn envelope_round_trips(
             term: u64,
             n: u64,
             stamp: u64,
@@ -179,14 +179,14 @@ mod tests {
             let on_the_wire = Payload::from(payload.contiguous());
             for payload in [payload, on_the_wire] {
                 prop_assert_eq!(stamp_ms(&payload), Some(stamp));
-                let (head, decoded) = decode(&payload).unwrap();
-                prop_assert_eq!((head.term, head.n, head.stamp_ms), (term, n, stamp));
+                let (header, decoded) = decode(&payload).unwrap();
+                prop_assert_eq!((header.term, header.n, header.stamp_ms), (term, n, stamp));
                 prop_assert_eq!(&decoded, &commands);
             }
         }
 
         #[test]
-        fn any_bytes_decode_or_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let payload = Payload::from(Bytes::from(bytes));
             let _ = (decode(&payload), stamp_ms(&payload));
         }

@@ -24,24 +24,28 @@ pub fn reached(what: &'static str) {
 
 /// Reports that a replica became the leader of a term.
 #[inline]
-pub(crate) fn leads(group: GroupId, replica: ReplicaId, term: u64) {
+pub(crate) fn leader_elected(group: GroupId, replica: ReplicaId, term: u64) {
     tracing::trace!(target: TARGET, fact = "leads", group = group.0, replica = replica.0, term);
 }
 
 /// Reports that a replica's entries below index `end` are on disk.
 #[inline]
-pub(crate) fn kept(group: GroupId, replica: ReplicaId, end: u64) {
+pub(crate) fn entries_flushed(group: GroupId, replica: ReplicaId, end: u64) {
     tracing::trace!(target: TARGET, fact = "kept", group = group.0, replica = replica.0, end);
 }
 
 /// Reports that a replica truncates its log from index `end` on.
 #[inline]
-pub(crate) fn cut(group: GroupId, replica: ReplicaId, end: u64) {
+pub(crate) fn log_truncated(group: GroupId, replica: ReplicaId, end: u64) {
     tracing::trace!(target: TARGET, fact = "cut", group = group.0, replica = replica.0, end);
 }
 
 /// Reports a Raft group's voters as of a committed entry: `1,2,3`, or during a change `1,2,3 1,2,4`.
-pub(crate) fn voters(group: GroupId, index: u64, sets: impl Iterator<Item = impl Iterator<Item = ReplicaId>>) {
+pub(crate) fn voters_committed(
+    group: GroupId,
+    index: u64,
+    sets: impl Iterator<Item = impl Iterator<Item = ReplicaId>>,
+) {
     if !is_on() {
         return;
     }
@@ -55,13 +59,13 @@ pub(crate) fn voters(group: GroupId, index: u64, sets: impl Iterator<Item = impl
 /// Reports a replica's start: its log ends before index `end`, and its state machine has applied the entries below
 /// `state`.
 #[inline]
-pub(crate) fn opened(group: GroupId, replica: ReplicaId, end: u64, state: u64) {
+pub(crate) fn replica_opened(group: GroupId, replica: ReplicaId, end: u64, state: u64) {
     tracing::trace!(target: TARGET, fact = "opened", group = group.0, replica = replica.0, end, state);
 }
 
 /// Reports that a node considers a replica's files damaged.
 #[inline]
-pub(crate) fn faulty(group: GroupId, replica: ReplicaId, why: &str) {
+pub(crate) fn replica_faulty(group: GroupId, replica: ReplicaId, why: &str) {
     tracing::trace!(target: TARGET, fact = "faulty", group = group.0, replica = replica.0, why);
 }
 

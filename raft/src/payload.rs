@@ -35,7 +35,8 @@ impl Payload {
 
     /// The bytes of `range` as one slice: shared when they lie in one part, else copied. `None` when out of range.
     pub fn slice(&self, range: Range<usize>) -> Option<Bytes> {
-        let mut reader = Reader { parts: &self.parts, offset: range.start, left: self.len.checked_sub(range.start)? };
+        let mut reader =
+            Reader { parts: &self.parts, offset: range.start, remaining: self.len.checked_sub(range.start)? };
         while let Some((first, rest)) = reader.parts.split_first().filter(|(first, _)| reader.offset >= first.len()) {
             (reader.parts, reader.offset) = (rest, reader.offset - first.len());
         }
@@ -44,7 +45,7 @@ impl Payload {
 
     /// Returns a reader positioned at the start.
     pub fn reader(&self) -> Reader<'_> {
-        Reader { parts: &self.parts, offset: 0, left: self.len }
+        Reader { parts: &self.parts, offset: 0, remaining: self.len }
     }
 
     /// All bytes as one slice: shared when there is one part.
@@ -59,23 +60,23 @@ pub struct Reader<'p> {
     parts: &'p [Bytes],
     /// Bytes consumed of the first part.
     offset: usize,
-    left: usize,
+    remaining: usize,
 }
 
 impl Reader<'_> {
     /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
-        self.left
+        self.remaining
     }
 
     /// Takes the next `len` bytes: shared when they lie in one part, else copied. If fewer are left, takes nothing and
     /// returns `None`.
-    pub fn take(&mut self, want: usize) -> Option<Bytes> {
-        self.left = self.left.checked_sub(want)?;
+    pub fn take(&mut self, len: usize) -> Option<Bytes> {
+        self.remaining = self.remaining.checked_sub(len)?;
 
         let mut joined = BytesMut::new();
         while let Some((first, rest)) = self.parts.split_first() {
-            let missing = want - joined.len();
+            let missing = len - joined.len();
             let end = first.len().min(self.offset + missing);
             let piece = self.offset..end;
             self.offset = end;
@@ -85,7 +86,7 @@ impl Reader<'_> {
 
             joined.reserve(missing);
             joined.extend_from_slice(&first[piece]);
-            if joined.len() == want {
+            if joined.len() == len {
                 break;
             }
             (self.parts, self.offset) = (rest, 0);
@@ -118,28 +119,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_are_those_of_the_concatenation() {
+    fn slice_and_reader_match_concatenated_parts() {
         let payload = Payload::new(["abc", "", "defg", "h"].map(|s| Bytes::from_static(s.as_bytes())));
-        let whole = b"abcdefgh";
+        let expected = b"abcdefgh";
 
-        for start in 0..=whole.len() {
-            for end in start..=whole.len() {
-                assert_eq!(payload.slice(start..end).unwrap(), whole[start..end], "{start}..{end}");
+        for start in 0..=expected.len() {
+            for end in start..=expected.len() {
+                assert_eq!(payload.slice(start..end).unwrap(), expected[start..end], "{start}..{end}");
             }
         }
         assert_eq!(payload.slice(0..9), None);
 
-        for step in 1..=whole.len() {
+        for step in 1..=expected.len() {
             let mut reader = payload.reader();
             let mut taken = Vec::new();
             while let Some(piece) = reader.take(step) {
                 taken.extend_from_slice(&piece);
             }
-            assert_eq!(reader.remaining(), whole.len() % step, "step {step}");
-            assert_eq!(taken, whole[..whole.len() - whole.len() % step], "step {step}");
+            assert_eq!(reader.remaining(), expected.len() % step, "step {step}");
+            assert_eq!(taken, expected[..expected.len() - expected.len() % step], "step {step}");
             assert_eq!(reader.take(0).unwrap(), Bytes::new());
         }
 
-        assert_eq!(payload.contiguous(), &whole[..]);
+        assert_eq!(payload.contiguous(), &expected[..]);
     }
 }

@@ -7,24 +7,24 @@ use super::{Advice, Reaction};
 use highwater_raft::{NodeId, ReplicaId, group, log, machine, transport};
 
 /// Reaction to a transient error: retry after a short delay.
-const SOON: Reaction = Reaction::Retry { after_ms: 200 };
+const RETRY_SOON: Reaction = Reaction::Retry { after_ms: 200 };
 
-fn ask_leader(hint: Option<(ReplicaId, NodeId)>) -> String {
+fn advise_retry_on_leader(hint: Option<(ReplicaId, NodeId)>) -> String {
     match hint {
         Some((_, node)) => format!("send the request to the leader, node {node}"),
         None => "wait until the Raft group has elected a leader, then send the request to it".into(),
     }
 }
 
-fn check_reachable(node: NodeId) -> String {
+fn advise_check_reachability(node: NodeId) -> String {
     format!("check that node {node} is running and that its peer ports are reachable from this node")
 }
 
-fn try_again(node: NodeId) -> String {
+fn advise_retry(node: NodeId) -> String {
     format!("retry; if the problem persists, check the logs of node {node}")
 }
 
-fn ask_another() -> String {
+fn advise_other_replica() -> String {
     "use another replica of the Raft group, and check this node's logs for why this replica stopped".into()
 }
 
@@ -108,15 +108,15 @@ impl Advice for group::BarrierError {
     fn reaction(&self) -> Reaction {
         match self {
             Self::NotLeader { .. } | Self::Gone { .. } => Reaction::Refresh,
-            Self::NoQuorum { .. } => SOON,
+            Self::NoQuorum { .. } => RETRY_SOON,
         }
     }
 
     fn advice(&self) -> String {
         match self {
-            Self::NotLeader { hint } => ask_leader(*hint),
+            Self::NotLeader { hint } => advise_retry_on_leader(*hint),
             Self::NoQuorum { .. } => "retry; if the problem persists, start the nodes that are down".into(),
-            Self::Gone { .. } => ask_another(),
+            Self::Gone { .. } => advise_other_replica(),
         }
     }
 }
@@ -132,13 +132,13 @@ impl Advice for group::ChangeError {
 
     fn advice(&self) -> String {
         match self {
-            Self::NotLeader { hint } => ask_leader(*hint),
+            Self::NotLeader { hint } => advise_retry_on_leader(*hint),
             Self::InProgress => {
                 "wait for the pending membership change to finish, then check the members and retry".into()
             }
             Self::Impossible { .. } => "keep at least one voter, and add each new voter as a learner first".into(),
             Self::TimedOut { .. } => "check the membership before retrying: the change may have been applied".into(),
-            Self::Gone { .. } => ask_another(),
+            Self::Gone { .. } => advise_other_replica(),
         }
     }
 }
@@ -154,26 +154,26 @@ impl Advice for group::TransferError {
 
     fn advice(&self) -> String {
         match self {
-            Self::NotLeader { hint } => ask_leader(*hint),
+            Self::NotLeader { hint } => advise_retry_on_leader(*hint),
             Self::NotVoter { .. } => "choose one of the Raft group's voters".into(),
             Self::NotReady { .. } => {
                 "wait until the target's node is alive and its log has caught up, or choose another voter".into()
             }
             Self::TimedOut { .. } => "wait for the election, and check which node is the leader before retrying".into(),
-            Self::Gone { .. } => ask_another(),
+            Self::Gone { .. } => advise_other_replica(),
         }
     }
 }
 
 impl Advice for group::RequestError {
     fn reaction(&self) -> Reaction {
-        SOON
+        RETRY_SOON
     }
 
     fn advice(&self) -> String {
         match self {
-            Self::Unreachable { node } => check_reachable(*node),
-            Self::TimedOut { node, .. } | Self::Lost { node, .. } => try_again(*node),
+            Self::Unreachable { node } => advise_check_reachability(*node),
+            Self::TimedOut { node, .. } | Self::Lost { node, .. } => advise_retry(*node),
         }
     }
 }
@@ -192,7 +192,7 @@ impl Advice for transport::SendError {
     fn reaction(&self) -> Reaction {
         match self {
             Self::UnknownPeer { .. } => Reaction::Refresh,
-            Self::NotConnected { .. } => SOON,
+            Self::NotConnected { .. } => RETRY_SOON,
             Self::Full { .. } => Reaction::Retry { after_ms: 50 },
             Self::TooLarge { .. } => Reaction::Reject,
         }
@@ -201,7 +201,7 @@ impl Advice for transport::SendError {
     fn advice(&self) -> String {
         match self {
             Self::UnknownPeer { node } => format!("check that node {node} is a member of the cluster"),
-            Self::NotConnected { node } => check_reachable(*node),
+            Self::NotConnected { node } => advise_check_reachability(*node),
             Self::Full { node, .. } => {
                 format!(
                     "wait for the send queue to drain; if it stays full, check node {node} and the network path to it"
@@ -216,7 +216,7 @@ impl Advice for transport::rpc::CallError {
     fn reaction(&self) -> Reaction {
         match self {
             Self::NotSent(error) => error.reaction(),
-            Self::Down { .. } | Self::TimedOut { .. } | Self::NotServed { .. } => SOON,
+            Self::Down { .. } | Self::TimedOut { .. } | Self::NotServed { .. } => RETRY_SOON,
             Self::Dropped { .. } => Reaction::Refresh,
         }
     }
@@ -224,8 +224,8 @@ impl Advice for transport::rpc::CallError {
     fn advice(&self) -> String {
         match self {
             Self::NotSent(error) => error.advice(),
-            Self::Down { node, .. } => check_reachable(*node),
-            Self::TimedOut { node, .. } => try_again(*node),
+            Self::Down { node, .. } => advise_check_reachability(*node),
+            Self::TimedOut { node, .. } => advise_retry(*node),
             Self::Dropped { .. } => {
                 "check which node now handles the request and whether it took effect, then retry".into()
             }

@@ -15,7 +15,7 @@ pub struct Hello {
     pub version_max: u16,
     /// Self-reported name of the client, for logs.
     #[serde(rename = "n", default)]
-    pub client: String,
+    pub client_name: String,
 }
 
 /// Response to [`Hello`].
@@ -48,7 +48,7 @@ pub struct Metadata {
     /// Value of `change_count` in this node's last response to the client; if it has changed since, the node responds
     /// immediately.
     #[serde(rename = "a", default)]
-    pub after: u64,
+    pub last_change_count: u64,
 }
 
 /// Response to [`Metadata`].
@@ -65,7 +65,7 @@ pub struct MetadataAnswer {
     pub topics: Vec<TopicMetadata>,
     /// Number of metadata and leader changes that this node has seen; the client sends it back as `last_change_count`.
     #[serde(rename = "c", default)]
-    pub news: u64,
+    pub change_count: u64,
 }
 
 /// Address of a node for clients.

@@ -107,7 +107,7 @@ pub struct FetchedPartition {
     pub partition: u32,
     /// Reason why the partition could not be read; the response then has no records of it.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
-    pub refused: Option<Refused>,
+    pub error: Option<Refused>,
     /// Log start: the first offset that the partition still retains.
     #[serde(rename = "s", default)]
     pub log_start: u64,
@@ -139,7 +139,7 @@ pub struct OffsetQuery {
     pub partition: u32,
     /// Position to resolve: earliest, latest, a time or an offset.
     #[serde(rename = "a")]
-    pub at: Position,
+    pub position: Position,
 }
 
 /// Response to [`ListOffsets`], in the order of its partitions.
@@ -147,15 +147,15 @@ pub struct OffsetQuery {
 pub struct ListedOffsets {
     /// One result per partition.
     #[serde(rename = "p", default)]
-    pub partitions: Vec<OffsetAnswer>,
+    pub partitions: Vec<OffsetResult>,
 }
 
 /// Result of an [`OffsetQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct OffsetAnswer {
+pub struct OffsetResult {
     /// Reason why the position could not be resolved.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
-    pub refused: Option<Refused>,
+    pub error: Option<Refused>,
     /// Offset at the position. For a time after the last record it is the high watermark; for an offset out of range,
     /// the nearest valid offset.
     #[serde(rename = "o", default)]

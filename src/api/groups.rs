@@ -55,7 +55,7 @@ pub struct Join {
     /// Session timeout, in milliseconds: if the member is silent for this long, its partitions go to other members. 0
     /// selects the node's default (`[groups] session_grace_ms`).
     #[serde(rename = "w", default)]
-    pub session_ms: u32,
+    pub session_timeout_ms: u32,
     /// How the group distributes its work; fixed when the group is created.
     #[serde(rename = "k", default)]
     pub kind: GroupKind,
@@ -72,7 +72,7 @@ pub struct Joined {
     pub member: MemberId,
     /// Session timeout in effect, in milliseconds: the requested value, or the node's default.
     #[serde(rename = "w", default)]
-    pub session_ms: u32,
+    pub session_timeout_ms: u32,
     /// Whether this join created the group.
     #[serde(rename = "n", default)]
     pub created: bool,
@@ -115,7 +115,7 @@ pub struct OwnedPartition {
     /// Offset after the last record that was delivered to this member or, as far as it knows, to an earlier owner of
     /// the partition; 0 while that offset is unknown.
     #[serde(rename = "d", default)]
-    pub delivered: u64,
+    pub delivered_offset: u64,
 }
 
 /// Response to [`Heartbeat`]: the member's assignment. The member stops consuming partitions that are not in the list
@@ -150,7 +150,7 @@ pub struct AssignedPartition {
     /// count as redelivered. It is [`DELIVERED_UNKNOWN`](crate::types::DELIVERED_UNKNOWN) after a member whose session
     /// expired: any record below the present high watermark may have been delivered then.
     #[serde(rename = "d", default)]
-    pub delivered: u64,
+    pub delivered_offset: u64,
     /// Number of times that the records from `committed` to `delivered_offset` have been delivered before.
     #[serde(rename = "x", default)]
     pub attempts: u32,
@@ -158,7 +158,7 @@ pub struct AssignedPartition {
     /// assignment, no other member has had the partition, and the member keeps its position. Otherwise the member
     /// restarts at `committed`.
     #[serde(rename = "e", default)]
-    pub granted: Generation,
+    pub assigned_generation: Generation,
 }
 
 /// Removes a member from its group.
@@ -187,7 +187,7 @@ pub struct Commit {
     /// Sequence number of the commit, counted by the member from 1. A commit that arrives after a later one is
     /// rejected, so that a late retry moves no offset back. 0 turns this check off.
     #[serde(rename = "n", default)]
-    pub n: u64,
+    pub sequence: u64,
     /// Offsets to commit.
     #[serde(rename = "o", default)]
     pub offsets: Vec<CommitOffset>,
@@ -218,7 +218,7 @@ pub struct CommitOffset {
 pub struct Committed {
     /// Errors, each with the index of the rejected offset in the request's list.
     #[serde(rename = "x", default)]
-    pub refused: Vec<(u32, Refused)>,
+    pub errors: Vec<(u32, Refused)>,
 }
 
 /// Sets the start offsets of partitions without a committed offset. A member sends this request once it has resolved
@@ -275,7 +275,7 @@ pub struct GroupList {
     /// Numbers (from 1) of the coordinators that have a replica on the responding node but no reachable leader; their
     /// groups are missing from `groups`.
     #[serde(rename = "m", default)]
-    pub missing: Vec<u64>,
+    pub unavailable_coordinators: Vec<u64>,
 }
 
 /// Summary of a consumer group.

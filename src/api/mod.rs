@@ -6,16 +6,16 @@
 
 mod cluster;
 mod data;
+mod error;
 mod groups;
 mod queues;
-mod refusal;
 mod topics;
 
 pub use cluster::*;
 pub use data::*;
+pub use error::*;
 pub use groups::*;
 pub use queues::*;
-pub use refusal::*;
 pub use topics::*;
 
 use bytes::{BufMut, BytesMut};
@@ -54,7 +54,7 @@ macro_rules! messages {
             }
             /// Decodes a message of this kind; the error describes why decoding failed.
             pub fn decode(kind: Kind, head: &[u8]) -> Result<Self, String> {
-                let failed = |error| why(&error, head.len());
+                let failed = |error| describe_decode_error(&error, head.len());
                 match kind { $(Kind::$kind => crate::types::decode(head).map(Self::$kind).map_err(failed)),* }
             }
         }
@@ -66,7 +66,7 @@ macro_rules! messages {
 }
 
 /// Describes why a message of `len` bytes failed to decode.
-fn why(error: &rmp_serde::decode::Error, len: usize) -> String {
+fn describe_decode_error(error: &rmp_serde::decode::Error, len: usize) -> String {
     use rmp_serde::decode::Error;
     match error {
         // The decoder's messages for these are about I/O; with a slice the only cause is that it ends too early.

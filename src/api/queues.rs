@@ -56,7 +56,7 @@ pub struct AcquiredPartition {
     pub partition: u32,
     /// Reason why no records could be leased from this partition.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
-    pub refused: Option<Refused>,
+    pub error: Option<Refused>,
     /// Length of the leases, in milliseconds: without a renewal or verdict the records then go to other workers.
     #[serde(rename = "w", default)]
     pub lease_ms: u64,
@@ -66,7 +66,7 @@ pub struct AcquiredPartition {
     pub is_ordered: bool,
     /// Leases on the acquired records.
     #[serde(rename = "l", default)]
-    pub leased: Vec<Lease>,
+    pub leases: Vec<Lease>,
     /// Length of the partition's batches in the frame's body, in bytes.
     #[serde(rename = "n", default)]
     pub bytes: u32,
@@ -83,7 +83,7 @@ pub struct Lease {
     pub end: u64,
     /// The lease's id. In a request, 0 means all leases that this connection holds on these records.
     #[serde(rename = "i", default)]
-    pub lease: u64,
+    pub id: u64,
     /// Number of deliveries of these records, this one included.
     #[serde(rename = "a", default)]
     pub attempt: u32,
@@ -111,7 +111,7 @@ pub struct SettlePartition {
     pub partition: u32,
     /// Leases, each with its verdict.
     #[serde(rename = "s", default)]
-    pub settled: Vec<(Lease, Verdict)>,
+    pub verdicts: Vec<(Lease, Verdict)>,
 }
 
 /// A worker's verdict on a record.
@@ -147,7 +147,7 @@ pub enum Verdict {
 
 impl Verdict {
     /// Truncates the reason of a `Release` or `Reject` to the maximum length that a queue stores.
-    pub fn brief(mut self) -> Self {
+    pub fn truncate_reason(mut self) -> Self {
         if let Self::Release { reason, .. } | Self::Reject { reason } = &mut self {
             let mut end = reason.len().min(limits::QUEUE_REASON_BYTES_MAX);
             while !reason.is_char_boundary(end) {
@@ -161,17 +161,17 @@ impl Verdict {
 
 /// Result of a verdict or renewal for one lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum Standing {
+pub enum SettleResult {
     /// The verdict or renewal took effect.
     #[serde(rename = "d")]
-    Done,
+    Applied,
     /// The record was already settled: a repeated verdict has no further effect.
     #[serde(rename = "b")]
-    Before,
+    AlreadySettled,
     /// The lease has expired: another worker has the record, or will have it.
     #[default]
     #[serde(rename = "l", other)]
-    Lost,
+    LeaseLost,
 }
 
 /// Response to [`Settle`] and [`Renew`], with the partitions in the order of the request.
@@ -187,10 +187,10 @@ pub struct Settled {
 pub struct SettledPartition {
     /// Error that applies to all verdicts or renewals for this partition.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
-    pub refused: Option<Refused>,
+    pub error: Option<Refused>,
     /// Result of each verdict or renewal, in the order of the request.
     #[serde(rename = "s", default)]
-    pub standing: Vec<Standing>,
+    pub results: Vec<SettleResult>,
 }
 
 /// Renews the leases on records that a worker is still processing.
@@ -229,7 +229,7 @@ pub struct DescribeQueue {
     pub partitions: Vec<(TopicId, u32)>,
     /// The offset of a record to describe in each partition.
     #[serde(rename = "o", default)]
-    pub record: Option<u64>,
+    pub record_offset: Option<u64>,
     /// Whether to list the settled records after the oldest unsettled one.
     #[serde(rename = "r", default)]
     pub with_settled: bool,
@@ -249,11 +249,11 @@ pub struct PurgeQueue {
     pub partition: u32,
     /// Offset ranges of the records to remove, each `first .. end`.
     #[serde(rename = "r", default)]
-    pub records: Vec<(u64, u64)>,
+    pub ranges: Vec<(u64, u64)>,
     /// Whether to leave pending dead letters in the queue: records that are waiting to be copied to the dead-letter
     /// topic.
     #[serde(rename = "c", default)]
-    pub cancel: bool,
+    pub keep_pending_dead_letters: bool,
 }
 
 /// Response to [`PurgeQueue`].

@@ -115,7 +115,7 @@ pub struct TransferLeader {
     pub partition: u32,
     /// Node that is to become leader; it must have a replica of the partition.
     #[serde(rename = "n")]
-    pub to: NodeId,
+    pub target: NodeId,
 }
 
 /// Deletes the oldest records of a partition: its log start moves up.

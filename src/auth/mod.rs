@@ -10,20 +10,20 @@
 //!
 //! Not supported: SASL, principals with ACLs per topic and group, tokens.
 
-mod rights;
+mod permissions;
 
-pub use rights::{Caller, Right, allow};
+pub use permissions::{Caller, Permission, authorize};
 
 use crate::{advice::Advice, config::Listener};
 use std::net::SocketAddr;
 
 /// A listener's admission policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admission {
+pub enum AdmissionPolicy {
     /// Any client that can reach the listener.
-    Anybody,
+    Anonymous,
     /// Clients with a certificate signed by the cluster CA.
-    Certificate,
+    ClientCertificate,
 }
 
 /// Error for a listener that would allow anonymous clients from the network although its config does not say so.
@@ -50,10 +50,10 @@ impl Advice for AdmissionError {
 }
 
 /// Returns a listener's admission policy.
-pub fn admission(listener: &Listener) -> Result<Admission, AdmissionError> {
+pub fn admission_policy(listener: &Listener) -> Result<AdmissionPolicy, AdmissionError> {
     match (listener.client_certificates, listener.anonymous || listener.bind.ip().is_loopback()) {
-        (true, _) => Ok(Admission::Certificate),
-        (false, true) => Ok(Admission::Anybody),
+        (true, _) => Ok(AdmissionPolicy::ClientCertificate),
+        (false, true) => Ok(AdmissionPolicy::Anonymous),
         (false, false) => Err(AdmissionError::OpenToNetwork { bind: listener.bind }),
     }
 }
@@ -64,17 +64,17 @@ mod tests {
     use crate::config::ListenerKind;
 
     #[test]
-    fn only_loopback_is_open_without_a_word() {
+    fn only_loopback_allows_anonymous_clients_by_default() {
         let listener = |ip: [u8; 4], anonymous, client_certificates| Listener {
             anonymous,
             client_certificates,
             ..Listener::new(ListenerKind::Native, (ip, 7420).into())
         };
 
-        assert_eq!(admission(&listener([127, 0, 0, 1], false, false)), Ok(Admission::Anybody));
-        assert_eq!(admission(&listener([127, 0, 0, 1], false, true)), Ok(Admission::Certificate));
-        assert_eq!(admission(&listener([0, 0, 0, 0], true, false)), Ok(Admission::Anybody));
-        assert_eq!(admission(&listener([10, 0, 0, 1], false, true)), Ok(Admission::Certificate));
-        assert!(admission(&listener([10, 0, 0, 1], false, false)).is_err());
+        assert_eq!(admission_policy(&listener([127, 0, 0, 1], false, false)), Ok(AdmissionPolicy::Anonymous));
+        assert_eq!(admission_policy(&listener([127, 0, 0, 1], false, true)), Ok(AdmissionPolicy::ClientCertificate));
+        assert_eq!(admission_policy(&listener([0, 0, 0, 0], true, false)), Ok(AdmissionPolicy::Anonymous));
+        assert_eq!(admission_policy(&listener([10, 0, 0, 1], false, true)), Ok(AdmissionPolicy::ClientCertificate));
+        assert!(admission_policy(&listener([10, 0, 0, 1], false, false)).is_err());
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     Batch, BuildError, Compression, Header, Producer, RecordHeader, compression,
-    header::{CHECKED_FROM, HEADER_LEN, LENGTH_BASE},
+    header::{CRC_START, HEADER_LEN, LENGTH_PREFIX_LEN},
     varint,
 };
 use crate::limits;
@@ -47,8 +47,8 @@ impl Builder {
         }
 
         let base_timestamp = if self.count == 0 { timestamp } else { self.base_timestamp };
-        let body = self.body_len(timestamp.wrapping_sub(base_timestamp), key, value, headers);
-        let bytes = self.records.len() as u64 + body as u64 + varint::len(signed(body)) as u64;
+        let body_len = self.body_len(timestamp.wrapping_sub(base_timestamp), key, value, headers);
+        let bytes = self.records.len() as u64 + body_len as u64 + varint::encoded_len(len_to_i64(body_len)) as u64;
         if bytes > u64::from(limits::RECORDS_BYTES_MAX) {
             return Err(BuildError::RecordsTooLarge { bytes, bytes_max: limits::RECORDS_BYTES_MAX });
         }
@@ -61,13 +61,13 @@ impl Builder {
         self.max_timestamp = if self.count == 0 { timestamp } else { self.max_timestamp.max(timestamp) };
 
         let out = &mut self.records;
-        varint::put(out, signed(body));
+        varint::put(out, len_to_i64(body_len));
         out.push(0);
         varint::put(out, timestamp.wrapping_sub(base_timestamp));
         varint::put(out, i64::from(self.count));
         put_field(out, key);
         put_field(out, value);
-        varint::put(out, signed(headers.len()));
+        varint::put(out, len_to_i64(headers.len()));
         for header in headers {
             put_field(out, Some(header.name.as_bytes()));
             put_field(out, header.value.as_deref());
@@ -94,8 +94,8 @@ impl Builder {
         headers: &[RecordHeader],
     ) -> usize {
         let base_timestamp = if self.count == 0 { timestamp } else { self.base_timestamp };
-        let body = self.body_len(timestamp.wrapping_sub(base_timestamp), key, value, headers);
-        self.bytes_len() + varint::len(signed(body)) + body
+        let body_len = self.body_len(timestamp.wrapping_sub(base_timestamp), key, value, headers);
+        self.bytes_len() + varint::encoded_len(len_to_i64(body_len)) + body_len
     }
 
     /// Returns the batch's uncompressed size in bytes.
@@ -127,11 +127,11 @@ impl Builder {
             return Err(BuildError::TooLarge { bytes: len as u64, bytes_max: limits::BATCH_BYTES_MAX });
         }
 
-        let field = |n: usize| i32::try_from(n).expect("batch size is within the limit");
+        let to_i32 = |n: usize| i32::try_from(n).expect("batch size is within the limit");
         let count = i32::try_from(self.count).expect("record count is bounded by the size limit");
         let mut header = Header {
             base_offset: 0,
-            batch_length: field(len - LENGTH_BASE),
+            batch_length: to_i32(len - LENGTH_PREFIX_LEN),
             partition_leader_epoch: -1,
             magic: 2,
             crc: 0,
@@ -145,7 +145,7 @@ impl Builder {
             records_count: count,
         };
 
-        let crc = crc32c::crc32c(&header.to_bytes()[CHECKED_FROM..]);
+        let crc = crc32c::crc32c(&header.to_bytes()[CRC_START..]);
         header.crc = crc32c::crc32c_append(crc, records);
         let mut bytes = Vec::with_capacity(len);
         bytes.extend_from_slice(&header.to_bytes());
@@ -154,25 +154,25 @@ impl Builder {
     }
 
     fn body_len(&self, delta: i64, key: Option<&[u8]>, value: Option<&[u8]>, headers: &[RecordHeader]) -> usize {
-        let facts = headers.iter().map(|h| field_len(Some(h.name.as_bytes())) + field_len(h.value.as_deref()));
-        1 + varint::len(delta)
-            + varint::len(i64::from(self.count))
+        let header_lens = headers.iter().map(|h| field_len(Some(h.name.as_bytes())) + field_len(h.value.as_deref()));
+        1 + varint::encoded_len(delta)
+            + varint::encoded_len(i64::from(self.count))
             + field_len(key)
             + field_len(value)
-            + varint::len(signed(headers.len()))
-            + facts.sum::<usize>()
+            + varint::encoded_len(len_to_i64(headers.len()))
+            + header_lens.sum::<usize>()
     }
 }
 
-fn signed(len: usize) -> i64 {
+fn len_to_i64(len: usize) -> i64 {
     i64::try_from(len).expect("length fits in an i64")
 }
 
 fn field_len(field: Option<&[u8]>) -> usize {
-    field.map_or(1, |bytes| varint::len(signed(bytes.len())) + bytes.len())
+    field.map_or(1, |bytes| varint::encoded_len(len_to_i64(bytes.len())) + bytes.len())
 }
 
 fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
-    varint::put(out, field.map_or(-1, |bytes| signed(bytes.len())));
+    varint::put(out, field.map_or(-1, |bytes| len_to_i64(bytes.len())));
     out.extend_from_slice(field.unwrap_or_default());
 }

@@ -79,9 +79,9 @@ impl Codec {
         match self {
             Self::Native(codec) => decompress(codec, records),
             Self::Gzip => {
-                read_all(flate2::read::MultiGzDecoder::new(records.as_ref()), |_| corrupt("corrupt gzip stream"))
+                read_bounded(flate2::read::MultiGzDecoder::new(records.as_ref()), |_| corrupt("corrupt gzip stream"))
             }
-            Self::Snappy => snappy(records),
+            Self::Snappy => decompress_snappy(records),
         }
     }
 }
@@ -110,13 +110,13 @@ impl FromStr for Compression {
 pub(super) fn compress(codec: Compression, records: &[u8]) -> Option<Vec<u8>> {
     let out = match codec {
         Compression::None => return None,
-        Compression::Lz4 => lz4(records),
+        Compression::Lz4 => compress_lz4(records),
         Compression::Zstd => zstd::bulk::compress(records, zstd::DEFAULT_COMPRESSION_LEVEL),
     };
     out.ok().filter(|out| out.len() < records.len())
 }
 
-fn lz4(records: &[u8]) -> io::Result<Vec<u8>> {
+fn compress_lz4(records: &[u8]) -> io::Result<Vec<u8>> {
     use std::io::Write;
     // The frame has no content size and has independent blocks, because every Kafka client can read that form.
     let mut encoder = lz4_flex::frame::FrameEncoder::new(Vec::with_capacity(records.len() / 2));
@@ -128,64 +128,66 @@ fn lz4(records: &[u8]) -> io::Result<Vec<u8>> {
 pub(super) fn decompress(codec: Compression, records: &Bytes) -> Result<Bytes, RecordsError> {
     match codec {
         Compression::None => Ok(records.clone()),
-        Compression::Lz4 => read_all(lz4_flex::frame::FrameDecoder::new(records.as_ref()), |source| {
+        Compression::Lz4 => read_bounded(lz4_flex::frame::FrameDecoder::new(records.as_ref()), |source| {
             RecordsError::Compressed { codec, why: source.to_string() }
         }),
-        Compression::Zstd => match zstd_stream(records) {
+        Compression::Zstd => match decompress_zstd_stream(records) {
             // Retries in one shot, which needs no window buffer: the highest levels require larger windows than
             // streaming allows.
             Err(error @ RecordsError::Compressed { .. }) => {
-                let whole = zstd::bulk::decompress(records, limits::RECORDS_BYTES_MAX as usize);
-                whole.map(Bytes::from).map_err(|_| error)
+                let decompressed = zstd::bulk::decompress(records, limits::RECORDS_BYTES_MAX as usize);
+                decompressed.map(Bytes::from).map_err(|_| error)
             }
-            done => done,
+            result => result,
         },
     }
 }
 
-fn zstd_stream(records: &Bytes) -> Result<Bytes, RecordsError> {
+fn decompress_zstd_stream(records: &Bytes) -> Result<Bytes, RecordsError> {
     let codec = Compression::Zstd;
     let corrupt = |source: io::Error| RecordsError::Compressed { codec, why: source.to_string() };
     let mut decoder = zstd::stream::read::Decoder::with_buffer(records.as_ref()).map_err(corrupt)?;
     decoder.window_log_max(limits::ZSTD_WINDOW_LOG_MAX).map_err(corrupt)?;
-    read_all(decoder, corrupt)
+    read_bounded(decoder, corrupt)
 }
 
 /// Magic bytes that begin the snappy framing of Java clients; two version numbers and length-prefixed blocks follow.
 /// Other clients write one raw block without framing.
-const SNAPPY_BLOCKS: &[u8] = b"\x82SNAPPY\0";
+const SNAPPY_MAGIC: &[u8] = b"\x82SNAPPY\0";
 /// Upper bound of the factor by which snappy data grows when decompressed: three bytes of input give at most 64 of
 /// output.
-const SNAPPY_LARGER_MAX: usize = 32;
+const SNAPPY_EXPANSION_MAX: usize = 32;
 
-fn snappy(records: &[u8]) -> Result<Bytes, RecordsError> {
+fn decompress_snappy(records: &[u8]) -> Result<Bytes, RecordsError> {
     let mut out = Vec::new();
-    let mut add = |block: &[u8]| {
+    let mut decompress_block = |block: &[u8]| {
         let len = snap::raw::decompress_len(block).map_err(|_| corrupt("corrupt snappy block"))?;
-        if len / SNAPPY_LARGER_MAX > block.len() {
+        if len / SNAPPY_EXPANSION_MAX > block.len() {
             return Err(corrupt("snappy block declares an impossible length"));
         }
 
-        let begin = out.len();
-        if begin + len > limits::RECORDS_BYTES_MAX as usize {
+        let start = out.len();
+        if start + len > limits::RECORDS_BYTES_MAX as usize {
             return Err(RecordsError::TooLarge { bytes_max: limits::RECORDS_BYTES_MAX });
         }
 
-        out.resize(begin + len, 0);
-        let done = snap::raw::Decoder::new().decompress(block, &mut out[begin..]);
-        done.map(drop).map_err(|_| corrupt("corrupt snappy block"))
+        out.resize(start + len, 0);
+        let result = snap::raw::Decoder::new().decompress(block, &mut out[start..]);
+        result.map(drop).map_err(|_| corrupt("corrupt snappy block"))
     };
 
-    match records.strip_prefix(SNAPPY_BLOCKS) {
-        None => add(records)?,
+    match records.strip_prefix(SNAPPY_MAGIC) {
+        None => decompress_block(records)?,
         Some(rest) => {
             let mut rest = rest.get(8..).ok_or_else(|| corrupt("truncated snappy header"))?;
             while !rest.is_empty() {
-                let (len, behind) = rest.split_first_chunk().ok_or_else(|| corrupt("truncated snappy block length"))?;
+                let (len, remaining) =
+                    rest.split_first_chunk().ok_or_else(|| corrupt("truncated snappy block length"))?;
                 let len = u32::from_be_bytes(*len) as usize;
-                let (block, behind) = behind.split_at_checked(len).ok_or_else(|| corrupt("truncated snappy block"))?;
-                add(block)?;
-                rest = behind;
+                let (block, remaining) =
+                    remaining.split_at_checked(len).ok_or_else(|| corrupt("truncated snappy block"))?;
+                decompress_block(block)?;
+                rest = remaining;
             }
         }
     }
@@ -193,10 +195,10 @@ fn snappy(records: &[u8]) -> Result<Bytes, RecordsError> {
     Ok(out.into())
 }
 
-fn read_all(from: impl Read, failed: impl FnOnce(io::Error) -> RecordsError) -> Result<Bytes, RecordsError> {
+fn read_bounded(reader: impl Read, map_error: impl FnOnce(io::Error) -> RecordsError) -> Result<Bytes, RecordsError> {
     let max = limits::RECORDS_BYTES_MAX;
     let mut out = Vec::new();
-    from.take(u64::from(max) + 1).read_to_end(&mut out).map_err(failed)?;
+    reader.take(u64::from(max) + 1).read_to_end(&mut out).map_err(map_error)?;
     if out.len() > max as usize {
         return Err(RecordsError::TooLarge { bytes_max: max });
     }

@@ -15,9 +15,9 @@ pub const HEADER_LEN: usize = 61;
 /// leader epoch.
 pub const PREFIX_LEN: usize = 16;
 /// Bytes of base offset and batch length, which the length field does not count.
-pub(super) const LENGTH_BASE: usize = 12;
+pub(super) const LENGTH_PREFIX_LEN: usize = 12;
 /// Position of the first byte that the checksum covers.
-pub(super) const CHECKED_FROM: usize = 21;
+pub(super) const CRC_START: usize = 21;
 
 const CODEC_MASK: u16 = 0b111;
 pub(super) const LOG_APPEND_TIME: u16 = 1 << 3;
@@ -31,7 +31,8 @@ pub struct Producer {
     pub id: ProducerId,
     /// The producer's epoch: a higher epoch fences a lower one.
     pub epoch: u16,
-    /// Sequence number of the batch's first record, counted per producer and partition; wraps from `i32::MAX` to 0.
+    /// Sequence number of the batch's first record, counted per producer and partition; wraps from `read_i32::MAX`
+    /// to 0.
     pub sequence: u32,
 }
 
@@ -69,25 +70,25 @@ pub struct Header {
 impl Header {
     /// Decodes the first [`HEADER_LEN`] bytes without validating them.
     pub fn read(bytes: &[u8]) -> Result<Self, BatchError> {
-        let Some((head, _)) = bytes.split_first_chunk::<HEADER_LEN>() else {
+        let Some((header_bytes, _)) = bytes.split_first_chunk::<HEADER_LEN>() else {
             return Err(BatchError::Truncated { needed: HEADER_LEN as u64, actual: bytes.len() as u64 });
         };
 
-        let mut rest = head.as_slice();
+        let mut rest = header_bytes.as_slice();
         let header = Self {
-            base_offset: i64::from_be_bytes(take(&mut rest)),
-            batch_length: i32::from_be_bytes(take(&mut rest)),
-            partition_leader_epoch: i32::from_be_bytes(take(&mut rest)),
-            magic: i8::from_be_bytes(take(&mut rest)),
-            crc: u32::from_be_bytes(take(&mut rest)),
-            attributes: u16::from_be_bytes(take(&mut rest)),
-            last_offset_delta: i32::from_be_bytes(take(&mut rest)),
-            base_timestamp: i64::from_be_bytes(take(&mut rest)),
-            max_timestamp: i64::from_be_bytes(take(&mut rest)),
-            producer_id: i64::from_be_bytes(take(&mut rest)),
-            producer_epoch: i16::from_be_bytes(take(&mut rest)),
-            base_sequence: i32::from_be_bytes(take(&mut rest)),
-            records_count: i32::from_be_bytes(take(&mut rest)),
+            base_offset: i64::from_be_bytes(read_field(&mut rest)),
+            batch_length: i32::from_be_bytes(read_field(&mut rest)),
+            partition_leader_epoch: i32::from_be_bytes(read_field(&mut rest)),
+            magic: i8::from_be_bytes(read_field(&mut rest)),
+            crc: u32::from_be_bytes(read_field(&mut rest)),
+            attributes: u16::from_be_bytes(read_field(&mut rest)),
+            last_offset_delta: i32::from_be_bytes(read_field(&mut rest)),
+            base_timestamp: i64::from_be_bytes(read_field(&mut rest)),
+            max_timestamp: i64::from_be_bytes(read_field(&mut rest)),
+            producer_id: i64::from_be_bytes(read_field(&mut rest)),
+            producer_epoch: i16::from_be_bytes(read_field(&mut rest)),
+            base_sequence: i32::from_be_bytes(read_field(&mut rest)),
+            records_count: i32::from_be_bytes(read_field(&mut rest)),
         };
 
         debug_assert!(rest.is_empty());
@@ -98,19 +99,19 @@ impl Header {
     pub fn to_bytes(&self) -> [u8; HEADER_LEN] {
         let mut out = [0; HEADER_LEN];
         let mut rest = out.as_mut_slice();
-        put(&mut rest, self.base_offset.to_be_bytes());
-        put(&mut rest, self.batch_length.to_be_bytes());
-        put(&mut rest, self.partition_leader_epoch.to_be_bytes());
-        put(&mut rest, self.magic.to_be_bytes());
-        put(&mut rest, self.crc.to_be_bytes());
-        put(&mut rest, self.attributes.to_be_bytes());
-        put(&mut rest, self.last_offset_delta.to_be_bytes());
-        put(&mut rest, self.base_timestamp.to_be_bytes());
-        put(&mut rest, self.max_timestamp.to_be_bytes());
-        put(&mut rest, self.producer_id.to_be_bytes());
-        put(&mut rest, self.producer_epoch.to_be_bytes());
-        put(&mut rest, self.base_sequence.to_be_bytes());
-        put(&mut rest, self.records_count.to_be_bytes());
+        write_field(&mut rest, self.base_offset.to_be_bytes());
+        write_field(&mut rest, self.batch_length.to_be_bytes());
+        write_field(&mut rest, self.partition_leader_epoch.to_be_bytes());
+        write_field(&mut rest, self.magic.to_be_bytes());
+        write_field(&mut rest, self.crc.to_be_bytes());
+        write_field(&mut rest, self.attributes.to_be_bytes());
+        write_field(&mut rest, self.last_offset_delta.to_be_bytes());
+        write_field(&mut rest, self.base_timestamp.to_be_bytes());
+        write_field(&mut rest, self.max_timestamp.to_be_bytes());
+        write_field(&mut rest, self.producer_id.to_be_bytes());
+        write_field(&mut rest, self.producer_epoch.to_be_bytes());
+        write_field(&mut rest, self.base_sequence.to_be_bytes());
+        write_field(&mut rest, self.records_count.to_be_bytes());
         debug_assert!(rest.is_empty());
         out
     }
@@ -119,10 +120,10 @@ impl Header {
     pub fn bytes_len(&self) -> Result<usize, BatchError> {
         let length =
             usize::try_from(self.batch_length).map_err(|_| BatchError::Length { length: self.batch_length })?;
-        if length < HEADER_LEN - LENGTH_BASE {
+        if length < HEADER_LEN - LENGTH_PREFIX_LEN {
             return Err(BatchError::Length { length: self.batch_length });
         }
-        Ok(length + LENGTH_BASE)
+        Ok(length + LENGTH_PREFIX_LEN)
     }
 
     /// Codec of the records, whichever client wrote them.
@@ -155,7 +156,7 @@ impl Header {
 
     /// Returns the attribute bits that are set although stored batches must not have them: all but codec and timestamp
     /// type.
-    pub(super) const fn foreign_attributes(&self) -> u16 {
+    pub(super) const fn disallowed_attributes(&self) -> u16 {
         self.attributes & !(CODEC_MASK | LOG_APPEND_TIME)
     }
 
@@ -167,14 +168,15 @@ impl Header {
     }
 }
 
-fn take<const N: usize>(rest: &mut &[u8]) -> [u8; N] {
-    let (front, behind) = rest.split_first_chunk().expect("header fields add up to HEADER_LEN");
-    *rest = behind;
-    *front
+fn read_field<const N: usize>(rest: &mut &[u8]) -> [u8; N] {
+    let (field_bytes, remaining) = rest.split_first_chunk().expect("header fields add up to HEADER_LEN");
+    *rest = remaining;
+    *field_bytes
 }
 
-fn put<const N: usize>(rest: &mut &mut [u8], field: [u8; N]) {
-    let (front, behind) = std::mem::take(rest).split_first_chunk_mut().expect("header fields add up to HEADER_LEN");
-    *front = field;
-    *rest = behind;
+fn write_field<const N: usize>(rest: &mut &mut [u8], field: [u8; N]) {
+    let (field_bytes, remaining) =
+        std::mem::take(rest).split_first_chunk_mut().expect("header fields add up to HEADER_LEN");
+    *field_bytes = field;
+    *rest = remaining;
 }

@@ -31,7 +31,7 @@ pub use records::{Record, RecordHeader, Records};
 
 use crate::limits;
 use bytes::{BufMut, Bytes, BytesMut};
-use header::CHECKED_FROM;
+use header::CRC_START;
 
 /// A complete, intact batch. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Batch {
             return Err(BatchError::Count { count, last_offset_delta: header.last_offset_delta });
         }
 
-        let held = match header.codec()? {
+        let records_bytes = match header.codec()? {
             compression::Codec::NONE => {
                 batch.bytes_len() - u32::try_from(HEADER_LEN).expect("HEADER_LEN fits in a u32")
             }
@@ -58,12 +58,12 @@ impl Batch {
         };
         // Offsets are assigned from the header's count, so it must not exceed what the bytes can hold.
         let count = batch.count();
-        let most = held / limits::RECORD_BYTES_MIN;
-        if count > most {
-            return Err(BatchError::Records { count, most });
+        let count_max = records_bytes / limits::RECORD_BYTES_MIN;
+        if count > count_max {
+            return Err(BatchError::Records { count, most: count_max });
         }
 
-        let actual = crc32c::crc32c(&batch.bytes[CHECKED_FROM..]);
+        let actual = crc32c::crc32c(&batch.bytes[CRC_START..]);
         if actual != header.crc {
             return Err(BatchError::Checksum { expected: header.crc, actual });
         }
@@ -73,7 +73,7 @@ impl Batch {
     /// Checks only magic and length, unlike [`parse`](Self::parse). Meant for bytes that were validated at admission
     /// and have been protected by another checksum since (the log's or a frame's).
     pub fn trusted(bytes: Bytes) -> Result<Self, BatchError> {
-        let (header, len) = measure(&bytes)?;
+        let (header, len) = peek_header(&bytes)?;
         match bytes.len() - len {
             0 => Ok(Self { header, bytes }),
             extra => Err(BatchError::Trailing { extra: extra as u64 }),
@@ -84,7 +84,7 @@ impl Batch {
     /// timestamp type, and producer id, epoch and sequence all given or all absent.
     pub fn check_produced(&self) -> Result<(), BatchError> {
         let header = &self.header;
-        if header.foreign_attributes() != 0 {
+        if header.disallowed_attributes() != 0 {
             return Err(BatchError::Attributes { attributes: header.attributes });
         }
 
@@ -138,7 +138,7 @@ impl Batch {
 
     fn with_header(&self, mut header: Header) -> Self {
         let records = &self.bytes[HEADER_LEN..];
-        header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.to_bytes()[CHECKED_FROM..]), records);
+        header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.to_bytes()[CRC_START..]), records);
         let bytes = [&header.to_bytes()[..], records].concat();
         Self { header, bytes: bytes.into() }
     }
@@ -146,7 +146,7 @@ impl Batch {
     /// Validates all records without keeping any, and returns their largest timestamp. Consumers can read a batch that
     /// passes.
     pub fn check_records(&self) -> Result<i64, RecordsError> {
-        records::newest(self)
+        records::validate_records(self)
     }
 
     /// Returns the batch with this largest timestamp. Only header and checksum change.
@@ -181,7 +181,7 @@ impl std::fmt::Debug for Batch {
 
 /// Returns the header and the size in bytes of the first batch in `bytes`, if that batch is complete and within the
 /// size limit.
-fn measure(bytes: &[u8]) -> Result<(Header, usize), BatchError> {
+fn peek_header(bytes: &[u8]) -> Result<(Header, usize), BatchError> {
     let header = Header::read(bytes)?;
     if header.magic != 2 {
         return Err(BatchError::Magic { actual: header.magic });
@@ -198,24 +198,24 @@ fn measure(bytes: &[u8]) -> Result<(Header, usize), BatchError> {
 
 /// Iterates over the consecutive batches in `bytes`, each checked by [`Batch::parse`]. Ends at the first error.
 pub fn split(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
-    pieces(bytes).map(|piece| piece.and_then(Batch::parse))
+    split_raw(bytes).map(|raw_batch| raw_batch.and_then(Batch::parse))
 }
 
 /// Iterates like [`split`], but checks each batch only by [`Batch::trusted`].
 pub fn split_trusted(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
-    pieces(bytes).map(|piece| piece.and_then(Batch::trusted))
+    split_raw(bytes).map(|raw_batch| raw_batch.and_then(Batch::trusted))
 }
 
-fn pieces(mut rest: Bytes) -> impl Iterator<Item = Result<Bytes, BatchError>> {
+fn split_raw(mut rest: Bytes) -> impl Iterator<Item = Result<Bytes, BatchError>> {
     std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
         }
-        let piece = measure(&rest).map(|(_, len)| rest.split_to(len));
-        if piece.is_err() {
+        let raw_batch = peek_header(&rest).map(|(_, len)| rest.split_to(len));
+        if raw_batch.is_err() {
             rest.clear();
         }
-        Some(piece)
+        Some(raw_batch)
     })
 }
 
@@ -224,7 +224,7 @@ fn pieces(mut rest: Bytes) -> impl Iterator<Item = Result<Bytes, BatchError>> {
 ///
 /// # Panics
 /// When `batch` is shorter than a header, or offset or epoch are beyond Kafka's signed types: programming errors.
-pub fn place(batch: &Bytes, base_offset: u64, leader_epoch: u32) -> (Bytes, Bytes) {
+pub fn patch_offset_and_epoch(batch: &Bytes, base_offset: u64, leader_epoch: u32) -> (Bytes, Bytes) {
     assert!(batch.len() >= HEADER_LEN, "batch is shorter than its header");
     let offset = i64::try_from(base_offset).expect("offsets stay below 2^63");
     let epoch = i32::try_from(leader_epoch).expect("epochs stay below 2^31");

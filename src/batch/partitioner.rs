@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agrees_with_kafka() {
+    fn murmur2_matches_kafka_test_vectors() {
         // The vectors of Kafka's own UtilsTest.testMurmur2.
         for (key, expected) in [
             ("21", -973_932_308i32),
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn stays_in_range() {
+    fn partition_of_key_is_below_partition_count() {
         for n in [1, 2, 3, 12, 1000] {
             assert!((0u32..500).all(|key| partition_of_key(&key.to_be_bytes(), n) < n));
         }

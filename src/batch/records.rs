@@ -40,16 +40,16 @@ pub struct Records {
     batch: Batch,
     records: Option<Bytes>,
     position: usize,
-    next: u32,
-    ended: bool,
+    next_index: u32,
+    finished: bool,
 }
 
 impl Records {
     pub(super) fn new(batch: Batch) -> Self {
-        Self { batch, records: None, position: 0, next: 0, ended: false }
+        Self { batch, records: None, position: 0, next_index: 0, finished: false }
     }
 
-    fn read(&mut self) -> Result<Option<Record>, RecordsError> {
+    fn read_next(&mut self) -> Result<Option<Record>, RecordsError> {
         let records = match &self.records {
             Some(records) => records.clone(),
             None => {
@@ -58,36 +58,37 @@ impl Records {
             }
         };
 
-        if self.next == self.batch.count() {
+        if self.next_index == self.batch.count() {
             return match records.len() - self.position {
                 0 => Ok(None),
                 extra => Err(RecordsError::Trailing { extra: extra as u64 }),
             };
         }
 
-        let mut cursor = Cursor { bytes: &records, position: self.position, end: records.len(), index: self.next };
-        let record = cursor.record(&self.batch)?;
-        self.position = cursor.position;
-        self.next += 1;
+        let mut decoder =
+            RecordDecoder { bytes: &records, position: self.position, end: records.len(), index: self.next_index };
+        let record = decoder.read_record(&self.batch)?;
+        self.position = decoder.position;
+        self.next_index += 1;
         Ok(Some(record))
     }
 }
 
 /// Validates all records of a batch without keeping any, and returns their largest timestamp.
-pub(super) fn newest(batch: &Batch) -> Result<i64, RecordsError> {
+pub(super) fn validate_records(batch: &Batch) -> Result<i64, RecordsError> {
     let codec = batch.header().codec().unwrap_or(Codec::NONE);
     let records = codec.decompress(&batch.bytes().slice(HEADER_LEN..))?;
 
     let mut position = 0;
-    let mut newest = i64::MIN;
+    let mut max_timestamp = i64::MIN;
     for index in 0..batch.count() {
-        let mut cursor = Cursor { bytes: &records, position, end: records.len(), index };
-        newest = newest.max(cursor.pass(batch)?);
-        position = cursor.position;
+        let mut decoder = RecordDecoder { bytes: &records, position, end: records.len(), index };
+        max_timestamp = max_timestamp.max(decoder.skip_record(batch)?);
+        position = decoder.position;
     }
 
     match records.len() - position {
-        0 => Ok(newest),
+        0 => Ok(max_timestamp),
         extra => Err(RecordsError::Trailing { extra: extra as u64 }),
     }
 }
@@ -96,16 +97,16 @@ impl Iterator for Records {
     type Item = Result<Record, RecordsError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.ended {
+        if self.finished {
             return None;
         }
-        let item = self.read().transpose();
-        self.ended = !matches!(item, Some(Ok(_)));
+        let item = self.read_next().transpose();
+        self.finished = !matches!(item, Some(Ok(_)));
         item
     }
 }
 
-struct Cursor<'a> {
+struct RecordDecoder<'a> {
     bytes: &'a Bytes,
     position: usize,
     /// Position in `bytes` at which the current record ends; the end of `bytes` until the record's length is read.
@@ -113,18 +114,18 @@ struct Cursor<'a> {
     index: u32,
 }
 
-impl Cursor<'_> {
-    fn record(&mut self, batch: &Batch) -> Result<Record, RecordsError> {
-        let timestamp = self.begin(batch)?;
-        let key = self.field("invalid key length")?;
-        let value = self.field("invalid value length")?;
-        let headers = self.headers()?;
-        self.end()?;
+impl RecordDecoder<'_> {
+    fn read_record(&mut self, batch: &Batch) -> Result<Record, RecordsError> {
+        let timestamp = self.read_preamble(batch)?;
+        let key = self.read_field("invalid key length")?;
+        let value = self.read_field("invalid value length")?;
+        let headers = self.read_headers()?;
+        self.check_fully_read()?;
         let offset = batch.header().base_offset.max(0).unsigned_abs() + u64::from(self.index);
         Ok(Record { offset, timestamp, key, value, headers })
     }
 
-    fn end(&self) -> Result<(), RecordsError> {
+    fn check_fully_read(&self) -> Result<(), RecordsError> {
         match self.position == self.end {
             true => Ok(()),
             false => Err(self.malformed("trailing bytes after the record's fields")),
@@ -132,14 +133,14 @@ impl Cursor<'_> {
     }
 
     /// Reads the fields before the key and returns the timestamp.
-    fn begin(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
+    fn read_preamble(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
         let header = batch.header();
-        let len = self.length("invalid record length")?.ok_or_else(|| self.malformed("negative record length"))?;
+        let len = self.read_length("invalid record length")?.ok_or_else(|| self.malformed("negative record length"))?;
         self.end = self.position + len;
 
-        self.slice(1, "missing attributes")?;
-        let timestamp_delta = self.i64("invalid timestamp delta")?;
-        let offset_delta = self.i32("invalid offset delta")?;
+        self.read_slice(1, "missing attributes")?;
+        let timestamp_delta = self.read_i64("invalid timestamp delta")?;
+        let offset_delta = self.read_i32("invalid offset delta")?;
         if u32::try_from(offset_delta) != Ok(self.index) {
             return Err(self.malformed("offset delta does not match the record's index"));
         }
@@ -150,20 +151,21 @@ impl Cursor<'_> {
         })
     }
 
-    fn headers(&mut self) -> Result<Vec<RecordHeader>, RecordsError> {
+    fn read_headers(&mut self) -> Result<Vec<RecordHeader>, RecordsError> {
         let mut headers = Vec::new();
-        for _ in 0..self.header_count()? {
-            let name = self.field("invalid header name length")?.ok_or_else(|| self.malformed("null header name"))?;
+        for _ in 0..self.read_header_count()? {
+            let name =
+                self.read_field("invalid header name length")?.ok_or_else(|| self.malformed("null header name"))?;
             // Kafka's clients may write any bytes as a name; invalid UTF-8 is replaced on reading, as Java's client
             // does.
             let name = String::from_utf8_lossy(&name).into_owned();
-            headers.push(RecordHeader { name, value: self.field("invalid header value length")? });
+            headers.push(RecordHeader { name, value: self.read_field("invalid header value length")? });
         }
         Ok(headers)
     }
 
-    fn header_count(&mut self) -> Result<u32, RecordsError> {
-        let count = self.i32("invalid header count")?;
+    fn read_header_count(&mut self) -> Result<u32, RecordsError> {
+        let count = self.read_i32("invalid header count")?;
         let count = u32::try_from(count).map_err(|_| self.malformed("negative header count"))?;
         if count > limits::RECORD_HEADERS_READ_MAX {
             return Err(self.malformed("too many headers"));
@@ -172,65 +174,65 @@ impl Cursor<'_> {
     }
 
     /// Skips a record without copying, and returns its timestamp.
-    fn pass(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
-        let timestamp = self.begin(batch)?;
-        self.pass_field("invalid key length")?;
-        self.pass_field("invalid value length")?;
-        for _ in 0..self.header_count()? {
-            if !self.pass_field("invalid header name length")? {
+    fn skip_record(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
+        let timestamp = self.read_preamble(batch)?;
+        self.skip_field("invalid key length")?;
+        self.skip_field("invalid value length")?;
+        for _ in 0..self.read_header_count()? {
+            if !self.skip_field("invalid header name length")? {
                 return Err(self.malformed("null header name"));
             }
-            self.pass_field("invalid header value length")?;
+            self.skip_field("invalid header value length")?;
         }
-        self.end()?;
+        self.check_fully_read()?;
         Ok(timestamp)
     }
 
     /// Skips a field. Returns false if it is null.
-    fn pass_field(&mut self, what: &'static str) -> Result<bool, RecordsError> {
-        let len = self.length(what)?;
+    fn skip_field(&mut self, reason: &'static str) -> Result<bool, RecordsError> {
+        let len = self.read_length(reason)?;
         self.position += len.unwrap_or(0);
         Ok(len.is_some())
     }
 
     /// Reads a length-prefixed field; a length of −1 gives `None`.
-    fn field(&mut self, what: &'static str) -> Result<Option<Bytes>, RecordsError> {
-        match self.length(what)? {
-            Some(len) => self.slice(len, what).map(Some),
+    fn read_field(&mut self, reason: &'static str) -> Result<Option<Bytes>, RecordsError> {
+        match self.read_length(reason)? {
+            Some(len) => self.read_slice(len, reason).map(Some),
             None => Ok(None),
         }
     }
 
     /// Reads a length, and checks that it fits into the remaining bytes.
-    fn length(&mut self, what: &'static str) -> Result<Option<usize>, RecordsError> {
-        let len = self.i32(what)?;
+    fn read_length(&mut self, reason: &'static str) -> Result<Option<usize>, RecordsError> {
+        let len = self.read_i32(reason)?;
         if len == -1 {
             return Ok(None);
         }
         match usize::try_from(len) {
             Ok(len) if len <= self.end - self.position => Ok(Some(len)),
-            _ => Err(self.malformed(what)),
+            _ => Err(self.malformed(reason)),
         }
     }
 
-    fn slice(&mut self, len: usize, what: &'static str) -> Result<Bytes, RecordsError> {
+    fn read_slice(&mut self, len: usize, reason: &'static str) -> Result<Bytes, RecordsError> {
         if len > self.end - self.position {
-            return Err(self.malformed(what));
+            return Err(self.malformed(reason));
         }
         let slice = self.bytes.slice(self.position..self.position + len);
         self.position += len;
         Ok(slice)
     }
 
-    fn i32(&mut self, what: &'static str) -> Result<i32, RecordsError> {
-        varint::read_i32(&self.bytes[..self.end], &mut self.position).map_err(|_| self.malformed(what))
+    fn read_i32(&mut self, reason: &'static str) -> Result<i32, RecordsError> {
+        varint::read_i32(&self.bytes[..self.end], &mut self.position).map_err(|_| self.malformed(reason))
     }
 
-    fn i64(&mut self, what: &'static str) -> Result<i64, RecordsError> {
-        varint::read_i64(&self.bytes[..self.end], &mut self.position).map_err(|_| self.malformed(what))
+    fn read_i64(&mut self, reason: &'static str) -> Result<i64, RecordsError> {
+        varint::read_i64(&self.bytes[..self.end], &mut self.position).map_err(|_| self.malformed(reason))
     }
 
-    fn malformed(&self, what: &'static str) -> RecordsError {
-        RecordsError::Malformed { index: self.index, position: self.position as u64, what }
+    fn malformed(&self, reason: &'static str) -> RecordsError {
+        RecordsError::Malformed { index: self.index, position: self.position as u64, what: reason }
     }
 }

@@ -8,27 +8,27 @@ macro_rules! golden {
     };
 }
 
-type Fields = (i64, Option<Vec<u8>>, Option<Vec<u8>>, Vec<RecordHeader>);
+type RecordFields = (i64, Option<Vec<u8>>, Option<Vec<u8>>, Vec<RecordHeader>);
 
 /// Returns the records that each fixture in `tests/golden/batch` holds. The fixtures were written by kafka-python
 /// 3.0.12.
-fn golden_records() -> Vec<Fields> {
-    let key = |text: &str| Some(text.as_bytes().to_vec());
+fn golden_records() -> Vec<RecordFields> {
+    let bytes = |text: &str| Some(text.as_bytes().to_vec());
     let headers = vec![RecordHeader::new("trace", &b"\x01\x02"[..]), RecordHeader::new("empty", &b""[..])];
     vec![
-        (1_700_000_000_000, key("alpha"), key("first value"), headers),
-        (1_700_000_000_250, None, key("no key"), vec![]),
-        (1_699_999_999_000, key("beta"), None, vec![RecordHeader { name: "null".into(), value: None }]),
-        (1_700_000_001_000, key(""), key(&"x".repeat(300)), vec![]),
+        (1_700_000_000_000, bytes("alpha"), bytes("first value"), headers),
+        (1_700_000_000_250, None, bytes("no key"), vec![]),
+        (1_699_999_999_000, bytes("beta"), None, vec![RecordHeader { name: "null".into(), value: None }]),
+        (1_700_000_001_000, bytes(""), bytes(&"x".repeat(300)), vec![]),
     ]
 }
 
-fn fields(batch: &Batch) -> Vec<Fields> {
+fn decode_fields(batch: &Batch) -> Vec<RecordFields> {
     let records = batch.records().map(|record| record.unwrap());
     records.map(|r| (r.timestamp, r.key.map(Into::into), r.value.map(Into::into), r.headers)).collect()
 }
 
-fn build(records: &[Fields], compression: Compression, producer: Option<Producer>) -> Batch {
+fn build_batch(records: &[RecordFields], compression: Compression, producer: Option<Producer>) -> Batch {
     let mut builder = Builder::new(compression);
     builder.producer(producer);
     for (timestamp, key, value, headers) in records {
@@ -40,7 +40,7 @@ fn build(records: &[Fields], compression: Compression, producer: Option<Producer
 const PRODUCER: Producer = Producer { id: ProducerId(0x12_3456_7890), epoch: 7, sequence: 42 };
 
 #[test]
-fn reads_what_kafka_clients_write() {
+fn parses_batches_written_by_kafka_clients() {
     for (bytes, codec, producer) in [
         (golden!("plain"), Compression::None, None),
         (golden!("idempotent"), Compression::None, Some(PRODUCER)),
@@ -52,62 +52,62 @@ fn reads_what_kafka_clients_write() {
         assert_eq!(batch.producer(), producer);
         assert_eq!(batch.header().max_timestamp, 1_700_000_001_000);
         assert_eq!(batch.check_produced(), Ok(()));
-        assert_eq!(fields(&batch), golden_records());
+        assert_eq!(decode_fields(&batch), golden_records());
     }
 }
 
 #[test]
-fn writes_the_same_bytes_as_kafka_clients() {
+fn builder_output_matches_kafka_clients() {
     // kafka-python writes leader epoch 0, the builder −1 like Java's client. The field is outside the checksum, and set
     // when served.
     for (golden, producer) in [(golden!("plain"), None), (golden!("idempotent"), Some(PRODUCER))] {
-        let built = build(&golden_records(), Compression::None, producer);
-        assert_eq!(place(built.bytes(), 0, 0), place(&golden, 0, 0));
+        let built = build_batch(&golden_records(), Compression::None, producer);
+        assert_eq!(patch_offset_and_epoch(built.bytes(), 0, 0), patch_offset_and_epoch(&golden, 0, 0));
     }
 }
 
 #[test]
-fn every_damage_is_noticed() {
+fn parse_detects_truncation_and_bit_flips() {
     let golden = golden!("plain");
-    for at in 0..golden.len() {
-        assert!(Batch::parse(golden.slice(..at)).is_err(), "truncated at {at}");
+    for position in 0..golden.len() {
+        assert!(Batch::parse(golden.slice(..position)).is_err(), "truncated at {position}");
         let mut bytes = golden.to_vec();
-        bytes[at] ^= 0x10;
+        bytes[position] ^= 0x10;
         // Base offset and leader epoch are set when served, so they lie outside the checksum.
-        let outside = at < 8 || (12..16).contains(&at);
-        assert_eq!(Batch::parse(bytes.into()).is_ok(), outside, "bit flipped in byte {at}");
+        let is_outside_checksum = position < 8 || (12..16).contains(&position);
+        assert_eq!(Batch::parse(bytes.into()).is_ok(), is_outside_checksum, "bit flipped in byte {position}");
     }
 }
 
 #[test]
-fn refusals_say_what_is_wrong() {
-    let damaged = |change: fn(&mut Header)| {
+fn invalid_header_errors_describe_the_problem() {
+    let parse_error_with = |change: fn(&mut Header)| {
         let golden = golden!("plain");
         let mut header = Header::read(&golden).unwrap();
         change(&mut header);
         let mut bytes = header.to_bytes().to_vec();
         bytes.extend_from_slice(&golden[HEADER_LEN..]);
-        let crc = crc32c::crc32c(&bytes[CHECKED_FROM..]);
+        let crc = crc32c::crc32c(&bytes[CRC_START..]);
         bytes[17..21].copy_from_slice(&crc.to_be_bytes());
         Batch::parse(bytes.into()).and_then(|batch| batch.check_produced()).unwrap_err().to_string()
     };
 
-    let said = [
-        damaged(|h| h.magic = 1),
-        damaged(|h| h.batch_length = -5),
-        damaged(|h| h.batch_length = 48),
-        damaged(|h| h.batch_length = i32::MAX),
-        damaged(|h| h.batch_length += 1),
-        damaged(|h| h.batch_length -= 1),
-        damaged(|h| h.records_count = 0),
-        damaged(|h| h.records_count = i32::MIN),
-        damaged(|h| h.last_offset_delta = i32::MAX),
-        damaged(|h| (h.records_count, h.last_offset_delta) = (i32::MAX, i32::MAX - 1)),
-        damaged(|h| h.attributes = 5),
-        damaged(|h| h.attributes = 0x20),
-        damaged(|h| h.producer_id = 5),
+    let messages = [
+        parse_error_with(|h| h.magic = 1),
+        parse_error_with(|h| h.batch_length = -5),
+        parse_error_with(|h| h.batch_length = 48),
+        parse_error_with(|h| h.batch_length = i32::MAX),
+        parse_error_with(|h| h.batch_length += 1),
+        parse_error_with(|h| h.batch_length -= 1),
+        parse_error_with(|h| h.records_count = 0),
+        parse_error_with(|h| h.records_count = i32::MIN),
+        parse_error_with(|h| h.last_offset_delta = i32::MAX),
+        parse_error_with(|h| (h.records_count, h.last_offset_delta) = (i32::MAX, i32::MAX - 1)),
+        parse_error_with(|h| h.attributes = 5),
+        parse_error_with(|h| h.attributes = 0x20),
+        parse_error_with(|h| h.producer_id = 5),
     ];
-    insta::assert_snapshot!(said.join("\n"), @r"
+    insta::assert_snapshot!(messages.join("\n"), @r"
     unsupported record batch format (magic) 1: expected 2
     invalid record batch length -5
     invalid record batch length 48
@@ -125,7 +125,7 @@ fn refusals_say_what_is_wrong() {
 }
 
 #[test]
-fn a_bomb_is_refused() {
+fn decompression_bomb_is_rejected() {
     let zeros = vec![0; limits::RECORDS_BYTES_MAX as usize + 1];
     for codec in [Compression::Lz4, Compression::Zstd] {
         let records = compression::compress(codec, &zeros).unwrap();
@@ -137,58 +137,58 @@ fn a_bomb_is_refused() {
 }
 
 #[test]
-fn a_window_larger_than_the_records_takes_no_memory() {
+fn zstd_frame_with_oversized_window_is_decompressed() {
     // A frame header that requests a window of 2^27 bytes, and one raw empty last block.
     let frame = [0x28, 0xb5, 0x2f, 0xfd, 0, (27 - 10) << 3, 1, 0, 0];
-    let read = compression::decompress(Compression::Zstd, &Bytes::copy_from_slice(&frame));
-    assert_eq!(read, Ok(Bytes::new()), "one-shot decompression needs no window buffer");
+    let result = compression::decompress(Compression::Zstd, &Bytes::copy_from_slice(&frame));
+    assert_eq!(result, Ok(Bytes::new()), "one-shot decompression needs no window buffer");
 }
 
 #[test]
-fn placing_shares_all_but_the_prefix() {
+fn patching_offset_and_epoch_copies_only_the_prefix() {
     let golden = golden!("lz4");
-    let (prefix, rest) = place(&golden, 1_234_567, 9);
+    let (prefix, rest) = patch_offset_and_epoch(&golden, 1_234_567, 9);
     assert_eq!((prefix.len(), rest.as_ptr()), (PREFIX_LEN, golden[PREFIX_LEN..].as_ptr()));
-    let placed = Batch::parse([prefix, rest].concat().into()).unwrap();
-    assert_eq!((placed.header().base_offset, placed.header().partition_leader_epoch), (1_234_567, 9));
-    let offsets: Vec<_> = placed.records().map(|record| record.unwrap().offset).collect();
+    let patched = Batch::parse([prefix, rest].concat().into()).unwrap();
+    assert_eq!((patched.header().base_offset, patched.header().partition_leader_epoch), (1_234_567, 9));
+    let offsets: Vec<_> = patched.records().map(|record| record.unwrap().offset).collect();
     assert_eq!(offsets, [1_234_567, 1_234_568, 1_234_569, 1_234_570]);
 }
 
 #[test]
-fn a_buffer_of_batches_is_split() {
+fn split_yields_each_batch_and_reports_truncation() {
     let joined = Bytes::from([golden!("plain"), golden!("zstd"), golden!("lz4")].concat());
     let lens: Vec<_> = split(joined.clone()).map(|batch| batch.unwrap().bytes_len()).collect();
     assert_eq!(lens, [442, 161, 178]);
     assert_eq!(split_trusted(joined.clone()).count(), 3);
-    let cut: Vec<_> = split(joined.slice(..joined.len() - 1)).collect();
-    assert_eq!(cut.len(), 3);
-    assert_eq!(cut[2], Err(BatchError::Truncated { needed: 178, actual: 177 }));
+    let truncated: Vec<_> = split(joined.slice(..joined.len() - 1)).collect();
+    assert_eq!(truncated.len(), 3);
+    assert_eq!(truncated[2], Err(BatchError::Truncated { needed: 178, actual: 177 }));
     assert_eq!(split(Bytes::new()).count(), 0);
 }
 
 #[test]
-fn the_builder_keeps_the_limits() {
+fn builder_enforces_limits() {
     let big = vec![1; limits::BATCH_BYTES_MAX as usize];
     let mut plain = Builder::new(Compression::None);
     assert!(matches!(plain.push(0, None, Some(&big), &[]), Err(BuildError::TooLarge { .. })));
     assert!(plain.is_empty());
 
-    let mut packed = Builder::new(Compression::Zstd);
+    let mut compressed = Builder::new(Compression::Zstd);
     for _ in 0..15 {
-        packed.push(0, None, Some(&big), &[]).unwrap();
+        compressed.push(0, None, Some(&big), &[]).unwrap();
     }
-    assert!(matches!(packed.push(0, None, Some(&big), &[]), Err(BuildError::RecordsTooLarge { .. })));
-    let batch = packed.build().unwrap();
+    assert!(matches!(compressed.push(0, None, Some(&big), &[]), Err(BuildError::RecordsTooLarge { .. })));
+    let batch = compressed.build().unwrap();
     assert!(batch.bytes_len() < 10_000, "{}", batch.bytes_len());
     assert_eq!(batch.records().count(), 15);
 
-    let many = vec![RecordHeader { name: String::new(), value: None }; limits::RECORD_HEADERS_MAX as usize + 1];
-    assert!(matches!(Builder::default().push(0, None, None, &many), Err(BuildError::Headers { .. })));
+    let headers = vec![RecordHeader { name: String::new(), value: None }; limits::RECORD_HEADERS_MAX as usize + 1];
+    assert!(matches!(Builder::default().push(0, None, None, &headers), Err(BuildError::Headers { .. })));
     assert_eq!(Builder::default().build().unwrap_err(), BuildError::Empty);
 }
 
-fn any_record() -> impl Strategy<Value = Fields> {
+fn any_record() -> impl Strategy<Value = RecordFields> {
     let field = || proptest::option::of(proptest::collection::vec(any::<u8>(), 0..40));
     let headers = proptest::collection::vec(("[a-z]{0,4}", field()), 0..4);
     (any::<i64>(), field(), field(), headers).prop_map(|(timestamp, key, value, headers)| {
@@ -201,7 +201,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn reads_what_it_built(
+    fn built_batch_round_trips(
         records in proptest::collection::vec(any_record(), 1..30),
         codec in proptest::sample::select(&Compression::ALL[..]),
     ) {
@@ -215,20 +215,20 @@ proptest! {
         let batch = builder.build().unwrap();
         prop_assert_eq!(&Batch::parse(batch.bytes().clone()).unwrap(), &batch);
         prop_assert_eq!(batch.header().max_timestamp, records.iter().map(|r| r.0).max().unwrap());
-        prop_assert_eq!(fields(&batch), records);
+        prop_assert_eq!(decode_fields(&batch), records);
     }
 
     #[test]
-    fn any_records_are_read_or_refused(
+    fn reading_corrupt_records_terminates_without_panic(
         codec in proptest::sample::select(&Compression::ALL[..]),
         count in 1..5i32,
         junk in proptest::collection::vec(any::<u8>(), 0..200),
         flips in proptest::collection::vec((any::<proptest::sample::Index>(), any::<u8>()), 0..4),
     ) {
-        let mut records = build(&golden_records(), Compression::None, None).bytes()[HEADER_LEN..].to_vec();
-        for (at, with) in flips {
-            let at = at.index(records.len());
-            records[at] ^= with;
+        let mut records = build_batch(&golden_records(), Compression::None, None).bytes()[HEADER_LEN..].to_vec();
+        for (position, mask) in flips {
+            let position = position.index(records.len());
+            records[position] ^= mask;
         }
         records.extend_from_slice(&junk);
         let records = compression::compress(codec, &records).unwrap_or(records);

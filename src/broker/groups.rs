@@ -9,25 +9,25 @@ use super::Broker;
 use crate::{
     api::{self, Code, Refused},
     clock,
-    consumer_group::{Listed, classic},
+    consumer_group::{GroupListing, classic},
     limits,
     types::{GroupName, NodeId, TopicId, TopicName, TopicPartition},
 };
 use std::time::Duration;
 
 /// Longest time that listing consumer groups waits for coordinators to elect a leader, and the interval between checks.
-const COORDINATORS_WAIT: Duration = Duration::from_secs(3);
-const COORDINATORS_AGAIN: Duration = Duration::from_millis(100);
+const COORDINATOR_ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+const COORDINATOR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest wait for the controller to raise the cluster's feature level, which decides what kinds of log entry may be
 /// written.
-const RAISE_WAIT: Duration = Duration::from_secs(2);
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Separator between a member's id and the digest of its owner's certificate name, and the length of that digest.
-const OWNER_MARK: &str = ".of-";
-const OWNER_BYTES: usize = 12;
+const OWNER_SEPARATOR: &str = ".of-";
+const OWNER_DIGEST_BYTES: usize = 12;
 
 /// Whether a member's id ends in the digest of a certificate's name, which makes that certificate its owner.
 fn has_owner(member: &str) -> bool {
-    member.rsplit_once(OWNER_MARK).is_some_and(|(_, digest)| digest.len() == 2 * OWNER_BYTES)
+    member.rsplit_once(OWNER_SEPARATOR).is_some_and(|(_, digest)| digest.len() == 2 * OWNER_DIGEST_BYTES)
 }
 
 impl Broker {
@@ -35,8 +35,8 @@ impl Broker {
     /// certificate.
     pub fn owner_suffix(&self) -> Option<String> {
         let digest = ring::digest::digest(&ring::digest::SHA256, self.caller.certificate.as_ref()?.as_bytes());
-        let hex: String = digest.as_ref()[..OWNER_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
-        Some(format!("{OWNER_MARK}{hex}"))
+        let hex: String = digest.as_ref()[..OWNER_DIGEST_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
+        Some(format!("{OWNER_SEPARATOR}{hex}"))
     }
 
     /// Whether the caller may use a member id: the id is owned by the caller's certificate, or by none.
@@ -45,27 +45,26 @@ impl Broker {
     }
 
     /// Fills in the configured session timeout if the join request specifies none.
-    pub(super) fn with_session(&self, mut join: api::Join) -> api::Join {
-        if join.session_ms == 0 {
-            join.session_ms = u32::try_from(self.config.groups.session_grace_ms).unwrap_or(u32::MAX);
+    pub(super) fn with_default_session_timeout(&self, mut join: api::Join) -> api::Join {
+        if join.session_timeout_ms == 0 {
+            join.session_timeout_ms = u32::try_from(self.config.groups.session_grace_ms).unwrap_or(u32::MAX);
         }
         join
     }
 
     /// Returns an error if the group's name is that of a work queue of one of the join's topics. As an ordinary
     /// consumer, the member would read all records and take none out of the queue.
-    pub(super) fn is_queue(&self, join: &api::Join) -> Option<Refused> {
-        let has_queue = |topic: &&TopicName| {
-            self.topic_named(topic.as_str()).is_some_and(|topic| self.has_queue(topic, &join.group))
-        };
+    pub(super) fn queue_conflict_error(&self, join: &api::Join) -> Option<Refused> {
+        let has_queue =
+            |topic: &&TopicName| self.topic_id(topic.as_str()).is_some_and(|topic| self.has_queue(topic, &join.group));
         let topic = join.topics.iter().find(has_queue)?;
         let group = &join.group;
 
-        let said = format!(
+        let message = format!(
             "{group} is a work queue of topic {topic}; consume it with `highwater work {topic} -g {group} -- COMMAND`, \
              or read the topic with a different consumer group"
         );
-        Some(Refused::new(Code::Unsupported, said))
+        Some(Refused::new(Code::Unsupported, message))
     }
 
     /// Whether a topic has a work queue with the name of this group.
@@ -73,26 +72,26 @@ impl Broker {
         self.controller.metadata().topic(topic).is_some_and(|topic| topic.settings.queue(group).is_some())
     }
 
-    pub(super) async fn delete_offsets(&self, delete: api::DeleteOffsets) -> Result<api::Done, Refused> {
+    pub(super) async fn delete_offsets(&self, request: api::DeleteOffsets) -> Result<api::Done, Refused> {
         self.enable_kafka_commands().await?;
-        self.groups.delete_offsets(delete).await
+        self.groups.delete_offsets(request).await
     }
 
     /// Deletes committed offsets for a Kafka client that commits "no offset".
-    pub async fn uncommit(
+    pub async fn delete_offsets_classic(
         &self,
-        who: classic::Who,
+        identity: classic::MemberIdentity,
         partitions: Vec<TopicPartition>,
-    ) -> Result<Result<api::Committed, classic::Wrong>, Refused> {
+    ) -> Result<Result<api::Committed, classic::GroupError>, Refused> {
         self.enable_kafka_commands().await?;
-        self.groups.uncommit_classic(who, partitions).await
+        self.groups.delete_offsets_classic(identity, partitions).await
     }
 
     /// Raises the cluster to the feature level of [`limits::KAFKA_COMMANDS_SINCE`], which permits the log entries that
     /// only Kafka's clients need. A raise needs a report from every node, so ordinary requests call this too and ignore
     /// any error: the level is then raised before a node goes down.
     pub async fn enable_kafka_commands(&self) -> Result<(), Refused> {
-        self.controller.require_level(limits::KAFKA_COMMANDS_SINCE, RAISE_WAIT).await
+        self.controller.require_level(limits::KAFKA_COMMANDS_SINCE, FEATURE_LEVEL_TIMEOUT).await
     }
 
     /// Whether a partition exists.
@@ -100,8 +99,8 @@ impl Broker {
         self.controller.metadata().group_of(partition).is_some()
     }
 
-    pub(super) fn find_group(&self, find: &api::FindGroup) -> api::GroupFound {
-        let (_, node) = self.groups.coordinator_of(&find.group);
+    pub(super) fn find_coordinator(&self, request: &api::FindGroup) -> api::GroupFound {
+        let (_, node) = self.groups.coordinator_of(&request.group);
         let node = node.filter(|node| self.is_alive(*node));
         let metadata = self.controller.metadata();
         let address = node.and_then(|node| metadata.nodes.get(&node)).map(|node| node.addresses.native.clone());
@@ -111,26 +110,26 @@ impl Broker {
     /// Lists the groups whose coordinators are led by this node. Waits for coordinators that are electing a leader: an
     /// empty list means that there are no groups here, which is certain only once every coordinator's leader is known.
     pub(super) async fn list_groups(&self) -> Result<api::GroupList, Refused> {
-        let until = clock::now() + COORDINATORS_WAIT;
-        let is_elsewhere =
+        let deadline = clock::now() + COORDINATOR_ELECTION_TIMEOUT;
+        let is_remote_and_alive =
             |leader: Option<NodeId>| leader.is_some_and(|node| node != self.node() && self.is_alive(node));
 
         loop {
-            let Listed { groups, elsewhere } = self.groups.list().await;
-            let lost = elsewhere.iter().filter(|(_, leader)| !is_elsewhere(*leader));
-            let missing: Vec<u64> = lost.map(|(coordinator, _)| coordinator.0).collect();
+            let GroupListing { groups, not_led_here } = self.groups.list().await;
+            let leaderless = not_led_here.iter().filter(|(_, leader)| !is_remote_and_alive(*leader));
+            let unavailable_coordinators: Vec<u64> = leaderless.map(|(coordinator, _)| coordinator.0).collect();
 
-            let is_over = clock::now() >= until;
-            if missing.is_empty() || (is_over && !groups.is_empty()) {
-                return Ok(api::GroupList { groups, missing });
+            let timed_out = clock::now() >= deadline;
+            if unavailable_coordinators.is_empty() || (timed_out && !groups.is_empty()) {
+                return Ok(api::GroupList { groups, unavailable_coordinators });
             }
-            if is_over {
-                let lost = missing.len();
-                let said = format!("{lost} consumer group coordinators have no reachable leader: try again");
-                return Err(Refused::new(Code::NotReady, said));
+            if timed_out {
+                let leaderless = unavailable_coordinators.len();
+                let message = format!("{leaderless} consumer group coordinators have no reachable leader: try again");
+                return Err(Refused::new(Code::NotReady, message));
             }
 
-            tokio::time::sleep(COORDINATORS_AGAIN).await;
+            tokio::time::sleep(COORDINATOR_POLL_INTERVAL).await;
         }
     }
 }

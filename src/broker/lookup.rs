@@ -7,48 +7,49 @@ use crate::{
     api::{Code, Refused},
     batch::Producer,
     controller::machine::{ReplicaState, Settings},
-    partition::{Marks, Role},
+    partition::{Role, Watermarks},
     types::{NodeId, TopicId, TopicName, TopicPartition},
 };
 use std::collections::BTreeMap;
 
 impl Broker {
     /// Waits until this node knows its cluster's topics.
-    pub async fn informed(&self) {
+    pub async fn wait_for_metadata(&self) {
         // The wait fails only when the node stops.
-        let _ = self.controller.changed().wait_for(|version| *version > 0).await;
+        let _ = self.controller.watch_version().wait_for(|version| *version > 0).await;
     }
 
     /// Finds the id of a topic.
-    pub fn topic_named(&self, name: &str) -> Option<TopicId> {
+    pub fn topic_id(&self, name: &str) -> Option<TopicId> {
         self.controller.metadata().topics.get(name).map(|topic| topic.id)
     }
 
     /// Finds the name of a topic.
-    pub fn name_of(&self, topic: TopicId) -> Option<TopicName> {
+    pub fn topic_name(&self, topic: TopicId) -> Option<TopicName> {
         self.controller.metadata().name_of(topic).cloned()
     }
 
     /// Returns a partition's watermarks, if this node leads it and is sure that its log is up to date.
-    pub fn led(&self, partition: TopicPartition) -> Result<Marks, Refused> {
-        let marks = self.find(partition)?.marks();
-        match marks.role {
-            Role::Leader if marks.ready => Ok(marks),
-            Role::Leader => Err(self.or_offline(
+    pub fn leader_watermarks(&self, partition: TopicPartition) -> Result<Watermarks, Refused> {
+        let watermarks = self.find_partition(partition)?.watermarks();
+        match watermarks.role {
+            Role::Leader if watermarks.ready => Ok(watermarks),
+            Role::Leader => Err(self.map_offline_error(
                 partition,
                 Refused::new(Code::NotReady, "partition leader is newly elected or cannot reach a quorum: try again"),
             )),
-            Role::Follower | Role::Gone => Err(self.elsewhere(partition)),
+            Role::Follower | Role::Gone => Err(self.not_served_error(partition)),
         }
     }
 
     /// Returns a partition's watermarks, if this node is its leader, or a follower that can reach the leader. A
     /// follower that is cut off would leave its readers waiting for records that other replicas have.
-    pub fn replicated(&self, partition: TopicPartition) -> Result<Marks, Refused> {
-        let marks = self.find(partition)?.marks();
-        let follows =
-            marks.role == Role::Follower && marks.ready && marks.leader.is_some_and(|node| self.is_alive(node));
-        if follows { Ok(marks) } else { self.led(partition) }
+    pub fn replica_watermarks(&self, partition: TopicPartition) -> Result<Watermarks, Refused> {
+        let watermarks = self.find_partition(partition)?.watermarks();
+        let is_connected_follower = watermarks.role == Role::Follower
+            && watermarks.ready
+            && watermarks.leader.is_some_and(|node| self.is_alive(node));
+        if is_connected_follower { Ok(watermarks) } else { self.leader_watermarks(partition) }
     }
 
     /// Finds a node in `rack` with a healthy voter of a partition. Returns `None` if this node is in that rack itself.
@@ -61,16 +62,16 @@ impl Broker {
         let metadata = self.controller.metadata();
         let health = self.controller.replica_health();
         let group = metadata.group_of(partition)?;
-        let is_well = |node| {
+        let is_healthy = |node| {
             self.is_alive(node)
-                && !health.is_ending(node)
-                && !health.is_full(node)
-                && !health.of(node).contains_key(&group)
+                && !health.is_shutting_down(node)
+                && !health.is_disk_full(node)
+                && !health.problems_of(node).contains_key(&group)
         };
 
         let voters =
             metadata.placement_of(partition)?.replicas.iter().filter(|replica| replica.state == ReplicaState::Voter);
-        voters.map(|replica| replica.node).find(|node| is_in_rack(*node) && is_well(*node))
+        voters.map(|replica| replica.node).find(|node| is_in_rack(*node) && is_healthy(*node))
     }
 
     /// Returns the rack that a node has announced; only nodes with a Kafka listener announce one.
@@ -81,29 +82,29 @@ impl Broker {
     /// Makes this node's rack known to the cluster.
     pub fn announce_rack(&self) {
         let rack = Some(self.config.node.rack.clone()).filter(|rack| !rack.is_empty());
-        self.controller.replica_health().note_rack(self.node(), rack);
+        self.controller.replica_health().set_rack(self.node(), rack);
     }
 
     /// Returns the value of a topic's setting; `None` if the topic does not set it.
-    pub fn setting(&self, topic: TopicId, name: &str) -> Option<String> {
+    pub fn topic_setting(&self, topic: TopicId, name: &str) -> Option<String> {
         let metadata = self.controller.metadata();
-        metadata.topic(topic)?.settings.iter().find(|(set, _)| *set == name).map(|(_, value)| value.to_owned())
+        metadata.topic(topic)?.settings.iter().find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
     }
 
     /// Finds the newest leader epoch at or below `epoch` that wrote to a partition, and the offset at which that epoch
     /// ended.
     pub async fn end_of_epoch(&self, partition: TopicPartition, epoch: u64) -> Result<Option<(u64, u64)>, Refused> {
-        self.find(partition)?.end_of_epoch(epoch).await.map_err(|error| error.refused())
+        self.find_partition(partition)?.end_of_epoch(epoch).await.map_err(|error| error.to_error_response())
     }
 
     /// Lists the idempotent producers that a partition's leader remembers, each with the time of its last append in
     /// milliseconds since 1970.
     pub async fn producers(&self, partition: TopicPartition) -> Result<Vec<(Producer, u64)>, Refused> {
-        self.find(partition)?.producers().await.map_err(|error| error.refused())
+        self.find_partition(partition)?.producers().await.map_err(|error| error.to_error_response())
     }
 
     /// Returns the size on disk of each partition replica on this node, in bytes.
-    pub async fn sizes(&self) -> Vec<(TopicPartition, u64)> {
+    pub async fn replica_sizes(&self) -> Vec<(TopicPartition, u64)> {
         let mut sizes = Vec::new();
         for (partition, handle) in self.partitions.all().iter() {
             sizes.push((*partition, handle.bytes_on_disk().await));
@@ -123,32 +124,32 @@ impl Broker {
 
     /// Returns the addresses at which Kafka's clients reach the live nodes. `listener` is an index into the Kafka
     /// listeners of each node's config.
-    pub fn kafka_nodes(&self, listener: usize) -> BTreeMap<NodeId, String> {
+    pub fn kafka_addresses(&self, listener: usize) -> BTreeMap<NodeId, String> {
         let address = |node| {
-            let addresses = self.controller.replica_health().kafka_of(node);
+            let addresses = self.controller.replica_health().kafka_addresses_of(node);
             Some((node, addresses.into_iter().nth(listener)?))
         };
-        self.alive().into_iter().filter_map(address).collect()
+        self.alive_nodes().into_iter().filter_map(address).collect()
     }
 
     /// Returns the default retention of topics: age in milliseconds, and bytes per partition; −1 is no limit.
-    pub fn retention(&self) -> (i64, i64) {
+    pub fn default_retention(&self) -> (i64, i64) {
         (self.config.retention.ms.into(), self.config.retention.bytes.into())
     }
 
     /// Returns the default number of partitions and the default replication factor of new topics.
-    pub fn new_topics(&self) -> (u32, u32) {
+    pub fn topic_defaults(&self) -> (u32, u32) {
         (self.config.topics.partitions, self.config.topics.replication_factor)
     }
 
     /// Validates a value for a topic setting; the error says what is wrong with the value.
     pub fn check_setting(&self, name: &str, value: Option<&str>) -> Result<(), String> {
-        let checked = Settings::default().set(name, value);
-        checked.map_err(|error| format!("{error}; {}", error.advice()))
+        let result = Settings::default().set(name, value);
+        result.map_err(|error| format!("{error}; {}", error.advice()))
     }
 
     /// Whether a topic that a Kafka client asks for is created when it does not exist.
-    pub fn auto_creates(&self) -> bool {
+    pub fn auto_creates_topics(&self) -> bool {
         self.config.topics.auto_create
     }
 }

@@ -13,15 +13,15 @@ mod status;
 mod topics;
 
 pub use crate::consumer_group::{CommittedOffset, classic};
-pub use queues::{Acquired, Leaseholder};
+pub use queues::{AcquireResponse, Leaseholder};
 
 use crate::{
     api::{self, Code, Done, Message, Refused},
-    auth::{self, Caller, Right},
+    auth::{self, Caller, Permission},
     config::Config,
     consumer_group::Groups,
     controller::{
-        Answer, Controller,
+        CommandOutput, Controller,
         machine::{Command, DeleteTopic},
     },
     metrics::Metrics,
@@ -39,10 +39,10 @@ use std::{
 
 /// Timeout for a controller command, including the wait for its effects. It is shorter than the clients' request
 /// timeout, so that they do not give up on a command that succeeds.
-const COMMAND_WAIT: Duration = Duration::from_secs(8);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
 // The extra second allows for the round trip between client and node.
 #[cfg(test)]
-const _: () = assert!(COMMAND_WAIT.as_secs() + 1 < crate::client::REQUEST_TIMEOUT.as_secs());
+const _: () = assert!(COMMAND_TIMEOUT.as_secs() + 1 < crate::client::REQUEST_TIMEOUT.as_secs());
 
 /// Handle through which clients' requests reach a node. Clones share all state; each connection has a clone that names
 /// its [`Caller`].
@@ -62,12 +62,12 @@ pub struct Broker {
     /// Client for requests to other nodes; also reports which nodes are alive.
     pub(super) peer_client: Arc<dyn PeerClient>,
     /// Pool that bounds the memory held by responses.
-    pub(super) responses: BytePool,
+    pub(super) response_pool: BytePool,
     /// Node-wide counter for unique ids: of lease owners, of waits for queue records, of consumer sessions and of
     /// waiting fetches.
-    pub(super) tokens: Arc<AtomicU64>,
+    pub(super) id_counter: Arc<AtomicU64>,
     /// Number of clients that are long-polling for a metadata change.
-    pub(super) waiting: Arc<AtomicU32>,
+    pub(super) metadata_waiters: Arc<AtomicU32>,
 }
 
 impl Broker {
@@ -79,7 +79,7 @@ impl Broker {
         metrics: Metrics,
         (partitions, controller, groups): (Partitions, Controller, Groups),
         peer_client: Arc<dyn PeerClient>,
-        responses: BytePool,
+        response_pool: BytePool,
     ) -> Self {
         Self {
             caller: Arc::new(Caller::in_process()),
@@ -90,9 +90,9 @@ impl Broker {
             controller,
             groups,
             peer_client,
-            responses,
-            tokens: Arc::default(),
-            waiting: Arc::default(),
+            response_pool,
+            id_counter: Arc::default(),
+            metadata_waiters: Arc::default(),
         }
     }
 
@@ -130,40 +130,40 @@ impl Broker {
 
     /// Whether `node` is this node, or one that this node can reach.
     pub(super) fn is_alive(&self, node: NodeId) -> bool {
-        node == self.node() || self.peer_client.others().contains(&node)
+        node == self.node() || self.peer_client.live_peers().contains(&node)
     }
 
     /// Finds this node's running replica of a partition, or returns the error that explains why there is none.
-    pub(super) fn find(&self, partition: TopicPartition) -> Result<Handle, Refused> {
+    pub(super) fn find_partition(&self, partition: TopicPartition) -> Result<Handle, Refused> {
         match self.partitions.find(partition) {
-            Some(handle) if handle.marks().role != Role::Gone => Ok(handle),
-            _ => Err(self.elsewhere(partition)),
+            Some(handle) if handle.watermarks().role != Role::Gone => Ok(handle),
+            _ => Err(self.not_served_error(partition)),
         }
     }
 
     /// Builds the error that explains why this node does not serve a partition; it names the leader where that is
     /// known.
-    pub(super) fn elsewhere(&self, partition: TopicPartition) -> Refused {
+    pub(super) fn not_served_error(&self, partition: TopicPartition) -> Refused {
         let metadata = self.controller.metadata();
         if metadata.version == 0 {
             return Refused::new(Code::NotReady, "this node has not received the cluster metadata yet: try again");
         }
 
         let Some(topic) = metadata.topic(partition.topic) else {
-            let said = format!("topic {} does not exist: it was deleted or only just created", partition.topic);
-            return Refused::new(Code::UnknownTopic, said);
+            let message = format!("topic {} does not exist: it was deleted or only just created", partition.topic);
+            return Refused::new(Code::UnknownTopic, message);
         };
         if metadata.group_of(partition).is_none() {
-            let said = format!(
+            let message = format!(
                 "partition {} does not exist: the topic has {} partitions, numbered from 0",
                 partition.partition,
                 topic.partitions.len()
             );
-            return Refused::new(Code::UnknownPartition, said);
+            return Refused::new(Code::UnknownPartition, message);
         }
 
         let leader = self.controller.leader_of(partition);
-        if let Some(offline) = self.offline(partition, leader.map(|(node, _)| node)) {
+        if let Some(offline) = self.offline_error(partition, leader.map(|(node, _)| node)) {
             return offline;
         }
 
@@ -181,20 +181,20 @@ impl Broker {
 impl Broker {
     /// Returns the `Offline` error if most of the partition's replicas are damaged: no leader can be elected, and
     /// waiting does not help. Returns `None` otherwise, and also while `leader` is another node that is reachable.
-    pub(super) fn offline(&self, partition: TopicPartition, leader: Option<NodeId>) -> Option<Refused> {
+    pub(super) fn offline_error(&self, partition: TopicPartition, leader: Option<NodeId>) -> Option<Refused> {
         if leader.is_some_and(|leader| leader != self.node() && self.is_alive(leader)) {
             return None;
         }
         let metadata = self.controller.metadata();
         let placement = metadata.placement_of(partition).filter(|placement| placement.is_offline())?;
-        Some(Refused::offline(&placement.damaged(), placement.founders.len()))
+        Some(Refused::offline(&placement.faulty_nodes(), placement.initial_voters.len()))
     }
 
     /// Replaces a `NotLeader` or `NoQuorum` error by `Offline` if most of the partition's replicas are damaged.
-    pub(super) fn or_offline(&self, partition: TopicPartition, refused: Refused) -> Refused {
-        match refused.code {
-            Code::NotLeader | Code::NoQuorum => self.offline(partition, refused.leader).unwrap_or(refused),
-            _ => refused,
+    pub(super) fn map_offline_error(&self, partition: TopicPartition, error: Refused) -> Refused {
+        match error.code {
+            Code::NotLeader | Code::NoQuorum => self.offline_error(partition, error.leader).unwrap_or(error),
+            _ => error,
         }
     }
 }
@@ -202,47 +202,48 @@ impl Broker {
 impl Broker {
     /// Handles a control request: metadata, topics, consumer groups, queue administration or cluster status. Dropping
     /// the future cancels it. The caller's rights are checked, and an administrative request is logged.
-    pub async fn ask(self, request: Message) -> Result<Message, Refused> {
-        self.allow(&request)?;
-        if Right::needed_for(request.kind()) != Some(Right::Manage) {
-            return self.answer(request).await;
+    pub async fn handle_request(self, request: Message) -> Result<Message, Refused> {
+        self.authorize(&request)?;
+        if Permission::required_for(request.kind()) != Some(Permission::Manage) {
+            return self.dispatch(request).await;
         }
 
         let kind = request.kind();
         let caller = self.caller.clone();
-        caller.log(&request);
-        self.answer(request).await.inspect_err(|refused| caller.log_refusal(kind, refused))
+        caller.log_request(&request);
+        self.dispatch(request).await.inspect_err(|error| caller.log_rejection(kind, error))
     }
 
     /// Checks that the caller may make a request; a rejection is logged.
-    pub fn allow(&self, request: &Message) -> Result<(), Refused> {
-        auth::allow(&self.caller, request).inspect_err(|refused| {
-            self.caller.log(request);
-            self.caller.log_refusal(request.kind(), refused);
+    pub fn authorize(&self, request: &Message) -> Result<(), Refused> {
+        auth::authorize(&self.caller, request).inspect_err(|error| {
+            self.caller.log_request(request);
+            self.caller.log_rejection(request.kind(), error);
         })
     }
 
-    async fn answer(self, request: Message) -> Result<Message, Refused> {
+    async fn dispatch(self, request: Message) -> Result<Message, Refused> {
         Ok(match request {
-            Message::Metadata(wanted) => {
-                self.news_after(&wanted).await;
-                self.metadata(&wanted)?.into()
+            Message::Metadata(query) => {
+                self.wait_for_metadata_change(&query).await;
+                self.metadata(&query)?.into()
             }
             Message::InitProducer(_) => {
-                let producer = self.controller.take_producer(COMMAND_WAIT).await.map_err(|e| e.refused())?;
+                let producer =
+                    self.controller.allocate_producer_id(COMMAND_TIMEOUT).await.map_err(|e| e.to_api_error())?;
                 api::ProducerReady { producer, epoch: 0 }.into()
             }
             Message::CreateTopic(create) => self.create_topic(create).await?.into(),
             Message::AlterTopic(alter) => self.alter_topic(alter).await?.into(),
             Message::DeleteTopic(delete) => {
-                self.execute(Command::DeleteTopic(DeleteTopic { name: delete.name, id: delete.id })).await?;
+                self.execute_command(Command::DeleteTopic(DeleteTopic { name: delete.name, id: delete.id })).await?;
                 Done {}.into()
             }
             Message::DeleteRecords(delete) => self.delete_records(&delete).await?.into(),
             Message::DeleteOffsets(delete) => self.delete_offsets(delete).await?.into(),
-            Message::FindGroup(find) => self.find_group(&find).into(),
-            Message::Join(join) if let Some(refused) = self.is_queue(&join) => return Err(refused),
-            Message::Join(join) => self.groups.join(self.with_session(join)).await?.into(),
+            Message::FindGroup(find) => self.find_coordinator(&find).into(),
+            Message::Join(join) if let Some(error) = self.queue_conflict_error(&join) => return Err(error),
+            Message::Join(join) => self.groups.join(self.with_default_session_timeout(join)).await?.into(),
             Message::Heartbeat(heartbeat) => self.groups.heartbeat(heartbeat).await?.into(),
             Message::Leave(leave) => self.groups.leave(leave).await?.into(),
             Message::Start(start) => self.groups.start(start).await?.into(),
@@ -253,22 +254,22 @@ impl Broker {
             Message::DeleteGroup(delete) => self.groups.delete(delete).await?.into(),
             Message::PurgeQueue(purge) => self.purge_queue(purge).await?.into(),
             Message::DescribeQueue(describe) => self.describe_queue(describe).await?.into(),
-            Message::ClusterStatus(_) => self.status().into(),
-            Message::TransferLeader(transfer) => self.transfer(&transfer).await?.into(),
-            other => return Err(misplaced(&other)),
+            Message::ClusterStatus(_) => self.cluster_status().into(),
+            Message::TransferLeader(transfer) => self.transfer_leadership(&transfer).await?.into(),
+            other => return Err(unexpected_message_error(&other)),
         })
     }
 
-    async fn execute(&self, command: Command) -> Result<Answer, Refused> {
-        self.controller.execute(command, COMMAND_WAIT).await.map_err(|error| error.refused())
+    async fn execute_command(&self, command: Command) -> Result<CommandOutput, Refused> {
+        self.controller.execute(command, COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())
     }
 }
 
 /// Builds the error for a message that is not a request, or for a second `Hello`.
-fn misplaced(message: &Message) -> Refused {
-    let said = match message {
+fn unexpected_message_error(message: &Message) -> Refused {
+    let reason = match message {
         Message::Hello(_) => "duplicate Hello: it is allowed only once, at the start of a connection".into(),
         other => format!("{:?} is not a request: only brokers send this message", other.kind()),
     };
-    Refused::new(Code::BadRequest, said)
+    Refused::new(Code::BadRequest, reason)
 }

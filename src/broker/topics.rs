@@ -1,11 +1,11 @@
 //! Requests about topics: descriptions, long polls for metadata changes, creation and alteration.
 
-use super::{Broker, COMMAND_WAIT};
+use super::{Broker, COMMAND_TIMEOUT};
 use crate::{
     api::{self, Code, Done, Refused},
     clock,
     controller::{
-        Answer,
+        CommandOutput,
         machine::{AlterTopic, Command, CreateTopic, Metadata, Topic},
     },
     types::{NodeId, TopicId, TopicName, TopicPartition},
@@ -20,61 +20,62 @@ use std::{
 };
 
 /// Longest time that a metadata request waits for a change.
-const NEWS_WAIT_MAX: Duration = Duration::from_secs(2);
+const LONG_POLL_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Delay between a metadata change and the response to a long poll, so that one response covers several changes. Each
 /// response is built separately, so the delay grows by `COALESCE_DELAY_PER_WAITER` for each other waiting client, up to
 /// `COALESCE_DELAY_MAX`.
-const NEWS_GATHER: Duration = Duration::from_millis(3);
-const NEWS_GATHER_EACH: Duration = Duration::from_micros(20);
-const NEWS_GATHER_MAX: Duration = Duration::from_millis(100);
+const COALESCE_DELAY: Duration = Duration::from_millis(3);
+const COALESCE_DELAY_PER_WAITER: Duration = Duration::from_micros(20);
+const COALESCE_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Broker {
     /// Returns a counter that rises with each change of the metadata or of a leader that this node learns of.
-    pub(super) fn news(&self) -> u64 {
-        *self.controller.leaders().changed().borrow() + *self.controller.changed().borrow()
+    pub(super) fn change_count(&self) -> u64 {
+        *self.controller.leaders().subscribe().borrow() + *self.controller.watch_version().borrow()
     }
 
     /// Waits for a change of metadata or leaders that the client has not seen, up to the request's `wait_ms`.
-    pub(super) async fn news_after(&self, wanted: &api::Metadata) {
+    pub(super) async fn wait_for_metadata_change(&self, request: &api::Metadata) {
         // Respond at once if the client has no earlier response, or if this node has no metadata yet.
-        if wanted.wait_ms == 0 || wanted.after == 0 || *self.controller.changed().borrow() == 0 {
+        if request.wait_ms == 0 || request.last_change_count == 0 || *self.controller.watch_version().borrow() == 0 {
             return;
         }
 
-        let mut leaders = self.controller.leaders().changed();
-        let mut metadata = self.controller.changed();
-        let news = async {
-            while self.news() == wanted.after {
+        let mut leaders = self.controller.leaders().subscribe();
+        let mut metadata = self.controller.watch_version();
+        let changed = async {
+            while self.change_count() == request.last_change_count {
                 tokio::select! {
                     biased;
-                    gone = leaders.changed() => if gone.is_err() { return },
-                    gone = metadata.changed() => if gone.is_err() { return },
+                    result = leaders.changed() => if result.is_err() { return },
+                    result = metadata.changed() => if result.is_err() { return },
                 }
             }
         };
 
-        let wait = Duration::from_millis(wanted.wait_ms.into()).min(NEWS_WAIT_MAX);
-        let waiting = Waiting::one_more(&self.waiting);
-        if tokio::time::timeout(wait, news).await.is_ok() {
+        let max_wait = Duration::from_millis(request.wait_ms.into()).min(LONG_POLL_WAIT_MAX);
+        let waiter = WaiterGuard::new(&self.metadata_waiters);
+        if tokio::time::timeout(max_wait, changed).await.is_ok() {
             // Changes come in bursts: a new term is followed by its leader, and a node's leaderships move together.
-            let others = waiting.0.load(Ordering::Relaxed).saturating_sub(1);
-            tokio::time::sleep((NEWS_GATHER + NEWS_GATHER_EACH * others).min(NEWS_GATHER_MAX)).await;
+            let other_waiters = waiter.0.load(Ordering::Relaxed).saturating_sub(1);
+            tokio::time::sleep((COALESCE_DELAY + COALESCE_DELAY_PER_WAITER * other_waiters).min(COALESCE_DELAY_MAX))
+                .await;
         }
     }
 
-    pub(super) fn metadata(&self, wanted: &api::Metadata) -> Result<api::MetadataAnswer, Refused> {
+    pub(super) fn metadata(&self, request: &api::Metadata) -> Result<api::MetadataAnswer, Refused> {
         // The counter is read before the metadata: a change in between is reported twice rather than never.
-        let news = self.news();
+        let change_count = self.change_count();
         let metadata = self.controller.metadata();
         if metadata.version == 0 {
             return Err(Refused::new(Code::NotReady, "this node has not joined its cluster yet: try again"));
         }
 
         let nodes = metadata.nodes.iter();
-        let nodes = nodes.map(|(node, at)| api::NodeAddress { node: *node, address: at.addresses.native.clone() });
-        let alive = self.alive();
-        let topic = |(name, topic)| self.topic(&metadata, &alive, name, topic);
-        let topics = match &wanted.topics {
+        let nodes = nodes.map(|(node, info)| api::NodeAddress { node: *node, address: info.addresses.native.clone() });
+        let alive = self.alive_nodes();
+        let topic = |(name, topic)| self.topic_metadata(&metadata, &alive, name, topic);
+        let topics = match &request.topics {
             None => metadata.topics.iter().map(topic).collect(),
             Some(names) => {
                 let names: BTreeSet<_> = names.iter().collect();
@@ -82,10 +83,10 @@ impl Broker {
             }
         };
 
-        Ok(api::MetadataAnswer { version: metadata.version, nodes: nodes.collect(), topics, news })
+        Ok(api::MetadataAnswer { version: metadata.version, nodes: nodes.collect(), topics, change_count })
     }
 
-    pub(super) fn topic(
+    pub(super) fn topic_metadata(
         &self,
         metadata: &Metadata,
         alive: &BTreeSet<NodeId>,
@@ -94,15 +95,18 @@ impl Broker {
     ) -> api::TopicMetadata {
         let partition = |group| {
             // Clients are not sent to a leader that this node cannot reach.
-            let leader =
-                self.controller.leaders().of(group).filter(|l| l.node.is_some_and(|node| alive.contains(&node)));
+            let leader = self
+                .controller
+                .leaders()
+                .get(group)
+                .filter(|known| known.node.is_some_and(|node| alive.contains(&node)));
             let placement = metadata.groups.get(&group);
             api::PartitionMetadata {
                 leader: leader.and_then(|leader| leader.node),
                 leader_epoch: leader.map_or(0, |leader| leader.epoch),
                 replicas: placement.map(|placement| placement.nodes()).unwrap_or_default(),
                 offline: placement.is_some_and(|placement| placement.is_offline()),
-                damaged: placement.map(|placement| placement.damaged()).unwrap_or_default(),
+                damaged: placement.map(|placement| placement.faulty_nodes()).unwrap_or_default(),
             }
         };
 
@@ -116,8 +120,8 @@ impl Broker {
     }
 
     /// Returns the registered nodes that this node considers unreachable.
-    pub(super) fn silent(&self) -> BTreeSet<NodeId> {
-        let alive = self.alive();
+    pub(super) fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
+        let alive = self.alive_nodes();
         self.controller.metadata().nodes.keys().copied().filter(|node| !alive.contains(node)).collect()
     }
 
@@ -133,14 +137,15 @@ impl Broker {
         }
 
         let id = id.unwrap_or_else(|| TopicId::from_random(self.env.random_bytes()));
-        let command = CreateTopic { name, id, partitions, replication_factor, settings, avoid: self.silent() };
-        let Answer::TopicCreated { id, partitions, replication_factor } =
-            self.execute(Command::CreateTopic(command)).await?
+        let command =
+            CreateTopic { name, id, partitions, replication_factor, settings, avoid: self.unreachable_nodes() };
+        let CommandOutput::TopicCreated { id, partitions, replication_factor } =
+            self.execute_command(Command::CreateTopic(command)).await?
         else {
-            return Err(strange("TopicCreated"));
+            return Err(unexpected_response_error("TopicCreated"));
         };
 
-        if !self.controller.led(id, COMMAND_WAIT.saturating_sub(started.elapsed())).await {
+        if !self.controller.wait_for_leaders(id, COMMAND_TIMEOUT.saturating_sub(started.elapsed())).await {
             // The topic exists, and a retry would be rejected for that reason: clients find the leaders by themselves.
             tracing::warn!(topic = %id, "topic created, but some partitions have no leader yet");
         }
@@ -150,14 +155,14 @@ impl Broker {
     /// Deletes records: moves the log start of a partition up to the given offset.
     pub(super) async fn delete_records(&self, delete: &api::DeleteRecords) -> Result<Done, Refused> {
         let partition = TopicPartition { topic: delete.topic, partition: delete.partition };
-        if delete.offset > self.led(partition)?.high_watermark {
-            let said = format!("offset {} is beyond the partition's high watermark", delete.offset);
-            return Err(Refused::new(Code::OffsetOutOfRange, said));
+        if delete.offset > self.leader_watermarks(partition)?.high_watermark {
+            let message = format!("offset {} is beyond the partition's high watermark", delete.offset);
+            return Err(Refused::new(Code::OffsetOutOfRange, message));
         }
 
-        let handle = self.find(partition)?;
-        match tokio::time::timeout(COMMAND_WAIT, handle.trimmed(delete.offset)).await {
-            Ok(trimmed) => trimmed.map(|()| Done {}).map_err(|unavailable| unavailable.refused()),
+        let handle = self.find_partition(partition)?;
+        match tokio::time::timeout(COMMAND_TIMEOUT, handle.trim(delete.offset)).await {
+            Ok(trimmed) => trimmed.map(|()| Done {}).map_err(|unavailable| unavailable.to_error_response()),
             Err(_) => Err(Refused::new(Code::TimedOut, "timed out waiting for the records to be deleted: try again")),
         }
     }
@@ -165,13 +170,13 @@ impl Broker {
     pub(super) async fn alter_topic(&self, alter: api::AlterTopic) -> Result<Done, Refused> {
         let started = clock::now();
         let api::AlterTopic { name, settings, partitions } = alter;
-        let command = AlterTopic { name: name.clone(), settings, partitions, avoid: self.silent() };
-        self.execute(Command::AlterTopic(command)).await?;
+        let command = AlterTopic { name: name.clone(), settings, partitions, avoid: self.unreachable_nodes() };
+        self.execute_command(Command::AlterTopic(command)).await?;
 
         let metadata = self.controller.metadata();
         if partitions > 0
             && let Some(topic) = metadata.topics.get(&name)
-            && !self.controller.led(topic.id, COMMAND_WAIT.saturating_sub(started.elapsed())).await
+            && !self.controller.wait_for_leaders(topic.id, COMMAND_TIMEOUT.saturating_sub(started.elapsed())).await
         {
             tracing::warn!(topic = %topic.id, "partitions added, but some have no leader yet");
         }
@@ -180,21 +185,21 @@ impl Broker {
 }
 
 /// Guard that counts a client as waiting for a metadata change, until the guard is dropped.
-struct Waiting(Arc<AtomicU32>);
+struct WaiterGuard(Arc<AtomicU32>);
 
-impl Waiting {
-    fn one_more(all: &Arc<AtomicU32>) -> Self {
-        all.fetch_add(1, Ordering::Relaxed);
-        Self(all.clone())
+impl WaiterGuard {
+    fn new(waiters: &Arc<AtomicU32>) -> Self {
+        waiters.fetch_add(1, Ordering::Relaxed);
+        Self(waiters.clone())
     }
 }
 
-impl Drop for Waiting {
+impl Drop for WaiterGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-fn strange(what: &str) -> Refused {
-    Refused::new(Code::Internal, format!("unexpected controller response (expected {what}): report this as a bug"))
+fn unexpected_response_error(expected: &str) -> Refused {
+    Refused::new(Code::Internal, format!("unexpected controller response (expected {expected}): report this as a bug"))
 }

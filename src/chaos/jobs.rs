@@ -4,7 +4,7 @@
 //! The schedule is the topic that holds delayed jobs until they are due. The history is the list of events that the
 //! checker reads; a process is a client, by its id there.
 
-use crate::chaos::history::What;
+use crate::chaos::history::EventKind;
 use crate::{
     client::{Admin, Client, Delivery, Failure, Job, NewQueue, NewTopic, QueueState, Record},
     types::{GroupName, QueueMode, SCHEDULE_HEADER, TopicName},
@@ -17,11 +17,11 @@ const PARTITIONS: u32 = 2;
 /// Number of distinct keys. Jobs of one key wait for each other if the queue's mode requires it.
 const KEYS: u64 = 11;
 /// A job whose number is a multiple of this always fails.
-const HOPELESS: u64 = 5;
+const FAILING_JOB_EVERY: u64 = 5;
 /// A job whose number is a multiple of this is scheduled for delivery up to a second later.
-const SCHEDULED: u64 = 3;
+const SCHEDULED_JOB_EVERY: u64 = 3;
 /// While faults are injected, one attempt in this many, at random, takes longer than a leader election.
-const LONG: u64 = 60;
+const SLOW_ATTEMPT_ONE_IN: u64 = 60;
 /// Maximum number of jobs that a worker holds at a time.
 const CREDIT: usize = 3;
 /// Id in the history of the client that sends the jobs.
@@ -35,17 +35,17 @@ const LEASE: Duration = Duration::from_secs(5);
 
 /// The interface that the queue workload needs from a simulated or real run.
 #[allow(async_fn_in_trait, reason = "workloads run on one thread, so their futures need not be Send")]
-pub trait Run: 'static {
+pub trait QueueHarness: 'static {
     /// Adds an event to the history.
-    fn note(&self, process: u32, what: What);
+    fn record(&self, process: u32, kind: EventKind);
     /// Records the condition that the run is waiting for, to be reported if the wait times out.
-    fn waits(&self, what: String);
+    fn set_wait_reason(&self, reason: String);
     /// Returns the run's source of wall-clock time and random numbers.
     fn env(&self) -> &Env;
     /// Connects a new client, however long that takes.
     async fn connect(&self, process: u32) -> Client;
     /// Whether the run has stopped injecting faults.
-    fn is_calm(&self) -> bool;
+    fn faults_stopped(&self) -> bool;
     /// Whether [`finish`] has returned: the queue is empty and will get no more jobs.
     fn is_drained(&self) -> bool;
 }
@@ -55,147 +55,156 @@ pub mod by_name {
     use crate::types::QueueMode;
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer, de::Error as _};
 
-    pub fn serialize<S: Serializer>(mode: &Option<QueueMode>, to: S) -> Result<S::Ok, S::Error> {
-        mode.map(QueueMode::name).serialize(to)
+    pub fn serialize<S: Serializer>(mode: &Option<QueueMode>, serializer: S) -> Result<S::Ok, S::Error> {
+        mode.map(QueueMode::name).serialize(serializer)
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<QueueMode>, D::Error> {
-        String::deserialize(from)?.parse().map(Some).map_err(D::Error::custom)
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<QueueMode>, D::Error> {
+        String::deserialize(deserializer)?.parse().map(Some).map_err(D::Error::custom)
     }
 }
 
-fn schedule() -> TopicName {
+fn schedule_topic() -> TopicName {
     "work.later".parse().expect("a valid topic name")
 }
 
-fn topic() -> TopicName {
+fn queue_topic() -> TopicName {
     "work".parse().expect("a valid topic name")
 }
 
 /// Whether a topic holds the queue's jobs or its dead letters.
-pub fn is_of_queue(name: &TopicName) -> bool {
+pub fn is_queue_topic(name: &TopicName) -> bool {
     name.to_string() == "work" || name.to_string().starts_with("work.")
 }
 
-fn workers() -> GroupName {
+fn worker_group() -> GroupName {
     "workers".parse().expect("a valid group name")
 }
 
 /// Creates the queue's topic and its schedule, retrying until both exist.
-pub async fn create(run: &impl Run, client: &Client, mode: QueueMode) {
-    let queue =
-        NewQueue::new(workers(), [topic()]).mode(mode).lease(LEASE).backoff(Duration::from_millis(50)).attempts(3);
+pub async fn create_queue(harness: &impl QueueHarness, client: &Client, mode: QueueMode) {
+    let queue = NewQueue::new(worker_group(), [queue_topic()])
+        .mode(mode)
+        .lease(LEASE)
+        .backoff(Duration::from_millis(50))
+        .attempts(3);
     let (name, spec) = queue.setting();
-    let new = NewTopic::new(topic()).partitions(PARTITIONS).setting(name, spec);
+    let new_topic = NewTopic::new(queue_topic()).partitions(PARTITIONS).setting(name, spec);
 
-    while let Err(error) = client.admin().create_topic(new.clone()).await {
+    while let Err(error) = client.admin().create_topic(new_topic.clone()).await {
         if error.code() == Some(crate::api::Code::TopicExists) {
             break;
         }
-        run.waits(format!("the creation of the queue's topic: {error}"));
+        harness.set_wait_reason(format!("the creation of the queue's topic: {error}"));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
-    while let Err(error) = client.admin().ensure_schedule(&topic()).await {
-        run.waits(format!("the creation of the schedule topic: {error}"));
+    while let Err(error) = client.admin().ensure_schedule(&queue_topic()).await {
+        harness.set_wait_reason(format!("the creation of the schedule topic: {error}"));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
     let is_keyed = mode != QueueMode::Any;
-    run.note(
+    harness.record(
         0,
-        What::Queue { is_keyed, credit: CREDIT, lease_ms: u64::try_from(LEASE.as_millis()).unwrap_or(u64::MAX) },
+        EventKind::QueueCreated {
+            is_keyed,
+            credit: CREDIT,
+            lease_ms: u64::try_from(LEASE.as_millis()).unwrap_or(u64::MAX),
+        },
     );
 }
 
 /// Sends numbered jobs until the run stops injecting faults.
-pub async fn produce(run: Rc<impl Run>, process: u32) {
-    let client = run.connect(process).await;
+pub async fn produce(harness: Rc<impl QueueHarness>, process: u32) {
+    let client = harness.connect(process).await;
     let producer = client.producer().build();
 
     let mut n = 0_u64;
-    while !run.is_calm() {
-        let record = Record::new(topic(), n.to_string()).key((n % KEYS).to_string());
-        let at_ms = run.env().now_ms() + run.env().random_below(1_000);
-        let record = if n.is_multiple_of(SCHEDULED) { record.deliver_at(&schedule(), at_ms) } else { record };
+    while !harness.faults_stopped() {
+        let record = Record::new(queue_topic(), n.to_string()).key((n % KEYS).to_string());
+        let at_ms = harness.env().now_ms() + harness.env().random_below(1_000);
+        let record =
+            if n.is_multiple_of(SCHEDULED_JOB_EVERY) { record.deliver_at(&schedule_topic(), at_ms) } else { record };
         if let Ok(receipt) = producer.send(record).await {
             let _ = receipt.await;
         }
         n += 1;
-        tokio::time::sleep(Duration::from_millis(run.env().random_below(60))).await;
+        tokio::time::sleep(Duration::from_millis(harness.env().random_below(60))).await;
     }
 
     let _ = producer.close().await;
     client.close();
 }
 
-fn number(text: Option<&[u8]>) -> u64 {
+fn parse_number(text: Option<&[u8]>) -> u64 {
     text.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()).unwrap_or(0)
 }
 
 /// A guard that records the end of a job when dropped, including when its worker crashes.
-struct Open<R: Run> {
-    run: Rc<R>,
+struct JobGuard<R: QueueHarness> {
+    harness: Rc<R>,
     process: u32,
-    place: (u32, u64),
+    job_id: (u32, u64),
 }
 
-impl<R: Run> Drop for Open<R> {
+impl<R: QueueHarness> Drop for JobGuard<R> {
     fn drop(&mut self) {
-        let (partition, offset) = self.place;
-        self.run.note(self.process, What::JobEnded { partition, offset });
+        let (partition, offset) = self.job_id;
+        self.harness.record(self.process, EventKind::JobStopped { partition, offset });
     }
 }
 
-async fn one(run: Rc<impl Run>, process: u32, mut job: Job) {
+async fn process_job(harness: Rc<impl QueueHarness>, process: u32, mut job: Job) {
     let Delivery { partition, offset, attempt, .. } = job.record;
-    let n = number(job.record.value.as_deref());
-    let key = number(job.record.key.as_deref());
-    run.note(process, What::JobBegun { partition, offset, key, attempt });
-    let open = Open { run: run.clone(), process, place: (partition, offset) };
+    let n = parse_number(job.record.value.as_deref());
+    let key = parse_number(job.record.key.as_deref());
+    harness.record(process, EventKind::JobStarted { partition, offset, key, attempt });
+    let guard = JobGuard { harness: harness.clone(), process, job_id: (partition, offset) };
 
-    let is_long = !run.is_calm() && run.env().random_below(LONG) == 0;
-    let takes = Duration::from_millis(if is_long { 2_500 } else { 5 + run.env().random_below(30) });
-    let is_lost = tokio::time::timeout(takes, job.lost()).await.is_ok();
-    drop(open);
+    let is_slow = !harness.faults_stopped() && harness.env().random_below(SLOW_ATTEMPT_ONE_IN) == 0;
+    let duration = Duration::from_millis(if is_slow { 2_500 } else { 5 + harness.env().random_below(30) });
+    let is_lost = tokio::time::timeout(duration, job.lost()).await.is_ok();
+    drop(guard);
     if is_lost {
         return;
     }
 
-    if n.is_multiple_of(HOPELESS) || run.env().random_below(10) == 0 {
+    if n.is_multiple_of(FAILING_JOB_EVERY) || harness.env().random_below(10) == 0 {
         let failure = Failure::again("injected failure");
-        let failure = if n.is_multiple_of(HOPELESS) { failure } else { failure.after(takes) };
+        let failure = if n.is_multiple_of(FAILING_JOB_EVERY) { failure } else { failure.after(duration) };
         if job.fail(failure).await.is_ok() {
-            run.note(process, What::JobFailed { partition, offset });
+            harness.record(process, EventKind::JobFailed { partition, offset });
         }
     } else if job.done().await.is_ok() {
-        run.note(process, What::JobDone { partition, offset });
+        harness.record(process, EventKind::JobDone { partition, offset });
     }
 }
 
 /// Runs a worker until no more jobs will come; occasionally the worker leaves, or crashes while it holds leased jobs.
-pub async fn work(run: Rc<impl Run>, process: u32) {
-    let mut client = run.connect(process).await;
-    while !run.is_drained() {
-        let Ok(mut jobs) = client.worker(workers()).topics([topic()]).concurrency(CREDIT).jobs().await else {
+pub async fn run_worker(harness: Rc<impl QueueHarness>, process: u32) {
+    let mut client = harness.connect(process).await;
+    while !harness.is_drained() {
+        let Ok(mut jobs) = client.worker(worker_group()).topics([queue_topic()]).concurrency(CREDIT).jobs().await
+        else {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         };
 
         let mut running = tokio::task::JoinSet::new();
-        let stays = Duration::from_millis(1_000 + run.env().random_below(10_000));
-        let taking = async {
+        let lifetime = Duration::from_millis(1_000 + harness.env().random_below(10_000));
+        let receive_jobs = async {
             while let Some(Ok(job)) = jobs.next().await {
-                running.spawn_local(one(run.clone(), process, job));
+                running.spawn_local(process_job(harness.clone(), process, job));
             }
         };
-        let _ = tokio::time::timeout(stays, taking).await;
+        let _ = tokio::time::timeout(lifetime, receive_jobs).await;
 
-        if !run.is_calm() && run.env().random_below(3) == 0 {
+        if !harness.faults_stopped() && harness.env().random_below(3) == 0 {
             client.close();
             running.abort_all();
             while running.join_next().await.is_some() {}
-            client = run.connect(process).await;
+            client = harness.connect(process).await;
         } else {
             let closed = jobs.close();
             while running.join_next().await.is_some() {}
@@ -207,24 +216,34 @@ pub async fn work(run: Rc<impl Run>, process: u32) {
 }
 
 /// Waits until schedule and queue are empty, and records the jobs' outcomes.
-pub async fn finish(run: &impl Run) {
-    let client = run.connect(AUDITOR).await;
-    let scheduled = drained(run, &client, &Admin::schedule_group(), schedule()).await;
+pub async fn finish(harness: &impl QueueHarness) {
+    let client = harness.connect(AUDITOR).await;
+    let scheduled = wait_until_drained(harness, &client, &Admin::schedule_group(), schedule_topic()).await;
     // A schedule counts the jobs that it released as dead.
-    run.note(AUDITOR, What::ScheduleLeft { released: scheduled.iter().map(|it| it.state.dead).sum() });
+    harness.record(AUDITOR, EventKind::ScheduleTotals { released: scheduled.iter().map(|it| it.state.dead).sum() });
 
-    for QueueState { partition, state, .. } in drained(run, &client, &workers(), topic()).await {
+    for QueueState { partition, state, .. } in
+        wait_until_drained(harness, &client, &worker_group(), queue_topic()).await
+    {
         let settled = [state.accepted, state.dead, state.expired, state.purged];
-        run.note(AUDITOR, What::QueueLeft { partition, end: state.end, settled });
+        harness.record(AUDITOR, EventKind::QueueTotals { partition, end: state.end, settled });
     }
 
-    for job in read(run, &client, &topic()).await.iter().filter(|job| header(job, SCHEDULE_HEADER).is_some()) {
-        run.note(AUDITOR, What::JobReleased { partition: job.partition, job: number(job.value.as_deref()) });
+    for job in
+        read_topic(harness, &client, &queue_topic()).await.iter().filter(|job| header(job, SCHEDULE_HEADER).is_some())
+    {
+        harness.record(
+            AUDITOR,
+            EventKind::JobReleased { partition: job.partition, job: parse_number(job.value.as_deref()) },
+        );
     }
 
-    for letter in read(run, &client, &"work.workers.dead".parse().expect("a valid topic name")).await {
-        let partition = u32::try_from(number(header(&letter, "dead-letter-partition"))).unwrap_or(u32::MAX);
-        run.note(AUDITOR, What::DeadLetter { partition, offset: number(header(&letter, "dead-letter-offset")) });
+    for dead_letter in read_topic(harness, &client, &"work.workers.dead".parse().expect("a valid topic name")).await {
+        let partition = u32::try_from(parse_number(header(&dead_letter, "dead-letter-partition"))).unwrap_or(u32::MAX);
+        harness.record(
+            AUDITOR,
+            EventKind::DeadLetter { partition, offset: parse_number(header(&dead_letter, "dead-letter-offset")) },
+        );
     }
 
     client.close();
@@ -235,14 +254,20 @@ fn header<'a>(record: &'a Delivery, name: &str) -> Option<&'a [u8]> {
 }
 
 /// Waits until a queue is empty. Records still in the schedule are cancelled: its leader's clock may be minutes behind.
-async fn drained(run: &impl Run, client: &Client, group: &GroupName, topic: TopicName) -> Vec<QueueState> {
+async fn wait_until_drained(
+    harness: &impl QueueHarness,
+    client: &Client,
+    group: &GroupName,
+    topic: TopicName,
+) -> Vec<QueueState> {
     let admin = client.admin();
     loop {
         match admin.describe_queue(group, std::slice::from_ref(&topic), None).await {
             Ok(states) if states.iter().all(|it| it.state.unsettled == 0) => return states,
             states => {
-                run.waits(format!("{topic} to be drained: {states:?}"));
-                for QueueState { partition, state, .. } in states.into_iter().flatten().filter(|_| topic == schedule())
+                harness.set_wait_reason(format!("{topic} to be drained: {states:?}"));
+                for QueueState { partition, state, .. } in
+                    states.into_iter().flatten().filter(|_| topic == schedule_topic())
                 {
                     for offset in state.start..state.end {
                         let _ = admin.cancel(&topic, partition, offset).await;
@@ -255,21 +280,21 @@ async fn drained(run: &impl Run, client: &Client, group: &GroupName, topic: Topi
 }
 
 /// Reads all records of a topic; none, if there is no such topic.
-async fn read(run: &impl Run, client: &Client, topic: &TopicName) -> Vec<Delivery> {
+async fn read_topic(harness: &impl QueueHarness, client: &Client, topic: &TopicName) -> Vec<Delivery> {
     loop {
-        let reading = async {
+        let read_all = async {
             let mut records = Vec::new();
             if client.admin().topics().await?.iter().any(|known| known.name == *topic) {
-                let mut all = client.read_all(topic).await?;
-                while let Some(more) = all.next().await? {
-                    records.extend(more);
+                let mut reader = client.read_all(topic).await?;
+                while let Some(batch) = reader.next().await? {
+                    records.extend(batch);
                 }
             }
             anyhow::Ok(records)
         };
-        match reading.await {
+        match read_all.await {
             Ok(records) => return records,
-            Err(error) => run.waits(format!("the records of {topic}: {error}")),
+            Err(error) => harness.set_wait_reason(format!("the records of {topic}: {error}")),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }

@@ -30,7 +30,7 @@ use tracing_subscriber::{
 ///
 /// # Errors
 /// When the file cannot be created, or a subscriber is already installed.
-pub fn record(path: &Path, default_filter: &str) -> anyhow::Result<()> {
+pub fn install(path: &Path, default_filter: &str) -> anyhow::Result<()> {
     let file = File::options()
         .append(true)
         .create_new(true)
@@ -39,20 +39,20 @@ pub fn record(path: &Path, default_filter: &str) -> anyhow::Result<()> {
 
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
     let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false).with_filter(filter);
-    let facts = Recorder(Mutex::new((file, String::new()))).with_filter(filter_fn(is_fact));
-    Ok(tracing_subscriber::registry().with(logs).with(facts).try_init()?)
+    let recorder = Recorder(Mutex::new((file, String::new()))).with_filter(filter_fn(is_node_event));
+    Ok(tracing_subscriber::registry().with(logs).with(recorder).try_init()?)
 }
 
 /// Returns the monotonic clock in microseconds. All processes of this machine share it, regardless of their wall
 /// clocks.
-pub fn machine_us() -> u64 {
+pub fn monotonic_us() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     // Both are never negative.
     (now.tv_sec * 1_000_000 + now.tv_nsec / 1_000).unsigned_abs()
 }
 
 /// Whether a tracing event is one that the history records.
-pub fn is_fact(meta: &Metadata<'_>) -> bool {
+pub fn is_node_event(meta: &Metadata<'_>) -> bool {
     meta.target() == TARGET
 }
 
@@ -61,14 +61,14 @@ struct Recorder(Mutex<(File, String)>);
 
 impl<S: Subscriber> Layer<S> for Recorder {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut fields = Written(String::with_capacity(160));
+        let mut fields = JsonFields(String::with_capacity(160));
         event.record(&mut fields);
 
-        let mut shared = self.0.lock();
-        let (file, line) = &mut *shared;
+        let mut guard = self.0.lock();
+        let (file, line) = &mut *guard;
         line.clear();
         // The clock is read under the lock, so that lines are in time order.
-        let _ = writeln!(line, "{{\"at\":{}{}}}", machine_us(), fields.0);
+        let _ = writeln!(line, "{{\"at\":{}{}}}", monotonic_us(), fields.0);
         if let Err(error) = file.write_all(line.as_bytes()) {
             // With events missing, the checker would report false anomalies.
             eprintln!("failed to write a node event: {error}");
@@ -78,25 +78,25 @@ impl<S: Subscriber> Layer<S> for Recorder {
 }
 
 /// An event's fields as JSON object members, each preceded by a comma.
-struct Written(String);
+struct JsonFields(String);
 
-impl Written {
-    fn put(&mut self, field: &Field, value: impl fmt::Display) {
+impl JsonFields {
+    fn push(&mut self, field: &Field, value: impl fmt::Display) {
         let _ = write!(self.0, ",\"{}\":{value}", field.name());
     }
 }
 
-impl Visit for Written {
+impl Visit for JsonFields {
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.put(field, value);
+        self.push(field, value);
     }
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.put(field, value);
+        self.push(field, value);
     }
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.put(field, Value::from(value));
+        self.push(field, Value::from(value));
     }
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.put(field, Value::from(format!("{value:?}")));
+        self.push(field, Value::from(format!("{value:?}")));
     }
 }

@@ -1,6 +1,6 @@
 //! `highwater cert`: creates the cluster's certificate authority (CA), and certificates for its nodes and clients.
 
-use super::output::{self, Output};
+use super::output::{self, OutputFormat};
 use crate::{
     limits,
     tls::{Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, TlsError},
@@ -18,12 +18,12 @@ pub(super) enum Command {
     /// Create the certificate authority (CA) that signs all other certificates; do not store its key on the nodes
     Ca {
         #[command(flatten)]
-        place: Place,
+        place: CertOptions,
     },
     /// Create node certificates
     Node {
         #[command(flatten)]
-        place: Place,
+        place: CertOptions,
         /// Node id; can be repeated
         #[arg(
             long = "node",
@@ -40,7 +40,7 @@ pub(super) enum Command {
     /// Create a client certificate
     Client {
         #[command(flatten)]
-        place: Place,
+        place: CertOptions,
         /// Client name
         #[arg(long, value_name = "NAME")]
         name: String,
@@ -48,7 +48,7 @@ pub(super) enum Command {
     /// Revoke certificates; writes revoked.pem, to be set as `revoked` in [tls] of the nodes' config files
     Revoke {
         #[command(flatten)]
-        place: Place,
+        place: CertOptions,
         /// Certificates to revoke; earlier revocations are kept
         #[arg(value_name = "FILE.pem", required = true)]
         certificates: Vec<PathBuf>,
@@ -56,13 +56,13 @@ pub(super) enum Command {
 }
 
 /// The cluster name in the config files that come with the program.
-const CLUSTER_NAME: &str = "highwater";
+const CLUSTER_NAME_DEFAULT: &str = "highwater";
 
 /// Options of all `cert` subcommands: the directory, the cluster's name and the validity.
 #[derive(clap::Args)]
-pub(super) struct Place {
+pub(super) struct CertOptions {
     /// Cluster name, as in [cluster] of the config files
-    #[arg(long, default_value = CLUSTER_NAME, value_name = "NAME")]
+    #[arg(long, default_value = CLUSTER_NAME_DEFAULT, value_name = "NAME")]
     cluster_name: String,
     /// Certificate directory
     #[arg(long, default_value = "highwater-certs", value_name = "DIR")]
@@ -75,47 +75,47 @@ pub(super) struct Place {
 /// The exclusive upper bound of node ids in certificates.
 const NODE_ID_END: i64 = limits::NODE_ID_END as i64;
 
-impl Place {
-    fn days(&self, default: u32) -> u32 {
+impl CertOptions {
+    fn days_or(&self, default: u32) -> u32 {
         self.days.unwrap_or(default)
     }
 
     /// Returns the command to suggest next, with this directory and cluster name.
-    fn next(&self) -> String {
-        let mut words = format!("highwater cert node --out {}", output::quoted(&self.out.display().to_string()));
-        if self.cluster_name != CLUSTER_NAME {
-            words += &format!(" --cluster-name {}", self.cluster_name);
+    fn next_command(&self) -> String {
+        let mut command = format!("highwater cert node --out {}", output::shell_quote(&self.out.display().to_string()));
+        if self.cluster_name != CLUSTER_NAME_DEFAULT {
+            command += &format!(" --cluster-name {}", self.cluster_name);
         }
-        words + " --node 1 --node 2 --node 3"
+        command + " --node 1 --node 2 --node 3"
     }
 }
 
-pub(super) fn run(output: Output, command: Command) -> anyhow::Result<ExitCode> {
-    let made = make(command).map_err(super::advise)?;
-    output.value(&made, || {
-        let files = made.iter().flat_map(|made| [Some(&made.certificate), made.key.as_ref()]).flatten();
+pub(super) fn run(output: OutputFormat, command: Command) -> anyhow::Result<ExitCode> {
+    let created = execute(command).map_err(super::advise)?;
+    output.print_value(&created, || {
+        let files = created.iter().flat_map(|created| [Some(&created.certificate), created.key.as_ref()]).flatten();
         files.map(|file| file.display().to_string()).collect::<Vec<_>>().join("\n")
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn make(command: Command) -> Result<Vec<Made>, TlsError> {
-    let mut made = Vec::new();
+fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
+    let mut created = Vec::new();
     let now_ms = Env::real().now_ms();
 
     match command {
         Command::Ca { place } => {
             let written =
-                Authority::create(&place.cluster_name, place.days(FOR_DAYS_DEFAULT), now_ms)?.write(&place.out)?;
-            made.push(Made::from(written));
-            super::output::tell(format!("next: {}", place.next()));
+                Authority::create(&place.cluster_name, place.days_or(FOR_DAYS_DEFAULT), now_ms)?.write(&place.out)?;
+            created.push(CertFiles::from(written));
+            super::output::eprint_line(format!("next: {}", place.next_command()));
         }
         Command::Node { place, nodes, hosts } => {
             let authority = Authority::read(&place.out, &place.cluster_name, now_ms)?;
             for node in nodes {
-                let issued = authority.issue_node(NodeId(node), &hosts, place.days(FOR_DAYS_DEFAULT))?;
-                made.push(Made::from(issued.write(&place.out, &format!("node-{node}"))?));
-                super::output::tell(format!(
+                let issued = authority.issue_node(NodeId(node), &hosts, place.days_or(FOR_DAYS_DEFAULT))?;
+                created.push(CertFiles::from(issued.write(&place.out, &format!("node-{node}"))?));
+                super::output::eprint_line(format!(
                     "to run node {node} on another machine, copy ca.pem, node-{node}.pem and node-{node}.key there, \
                      but no other key"
                 ));
@@ -123,15 +123,15 @@ fn make(command: Command) -> Result<Vec<Made>, TlsError> {
         }
         Command::Client { place, name } => {
             let authority = Authority::read(&place.out, &place.cluster_name, now_ms)?;
-            let issued = authority.issue_client(&name, place.days(CLIENT_FOR_DAYS_DEFAULT))?;
-            made.push(Made::from(issued.write(&place.out, &format!("client-{name}"))?));
+            let issued = authority.issue_client(&name, place.days_or(CLIENT_FOR_DAYS_DEFAULT))?;
+            created.push(CertFiles::from(issued.write(&place.out, &format!("client-{name}"))?));
         }
         Command::Revoke { place, certificates } => {
             let authority = Authority::read(&place.out, &place.cluster_name, now_ms)?;
-            made.push(Made { certificate: authority.write_revoked(&place.out, &certificates)?, key: None });
+            created.push(CertFiles { certificate: authority.write_revoked(&place.out, &certificates)?, key: None });
         }
     }
-    Ok(made)
+    Ok(created)
 }
 
 /// Creates the certificates for a local cluster of nodes 1 to `nodes`, signed by the existing CA if there is one.
@@ -139,7 +139,7 @@ fn make(command: Command) -> Result<Vec<Made>, TlsError> {
 ///
 /// # Errors
 /// When the directory cannot be written, or the CA in it belongs to another cluster.
-pub fn make_certificates(
+pub fn create_certificates(
     directory: &Path,
     cluster: &str,
     nodes: u16,
@@ -149,9 +149,9 @@ pub fn make_certificates(
     let authority = if directory.join("ca.pem").exists() {
         Authority::read(directory, cluster, now_ms).map_err(super::advise)?
     } else {
-        let made = Authority::create(cluster, FOR_DAYS_DEFAULT, now_ms).map_err(super::advise)?;
-        made.write(directory).map_err(super::advise)?;
-        made
+        let created = Authority::create(cluster, FOR_DAYS_DEFAULT, now_ms).map_err(super::advise)?;
+        created.write(directory).map_err(super::advise)?;
+        created
     };
 
     for node in 1..=u32::from(nodes) {
@@ -164,13 +164,13 @@ pub fn make_certificates(
 
 /// Paths of a written certificate and its key, or of a revocation list.
 #[derive(serde::Serialize)]
-struct Made {
+struct CertFiles {
     certificate: PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<PathBuf>,
 }
 
-impl From<(PathBuf, PathBuf)> for Made {
+impl From<(PathBuf, PathBuf)> for CertFiles {
     fn from((certificate, key): (PathBuf, PathBuf)) -> Self {
         Self { certificate, key: Some(key) }
     }
@@ -181,97 +181,101 @@ mod tests {
     use super::*;
     use clap::Parser as _;
 
-    fn place(out: &Path, cluster_name: &str) -> Place {
-        Place { cluster_name: cluster_name.into(), out: out.into(), days: Some(1) }
+    fn cert_options(out: &Path, cluster_name: &str) -> CertOptions {
+        CertOptions { cluster_name: cluster_name.into(), out: out.into(), days: Some(1) }
     }
 
     #[derive(clap::Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(subcommand)]
         command: Command,
     }
 
     #[test]
-    fn what_comes_next_finds_what_was_made() {
-        let folder = tempfile::tempdir().unwrap();
-        let out = folder.path().join("of prod");
-        let place = Place { cluster_name: "prod".into(), out, days: Some(1) };
-        let next = place.next();
-        let end = next.strip_prefix("highwater cert node --out ").unwrap();
-        let end = end.strip_prefix(&format!("'{}'", place.out.display())).unwrap();
+    fn suggested_next_command_uses_the_created_ca() {
+        let dir = tempfile::tempdir().unwrap();
+        let out = dir.path().join("of prod");
+        let place = CertOptions { cluster_name: "prod".into(), out, days: Some(1) };
+        let next = place.next_command();
+        let rest = next.strip_prefix("highwater cert node --out ").unwrap();
+        let rest = rest.strip_prefix(&format!("'{}'", place.out.display())).unwrap();
 
-        make(Command::Ca { place }).unwrap();
-        let out = folder.path().join("of prod");
-        let words = ["cert", "node", "--out"].into_iter().chain([out.to_str().unwrap()]).chain(end.split_whitespace());
-        assert_eq!(make(Line::try_parse_from(words).unwrap().command).unwrap().len(), 3);
+        execute(Command::Ca { place }).unwrap();
+        let out = dir.path().join("of prod");
+        let words = ["cert", "node", "--out"].into_iter().chain([out.to_str().unwrap()]).chain(rest.split_whitespace());
+        assert_eq!(execute(CommandLine::try_parse_from(words).unwrap().command).unwrap().len(), 3);
 
         assert!(
-            Place { cluster_name: CLUSTER_NAME.into(), out: "certs".into(), days: None }
-                .next()
+            CertOptions { cluster_name: CLUSTER_NAME_DEFAULT.into(), out: "certs".into(), days: None }
+                .next_command()
                 .contains("--out certs --node 1")
         );
     }
 
     #[test]
-    fn certificates_are_for_nodes_that_can_be_and_for_a_time() {
+    fn node_id_and_validity_days_are_range_checked() {
         for words in [["--node", "0"], ["--node", "65536"], ["--days", "0"]] {
             let words = ["cert", "node", "--node", "1"].into_iter().chain(words);
-            assert!(Line::try_parse_from(words.clone()).is_err(), "{words:?}");
+            assert!(CommandLine::try_parse_from(words.clone()).is_err(), "{words:?}");
         }
 
         let out = tempfile::tempdir().unwrap();
-        make(Command::Ca { place: Place { days: Some(u32::MAX), ..place(out.path(), "a") } }).unwrap();
-        let place = Place { days: Some(u32::MAX), ..place(out.path(), "a") };
-        make(Command::Node { place, nodes: vec![65_535], hosts: Vec::new() }).unwrap();
+        execute(Command::Ca { place: CertOptions { days: Some(u32::MAX), ..cert_options(out.path(), "a") } }).unwrap();
+        let place = CertOptions { days: Some(u32::MAX), ..cert_options(out.path(), "a") };
+        execute(Command::Node { place, nodes: vec![65_535], hosts: Vec::new() }).unwrap();
     }
 
     #[test]
-    fn who_was_shut_out_stays_so() {
-        let folder = tempfile::tempdir().unwrap();
-        let client = |name: &str| Command::Client { place: place(folder.path(), "a"), name: name.into() };
-        make(Command::Ca { place: place(folder.path(), "a") }).unwrap();
-        for (name, lists) in [("ada", 1), ("bob", 2), ("bob", 2)] {
-            let made = make(client(name)).unwrap();
-            let certificates = vec![made[0].certificate.clone()];
-            let revoked = make(Command::Revoke { place: place(folder.path(), "a"), certificates }).unwrap();
-            assert_eq!(revoked[0].certificate, folder.path().join("revoked.pem"));
-            let kept = std::fs::read_dir(folder.path().join("revoked")).unwrap().count();
-            assert!(kept >= lists, "{kept} certificates are revoked");
+    fn earlier_revocations_are_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let client = |name: &str| Command::Client { place: cert_options(dir.path(), "a"), name: name.into() };
+        execute(Command::Ca { place: cert_options(dir.path(), "a") }).unwrap();
+        for (name, expected_min) in [("ada", 1), ("bob", 2), ("bob", 2)] {
+            let created = execute(client(name)).unwrap();
+            let certificates = vec![created[0].certificate.clone()];
+            let revoked = execute(Command::Revoke { place: cert_options(dir.path(), "a"), certificates }).unwrap();
+            assert_eq!(revoked[0].certificate, dir.path().join("revoked.pem"));
+            let revoked_count = std::fs::read_dir(dir.path().join("revoked")).unwrap().count();
+            assert!(revoked_count >= expected_min, "{revoked_count} certificates are revoked");
         }
     }
 
     #[test]
-    fn refusals_say_what_to_do() {
-        let folder = tempfile::tempdir().unwrap();
-        let out = folder.path().join("certs");
-        let ca = |cluster| Command::Ca { place: place(&out, cluster) };
+    fn errors_include_advice() {
+        let dir = tempfile::tempdir().unwrap();
+        let out = dir.path().join("certs");
+        let ca = |cluster| Command::Ca { place: cert_options(&out, cluster) };
         let node = |cluster, host: &str| Command::Node {
-            place: place(&out, cluster),
+            place: cert_options(&out, cluster),
             nodes: vec![1],
             hosts: vec![host.into()],
         };
-        let refused = |command| run(Output::Json, command).unwrap_err().to_string();
-        let assert_error = |command, what: &str, advice: &str| {
-            let said = refused(command);
-            assert!(said.contains(what) && said.contains(advice), "{said}");
+        let error_of = |command| run(OutputFormat::Json, command).unwrap_err().to_string();
+        let assert_error = |command, problem: &str, advice: &str| {
+            let message = error_of(command);
+            assert!(message.contains(problem) && message.contains(advice), "{message}");
         };
 
         assert_error(node("a", "b"), "certs/ca.pem", "`highwater cert` makes it");
         assert_error(ca("A"), "\"A\"", "1 to 40 of a-z");
 
-        run(Output::Json, ca("a")).unwrap();
+        run(OutputFormat::Json, ca("a")).unwrap();
         assert_error(ca("a"), "certs/ca.pem is there already", "use the CA that is there");
         assert_error(node("b", "b"), "named \"b\"", "give the cluster's name");
         assert_error(node("a", "b c"), "\"b c\"", "give a host name");
-        assert_error(Command::Client { place: place(&out, "a"), name: "B".into() }, "\"B\"", "choose a client name");
+        assert_error(
+            Command::Client { place: cert_options(&out, "a"), name: "B".into() },
+            "\"B\"",
+            "choose a client name",
+        );
 
         // A directory below a regular file cannot be created.
-        let below = place(&out.join("ca.pem/below"), "a");
+        let below = cert_options(&out.join("ca.pem/below"), "a");
         assert_error(Command::Ca { place: below }, "ca.pem/below", "may be written");
 
-        let said = make_certificates(&out, "b", 1, |_| None).unwrap_err().to_string();
-        assert!(said.contains("give the cluster's name"), "{said}");
-        let said = make_certificates(&out, "a", 1, |_| Some("b c".into())).unwrap_err().to_string();
-        assert!(said.contains("give a host name"), "{said}");
+        let message = create_certificates(&out, "b", 1, |_| None).unwrap_err().to_string();
+        assert!(message.contains("give the cluster's name"), "{message}");
+        let message = create_certificates(&out, "a", 1, |_| Some("b c".into())).unwrap_err().to_string();
+        assert!(message.contains("give a host name"), "{message}");
     }
 }

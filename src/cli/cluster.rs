@@ -1,7 +1,7 @@
 //! `highwater cluster`: shows the state of the nodes, and the replicas under repair.
 
 use super::{
-    Context,
+    CommandContext,
     output::{self, Row},
 };
 use crate::{
@@ -51,7 +51,8 @@ impl Row for NodeRow {
 /// Table row for a replica that is damaged, failed, or still catching up with its Raft group.
 #[derive(Serialize)]
 struct ReplicaRow {
-    of: String,
+    #[serde(rename = "of")]
+    raft_group_name: String,
     group: u64,
     node: u32,
     replica: u64,
@@ -63,13 +64,13 @@ impl Row for ReplicaRow {
     const COLUMNS: &'static [&'static str] = &["UNDER REPAIR", "NODE", "REPLICA", "STATE", ""];
     fn cells(&self) -> Vec<String> {
         let replica = if self.replica == 0 { String::new() } else { self.replica.to_string() };
-        vec![self.of.clone(), self.node.to_string(), replica, self.state.into(), self.note.into()]
+        vec![self.raft_group_name.clone(), self.node.to_string(), replica, self.state.into(), self.note.into()]
     }
 }
 
 impl From<ReplicaStatus> for ReplicaRow {
     fn from(status: ReplicaStatus) -> Self {
-        let of = match (&status.topic, status.group) {
+        let raft_group_name = match (&status.topic, status.group) {
             (Some(topic), _) => format!("{topic}/{}", status.partition),
             (None, limits::CONTROLLER_GROUP) => "controller".into(),
             (None, group) => format!("group coordinator {group}"),
@@ -82,12 +83,12 @@ impl From<ReplicaStatus> for ReplicaRow {
             ReplicaState::Mending => ("voter", "fetching a damaged segment from a peer"),
             ReplicaState::Other => ("other", "state unknown to this release"),
         };
-        Self { of, group: status.group, node: status.node.0, replica: status.replica, state, note }
+        Self { raft_group_name, group: status.group, node: status.node.0, replica: status.replica, state, note }
     }
 }
 
 #[derive(Serialize)]
-struct Status {
+struct ClusterSummary {
     name: String,
     cluster_id: String,
     nodes: Vec<NodeRow>,
@@ -98,81 +99,82 @@ struct Status {
     under_repair: Vec<ReplicaRow>,
 }
 
-pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
     let Command::Status = command;
-    let answer = context.ask(async |client| client.admin().cluster_status().await.map_err(super::advise)).await?;
+    let response =
+        context.with_client(async |client| client.admin().cluster_status().await.map_err(super::advise)).await?;
     anyhow::ensure!(
-        !answer.nodes.is_empty(),
+        !response.nodes.is_empty(),
         "the responding node has not joined its cluster yet (start the other nodes; if they are running, read this \
          node's log before clearing any data directory: after a restore from backup it may hold the only copy of \
          acknowledged records)"
     );
 
-    let nodes = answer.nodes.into_iter().map(|node| NodeRow {
+    let nodes = response.nodes.into_iter().map(|node| NodeRow {
         node: node.node.0,
         address: node.address,
         alive: node.alive,
-        controller: answer.controller == Some(node.node),
+        controller: response.controller == Some(node.node),
         leaders: node.leaders,
         replicas: node.replicas,
         full: node.full,
     });
-    let status = Status {
-        name: answer.name,
-        cluster_id: format!("{:016x}", answer.cluster_id),
+    let status = ClusterSummary {
+        name: response.name,
+        cluster_id: format!("{:016x}", response.cluster_id),
         nodes: nodes.collect(),
-        topics: answer.topics,
-        partitions: answer.partitions,
-        leaderless: answer.leaderless,
-        offline: answer.offline,
-        under_repair: answer.replicas.into_iter().map(ReplicaRow::from).collect(),
+        topics: response.topics,
+        partitions: response.partitions,
+        leaderless: response.leaderless,
+        offline: response.offline,
+        under_repair: response.replicas.into_iter().map(ReplicaRow::from).collect(),
     };
 
-    context.output.value(&status, || {
+    context.output.print_value(&status, || {
         let mut text = format!(
             "cluster {} ({}): {}, {}",
             status.name,
             status.cluster_id,
-            output::counted(status.topics.into(), "topic"),
-            output::counted(status.partitions.into(), "partition")
+            output::pluralize(status.topics.into(), "topic"),
+            output::pluralize(status.partitions.into(), "partition")
         );
         if status.leaderless + status.offline > 0 {
             text += &format!("; {} without a leader, {} offline", status.leaderless, status.offline);
         }
 
-        text += &format!("\n\n{}", output::table(NodeRow::COLUMNS, status.nodes.iter().map(Row::cells)));
+        text += &format!("\n\n{}", output::format_table(NodeRow::COLUMNS, status.nodes.iter().map(Row::cells)));
         if !status.under_repair.is_empty() {
             let rows = status.under_repair.iter().map(Row::cells);
-            text += &format!("\n\n{}", output::table(ReplicaRow::COLUMNS, rows));
+            text += &format!("\n\n{}", output::format_table(ReplicaRow::COLUMNS, rows));
         }
         text
     })?;
 
     for node in status.nodes.iter().filter(|node| !node.alive) {
-        context.hint(|| format!("node {} is unreachable; start it, or check its log", node.node));
+        context.print_hint(|| format!("node {} is unreachable; start it, or check its log", node.node));
     }
     for node in status.nodes.iter().filter(|node| node.alive && node.full) {
-        context.hint(|| {
+        context.print_hint(|| {
             format!("node {} is low on disk space and rejects writes; free up space, or shorten retention", node.node)
         });
     }
     if status.leaderless > 0 {
-        context.hint(|| {
+        context.print_hint(|| {
             "partitions without a leader are waiting for a majority of their nodes; \
              see `highwater topic describe TOPIC`"
                 .into()
         });
     }
     if status.offline > 0 {
-        context.hint(|| {
+        context.print_hint(|| {
             "offline partitions have lost a majority of their replicas; \
              see `highwater topic describe TOPIC` for recovery steps"
                 .into()
         });
     }
 
-    let well = status.leaderless + status.offline == 0
+    let is_healthy = status.leaderless + status.offline == 0
         && status.under_repair.is_empty()
         && status.nodes.iter().all(|node| node.alive && !node.full);
-    Ok(if well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -2,7 +2,7 @@
 
 use super::{
     find::{ClusterFile, ClusterNode},
-    output::Output,
+    output::OutputFormat,
 };
 use crate::{
     config::{Address, Config, ListenerKind, Problems},
@@ -34,81 +34,86 @@ const DEV_FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// The result of checking a file.
 #[derive(serde::Serialize)]
-struct Checked {
+struct CheckResult {
     file: PathBuf,
     node: Option<u32>,
     cluster: Option<String>,
     /// The errors, each with its line; empty for a valid file.
     problems: Vec<String>,
     /// Warnings about settings that are allowed but seldom intended.
-    remarks: Vec<String>,
+    #[serde(rename = "remarks")]
+    warnings: Vec<String>,
 }
 
 /// Returns the warnings for a valid file, given the valid files checked before it.
-fn remarks(file: &Path, config: &Config, before: &[(PathBuf, Config)]) -> Vec<String> {
+fn collect_warnings(file: &Path, config: &Config, earlier: &[(PathBuf, Config)]) -> Vec<String> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
-    let nameless =
-        (!Config::names_its_node(&text)).then(|| "node id is not set and defaults to 1; set `id` in [node]".to_owned());
-    nameless.into_iter().chain(config.remarks()).chain(between(config, before)).collect()
+    let missing_id =
+        (!Config::sets_node_id(&text)).then(|| "node id is not set and defaults to 1; set `id` in [node]".to_owned());
+    missing_id.into_iter().chain(config.warnings()).chain(find_conflicts(config, earlier)).collect()
 }
 
 /// Finds conflicts with the configs of other nodes of the same cluster.
-fn between(config: &Config, before: &[(PathBuf, Config)]) -> Vec<String> {
-    let mut said = Vec::new();
-    for (file, other) in before.iter().filter(|(_, other)| other.cluster.name == config.cluster.name) {
+fn find_conflicts(config: &Config, earlier: &[(PathBuf, Config)]) -> Vec<String> {
+    let mut conflicts = Vec::new();
+    for (file, other) in earlier.iter().filter(|(_, other)| other.cluster.name == config.cluster.name) {
         let file = file.display();
         if other.node.id == config.node.id {
-            said.push(format!("node id {} is also used by {file}; give each node a unique id", config.node.id));
+            conflicts.push(format!("node id {} is also used by {file}; give each node a unique id", config.node.id));
         }
 
         let sections = [("cluster", other.cluster != config.cluster), ("raft", other.raft != config.raft)];
-        let differ = sections.iter().filter(|(_, differs)| *differs);
-        said.extend(differ.map(|(name, _)| format!("[{name}] differs from {file}; it must be the same on all nodes")));
+        let differing = sections.iter().filter(|(_, differs)| *differs);
+        conflicts.extend(
+            differing.map(|(name, _)| format!("[{name}] differs from {file}; it must be the same on all nodes")),
+        );
     }
-    said
+    conflicts
 }
 
-pub(super) fn run(output: Output, command: Command) -> anyhow::Result<ExitCode> {
+pub(super) fn run(output: OutputFormat, command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Check { files } => check(output, files),
-        Command::Template => {
-            super::output::say(include_str!("../../config/highwater.toml").trim_end()).map(|()| ExitCode::SUCCESS)
-        }
+        Command::Template => super::output::print_line(include_str!("../../config/highwater.toml").trim_end())
+            .map(|()| ExitCode::SUCCESS),
     }
 }
 
-fn check(output: Output, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> {
-    let mut good = Vec::new();
-    let mut checked = Vec::new();
+fn check(output: OutputFormat, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> {
+    let mut valid = Vec::new();
+    let mut results = Vec::new();
     for file in files {
-        checked.push(match Config::load(&file) {
+        results.push(match Config::load(&file) {
             Ok(config) => {
-                let remarks = remarks(&file, &config, &good);
+                let warnings = collect_warnings(&file, &config, &valid);
                 let node = Some(config.node.id.0);
                 let cluster = Some(config.cluster.name.clone());
-                good.push((file.clone(), config));
-                Checked { file, node, cluster, problems: Vec::new(), remarks }
+                valid.push((file.clone(), config));
+                CheckResult { file, node, cluster, problems: Vec::new(), warnings }
             }
             Err(problems) => {
                 let problems = problems.to_string().lines().map(str::to_owned).collect();
-                Checked { file, node: None, cluster: None, problems, remarks: Vec::new() }
+                CheckResult { file, node: None, cluster: None, problems, warnings: Vec::new() }
             }
         });
     }
 
-    if output == Output::Json {
-        output.value(&checked, String::new)?;
+    if output == OutputFormat::Json {
+        output.print_value(&results, String::new)?;
     } else {
-        for Checked { file, node, cluster, problems, remarks } in &checked {
+        for CheckResult { file, node, cluster, problems, warnings } in &results {
             if let (Some(node), Some(cluster)) = (node, cluster) {
-                super::output::say(format!("{}: node {node} of cluster {cluster:?}, no problems", file.display()))?;
+                super::output::print_line(format!(
+                    "{}: node {node} of cluster {cluster:?}, no problems",
+                    file.display()
+                ))?;
             }
-            problems.iter().for_each(super::output::tell);
-            remarks.iter().for_each(|remark| super::output::tell(format!("{}: {remark}", file.display())));
+            problems.iter().for_each(super::output::eprint_line);
+            warnings.iter().for_each(|warning| super::output::eprint_line(format!("{}: {warning}", file.display())));
         }
     }
 
-    Ok(if good.len() == checked.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if valid.len() == results.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Reads and checks a config file.
@@ -118,7 +123,7 @@ pub(super) fn load(path: &Path) -> anyhow::Result<Config> {
 
 /// Derives a `ClusterFile` (addresses and CA for a client) from one node's config; the client discovers the other nodes
 /// from that node.
-pub(super) fn cluster_of(path: &Path) -> anyhow::Result<ClusterFile> {
+pub(super) fn cluster_file_from_config(path: &Path) -> anyhow::Result<ClusterFile> {
     let config = load(path)?;
     let node = cluster_node(&config, path.to_owned());
     if node.native.is_empty() {
@@ -148,23 +153,26 @@ pub(super) fn dev_node(config: &Config) -> ClusterNode {
 }
 
 /// Returns all addresses that a node listens on: UDP, then TCP.
-pub(super) fn ports(config: &Config) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
-    let of = |tcp: bool| {
+pub(super) fn listen_addresses(config: &Config) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+    let bind_addresses = |tcp: bool| {
         let listeners = config.listeners.0.iter().filter(move |one| (one.kind != ListenerKind::Native) == tcp);
         listeners.map(|listener| listener.bind)
     };
-    (of(false).chain([config.node.peer_bind, config.node.control_bind]).collect(), of(true).collect())
+    (
+        bind_addresses(false).chain([config.node.peer_bind, config.node.control_bind]).collect(),
+        bind_addresses(true).collect(),
+    )
 }
 
 /// Renders the config file of a `dev` node; paths are relative to the data directory of `dev`.
-pub(super) fn dev_config(config: &Config) -> String {
+pub(super) fn render_dev_config(config: &Config) -> String {
     format!("# Written by `highwater dev`. Every key is explained in config/highwater.toml.\n{}", config.to_toml())
 }
 
 /// Builds the config of node `id` in a `dev` cluster whose first port is `port`.
-pub(super) fn dev(port: u16, nodes: u16, id: u16) -> anyhow::Result<Config> {
-    let last = port.checked_add(nodes * limits::PORT_STEP);
-    last.with_context(|| format!("not enough ports above {port} for {nodes} nodes"))?;
+pub(super) fn build_dev_config(port: u16, nodes: u16, id: u16) -> anyhow::Result<Config> {
+    let last_port = port.checked_add(nodes * limits::PORT_STEP);
+    last_port.with_context(|| format!("not enough ports above {port} for {nodes} nodes"))?;
 
     let mut config = Config::local(id, nodes);
     let shift = |p: u16| p - limits::PORT_NATIVE + port;
@@ -200,29 +208,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_one_cluster_fit_each_other() {
-        let [one, two] = [1, 2].map(|id| dev(17420, 2, id).unwrap());
-        let before = [(PathBuf::from("one.toml"), one)];
-        assert_eq!(between(&two, &before), Vec::<String>::new());
-        let mut twin = dev(17420, 3, 1).unwrap();
-        twin.raft.heartbeat_ms += 1;
-        insta::assert_snapshot!(between(&twin, &before).join("\n"), @r"
+    fn conflicts_between_configs_of_one_cluster_are_reported() {
+        let [one, two] = [1, 2].map(|id| build_dev_config(17420, 2, id).unwrap());
+        let earlier = [(PathBuf::from("one.toml"), one)];
+        assert_eq!(find_conflicts(&two, &earlier), Vec::<String>::new());
+        let mut duplicate = build_dev_config(17420, 3, 1).unwrap();
+        duplicate.raft.heartbeat_ms += 1;
+        insta::assert_snapshot!(find_conflicts(&duplicate, &earlier).join("\n"), @r"
         node id 1 is also used by one.toml; give each node a unique id
         [cluster] differs from one.toml; it must be the same on all nodes
         [raft] differs from one.toml; it must be the same on all nodes
         ");
-        twin.cluster.name = "another".into();
-        assert_eq!(between(&twin, &before), Vec::<String>::new());
+        duplicate.cluster.name = "another".into();
+        assert_eq!(find_conflicts(&duplicate, &earlier), Vec::<String>::new());
     }
 
     #[test]
-    fn dev_configs_are_good_and_share_nothing() {
+    fn dev_configs_are_valid_and_use_distinct_ports() {
         for id in 1..=3 {
-            let made = dev(17420, 3, id).unwrap();
-            let config = Config::parse(&dev_config(&made), "dev").unwrap();
-            assert_eq!(config.cluster, dev(17420, 3, 1).unwrap().cluster);
-            assert_eq!(dev_node(&made).native, format!("127.0.0.1:{}", 17420 + 10 * (id - 1)));
+            let generated = build_dev_config(17420, 3, id).unwrap();
+            let config = Config::parse(&render_dev_config(&generated), "dev").unwrap();
+            assert_eq!(config.cluster, build_dev_config(17420, 3, 1).unwrap().cluster);
+            assert_eq!(dev_node(&generated).native, format!("127.0.0.1:{}", 17420 + 10 * (id - 1)));
         }
-        assert!(dev(65530, 3, 1).is_err());
+        assert!(build_dev_config(65530, 3, 1).is_err());
     }
 }

@@ -3,14 +3,14 @@
 
 mod member;
 mod print;
-mod unseen;
+mod unread;
 
 use super::{
-    Context, output,
+    CommandContext, output,
     record::Separator,
-    signals::Signals,
+    signals::ShutdownSignals,
     time,
-    waiting::{told, told_beside},
+    waiting::{with_wait_notice, with_wait_notice_above_bar},
 };
 use crate::{
     client::{Admin, Client, ConsumeError, Consumer, Delivery, consumer::Notice},
@@ -18,7 +18,7 @@ use crate::{
     types::{GroupName, Position, TopicName},
 };
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
-use print::{Form, Printer};
+use print::{Printer, RecordFormat};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -31,7 +31,7 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
-use unseen::Unseen;
+use unread::RecentOutput;
 
 /// Arguments of `consume`: the records to read, and their output format.
 #[derive(clap::Args)]
@@ -45,7 +45,7 @@ pub(super) struct Args {
     group: Option<GroupName>,
     /// Start position: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970) or
     /// an age (2h, 7d). An existing consumer group resumes from its committed offsets
-    #[arg(long, value_name = "POSITION", value_parser = super::time::position, allow_hyphen_values = true)]
+    #[arg(long, value_name = "POSITION", value_parser = super::time::parse_position, allow_hyphen_values = true)]
     from: Option<Position>,
     /// Consume only this partition (cannot be used with --group)
     #[arg(long, conflicts_with = "group")]
@@ -62,78 +62,80 @@ pub(super) struct Args {
 }
 
 /// The timeout of one poll.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between queries of the group's committed offsets: other members may hold some of the partitions.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time without records after which the user is notified of the wait.
-const QUIET: Duration = Duration::from_secs(1);
+const IDLE_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of each step of shutting down after a signal: printing the last lines, waiting for the pipe's reader,
 /// committing the offsets.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a group member may take to process polled records: a person may be reading them in a pager.
-const READING_MAX: Duration = Duration::from_secs(24 * 3_600);
+const PROCESS_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
-    let mut signals = Signals::heard()?;
+pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
+    let mut signals = ShutdownSignals::install()?;
     // A signal is the normal end of `--follow` without `--count`; any other run was cut short by it.
-    let stopped = |code| if args.follow && args.count.is_none() { ExitCode::SUCCESS } else { ExitCode::from(code) };
+    let signal_exit_code =
+        |code| if args.follow && args.count.is_none() { ExitCode::SUCCESS } else { ExitCode::from(code) };
 
-    let begun = async {
-        let client = context.client().await?;
-        let what = || Some(format!("waiting for metadata of topic {}", args.topic));
-        let reader = told(what, Reader::begin(&context, &client, &args)).await?;
+    let startup = async {
+        let client = context.connect().await?;
+        let notice = || Some(format!("waiting for metadata of topic {}", args.topic));
+        let reader = with_wait_notice(notice, TopicReader::start(&context, &client, &args)).await?;
         Ok::<_, anyhow::Error>((client, reader))
     };
     let (client, mut reader) = tokio::select! {
         biased;
-        code = signals.next() => return Ok(stopped(code)),
-        begun = begun => begun?,
+        code = signals.recv() => return Ok(signal_exit_code(code)),
+        startup = startup => startup?,
     };
 
     let bar = reader.bar.clone();
-    let quiet = reader.quiet.clone();
-    let mut ended = told_beside(&bar, || quiet.said(&args), reader.read(&mut signals)).await;
+    let idle = reader.idle.clone();
+    let mut read_result =
+        with_wait_notice_above_bar(&bar, || idle.notice(&args), reader.print_records(&mut signals)).await;
     reader.bar.finish_and_clear();
-    let is_cut_short = args.group.is_some() && reader.leave_unread(&mut ended, &mut signals).await;
+    let is_pipe_closed_early = args.group.is_some() && reader.rewind_unread(&mut read_result, &mut signals).await;
 
-    let Reader { consumer, given, .. } = reader;
-    let was_stopped = matches!(ended, Ok(Some(_)));
-    let closed = async {
-        let what = || Some("waiting for the offset commit".to_owned());
-        let closed = told(what, consumer.close());
-        let patience = if was_stopped { PATIENCE } else { Duration::MAX };
-        let untold = || anyhow::anyhow!("offset commit not confirmed: the last records may be delivered again");
+    let TopicReader { consumer, consumed_count, .. } = reader;
+    let was_interrupted = matches!(read_result, Ok(Some(_)));
+    let close_result = async {
+        let notice = || Some("waiting for the offset commit".to_owned());
+        let close_result = with_wait_notice(notice, consumer.close());
+        let close_timeout = if was_interrupted { SHUTDOWN_STEP_TIMEOUT } else { Duration::MAX };
+        let commit_error = || anyhow::anyhow!("offset commit not confirmed: the last records may be delivered again");
         tokio::select! {
             biased;
-            _ = signals.next() => Err(untold()),
-            closed = closed => closed.map_err(super::advise),
-            () = tokio::time::sleep(patience) => Err(untold()),
+            _ = signals.recv() => Err(commit_error()),
+            close_result = close_result => close_result.map_err(super::advise),
+            () = tokio::time::sleep(close_timeout) => Err(commit_error()),
         }
     };
-    let closed = closed.await;
+    let close_result = close_result.await;
     client.disconnect().await;
 
-    if is_cut_short {
-        output::tell(
+    if is_pipe_closed_early {
+        output::eprint_line(
             "output pipe closed early; the consumer group will resume from the first records that may not have been \
              read (use --count N to consume exactly N)",
         );
-    } else if !ended.as_ref().is_err_and(super::is_broken_pipe) {
-        output::tell(output::counted(given, "record"));
+    } else if !read_result.as_ref().is_err_and(super::is_broken_pipe) {
+        output::eprint_line(output::pluralize(consumed_count, "record"));
     }
-    Ok(first_error(ended, closed)?.map_or(ExitCode::SUCCESS, stopped))
+    Ok(first_error(read_result, close_result)?.map_or(ExitCode::SUCCESS, signal_exit_code))
 }
 
 /// Combines the results of reading and closing. If both failed, the read error is returned and the close error is
 /// printed.
-fn first_error<T>(ended: anyhow::Result<T>, closed: anyhow::Result<()>) -> anyhow::Result<T> {
-    match (ended, closed) {
-        (Ok(ended), Ok(())) => Ok(ended),
+fn first_error<T>(read_result: anyhow::Result<T>, close_result: anyhow::Result<()>) -> anyhow::Result<T> {
+    match (read_result, close_result) {
+        (Ok(read_result), Ok(())) => Ok(read_result),
         (Ok(_), Err(error)) => Err(error),
-        (Err(error), closed) => {
-            if let Err(closed) = closed {
-                output::tell(format!("error: {closed:#}"));
+        (Err(error), close_result) => {
+            if let Err(close_result) = close_result {
+                output::eprint_line(format!("error: {close_result:#}"));
             }
             Err(error)
         }
@@ -141,39 +143,39 @@ fn first_error<T>(ended: anyhow::Result<T>, closed: anyhow::Result<()>) -> anyho
 }
 
 /// The state of a wait for records.
-struct Quiet {
+struct IdleState {
     /// The start of the wait; `None` while records are being printed.
     since: Cell<Option<Instant>>,
     /// Partitions that have not been read to their end yet.
-    left: RefCell<Vec<u32>>,
+    remaining: RefCell<Vec<u32>>,
 }
 
-impl Quiet {
+impl IdleState {
     /// Returns a notice of what the command is waiting for, once no record has arrived for `IDLE_NOTICE_DELAY`.
-    fn said(&self, args: &Args) -> Option<String> {
-        self.since.get().filter(|since| since.elapsed() >= QUIET)?;
+    fn notice(&self, args: &Args) -> Option<String> {
+        self.since.get().filter(|since| since.elapsed() >= IDLE_NOTICE_DELAY)?;
         Some(match (args.count, args.follow) {
             (Some(count), _) => {
-                format!("waiting for a total of {} (Ctrl-C to stop)", output::counted(count, "record"))
+                format!("waiting for a total of {} (Ctrl-C to stop)", output::pluralize(count, "record"))
             }
             (None, true) => "waiting for new records (Ctrl-C to stop)".into(),
             (None, false) => {
-                let left = self.left.borrow();
+                let remaining = self.remaining.borrow();
                 let shown: Vec<_> =
-                    left.iter().take(5).map(|partition| format!("{}/{partition}", args.topic)).collect();
-                let more = if left.len() > shown.len() { " and others" } else { "" };
-                let others = if args.group.is_some() {
+                    remaining.iter().take(5).map(|partition| format!("{}/{partition}", args.topic)).collect();
+                let more = if remaining.len() > shown.len() { " and others" } else { "" };
+                let cause = if args.group.is_some() {
                     ": the partitions may be assigned to other members, or unavailable"
                 } else {
                     ""
                 };
-                format!("waiting for the remaining records of {}{more}{others} (Ctrl-C to stop)", shown.join(", "))
+                format!("waiting for the remaining records of {}{more}{cause} (Ctrl-C to stop)", shown.join(", "))
             }
         })
     }
 }
 
-struct Reader<'a> {
+struct TopicReader<'a> {
     args: &'a Args,
     admin: Admin,
     consumer: Consumer,
@@ -181,131 +183,132 @@ struct Reader<'a> {
     bar: ProgressBar,
     /// End offset of each partition that is not fully read yet, as found when the command started. Empty with
     /// `--follow` or `--count`.
-    left: BTreeMap<u32, u64>,
+    remaining: BTreeMap<u32, u64>,
     /// Counts, by topic and partition, of unread records removed by retention that were already reported when the
     /// consumer group was joined.
-    reported: BTreeMap<(String, u32), u64>,
-    quiet: Rc<Quiet>,
-    unseen: Unseen,
-    given: u64,
+    reported_removals: BTreeMap<(String, u32), u64>,
+    idle: Rc<IdleState>,
+    recent_output: RecentOutput,
+    consumed_count: u64,
 }
 
-impl<'a> Reader<'a> {
-    async fn begin(context: &Context, client: &Client, args: &'a Args) -> anyhow::Result<Self> {
+impl<'a> TopicReader<'a> {
+    async fn start(context: &CommandContext, client: &Client, args: &'a Args) -> anyhow::Result<Self> {
         // Fails early for an unknown topic: a group may subscribe to one, and would wait until it is created.
         let topic = client.topic(&args.topic).await.map_err(super::advise)?;
         let admin = client.admin();
 
-        let mut left: BTreeMap<u32, u64> = match args.follow || args.count.is_some() {
+        let mut remaining: BTreeMap<u32, u64> = match args.follow || args.count.is_some() {
             true => BTreeMap::new(),
             false => admin.list_offsets(&args.topic, Position::Latest).await.map_err(super::advise)?,
         };
-        if let Some(ahead) = args.from.and_then(time::ahead) {
-            output::tell(ahead);
+        if let Some(warning) = args.from.and_then(time::future_time_warning) {
+            output::eprint_line(warning);
         }
 
         let (consumer, reported) = match &args.group {
-            Some(group) => member::join(client, args, group, &topic, &mut left).await?,
+            Some(group) => member::join(client, args, group, &topic, &mut remaining).await?,
             None => {
                 let partitions: Vec<u32> = args.partition.map_or_else(|| (0..topic.partitions).collect(), |p| vec![p]);
-                check_range(&admin, args, &partitions).await?;
-                left.retain(|partition, _| partitions.contains(partition));
+                check_offset_range(&admin, args, &partitions).await?;
+                remaining.retain(|partition, _| partitions.contains(partition));
                 let from = args.from.unwrap_or(Position::Earliest);
                 let consumer = match args.partition.is_none() && (args.follow || args.count.is_some()) {
                     // Partitions that are added to the topic while the command waits are read too.
                     true => client.consumer().follow([args.topic.clone()], from).await,
                     false => {
-                        let all = partitions.into_iter().map(|partition| (args.topic.clone(), partition, from));
-                        client.consumer().assign(all).await
+                        let assignments = partitions.into_iter().map(|partition| (args.topic.clone(), partition, from));
+                        client.consumer().assign(assignments).await
                     }
                 };
                 (consumer.map_err(super::advise)?, BTreeMap::new())
             }
         };
-        left.retain(|_, end| *end > 0);
+        remaining.retain(|_, end| *end > 0);
 
-        let printer = Printer::start(Form { output: context.output, separator: args.key_separator.clone() })?;
-        let quiet = Rc::new(Quiet { since: Cell::new(Some(clock::now())), left: RefCell::default() });
+        let printer = Printer::start(RecordFormat { output: context.output, separator: args.key_separator.clone() })?;
+        let idle = Rc::new(IdleState { since: Cell::new(Some(clock::now())), remaining: RefCell::default() });
         Ok(Self {
             args,
             admin,
             consumer,
             printer,
-            bar: bar(args.count),
-            left,
-            reported,
-            quiet,
-            unseen: Unseen::default(),
-            given: 0,
+            bar: new_progress_bar(args.count),
+            remaining,
+            reported_removals: reported,
+            idle,
+            recent_output: RecentOutput::default(),
+            consumed_count: 0,
         })
     }
 
     /// Prints records until all are read or a signal arrives; returns the signal's exit code, if any.
-    async fn read(&mut self, signals: &mut Signals) -> anyhow::Result<Option<u8>> {
-        let Self { args, admin, consumer, left, .. } = self;
-        let bounded = !args.follow && args.count.is_none();
-        let group = args.group.as_ref().filter(|_| bounded);
-        let mut reached = pin!(reached(admin, group, &args.topic, left.clone()));
+    async fn print_records(&mut self, signals: &mut ShutdownSignals) -> anyhow::Result<Option<u8>> {
+        let Self { args, admin, consumer, remaining, .. } = self;
+        let is_bounded = !args.follow && args.count.is_none();
+        let group = args.group.as_ref().filter(|_| is_bounded);
+        let mut end_committed = pin!(wait_until_committed(admin, group, &args.topic, remaining.clone()));
 
         loop {
-            let is_enough = args.count.is_some_and(|count| self.given >= count);
-            if is_enough || (bounded && is_done(consumer, &args.topic, left)) {
+            let is_count_reached = args.count.is_some_and(|count| self.consumed_count >= count);
+            if is_count_reached || (is_bounded && is_at_end(consumer, &args.topic, remaining)) {
                 return Ok(None);
             }
 
-            self.quiet.left.replace(left.keys().copied().collect());
+            self.idle.remaining.replace(remaining.keys().copied().collect());
             let records = tokio::select! {
                 biased;
-                code = signals.next() => return Ok(Some(code)),
-                () = &mut reached => return Ok(None),
-                records = consumer.poll(POLL) => records,
+                code = signals.recv() => return Ok(Some(code)),
+                () = &mut end_committed => return Ok(None),
+                records = consumer.poll(POLL_TIMEOUT) => records,
             };
-            report_removed(consumer, &mut self.reported);
+            report_removed(consumer, &mut self.reported_removals);
 
             let mut records = match records {
                 Ok(records) if records.is_empty() => continue,
                 Ok(records) => records,
                 // The other partitions are still read, and the failed one resumes if it comes back.
-                Err(error) if args.follow && error.goes_on() => {
-                    output::tell(super::advise(error));
+                Err(error) if args.follow && error.is_transient() => {
+                    output::eprint_line(super::advise(error));
                     continue;
                 }
                 Err(error) => return Err(super::advise(error)),
             };
 
-            let wanted =
-                args.count.map_or(usize::MAX, |count| usize::try_from(count - self.given).unwrap_or(usize::MAX));
-            let unwanted = records.split_off(wanted.min(records.len()));
+            let wanted = args
+                .count
+                .map_or(usize::MAX, |count| usize::try_from(count - self.consumed_count).unwrap_or(usize::MAX));
+            let excess = records.split_off(wanted.min(records.len()));
             let records: Arc<[Delivery]> = records.into();
 
-            self.quiet.since.set(None);
+            self.idle.since.set(None);
             let mut printing = pin!(self.printer.print(records.clone()));
             let (printed, code) = tokio::select! {
                 biased;
                 printed = &mut printing => (Some(printed), None),
-                code = signals.next() => (tokio::time::timeout(PATIENCE, printing).await.ok(), Some(code)),
+                code = signals.recv() => (tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, printing).await.ok(), Some(code)),
             };
 
             // Records count as consumed only if printed: the reader of stdout may be gone or stalled.
             let consumed = if matches!(printed, Some(Ok(_))) { &records[..] } else { &[] };
             for record in consumed {
-                if left.get(&record.partition).is_some_and(|end| record.offset + 1 >= *end) {
-                    left.remove(&record.partition);
+                if remaining.get(&record.partition).is_some_and(|end| record.offset + 1 >= *end) {
+                    remaining.remove(&record.partition);
                 }
             }
-            self.given += consumed.len() as u64;
+            self.consumed_count += consumed.len() as u64;
             self.bar.inc(consumed.len() as u64);
-            self.quiet.since.set(Some(clock::now()));
+            self.idle.since.set(Some(clock::now()));
 
             if args.group.is_some() {
                 // Unprinted records were not consumed: the group resumes after the last printed line.
-                for first in firsts(records[consumed.len()..].iter().chain(&unwanted)) {
+                for first in first_per_partition(records[consumed.len()..].iter().chain(&excess)) {
                     let from = Position::Offset(first.offset);
                     consumer.seek(&args.topic, first.partition, from).map_err(super::advise)?;
                 }
                 if let Some(Ok(lengths)) = &printed {
                     let lines = consumed.iter().zip(lengths);
-                    lines.for_each(|(record, bytes)| self.unseen.printed(record.partition, record.offset, *bytes));
+                    lines.for_each(|(record, bytes)| self.recent_output.push(record.partition, record.offset, *bytes));
                 }
             }
 
@@ -319,25 +322,33 @@ impl<'a> Reader<'a> {
 
     /// Seeks a group member back to the records left unread in the stdout pipe. Returns whether the pipe's reader
     /// exited early.
-    async fn leave_unread(&mut self, ended: &mut anyhow::Result<Option<u8>>, signals: &mut Signals) -> bool {
-        let unread = match ended {
-            Err(error) if super::is_broken_pipe(error) => unseen::PIPE_BYTES,
+    async fn rewind_unread(
+        &mut self,
+        read_result: &mut anyhow::Result<Option<u8>>,
+        signals: &mut ShutdownSignals,
+    ) -> bool {
+        let unread = match read_result {
+            Err(error) if super::is_broken_pipe(error) => unread::PIPE_CAPACITY_BYTES,
             // After a signal a slow reader is not waited for.
-            Ok(Some(_)) => tokio::time::timeout(PATIENCE, unseen::abandoned(PATIENCE)).await.unwrap_or(0),
+            Ok(Some(_)) => {
+                tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, unread::wait_for_pipe_reader(SHUTDOWN_STEP_TIMEOUT))
+                    .await
+                    .unwrap_or(0)
+            }
             Ok(None) | Err(_) => tokio::select! {
                 biased;
-                code = signals.next() => {
-                    if let Ok(stopped) = ended {
+                code = signals.recv() => {
+                    if let Ok(stopped) = read_result {
                         *stopped = Some(code);
                     }
                     // Ctrl-C also stops the pipe's reader, a moment later.
-                    tokio::time::timeout(PATIENCE, unseen::abandoned(PATIENCE)).await.unwrap_or(0)
+                    tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, unread::wait_for_pipe_reader(SHUTDOWN_STEP_TIMEOUT)).await.unwrap_or(0)
                 }
-                unread = unseen::abandoned(PATIENCE) => unread,
+                unread = unread::wait_for_pipe_reader(SHUTDOWN_STEP_TIMEOUT) => unread,
             },
         };
 
-        for (partition, offset) in self.unseen.firsts(unread) {
+        for (partition, offset) in self.recent_output.first_unread_offsets(unread) {
             // The seek fails if the partition was reassigned meanwhile; its new owner takes over.
             let _ = self.consumer.seek(&self.args.topic, partition, Position::Offset(offset));
         }
@@ -346,18 +357,18 @@ impl<'a> Reader<'a> {
 }
 
 /// Reports records that retention removed before they were read, except those already in `reported_removals`.
-fn report_removed(consumer: &Consumer, reported: &mut BTreeMap<(String, u32), u64>) {
+fn report_removed(consumer: &Consumer, reported_removals: &mut BTreeMap<(String, u32), u64>) {
     for notice in consumer.notices() {
         if let Notice::Removed { topic, partition, offsets } = &notice
-            && reported.remove(&(topic.to_string(), *partition)) != Some(offsets.end - offsets.start)
+            && reported_removals.remove(&(topic.to_string(), *partition)) != Some(offsets.end - offsets.start)
         {
-            output::tell(&notice);
+            output::eprint_line(&notice);
         }
     }
 }
 
 /// Creates a progress bar, hidden if the records themselves go to the terminal.
-fn bar(count: Option<u64>) -> ProgressBar {
+fn new_progress_bar(count: Option<u64>) -> ProgressBar {
     if std::io::stdout().is_terminal() {
         return ProgressBar::hidden();
     }
@@ -373,7 +384,7 @@ fn bar(count: Option<u64>) -> ProgressBar {
 }
 
 /// Checks that a requested offset is in range, before anything is read or a group is created.
-async fn check_range(admin: &Admin, args: &Args, partitions: &[u32]) -> anyhow::Result<()> {
+async fn check_offset_range(admin: &Admin, args: &Args, partitions: &[u32]) -> anyhow::Result<()> {
     let Some(Position::Offset(offset)) = args.from else { return Ok(()) };
     let starts = admin.list_offsets(&args.topic, Position::Earliest).await.map_err(super::advise)?;
     let ends = admin.list_offsets(&args.topic, Position::Latest).await.map_err(super::advise)?;
@@ -390,16 +401,16 @@ async fn check_range(admin: &Admin, args: &Args, partitions: &[u32]) -> anyhow::
 }
 
 /// Whether all partitions are read up to the end offsets in `remaining`, from which finished partitions are removed.
-fn is_done(consumer: &Consumer, topic: &TopicName, left: &mut BTreeMap<u32, u64>) -> bool {
-    left.retain(|partition, end| consumer.position(topic, *partition).is_none_or(|next| next < *end));
-    left.is_empty()
+fn is_at_end(consumer: &Consumer, topic: &TopicName, remaining: &mut BTreeMap<u32, u64>) -> bool {
+    remaining.retain(|partition, end| consumer.position(topic, *partition).is_none_or(|next| next < *end));
+    remaining.is_empty()
 }
 
 /// Waits until the group's members have committed up to `ends`. Errors are left for the consumer to report.
-async fn reached(admin: &Admin, group: Option<&GroupName>, topic: &TopicName, ends: BTreeMap<u32, u64>) {
+async fn wait_until_committed(admin: &Admin, group: Option<&GroupName>, topic: &TopicName, ends: BTreeMap<u32, u64>) {
     let Some(group) = group else { return pending().await };
     loop {
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(COMMIT_POLL_INTERVAL).await;
         let committed = admin.committed(group, topic).await.unwrap_or_default();
         if ends.iter().all(|(partition, end)| committed.get(partition).is_some_and(|next| next >= end)) {
             return;
@@ -408,7 +419,7 @@ async fn reached(admin: &Admin, group: Option<&GroupName>, topic: &TopicName, en
 }
 
 /// Returns the first record of each partition.
-fn firsts<'a>(records: impl Iterator<Item = &'a Delivery>) -> Vec<&'a Delivery> {
+fn first_per_partition<'a>(records: impl Iterator<Item = &'a Delivery>) -> Vec<&'a Delivery> {
     let mut firsts: BTreeMap<u32, &Delivery> = BTreeMap::new();
     for record in records {
         firsts.entry(record.partition).or_insert(record);
@@ -422,8 +433,10 @@ mod tests {
     use anyhow::anyhow;
 
     #[test]
-    fn a_failed_close_hides_no_error_of_reading() {
-        let error = |ended: anyhow::Result<()>| first_error(ended, Err(anyhow!("closing"))).unwrap_err().to_string();
+    fn close_error_does_not_hide_read_error() {
+        let error = |read_result: anyhow::Result<()>| {
+            first_error(read_result, Err(anyhow!("closing"))).unwrap_err().to_string()
+        };
         assert_eq!(error(Err(anyhow!("reading"))), "reading");
         assert_eq!(error(Ok(())), "closing");
     }

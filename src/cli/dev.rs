@@ -57,141 +57,149 @@ pub(super) struct Args {
 }
 
 /// How long nodes may take to become ready.
-const READY_MAX: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long nodes may take to stop before they are killed.
-const STOP_MAX: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before a node that died is restarted.
-const RESTART_AFTER: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which the supervisor checks its nodes.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between readiness checks of nodes that were just started.
-const ASK_EVERY: Duration = Duration::from_millis(10);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let cluster = prepare(&args)?;
+    let cluster = prepare_cluster(&args)?;
     let path = args.data_dir.join("dev.toml");
 
-    let mut nodes: Vec<Node> = Vec::new();
-    let ended = tokio::select! {
+    let mut nodes: Vec<NodeProcess> = Vec::new();
+    let result = tokio::select! {
         biased;
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
-        failed = keep(&args, &cluster, &path, &mut nodes) => failed,
+        failed = start_and_supervise(&args, &cluster, &path, &mut nodes) => failed,
     };
 
     // The nodes are stopped after a signal and after an error alike: no node outlives its supervisor.
-    output::tell(format!("stopping {}", output::counted(nodes.len() as u64, "node")));
-    let clean = stop(nodes).await;
-    let written = write(&path, &cluster, &[]);
-    ended.and(written)?;
-    Ok(if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    output::eprint_line(format!("stopping {}", output::pluralize(nodes.len() as u64, "node")));
+    let is_clean = stop_nodes(nodes).await;
+    let written = write_cluster_file(&path, &cluster, &[]);
+    result.and(written)?;
+    Ok(if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Starts the nodes and supervises them; returns only with an error. Started nodes are added to `nodes`.
-async fn keep(args: &Args, cluster: &ClusterFile, path: &Path, nodes: &mut Vec<Node>) -> anyhow::Result<()> {
-    let begun = clock::now();
+async fn start_and_supervise(
+    args: &Args,
+    cluster: &ClusterFile,
+    path: &Path,
+    nodes: &mut Vec<NodeProcess>,
+) -> anyhow::Result<()> {
+    let started = clock::now();
     for node in &cluster.nodes {
-        let child = Some(start(&args.data_dir, node)?);
-        nodes.push(Node { child, died: None, node: node.clone(), trouble: Trouble::default() });
+        let child = Some(spawn_node(&args.data_dir, node)?);
+        nodes.push(NodeProcess { child, exited_at: None, node: node.clone(), start_errors: ErrorReporter::default() });
     }
 
-    write(path, cluster, nodes)?;
-    wait_ready(&args.data_dir, nodes).await?;
+    write_cluster_file(path, cluster, nodes)?;
+    wait_until_ready(&args.data_dir, nodes).await?;
     // A closed stdout must not stop the cluster.
-    let _ = say_hello(args, cluster, begun.elapsed());
+    let _ = print_banner(args, cluster, started.elapsed());
 
     let mut is_written = true;
-    let mut trouble = Trouble::default();
+    let mut write_errors = ErrorReporter::default();
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        is_written &= !supervise(args, nodes);
+        tokio::time::sleep(SUPERVISE_INTERVAL).await;
+        is_written &= !restart_exited_nodes(args, nodes);
         if !is_written {
             // A failed write (a full disk, say) is retried and does not stop the running nodes.
-            is_written = trouble.told(write(path, cluster, nodes)).is_some();
+            is_written = write_errors.report_if_new(write_cluster_file(path, cluster, nodes)).is_some();
         }
     }
 }
 
-struct Node {
+struct NodeProcess {
     node: ClusterNode,
     child: Option<Child>,
-    died: Option<Instant>,
-    trouble: Trouble,
+    exited_at: Option<Instant>,
+    start_errors: ErrorReporter,
 }
 
 /// The last error of a retried operation, kept so that it is reported only once.
 #[derive(Default)]
-struct Trouble(String);
+struct ErrorReporter(String);
 
-impl Trouble {
-    fn told<T>(&mut self, outcome: anyhow::Result<T>) -> Option<T> {
-        let trouble = outcome.as_ref().err().map(|error| format!("{error:#}; retrying")).unwrap_or_default();
-        if !trouble.is_empty() && trouble != self.0 {
-            output::tell(&trouble);
+impl ErrorReporter {
+    fn report_if_new<T>(&mut self, outcome: anyhow::Result<T>) -> Option<T> {
+        let message = outcome.as_ref().err().map(|error| format!("{error:#}; retrying")).unwrap_or_default();
+        if !message.is_empty() && message != self.0 {
+            output::eprint_line(&message);
         }
-        self.0 = trouble;
+        self.0 = message;
         outcome.ok()
     }
 }
 
 /// Creates the directory, certificates and configs, where missing. Writes nothing until all ports are found free.
 /// Writes `dev.toml` last, so that a partly created directory lacks that file and is set up again.
-fn prepare(args: &Args) -> anyhow::Result<ClusterFile> {
+fn prepare_cluster(args: &Args) -> anyhow::Result<ClusterFile> {
     let dir = &args.data_dir;
     let path = dir.join("dev.toml");
     if path.exists() {
-        let before = ClusterFile::read(&path)?;
-        if before.nodes.len() != usize::from(args.nodes) {
+        let existing = ClusterFile::read(&path)?;
+        if existing.nodes.len() != usize::from(args.nodes) {
             bail!(
                 "{} holds a cluster of {} nodes; start it with --nodes {}, or choose another --data-dir",
                 dir.display(),
-                before.nodes.len(),
-                before.nodes.len()
+                existing.nodes.len(),
+                existing.nodes.len()
             );
         }
 
         let configs: Vec<Config> =
-            before.nodes.iter().map(|node| super::config::load(&node.config)).collect::<Result<_, _>>()?;
-        let first = configs.first().and_then(|config| config.listeners.0.first()).map(|listener| listener.bind.port());
-        if let Some((port, first)) = args.port.zip(first).filter(|(port, first)| port != first) {
+            existing.nodes.iter().map(|node| super::config::load(&node.config)).collect::<Result<_, _>>()?;
+        let first_port =
+            configs.first().and_then(|config| config.listeners.0.first()).map(|listener| listener.bind.port());
+        if let Some((port, first_port)) = args.port.zip(first_port).filter(|(port, first_port)| port != first_port) {
             // The nodes know each other by these ports.
             bail!(
-                "the cluster in {} uses ports starting at {first}, which cannot be changed; omit --port {port}, or \
+                "the cluster in {} uses ports starting at {first_port}, which cannot be changed; omit --port {port}, or \
                  create another cluster with --data-dir",
                 dir.display()
             );
         }
 
-        are_free(&configs, &in_use(&before))?;
+        check_ports_free(&configs, &port_conflict_advice(&existing))?;
         return toml::from_str(&std::fs::read_to_string(&path)?)
             .with_context(|| format!("failed to parse {}", path.display()));
     }
 
     let port = args.port.unwrap_or(limits::PORT_NATIVE);
     let mut configs: Vec<Config> =
-        (1..=args.nodes).map(|id| super::config::dev(port, args.nodes, id)).collect::<Result<_, _>>()?;
+        (1..=args.nodes).map(|id| super::config::build_dev_config(port, args.nodes, id)).collect::<Result<_, _>>()?;
     for (config, port) in configs.iter_mut().zip(kafka_ports(args)?) {
         config.listeners.0.push(Listener::new(ListenerKind::Kafka, ([127, 0, 0, 1], port).into()));
     }
 
-    if let Some(data) = configs.iter().map(|config| dir.join(&config.node.data_dir)).find(|data| data.exists()) {
+    if let Some(data_dir) =
+        configs.iter().map(|config| dir.join(&config.node.data_dir)).find(|data_dir| data_dir.exists())
+    {
         bail!(
             "data directory {} exists, but its cluster file {} does not; remove the data, or choose another --data-dir",
-            data.display(),
+            data_dir.display(),
             path.display()
         );
     }
-    are_free(&configs, "choose other ports with --port")?;
+    check_ports_free(&configs, "choose other ports with --port")?;
 
     std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let nodes = configs.iter().map(super::config::dev_node).collect();
     let cluster = ClusterFile { name: "dev".into(), ca: "certs/ca.pem".into(), nodes, from_dev: true };
-    super::cert::make_certificates(&dir.join("certs"), &cluster.name, args.nodes, |_| None)?;
+    super::cert::create_certificates(&dir.join("certs"), &cluster.name, args.nodes, |_| None)?;
     for (config, node) in configs.iter().zip(&cluster.nodes) {
         let path = dir.join(&node.config);
-        let written = std::fs::write(&path, super::config::dev_config(config));
+        let written = std::fs::write(&path, super::config::render_dev_config(config));
         written.with_context(|| format!("failed to write {}", path.display()))?;
     }
 
@@ -201,16 +209,16 @@ fn prepare(args: &Args) -> anyhow::Result<ClusterFile> {
 
 /// Chooses the port of each node's Kafka listener in a new cluster.
 fn kafka_ports(args: &Args) -> anyhow::Result<Vec<u16>> {
-    let next_to_each_other = |first: u16| first.checked_add(args.nodes).map(|end| (first..end).collect::<Vec<_>>());
+    let consecutive_from = |first: u16| first.checked_add(args.nodes).map(|end| (first..end).collect::<Vec<_>>());
     let ports = match (args.kafka_port, args.port) {
-        (Some(first), _) => next_to_each_other(first),
+        (Some(first), _) => consecutive_from(first),
         // An explicit port suggests a second cluster on this machine, so the Kafka ports derive from it.
         (None, Some(port)) => (0..args.nodes).map(|node| port.checked_add(4 + node * limits::PORT_STEP)).collect(),
         (None, None) => {
             // If the default ports are taken, by Kafka itself for example, the next free hundred is used.
             let is_free = |ports: &Vec<u16>| ports.iter().all(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
-            let all = (0..10).filter_map(|hundred| next_to_each_other(limits::PORT_KAFKA + 100 * hundred));
-            all.into_iter().find(is_free).or_else(|| next_to_each_other(limits::PORT_KAFKA))
+            let candidates = (0..10).filter_map(|hundred| consecutive_from(limits::PORT_KAFKA + 100 * hundred));
+            candidates.into_iter().find(is_free).or_else(|| consecutive_from(limits::PORT_KAFKA))
         }
     };
     ports.with_context(|| format!("not enough ports for {} nodes", args.nodes))
@@ -218,42 +226,42 @@ fn kafka_ports(args: &Args) -> anyhow::Result<Vec<u16>> {
 
 /// Returns advice for when the cluster's ports are in use: another `dev` may be running, and paused nodes outlive
 /// a `dev` that was killed.
-fn in_use(before: &ClusterFile) -> String {
-    let running = before.nodes.iter().filter_map(|node| node.pid.filter(|pid| runs(*pid, node)));
+fn port_conflict_advice(existing: &ClusterFile) -> String {
+    let running = existing.nodes.iter().filter_map(|node| node.pid.filter(|pid| is_node_process(*pid, node)));
     let running: Vec<_> = running.map(|pid| pid.to_string()).collect();
-    let other = "create another cluster with --data-dir and --port";
+    let alternative = "create another cluster with --data-dir and --port";
     match running.is_empty() {
-        true => format!("stop the process that uses the port, or {other}"),
+        true => format!("stop the process that uses the port, or {alternative}"),
         false => format!(
             "the cluster's nodes may still be running, under another `highwater dev` or orphaned by one that was \
-             killed: stop that `highwater dev`, or kill {}; or {other}",
+             killed: stop that `highwater dev`, or kill {}; or {alternative}",
             running.join(" ")
         ),
     }
 }
 
-fn pid_of(pid: u32) -> Option<Pid> {
+fn to_pid(pid: u32) -> Option<Pid> {
     i32::try_from(pid).ok().and_then(Pid::from_raw)
 }
 
 /// Checks that a process is this node, by its working directory and arguments: the id of a process that exited may have
 /// been reused. Without `/proc` the result is always false.
-fn runs(pid: u32, node: &ClusterNode) -> bool {
+fn is_node_process(pid: u32, node: &ClusterNode) -> bool {
     let Some(name) = node.config.file_name() else { return false };
     let Ok(config) = Path::new(&format!("/proc/{pid}/cwd")).join(name).canonicalize() else { return false };
-    let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let cmdline = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     node.config.canonicalize().is_ok_and(|own| own == config)
-        && words.ends_with(&format!("\0{}\0--supervised\0", name.display()))
+        && cmdline.ends_with(&format!("\0{}\0--supervised\0", name.display()))
 }
 
 /// Checks that all ports of the nodes are free.
-fn are_free(configs: &[Config], advice: &str) -> anyhow::Result<()> {
+fn check_ports_free(configs: &[Config], advice: &str) -> anyhow::Result<()> {
     for config in configs {
-        let (udp, tcp) = super::config::ports(config);
+        let (udp, tcp) = super::config::listen_addresses(config);
         let udp = udp.into_iter().map(|address| (address, "UDP", UdpSocket::bind(address).err()));
         let tcp = tcp.into_iter().map(|address| (address, "TCP", TcpListener::bind(address).err()));
-        for (address, protocol, refused) in udp.chain(tcp) {
-            match refused {
+        for (address, protocol, bind_error) in udp.chain(tcp) {
+            match bind_error {
                 Some(error) if error.kind() == ErrorKind::AddrInUse => {
                     bail!("{address} ({protocol}) is in use: is another cluster running? ({advice})")
                 }
@@ -265,7 +273,7 @@ fn are_free(configs: &[Config], advice: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn start(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
+fn spawn_node(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
     let path = dir.join(format!("node-{}.log", node.id));
     let log = std::fs::File::options().create(true).append(true).mode(0o600).open(&path);
     let log = log.with_context(|| format!("failed to open {}", path.display()))?;
@@ -288,34 +296,37 @@ fn start(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
 }
 
 /// Restarts nodes that died. Returns whether a process id changed.
-fn supervise(args: &Args, nodes: &mut [Node]) -> bool {
+fn restart_exited_nodes(args: &Args, nodes: &mut [NodeProcess]) -> bool {
     let mut changed = false;
     for node in nodes {
         if let Some(child) = &mut node.child
             && let Ok(Some(status)) = child.try_wait()
         {
-            output::tell(format!("node {} exited ({status})", node.node.id));
+            output::eprint_line(format!("node {} exited ({status})", node.node.id));
             node.child = None;
-            node.died = Some(clock::now());
+            node.exited_at = Some(clock::now());
             changed = true;
         }
 
-        if node.child.is_none() && !args.no_restart && node.died.is_some_and(|died| died.elapsed() >= RESTART_AFTER) {
-            node.child = node.trouble.told(start(&args.data_dir, &node.node));
+        if node.child.is_none()
+            && !args.no_restart
+            && node.exited_at.is_some_and(|exited_at| exited_at.elapsed() >= RESTART_DELAY)
+        {
+            node.child = node.start_errors.report_if_new(spawn_node(&args.data_dir, &node.node));
             if node.child.is_none() {
-                node.died = Some(clock::now());
+                node.exited_at = Some(clock::now());
                 continue;
             }
 
-            node.died = None;
-            output::tell(format!("node {} restarted", node.node.id));
+            node.exited_at = None;
+            output::eprint_line(format!("node {} restarted", node.node.id));
             changed = true;
         }
     }
     changed
 }
 
-fn write(path: &Path, cluster: &ClusterFile, nodes: &[Node]) -> anyhow::Result<()> {
+fn write_cluster_file(path: &Path, cluster: &ClusterFile, nodes: &[NodeProcess]) -> anyhow::Result<()> {
     let mut file = cluster.clone();
     for node in &mut file.nodes {
         node.pid = nodes.iter().find(|n| n.node.id == node.id).and_then(|n| n.child.as_ref()).map(Child::id);
@@ -323,7 +334,7 @@ fn write(path: &Path, cluster: &ClusterFile, nodes: &[Node]) -> anyhow::Result<(
     file.write(path)
 }
 
-async fn wait_ready(dir: &Path, nodes: &mut [Node]) -> anyhow::Result<()> {
+async fn wait_until_ready(dir: &Path, nodes: &mut [NodeProcess]) -> anyhow::Result<()> {
     let start = clock::now();
     loop {
         let mut waiting = Vec::new();
@@ -333,7 +344,11 @@ async fn wait_ready(dir: &Path, nodes: &mut [Node]) -> anyhow::Result<()> {
             {
                 let id = node.node.id;
                 let log = dir.join(format!("node-{id}.log"));
-                bail!("node {id} exited during startup ({status}); last lines of {}:\n{}", log.display(), tail(&log));
+                bail!(
+                    "node {id} exited during startup ({status}); last lines of {}:\n{}",
+                    log.display(),
+                    read_log_tail(&log)
+                );
             }
             if !is_ready(&node.node.http).await {
                 waiting.push(node.node.id.to_string());
@@ -343,19 +358,19 @@ async fn wait_ready(dir: &Path, nodes: &mut [Node]) -> anyhow::Result<()> {
         if waiting.is_empty() {
             return Ok(());
         }
-        if start.elapsed() > READY_MAX {
+        if start.elapsed() > READY_TIMEOUT {
             bail!(
                 "node {} did not become ready within {} s; see {}",
                 waiting.join(" and "),
-                READY_MAX.as_secs(),
+                READY_TIMEOUT.as_secs(),
                 dir.join("node-*.log").display()
             );
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
     }
 }
 
-fn tail(log: &Path) -> String {
+fn read_log_tail(log: &Path) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(8)..].join("\n")
@@ -363,54 +378,54 @@ fn tail(log: &Path) -> String {
 
 /// Returns whether the node whose HTTP listener is at `address` (`host:port`) reports itself ready within a second.
 pub async fn is_ready(address: &str) -> bool {
-    let ask = async {
+    let request = async {
         let mut stream = tokio::net::TcpStream::connect(address).await?;
         stream
             .write_all(format!("GET /health/ready HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes())
             .await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        Ok::<_, std::io::Error>(answer.starts_with(b"HTTP/1.1 200"))
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await?;
+        Ok::<_, std::io::Error>(response.starts_with(b"HTTP/1.1 200"))
     };
-    matches!(tokio::time::timeout(Duration::from_secs(1), ask).await, Ok(Ok(true)))
+    matches!(tokio::time::timeout(Duration::from_secs(1), request).await, Ok(Ok(true)))
 }
 
 /// Stops all nodes at once, without moving leaderships, since no node stays to take them. Returns whether all exited by
 /// themselves.
-async fn stop(nodes: Vec<Node>) -> bool {
+async fn stop_nodes(nodes: Vec<NodeProcess>) -> bool {
     let mut children: Vec<(u32, Child)> =
         nodes.into_iter().filter_map(|n| n.child.map(|child| (n.node.id, child))).collect();
     for (_, child) in &children {
-        send(child.id(), Signal::INT);
+        send_signal(child.id(), Signal::INT);
     }
 
     let start = clock::now();
-    let mut clean = true;
-    while !children.is_empty() && start.elapsed() < STOP_MAX {
+    let mut is_clean = true;
+    while !children.is_empty() && start.elapsed() < STOP_TIMEOUT {
         children.retain_mut(|(_, child)| matches!(child.try_wait(), Ok(None)));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 
     for (id, mut child) in children {
-        output::tell(format!("node {id} did not stop within {} s and was killed", STOP_MAX.as_secs()));
-        clean = child.kill().is_err() && clean;
+        output::eprint_line(format!("node {id} did not stop within {} s and was killed", STOP_TIMEOUT.as_secs()));
+        is_clean = child.kill().is_err() && is_clean;
         let _ = child.wait();
     }
-    clean
+    is_clean
 }
 
-fn send(pid: u32, signal: Signal) {
-    if let Some(pid) = pid_of(pid) {
+fn send_signal(pid: u32, signal: Signal) {
+    if let Some(pid) = to_pid(pid) {
         let _ = rustix::process::kill_process(pid, signal);
     }
 }
 
-fn say_hello(args: &Args, cluster: &ClusterFile, took: Duration) -> anyhow::Result<()> {
+fn print_banner(args: &Args, cluster: &ClusterFile, elapsed: Duration) -> anyhow::Result<()> {
     let rows = cluster
         .nodes
         .iter()
         .map(|node| vec![format!("node {}", node.id), node.native.clone(), format!("http://{}/metrics", node.http)]);
-    let table = output::table(&["", "ADDRESS", "METRICS"], rows);
+    let table = output::format_table(&["", "ADDRESS", "METRICS"], rows);
 
     let kafka: Vec<_> = cluster.nodes.iter().map(|node| node.kafka.as_str()).filter(|it| !it.is_empty()).collect();
     // Comma-separated, as Kafka's `bootstrap.servers` takes it.
@@ -419,10 +434,10 @@ fn say_hello(args: &Args, cluster: &ClusterFile, took: Duration) -> anyhow::Resu
     let flag = if args.data_dir == Path::new("highwater-dev") {
         String::new()
     } else {
-        format!(" --cluster {}", output::quoted(&args.data_dir.join("dev.toml").display().to_string()))
+        format!(" --cluster {}", output::shell_quote(&args.data_dir.join("dev.toml").display().to_string()))
     };
 
-    output::say(format!(
+    output::print_line(format!(
         "A cluster of {} is ready after {:.2} s.
 
 {table}{kafka}
@@ -435,8 +450,8 @@ Try these commands in another terminal:
 
 Rust clients connect with the CA certificate {}.
 Press Ctrl-C to stop; the data is kept in {}.",
-        output::counted(cluster.nodes.len() as u64, "node"),
-        took.as_secs_f64(),
+        output::pluralize(cluster.nodes.len() as u64, "node"),
+        elapsed.as_secs_f64(),
         args.data_dir.join(&cluster.ca).display(),
         args.data_dir.display()
     ))
@@ -447,12 +462,12 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
-    fn args(dir: &Path, port: Option<u16>) -> Args {
+    fn dev_args(dir: &Path, port: Option<u16>) -> Args {
         Args { nodes: 1, data_dir: dir.join("dev"), port, kafka_port: None, no_restart: false }
     }
 
     /// Returns the first of five consecutive ports that are free now.
-    fn free() -> u16 {
+    fn find_free_ports() -> u16 {
         let is_free = |port: &u16| {
             let at = |n: u16| ("127.0.0.1", port + n);
             (0..5).all(|n| UdpSocket::bind(at(n)).is_ok() && TcpListener::bind(at(n)).is_ok())
@@ -464,88 +479,92 @@ mod tests {
         (from..from + 2_000).step_by(10).find(is_free).unwrap()
     }
 
-    fn refused(args: &Args) -> String {
-        prepare(args).unwrap_err().to_string()
+    fn prepare_error(args: &Args) -> String {
+        prepare_cluster(args).unwrap_err().to_string()
     }
 
     #[test]
-    fn a_port_in_use_leaves_nothing_behind() {
-        let folder = tempfile::tempdir().unwrap();
-        let port = free();
-        let args = args(folder.path(), Some(port));
+    fn port_conflict_creates_no_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let port = find_free_ports();
+        let args = dev_args(dir.path(), Some(port));
 
         for n in 0..3 {
             let taken = UdpSocket::bind(("127.0.0.1", port + n)).unwrap();
-            let said = refused(&args);
+            let message = prepare_error(&args);
             assert!(
-                said.contains(&format!("127.0.0.1:{} (UDP) is in use", port + n)) && said.contains("--port"),
-                "{said}"
+                message.contains(&format!("127.0.0.1:{} (UDP) is in use", port + n)) && message.contains("--port"),
+                "{message}"
             );
             drop(taken);
         }
 
         let taken = TcpListener::bind(("127.0.0.1", port + 3)).unwrap();
-        assert!(refused(&args).contains("(TCP) is in use"));
+        assert!(prepare_error(&args).contains("(TCP) is in use"));
         drop(taken);
 
         assert!(!args.data_dir.exists());
-        assert_eq!(prepare(&args).unwrap().nodes.len(), 1);
+        assert_eq!(prepare_cluster(&args).unwrap().nodes.len(), 1);
     }
 
     #[test]
-    fn a_half_made_folder_is_made_anew() {
-        let folder = tempfile::tempdir().unwrap();
-        let port = free();
-        let args = args(folder.path(), Some(port));
-        super::super::cert::make_certificates(&args.data_dir.join("certs"), "dev", 1, |_| None).unwrap();
+    fn partly_created_directory_is_set_up_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let port = find_free_ports();
+        let args = dev_args(dir.path(), Some(port));
+        super::super::cert::create_certificates(&args.data_dir.join("certs"), "dev", 1, |_| None).unwrap();
         std::fs::write(args.data_dir.join("node-1.toml"), "half").unwrap();
 
-        prepare(&args).unwrap();
+        prepare_cluster(&args).unwrap();
         let config = super::super::config::load(&args.data_dir.join("node-1.toml")).unwrap();
         assert_eq!(config.node.peer_bind.port(), port + 1);
 
         // A directory that has node data but no `dev.toml` is rejected.
         std::fs::remove_file(args.data_dir.join("dev.toml")).unwrap();
         std::fs::create_dir(args.data_dir.join("node-1")).unwrap();
-        assert!(refused(&args).contains("remove the data"));
+        assert!(prepare_error(&args).contains("remove the data"));
     }
 
     /// A failed restart (full disk, no file descriptors) is retried after a delay and does not stop the supervisor.
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_cannot_be_started_again_takes_no_other_along() {
-        let folder = tempfile::tempdir().unwrap();
-        let args = args(folder.path(), None);
-        let config = super::super::config::dev(14_000, 1, 1).unwrap();
+    async fn failed_restart_is_retried_without_stopping_the_supervisor() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = dev_args(dir.path(), None);
+        let config = super::super::config::build_dev_config(14_000, 1, 1).unwrap();
         let node = super::super::config::dev_node(&config);
-        let mut nodes = [Node { node, child: None, died: Some(clock::now()), trouble: Trouble::default() }];
+        let mut nodes =
+            [NodeProcess { node, child: None, exited_at: Some(clock::now()), start_errors: ErrorReporter::default() }];
 
         for _ in 0..3 {
-            tokio::time::sleep(RESTART_AFTER).await;
-            assert!(!supervise(&args, &mut nodes));
-            let waits = nodes[0].died.is_some_and(|died| died.elapsed() < RESTART_AFTER);
-            assert!(waits, "each failed restart starts a new delay");
+            tokio::time::sleep(RESTART_DELAY).await;
+            assert!(!restart_exited_nodes(&args, &mut nodes));
+            let is_backing_off = nodes[0].exited_at.is_some_and(|exited_at| exited_at.elapsed() < RESTART_DELAY);
+            assert!(is_backing_off, "each failed restart starts a new delay");
         }
     }
 
     #[test]
-    fn a_cluster_keeps_its_ports() {
-        let folder = tempfile::tempdir().unwrap();
-        let port = free();
-        prepare(&args(folder.path(), Some(port))).unwrap();
+    fn existing_cluster_keeps_its_ports() {
+        let dir = tempfile::tempdir().unwrap();
+        let port = find_free_ports();
+        prepare_cluster(&dev_args(dir.path(), Some(port))).unwrap();
 
-        let said = refused(&args(folder.path(), Some(port + 100)));
-        assert!(said.contains(&format!("ports starting at {port}")) && said.contains("--data-dir"), "{said}");
-        assert_eq!(prepare(&args(folder.path(), Some(port))).unwrap(), prepare(&args(folder.path(), None)).unwrap());
+        let message = prepare_error(&dev_args(dir.path(), Some(port + 100)));
+        assert!(message.contains(&format!("ports starting at {port}")) && message.contains("--data-dir"), "{message}");
+        assert_eq!(
+            prepare_cluster(&dev_args(dir.path(), Some(port))).unwrap(),
+            prepare_cluster(&dev_args(dir.path(), None)).unwrap()
+        );
 
         let _taken = TcpListener::bind(("127.0.0.1", port + 3)).unwrap();
-        assert!(refused(&args(folder.path(), None)).contains("stop the process"));
+        assert!(prepare_error(&dev_args(dir.path(), None)).contains("stop the process"));
 
         // A supervisor that was killed left a process id behind, which another program has reused.
-        let path = folder.path().join("dev/dev.toml");
-        let mut left = ClusterFile::read(&path).unwrap();
-        left.nodes[0].pid = Some(std::process::id());
-        left.write(&path).unwrap();
-        let said = refused(&args(folder.path(), None));
-        assert!(said.contains("stop the process") && !said.contains("kill"), "{said}");
+        let path = dir.path().join("dev/dev.toml");
+        let mut stale = ClusterFile::read(&path).unwrap();
+        stale.nodes[0].pid = Some(std::process::id());
+        stale.write(&path).unwrap();
+        let message = prepare_error(&dev_args(dir.path(), None));
+        assert!(message.contains("stop the process") && !message.contains("kill"), "{message}");
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
 /// Where `dev` leaves its cluster file, below the working directory.
-pub const DEV_FILE: &str = "highwater-dev/dev.toml";
+pub const DEV_CLUSTER_FILE: &str = "highwater-dev/dev.toml";
 
 /// The information that a client needs to reach a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,11 +49,11 @@ impl ClusterFile {
         let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
         let mut file: Self =
             toml::from_str(&text).with_context(|| format!("invalid cluster file {}", path.display()))?;
-        let folder = path.parent().unwrap_or(Path::new("."));
+        let dir = path.parent().unwrap_or(Path::new("."));
         file.from_dev = true;
-        file.ca = folder.join(&file.ca);
+        file.ca = dir.join(&file.ca);
         for node in &mut file.nodes {
-            node.config = folder.join(&node.config);
+            node.config = dir.join(&node.config);
         }
         Ok(file)
     }
@@ -62,9 +62,9 @@ impl ClusterFile {
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         let text =
             format!("# Written by `highwater dev`; commands read it to find the cluster.\n{}", toml::to_string(self)?);
-        let new = path.with_extension("toml.new");
-        std::fs::write(&new, text).with_context(|| format!("failed to write {}", new.display()))?;
-        std::fs::rename(&new, path).with_context(|| format!("failed to write {}", path.display()))
+        let temp_path = path.with_extension("toml.new");
+        std::fs::write(&temp_path, text).with_context(|| format!("failed to write {}", temp_path.display()))?;
+        std::fs::rename(&temp_path, path).with_context(|| format!("failed to write {}", path.display()))
     }
 
     /// Whether the file was written by a `highwater dev` that has stopped since.
@@ -79,24 +79,24 @@ impl ClusterFile {
 }
 
 /// Finds the cluster file: the given path, else `$HIGHWATER_CLUSTER`, else the file that `dev` wrote.
-pub fn find(given: Option<&Path>) -> anyhow::Result<ClusterFile> {
-    let (path, how) = match given {
+pub fn find_cluster_file(explicit_path: Option<&Path>) -> anyhow::Result<ClusterFile> {
+    let (path, source) = match explicit_path {
         Some(path) => (path.to_owned(), "--cluster"),
         None => match std::env::var_os("HIGHWATER_CLUSTER") {
             Some(path) => (PathBuf::from(path), "$HIGHWATER_CLUSTER"),
-            None => (PathBuf::from(DEV_FILE), "default"),
+            None => (PathBuf::from(DEV_CLUSTER_FILE), "default"),
         },
     };
 
     if !path.exists() {
-        if how == "default" {
+        if source == "default" {
             bail!(
-                "no cluster found: {DEV_FILE} does not exist; start one with `highwater dev`, or select one with \
+                "no cluster found: {DEV_CLUSTER_FILE} does not exist; start one with `highwater dev`, or select one with \
                  --cluster FILE or $HIGHWATER_CLUSTER"
             );
         }
         bail!(
-            "{} (from {how}) does not exist; specify the dev.toml of a `highwater dev` cluster or a node's config file",
+            "{} (from {source}) does not exist; specify the dev.toml of a `highwater dev` cluster or a node's config file",
             path.display()
         );
     }
@@ -107,25 +107,25 @@ pub fn find(given: Option<&Path>) -> anyhow::Result<ClusterFile> {
         return ClusterFile::read(&path);
     }
 
-    let mut cluster = super::config::cluster_of(&path)?;
-    cluster.ca = authority(&cluster.ca, &path)?;
+    let mut cluster = super::config::cluster_file_from_config(&path)?;
+    cluster.ca = locate_ca(&cluster.ca, &path)?;
     Ok(cluster)
 }
 
 /// Locates the CA certificate that a node's config names: relative to the working directory, else to the config file.
 /// The node resolves the path from its own working directory, which may be neither of these.
-fn authority(ca: &Path, config: &Path) -> anyhow::Result<PathBuf> {
-    let beside = config.parent().unwrap_or(Path::new(".")).join(ca);
-    if let Some(found) = [ca, &beside].into_iter().find(|path| path.exists()) {
+fn locate_ca(ca: &Path, config: &Path) -> anyhow::Result<PathBuf> {
+    let next_to_config = config.parent().unwrap_or(Path::new(".")).join(ca);
+    if let Some(found) = [ca, &next_to_config].into_iter().find(|path| path.exists()) {
         return Ok(found.to_owned());
     }
 
     let ca = ca.display().to_string();
-    let beside = beside.display().to_string();
+    let next_to_config = next_to_config.display().to_string();
     let config = config.display();
-    let places = if ca == beside { ca } else { format!("{ca} or {beside}") };
+    let searched = if ca == next_to_config { ca } else { format!("{ca} or {next_to_config}") };
     bail!(
-        "CA certificate not found at {places} (set in {config}); run this command in the node's working directory, or \
+        "CA certificate not found at {searched} (set in {config}); run this command in the node's working directory, or \
          copy that file here (a newly created CA would not match the cluster)"
     )
 }
@@ -135,9 +135,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_file_reads_as_written() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("dev.toml");
+    fn cluster_file_round_trips_with_resolved_paths() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("dev.toml");
         let node = ClusterNode {
             id: 1,
             native: "127.0.0.1:7420".into(),
@@ -150,31 +150,31 @@ mod tests {
             .write(&path)
             .unwrap();
 
-        let file = find(Some(&path)).unwrap();
-        assert_eq!(file.ca, folder.path().join("ca.pem"));
-        assert_eq!(file.nodes[0].config, folder.path().join("node-1.toml"));
+        let file = find_cluster_file(Some(&path)).unwrap();
+        assert_eq!(file.ca, dir.path().join("ca.pem"));
+        assert_eq!(file.nodes[0].config, dir.path().join("node-1.toml"));
         assert_eq!(file.addresses(), ["127.0.0.1:7420"]);
     }
 
     #[test]
-    fn a_config_from_elsewhere_has_its_authority_beside_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node-1.toml");
-        let config = super::super::config::dev(17420, 1, 1).unwrap();
-        std::fs::write(&path, super::super::config::dev_config(&config)).unwrap();
+    fn ca_is_found_relative_to_the_config_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node-1.toml");
+        let config = super::super::config::build_dev_config(17420, 1, 1).unwrap();
+        std::fs::write(&path, super::super::config::render_dev_config(&config)).unwrap();
 
-        let said = find(Some(&path)).unwrap_err().to_string();
-        let beside = folder.path().join("certs/ca.pem");
-        assert!(said.contains(&format!("not found at certs/ca.pem or {}", beside.display())), "{said}");
+        let message = find_cluster_file(Some(&path)).unwrap_err().to_string();
+        let next_to_config = dir.path().join("certs/ca.pem");
+        assert!(message.contains(&format!("not found at certs/ca.pem or {}", next_to_config.display())), "{message}");
 
-        std::fs::create_dir(folder.path().join("certs")).unwrap();
-        std::fs::write(&beside, "a certificate").unwrap();
-        assert_eq!(find(Some(&path)).unwrap().ca, beside);
+        std::fs::create_dir(dir.path().join("certs")).unwrap();
+        std::fs::write(&next_to_config, "a certificate").unwrap();
+        assert_eq!(find_cluster_file(Some(&path)).unwrap().ca, next_to_config);
     }
 
     #[test]
-    fn a_missing_cluster_says_what_to_do() {
-        let error = find(Some(Path::new("/nowhere/x.toml"))).unwrap_err().to_string();
+    fn missing_cluster_file_error_includes_advice() {
+        let error = find_cluster_file(Some(Path::new("/nowhere/x.toml"))).unwrap_err().to_string();
         assert_eq!(
             error,
             "/nowhere/x.toml (from --cluster) does not exist; specify the dev.toml of a `highwater dev` cluster or a \

@@ -1,11 +1,11 @@
 //! `highwater group`: lists and describes consumer groups and work queues; resets and deletes consumer groups.
 
 use super::{
-    Context,
-    dlq::DLQ,
-    output::{self, Output, Row, or_dash},
+    CommandContext,
+    dlq::DLQ_GROUP,
+    output::{self, OutputFormat, Row, or_dash},
     time,
-    topic::queues_in,
+    topic::queues_of_topic,
 };
 use crate::{
     client::{Admin, AdminError, Code, GroupDetails, GroupKind, GroupSummary, QueueState, TopicMetadata},
@@ -20,7 +20,7 @@ use std::{
 use tokio::time::timeout;
 
 /// Longest time that a command spends on finding out whether a consumer group and a work queue share a name.
-const NAMESAKE_WAIT: Duration = Duration::from_secs(3);
+const NAME_CONFLICT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Subcommands of `highwater group`.
 #[derive(clap::Subcommand)]
@@ -39,7 +39,7 @@ pub(super) enum Command {
         group: GroupName,
         /// New position: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970)
         /// or an age (2h, 7d)
-        #[arg(long, value_name = "POSITION", value_parser = time::position, allow_hyphen_values = true)]
+        #[arg(long, value_name = "POSITION", value_parser = time::parse_position, allow_hyphen_values = true)]
         to: Position,
         /// Reset only this topic; can be repeated [default: all topics of the consumer group]
         #[arg(long = "topic", value_name = "TOPIC")]
@@ -56,7 +56,7 @@ pub(super) enum Command {
     },
 }
 
-fn kind(kind: GroupKind) -> &'static str {
+fn kind_name(kind: GroupKind) -> &'static str {
     match kind {
         GroupKind::Offset => "offset",
         GroupKind::Lease => "queue",
@@ -81,14 +81,15 @@ impl Row for GroupRow {
 
 /// Returns the names of the work queues, without the internal ones that track scheduled records and dead-lettered
 /// records.
-fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
-    let queues = topics.iter().flat_map(queues_in).filter(|(_, queue)| queue.mode != QueueMode::Schedule);
-    let dead: BTreeSet<_> = queues.filter_map(|(_, queue)| queue.dead_letter).collect();
+fn work_queue_names(topics: &[TopicMetadata]) -> BTreeSet<String> {
+    let queues = topics.iter().flat_map(queues_of_topic).filter(|(_, queue)| queue.mode != QueueMode::Schedule);
+    let dead_letter_topics: BTreeSet<_> = queues.filter_map(|(_, queue)| queue.dead_letter).collect();
     let mut names = BTreeSet::new();
     for topic in topics {
-        let has_letters = topic.name.as_str().ends_with(".dead") || dead.contains(&topic.name);
-        for (group, queue) in queues_in(topic) {
-            let is_internal = queue.mode == QueueMode::Schedule || (has_letters && group.as_str() == DLQ);
+        let is_dead_letter_topic = topic.name.as_str().ends_with(".dead") || dead_letter_topics.contains(&topic.name);
+        for (group, queue) in queues_of_topic(topic) {
+            let is_internal =
+                queue.mode == QueueMode::Schedule || (is_dead_letter_topic && group.as_str() == DLQ_GROUP);
             if !is_internal {
                 names.insert(group.to_string());
             }
@@ -99,19 +100,19 @@ fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
 
 /// Returns the topics of the consumer group that has a work queue's name; `None` if there is none, or its coordinator
 /// does not respond in time.
-pub(super) async fn namesake(admin: &Admin, queue: &GroupName) -> Option<BTreeSet<String>> {
-    let group = timeout(NAMESAKE_WAIT, admin.group_description(queue)).await.ok()?.ok()?;
+pub(super) async fn find_same_name_group_topics(admin: &Admin, queue: &GroupName) -> Option<BTreeSet<String>> {
+    let group = timeout(NAME_CONFLICT_TIMEOUT, admin.group_description(queue)).await.ok()?.ok()?;
     Some(group.partitions.into_iter().map(|partition| partition.name).collect())
 }
 
 /// Returns the result of a consumer group's reset `to` a position, or of its deletion. Neither affects a work queue,
 /// which is a topic setting: if a queue has that name (in one of the topics of `topic_filter`, unless that is empty),
 /// the equivalent commands for the queue are suggested.
-async fn explained<T>(
+async fn add_queue_advice<T>(
     admin: &Admin,
     group: &GroupName,
     to: Option<Position>,
-    only: &[TopicName],
+    topic_filter: &[TopicName],
     result: Result<T, AdminError>,
 ) -> anyhow::Result<T> {
     if result.as_ref().is_err_and(|error| error.code() != Some(Code::UnknownGroup)) {
@@ -119,39 +120,42 @@ async fn explained<T>(
     }
 
     // A success is not delayed long for a notice; an error is worth the client's full request timeout.
-    let wait = if result.is_ok() { NAMESAKE_WAIT } else { Duration::MAX };
-    let mut topics = timeout(wait, admin.topics()).await.ok().and_then(Result::ok).unwrap_or_default();
-    let is_listed = work_queues(&topics).contains(group.as_str());
-    topics.retain(|topic| is_listed && (only.is_empty() || only.contains(&topic.name)));
+    let lookup_timeout = if result.is_ok() { NAME_CONFLICT_TIMEOUT } else { Duration::MAX };
+    let mut topics = timeout(lookup_timeout, admin.topics()).await.ok().and_then(Result::ok).unwrap_or_default();
+    let is_listed = work_queue_names(&topics).contains(group.as_str());
+    topics.retain(|topic| is_listed && (topic_filter.is_empty() || topic_filter.contains(&topic.name)));
     let queue =
-        topics.iter().find_map(|topic| Some((&topic.name, queues_in(topic).find(|(name, _)| name == group)?.1)));
+        topics.iter().find_map(|topic| Some((&topic.name, queues_of_topic(topic).find(|(name, _)| name == group)?.1)));
     let Some((topic, queue)) = queue else { return result.map_err(super::advise) };
 
     let alter = format!("highwater topic alter {topic}");
     let setting = format!("{QUEUE_SETTING}{group}");
-    let then = match to {
+    let restart_advice = match to {
         None => String::new(),
         Some(Position::Time(_)) => "; a new queue can start at earliest, latest or an offset, not at a time".into(),
         Some(start) => {
             format!(", then recreate it there with `{alter} --set {setting}='{}'`", QueueSpec { id: 0, start, ..queue })
         }
     };
-    let said = format!("a work queue of topic {topic}; delete the queue with `{alter} --unset {setting}`{then}");
+    let advice =
+        format!("a work queue of topic {topic}; delete the queue with `{alter} --unset {setting}`{restart_advice}");
 
-    let done = result.map_err(|_| anyhow::anyhow!("{group} is {said}"))?;
-    output::tell(format!("only the consumer group was changed: {group} is also {said}"));
-    Ok(done)
+    let value = result.map_err(|_| anyhow::anyhow!("{group} is {advice}"))?;
+    output::eprint_line(format!("only the consumer group was changed: {group} is also {advice}"));
+    Ok(value)
 }
 
 /// Lists the consumer groups, and warns if the list may be incomplete.
-pub(super) async fn listed(admin: &Admin) -> anyhow::Result<Vec<GroupSummary>> {
+pub(super) async fn list_consumer_groups(admin: &Admin) -> anyhow::Result<Vec<GroupSummary>> {
     let found = admin.groups().await.map_err(super::advise)?;
-    for (node, why) in &found.missing {
-        output::tell(format!("consumer groups coordinated by node {node} may be missing from the list: {why}"));
+    for (node, error) in &found.missing {
+        output::eprint_line(format!(
+            "consumer groups coordinated by node {node} may be missing from the list: {error}"
+        ));
     }
     if !found.homes_missing.is_empty() {
         let coordinators: Vec<_> = found.homes_missing.iter().map(u64::to_string).collect();
-        output::tell(format!(
+        output::eprint_line(format!(
             "the list omits the consumer groups of coordinators without a responding leader: {}; \
              start the nodes that are down",
             coordinators.join(", ")
@@ -194,7 +198,8 @@ struct QueueRow {
     unsettled: u64,
     leased: u64,
     failed: u64,
-    dying: u64,
+    #[serde(rename = "dying")]
+    pending_dead_letters: u64,
     /// Highest number of failed attempts of any record that is still in the queue.
     attempts: u32,
     /// Offset of the oldest record that is still in the queue, if there is one.
@@ -207,8 +212,10 @@ struct QueueRow {
     /// and `top_blocking_offset` is the offset of the failed record that blocks the most.
     blocked_keys: u64,
     blocked_records: u64,
-    blocked_most_by: Option<u64>,
-    stuck: String,
+    #[serde(rename = "blocked_most_by")]
+    top_blocking_offset: Option<u64>,
+    #[serde(rename = "stuck")]
+    blocked_reason: String,
 }
 
 impl Row for QueueRow {
@@ -227,7 +234,7 @@ impl Row for QueueRow {
     ];
     fn cells(&self) -> Vec<String> {
         let attempts = self.attempts.to_string();
-        let numbers = [self.accepted, self.dead + self.dying, self.expired, self.purged];
+        let numbers = [self.accepted, self.dead + self.pending_dead_letters, self.expired, self.purged];
         let first =
             [self.partition.to_string(), self.unsettled.to_string(), self.leased.to_string(), self.failed.to_string()];
         let cells = std::iter::once(self.topic.clone()).chain(first).chain([attempts, or_dash(self.oldest)]);
@@ -243,7 +250,7 @@ impl From<QueueState> for QueueRow {
             unsettled: state.unsettled,
             leased: state.leased,
             failed: state.failed,
-            dying: state.dying,
+            pending_dead_letters: state.dying,
             attempts: state.attempts,
             oldest: (state.unsettled > 0).then_some(state.start),
             accepted: state.accepted,
@@ -252,14 +259,14 @@ impl From<QueueState> for QueueRow {
             purged: state.purged,
             blocked_keys: state.blocked.map_or(0, |blocked| blocked.keys),
             blocked_records: state.blocked.map_or(0, |blocked| blocked.records),
-            blocked_most_by: state.blocked.map(|blocked| blocked.worst),
-            stuck: state.stuck,
+            top_blocking_offset: state.blocked.map(|blocked| blocked.worst),
+            blocked_reason: state.stuck,
         }
     }
 }
 
 async fn describe_queue(
-    context: &Context,
+    context: &CommandContext,
     admin: &Admin,
     group: &GroupName,
     queues: BTreeMap<TopicName, QueueSpec>,
@@ -268,36 +275,38 @@ async fn describe_queue(
     let states = admin.describe_queue(group, &topics, None).await.map_err(super::advise)?;
     let rows: Vec<_> = states.into_iter().map(QueueRow::from).collect();
 
-    if context.output == Output::Table {
+    if context.output == OutputFormat::Table {
         for (topic, queue) in &queues {
-            output::say(format!("work queue {group} of topic {topic}: {queue}"))?;
+            output::print_line(format!("work queue {group} of topic {topic}: {queue}"))?;
         }
     }
-    context.output.rows(&rows, "")?;
+    context.output.print_rows(&rows, "")?;
 
-    for row in rows.iter().filter(|row| !row.stuck.is_empty()) {
-        output::tell(format!(
+    for row in rows.iter().filter(|row| !row.blocked_reason.is_empty()) {
+        output::eprint_line(format!(
             "{}/{}: dead-lettering is blocked with {} pending: {}",
-            row.topic, row.partition, row.dying, row.stuck
+            row.topic, row.partition, row.pending_dead_letters, row.blocked_reason
         ));
     }
 
-    for row in rows.iter().filter(|_| context.output == Output::Table) {
-        let Some(worst) = row.blocked_most_by else { continue };
-        let keys = output::counted(row.blocked_keys, "key");
-        let records = output::counted(row.blocked_records, "record");
-        let place = format!("{}/{}", row.topic, row.partition);
-        output::say(format!("{place}: {keys} blocked, with {records} waiting; see `highwater why {place}:{worst}`"))?;
+    for row in rows.iter().filter(|_| context.output == OutputFormat::Table) {
+        let Some(offset) = row.top_blocking_offset else { continue };
+        let keys = output::pluralize(row.blocked_keys, "key");
+        let records = output::pluralize(row.blocked_records, "record");
+        let location = format!("{}/{}", row.topic, row.partition);
+        output::print_line(format!(
+            "{location}: {keys} blocked, with {records} waiting; see `highwater why {location}:{offset}`"
+        ))?;
     }
 
     if let Some(row) = rows.iter().find(|row| row.dead > 0) {
-        context.hint(|| format!("list the dead letters with `highwater dlq list {} -g {group}`", row.topic));
+        context.print_hint(|| format!("list the dead letters with `highwater dlq list {} -g {group}`", row.topic));
     }
     Ok(())
 }
 
 #[derive(Serialize)]
-struct Described {
+struct GroupDescription {
     group: String,
     kind: &'static str,
     generation: u64,
@@ -309,13 +318,13 @@ struct Described {
 }
 
 #[derive(Serialize)]
-struct MovedRow {
+struct ResetOffsetRow {
     topic: String,
     partition: u32,
     offset: u64,
 }
 
-impl Row for MovedRow {
+impl Row for ResetOffsetRow {
     const COLUMNS: &'static [&'static str] = &["TOPIC", "PARTITION", "OFFSET"];
     fn cells(&self) -> Vec<String> {
         vec![self.topic.clone(), self.partition.to_string(), self.offset.to_string()]
@@ -324,7 +333,10 @@ impl Row for MovedRow {
 
 /// Subtracts from a group's lag the records that retention removed unread, and returns their number by topic and
 /// partition.
-pub(super) async fn removed(admin: &Admin, details: &mut GroupDetails) -> BTreeMap<(String, u32), u64> {
+pub(super) async fn subtract_removed_records(
+    admin: &Admin,
+    details: &mut GroupDetails,
+) -> BTreeMap<(String, u32), u64> {
     let topics: BTreeSet<_> = details.partitions.iter().filter_map(|p| p.topic.parse::<TopicName>().ok()).collect();
     let mut starts = BTreeMap::new();
     for topic in topics {
@@ -335,10 +347,10 @@ pub(super) async fn removed(admin: &Admin, details: &mut GroupDetails) -> BTreeM
 
     let mut removed = BTreeMap::new();
     for p in &mut details.partitions {
-        let at = (p.topic.clone(), p.partition);
-        let Some((start, committed)) = starts.get(&at).copied().zip(p.committed) else { continue };
+        let key = (p.topic.clone(), p.partition);
+        let Some((start, committed)) = starts.get(&key).copied().zip(p.committed) else { continue };
         if start > committed {
-            removed.insert(at, start - committed);
+            removed.insert(key, start - committed);
             p.lag = p.lag.zip(p.high_watermark).map(|(lag, end)| lag.min(end.saturating_sub(start)));
         }
     }
@@ -347,54 +359,61 @@ pub(super) async fn removed(admin: &Admin, details: &mut GroupDetails) -> BTreeM
 }
 
 /// Formats the notice about records that retention removed before the group read them.
-pub(super) fn said_of_removed(removed: &BTreeMap<(String, u32), u64>) -> Option<String> {
+pub(super) fn format_removed_notice(removed: &BTreeMap<(String, u32), u64>) -> Option<String> {
     let count = removed.values().sum();
     let were = if count == 1 { "was" } else { "were" };
-    let records = output::counted(count, "record");
+    let records = output::pluralize(count, "record");
     (count > 0).then(|| format!("{records} {were} removed by retention before the consumer group read them"))
 }
 
-pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<ExitCode> {
-    context.ask(async |client| ask(&context, client.admin(), command).await).await.map(|()| ExitCode::SUCCESS)
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+    context
+        .with_client(async |client| execute(&context, client.admin(), command).await)
+        .await
+        .map(|()| ExitCode::SUCCESS)
 }
 
-async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Result<()> {
+async fn execute(context: &CommandContext, admin: Admin, command: Command) -> anyhow::Result<()> {
     match command {
         Command::List => {
-            let groups = listed(&admin).await?;
+            let groups = list_consumer_groups(&admin).await?;
             // Work queues are settings of their topics.
             let topics = admin.topics().await.map_err(super::advise)?;
 
             let queue =
-                |group: String| GroupRow { group, kind: kind(GroupKind::Lease), members: None, generation: None };
+                |group: String| GroupRow { group, kind: kind_name(GroupKind::Lease), members: None, generation: None };
             let rows: Vec<_> = groups
                 .into_iter()
                 .map(|group| GroupRow {
                     group: group.group.to_string(),
-                    kind: kind(group.kind),
+                    kind: kind_name(group.kind),
                     members: Some(group.members),
                     generation: Some(group.generation.0),
                 })
-                .chain(work_queues(&topics).into_iter().map(queue))
+                .chain(work_queue_names(&topics).into_iter().map(queue))
                 .collect();
 
-            context.output.rows(&rows, "no consumer groups; create one with `highwater consume TOPIC -g NAME`")?;
+            context
+                .output
+                .print_rows(&rows, "no consumer groups; create one with `highwater consume TOPIC -g NAME`")?;
         }
         Command::Describe { group } => {
             let queues = admin.queues_of(&group).await.map_err(super::advise)?;
             if !queues.is_empty() {
                 describe_queue(context, &admin, &group, queues).await?;
-                if namesake(&admin, &group).await.is_none() {
+                if find_same_name_group_topics(&admin, &group).await.is_none() {
                     return Ok(());
                 }
-                if context.output == Output::Json {
-                    output::tell(format!("{group} is also a consumer group, which is shown only without `-o json`"));
+                if context.output == OutputFormat::Json {
+                    output::eprint_line(format!(
+                        "{group} is also a consumer group, which is shown only without `-o json`"
+                    ));
                     return Ok(());
                 }
             }
 
             let mut details = admin.describe_group(&group).await.map_err(super::advise)?;
-            let removed = removed(&admin, &mut details).await;
+            let removed = subtract_removed_records(&admin, &mut details).await;
             let lag = details.lag();
 
             let rows = details.partitions.into_iter().map(|p| LagRow {
@@ -406,9 +425,9 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 removed: removed.get(&(p.topic, p.partition)).copied().unwrap_or(0),
                 member: p.member.map(|member| member.to_string()),
             });
-            let all = Described {
+            let description = GroupDescription {
                 group: group.to_string(),
-                kind: kind(details.kind),
+                kind: kind_name(details.kind),
                 generation: details.generation.0,
                 start: details.start.to_string(),
                 lag,
@@ -417,44 +436,46 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             };
 
             match context.output {
-                Output::Json => context.output.value(&all, String::new)?,
-                Output::Table => {
-                    output::say(format!(
+                OutputFormat::Json => context.output.print_value(&description, String::new)?,
+                OutputFormat::Table => {
+                    output::print_line(format!(
                         "consumer group {group}: {}, generation {}, starts at {}, lag {}",
-                        output::counted(all.members.len() as u64, "member"),
-                        all.generation,
-                        all.start,
-                        lag.map_or_else(|| "unknown".into(), output::count)
+                        output::pluralize(description.members.len() as u64, "member"),
+                        description.generation,
+                        description.start,
+                        lag.map_or_else(|| "unknown".into(), output::format_count)
                     ))?;
-                    context.output.rows(&all.partitions, "no records consumed yet")?;
-                    said_of_removed(&removed).into_iter().for_each(output::tell);
+                    context.output.print_rows(&description.partitions, "no records consumed yet")?;
+                    format_removed_notice(&removed).into_iter().for_each(output::eprint_line);
                 }
             }
         }
         Command::Reset { group, to, topics, partitions } => {
-            let places = topics.iter().flat_map(|topic| partitions.iter().map(|partition| (topic.clone(), *partition)));
-            let moved = match partitions.is_empty() {
+            let targets =
+                topics.iter().flat_map(|topic| partitions.iter().map(|partition| (topic.clone(), *partition)));
+            let offsets = match partitions.is_empty() {
                 true => admin.reset_group(&group, &topics, to).await,
-                false => admin.reset_partitions(&group, &places.collect::<Vec<_>>(), to).await,
+                false => admin.reset_partitions(&group, &targets.collect::<Vec<_>>(), to).await,
             };
-            let moved = explained(&admin, &group, Some(to), &topics, moved).await?;
+            let offsets = add_queue_advice(&admin, &group, Some(to), &topics, offsets).await?;
 
-            let rows: Vec<_> = moved
+            let rows: Vec<_> = offsets
                 .into_iter()
-                .map(|(topic, partition, offset)| MovedRow { topic: topic.to_string(), partition, offset })
+                .map(|(topic, partition, offset)| ResetOffsetRow { topic: topic.to_string(), partition, offset })
                 .collect();
-            context.output.rows(&rows, "no offsets to reset; select topics with --topic")?;
+            context.output.print_rows(&rows, "no offsets to reset; select topics with --topic")?;
 
             if let Position::Time(_) = to {
-                context.hint(|| {
-                    time::ahead(to)
-                        .unwrap_or_else(|| format!("offsets of the first records at or after {}", time::spelled(to)))
+                context.print_hint(|| {
+                    time::future_time_warning(to).unwrap_or_else(|| {
+                        format!("offsets of the first records at or after {}", time::format_position(to))
+                    })
                 });
             }
         }
         Command::Delete { group } => {
-            explained(&admin, &group, None, &[], admin.delete_group(&group).await).await?;
-            context.output.value(&serde_json::json!({ "deleted": group.as_str() }), || {
+            add_queue_advice(&admin, &group, None, &[], admin.delete_group(&group).await).await?;
+            context.output.print_value(&serde_json::json!({ "deleted": group.as_str() }), || {
                 format!("consumer group {group} deleted")
             })?;
         }

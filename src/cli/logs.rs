@@ -11,55 +11,56 @@ use std::{
 use tracing_subscriber::EnvFilter;
 
 /// The bytes that a writable pipe takes without blocking: at least 512 by POSIX, a page on Linux.
-const ROOM: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
+const NONBLOCKING_WRITE_BYTES_MAX: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
 
 /// Number of log lines that were dropped and whose loss is not reported yet.
-static MISSING: AtomicU64 = AtomicU64::new(0);
+static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// Starts logging to stderr, filtered by `RUST_LOG`.
-pub(super) fn start(default: &str) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
-    let colour = has_colour(io::stderr().is_terminal(), std::env::var_os("NO_COLOR"));
-    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colour);
+pub(super) fn init(default_filter: &str) {
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
+    let colour = should_use_colour(io::stderr().is_terminal(), std::env::var_os("NO_COLOR"));
+    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colour);
     // A failed log write cannot be reported on the same stream: that would panic.
-    let logs = logs.log_internal_errors(false);
-    let _ = logs.with_writer(|| Lines { out: io::stderr().lock(), missing: &MISSING }).try_init();
+    let subscriber = subscriber.log_internal_errors(false);
+    let _ =
+        subscriber.with_writer(|| NonBlockingWriter { out: io::stderr().lock(), dropped: &DROPPED_LINES }).try_init();
 }
 
 /// Whether the log is coloured: only on a terminal, and only if `NO_COLOR` is unset or empty.
-fn has_colour(is_terminal: bool, no_color: Option<std::ffi::OsString>) -> bool {
+fn should_use_colour(is_terminal: bool, no_color: Option<std::ffi::OsString>) -> bool {
     is_terminal && no_color.is_none_or(|no| no.is_empty())
 }
 
 /// Non-blocking log writer that treats each write as one line.
-struct Lines<'a, W> {
+struct NonBlockingWriter<'a, W> {
     out: W,
-    missing: &'a AtomicU64,
+    dropped: &'a AtomicU64,
 }
 
-impl<W: Write + AsFd> Lines<'_, W> {
+impl<W: Write + AsFd> NonBlockingWriter<'_, W> {
     /// Writes a line as far as that is possible without blocking.
-    fn offer(&mut self, line: &[u8]) -> io::Result<()> {
-        for piece in line.chunks(ROOM) {
+    fn try_write(&mut self, line: &[u8]) -> io::Result<()> {
+        for chunk in line.chunks(NONBLOCKING_WRITE_BYTES_MAX) {
             let mut out = [PollFd::new(&self.out, PollFlags::OUT)];
             poll(&mut out, Some(&Timespec::default()))?;
             if !out[0].revents().contains(PollFlags::OUT) {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
-            self.out.write_all(piece)?;
+            self.out.write_all(chunk)?;
         }
         Ok(())
     }
 }
 
-impl<W: Write + AsFd> Write for Lines<'_, W> {
+impl<W: Write + AsFd> Write for NonBlockingWriter<'_, W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let missing = self.missing.swap(0, Relaxed);
+        let dropped = self.dropped.swap(0, Relaxed);
         // The notice begins with a line feed, because the previous line may have been written only in part.
-        let said = format!("\n{missing} log lines dropped: stderr was not writable\n");
-        let written = if missing == 0 { Ok(()) } else { self.offer(said.as_bytes()) };
-        if written.and_then(|()| self.offer(line)).is_err() {
-            self.missing.fetch_add(missing + 1, Relaxed);
+        let notice = format!("\n{dropped} log lines dropped: stderr was not writable\n");
+        let written = if dropped == 0 { Ok(()) } else { self.try_write(notice.as_bytes()) };
+        if written.and_then(|()| self.try_write(line)).is_err() {
+            self.dropped.fetch_add(dropped + 1, Relaxed);
         }
         Ok(line.len())
     }
@@ -75,13 +76,13 @@ mod tests {
     use std::io::{BufRead as _, BufReader};
 
     #[test]
-    fn a_reader_that_stands_still_holds_up_nobody_and_is_told_what_it_missed() {
+    fn stalled_reader_does_not_block_logging_and_drops_are_reported() {
         let (reader, writer) = io::pipe().unwrap();
-        let missing = AtomicU64::new(0);
-        let mut log = Lines { out: writer, missing: &missing };
+        let dropped = AtomicU64::new(0);
+        let mut log = NonBlockingWriter { out: writer, dropped: &dropped };
 
         let mut written = 0;
-        while missing.load(Relaxed) < 3 {
+        while dropped.load(Relaxed) < 3 {
             log.write_all(b"a node is suspected\n").unwrap();
             written += 1;
         }
@@ -101,15 +102,18 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_is_gone_is_no_error() {
+    fn write_to_closed_pipe_is_not_an_error() {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
-        Lines { out: writer, missing: &AtomicU64::new(0) }.write_all(b"a node is suspected\n").unwrap();
+        NonBlockingWriter { out: writer, dropped: &AtomicU64::new(0) }.write_all(b"a node is suspected\n").unwrap();
     }
 
     #[test]
-    fn no_color_turns_colours_off() {
-        assert_eq!([None, Some(""), Some("1")].map(|no| has_colour(true, no.map(Into::into))), [true, true, false]);
-        assert!(!has_colour(false, None));
+    fn no_color_variable_disables_colour() {
+        assert_eq!(
+            [None, Some(""), Some("1")].map(|no| should_use_colour(true, no.map(Into::into))),
+            [true, true, false]
+        );
+        assert!(!should_use_colour(false, None));
     }
 }

@@ -15,7 +15,6 @@ mod consume;
 mod dev;
 mod dlq;
 mod find;
-mod foreign;
 mod group;
 mod logs;
 mod output;
@@ -24,16 +23,17 @@ mod record;
 mod schedule;
 mod serve;
 mod signals;
+mod suggestions;
 mod time;
 mod topic;
 mod waiting;
 mod why;
 mod work;
 
-pub use cert::make_certificates;
+pub use cert::create_certificates;
 pub use dev::is_ready;
-pub use find::{ClusterFile, ClusterNode, DEV_FILE, find};
-pub use serve::{LOGS, serve};
+pub use find::{ClusterFile, ClusterNode, DEV_CLUSTER_FILE, find_cluster_file};
+pub use serve::{LOG_FILTER_DEFAULT, serve};
 
 use crate::{
     advice::Advice,
@@ -41,18 +41,18 @@ use crate::{
     tls::{self, Identity, Roots},
 };
 use clap::{Parser, Subcommand};
-use output::Output;
+use output::OutputFormat;
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 /// Help heading that separates the global options from a command's own.
-const EVERY: &str = "Global options";
+const GLOBAL_OPTIONS: &str = "Global options";
 
 /// Environment variable with the path of the client's private key inside a command that `highwater work` runs. The
 /// usual `HIGHWATER_KEY` holds the record's key there.
-const KEY_IN_JOB: &str = "HIGHWATER_CLIENT_KEY";
+const JOB_CLIENT_KEY_ENV: &str = "HIGHWATER_CLIENT_KEY";
 
-fn key_variable() -> &'static str {
-    if std::env::var_os("HIGHWATER_ATTEMPT").is_some() { KEY_IN_JOB } else { "HIGHWATER_KEY" }
+fn client_key_env() -> &'static str {
+    if std::env::var_os("HIGHWATER_ATTEMPT").is_some() { JOB_CLIENT_KEY_ENV } else { "HIGHWATER_KEY" }
 }
 
 /// A message broker with replicated streams that never lose an acknowledged record.
@@ -61,17 +61,17 @@ fn key_variable() -> &'static str {
 struct Args {
     /// Cluster to use: a `dev.toml` or a node's config file [default: $HIGHWATER_CLUSTER, then
     /// ./highwater-dev/dev.toml]
-    #[arg(long, global = true, help_heading = EVERY, value_name = "FILE")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "FILE")]
     cluster: Option<PathBuf>,
     /// Client certificate, for clusters that require one
-    #[arg(long, global = true, help_heading = EVERY, value_name = "FILE", env = "HIGHWATER_CERTIFICATE")]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "FILE", env = "HIGHWATER_CERTIFICATE")]
     certificate: Option<PathBuf>,
     /// Private key for --certificate
-    #[arg(long, global = true, help_heading = EVERY, value_name = "FILE", env = key_variable())]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "FILE", env = client_key_env())]
     key: Option<PathBuf>,
     /// Output format
-    #[arg(short, long, global = true, help_heading = EVERY, value_enum, default_value_t = Output::Table)]
-    output: Output,
+    #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS, value_enum, default_value_t = OutputFormat::Table)]
+    output: OutputFormat,
     #[command(subcommand)]
     command: Command,
 }
@@ -119,37 +119,37 @@ enum Command {
 }
 
 /// The options common to all client commands.
-pub(crate) struct Context {
+pub(crate) struct CommandContext {
     cluster: Option<PathBuf>,
     /// Path of the client's certificate; `key` is the path of its private key.
     certificate: Option<PathBuf>,
     key: Option<PathBuf>,
-    output: Output,
+    output: OutputFormat,
 }
 
-impl Context {
+impl CommandContext {
     /// Finds the cluster file that the options select.
-    fn cluster(&self) -> anyhow::Result<ClusterFile> {
-        find(self.cluster.as_deref())
+    fn find_cluster(&self) -> anyhow::Result<ClusterFile> {
+        find_cluster_file(self.cluster.as_deref())
     }
 
     /// Connects a client for the duration of `requests`, and prints a notice if they take long.
-    async fn ask<T>(&self, requests: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
-        let client = self.client().await?;
-        let answer = answered(requests(&client)).await;
+    async fn with_client<T>(&self, requests: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let client = self.connect().await?;
+        let result = await_response(requests(&client)).await;
         client.disconnect().await;
-        answer
+        result
     }
 
     /// Connects a client to the cluster.
-    async fn client(&self) -> anyhow::Result<Client> {
-        let cluster = self.cluster()?;
+    async fn connect(&self) -> anyhow::Result<Client> {
+        let cluster = self.find_cluster()?;
         let roots = Roots::read(&cluster.ca).map_err(advise)?;
-        let identity = self.identity()?;
+        let identity = self.load_identity()?;
         let tls = tls::client_config(&roots, identity.as_ref()).map_err(advise)?;
 
-        let what = || Some(format!("connecting to {}", cluster.addresses().join(" or ")));
-        let client = waiting::told(what, Client::connect(cluster.addresses(), tls)).await;
+        let notice = || Some(format!("connecting to {}", cluster.addresses().join(" or ")));
+        let client = waiting::with_wait_notice(notice, Client::connect(cluster.addresses(), tls)).await;
         client.map_err(|error| match cluster.is_stopped() {
             true => anyhow::anyhow!("{error} (this `highwater dev` cluster is stopped; restart it, its data is kept)"),
             false => anyhow::anyhow!("{error} ({})", error.advice()),
@@ -157,7 +157,7 @@ impl Context {
     }
 
     /// Loads the client's certificate and key, if given.
-    fn identity(&self) -> anyhow::Result<Option<Identity>> {
+    fn load_identity(&self) -> anyhow::Result<Option<Identity>> {
         match (&self.certificate, &self.key) {
             (None, None) => Ok(None),
             (Some(certificate), Some(key)) => Identity::read(certificate, key).map(Some).map_err(advise),
@@ -167,9 +167,9 @@ impl Context {
     }
 
     /// Prints a hint for a human reader, unless the output is JSON.
-    fn hint(&self, text: impl FnOnce() -> String) {
-        if self.output == Output::Table {
-            output::tell(text());
+    fn print_hint(&self, text: impl FnOnce() -> String) {
+        if self.output == OutputFormat::Table {
+            output::eprint_line(text());
         }
     }
 }
@@ -181,8 +181,9 @@ pub fn main() -> ExitCode {
 
 /// Like [`main`], with the given arguments. The first is the program's name.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let args = Args::try_parse_from(args).unwrap_or_else(|error| foreign::explained(error).exit());
-    let context = Context { cluster: args.cluster, certificate: args.certificate, key: args.key, output: args.output };
+    let args = Args::try_parse_from(args).unwrap_or_else(|error| suggestions::add_suggestion(error).exit());
+    let context =
+        CommandContext { cluster: args.cluster, certificate: args.certificate, key: args.key, output: args.output };
 
     let result = match args.command {
         Command::Dev(args) => block_on(dev::run(args)),
@@ -206,14 +207,14 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(code) => code,
         Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
-            output::tell(format!("error: {error:#}"));
+            output::eprint_line(format!("error: {error:#}"));
             ExitCode::FAILURE
         }
     }
 }
 
 /// Parses an argument of the form `NAME=VALUE`.
-fn pair(text: &str) -> Result<(String, String), String> {
+fn parse_name_value(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("expected NAME=VALUE, got {text:?}"))?;
     Ok((name.into(), value.into()))
 }
@@ -238,13 +239,13 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 }
 
 fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
-    logs::start("warn");
+    logs::init("warn");
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
 }
 
 /// Awaits a request to the cluster, printing a notice if it takes long.
-async fn answered<T>(command: impl Future<Output = T>) -> T {
-    waiting::told(|| Some("waiting for the cluster to respond".into()), command).await
+async fn await_response<T>(request: impl Future<Output = T>) -> T {
+    waiting::with_wait_notice(|| Some("waiting for the cluster to respond".into()), request).await
 }
 
 #[cfg(test)]
@@ -252,23 +253,23 @@ mod tests {
     use super::*;
 
     /// Values that `--from` and `--to` must reject as a position in a partition.
-    const NONE: [&str; 9] = ["-1", "@-1", "@x", "@", "", "1.5", "first", "-g", "18446744073709551616"];
+    const INVALID_POSITIONS: [&str; 9] = ["-1", "@-1", "@x", "@", "", "1.5", "first", "-g", "18446744073709551616"];
 
-    fn refused(words: &[&str]) -> String {
+    fn parse_error(words: &[&str]) -> String {
         Args::try_parse_from(words).err().map(|error| error.to_string()).unwrap_or_default()
     }
 
     #[test]
-    fn arguments_that_are_no_positions_are_answered_with_what_would_do() {
-        for text in NONE {
+    fn invalid_position_error_lists_the_accepted_forms() {
+        for text in INVALID_POSITIONS {
             for words in [
                 ["highwater", "consume", "orders", "--from", text].as_slice(),
                 ["highwater", "group", "reset", "billing", "--to", text].as_slice(),
             ] {
-                let said = refused(words);
-                let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
-                assert!(said.contains(&format!("invalid value '{text}' for '--")), "{words:?}: {said}");
-                assert!(said.contains("expected earliest, latest, a non-negative offset"), "{words:?}: {said}");
+                let message = parse_error(words);
+                let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
+                assert!(message.contains(&format!("invalid value '{text}' for '--")), "{words:?}: {message}");
+                assert!(message.contains("expected earliest, latest, a non-negative offset"), "{words:?}: {message}");
             }
         }
     }

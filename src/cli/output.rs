@@ -10,7 +10,7 @@ use std::{
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Output {
+pub(crate) enum OutputFormat {
     /// Aligned columns.
     Table,
     /// A single JSON document; records and benchmark runs get one line each.
@@ -25,40 +25,40 @@ pub(crate) trait Row: Serialize {
     fn cells(&self) -> Vec<String>;
 }
 
-impl Output {
+impl OutputFormat {
     /// Prints rows. For a table without rows, `empty_notice` goes to stderr instead.
-    pub(crate) fn rows<R: Row>(self, rows: &[R], empty: &str) -> anyhow::Result<()> {
+    pub(crate) fn print_rows<R: Row>(self, rows: &[R], empty_notice: &str) -> anyhow::Result<()> {
         match self {
-            Self::Json => self.value(&rows, String::new),
+            Self::Json => self.print_value(&rows, String::new),
             Self::Table if rows.is_empty() => {
-                tell(empty);
+                eprint_line(empty_notice);
                 Ok(())
             }
-            Self::Table => say(table(R::COLUMNS, rows.iter().map(Row::cells))),
+            Self::Table => print_line(format_table(R::COLUMNS, rows.iter().map(Row::cells))),
         }
     }
 
     /// Prints one result: `value` as JSON, or the string that `text` returns for table output.
-    pub(crate) fn value(self, value: &impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
+    pub(crate) fn print_value(self, value: &impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
         match self {
-            Self::Json => say(serde_json::to_string_pretty(value)?),
-            Self::Table => say(text()),
+            Self::Json => print_line(serde_json::to_string_pretty(value)?),
+            Self::Table => print_line(text()),
         }
     }
 }
 
 /// Prints a line to stderr, ignoring errors so that the command continues.
-pub(crate) fn tell(line: impl Display) {
+pub(crate) fn eprint_line(line: impl Display) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 /// Prints a line to stdout.
-pub(crate) fn say(line: impl Display) -> anyhow::Result<()> {
+pub(crate) fn print_line(line: impl Display) -> anyhow::Result<()> {
     Ok(writeln!(std::io::stdout(), "{line}")?)
 }
 
 /// Quotes a word for a shell, if it needs quotes.
-pub(crate) fn quoted(word: &str) -> String {
+pub(crate) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:,@%=".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.into();
@@ -72,12 +72,12 @@ pub(super) fn or_dash(value: Option<impl ToString>) -> String {
 }
 
 /// Formats a count with its noun: `1 topic`, `2,000 topics`.
-pub(crate) fn counted(n: u64, what: &str) -> String {
-    format!("{} {what}{}", count(n), if n == 1 { "" } else { "s" })
+pub(crate) fn pluralize(n: u64, noun: &str) -> String {
+    format!("{} {noun}{}", format_count(n), if n == 1 { "" } else { "s" })
 }
 
 /// Escapes text for a terminal: control characters and invalid UTF-8 are shown like `\x1b`.
-pub(crate) fn harmless(bytes: &[u8]) -> String {
+pub(crate) fn escape_for_terminal(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -93,41 +93,41 @@ pub(crate) fn harmless(bytes: &[u8]) -> String {
 }
 
 /// Formats aligned columns, numbers to the right. A table of few rows that is wider than the terminal is transposed.
-pub(crate) fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+pub(crate) fn format_table(columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let rows: Vec<Vec<String>> = rows.into_iter().collect();
-    let upright = aligned(columns, rows.clone());
-    match columns_of_terminal() {
-        Some(width) => fitting(width, upright, columns, &rows),
-        None => upright,
+    let table_text = align_columns(columns, rows.clone());
+    match terminal_width() {
+        Some(width) => fit_to_width(width, table_text, columns, &rows),
+        None => table_text,
     }
 }
 
 /// The terminal's width, if stdout is a terminal.
-fn columns_of_terminal() -> Option<usize> {
+fn terminal_width() -> Option<usize> {
     let out = std::io::stdout();
     let size = out.is_terminal().then(|| rustix::termios::tcgetwinsize(&out).ok()).flatten()?;
     Some(size.ws_col.into()).filter(|width| *width > 0)
 }
 
-fn fitting(width: usize, upright: String, columns: &[&str], rows: &[Vec<String>]) -> String {
-    let widest = |table: &str| table.lines().map(|line| line.chars().count()).max().unwrap_or(0);
-    if widest(&upright) <= width {
-        return upright;
+fn fit_to_width(width: usize, table_text: String, columns: &[&str], rows: &[Vec<String>]) -> String {
+    let max_line_width = |table: &str| table.lines().map(|line| line.chars().count()).max().unwrap_or(0);
+    if max_line_width(&table_text) <= width {
+        return table_text;
     }
 
     let cell = |row: &Vec<String>, column: usize| row.get(column).cloned().unwrap_or_default();
-    let turned = (1..columns.len()).map(|column| {
+    let transposed = (1..columns.len()).map(|column| {
         let name = columns.get(column).copied().unwrap_or_default().to_owned();
         std::iter::once(name).chain(rows.iter().map(|row| cell(row, column))).collect::<Vec<_>>()
     });
 
     let first: Vec<String> = rows.iter().map(|row| cell(row, 0)).collect();
-    let heads: Vec<&str> = columns.iter().copied().take(1).chain(first.iter().map(String::as_str)).collect();
-    let turned = aligned(&heads, turned.collect());
-    if widest(&turned) <= width { turned } else { upright }
+    let headings: Vec<&str> = columns.iter().copied().take(1).chain(first.iter().map(String::as_str)).collect();
+    let transposed = align_columns(&headings, transposed.collect());
+    if max_line_width(&transposed) <= width { transposed } else { table_text }
 }
 
-fn aligned(columns: &[&str], rows: Vec<Vec<String>>) -> String {
+fn align_columns(columns: &[&str], rows: Vec<Vec<String>>) -> String {
     let mut table = comfy_table::Table::new();
     table.load_style(comfy_table::presets::NOTHING).set_header(columns);
     let is_number = |cell: &String| cell.is_empty() || cell.chars().all(|c| c.is_ascii_digit() || "., %-".contains(c));
@@ -142,7 +142,7 @@ fn aligned(columns: &[&str], rows: Vec<Vec<String>>) -> String {
 }
 
 /// Formats a number with thousands separators: `1,234,567`.
-pub(crate) fn count(n: u64) -> String {
+pub(crate) fn format_count(n: u64) -> String {
     let digits = n.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
     for (i, digit) in digits.chars().enumerate() {
@@ -159,9 +159,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_align() {
+    fn table_aligns_text_left_and_numbers_right() {
         let rows = [vec!["orders".into(), "12".into()], vec!["x".into(), "1,000".into()]];
-        insta::assert_snapshot!(table(&["TOPIC", "COUNT"], rows), @r"
+        insta::assert_snapshot!(format_table(&["TOPIC", "COUNT"], rows), @r"
         TOPIC   COUNT
         orders     12
         x       1,000
@@ -169,36 +169,36 @@ mod tests {
     }
 
     #[test]
-    fn a_table_wider_than_the_terminal_stands_on_its_side() {
+    fn table_wider_than_the_terminal_is_transposed() {
         let columns = ["PEER", "ACKS/S", "P99 MS"];
         let rows =
             [vec!["highwater".into(), "12000".into(), "1.5".into()], vec!["x".into(), "9".into(), "10.0".into()]];
-        let upright = aligned(&columns, rows.to_vec());
-        assert_eq!(fitting(80, upright.clone(), &columns, &rows), upright);
-        insta::assert_snapshot!(fitting(23, upright.clone(), &columns, &rows), @r"
+        let table_text = align_columns(&columns, rows.to_vec());
+        assert_eq!(fit_to_width(80, table_text.clone(), &columns, &rows), table_text);
+        insta::assert_snapshot!(fit_to_width(23, table_text.clone(), &columns, &rows), @r"
         PEER    highwater     x
         ACKS/S      12000     9
         P99 MS        1.5  10.0
         ");
-        assert_eq!(fitting(10, upright.clone(), &columns, &rows), upright, "neither layout fits");
+        assert_eq!(fit_to_width(10, table_text.clone(), &columns, &rows), table_text, "neither layout fits");
     }
 
     #[test]
-    fn a_terminal_is_not_told_what_to_do() {
-        assert_eq!(harmless(b"a\tb\n\x1b[2J\r\x7f"), "a\tb\n\\x1b[2J\\x0d\\x7f");
-        assert_eq!(harmless("caf\u{e9} \u{9b}2J".as_bytes()), "caf\u{e9} \\x9b2J");
-        assert_eq!(harmless(b"caf\xe9"), "caf\\xe9");
+    fn control_characters_and_invalid_utf8_are_escaped() {
+        assert_eq!(escape_for_terminal(b"a\tb\n\x1b[2J\r\x7f"), "a\tb\n\\x1b[2J\\x0d\\x7f");
+        assert_eq!(escape_for_terminal("caf\u{e9} \u{9b}2J".as_bytes()), "caf\u{e9} \\x9b2J");
+        assert_eq!(escape_for_terminal(b"caf\xe9"), "caf\\xe9");
     }
 
     #[test]
-    fn words_are_quoted_for_a_shell() {
-        let all = ["a/b-1.toml", "my dir", "it's", "", "$HOME"].map(quoted);
+    fn shell_quote_quotes_only_when_needed() {
+        let all = ["a/b-1.toml", "my dir", "it's", "", "$HOME"].map(shell_quote);
         assert_eq!(all, ["a/b-1.toml", "'my dir'", r"'it'\''s'", "''", "'$HOME'"]);
     }
 
     #[test]
-    fn counts_have_separators() {
-        assert_eq!([0, 999, 1000, 1_234_567].map(count), ["0", "999", "1,000", "1,234,567"]);
-        assert_eq!([0, 1, 1000].map(|n| counted(n, "record")), ["0 records", "1 record", "1,000 records"]);
+    fn counts_have_thousands_separators_and_plural_nouns() {
+        assert_eq!([0, 999, 1000, 1_234_567].map(format_count), ["0", "999", "1,000", "1,234,567"]);
+        assert_eq!([0, 1, 1000].map(|n| pluralize(n, "record")), ["0 records", "1 record", "1,000 records"]);
     }
 }

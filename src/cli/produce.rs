@@ -6,10 +6,10 @@ mod lines;
 mod scheduled;
 
 use super::{
-    Context, output,
+    CommandContext, output,
     record::{self, Separator},
-    signals::Signals,
-    waiting::{told, told_beside},
+    signals::ShutdownSignals,
+    waiting::{with_wait_notice, with_wait_notice_above_bar},
 };
 use crate::{
     batch::{Compression, RecordHeader},
@@ -22,8 +22,8 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use highwater_raft::env::Env;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use lines::{Input, LINE_BYTES_MAX, Lines};
-use scheduled::Scheduled;
+use lines::{InputItem, LINE_BYTES_MAX, LineReader};
+use scheduled::ScheduledRecords;
 use serde::Serialize;
 use std::{
     collections::VecDeque,
@@ -46,7 +46,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "TEXT")]
     key_separator: Option<Separator>,
     /// Add this header to each record; can be repeated
-    #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = super::pair)]
+    #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = super::parse_name_value)]
     headers: Vec<(String, String)>,
     /// Send values that equal this text as null
     #[arg(long, value_name = "TEXT")]
@@ -61,13 +61,13 @@ pub(super) struct Args {
     #[arg(long)]
     partition: Option<u32>,
     /// Deliver the records after this delay, such as 30s or 2h; until then only `highwater schedule` shows them
-    #[arg(long, value_name = "TIME", value_parser = super::time::wait)]
+    #[arg(long, value_name = "TIME", value_parser = super::time::parse_delay)]
     delay: Option<u64>,
     /// Deliver the records at this time, such as 2026-01-31T10:00+01:00; UTC by default
-    #[arg(long, value_name = "TIME", value_parser = super::time::to_come, conflicts_with = "delay")]
+    #[arg(long, value_name = "TIME", value_parser = super::time::parse_future_time, conflicts_with = "delay")]
     at: Option<u64>,
     /// Expire the records in work queues this long after they arrive in the topic, such as 30s or 2h
-    #[arg(long, value_name = "TIME", value_parser = super::time::wait)]
+    #[arg(long, value_name = "TIME", value_parser = super::time::parse_delay)]
     ttl: Option<u64>,
     /// Acknowledgement level
     #[arg(long, value_enum, default_value_t = Ack::Quorum)]
@@ -93,7 +93,7 @@ pub(super) enum Ack {
 
 impl Ack {
     /// Returns the summary's wording for records sent at this level.
-    fn said(self) -> &'static str {
+    fn summary_text(self) -> &'static str {
         match self {
             Self::Quorum => "acknowledged",
             Self::Leader => "acknowledged by the leader only",
@@ -132,29 +132,32 @@ impl From<Codec> for Compression {
 
 /// Maximum number of receipts (futures of a record's acknowledgement) that are pending; the producer's buffer bounds
 /// the records' bytes.
-const OPEN_MAX: usize = 100_000;
+const PENDING_RECEIPTS_MAX: usize = 100_000;
 /// Time without an acknowledgement after which the reason for the wait is printed.
-const SLOW: Duration = Duration::from_secs(1);
+const STALL_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// Longest wait for the next acknowledgement after a signal: long enough for a failed leader to be replaced.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SHUTDOWN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Result<ExitCode> {
     args.file = args.file.filter(|file| file.as_os_str() != "-");
-    let client = context.client().await?;
+    let client = context.connect().await?;
 
     // The topic is looked up first, so that an unknown one fails before the user types a line.
-    let looked_up = told(|| Some(format!("waiting for metadata of topic {}", args.topic)), client.topic(&args.topic));
-    looked_up.await.map_err(super::advise)?;
+    let lookup =
+        with_wait_notice(|| Some(format!("waiting for metadata of topic {}", args.topic)), client.topic(&args.topic));
+    lookup.await.map_err(super::advise)?;
 
-    let to = args.topic.clone();
-    let comes = args.at.or_else(|| args.delay.map(|delay| super::time::now_ms().cast_unsigned().saturating_add(delay)));
-    args.at = comes;
-    if let Some(at) = comes {
-        args.topic = super::answered(client.admin().ensure_schedule(&to)).await.map_err(super::advise)?;
+    let target_topic = args.topic.clone();
+    let deliver_at =
+        args.at.or_else(|| args.delay.map(|delay| super::time::now_ms().cast_unsigned().saturating_add(delay)));
+    args.at = deliver_at;
+    if let Some(at) = deliver_at {
+        args.topic =
+            super::await_response(client.admin().ensure_schedule(&target_topic)).await.map_err(super::advise)?;
         args.headers.push((SCHEDULE_HEADER.into(), at.to_string()));
     }
 
-    let total = match &args.file {
+    let total_bytes = match &args.file {
         Some(path) => {
             Some(std::fs::metadata(path).with_context(|| format!("failed to read {}", path.display()))?.len())
         }
@@ -173,75 +176,96 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
         Some(path) => Box::new(open(path)?),
         None => Box::new(std::io::stdin()),
     };
-    let mut signals = Signals::heard()?;
+    let mut signals = ShutdownSignals::install()?;
     let name = args.file.as_ref().map_or_else(|| "stdin".to_owned(), |path| path.display().to_string());
-    let mut lines = read_lines(input, name, args.raw)?;
+    let mut lines = spawn_line_reader(input, name, args.raw)?;
 
     let start = clock::now();
     // Drawn only on a terminal, and not between the lines that the user types there.
-    let is_typed = args.file.is_none() && std::io::stdin().is_terminal();
-    let target = if is_typed { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
-    if is_typed {
-        context.hint(|| "enter one record per line (Ctrl-D to finish)".into());
+    let is_interactive = args.file.is_none() && std::io::stdin().is_terminal();
+    let target = if is_interactive { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
+    if is_interactive {
+        context.print_hint(|| "enter one record per line (Ctrl-D to finish)".into());
     }
 
-    let scheduled = comes.map(|_| Scheduled::new(to.clone(), args.topic.clone(), context.output));
-    let explained = Scheduled::explainer(scheduled.as_ref());
-    let mut load = Load::new(progress(total, target), scheduled);
-    let bar = load.progress.clone();
-    let slow = || producer.stalled(SLOW).map(|error| format!("waiting: {}", explained(why(&error))));
+    let scheduled = deliver_at.map(|_| ScheduledRecords::new(target_topic.clone(), args.topic.clone(), context.output));
+    let explain = ScheduledRecords::explainer(scheduled.as_ref());
+    let mut state = ProduceState::new(new_progress_bar(total_bytes, target), scheduled);
+    let bar = state.progress.clone();
+    let stall_notice =
+        || producer.stalled(STALL_NOTICE_DELAY).map(|error| format!("waiting: {}", explain(describe_stall(&error))));
 
-    let (stopped, taken) = tokio::select! {
+    let (first_signal, send_result) = tokio::select! {
         biased;
-        code = signals.next() => (Some(code), Ok(())),
-        taken = told_beside(&bar, slow, load.take(&producer, &args, &mut lines)) => (None, taken),
+        code = signals.recv() => (Some(code), Ok(())),
+        send_result = with_wait_notice_above_bar(&bar, stall_notice, state.send_lines(&producer, &args, &mut lines)) => (None, send_result),
     };
 
-    let given_up = tokio::select! {
+    let abort_signal = tokio::select! {
         biased;
-        code = signals.next() => Some(code),
-        is_settled = told_beside(&bar, slow, load.settle(stopped.map(|_| PATIENCE))) => {
-            if is_settled { None } else { stopped }
+        code = signals.recv() => Some(code),
+        is_complete = with_wait_notice_above_bar(&bar, stall_notice, state.await_all_receipts(first_signal.map(|_| SHUTDOWN_ACK_TIMEOUT))) => {
+            if is_complete { None } else { first_signal }
         }
         // Lingering batches go out now; each failure shows in its receipt.
         () = async { let _ = producer.close().await; std::future::pending().await } => None,
     };
-    load.settle_known();
-    load.progress.finish_and_clear();
+    state.collect_ready_receipts();
+    state.progress.finish_and_clear();
 
     let seconds = start.elapsed().as_secs_f64();
-    output::tell(format!("{} {} in {seconds:.2} s", output::counted(load.acked, "record"), args.ack.said()));
-    if let Some((at, scheduled)) = comes.zip(load.scheduled.as_ref()).filter(|_| load.acked > 0) {
-        let at = super::time::spelled(Position::Time(i64::try_from(at).unwrap_or(i64::MAX)));
-        context.hint(|| format!("scheduled for delivery to {to} at {at}; {}", scheduled.how_to_cancel(load.acked)));
+    output::eprint_line(format!(
+        "{} {} in {seconds:.2} s",
+        output::pluralize(state.acked, "record"),
+        args.ack.summary_text()
+    ));
+    if let Some((at, scheduled)) = deliver_at.zip(state.scheduled.as_ref()).filter(|_| state.acked > 0) {
+        let at = super::time::format_position(Position::Time(i64::try_from(at).unwrap_or(i64::MAX)));
+        context.print_hint(|| {
+            format!("scheduled for delivery to {target_topic} at {at}; {}", scheduled.cancel_hint(state.acked))
+        });
     }
-    if let Some(said) = load.said_of_keys() {
-        output::tell(said);
-    }
-
-    if context.output == output::Output::Json {
-        let Load { acked, failed, without_key, .. } = load;
-        let unknown = load.open.len();
-        let scheduled = load.scheduled.as_ref().map(|scheduled| &scheduled.ids[..]);
-        let result = Sent { topic: &to, acknowledged: acked, failed, unknown, without_key, seconds, scheduled };
-        context.output.value(&result, String::new)?;
+    if let Some(warning) = state.missing_key_warning() {
+        output::eprint_line(warning);
     }
 
-    if given_up.is_some() {
-        let reason = producer.stalled(SLOW).map(|error| format!(" ({})", explained(why(&error)))).unwrap_or_default();
-        let count = output::counted(load.open.len() as u64, "record");
-        output::tell(format!(
+    if context.output == output::OutputFormat::Json {
+        let ProduceState { acked, failed, without_key, .. } = state;
+        let unknown = state.pending.len();
+        let scheduled = state.scheduled.as_ref().map(|scheduled| &scheduled.ids[..]);
+        let result = ProduceSummary {
+            topic: &target_topic,
+            acknowledged: acked,
+            failed,
+            unknown,
+            without_key,
+            seconds,
+            scheduled,
+        };
+        context.output.print_value(&result, String::new)?;
+    }
+
+    if abort_signal.is_some() {
+        let reason = producer
+            .stalled(STALL_NOTICE_DELAY)
+            .map(|error| format!(" ({})", explain(describe_stall(&error))))
+            .unwrap_or_default();
+        let count = output::pluralize(state.pending.len() as u64, "record");
+        output::eprint_line(format!(
             "error: interrupted with {count} unacknowledged, which may still have been written{reason}"
         ));
     }
 
     client.disconnect().await;
-    if let Some(first) = &load.first_failure {
-        output::tell(format!("error: {} failed; first error: {first}", output::counted(load.failed, "record")));
+    if let Some(first) = &state.first_failure {
+        output::eprint_line(format!(
+            "error: {} failed; first error: {first}",
+            output::pluralize(state.failed, "record")
+        ));
     }
 
-    taken?;
-    Ok(match (stopped.or(given_up), load.failed) {
+    send_result?;
+    Ok(match (first_signal.or(abort_signal), state.failed) {
         (Some(code), _) => ExitCode::from(code),
         (None, 0) => ExitCode::SUCCESS,
         (None, _) => ExitCode::FAILURE,
@@ -249,7 +273,7 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
 }
 
 /// Describes why a batch is not acknowledged.
-fn why(error: &ProduceError) -> String {
+fn describe_stall(error: &ProduceError) -> String {
     match error {
         ProduceError::TimedOut { topic, partition, last, .. } => {
             format!("no acknowledgement from {topic}/{partition} yet: {last}")
@@ -260,7 +284,7 @@ fn why(error: &ProduceError) -> String {
 
 /// Summary of the run, as `-o json` prints it.
 #[derive(Serialize)]
-struct Sent<'a> {
+struct ProduceSummary<'a> {
     topic: &'a TopicName,
     acknowledged: u64,
     failed: u64,
@@ -270,43 +294,43 @@ struct Sent<'a> {
     without_key: u64,
     seconds: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    scheduled: Option<&'a [scheduled::Id]>,
+    scheduled: Option<&'a [scheduled::ScheduledId]>,
 }
 
-struct Load {
+struct ProduceState {
     progress: ProgressBar,
     /// The pending receipts, each with its line number.
-    open: VecDeque<(u64, Receipt)>,
+    pending: VecDeque<(u64, Receipt)>,
     lines: u64,
     acked: u64,
     failed: u64,
     without_key: u64,
     first_failure: Option<String>,
-    scheduled: Option<Scheduled>,
+    scheduled: Option<ScheduledRecords>,
 }
 
-impl Load {
-    fn new(progress: ProgressBar, scheduled: Option<Scheduled>) -> Self {
-        let open = VecDeque::new();
-        Self { progress, open, lines: 0, acked: 0, failed: 0, without_key: 0, first_failure: None, scheduled }
+impl ProduceState {
+    fn new(progress: ProgressBar, scheduled: Option<ScheduledRecords>) -> Self {
+        let pending = VecDeque::new();
+        Self { progress, pending, lines: 0, acked: 0, failed: 0, without_key: 0, first_failure: None, scheduled }
     }
 
     /// Sends all input lines. The future may be dropped while it waits: lines read until then are accounted for.
-    async fn take(
+    async fn send_lines(
         &mut self,
         producer: &Producer,
         args: &Args,
-        lines: &mut mpsc::Receiver<anyhow::Result<Vec<Input>>>,
+        lines: &mut mpsc::Receiver<anyhow::Result<Vec<InputItem>>>,
     ) -> anyhow::Result<()> {
         while let Some(chunk) = lines.recv().await {
             for input in chunk? {
                 let line = match input {
-                    Input::Note(said) => {
-                        self.progress.suspend(|| output::tell(said));
+                    InputItem::Notice(notice) => {
+                        self.progress.suspend(|| output::eprint_line(notice));
                         continue;
                     }
-                    Input::Line(line) => Some(line),
-                    Input::TooLong => None,
+                    InputItem::Line(line) => Some(line),
+                    InputItem::TooLong => None,
                 };
 
                 self.lines += 1;
@@ -314,27 +338,27 @@ impl Load {
                 let record =
                     line.ok_or_else(|| format!("line too long for a record: more than {LINE_BYTES_MAX} bytes"));
 
-                match record.and_then(|line| self.record(args, line)) {
+                match record.and_then(|line| self.build_record(args, line)) {
                     Ok(Some(record)) => match producer.send(record).await {
-                        Ok(receipt) => self.open.push_back((self.lines, receipt)),
+                        Ok(receipt) => self.pending.push_back((self.lines, receipt)),
                         // These errors concern only this record; the next one may succeed.
                         Err(error @ (SendError::Record(_) | SendError::TooLarge { .. })) => {
-                            self.fail(self.lines, &super::advise(error).to_string());
+                            self.record_failure(self.lines, &super::advise(error).to_string());
                         }
                         // Records accepted before this error are in flight, and are still awaited.
                         Err(mut error) => {
                             if let Some(scheduled) = &self.scheduled {
-                                scheduled.rename(&mut error);
+                                scheduled.replace_topic_name(&mut error);
                             }
                             return Err(super::advise(error));
                         }
                     },
                     Ok(None) => {}
-                    Err(why) => self.fail(self.lines, &why),
+                    Err(why) => self.record_failure(self.lines, &why),
                 }
 
-                if self.open.len() >= OPEN_MAX {
-                    self.settle_one().await;
+                if self.pending.len() >= PENDING_RECEIPTS_MAX {
+                    self.await_oldest_receipt().await;
                 }
             }
         }
@@ -342,10 +366,10 @@ impl Load {
     }
 
     /// Builds a line's record; `None` for an empty line in JSON input.
-    fn record(&mut self, args: &Args, line: Bytes) -> Result<Option<Record>, String> {
+    fn build_record(&mut self, args: &Args, line: Bytes) -> Result<Option<Record>, String> {
         let mut record = match args.json {
             true if line.trim_ascii().is_empty() => return Ok(None),
-            true => record::parse(&args.topic, &line)?,
+            true => record::parse_json(&args.topic, &line)?,
             false => {
                 let parts = args.key_separator.as_ref().map(|separator| separator.split(&line));
                 self.without_key += u64::from(parts == Some(None));
@@ -361,99 +385,101 @@ impl Load {
         record.partition = args.partition;
         record.headers.extend(args.headers.iter().map(|(name, value)| RecordHeader::new(name, value.clone())));
         if let Some(ttl) = args.ttl {
-            let comes = super::time::now_ms().cast_unsigned().max(args.at.unwrap_or(0));
-            record = record.expires_at(comes.saturating_add(ttl));
+            let deliver_at = super::time::now_ms().cast_unsigned().max(args.at.unwrap_or(0));
+            record = record.expires_at(deliver_at.saturating_add(ttl));
         }
         Ok(Some(record))
     }
 
     /// Counts a failure. The first is printed at once, since the input may never end.
-    fn fail(&mut self, line: u64, why: &str) {
+    fn record_failure(&mut self, line: u64, error: &str) {
         self.failed += 1;
         if self.first_failure.is_none() {
-            let said = Scheduled::explainer(self.scheduled.as_ref())(format!("line {line}: {why}"));
-            self.progress.suspend(|| output::tell(&said));
-            self.first_failure = Some(said);
+            let message = ScheduledRecords::explainer(self.scheduled.as_ref())(format!("line {line}: {error}"));
+            self.progress.suspend(|| output::eprint_line(&message));
+            self.first_failure = Some(message);
         }
     }
 
     /// Waits for the oldest receipt. Cancel-safe: the record stays pending.
-    async fn settle_one(&mut self) {
-        let Some((_, receipt)) = self.open.front_mut() else { return };
+    async fn await_oldest_receipt(&mut self) {
+        let Some((_, receipt)) = self.pending.front_mut() else { return };
         let outcome = receipt.await;
-        self.settled(outcome);
+        self.complete_oldest_receipt(outcome);
     }
 
-    fn settled(&mut self, outcome: Result<Acked, ProduceError>) {
-        let line = self.open.pop_front().map_or(0, |(line, _)| line);
+    fn complete_oldest_receipt(&mut self, outcome: Result<Acked, ProduceError>) {
+        let line = self.pending.pop_front().map_or(0, |(line, _)| line);
         match outcome {
             Ok(acked) => {
                 self.acked += 1;
                 if let Some(scheduled) = &mut self.scheduled {
-                    scheduled.note(line, &acked);
+                    scheduled.record_id(line, &acked);
                 }
             }
-            Err(error) => self.fail(line, &super::advise(error).to_string()),
+            Err(error) => self.record_failure(line, &super::advise(error).to_string()),
         }
     }
 
     /// Waits for all pending receipts. Returns false as soon as one of them takes longer than `timeout`.
-    async fn settle(&mut self, patience: Option<Duration>) -> bool {
-        while !self.open.is_empty() {
-            match patience {
-                Some(patience) if tokio::time::timeout(patience, self.settle_one()).await.is_err() => return false,
+    async fn await_all_receipts(&mut self, timeout: Option<Duration>) -> bool {
+        while !self.pending.is_empty() {
+            match timeout {
+                Some(timeout) if tokio::time::timeout(timeout, self.await_oldest_receipt()).await.is_err() => {
+                    return false;
+                }
                 Some(_) => {}
-                None => self.settle_one().await,
+                None => self.await_oldest_receipt().await,
             }
         }
         true
     }
 
     /// Collects the receipts that are already resolved, even behind a pending one.
-    fn settle_known(&mut self) {
-        for _ in 0..self.open.len() {
-            let Some((_, receipt)) = self.open.front_mut() else { return };
+    fn collect_ready_receipts(&mut self) {
+        for _ in 0..self.pending.len() {
+            let Some((_, receipt)) = self.pending.front_mut() else { return };
             match receipt.now_or_never() {
-                Some(outcome) => self.settled(outcome),
-                None => self.open.rotate_left(1),
+                Some(outcome) => self.complete_oldest_receipt(outcome),
+                None => self.pending.rotate_left(1),
             }
         }
     }
 
     /// Returns a warning if some lines lacked the key separator.
-    fn said_of_keys(&self) -> Option<String> {
-        let lines = output::counted(self.lines, "line");
+    fn missing_key_warning(&self) -> Option<String> {
+        let lines = output::pluralize(self.lines, "line");
         (self.without_key > 0).then(|| {
             format!(
                 "{} of {lines} had no key separator: sent without a key, so per-key ordering does not apply",
-                output::count(self.without_key)
+                output::format_count(self.without_key)
             )
         })
     }
 }
 
 /// Reads the lines of a file or stdin on a separate thread, because stdin blocks.
-fn read_lines(
+fn spawn_line_reader(
     input: Box<dyn Read + Send>,
     name: String,
     raw: bool,
-) -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<Input>>>> {
+) -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<InputItem>>>> {
     let (sender, receiver) = mpsc::channel(4);
     Env::real().spawn_thread("input", move || {
         Box::pin(async move {
-            let mut lines = Lines::open(input, raw);
+            let mut lines = LineReader::open(input, raw);
             loop {
                 let chunk = match &mut lines {
-                    Ok(lines) => lines.next(),
+                    Ok(lines) => lines.read_chunk(),
                     Err(error) => Err(std::io::Error::new(error.kind(), error.to_string())),
                 };
 
-                let last = !matches!(&chunk, Ok(lines) if !lines.is_empty());
+                let is_last = !matches!(&chunk, Ok(lines) if !lines.is_empty());
                 let chunk = chunk.with_context(|| format!("failed to read {name}"));
-                if (!last || chunk.is_err()) && sender.send(chunk).await.is_err() {
+                if (!is_last || chunk.is_err()) && sender.send(chunk).await.is_err() {
                     return;
                 }
-                if last {
+                if is_last {
                     return;
                 }
             }
@@ -462,7 +488,7 @@ fn read_lines(
     Ok(receiver)
 }
 
-pub(super) fn progress(total: Option<u64>, target: ProgressDrawTarget) -> ProgressBar {
+pub(super) fn new_progress_bar(total: Option<u64>, target: ProgressDrawTarget) -> ProgressBar {
     let template = match total {
         Some(_) => "{bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta}",
         None => "{spinner} {bytes} {bytes_per_sec}",
@@ -480,15 +506,15 @@ mod tests {
 
     /// Fake terminal with a single line, which keeps the text that is drawn on it.
     #[derive(Clone, Debug, Default)]
-    struct Screen(Arc<Mutex<String>>);
+    struct FakeTerminal(Arc<Mutex<String>>);
 
-    impl Screen {
+    impl FakeTerminal {
         fn text(&self) -> String {
             self.0.lock().clone()
         }
     }
 
-    impl TermLike for Screen {
+    impl TermLike for FakeTerminal {
         fn width(&self) -> u16 {
             80
         }
@@ -521,10 +547,10 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_shows_how_far_it_is_and_is_clean_behind() {
+    fn progress_bar_shows_bytes_and_is_cleared_when_finished() {
         for (total, shown) in [(Some(2_048), " 1.00 KiB/2.00 KiB "), (None, " 1.00 KiB ")] {
-            let screen = Screen::default();
-            let bar = progress(total, ProgressDrawTarget::term_like(Box::new(screen.clone())));
+            let screen = FakeTerminal::default();
+            let bar = new_progress_bar(total, ProgressDrawTarget::term_like(Box::new(screen.clone())));
             bar.inc(1_024);
             assert!(screen.text().contains(shown), "{:?}", screen.text());
             bar.finish_and_clear();

@@ -21,14 +21,14 @@ impl FromStr for Separator {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let escapes = [("\\t", "\t"), ("\\n", "\n"), ("\\r", "\r"), ("\\0", "\0"), ("\\\\", "\\")];
         let mut rest = text;
-        let mut plain = String::with_capacity(text.len());
+        let mut unescaped = String::with_capacity(text.len());
         while let Some(c) = rest.chars().next() {
             let escape = escapes.iter().find(|(escape, _)| rest.starts_with(escape));
-            let (taken, meant) = escape.copied().unwrap_or((&rest[..c.len_utf8()], &rest[..c.len_utf8()]));
-            plain.push_str(meant);
-            rest = &rest[taken.len()..];
+            let (matched, replacement) = escape.copied().unwrap_or((&rest[..c.len_utf8()], &rest[..c.len_utf8()]));
+            unescaped.push_str(replacement);
+            rest = &rest[matched.len()..];
         }
-        Ok(Self(plain.into()))
+        Ok(Self(unescaped.into()))
     }
 }
 
@@ -43,7 +43,7 @@ impl Separator {
 
 /// A consumed record, as `consume -o json` prints it.
 #[derive(Serialize)]
-pub(super) struct Consumed<'a> {
+pub(super) struct JsonOutputRecord<'a> {
     topic: &'a str,
     partition: u32,
     offset: u64,
@@ -55,14 +55,14 @@ pub(super) struct Consumed<'a> {
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
-    headers: Vec<Header>,
+    headers: Vec<JsonHeader>,
     attempt: u32,
     redelivered: bool,
 }
 
 /// A record header in JSON. Headers are listed in the order that they have in the record.
 #[derive(Serialize, Deserialize)]
-struct Header {
+struct JsonHeader {
     name: String,
     #[serde(deserialize_with = "Option::deserialize")]
     value: Option<String>,
@@ -70,13 +70,13 @@ struct Header {
     value_base64: Option<String>,
 }
 
-impl<'a> From<&'a Delivery> for Consumed<'a> {
+impl<'a> From<&'a Delivery> for JsonOutputRecord<'a> {
     fn from(record: &'a Delivery) -> Self {
-        let (key, key_base64) = text(record.key.as_ref());
-        let (value, value_base64) = text(record.value.as_ref());
+        let (key, key_base64) = to_text_and_base64(record.key.as_ref());
+        let (value, value_base64) = to_text_and_base64(record.value.as_ref());
         let headers = record.headers.iter().map(|header| {
-            let (value, value_base64) = text(header.value.as_ref());
-            Header { name: header.name.clone(), value, value_base64 }
+            let (value, value_base64) = to_text_and_base64(header.value.as_ref());
+            JsonHeader { name: header.name.clone(), value, value_base64 }
         });
 
         Self {
@@ -96,7 +96,7 @@ impl<'a> From<&'a Delivery> for Consumed<'a> {
 }
 
 /// Converts bytes to text. Bytes that are not valid UTF-8 are converted lossily, and also returned in base64.
-fn text(bytes: Option<&Bytes>) -> (Option<String>, Option<String>) {
+fn to_text_and_base64(bytes: Option<&Bytes>) -> (Option<String>, Option<String>) {
     let Some(bytes) = bytes else { return (None, None) };
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.into()), None),
@@ -106,7 +106,7 @@ fn text(bytes: Option<&Bytes>) -> (Option<String>, Option<String>) {
 
 /// The fields read from a JSON line. Its topic, partition and offset are ignored.
 #[derive(Deserialize)]
-struct Given {
+struct JsonInputRecord {
     #[serde(default)]
     key: Option<String>,
     #[serde(default)]
@@ -117,27 +117,27 @@ struct Given {
     #[serde(default)]
     value_base64: Option<String>,
     #[serde(default)]
-    headers: Vec<Header>,
+    headers: Vec<JsonHeader>,
     #[serde(default)]
     timestamp: Option<i64>,
 }
 
 /// Parses a line of JSON into a record.
-pub(super) fn parse(topic: &TopicName, line: &[u8]) -> Result<Record, String> {
-    let said =
+pub(super) fn parse_json(topic: &TopicName, line: &[u8]) -> Result<Record, String> {
+    let invalid =
         |error: &dyn std::fmt::Display| format!("invalid record, expected the format of `consume -o json`: {error}");
-    let given: Given = serde_json::from_slice(line).map_err(|error| said(&error))?;
-    let bytes = |text: Option<String>, base64: Option<String>| match base64 {
-        Some(base64) => STANDARD.decode(base64).map(|decoded| Some(decoded.into())).map_err(|error| said(&error)),
+    let input: JsonInputRecord = serde_json::from_slice(line).map_err(|error| invalid(&error))?;
+    let decode = |text: Option<String>, base64: Option<String>| match base64 {
+        Some(base64) => STANDARD.decode(base64).map(|decoded| Some(decoded.into())).map_err(|error| invalid(&error)),
         None => Ok(text.map(Bytes::from)),
     };
 
     let mut record = Record::new(topic.clone(), Bytes::new());
-    record.key = bytes(given.key, given.key_base64)?;
-    record.value = bytes(given.value, given.value_base64)?;
-    record.timestamp = given.timestamp;
-    for Header { name, value, value_base64 } in given.headers {
-        record.headers.push(RecordHeader { name, value: bytes(value, value_base64)? });
+    record.key = decode(input.key, input.key_base64)?;
+    record.value = decode(input.value, input.value_base64)?;
+    record.timestamp = input.timestamp;
+    for JsonHeader { name, value, value_base64 } in input.headers {
+        record.headers.push(RecordHeader { name, value: decode(value, value_base64)? });
     }
     Ok(record)
 }
@@ -168,41 +168,44 @@ mod tests {
     }
 
     #[test]
-    fn keys_stand_before_the_first_separator() {
-        let of = |line: &'static str, separator: &str| {
+    fn line_is_split_at_the_first_separator() {
+        let split = |line: &'static str, separator: &str| {
             separator.parse::<Separator>().unwrap().split(&Bytes::from_static(line.as_bytes()))
         };
-        assert_eq!(of("a:b:c", ":"), Some(("a".into(), "b:c".into())));
-        assert_eq!(of(":b", ":"), Some(("".into(), "b".into())));
-        assert_eq!(of("abc", ":"), None);
-        assert_eq!(of("a:b", ""), None);
-        assert_eq!(of("a\tb", "\\t"), Some(("a".into(), "b".into())));
-        assert_eq!(of("a\\tb", "\\\\t"), Some(("a".into(), "b".into())), "an escaped backslash is literal");
-        assert_eq!(of("a\\|b", "\\|"), Some(("a".into(), "b".into())));
+        assert_eq!(split("a:b:c", ":"), Some(("a".into(), "b:c".into())));
+        assert_eq!(split(":b", ":"), Some(("".into(), "b".into())));
+        assert_eq!(split("abc", ":"), None);
+        assert_eq!(split("a:b", ""), None);
+        assert_eq!(split("a\tb", "\\t"), Some(("a".into(), "b".into())));
+        assert_eq!(split("a\\tb", "\\\\t"), Some(("a".into(), "b".into())), "an escaped backslash is literal");
+        assert_eq!(split("a\\|b", "\\|"), Some(("a".into(), "b".into())));
     }
 
     #[test]
-    fn what_comes_out_goes_in_again() {
-        let nothing = RecordHeader { name: "trace".into(), value: None };
-        let headers = vec![RecordHeader::new("trace", "7"), RecordHeader::new("raw", &b"\xff\x00"[..]), nothing];
+    fn json_output_round_trips_as_input() {
+        let null_header = RecordHeader { name: "trace".into(), value: None };
+        let headers = vec![RecordHeader::new("trace", "7"), RecordHeader::new("raw", &b"\xff\x00"[..]), null_header];
         for (key, value, headers) in [
             (Some(&b"anna"[..]), Some(&b"caf\xc3\xa9"[..]), headers),
             (Some(b"caf\xe9"), Some(b"\x00\xff"), Vec::new()),
             (Some(b""), Some(b""), Vec::new()),
             (None, None, Vec::new()),
         ] {
-            let out = delivery(key, value, headers);
-            let line = serde_json::to_vec(&Consumed::from(&out)).unwrap();
-            let back = parse(&"copy".parse().unwrap(), &line).unwrap();
-            assert_eq!((&back.key, &back.value, &back.headers), (&out.key, &out.value, &out.headers));
-            assert_eq!((back.topic.as_str(), back.partition, back.timestamp), ("copy", None, Some(5)));
+            let original = delivery(key, value, headers);
+            let line = serde_json::to_vec(&JsonOutputRecord::from(&original)).unwrap();
+            let parsed = parse_json(&"copy".parse().unwrap(), &line).unwrap();
+            assert_eq!(
+                (&parsed.key, &parsed.value, &parsed.headers),
+                (&original.key, &original.value, &original.headers)
+            );
+            assert_eq!((parsed.topic.as_str(), parsed.partition, parsed.timestamp), ("copy", None, Some(5)));
         }
     }
 
     #[test]
-    fn bytes_that_are_no_text_are_there_beside_what_can_be_shown() {
+    fn non_utf8_bytes_are_printed_as_lossy_text_and_base64() {
         let latin1 = [&b"caf\xe9"[..], b"caf\xe8"].map(|key| delivery(Some(key), Some(b"x"), Vec::new()));
-        let lines = latin1.each_ref().map(|record| serde_json::to_string(&Consumed::from(record)).unwrap());
+        let lines = latin1.each_ref().map(|record| serde_json::to_string(&JsonOutputRecord::from(record)).unwrap());
         insta::assert_snapshot!(lines.join("\n"), @r#"
         {"topic":"orders","partition":2,"offset":17,"timestamp":5,"key":"caf�","key_base64":"Y2Fm6Q==","value":"x","headers":[],"attempt":1,"redelivered":false}
         {"topic":"orders","partition":2,"offset":17,"timestamp":5,"key":"caf�","key_base64":"Y2Fm6A==","value":"x","headers":[],"attempt":1,"redelivered":false}
@@ -210,11 +213,11 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_no_records_say_why() {
-        let said = |line: &str| parse(&"orders".parse().unwrap(), line.as_bytes()).unwrap_err();
-        assert!(said("anna:1").contains("`consume -o json`"), "{}", said("anna:1"));
-        assert!(said(r#"{"key":"anna"}"#).contains("missing field `value`"));
-        assert!(said(r#"{"value":{"id":1}}"#).contains("expected a string"));
-        assert!(said(r#"{"value":null,"value_base64":"?"}"#).contains("`consume -o json`"));
+    fn invalid_json_line_error_gives_the_reason() {
+        let parse_error = |line: &str| parse_json(&"orders".parse().unwrap(), line.as_bytes()).unwrap_err();
+        assert!(parse_error("anna:1").contains("`consume -o json`"), "{}", parse_error("anna:1"));
+        assert!(parse_error(r#"{"key":"anna"}"#).contains("missing field `value`"));
+        assert!(parse_error(r#"{"value":{"id":1}}"#).contains("expected a string"));
+        assert!(parse_error(r#"{"value":null,"value_base64":"?"}"#).contains("`consume -o json`"));
     }
 }

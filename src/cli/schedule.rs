@@ -1,7 +1,7 @@
 //! `highwater schedule`: records that are scheduled for later delivery.
 
 use super::{
-    Context,
+    CommandContext,
     output::{self, Row},
 };
 use crate::{
@@ -26,85 +26,86 @@ pub(super) enum Command {
         /// Topic that the records are scheduled for
         topic: TopicName,
         /// Record ids, as printed by `produce` and `schedule list`
-        #[arg(value_name = "ID", required = true, value_parser = id)]
+        #[arg(value_name = "ID", required = true, value_parser = parse_id)]
         ids: Vec<(u32, u64)>,
     },
 }
 
-fn id(text: &str) -> Result<(u32, u64), String> {
+fn parse_id(text: &str) -> Result<(u32, u64), String> {
     let parts =
         text.split_once(':').and_then(|(partition, offset)| Some((partition.parse().ok()?, offset.parse().ok()?)));
     parts.ok_or_else(|| "expected an id from `highwater schedule list`, such as 0:17".into())
 }
 
 /// The number of characters shown of a record's value.
-const VALUE_CHARS: usize = 60;
+const VALUE_CHARS_MAX: usize = 60;
 
 #[derive(Serialize)]
-struct Scheduled {
+struct ScheduledRow {
     id: String,
-    at: String,
+    #[serde(rename = "at")]
+    due_at: String,
     key: Option<String>,
     value: String,
 }
 
-impl Row for Scheduled {
+impl Row for ScheduledRow {
     const COLUMNS: &'static [&'static str] = &["ID", "DUE", "KEY", "VALUE"];
     fn cells(&self) -> Vec<String> {
-        let key = self.key.as_deref().map_or_else(|| "-".into(), |key| output::harmless(key.as_bytes()));
-        let value: String = self.value.chars().take(VALUE_CHARS).collect();
-        vec![self.id.clone(), self.at.clone(), key, output::harmless(value.as_bytes())]
+        let key = self.key.as_deref().map_or_else(|| "-".into(), |key| output::escape_for_terminal(key.as_bytes()));
+        let value: String = self.value.chars().take(VALUE_CHARS_MAX).collect();
+        vec![self.id.clone(), self.due_at.clone(), key, output::escape_for_terminal(value.as_bytes())]
     }
 }
 
-impl From<&Delivery> for Scheduled {
+impl From<&Delivery> for ScheduledRow {
     fn from(record: &Delivery) -> Self {
         let at = record.headers.iter().rfind(|header| header.name == SCHEDULE_HEADER);
         let at = at.and_then(|at| str::from_utf8(at.value.as_deref()?).ok()?.parse().ok());
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Self {
             id: format!("{}:{}", record.partition, record.offset),
-            at: at.and_then(|ms| Timestamp::from_millisecond(ms).ok()).map(|at| at.to_string()).unwrap_or_default(),
+            due_at: at.and_then(|ms| Timestamp::from_millisecond(ms).ok()).map(|at| at.to_string()).unwrap_or_default(),
             key: record.key.as_deref().map(text),
             value: text(record.value.as_deref().unwrap_or_default()),
         }
     }
 }
 
-pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<ExitCode> {
-    context.ask(async |client| ask(&context, client, command).await).await
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+    context.with_client(async |client| execute(&context, client, command).await).await
 }
 
 /// Returns the topic that holds this topic's scheduled records, if it exists; never creates it.
-async fn schedule_of(admin: &Admin, topic: &TopicName) -> anyhow::Result<Option<TopicName>> {
+async fn find_schedule_topic(admin: &Admin, topic: &TopicName) -> anyhow::Result<Option<TopicName>> {
     admin.describe_topic(topic).await.map_err(super::advise)?;
-    let Ok(name) = topic.schedule() else { return Ok(None) };
+    let Ok(name) = topic.schedule_topic() else { return Ok(None) };
     if admin.topics().await.map_err(super::advise)?.iter().all(|known| known.name != name) {
         return Ok(None);
     }
     admin.ensure_schedule(topic).await.map(Some).map_err(super::advise)
 }
 
-async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Result<ExitCode> {
+async fn execute(context: &CommandContext, client: &Client, command: Command) -> anyhow::Result<ExitCode> {
     let admin = client.admin();
     match command {
         Command::List { topic } => {
-            let mut rows: Vec<Scheduled> = Vec::new();
-            if let Some(schedule) = schedule_of(&admin, &topic).await? {
-                let mut waiting = client.browse(&Admin::schedule_group(), &schedule).await.map_err(super::advise)?;
-                while let Some(records) = waiting.next().await.map_err(super::advise)? {
-                    rows.extend(records.iter().map(Scheduled::from));
+            let mut rows: Vec<ScheduledRow> = Vec::new();
+            if let Some(schedule) = find_schedule_topic(&admin, &topic).await? {
+                let mut pending = client.browse(&Admin::schedule_group(), &schedule).await.map_err(super::advise)?;
+                while let Some(records) = pending.next().await.map_err(super::advise)? {
+                    rows.extend(records.iter().map(ScheduledRow::from));
                 }
             }
 
-            rows.sort_by_cached_key(|row| row.at.parse::<Timestamp>().ok());
+            rows.sort_by_cached_key(|row| row.due_at.parse::<Timestamp>().ok());
             context
                 .output
-                .rows(&rows, "no scheduled records; schedule one with `highwater produce TOPIC --delay 30s`")?;
+                .print_rows(&rows, "no scheduled records; schedule one with `highwater produce TOPIC --delay 30s`")?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Cancel { topic, ids } => {
-            let Some(schedule) = schedule_of(&admin, &topic).await? else {
+            let Some(schedule) = find_schedule_topic(&admin, &topic).await? else {
                 anyhow::bail!("topic {topic} has no scheduled records");
             };
 
@@ -121,19 +122,21 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
             }
 
             let mut cancelled = Vec::new();
-            let mut late = Vec::new();
+            let mut too_late = Vec::new();
             for (partition, offset) in ids {
                 let is_cancelled = admin.cancel(&schedule, partition, offset).await.map_err(super::advise)?;
-                (if is_cancelled { &mut cancelled } else { &mut late }).push(format!("{partition}:{offset}"));
+                (if is_cancelled { &mut cancelled } else { &mut too_late }).push(format!("{partition}:{offset}"));
             }
 
-            let said =
+            let summary =
                 || format!("cancelled: {}", if cancelled.is_empty() { "none".into() } else { cancelled.join(" ") });
-            context.output.value(&serde_json::json!({ "cancelled": cancelled, "too_late": late }), said)?;
-            if late.is_empty() {
+            context
+                .output
+                .print_value(&serde_json::json!({ "cancelled": cancelled, "too_late": too_late }), summary)?;
+            if too_late.is_empty() {
                 return Ok(ExitCode::SUCCESS);
             }
-            output::tell(format!("too late to cancel, or already cancelled: {}", late.join(" ")));
+            output::eprint_line(format!("too late to cancel, or already cancelled: {}", too_late.join(" ")));
             Ok(ExitCode::FAILURE)
         }
     }

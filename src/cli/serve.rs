@@ -20,7 +20,7 @@ use tokio::{
 };
 
 /// The log filter, unless `RUST_LOG` is set.
-pub const LOGS: &str = "info,openraft=error";
+pub const LOG_FILTER_DEFAULT: &str = "info,openraft=error";
 
 /// Arguments of `serve`.
 #[derive(clap::Args)]
@@ -51,12 +51,12 @@ pub fn serve(config: &Path) -> anyhow::Result<ExitCode> {
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let config = super::config::load(&args.config)?;
     match &args.facts {
-        Some(path) => crate::chaos::recorder::record(path, LOGS)?,
-        None => super::logs::start(LOGS),
+        Some(path) => crate::chaos::recorder::install(path, LOG_FILTER_DEFAULT)?,
+        None => super::logs::init(LOG_FILTER_DEFAULT),
     }
 
     // Supervised nodes get no warning: those of `dev` share one machine and one certificate directory.
-    if let Some(keys) = strange_keys(&config).filter(|_| !args.supervised) {
+    if let Some(keys) = find_other_private_keys(&config).filter(|_| !args.supervised) {
         tracing::warn!(
             keys,
             "private keys of the CA or other nodes found next to this node's key: anyone who can read this disk can \
@@ -77,71 +77,71 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     runtime.block_on(async {
         let mut drain = signal(SignalKind::terminate())?;
         let mut stop = signal(SignalKind::interrupt())?;
-        let lifeline = args.supervised.then(lifeline).transpose()?;
+        let supervisor_pipe = args.supervised.then(open_supervisor_pipe).transpose()?;
         let node =
             Node::builder(config).accept_older_copies(args.accept_older_copies).start().await.map_err(super::advise)?;
 
-        let ended = tokio::select! {
+        let result = tokio::select! {
             biased;
             _ = drain.recv() => {
                 tracing::info!("draining; send a second signal to stop immediately");
-                let second = async {
+                let second_signal = async {
                     tokio::select! {
                         _ = drain.recv() => {}
                         _ = stop.recv() => {}
                     }
                 };
-                shut_down(&node, second).await
+                shut_down(&node, second_signal).await
             }
             _ = stop.recv() => node.stop().await,
-            () = cut(lifeline) => {
+            () = wait_for_pipe_close(supervisor_pipe) => {
                 tracing::warn!("supervisor exited; stopping the node");
                 node.stop().await
             }
-            ended = node.run() => ended,
+            result = node.run() => result,
         };
 
-        ended.map(|()| ExitCode::SUCCESS).map_err(super::advise)
+        result.map(|()| ExitCode::SUCCESS).map_err(super::advise)
     })
 }
 
 /// Lists private keys of the CA or of other nodes that are in the same directory as this node's key.
-fn strange_keys(config: &Config) -> Option<String> {
-    let own = config.tls.key.file_name()?;
-    let folder = config.tls.key.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let names = std::fs::read_dir(folder).ok()?.filter_map(|file| file.ok()?.file_name().into_string().ok());
+fn find_other_private_keys(config: &Config) -> Option<String> {
+    let own_key = config.tls.key.file_name()?;
+    let dir = config.tls.key.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let names = std::fs::read_dir(dir).ok()?.filter_map(|file| file.ok()?.file_name().into_string().ok());
     let is_key = |name: &String| name == "ca.key" || (name.starts_with("node-") && name.ends_with(".key"));
-    let mut others: Vec<_> = names.filter(|name| is_key(name) && own != name.as_str()).collect();
+    let mut others: Vec<_> = names.filter(|name| is_key(name) && own_key != name.as_str()).collect();
     others.sort();
     (!others.is_empty()).then(|| others.join(", "))
 }
 
 /// Opens stdin as a pipe whose closing shows that the supervisor has exited. This way needs neither a parent-death
 /// signal nor a thread.
-fn lifeline() -> anyhow::Result<pipe::Receiver> {
+fn open_supervisor_pipe() -> anyhow::Result<pipe::Receiver> {
     let stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
     pipe::Receiver::from_owned_fd(stdin).context("--supervised requires stdin to be a pipe")
 }
 
 /// Resolves when the writing end of the pipe is closed.
-async fn cut(lifeline: Option<pipe::Receiver>) {
-    let Some(mut lifeline) = lifeline else { return std::future::pending().await };
-    while matches!(lifeline.read(&mut [0; 64]).await, Ok(1..)) {}
+async fn wait_for_pipe_close(supervisor_pipe: Option<pipe::Receiver>) {
+    let Some(mut supervisor_pipe) = supervisor_pipe else { return std::future::pending().await };
+    while matches!(supervisor_pipe.read(&mut [0; 64]).await, Ok(1..)) {}
 }
 
 /// Drains the node, and switches to an immediate stop when `force_stop` resolves.
-async fn shut_down(node: &Node, hurry: impl Future<Output = ()>) -> Result<(), NodeError> {
+async fn shut_down(node: &Node, force_stop: impl Future<Output = ()>) -> Result<(), NodeError> {
     let mut drained = pin!(node.shutdown());
     tokio::select! {
         biased;
-        () = hurry => {}
-        ended = &mut drained => return ended,
+        () = force_stop => {}
+        result = &mut drained => return result,
     }
     // The drain is still polled beside the stop: only it can finish closing what it has begun to close.
     tokio::select! {
         biased;
-        ended = drained => ended,
-        ended = node.stop() => ended,
+        result = drained => result,
+        result = node.stop() => result,
     }
 }
 
@@ -150,14 +150,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_others_beside_the_nodes_own_are_found() {
-        let folder = tempfile::tempdir().unwrap();
+    fn ca_and_other_node_keys_in_the_key_directory_are_found() {
+        let dir = tempfile::tempdir().unwrap();
         let mut config = Config::default();
-        config.tls.key = folder.path().join("node-1.key");
-        let touch = |name: &str| std::fs::write(folder.path().join(name), "").unwrap();
+        config.tls.key = dir.path().join("node-1.key");
+        let touch = |name: &str| std::fs::write(dir.path().join(name), "").unwrap();
         let _ = ["node-1.key", "node-1.pem", "node-2.pem", "ca.pem", "client-shop.key"].map(touch);
-        assert_eq!(strange_keys(&config), None);
+        assert_eq!(find_other_private_keys(&config), None);
         let _ = ["node-2.key", "ca.key"].map(touch);
-        assert_eq!(strange_keys(&config).unwrap(), "ca.key, node-2.key");
+        assert_eq!(find_other_private_keys(&config).unwrap(), "ca.key, node-2.key");
     }
 }

@@ -4,28 +4,28 @@ use std::io;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The shell's exit code after Ctrl-C.
-const INTERRUPTED: u8 = 130;
+const SIGINT_EXIT_CODE: u8 = 130;
 /// The shell's exit code after SIGTERM.
-const TERMINATED: u8 = 143;
+const SIGTERM_EXIT_CODE: u8 = 143;
 
 /// The signals that end a command early.
-pub(super) struct Signals {
+pub(super) struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
-impl Signals {
+impl ShutdownSignals {
     /// Installs the handlers; from then on these signals no longer kill the process.
-    pub(super) fn heard() -> io::Result<Self> {
+    pub(super) fn install() -> io::Result<Self> {
         Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
     }
 
     /// Waits for a signal and returns its exit code.
-    pub(super) async fn next(&mut self) -> u8 {
+    pub(super) async fn recv(&mut self) -> u8 {
         tokio::select! {
             biased;
-            _ = self.interrupt.recv() => INTERRUPTED,
-            _ = self.terminate.recv() => TERMINATED,
+            _ = self.interrupt.recv() => SIGINT_EXIT_CODE,
+            _ = self.terminate.recv() => SIGTERM_EXIT_CODE,
         }
     }
 }

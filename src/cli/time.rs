@@ -7,26 +7,26 @@ use jiff::{Span, SpanRelativeTo, Timestamp, civil, tz::TimeZone};
 
 /// Range of the numbers after `@` that are read as seconds since 1970; it begins in 2001. Smaller numbers are read as
 /// milliseconds: in either unit they lie before any of today's records.
-const SECONDS: std::ops::Range<i64> = 1_000_000_000..100_000_000_000;
+const UNIX_SECONDS_RANGE: std::ops::Range<i64> = 1_000_000_000..100_000_000_000;
 /// Exclusive upper bound of the numbers that are read as milliseconds since 1970 (the year 5138). Larger ones are
 /// rejected: they are probably microseconds or nanoseconds.
-const MILLISECONDS_END: i64 = 100_000_000_000_000;
+const UNIX_MILLIS_END: i64 = 100_000_000_000_000;
 
 /// The part of an error message that lists the accepted forms of a position.
-const POSITIONS: &str = "expected earliest, latest, a non-negative offset, a time such as 2026-01-31T10:00Z or \
+const EXPECTED_POSITION: &str = "expected earliest, latest, a non-negative offset, a time such as 2026-01-31T10:00Z or \
                          @SECONDS since 1970, or an age such as 2h or 7d";
 
 /// Parses a position. Meant for arguments that allow a leading hyphen, so that `-1` gets this parser's error message.
-pub(super) fn position(text: &str) -> Result<Position, String> {
-    position_at(text, now_ms())
+pub(super) fn parse_position(text: &str) -> Result<Position, String> {
+    parse_position_at(text, now_ms())
 }
 
-fn position_at(text: &str, now_ms: i64) -> Result<Position, String> {
+fn parse_position_at(text: &str, now_ms: i64) -> Result<Position, String> {
     if let Some(number) = text.strip_prefix('@') {
         let number = number.parse().ok().filter(|number: &i64| *number >= 0);
-        return match number.ok_or_else(|| format!("invalid time: {POSITIONS}"))? {
-            seconds if SECONDS.contains(&seconds) => Ok(Position::Time(seconds * 1_000)),
-            number if number < MILLISECONDS_END => Ok(Position::Time(number)),
+        return match number.ok_or_else(|| format!("invalid time: {EXPECTED_POSITION}"))? {
+            seconds if UNIX_SECONDS_RANGE.contains(&seconds) => Ok(Position::Time(seconds * 1_000)),
+            number if number < UNIX_MILLIS_END => Ok(Position::Time(number)),
             _ => Err(
                 "timestamp too large: expected seconds or milliseconds since 1970; divide microseconds by 1,000 and \
                  nanoseconds by 1,000,000"
@@ -38,63 +38,66 @@ fn position_at(text: &str, now_ms: i64) -> Result<Position, String> {
     if let Ok(position) = text.parse() {
         return Ok(position);
     }
-    if let Some(ms) = date(text) {
+    if let Some(ms) = parse_date_ms(text) {
         return Ok(Position::Time(ms));
     }
 
-    match age(text.strip_prefix('-').unwrap_or(text)) {
+    match parse_duration_ms(text.strip_prefix('-').unwrap_or(text)) {
         Some(ms) => Ok(Position::Time(now_ms.saturating_sub(ms).max(0))),
-        None => Err(format!("invalid position: {POSITIONS}")),
+        None => Err(format!("invalid position: {EXPECTED_POSITION}")),
     }
 }
 
 /// Parses a date with an optional time of day into milliseconds since 1970; in UTC unless the text gives a UTC offset.
-fn date(text: &str) -> Option<i64> {
+fn parse_date_ms(text: &str) -> Option<i64> {
     // A zone's name in brackets would be ignored.
     let civil = text.parse::<civil::DateTime>().ok().filter(|_| !text.contains('['));
-    let here = || TimeZone::UTC.to_timestamp(civil?).ok();
-    text.parse::<Timestamp>().ok().or_else(here).map(Timestamp::as_millisecond)
+    let as_utc = || TimeZone::UTC.to_timestamp(civil?).ok();
+    text.parse::<Timestamp>().ok().or_else(as_utc).map(Timestamp::as_millisecond)
 }
 
 /// Parses a duration such as `5m`, `7d` or `1h 30min` into milliseconds. Months are rejected: they have no fixed
 /// length.
-fn age(text: &str) -> Option<i64> {
+fn parse_duration_ms(text: &str) -> Option<i64> {
     let span = text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
     i64::try_from(span.as_millis()).ok().map(i64::abs)
 }
 
 /// Parses a delay into milliseconds.
-pub(super) fn wait(text: &str) -> Result<u64, String> {
-    let ms = age(text).filter(|_| !text.starts_with('-')).map(i64::unsigned_abs);
+pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
+    let ms = parse_duration_ms(text).filter(|_| !text.starts_with('-')).map(i64::unsigned_abs);
     ms.ok_or_else(|| "expected a duration such as 30s, 10m or 2h".into())
 }
 
 /// Parses a time into milliseconds since 1970, and rejects one in the past.
-pub(super) fn to_come(text: &str) -> Result<u64, String> {
-    let at = match position(text) {
-        Ok(Position::Time(ms)) if text.starts_with('@') || date(text).is_some() => ms,
+pub(super) fn parse_future_time(text: &str) -> Result<u64, String> {
+    let at = match parse_position(text) {
+        Ok(Position::Time(ms)) if text.starts_with('@') || parse_date_ms(text).is_some() => ms,
         _ => return Err("expected a time such as 2026-01-31T10:00Z or @SECONDS since 1970".into()),
     };
     if at < now_ms() {
-        return Err(format!("{} is in the past; omit --at to deliver immediately", spelled(Position::Time(at))));
+        return Err(format!(
+            "{} is in the past; omit --at to deliver immediately",
+            format_position(Position::Time(at))
+        ));
     }
     Ok(at.unsigned_abs())
 }
 
 /// Converts a topic setting's value to the broker's form: for a `.ms` setting, a duration such as `7d` becomes
 /// milliseconds.
-pub(super) fn setting(name: &str, value: &str) -> Result<String, String> {
-    let is_time = name.ends_with(".ms") && value.starts_with(|c: char| c.is_ascii_digit());
-    if !is_time || value.parse::<u64>().is_ok() {
+pub(super) fn normalize_setting(name: &str, value: &str) -> Result<String, String> {
+    let is_duration = name.ends_with(".ms") && value.starts_with(|c: char| c.is_ascii_digit());
+    if !is_duration || value.parse::<u64>().is_ok() {
         return Ok(value.into());
     }
-    let ms = age(value)
+    let ms = parse_duration_ms(value)
         .ok_or_else(|| format!("invalid duration {value:?}: expected e.g. 7d, 12h or 30m, or milliseconds"))?;
     Ok(ms.to_string())
 }
 
 /// Formats a position with its time as a date, so that the user sees how it was understood.
-pub(super) fn spelled(position: Position) -> String {
+pub(super) fn format_position(position: Position) -> String {
     match position {
         Position::Time(ms) => {
             Timestamp::from_millisecond(ms).map_or_else(|_| position.to_string(), |at| at.to_string())
@@ -104,20 +107,20 @@ pub(super) fn spelled(position: Position) -> String {
 }
 
 /// Returns a warning if the position is a future time, for which there are no records yet.
-pub(super) fn ahead(position: Position) -> Option<String> {
+pub(super) fn future_time_warning(position: Position) -> Option<String> {
     let Position::Time(ms) = position else { return None };
-    (ms > now_ms()).then(|| format!("{} is in the future; using the end of the log", spelled(position)))
+    (ms > now_ms()).then(|| format!("{} is in the future; using the end of the log", format_position(position)))
 }
 
 /// Formats a duration with at most two units: `7 d`, `10 min 4 s`.
-pub(super) fn length(ms: u64) -> String {
+pub(super) fn format_duration(ms: u64) -> String {
     const UNITS: [(u64, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s")];
-    let mut left = ms;
+    let mut remaining = ms;
     let mut parts = Vec::new();
     for (unit, name) in UNITS {
-        if left >= unit {
-            parts.push(format!("{} {name}", left / unit));
-            left %= unit;
+        if remaining >= unit {
+            parts.push(format!("{} {name}", remaining / unit));
+            remaining %= unit;
         }
     }
     if parts.is_empty() {
@@ -139,7 +142,7 @@ mod tests {
     const NOW: i64 = 1_769_860_800_000;
 
     #[test]
-    fn times_are_taken_as_people_write_them() {
+    fn dates_ages_and_unix_times_parse_as_positions() {
         const DAY: i64 = 86_400_000;
         for (text, ms) in [
             ("2026-01-31", NOW - DAY / 2),
@@ -157,27 +160,27 @@ mod tests {
             ("@1769860800", NOW),
             ("@1769860800000", NOW),
         ] {
-            assert_eq!(position_at(text, NOW), Ok(Position::Time(ms)), "{text:?}");
+            assert_eq!(parse_position_at(text, NOW), Ok(Position::Time(ms)), "{text:?}");
         }
     }
 
     #[test]
-    fn a_zone_that_is_only_named_is_not_taken_for_utc() {
-        assert!(position_at("2026-01-31T11:00[Europe/Berlin]", NOW).is_err());
-        assert_eq!(position_at("2026-01-31T13:00+01:00[Europe/Berlin]", NOW), Ok(Position::Time(NOW)));
+    fn time_zone_name_without_utc_offset_is_rejected() {
+        assert!(parse_position_at("2026-01-31T11:00[Europe/Berlin]", NOW).is_err());
+        assert_eq!(parse_position_at("2026-01-31T13:00+01:00[Europe/Berlin]", NOW), Ok(Position::Time(NOW)));
     }
 
     #[test]
-    fn numbers_that_count_something_finer_are_refused_by_name() {
+    fn microsecond_and_nanosecond_timestamps_are_rejected() {
         for text in ["@1769860800000000", "@1769860800000000000"] {
-            let said = position_at(text, NOW).unwrap_err();
-            assert!(said.contains("seconds or milliseconds since 1970"), "{text}: {said}");
+            let message = parse_position_at(text, NOW).unwrap_err();
+            assert!(message.contains("seconds or milliseconds since 1970"), "{text}: {message}");
         }
     }
 
     #[test]
-    fn positions_are_offsets_times_and_ends() {
-        for (text, meant) in [
+    fn earliest_latest_offsets_and_timestamps_parse_as_positions() {
+        for (text, expected) in [
             ("earliest", Position::Earliest),
             ("latest", Position::Latest),
             ("0", Position::Offset(0)),
@@ -186,13 +189,13 @@ mod tests {
             ("@1500", Position::Time(1_500)),
             ("@1767225600000", Position::Time(1_767_225_600_000)),
         ] {
-            assert_eq!(position(text), Ok(meant), "{text:?}");
+            assert_eq!(parse_position(text), Ok(expected), "{text:?}");
         }
     }
 
     #[test]
-    fn settings_that_count_milliseconds_take_times() {
-        for (name, value, taken) in [
+    fn millisecond_settings_accept_durations() {
+        for (name, value, expected) in [
             ("retention.ms", "7d", "604800000"),
             ("retention.ms", "12h", "43200000"),
             ("retention.ms", "604800", "604800"),
@@ -201,14 +204,14 @@ mod tests {
             ("retention.bytes", "7d", "7d"),
             ("compression", "lz4", "lz4"),
         ] {
-            assert_eq!(setting(name, value), Ok(taken.into()), "{name}={value}");
+            assert_eq!(normalize_setting(name, value), Ok(expected.into()), "{name}={value}");
         }
-        assert!(setting("retention.ms", "1 month").unwrap_err().contains("7d, 12h or 30m, or milliseconds"));
+        assert!(normalize_setting("retention.ms", "1 month").unwrap_err().contains("7d, 12h or 30m, or milliseconds"));
     }
 
     #[test]
-    fn lengths_have_two_units_at_most() {
-        let all = [0, 999, 1_000, 604_800, 604_800_000, 90_061_000].map(length);
+    fn durations_are_formatted_with_at_most_two_units() {
+        let all = [0, 999, 1_000, 604_800, 604_800_000, 90_061_000].map(format_duration);
         assert_eq!(all, ["0 ms", "999 ms", "1 s", "10 min 4 s", "7 d", "1 d 1 h"]);
     }
 }

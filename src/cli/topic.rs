@@ -1,8 +1,8 @@
 //! `highwater topic`: creates, lists, describes, alters and deletes topics.
 
 use super::{
-    Context,
-    group::namesake,
+    CommandContext,
+    group::find_same_name_group_topics,
     output::{self, Row, or_dash},
     time,
 };
@@ -28,7 +28,7 @@ pub(super) enum Command {
         replication_factor: u32,
         /// Topic setting: retention.ms (also accepts a duration such as 7d), retention.bytes (-1: no limit),
         /// max.batch.bytes, message.timestamp.after.max.ms, compression; can be repeated
-        #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
+        #[arg(long = "set", value_name = "NAME=VALUE", value_parser = parse_setting)]
         settings: Vec<(String, String)>,
         /// Add a work queue with this group name; can be repeated
         #[arg(long = "queue", value_name = "GROUP")]
@@ -61,7 +61,7 @@ pub(super) enum Command {
         topic: TopicName,
         /// Setting to change, e.g. retention.ms=7d, or queue.GROUP='attempts=3 lease=5m', which keeps the queue's other
         /// options (an empty value, as in ttl=, restores the default); can be repeated
-        #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
+        #[arg(long = "set", value_name = "NAME=VALUE", value_parser = parse_setting)]
         settings: Vec<(String, String)>,
         /// Reset this setting to its default; queue.GROUP deletes that queue; can be repeated
         #[arg(long = "unset", value_name = "NAME")]
@@ -78,17 +78,17 @@ pub(super) enum Command {
     },
 }
 
-fn setting(text: &str) -> Result<(String, String), String> {
-    let (name, value) = super::pair(text)?;
-    let value = time::setting(&name, &value)?;
+fn parse_setting(text: &str) -> Result<(String, String), String> {
+    let (name, value) = super::parse_name_value(text)?;
+    let value = time::normalize_setting(&name, &value)?;
     Ok((name, value))
 }
 
 /// Prints millisecond settings as durations, to expose wrong units: a week given in seconds is ten minutes.
-fn say_times(context: &Context, settings: &[(String, String)]) {
+fn print_duration_hints(context: &CommandContext, settings: &[(String, String)]) {
     for (name, value) in settings.iter().filter(|(name, _)| name.ends_with(".ms")) {
         if let Ok(ms) = value.parse() {
-            context.hint(|| format!("{name} is {}", time::length(ms)));
+            context.print_hint(|| format!("{name} is {}", time::format_duration(ms)));
         }
     }
 }
@@ -155,7 +155,7 @@ impl Row for PartitionRow {
 }
 
 #[derive(Serialize)]
-struct Described {
+struct TopicDescription {
     topic: String,
     id: String,
     settings: Vec<(String, String)>,
@@ -163,21 +163,24 @@ struct Described {
 }
 
 /// Describes each offline partition's fault and its remedy.
-fn offline(topic: &TopicMetadata) -> impl Iterator<Item = String> {
-    let offline = topic.partitions.iter().enumerate().filter(|(_, facts)| facts.offline);
-    offline.map(|(partition, facts)| {
-        let refused = Refused::offline(&facts.damaged, facts.replicas.len());
+fn describe_offline_partitions(topic: &TopicMetadata) -> impl Iterator<Item = String> {
+    let offline = topic.partitions.iter().enumerate().filter(|(_, metadata)| metadata.offline);
+    offline.map(|(partition, metadata)| {
+        let rejection = Refused::offline(&metadata.damaged, metadata.replicas.len());
         let topic = topic.name.to_string();
         let partition = u32::try_from(partition).unwrap_or(u32::MAX);
-        super::advise(AdminError::Partition { topic, partition, refused }).to_string()
+        super::advise(AdminError::Partition { topic, partition, refused: rejection }).to_string()
     })
 }
 
-pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<ExitCode> {
-    context.ask(async |client| ask(&context, client.admin(), command).await).await.map(|()| ExitCode::SUCCESS)
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+    context
+        .with_client(async |client| execute(&context, client.admin(), command).await)
+        .await
+        .map(|()| ExitCode::SUCCESS)
 }
 
-async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Result<()> {
+async fn execute(context: &CommandContext, admin: Admin, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Create {
             topic,
@@ -198,37 +201,38 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 option("lease", lease),
             ];
             let queue = options.into_iter().flatten().collect::<Vec<_>>().join(" ").parse::<QueueSpec>();
-            let queue = queue.map_err(|wanted| anyhow::anyhow!("invalid queue options: expected {wanted}"))?;
+            let queue = queue.map_err(|expected| anyhow::anyhow!("invalid queue options: expected {expected}"))?;
             settings.extend(queues.iter().map(|group| (format!("{QUEUE_SETTING}{group}"), queue.to_string())));
 
-            let new = NewTopic::new(topic.clone()).partitions(partitions).replication_factor(replication_factor);
-            let new = settings.iter().cloned().fold(new, |new, (name, value)| new.setting(name, value));
-            let made = admin.create_topic(new).await.map_err(super::advise)?;
-            let row = TopicRow::from(admin.describe_topic(&made.name).await.map_err(super::advise)?);
+            let new_topic = NewTopic::new(topic.clone()).partitions(partitions).replication_factor(replication_factor);
+            let new_topic =
+                settings.iter().cloned().fold(new_topic, |new_topic, (name, value)| new_topic.setting(name, value));
+            let created = admin.create_topic(new_topic).await.map_err(super::advise)?;
+            let row = TopicRow::from(admin.describe_topic(&created.name).await.map_err(super::advise)?);
 
-            context.output.value(&row, || {
-                let partitions = output::counted(made.partitions.into(), "partition");
-                let replicas = output::counted(made.replication_factor.into(), "replica");
+            context.output.print_value(&row, || {
+                let partitions = output::pluralize(created.partitions.into(), "partition");
+                let replicas = output::pluralize(created.replication_factor.into(), "replica");
                 format!("created topic {topic}: {partitions}, {replicas} each")
             })?;
-            say_times(context, &settings);
+            print_duration_hints(context, &settings);
 
-            let then = match queues.first() {
+            let next_command = match queues.first() {
                 Some(group) => {
                     format!("highwater work {topic} -g {group} -- COMMAND, which receives each record on stdin")
                 }
                 None => format!("highwater consume {topic}"),
             };
-            context.hint(|| format!("next: ... | highwater produce {topic}, then {then}"));
+            context.print_hint(|| format!("next: ... | highwater produce {topic}, then {next_command}"));
         }
         Command::List => {
             let topics = admin.topics().await.map_err(super::advise)?;
             let rows: Vec<_> = topics.into_iter().map(TopicRow::from).collect();
-            context.output.rows(&rows, "no topics; create one with `highwater topic create NAME`")?;
+            context.output.print_rows(&rows, "no topics; create one with `highwater topic create NAME`")?;
         }
         Command::Describe { topic } => {
             let described = admin.describe_topic(&topic).await.map_err(super::advise)?;
-            let (start, end) = tokio::try_join!(
+            let (start_offsets, end_offsets) = tokio::try_join!(
                 admin.list_known_offsets(&topic, Position::Earliest),
                 admin.list_known_offsets(&topic, Position::Latest),
             )
@@ -236,33 +240,33 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
 
             let rows: Vec<_> = (0u32..)
                 .zip(&described.partitions)
-                .map(|(partition, facts)| PartitionRow {
+                .map(|(partition, metadata)| PartitionRow {
                     partition,
-                    leader: facts.leader.map(|node| node.0),
-                    leader_epoch: facts.leader_epoch,
-                    replicas: facts.replicas.iter().map(|node| node.0).collect(),
-                    log_start: start.get(&partition).copied(),
-                    high_watermark: end.get(&partition).copied(),
-                    state: match (facts.offline, facts.leader) {
+                    leader: metadata.leader.map(|node| node.0),
+                    leader_epoch: metadata.leader_epoch,
+                    replicas: metadata.replicas.iter().map(|node| node.0).collect(),
+                    log_start: start_offsets.get(&partition).copied(),
+                    high_watermark: end_offsets.get(&partition).copied(),
+                    state: match (metadata.offline, metadata.leader) {
                         (true, _) => "offline",
                         (false, None) => "electing",
                         (false, Some(_)) => "ok",
                     },
                 })
                 .collect();
-            let all = Described {
+            let description = TopicDescription {
                 topic: topic.to_string(),
                 id: described.id.to_string(),
                 settings: described.settings.clone(),
                 partitions: rows,
             };
 
-            context.output.value(&all, || {
-                let settings = all.settings.iter().map(|(name, value)| format!("{name} = {value}\n"));
-                let table = output::table(PartitionRow::COLUMNS, all.partitions.iter().map(Row::cells));
-                format!("topic {topic}, id {}\n{}{table}", all.id, settings.collect::<String>())
+            context.output.print_value(&description, || {
+                let settings = description.settings.iter().map(|(name, value)| format!("{name} = {value}\n"));
+                let table = output::format_table(PartitionRow::COLUMNS, description.partitions.iter().map(Row::cells));
+                format!("topic {topic}, id {}\n{}{table}", description.id, settings.collect::<String>())
             })?;
-            offline(&described).for_each(|text| context.hint(|| text));
+            describe_offline_partitions(&described).for_each(|text| context.print_hint(|| text));
         }
         Command::Alter { topic, settings, unset, partitions } => {
             let mut queues = Vec::new();
@@ -272,7 +276,8 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             }
 
             let set = settings.iter().cloned().map(|(name, value)| {
-                let merged = queues.iter().find(|(known, _)| *known == name).map(|(_, old)| merged(old, &value));
+                let merged =
+                    queues.iter().find(|(known, _)| *known == name).map(|(_, old)| merge_queue_options(old, &value));
                 (name, Some(merged.unwrap_or(value)))
             });
             let changes: Vec<_> = set.chain(unset.into_iter().map(|name| (name, None))).collect();
@@ -283,13 +288,16 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
 
             admin.alter_topic(&topic, changes, partitions).await.map_err(super::advise)?;
             let row = TopicRow::from(admin.describe_topic(&topic).await.map_err(super::advise)?);
-            context.output.rows(&[row], "")?;
-            say_times(context, &settings);
+            context.output.print_rows(&[row], "")?;
+            print_duration_hints(context, &settings);
 
             for (name, _) in settings.iter().filter(|(name, _)| queues.iter().all(|(known, _)| known != name)) {
                 let Some(Ok(group)) = name.strip_prefix(QUEUE_SETTING).map(str::parse) else { continue };
-                if namesake(&admin, &group).await.is_some_and(|topics| topics.contains(topic.as_str())) {
-                    output::tell(format!(
+                if find_same_name_group_topics(&admin, &group)
+                    .await
+                    .is_some_and(|topics| topics.contains(topic.as_str()))
+                {
+                    output::eprint_line(format!(
                         "consumer group {group} already reads {topic}: its consumers can no longer join, and the new \
                          queue ignores its offsets; undo with `highwater topic alter {topic} --unset {name}`"
                     ));
@@ -307,15 +315,15 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
 
             context
                 .output
-                .value(&serde_json::json!({ "deleted": topic.as_str() }), || format!("topic {topic} deleted"))?;
-            left_behind(&before, &topic).into_iter().for_each(output::tell);
+                .print_value(&serde_json::json!({ "deleted": topic.as_str() }), || format!("topic {topic} deleted"))?;
+            deletion_notices(&before, &topic).into_iter().for_each(output::eprint_line);
         }
     }
     Ok(())
 }
 
 /// Returns the work queues that a topic's `queue.GROUP` settings define.
-pub(super) fn queues_in(topic: &TopicMetadata) -> impl Iterator<Item = (GroupName, QueueSpec)> {
+pub(super) fn queues_of_topic(topic: &TopicMetadata) -> impl Iterator<Item = (GroupName, QueueSpec)> {
     topic.settings.iter().filter_map(|(name, queue)| {
         Some((name.strip_prefix(QUEUE_SETTING)?.parse::<GroupName>().ok()?, queue.parse::<QueueSpec>().ok()?))
     })
@@ -323,30 +331,31 @@ pub(super) fn queues_in(topic: &TopicMetadata) -> impl Iterator<Item = (GroupNam
 
 /// Returns notices for the user after a topic is deleted: its dead-letter topics stay, and the topic that held its
 /// scheduled records is deleted too. `before` lists all topics as they were before the deletion.
-fn left_behind(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> {
-    let own = before.iter().filter(|known| known.name == *topic).flat_map(queues_in);
-    let own = own.filter(|(_, queue)| queue.mode != QueueMode::Schedule);
-    let dead: Vec<_> = own.filter_map(|(group, queue)| queue.dead_letter_of(topic, &group).ok()).collect();
+fn deletion_notices(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> {
+    let queues = before.iter().filter(|known| known.name == *topic).flat_map(queues_of_topic);
+    let queues = queues.filter(|(_, queue)| queue.mode != QueueMode::Schedule);
+    let dead_letter_topics: Vec<_> =
+        queues.filter_map(|(group, queue)| queue.dead_letter_of(topic, &group).ok()).collect();
 
-    let schedule = topic.schedule().ok();
-    let mut said = Vec::new();
+    let schedule = topic.schedule_topic().ok();
+    let mut notices = Vec::new();
     for other in before {
         let name = &other.name;
-        if dead.contains(name) {
-            said.push(format!(
+        if dead_letter_topics.contains(name) {
+            notices.push(format!(
                 "dead-letter topic {name} was kept; a new topic {topic} with the same queue would list its records"
             ));
         } else if Some(name) == schedule.as_ref()
-            && queues_in(other).any(|(_, queue)| queue.mode == QueueMode::Schedule)
+            && queues_of_topic(other).any(|(_, queue)| queue.mode == QueueMode::Schedule)
         {
-            said.push(format!("schedule topic {name} was also deleted, with its scheduled records"));
+            notices.push(format!("schedule topic {name} was also deleted, with its scheduled records"));
         }
     }
-    said
+    notices
 }
 
 /// Merges the `NAME=VALUE` words of `changes` into a queue's `old` settings; `NAME=` restores a default.
-fn merged(old: &str, changes: &str) -> String {
+fn merge_queue_options(old: &str, changes: &str) -> String {
     let changes: Vec<&str> = changes.split(|c: char| c.is_whitespace() || c == ',').collect();
     let kept = old.split(' ').filter(|word| changes.iter().all(|new| new.split('=').next() != word.split('=').next()));
     kept.chain(changes.iter().copied().filter(|new| !new.ends_with('='))).collect::<Vec<_>>().join(" ")
@@ -361,22 +370,22 @@ mod tests {
     };
 
     #[test]
-    fn an_altered_queue_keeps_what_is_not_named() {
-        assert_eq!(merged("mode=keyed attempts=3 ttl=1h", "attempts=7,ttl="), "mode=keyed attempts=7");
+    fn altering_a_queue_keeps_unspecified_options() {
+        assert_eq!(merge_queue_options("mode=keyed attempts=3 ttl=1h", "attempts=7,ttl="), "mode=keyed attempts=7");
     }
 
     #[test]
-    fn offline_partitions_are_explained() {
+    fn offline_partition_description_includes_cause_and_advice() {
         let nodes = |nodes: &[u32]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
-        let sound = PartitionMetadata { replicas: nodes(&[1, 2, 3]), damaged: nodes(&[2]), ..Default::default() };
-        let lost = PartitionMetadata { offline: true, damaged: nodes(&[2, 3]), ..sound.clone() };
+        let online = PartitionMetadata { replicas: nodes(&[1, 2, 3]), damaged: nodes(&[2]), ..Default::default() };
+        let lost = PartitionMetadata { offline: true, damaged: nodes(&[2, 3]), ..online.clone() };
         let topic = TopicMetadata {
             name: "orders".parse().unwrap(),
             id: TopicId::default(),
             replication_factor: 3,
             settings: Vec::new(),
-            partitions: vec![sound, lost],
+            partitions: vec![online, lost],
         };
-        insta::assert_snapshot!(offline(&topic).collect::<Vec<_>>().join("\n"), @"orders/1: the partition is offline, 2 of its 3 replicas are damaged or lost (node 2, node 3) (start one of these nodes with the data directory that it had, if that was only moved or not mounted; otherwise keep copies of what is left, delete the topic and create it again)");
+        insta::assert_snapshot!(describe_offline_partitions(&topic).collect::<Vec<_>>().join("\n"), @"orders/1: the partition is offline, 2 of its 3 replicas are damaged or lost (node 2, node 3) (start one of these nodes with the data directory that it had, if that was only moved or not mounted; otherwise keep copies of what is left, delete the topic and create it again)");
     }
 }

@@ -3,8 +3,8 @@
 //! copy in the dead-letter topic.
 
 use super::{
-    Context,
-    dlq::{self, Letter},
+    CommandContext,
+    dlq::{self, DeadLetter},
     output::{self, Row},
 };
 use crate::{
@@ -20,26 +20,26 @@ use std::{process::ExitCode, str::FromStr, time::Duration};
 pub(super) struct Args {
     /// Record to look up, as TOPIC/PARTITION:OFFSET
     #[arg(value_name = "TOPIC/P:OFFSET")]
-    record: Place,
+    record: RecordLocation,
 }
 
 #[derive(Clone)]
-struct Place {
+struct RecordLocation {
     topic: TopicName,
     partition: u32,
     offset: u64,
 }
 
-impl FromStr for Place {
+impl FromStr for RecordLocation {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let place = || {
+        let parse = || {
             let (topic, rest) = text.rsplit_once('/')?;
             let (partition, offset) = rest.split_once(':')?;
             Some(Self { topic: topic.parse().ok()?, partition: partition.parse().ok()?, offset: offset.parse().ok()? })
         };
-        place().ok_or_else(|| "expected TOPIC/PARTITION:OFFSET, such as jobs/3:4711".into())
+        parse().ok_or_else(|| "expected TOPIC/PARTITION:OFFSET, such as jobs/3:4711".into())
     }
 }
 
@@ -51,26 +51,27 @@ struct RecordHistory {
     state: &'static str,
     /// Number of failed attempts; absent for consumer groups, and for settled records unless they were dead-lettered.
     attempts: Option<u32>,
-    said: String,
+    #[serde(rename = "said")]
+    details: String,
 }
 
 impl Row for RecordHistory {
     const COLUMNS: &'static [&'static str] = &["GROUP", "KIND", "STATE", "FAILURES", "DETAILS"];
     fn cells(&self) -> Vec<String> {
-        let said = output::harmless(self.said.as_bytes());
+        let details = output::escape_for_terminal(self.details.as_bytes());
         let attempts = super::output::or_dash(self.attempts);
-        vec![self.group.clone(), self.kind.into(), self.state.into(), attempts, said]
+        vec![self.group.clone(), self.kind.into(), self.state.into(), attempts, details]
     }
 }
 
-pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
-    let lives = context.ask(async |client| lives(client, &args.record).await).await?;
-    context.output.rows(&lives, "no consumer group or work queue reads this topic")?;
+pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
+    let histories = context.with_client(async |client| collect_histories(client, &args.record).await).await?;
+    context.output.print_rows(&histories, "no consumer group or work queue reads this topic")?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<RecordHistory>> {
-    let Place { topic, partition, offset } = record;
+async fn collect_histories(client: &Client, record: &RecordLocation) -> anyhow::Result<Vec<RecordHistory>> {
+    let RecordLocation { topic, partition, offset } = record;
     let admin = client.admin();
     let ends = admin.list_offsets(topic, Position::Latest).await.map_err(super::advise)?;
     let end = ends.get(partition).copied();
@@ -79,16 +80,18 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<RecordHist
     })?;
     anyhow::ensure!(*offset < end, "offset {offset} does not exist yet: {topic}/{partition} ends at offset {end}");
 
-    let mut lives = Vec::new();
+    let mut histories = Vec::new();
     let described = admin.describe_topic(topic).await.map_err(super::advise)?;
     let groups = described.settings.iter().filter_map(|(name, _)| name.strip_prefix(crate::types::QUEUE_SETTING));
     for group in groups.filter_map(|group| group.parse::<GroupName>().ok()) {
-        let queue = state_of(client, record, &group).await?;
-        lives.push(in_queue(client, record, group, queue).await?);
+        let queue = fetch_queue_state(client, record, &group).await?;
+        histories.push(history_in_queue(client, record, group, queue).await?);
     }
 
-    for group in super::group::listed(&admin).await?.into_iter().filter(|group| group.kind == GroupKind::Offset) {
-        let (state, said) = match admin.committed(&group.group, topic).await {
+    for group in
+        super::group::list_consumer_groups(&admin).await?.into_iter().filter(|group| group.kind == GroupKind::Offset)
+    {
+        let (state, details) = match admin.committed(&group.group, topic).await {
             Err(error) if error.code() == Some(Code::UnknownGroup) => continue,
             Err(error) => ("unknown", error.to_string()),
             Ok(committed) => match committed.get(partition) {
@@ -99,69 +102,90 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<RecordHist
                 None => ("unknown", "no committed offset in this partition".into()),
             },
         };
-        lives.push(RecordHistory { group: group.group.to_string(), kind: "offset", state, attempts: None, said });
+        histories.push(RecordHistory {
+            group: group.group.to_string(),
+            kind: "offset",
+            state,
+            attempts: None,
+            details,
+        });
     }
 
-    Ok(lives)
+    Ok(histories)
 }
 
 /// Fetches the state of a queue in the record's partition, including the state of that record.
-async fn state_of(client: &Client, record: &Place, group: &GroupName) -> anyhow::Result<QueuePartition> {
-    let Place { topic, partition, offset } = record;
+async fn fetch_queue_state(
+    client: &Client,
+    record: &RecordLocation,
+    group: &GroupName,
+) -> anyhow::Result<QueuePartition> {
+    let RecordLocation { topic, partition, offset } = record;
     let states = client.admin().describe_queue(group, std::slice::from_ref(topic), Some(*offset)).await;
     let found = states.map_err(super::advise)?.into_iter().find(|state| state.partition == *partition);
     found.map(|found| found.state).ok_or_else(|| anyhow::anyhow!("topic {topic} has no partition {partition}"))
 }
 
-async fn in_queue(
+async fn history_in_queue(
     client: &Client,
-    record: &Place,
+    record: &RecordLocation,
     group: GroupName,
     queue: QueuePartition,
 ) -> anyhow::Result<RecordHistory> {
-    let way_out = way_out(&queue, record.offset);
+    let outcome = describe_outcome(&queue, record.offset);
     let RecordState { stage, attempts, reason, not_before_ms, last_ms, behind, .. } = queue.record.unwrap_or_default();
-    let last = || format!("last failure {}: {reason}", ago(last_ms));
-    let life = |state, attempts, said| RecordHistory {
+    let last_failure = || format!("last failure {}: {reason}", format_relative_time(last_ms));
+    let history = |state, attempts, details| RecordHistory {
         group: group.to_string(),
         kind: "queue",
         state,
         attempts: Some(attempts),
-        said,
+        details,
     };
-    let settled = || RecordHistory { attempts: None, ..life("settled", 0, way_out) };
+    let settled = || RecordHistory { attempts: None, ..history("settled", 0, outcome) };
 
     Ok(match stage {
-        Stage::Unborn => life("not there yet", 0, String::new()),
+        Stage::Unborn => history("not there yet", 0, String::new()),
         Stage::Fresh => match behind {
-            Some(head) => life(
+            Some(blocking_offset) => history(
                 "waiting",
                 0,
-                format!("blocked by {}/{}:{head}, which has the same key", record.topic, record.partition),
+                format!("blocked by {}/{}:{blocking_offset}, which has the same key", record.topic, record.partition),
             ),
-            None => life("waiting", 0, "waiting for a worker".into()),
+            None => history("waiting", 0, "waiting for a worker".into()),
         },
-        Stage::Leased if attempts > 0 => life("at work", attempts, last()),
-        Stage::Leased => life("at work", 0, "leased to a worker, first attempt".into()),
+        Stage::Leased if attempts > 0 => history("at work", attempts, last_failure()),
+        Stage::Leased => history("at work", 0, "leased to a worker, first attempt".into()),
         Stage::Failed if not_before_ms <= super::time::now_ms().unsigned_abs() => {
-            life("failed", attempts, format!("{}; waiting for a worker", last()))
+            history("failed", attempts, format!("{}; waiting for a worker", last_failure()))
         }
-        Stage::Failed => life("failed", attempts, format!("{}; next attempt {}", last(), ago(not_before_ms))),
-        Stage::Dying => life("dead", attempts, format!("{}; being moved to the dead-letter topic", last())),
+        Stage::Failed => history(
+            "failed",
+            attempts,
+            format!("{}; next attempt {}", last_failure(), format_relative_time(not_before_ms)),
+        ),
+        Stage::Dying => history("dead", attempts, format!("{}; being moved to the dead-letter topic", last_failure())),
         // This queue has dead-lettered nothing, so a dead letter that names this record is from an earlier topic or
         // queue of the same name.
         Stage::Settled if queue.dead == 0 => settled(),
-        Stage::Settled => match dead(client, record, &group).await? {
-            Some(dead) => {
-                let letter = Letter::from(&dead);
-                let place = Place { topic: dead.topic, partition: dead.partition, offset: dead.offset };
+        Stage::Settled => match find_dead_letter(client, record, &group).await? {
+            Some(dead_letter) => {
+                let letter = DeadLetter::from(&dead_letter);
+                let location = RecordLocation {
+                    topic: dead_letter.topic,
+                    partition: dead_letter.partition,
+                    offset: dead_letter.offset,
+                };
                 // A dead-letter topic that the user created may lack the `dlq` queue.
-                let listed = state_of(client, &place, &dlq::DLQ.parse()?).await.ok().and_then(|list| list.record);
-                let then = match listed.map(|listed| listed.stage) {
+                let listed = fetch_queue_state(client, &location, &dlq::DLQ_GROUP.parse()?)
+                    .await
+                    .ok()
+                    .and_then(|list| list.record);
+                let follow_up = match listed.map(|listed| listed.stage) {
                     Some(Stage::Settled) => "already replayed or purged".to_owned(),
                     _ => format!("see `highwater dlq list {} -g {group}`", record.topic),
                 };
-                life("dead", letter.attempts, format!("{}; {then}", letter.reason))
+                history("dead", letter.attempts, format!("{}; {follow_up}", letter.reason))
             }
             None => settled(),
         },
@@ -170,48 +194,54 @@ async fn in_queue(
 
 /// Describes how a record without a dead letter was settled. A queue keeps only totals, so all outcomes seen in the
 /// partition are named.
-fn way_out(queue: &QueuePartition, offset: u64) -> String {
-    let counted = queue.unsettled + queue.accepted + queue.dead + queue.expired + queue.purged;
-    let began = queue.end.saturating_sub(counted);
-    if offset < began {
-        return format!("skipped: the queue started at offset {began}");
+fn describe_outcome(queue: &QueuePartition, offset: u64) -> String {
+    let total = queue.unsettled + queue.accepted + queue.dead + queue.expired + queue.purged;
+    let start_offset = queue.end.saturating_sub(total);
+    if offset < start_offset {
+        return format!("skipped: the queue started at offset {start_offset}");
     }
 
-    let ways = [(queue.accepted, "completed by a worker"), (queue.expired, "expired"), (queue.purged, "purged")];
-    let ways: Vec<_> = ways.into_iter().filter(|(records, _)| *records > 0).map(|(_, way)| way).collect();
-    match (ways.join(", or "), queue.dead) {
-        (said, _) if said.is_empty() => "moved to another topic (no matching dead letter found)".into(),
-        (said, 0) => said,
-        (said, _) => format!("{said} (no matching dead letter found)"),
+    let outcomes = [(queue.accepted, "completed by a worker"), (queue.expired, "expired"), (queue.purged, "purged")];
+    let outcomes: Vec<_> =
+        outcomes.into_iter().filter(|(records, _)| *records > 0).map(|(_, outcome)| outcome).collect();
+    match (outcomes.join(", or "), queue.dead) {
+        (details, _) if details.is_empty() => "moved to another topic (no matching dead letter found)".into(),
+        (details, 0) => details,
+        (details, _) => format!("{details} (no matching dead letter found)"),
     }
 }
 
 /// Finds the newest dead letter of a record, even if it was replayed or purged.
-async fn dead(client: &Client, record: &Place, group: &GroupName) -> anyhow::Result<Option<Delivery>> {
-    let Some(dead) = dlq::topic_of(client, &record.topic, group).await? else { return Ok(None) };
-    let from = format!("{}/{}:{}", record.topic, record.partition, record.offset);
-    let mut all = client.read_all(&dead).await.map_err(super::advise)?;
-    let is_meant = |dead: &Delivery| {
-        let letter = Letter::from(dead);
-        letter.is_of(&from) && letter.is_from(&record.topic, group)
+async fn find_dead_letter(
+    client: &Client,
+    record: &RecordLocation,
+    group: &GroupName,
+) -> anyhow::Result<Option<Delivery>> {
+    let Some(dead) = dlq::find_dead_letter_topic(client, &record.topic, group).await? else { return Ok(None) };
+    let origin = format!("{}/{}:{}", record.topic, record.partition, record.offset);
+    let mut reader = client.read_all(&dead).await.map_err(super::advise)?;
+    let is_match = |dead: &Delivery| {
+        let letter = DeadLetter::from(dead);
+        letter.has_origin(&origin) && letter.is_from_queue(&record.topic, group)
     };
 
     let mut newest = None;
-    while let Some(records) = all.next().await.map_err(super::advise)? {
-        newest = records.into_iter().rfind(is_meant).or(newest);
+    while let Some(records) = reader.next().await.map_err(super::advise)? {
+        newest = records.into_iter().rfind(is_match).or(newest);
     }
     Ok(newest)
 }
 
 /// Formats a time relative to now: `3 s ago`, `in 5 min`.
-fn ago(ms: u64) -> String {
+fn format_relative_time(ms: u64) -> String {
     let Ok(at) = Timestamp::from_millisecond(i64::try_from(ms).unwrap_or(i64::MAX)) else { return "never".into() };
     let now = Timestamp::from_millisecond(super::time::now_ms()).unwrap_or(at);
     let since = now.duration_since(at);
-    let length = |span: Duration| super::time::length(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
+    let format_span =
+        |span: Duration| super::time::format_duration(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
     match since > SignedDuration::ZERO {
-        true => format!("{} ago", length(since.unsigned_abs())),
-        false => format!("in {}", length(since.unsigned_abs())),
+        true => format!("{} ago", format_span(since.unsigned_abs())),
+        false => format!("in {}", format_span(since.unsigned_abs())),
     }
 }
 
@@ -220,12 +250,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_settled_record_is_told_only_the_ways_out_that_occurred() {
+    fn settled_record_lists_only_outcomes_seen_in_the_partition() {
         let queue =
             |accepted, expired| QueuePartition { end: 9, unsettled: 2, accepted, expired, ..Default::default() };
-        assert_eq!(way_out(&queue(4, 0), 3), "completed by a worker");
-        assert_eq!(way_out(&queue(0, 4), 3), "expired");
-        assert_eq!(way_out(&queue(2, 2), 3), "completed by a worker, or expired");
-        assert_eq!(way_out(&queue(4, 0), 2), "skipped: the queue started at offset 3");
+        assert_eq!(describe_outcome(&queue(4, 0), 3), "completed by a worker");
+        assert_eq!(describe_outcome(&queue(0, 4), 3), "expired");
+        assert_eq!(describe_outcome(&queue(2, 2), 3), "completed by a worker, or expired");
+        assert_eq!(describe_outcome(&queue(4, 0), 2), "skipped: the queue started at offset 3");
     }
 }

@@ -2,10 +2,10 @@
 //! the record is completed, retried, or dead-lettered.
 
 use super::{
-    Context,
-    output::{self, Output},
-    signals::Signals,
-    waiting::told_beside,
+    CommandContext,
+    output::{self, OutputFormat},
+    signals::ShutdownSignals,
+    waiting::with_wait_notice_above_bar,
 };
 use crate::{
     advice::{Advice as _, Reaction},
@@ -32,21 +32,21 @@ use tokio::{
 };
 
 /// Exit code by which a command reports that its record can never succeed (`EX_DATAERR` of sysexits.h).
-const HOPELESS: i32 = 65;
-const TOO_LARGE: &str = "key or headers too large to pass as environment variables";
+const DEAD_LETTER_EXIT_CODE: i32 = 65;
+const ENV_TOO_LARGE_REASON: &str = "key or headers too large to pass as environment variables";
 /// Time between SIGTERM and SIGKILL for a command that is terminated.
-const GRACE: Duration = Duration::from_millis(500);
+const KILL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Longest wait for a command's remaining output after it exits; processes that it left behind may keep its pipes open.
-const LAST_WORDS: Duration = Duration::from_millis(100);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// Timeout for releasing the records of commands that were terminated after a signal.
-const GIVE_BACK: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which `--drain` checks whether the queue is empty.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a worker without `--drain` checks whether the queue is stalled.
-const LOOK_SELDOM: Duration = Duration::from_secs(10);
+const STALL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of consecutive checks that must find dead-lettering blocked before that is reported: a new dead-letter topic
 /// first has to elect a leader.
-const LOOKS_STUCK: u64 = 5;
+const BLOCKED_CHECKS_MIN: u64 = 5;
 
 /// Arguments of `work`: the queue, and the command to run for each record.
 #[derive(clap::Args)]
@@ -76,130 +76,137 @@ pub(super) struct Args {
 
 /// Counts of the records' outcomes so far.
 #[derive(Default, serde::Serialize)]
-struct Tally {
+struct JobCounts {
     done: u64,
     /// Number of failed attempts after which the record is retried.
     failed: u64,
     dead: u64,
     #[serde(skip)]
-    working: usize,
+    running: usize,
 }
 
-impl Tally {
-    fn said(&self) -> String {
+impl JobCounts {
+    fn summary(&self) -> String {
         let Self { done, failed, dead, .. } = self;
         format!(
             "{} done, {} failed and retried, {} dead-lettered",
-            output::count(*done),
-            output::count(*failed),
-            output::count(*dead)
+            output::format_count(*done),
+            output::format_count(*failed),
+            output::format_count(*dead)
         )
     }
 }
 
 /// How a command ended.
-enum Ended {
+enum CommandOutcome {
     /// The command exited, with this status and last line on stderr.
     Exited(ExitStatus, String),
     /// The record's lease was lost, so the command was terminated; the record may be with another worker by now.
-    Lost,
+    LeaseLost,
     /// The user interrupted the command.
     Interrupted,
     /// The command could not start: the record's key or headers are too large for its environment variables.
-    TooLarge,
+    EnvTooLarge,
 }
 
 /// The context shared by all runs of the command.
-struct Task<'a> {
+struct JobRunner<'a> {
     args: &'a Args,
     attempts_max: u32,
     /// Environment variables with the paths of cluster file, certificate and key, so that the command can itself run
     /// `highwater`.
-    files: Vec<(&'static str, PathBuf)>,
+    path_variables: Vec<(&'static str, PathBuf)>,
     bar: ProgressBar,
 }
 
-pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
     // The client's tasks and sockets have a thread of their own, so that leases are renewed even while unread output
     // blocks this thread.
     let network = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let mut working = std::pin::pin!(connect_and_work(context, args));
-    let ended = std::future::poll_fn(|cx| {
+    let result = std::future::poll_fn(|cx| {
         let _entered = network.enter();
         working.as_mut().poll(cx)
     })
     .await;
     network.shutdown_background();
-    ended
+    result
 }
 
-async fn connect_and_work(context: Context, args: Args) -> anyhow::Result<ExitCode> {
-    let mut signals = Signals::heard()?;
-    let begun = async {
-        let client = context.client().await?;
+async fn connect_and_work(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
+    let mut signals = ShutdownSignals::install()?;
+    let startup = async {
+        let client = context.connect().await?;
         let worker = client.worker(args.group.clone()).topics([args.topic.clone()]).concurrency(args.workers.into());
-        let jobs = super::answered(worker.jobs()).await.map_err(super::advise)?;
+        let jobs = super::await_response(worker.jobs()).await.map_err(super::advise)?;
         let queues = client.admin().queues_of(&args.group).await.map_err(super::advise)?;
         Ok::<_, anyhow::Error>((client, jobs, queues))
     };
     let (client, jobs, queues) = tokio::select! {
         biased;
-        code = signals.next() => return Ok(ExitCode::from(code)),
-        begun = begun => begun?,
+        code = signals.recv() => return Ok(ExitCode::from(code)),
+        startup = startup => startup?,
     };
 
     let attempts_max = queues.get(&args.topic).map_or(QueueSpec::default().attempts_max, |queue| queue.attempts_max);
-    let files = [
+    let path_variables = [
         ("HIGHWATER_CLUSTER", &context.cluster),
         ("HIGHWATER_CERTIFICATE", &context.certificate),
-        (super::KEY_IN_JOB, &context.key),
+        (super::JOB_CLIENT_KEY_ENV, &context.key),
     ];
-    let files = files.into_iter().filter_map(|(name, file)| Some((name, std::path::absolute(file.as_ref()?).ok()?)));
-    let task = Task { args: &args, attempts_max, files: files.collect(), bar: bar() };
+    let path_variables =
+        path_variables.into_iter().filter_map(|(name, file)| Some((name, std::path::absolute(file.as_ref()?).ok()?)));
+    let runner =
+        JobRunner { args: &args, attempts_max, path_variables: path_variables.collect(), bar: new_progress_bar() };
 
-    let mut tally = Tally::default();
-    let ended = tokio::sync::Notify::new();
-    let quiet = || (!args.drain).then(|| "waiting for records (Ctrl-C to stop)".to_owned());
-    let worked = told_beside(&task.bar, quiet, task.work(jobs, &client, &mut tally, &mut signals, &ended)).await;
+    let mut counts = JobCounts::default();
+    let kill_notify = tokio::sync::Notify::new();
+    let idle_notice = || (!args.drain).then(|| "waiting for records (Ctrl-C to stop)".to_owned());
+    let result = with_wait_notice_above_bar(
+        &runner.bar,
+        idle_notice,
+        runner.run_jobs(jobs, &client, &mut counts, &mut signals, &kill_notify),
+    )
+    .await;
 
-    task.bar.finish_and_clear();
+    runner.bar.finish_and_clear();
     client.disconnect().await;
     match context.output {
-        Output::Json => context.output.value(&tally, String::new)?,
-        Output::Table => output::tell(tally.said()),
+        OutputFormat::Json => context.output.print_value(&counts, String::new)?,
+        OutputFormat::Table => output::eprint_line(counts.summary()),
     }
-    worked.map(|()| ExitCode::SUCCESS)
+    result.map(|()| ExitCode::SUCCESS)
 }
 
-fn bar() -> ProgressBar {
+fn new_progress_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{spinner} {msg}").unwrap_or_else(|_| ProgressStyle::default_spinner());
     ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()).with_style(style)
 }
 
-impl Task<'_> {
+impl JobRunner<'_> {
     /// Runs jobs until the queue is drained, a signal comes, or an error affects more than one record.
-    async fn work(
+    async fn run_jobs(
         &self,
         mut jobs: Jobs,
         client: &Client,
-        tally: &mut Tally,
-        signals: &mut Signals,
-        killed: &tokio::sync::Notify,
+        counts: &mut JobCounts,
+        signals: &mut ShutdownSignals,
+        kill_notify: &tokio::sync::Notify,
     ) -> anyhow::Result<()> {
         let mut running = FuturesUnordered::new();
-        let mut drained = Box::pin(self.drained(client));
+        let mut drained = Box::pin(self.monitor_queue(client));
 
-        let ended = loop {
-            tally.working = running.len();
-            self.bar.set_message(format!("{}, {} running", tally.said(), tally.working));
+        let result = loop {
+            counts.running = running.len();
+            self.bar.set_message(format!("{}, {} running", counts.summary(), counts.running));
             tokio::select! {
                 biased;
-                _ = signals.next() => break Ok(()),
-                Some(ended) = running.next(), if !running.is_empty() => if let Err(error) = self.count(ended, tally) {
+                _ = signals.recv() => break Ok(()),
+                Some(result) = running.next(), if !running.is_empty() => if let Err(error) = self.record_outcome(result, counts) {
                     break Err(error);
                 },
                 job = jobs.next() => match job {
-                    Some(Ok(job)) => running.push(self.run(job, killed)),
+                    Some(Ok(job)) => running.push(self.run_job(job, kill_notify)),
                     Some(Err(error)) => break Err(super::advise(error)),
                     None => break Ok(()),
                 },
@@ -213,52 +220,53 @@ impl Task<'_> {
         // No more jobs are taken; those buffered in the client go to other workers.
         let closed = jobs.close();
         if !running.is_empty() {
-            let left = output::counted(running.len() as u64, "command");
-            self.bar.suspend(|| output::tell(format!("waiting for {left} to finish (Ctrl-C to terminate)")));
+            let commands = output::pluralize(running.len() as u64, "command");
+            self.bar.suspend(|| output::eprint_line(format!("waiting for {commands} to finish (Ctrl-C to terminate)")));
         }
 
         while !running.is_empty() {
             tokio::select! {
                 biased;
-                _ = signals.next() => {
-                    killed.notify_waiters();
-                    let _ = tokio::time::timeout(GIVE_BACK, async {
-                        while let Some(ended) = running.next().await {
-                            drop(self.count(ended, tally));
+                _ = signals.recv() => {
+                    kill_notify.notify_waiters();
+                    let _ = tokio::time::timeout(RELEASE_TIMEOUT, async {
+                        while let Some(result) = running.next().await {
+                            drop(self.record_outcome(result, counts));
                         }
                         closed.await;
                     })
                     .await;
-                    return ended;
+                    return result;
                 }
-                Some(ended) = running.next() => drop(self.count(ended, tally)),
+                Some(result) = running.next() => drop(self.record_outcome(result, counts)),
             }
         }
 
         tokio::select! {
             biased;
-            _ = signals.next() => {}
+            _ = signals.recv() => {}
             () = closed => {}
         }
-        ended
+        result
     }
 
     /// Reports stalls of the queue that no worker can resolve. Returns only with `--drain`, once the queue is empty.
-    async fn drained(&self, client: &Client) -> anyhow::Result<()> {
+    async fn monitor_queue(&self, client: &Client) -> anyhow::Result<()> {
         let Args { group, topic, drain, .. } = self.args;
         let admin = client.admin();
-        let mut said = None::<String>;
-        let mut looks_stuck = 0;
+        let mut last_reported = None::<String>;
+        let mut blocked_checks = 0;
 
         loop {
-            let trouble = match admin.describe_queue(group, std::slice::from_ref(topic), None).await {
+            let problem = match admin.describe_queue(group, std::slice::from_ref(topic), None).await {
                 Ok(states) if *drain && states.iter().all(|partition| partition.state.unsettled == 0) => return Ok(()),
                 Ok(states) => {
-                    let stuck = states.into_iter().map(|partition| partition.state.stuck).find(|why| !why.is_empty());
-                    looks_stuck = if stuck.is_some() { looks_stuck + 1 } else { 0 };
-                    stuck
-                        .filter(|_| looks_stuck >= LOOKS_STUCK || said.is_some())
-                        .map(|why| format!("dead-lettering is blocked: {why}"))
+                    let blocked_reason =
+                        states.into_iter().map(|partition| partition.state.stuck).find(|reason| !reason.is_empty());
+                    blocked_checks = if blocked_reason.is_some() { blocked_checks + 1 } else { 0 };
+                    blocked_reason
+                        .filter(|_| blocked_checks >= BLOCKED_CHECKS_MIN || last_reported.is_some())
+                        .map(|reason| format!("dead-lettering is blocked: {reason}"))
                 }
                 Err(error) if *drain && matches!(error.reaction(), Reaction::Reject | Reaction::Stop) => {
                     return Err(super::advise(error));
@@ -266,69 +274,71 @@ impl Task<'_> {
                 Err(error) => Some(format!("waiting: {}", super::advise(error))),
             };
 
-            if let Some(trouble) = trouble.as_ref().filter(|_| trouble != said) {
-                self.bar.suspend(|| output::tell(trouble.clone()));
+            if let Some(problem) = problem.as_ref().filter(|_| problem != last_reported) {
+                self.bar.suspend(|| output::eprint_line(problem.clone()));
             }
-            if said.is_some() && trouble.is_none() {
-                self.bar.suspend(|| output::tell("the queue has recovered".to_owned()));
+            if last_reported.is_some() && problem.is_none() {
+                self.bar.suspend(|| output::eprint_line("the queue has recovered".to_owned()));
             }
-            said = trouble;
+            last_reported = problem;
 
-            let is_in_doubt = (1..LOOKS_STUCK).contains(&looks_stuck);
-            tokio::time::sleep(if *drain || is_in_doubt { LOOK_EVERY } else { LOOK_SELDOM }).await;
+            let may_be_blocked = (1..BLOCKED_CHECKS_MIN).contains(&blocked_checks);
+            tokio::time::sleep(if *drain || may_be_blocked { DRAIN_POLL_INTERVAL } else { STALL_POLL_INTERVAL }).await;
         }
     }
 
-    fn count(
+    fn record_outcome(
         &self,
-        ended: anyhow::Result<(Delivery, Ended, Result<(), WorkError>)>,
-        tally: &mut Tally,
+        outcome: anyhow::Result<(Delivery, CommandOutcome, Result<(), WorkError>)>,
+        counts: &mut JobCounts,
     ) -> anyhow::Result<()> {
-        let (record, ended, told) = ended?;
-        let place = format!("{}/{}:{}", record.topic, record.partition, record.offset);
-        let say = |said: String| self.bar.suspend(|| output::tell(said));
-        if let Err(error) = told {
-            say(super::advise(error).to_string());
+        let (record, outcome, settle_result) = outcome?;
+        let location = format!("{}/{}:{}", record.topic, record.partition, record.offset);
+        let report = |message: String| self.bar.suspend(|| output::eprint_line(message));
+        if let Err(error) = settle_result {
+            report(super::advise(error).to_string());
             return Ok(());
         }
 
-        match ended {
-            Ended::Lost => say(format!(
-                "{place}: lease lost: the cluster was unreachable for too long; another worker may have the record"
+        match outcome {
+            CommandOutcome::LeaseLost => report(format!(
+                "{location}: lease lost: the cluster was unreachable for too long; another worker may have the record"
             )),
-            Ended::Interrupted => say(format!("{place}: command terminated; the record will be redelivered")),
-            Ended::TooLarge => {
-                tally.dead += 1;
-                say(format!("{place}: {TOO_LARGE}; dead-lettered"));
+            CommandOutcome::Interrupted => {
+                report(format!("{location}: command terminated; the record will be redelivered"))
             }
-            Ended::Exited(status, _) if status.success() => tally.done += 1,
-            Ended::Exited(status, last) => {
-                let is_dead = status.code() == Some(HOPELESS) || record.attempt >= self.attempts_max;
-                *(if is_dead { &mut tally.dead } else { &mut tally.failed }) += 1;
-                let then = if is_dead { "dead-lettered" } else { "will be retried" };
+            CommandOutcome::EnvTooLarge => {
+                counts.dead += 1;
+                report(format!("{location}: {ENV_TOO_LARGE_REASON}; dead-lettered"));
+            }
+            CommandOutcome::Exited(status, _) if status.success() => counts.done += 1,
+            CommandOutcome::Exited(status, last_line) => {
+                let is_dead = status.code() == Some(DEAD_LETTER_EXIT_CODE) || record.attempt >= self.attempts_max;
+                *(if is_dead { &mut counts.dead } else { &mut counts.failed }) += 1;
+                let action = if is_dead { "dead-lettered" } else { "will be retried" };
                 let attempt = format!("attempt {} of {}", record.attempt, self.attempts_max);
-                say(format!("{place}, {attempt}: {}; {then}", reason(status, &last)));
+                report(format!("{location}, {attempt}: {}; {action}", failure_reason(status, &last_line)));
             }
         }
         Ok(())
     }
 
-    async fn run(
+    async fn run_job(
         &self,
         mut job: Job,
-        killed: &tokio::sync::Notify,
-    ) -> anyhow::Result<(Delivery, Ended, Result<(), WorkError>)> {
+        kill_notify: &tokio::sync::Notify,
+    ) -> anyhow::Result<(Delivery, CommandOutcome, Result<(), WorkError>)> {
         let record = job.record.clone();
-        let mut ends = signal(SignalKind::child())?;
+        let mut sigchld = signal(SignalKind::child())?;
 
-        let mut child = match self.start(&record) {
+        let mut child = match self.spawn_command(&record) {
             Ok(child) => child,
             Err(error)
                 if error
                     .downcast_ref::<io::Error>()
                     .is_some_and(|error| error.kind() == io::ErrorKind::ArgumentListTooLong) =>
             {
-                return Ok((record, Ended::TooLarge, job.fail(Failure::dead(TOO_LARGE)).await));
+                return Ok((record, CommandOutcome::EnvTooLarge, job.fail(Failure::dead(ENV_TOO_LARGE_REASON)).await));
             }
             Err(error) => {
                 // The record is not to blame for the failed start, so it is released instead of failed.
@@ -337,35 +347,40 @@ impl Task<'_> {
             }
         };
 
-        let ended = tokio::select! {
-            ended = self.accompany(&mut child, &record, &mut ends) => ended?,
+        let outcome = tokio::select! {
+            outcome = self.wait_for_command(&mut child, &record, &mut sigchld) => outcome?,
             () = job.lost() => {
-                end(&mut child, &mut ends).await;
-                Ended::Lost
+                terminate_command(&mut child, &mut sigchld).await;
+                CommandOutcome::LeaseLost
             }
-            () = killed.notified() => {
-                end(&mut child, &mut ends).await;
-                return Ok((record, Ended::Interrupted, job.give_back().await));
+            () = kill_notify.notified() => {
+                terminate_command(&mut child, &mut sigchld).await;
+                return Ok((record, CommandOutcome::Interrupted, job.give_back().await));
             }
         };
 
-        let told = match &ended {
-            Ended::Lost | Ended::Interrupted | Ended::TooLarge => Ok(()),
-            Ended::Exited(status, _) if status.success() => job.done().await,
-            Ended::Exited(status, last) if status.code() == Some(HOPELESS) => {
-                job.fail(Failure::dead(reason(*status, last))).await
+        let settle_result = match &outcome {
+            CommandOutcome::LeaseLost | CommandOutcome::Interrupted | CommandOutcome::EnvTooLarge => Ok(()),
+            CommandOutcome::Exited(status, _) if status.success() => job.done().await,
+            CommandOutcome::Exited(status, last_line) if status.code() == Some(DEAD_LETTER_EXIT_CODE) => {
+                job.fail(Failure::dead(failure_reason(*status, last_line))).await
             }
-            Ended::Exited(status, last) => job.fail(Failure::again(reason(*status, last))).await,
+            CommandOutcome::Exited(status, last_line) => {
+                job.fail(Failure::again(failure_reason(*status, last_line))).await
+            }
         };
-        Ok((record, ended, told))
+        Ok((record, outcome, settle_result))
     }
 
-    fn start(&self, record: &Delivery) -> anyhow::Result<Child> {
+    fn spawn_command(&self, record: &Delivery) -> anyhow::Result<Child> {
         let Args { command, group, .. } = self.args;
         let (program, arguments) = command.split_first().context("the command is empty")?;
 
         let mut command = Command::new(program);
-        command.args(arguments).envs(self.files.iter().map(|(name, file)| (name, file))).env_remove("HIGHWATER_KEY");
+        command
+            .args(arguments)
+            .envs(self.path_variables.iter().map(|(name, file)| (name, file)))
+            .env_remove("HIGHWATER_KEY");
         command.envs([
             ("HIGHWATER_TOPIC", record.topic.to_string()),
             ("HIGHWATER_PARTITION", record.partition.to_string()),
@@ -375,7 +390,7 @@ impl Task<'_> {
             ("HIGHWATER_GROUP", group.to_string()),
         ]);
 
-        let headers = record.headers.iter().map(|header| (variable(&header.name), header.value.as_deref()));
+        let headers = record.headers.iter().map(|header| (header_env_name(&header.name), header.value.as_deref()));
         let key = std::iter::once(("HIGHWATER_KEY".to_owned(), record.key.as_deref()));
         for (name, value) in headers.chain(key) {
             // Environment variables cannot contain a NUL byte.
@@ -404,29 +419,29 @@ impl Task<'_> {
     }
 
     /// Writes a command's input, prints its output, and waits for it to exit.
-    async fn accompany(
+    async fn wait_for_command(
         &self,
         child: &mut Child,
         record: &Delivery,
-        ends: &mut tokio::signal::unix::Signal,
-    ) -> anyhow::Result<Ended> {
+        sigchld: &mut tokio::signal::unix::Signal,
+    ) -> anyhow::Result<CommandOutcome> {
         let stdin = child.stdin.take().map(|pipe| pipe::Sender::from_owned_fd(OwnedFd::from(pipe))).transpose()?;
         let stdout = child.stdout.take().map(|pipe| pipe::Receiver::from_owned_fd(OwnedFd::from(pipe))).transpose()?;
         let stderr = child.stderr.take().map(|pipe| pipe::Receiver::from_owned_fd(OwnedFd::from(pipe))).transpose()?;
 
-        let mut last = String::new();
-        let mut unheard = String::new();
+        let mut last_line = String::new();
+        let mut last_stdout_line = String::new();
         let status = {
-            let fed = async {
+            let write_stdin = async {
                 if let Some(mut stdin) = stdin {
                     // A command need not read its stdin, so write errors are ignored.
                     let _ = stdin.write_all(record.value.as_deref().unwrap_or_default()).await;
                 }
             };
             let printed = async {
-                let out = self.print(stdout, false, &mut unheard);
-                let error = self.print(stderr, true, &mut last);
-                tokio::join!(fed, out, error);
+                let out = self.forward_output(stdout, false, &mut last_stdout_line);
+                let error = self.forward_output(stderr, true, &mut last_line);
+                tokio::join!(write_stdin, out, error);
             };
             let mut printed = std::pin::pin!(printed);
             let mut is_printed = false;
@@ -434,42 +449,42 @@ impl Task<'_> {
             loop {
                 if let Some(status) = child.try_wait()? {
                     if !is_printed {
-                        let _ = tokio::time::timeout(LAST_WORDS, printed).await;
+                        let _ = tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, printed).await;
                     }
                     break status;
                 }
                 tokio::select! {
-                    _ = ends.recv() => {}
+                    _ = sigchld.recv() => {}
                     () = &mut printed, if !is_printed => is_printed = true,
                 }
             }
         };
-        Ok(Ended::Exited(status, last))
+        Ok(CommandOutcome::Exited(status, last_line))
     }
 
     /// Prints a command's output as it arrives, and keeps the last line in `last_line`.
-    async fn print(&self, from: Option<pipe::Receiver>, is_error: bool, last: &mut String) {
-        let Some(mut from) = from else { return };
+    async fn forward_output(&self, source: Option<pipe::Receiver>, is_stderr: bool, last_line: &mut String) {
+        let Some(mut source) = source else { return };
         let mut buffer = vec![0; 8 << 10];
         let mut line = Vec::<u8>::new();
-        let mut is_ended = false;
+        let mut is_line_complete = false;
 
-        while let Ok(read @ 1..) = from.read(&mut buffer).await {
+        while let Ok(read @ 1..) = source.read(&mut buffer).await {
             let bytes = &buffer[..read];
-            self.bar.suspend(|| match is_error {
+            self.bar.suspend(|| match is_stderr {
                 true => drop(io::stderr().write_all(bytes)),
                 false => drop(io::stdout().write_all(bytes)),
             });
 
             for part in bytes.split_inclusive(|byte| *byte == b'\n') {
-                if std::mem::replace(&mut is_ended, part.ends_with(b"\n")) {
+                if std::mem::replace(&mut is_line_complete, part.ends_with(b"\n")) {
                     line.clear();
                 }
-                let room = crate::limits::QUEUE_REASON_BYTES_MAX - line.len();
-                line.extend(part.iter().take(room));
+                let capacity = crate::limits::QUEUE_REASON_BYTES_MAX - line.len();
+                line.extend(part.iter().take(capacity));
                 let text = String::from_utf8_lossy(&line);
                 if !text.trim().is_empty() {
-                    text.trim().clone_into(last);
+                    text.trim().clone_into(last_line);
                 }
             }
         }
@@ -477,29 +492,29 @@ impl Task<'_> {
 }
 
 /// Terminates a command and all processes that it started.
-async fn end(child: &mut Child, ends: &mut tokio::signal::unix::Signal) {
+async fn terminate_command(child: &mut Child, sigchld: &mut tokio::signal::unix::Signal) {
     let Some(group) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) else { return };
     for signal in [Signal::TERM, Signal::KILL] {
         let _ = rustix::process::kill_process_group(group, signal);
         let reaped = async {
             while matches!(child.try_wait(), Ok(None)) {
-                ends.recv().await;
+                sigchld.recv().await;
             }
         };
-        let _ = tokio::time::timeout(GRACE, reaped).await;
+        let _ = tokio::time::timeout(KILL_GRACE_PERIOD, reaped).await;
     }
 }
 
-fn reason(status: ExitStatus, last: &str) -> String {
-    let how = match status.code() {
+fn failure_reason(status: ExitStatus, last_line: &str) -> String {
+    let exit = match status.code() {
         Some(code) => format!("exit code {code}"),
         None => status.to_string(),
     };
-    if last.is_empty() { how } else { format!("{how}: {last}") }
+    if last_line.is_empty() { exit } else { format!("{exit}: {last_line}") }
 }
 
 /// Names the environment variable for a header: `content-type` becomes `HIGHWATER_HEADER_CONTENT_TYPE`.
-fn variable(header: &str) -> String {
-    let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
-    format!("HIGHWATER_HEADER_{}", header.chars().map(letter).collect::<String>())
+fn header_env_name(header: &str) -> String {
+    let normalize = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+    format!("HIGHWATER_HEADER_{}", header.chars().map(normalize).collect::<String>())
 }

@@ -4,10 +4,10 @@
 //! of coordinators, which its consumer groups share.
 
 use super::{
-    Inner, LookupError, RequestError,
+    ClientState, LookupError, RequestError,
     consumer::coordinator::Coordinator,
-    error::{refusal_advice, refusal_reaction},
-    pool::unexpected,
+    error::{advice_for_code, reaction_for_code},
+    pool::unexpected_response,
 };
 use crate::{
     advice::{Advice, Reaction},
@@ -29,9 +29,9 @@ use std::{
 };
 
 /// Delay before a request is retried.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Backoff between attempts to list offsets.
-const LIST_OFFSETS_BACKOFF: Backoff = Backoff::new(PAUSE_MIN, Duration::from_millis(500));
+const LIST_OFFSETS_BACKOFF: Backoff = Backoff::new(RETRY_DELAY, Duration::from_millis(500));
 
 /// Topic to be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ impl NewTopic {
     }
 
     /// Sets the number of replicas of each partition.
-    pub fn replication_factor(mut self, copies: u32) -> Self {
-        self.replication_factor = copies;
+    pub fn replication_factor(mut self, replication_factor: u32) -> Self {
+        self.replication_factor = replication_factor;
         self
     }
 
@@ -162,7 +162,7 @@ impl AdminError {
     pub fn code(&self) -> Option<Code> {
         match self {
             Self::Request(error) => error.code(),
-            Self::Partition { refused, .. } => Some(refused.code),
+            Self::Partition { refused: rejection, .. } => Some(rejection.code),
             Self::Lookup(LookupError::UnknownTopic { .. }) => Some(Code::UnknownTopic),
             Self::Lookup(LookupError::Unreachable { .. }) | Self::NoLeader { .. } => None,
         }
@@ -175,7 +175,7 @@ impl Advice for AdminError {
             Self::Lookup(error) => error.reaction(),
             Self::Request(error) => error.reaction(),
             Self::NoLeader { .. } => Reaction::Retry { after_ms: 500 },
-            Self::Partition { refused, .. } => refusal_reaction(refused.code),
+            Self::Partition { refused: rejection, .. } => reaction_for_code(rejection.code),
         }
     }
 
@@ -184,7 +184,7 @@ impl Advice for AdminError {
             Self::Lookup(error) => error.advice(),
             Self::Request(error) => error.advice(),
             Self::NoLeader { .. } => "restart enough nodes to restore a majority (highwater cluster status)".into(),
-            Self::Partition { refused, .. } => refusal_advice(refused.code).into(),
+            Self::Partition { refused: rejection, .. } => advice_for_code(rejection.code).into(),
         }
     }
 }
@@ -193,22 +193,22 @@ impl Advice for AdminError {
 #[derive(Clone)]
 #[must_use = "an admin handle does nothing unless its methods are called"]
 pub struct Admin {
-    inner: Arc<Inner>,
+    client: Arc<ClientState>,
 }
 
 impl std::fmt::Debug for Admin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Admin").field("nodes", &self.inner.cluster.nodes()).finish_non_exhaustive()
+        f.debug_struct("Admin").field("nodes", &self.client.cluster.nodes()).finish_non_exhaustive()
     }
 }
 
 impl Admin {
-    pub(super) fn new(inner: Arc<Inner>) -> Self {
-        Self { inner }
+    pub(super) fn new(client: Arc<ClientState>) -> Self {
+        Self { client }
     }
 
-    pub(super) fn inner(&self) -> &Inner {
-        &self.inner
+    pub(super) fn client(&self) -> &ClientState {
+        &self.client
     }
 
     // ---- topics
@@ -221,26 +221,28 @@ impl Admin {
     /// - [`AdminError::Lookup`] if the topic was created but could not be looked up afterwards.
     pub async fn create_topic(&self, topic: NewTopic) -> Result<Arc<super::Topic>, AdminError> {
         let NewTopic { name, partitions, replication_factor, settings } = topic;
-        let mut random = [0; 16];
-        random[..8].copy_from_slice(&self.inner.host.random_u64().to_le_bytes());
-        random[8..].copy_from_slice(&self.inner.host.random_u64().to_le_bytes());
+        let mut id_bytes = [0; 16];
+        id_bytes[..8].copy_from_slice(&self.client.host.random_u64().to_le_bytes());
+        id_bytes[8..].copy_from_slice(&self.client.host.random_u64().to_le_bytes());
 
         // The id makes the request idempotent: a retry after a lost response does not fail with `TopicExists`.
-        let id = Some(TopicId::from_random(random));
+        let id = Some(TopicId::from_random(id_bytes));
 
-        let create = CreateTopic { name: name.clone(), id, partitions, replication_factor, settings };
-        let frame = self.inner.cluster.one(create).await?;
-        let Message::TopicCreated(_) = frame.message else { return Err(answered("CreateTopic", &frame)) };
-        Ok(self.created(name).await?)
+        let request = CreateTopic { name: name.clone(), id, partitions, replication_factor, settings };
+        let frame = self.client.cluster.call_mutating(request).await?;
+        let Message::TopicCreated(_) = frame.message else {
+            return Err(unexpected_response_error("CreateTopic", &frame));
+        };
+        Ok(self.wait_for_topic(name).await?)
     }
 
     /// Looks up a topic that was just created, and retries until the request timeout: nodes that lag behind or have
     /// restarted may not know the topic yet.
-    async fn created(&self, topic: TopicName) -> Result<Arc<super::Topic>, LookupError> {
-        let begun = clock::now();
+    async fn wait_for_topic(&self, topic: TopicName) -> Result<Arc<super::Topic>, LookupError> {
+        let started = clock::now();
         loop {
-            match self.inner.cluster.topic(&topic).await {
-                Err(LookupError::UnknownTopic { .. }) if begun.elapsed() < self.inner.request_timeout => {}
+            match self.client.cluster.topic(&topic).await {
+                Err(LookupError::UnknownTopic { .. }) if started.elapsed() < self.client.request_timeout => {}
                 Err(LookupError::UnknownTopic { .. }) => {
                     let why = "the topic was created, but no reachable node has its metadata yet".into();
                     return Err(LookupError::Unreachable { topic, why });
@@ -259,16 +261,20 @@ impl Admin {
         let id = match self.describe_topic(name).await {
             Ok(topic) => Some(topic.id),
             // The node may lag behind and not know the topic yet.
-            Err(_) => self.inner.cluster.known(name).map(|topic| topic.id),
+            Err(_) => self.client.cluster.cached_topic(name).map(|topic| topic.id),
         };
 
-        let answer = self.inner.cluster.one(DeleteTopic { name: name.clone(), id }).await;
-        self.inner.cluster.ask();
+        let response = self.client.cluster.call_mutating(DeleteTopic { name: name.clone(), id }).await;
+        self.client.cluster.request_refresh();
 
-        match answer {
-            Ok(frame) => done("DeleteTopic", &frame),
+        match response {
+            Ok(frame) => expect_done("DeleteTopic", &frame),
             // An earlier attempt, whose response was lost, deleted it.
-            Err(RequestError::Refused { refused }) if id.is_some() && refused.code == Code::UnknownTopic => Ok(()),
+            Err(RequestError::Refused { refused: rejection })
+                if id.is_some() && rejection.code == Code::UnknownTopic =>
+            {
+                Ok(())
+            }
             Err(error) => Err(error.into()),
         }
     }
@@ -285,9 +291,9 @@ impl Admin {
         settings: Vec<(String, Option<String>)>,
         partitions: u32,
     ) -> Result<(), AdminError> {
-        let frame = self.inner.cluster.one(AlterTopic { name: name.clone(), settings, partitions }).await?;
-        self.inner.cluster.ask();
-        done("AlterTopic", &frame)
+        let frame = self.client.cluster.call_mutating(AlterTopic { name: name.clone(), settings, partitions }).await?;
+        self.client.cluster.request_refresh();
+        expect_done("AlterTopic", &frame)
     }
 
     /// Describes all topics, sorted by name.
@@ -295,7 +301,7 @@ impl Admin {
     /// # Errors
     /// Returns [`AdminError::Request`] if the metadata request fails.
     pub async fn topics(&self) -> Result<Vec<TopicMetadata>, AdminError> {
-        self.metadata(None).await
+        self.fetch_metadata(None).await
     }
 
     /// Describes a topic: partitions, leaders, replicas, settings.
@@ -305,28 +311,30 @@ impl Admin {
     /// - [`AdminError::Request`] if the metadata request fails.
     pub async fn describe_topic(&self, name: &TopicName) -> Result<TopicMetadata, AdminError> {
         // A node that lags behind may not know the topic: the client's own lookup also tries other nodes.
-        self.inner.cluster.topic(name).await?;
-        let found = self.metadata(Some(vec![name.clone()])).await?.into_iter().next();
+        self.client.cluster.topic(name).await?;
+        let found = self.fetch_metadata(Some(vec![name.clone()])).await?.into_iter().next();
         found.ok_or_else(|| LookupError::UnknownTopic { topic: name.clone() }.into())
     }
 
     /// Requests topic metadata until a response is at least as new as this client's own view; after the request
     /// timeout, returns the last response.
-    async fn metadata(&self, topics: Option<Vec<TopicName>>) -> Result<Vec<TopicMetadata>, AdminError> {
-        let cluster = &self.inner.cluster;
-        let begun = clock::now();
+    async fn fetch_metadata(&self, topics: Option<Vec<TopicName>>) -> Result<Vec<TopicMetadata>, AdminError> {
+        let cluster = &self.client.cluster;
+        let started = clock::now();
         loop {
-            let (_, frame) = cluster.any(Metadata { topics: topics.clone(), ..Metadata::default() }).await?;
-            let Message::MetadataAnswer(answer) = frame.message else { return Err(answered("Metadata", &frame)) };
-            if answer.version >= cluster.version() || begun.elapsed() >= self.inner.request_timeout {
-                let mut topics = answer.topics;
+            let (_, frame) = cluster.call_any(Metadata { topics: topics.clone(), ..Metadata::default() }).await?;
+            let Message::MetadataAnswer(response) = frame.message else {
+                return Err(unexpected_response_error("Metadata", &frame));
+            };
+            if response.version >= cluster.version() || started.elapsed() >= self.client.request_timeout {
+                let mut topics = response.topics;
                 topics.sort_by(|a, b| a.name.cmp(&b.name));
                 return Ok(topics);
             }
 
             // The next request goes to another node.
-            cluster.ask();
-            tokio::time::sleep(PAUSE_MIN).await;
+            cluster.request_refresh();
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -338,8 +346,8 @@ impl Admin {
     /// - [`AdminError::Partition`] if a partition is offline or its leader rejects the request.
     /// - The errors of [`describe_topic`](Self::describe_topic).
     pub async fn list_offsets(&self, name: &TopicName, at: Position) -> Result<BTreeMap<u32, u64>, AdminError> {
-        let (found, failed) = self.offsets_of(name, at).await?;
-        failed.map_or(Ok(found), Err)
+        let (found, first_error) = self.topic_offsets(name, at).await?;
+        first_error.map_or(Ok(found), Err)
     }
 
     /// Looks up offsets like [`list_offsets`](Self::list_offsets), but leaves out partitions whose leaders do not
@@ -348,10 +356,10 @@ impl Admin {
     /// # Errors
     /// The same as for [`describe_topic`](Self::describe_topic).
     pub async fn list_known_offsets(&self, name: &TopicName, at: Position) -> Result<BTreeMap<u32, u64>, AdminError> {
-        Ok(self.offsets_of(name, at).await?.0)
+        Ok(self.topic_offsets(name, at).await?.0)
     }
 
-    async fn offsets_of(
+    async fn topic_offsets(
         &self,
         name: &TopicName,
         at: Position,
@@ -359,90 +367,91 @@ impl Admin {
         // Partitions may have been added since this client cached the topic.
         let topic = self.describe_topic(name).await?;
         let at = |(partition, _)| (TopicPartition { topic: topic.id, partition }, name.to_string(), at);
-        let (found, failed) = self.offsets((0..).zip(&topic.partitions).map(at).collect()).await;
-        Ok((found.into_iter().map(|(partition, offset)| (partition.partition, offset)).collect(), failed))
+        let (found, first_error) = self.query_offsets((0..).zip(&topic.partitions).map(at).collect()).await;
+        Ok((found.into_iter().map(|(partition, offset)| (partition.partition, offset)).collect(), first_error))
     }
 
     /// Queries each leader for its partitions' offsets, and retries those without a response. Returns the offsets that
     /// were found, and the first error.
-    async fn offsets(
+    async fn query_offsets(
         &self,
-        mut open: Vec<(TopicPartition, String, Position)>,
+        mut pending: Vec<(TopicPartition, String, Position)>,
     ) -> (BTreeMap<TopicPartition, u64>, Option<AdminError>) {
-        let cluster = &self.inner.cluster;
-        let begun = clock::now();
+        let cluster = &self.client.cluster;
+        let started = clock::now();
         let mut backoff = LIST_OFFSETS_BACKOFF;
         let mut found = BTreeMap::new();
-        let mut failed = None;
-        let mut why = String::from("no leader is known");
+        let mut first_error = None;
+        let mut last_error = String::from("no leader is known");
 
         loop {
             let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            let mut again = Vec::new();
-            for question in open {
-                match cluster.route(question.0) {
-                    Some(route) => by_node.entry((route.node, route.epoch)).or_default().push(question),
-                    None => match cluster.offline(question.0) {
-                        Some(refused) => {
-                            let topic = question.1;
-                            let partition = question.0.partition;
-                            failed.get_or_insert(AdminError::Partition { topic, partition, refused });
+            let mut to_retry = Vec::new();
+            for query in pending {
+                match cluster.route(query.0) {
+                    Some(route) => by_node.entry((route.node, route.epoch)).or_default().push(query),
+                    None => match cluster.unavailable_error(query.0) {
+                        Some(rejection) => {
+                            let topic = query.1;
+                            let partition = query.0.partition;
+                            first_error.get_or_insert(AdminError::Partition { topic, partition, refused: rejection });
                         }
-                        None => again.push(question),
+                        None => to_retry.push(query),
                     },
                 }
             }
 
-            for ((node, epoch), questions) in by_node {
-                let query = |(p, _, at): &(TopicPartition, String, Position)| OffsetQuery {
+            for ((node, epoch), queries) in by_node {
+                let to_query = |(p, _, at): &(TopicPartition, String, Position)| OffsetQuery {
                     topic: p.topic,
                     partition: p.partition,
-                    at: *at,
+                    position: *at,
                 };
-                let asked = ListOffsets { partitions: questions.iter().map(query).collect() };
-                let answer = cluster.call(node, asked, self.inner.request_timeout.min(super::OFFSETS_WAIT)).await;
-                let listed = match answer {
+                let request = ListOffsets { partitions: queries.iter().map(to_query).collect() };
+                let response =
+                    cluster.call(node, request, self.client.request_timeout.min(super::LIST_OFFSETS_TIMEOUT)).await;
+                let listed = match response {
                     Ok(Frame { message: Message::ListedOffsets(listed), .. }) => listed.partitions,
                     Ok(frame) => {
-                        failed.get_or_insert(answered("ListOffsets", &frame));
+                        first_error.get_or_insert(unexpected_response_error("ListOffsets", &frame));
                         continue;
                     }
                     Err(error) => {
-                        why = error.to_string();
-                        again.extend(questions);
+                        last_error = error.to_string();
+                        to_retry.extend(queries);
                         continue;
                     }
                 };
 
-                for (question, answer) in questions.into_iter().zip(listed) {
-                    match answer.refused {
-                        None => drop(found.insert(question.0, answer.offset)),
-                        Some(refused) if refused.code.is_retriable() => {
-                            if refused.code == Code::NotLeader {
-                                cluster.refused(question.0, super::cluster::Route { node, epoch }, &refused);
+                for (query, response) in queries.into_iter().zip(listed) {
+                    match response.error {
+                        None => drop(found.insert(query.0, response.offset)),
+                        Some(rejection) if rejection.code.is_retriable() => {
+                            if rejection.code == Code::NotLeader {
+                                cluster.handle_rejection(query.0, super::cluster::Route { node, epoch }, &rejection);
                             }
-                            why = refused.message;
-                            again.push(question);
+                            last_error = rejection.message;
+                            to_retry.push(query);
                         }
-                        Some(refused) => {
-                            let topic = question.1;
-                            let partition = question.0.partition;
-                            failed.get_or_insert(AdminError::Partition { topic, partition, refused });
+                        Some(rejection) => {
+                            let topic = query.1;
+                            let partition = query.0.partition;
+                            first_error.get_or_insert(AdminError::Partition { topic, partition, refused: rejection });
                         }
                     }
                 }
             }
 
-            let Some((partition, topic, _)) = again.first() else { return (found, failed) };
-            if begun.elapsed() >= self.inner.request_timeout {
+            let Some((partition, topic, _)) = to_retry.first() else { return (found, first_error) };
+            if started.elapsed() >= self.client.request_timeout {
                 let topic = topic.clone();
                 let partition = partition.partition;
-                return (found, failed.or(Some(AdminError::NoLeader { topic, partition, why })));
+                return (found, first_error.or(Some(AdminError::NoLeader { topic, partition, why: last_error })));
             }
 
-            cluster.ask();
+            cluster.request_refresh();
             tokio::time::sleep(backoff.next_delay()).await;
-            open = again;
+            pending = to_retry;
         }
     }
 
@@ -453,22 +462,23 @@ impl Admin {
     /// # Errors
     /// Returns [`AdminError::Request`] if no node responds, or a node sends an unexpected response.
     pub async fn groups(&self) -> Result<GroupListing, AdminError> {
-        self.inner.cluster.refresh().await?;
+        self.client.cluster.refresh().await?;
 
         let mut groups = BTreeMap::new();
         let mut missing = BTreeMap::new();
-        let mut homes_missing = BTreeSet::new();
-        let nodes = self.inner.cluster.pool.nodes();
-        let ask = async |node: &NodeId| self.inner.cluster.call(*node, ListGroups {}, self.inner.request_timeout).await;
+        let mut missing_coordinators = BTreeSet::new();
+        let nodes = self.client.cluster.pool.nodes();
+        let list_groups =
+            async |node: &NodeId| self.client.cluster.call(*node, ListGroups {}, self.client.request_timeout).await;
 
         // The nodes are queried concurrently, as several may be unresponsive.
-        for (node, answer) in nodes.iter().zip(join_all(nodes.iter().map(ask)).await) {
-            match answer {
+        for (node, response) in nodes.iter().zip(join_all(nodes.iter().map(list_groups)).await) {
+            match response {
                 Ok(Frame { message: Message::GroupList(list), .. }) => {
                     groups.extend(list.groups.into_iter().map(|group| (group.group.clone(), group)));
-                    homes_missing.extend(list.missing);
+                    missing_coordinators.extend(list.unavailable_coordinators);
                 }
-                Ok(frame) => return Err(answered("ListGroups", &frame)),
+                Ok(frame) => return Err(unexpected_response_error("ListGroups", &frame)),
                 Err(error) => drop(missing.insert(*node, error)),
             }
         }
@@ -479,7 +489,7 @@ impl Admin {
             return Err(error.into());
         }
 
-        Ok(GroupListing { groups: groups.into_values().collect(), missing, homes_missing })
+        Ok(GroupListing { groups: groups.into_values().collect(), missing, homes_missing: missing_coordinators })
     }
 
     /// Returns a consumer group's committed offsets in a topic, by partition; partitions without one are left out.
@@ -489,8 +499,8 @@ impl Admin {
     /// [`Code::UnknownGroup`].
     pub async fn committed(&self, group: &GroupName, topic: &TopicName) -> Result<BTreeMap<u32, u64>, AdminError> {
         let partitions = self.group_description(group).await?.partitions.into_iter();
-        let of_topic = partitions.filter(|p| p.name == topic.as_str());
-        Ok(of_topic.filter_map(|p| Some((p.partition, p.committed?))).collect())
+        let in_topic = partitions.filter(|p| p.name == topic.as_str());
+        Ok(in_topic.filter_map(|p| Some((p.partition, p.committed?))).collect())
     }
 
     /// Describes a consumer group with its lag.
@@ -500,16 +510,16 @@ impl Admin {
     /// partition is `None`.
     pub async fn describe_group(&self, group: &GroupName) -> Result<GroupDetails, AdminError> {
         let mut description = self.group_description(group).await?;
-        self.add_untouched(&mut description).await;
+        self.add_uncommitted_partitions(&mut description).await;
 
-        let known = || description.partitions.iter().filter(|p| !p.name.is_empty());
-        let question =
+        let existing = || description.partitions.iter().filter(|p| !p.name.is_empty());
+        let query =
             |p: &GroupPartition, at| (TopicPartition { topic: p.topic, partition: p.partition }, p.name.clone(), at);
         let start = |p: &GroupPartition| if p.committed.is_some() { Position::Earliest } else { description.start };
-        let starts = known().map(|p| question(p, start(p))).collect();
-        let ends = known().map(|p| question(p, Position::Latest)).collect();
+        let starts = existing().map(|p| query(p, start(p))).collect();
+        let ends = existing().map(|p| query(p, Position::Latest)).collect();
         // A partition whose leader does not respond has an unknown lag, and does not fail the others.
-        let ((starts, _), (ends, _)) = tokio::join!(self.offsets(starts), self.offsets(ends));
+        let ((starts, _), (ends, _)) = tokio::join!(self.query_offsets(starts), self.query_offsets(ends));
 
         let partitions = description.partitions.into_iter().map(|p| {
             let at = TopicPartition { topic: p.topic, partition: p.partition };
@@ -539,16 +549,16 @@ impl Admin {
 
     /// Adds to `description` those partitions of the group's topics that have no committed offset: their records count
     /// as lag too.
-    async fn add_untouched(&self, description: &mut GroupDescription) {
-        let there: BTreeSet<_> = description.partitions.iter().map(|p| (p.topic, p.partition)).collect();
+    async fn add_uncommitted_partitions(&self, description: &mut GroupDescription) {
+        let listed: BTreeSet<_> = description.partitions.iter().map(|p| (p.topic, p.partition)).collect();
         let names: BTreeSet<_> =
             description.partitions.iter().filter_map(|p| p.name.parse::<TopicName>().ok()).collect();
 
         for name in names {
             // A topic that was deleted meanwhile has no lag.
-            let Ok(topic) = self.inner.cluster.topic(&name).await else { continue };
-            let untouched = (0..topic.partitions).filter(|partition| !there.contains(&(topic.id, *partition)));
-            description.partitions.extend(untouched.map(|partition| GroupPartition {
+            let Ok(topic) = self.client.cluster.topic(&name).await else { continue };
+            let uncommitted = (0..topic.partitions).filter(|partition| !listed.contains(&(topic.id, *partition)));
+            description.partitions.extend(uncommitted.map(|partition| GroupPartition {
                 topic: topic.id,
                 name: name.to_string(),
                 partition,
@@ -557,14 +567,14 @@ impl Admin {
             }));
         }
 
-        description.partitions.sort_by(|one, other| (&one.name, one.partition).cmp(&(&other.name, other.partition)));
+        description.partitions.sort_by(|a, b| (&a.name, a.partition).cmp(&(&b.name, b.partition)));
     }
 
     pub(crate) async fn group_description(&self, group: &GroupName) -> Result<GroupDescription, AdminError> {
-        let frame = self.ask_coordinator(group, DescribeGroup { group: group.clone() }).await?;
+        let frame = self.call_coordinator(group, DescribeGroup { group: group.clone() }).await?;
         match frame.message {
             Message::GroupDescription(description) => Ok(description),
-            other => Err(unexpected("the consumer group coordinator", "DescribeGroup", &other).into()),
+            other => Err(unexpected_response("the consumer group coordinator", "DescribeGroup", &other).into()),
         }
     }
 
@@ -589,13 +599,13 @@ impl Admin {
             named => named.to_vec(),
         };
 
-        let mut places = Vec::new();
+        let mut targets = Vec::new();
         for name in topics {
-            let partitions = self.inner.cluster.topic(&name).await?.partitions;
-            places.extend((0..partitions).map(|partition| (name.clone(), partition)));
+            let partitions = self.client.cluster.topic(&name).await?.partitions;
+            targets.extend((0..partitions).map(|partition| (name.clone(), partition)));
         }
 
-        self.reset_partitions(group, &places, to).await
+        self.reset_partitions(group, &targets, to).await
     }
 
     /// Moves the group's committed offsets in these partitions, all or none of them; the group must have no members.
@@ -610,30 +620,30 @@ impl Admin {
     pub async fn reset_partitions(
         &self,
         group: &GroupName,
-        places: &[(TopicName, u32)],
+        targets: &[(TopicName, u32)],
         to: Position,
     ) -> Result<Vec<(TopicName, u32, u64)>, AdminError> {
-        let mut questions = Vec::new();
-        for (name, partition) in places {
-            let topic = self.inner.cluster.topic_with(name, *partition).await?;
+        let mut queries = Vec::new();
+        for (name, partition) in targets {
+            let topic = self.client.cluster.topic_with_partition(name, *partition).await?;
             if *partition >= topic.partitions {
-                let said = format!(
+                let message = format!(
                     "partition {partition} not found: the topic has {} partitions, numbered from 0",
                     topic.partitions
                 );
                 let topic = name.to_string();
-                let refused = Refused::new(Code::UnknownPartition, said);
-                return Err(AdminError::Partition { topic, partition: *partition, refused });
+                let rejection = Refused::new(Code::UnknownPartition, message);
+                return Err(AdminError::Partition { topic, partition: *partition, refused: rejection });
             }
-            questions.push((TopicPartition { topic: topic.id, partition: *partition }, name.to_string(), to));
+            queries.push((TopicPartition { topic: topic.id, partition: *partition }, name.to_string(), to));
         }
 
-        let (found, failed) = self.offsets(questions.clone()).await;
-        failed.map_or(Ok(()), Err)?;
+        let (found, first_error) = self.query_offsets(queries.clone()).await;
+        first_error.map_or(Ok(()), Err)?;
 
-        let mut moved = Vec::new();
+        let mut new_offsets = Vec::new();
         let mut offsets = Vec::new();
-        for ((at, ..), (name, _)) in questions.iter().zip(places) {
+        for ((at, ..), (name, _)) in queries.iter().zip(targets) {
             let offset = found[at];
             offsets.push(CommitOffset {
                 topic: at.topic,
@@ -642,11 +652,11 @@ impl Admin {
                 leader_epoch: 0,
                 metadata: String::new(),
             });
-            moved.push((name.clone(), at.partition, offset));
+            new_offsets.push((name.clone(), at.partition, offset));
         }
 
-        let frame = self.ask_coordinator(group, ResetGroup { group: group.clone(), offsets }).await?;
-        done("ResetGroup", &frame).map(|()| moved)
+        let frame = self.call_coordinator(group, ResetGroup { group: group.clone(), offsets }).await?;
+        expect_done("ResetGroup", &frame).map(|()| new_offsets)
     }
 
     /// Deletes a consumer group; it must have no members.
@@ -656,8 +666,8 @@ impl Admin {
     /// [`Code::UnknownGroup`] or [`Code::GroupNotEmpty`].
     pub async fn delete_group(&self, group: &GroupName) -> Result<(), AdminError> {
         let existed = self.group_description(group).await.is_ok();
-        match self.ask_coordinator(group, DeleteGroup { group: group.clone() }).await {
-            Ok(frame) => done("DeleteGroup", &frame),
+        match self.call_coordinator(group, DeleteGroup { group: group.clone() }).await {
+            Ok(frame) => expect_done("DeleteGroup", &frame),
             // An earlier attempt, whose response was lost, deleted it.
             Err(error) if existed && error.code() == Some(Code::UnknownGroup) => Ok(()),
             Err(error) => Err(error),
@@ -665,8 +675,8 @@ impl Admin {
     }
 
     /// Sends a request to the group's coordinator, and looks the coordinator up again if it has moved to another node.
-    async fn ask_coordinator(&self, group: &GroupName, message: impl Into<Message>) -> Result<Frame, AdminError> {
-        Ok(Coordinator::new(group.clone()).ask(&self.inner, message).await?.0)
+    async fn call_coordinator(&self, group: &GroupName, message: impl Into<Message>) -> Result<Frame, AdminError> {
+        Ok(Coordinator::new(group.clone()).request(&self.client, message).await?.0)
     }
 
     // ---- the cluster
@@ -676,10 +686,10 @@ impl Admin {
     /// # Errors
     /// Returns [`AdminError::Request`] if no node responds or the request is rejected.
     pub async fn cluster_status(&self) -> Result<ClusterStatusAnswer, AdminError> {
-        let (_, frame) = self.inner.cluster.any(ClusterStatus {}).await?;
+        let (_, frame) = self.client.cluster.call_any(ClusterStatus {}).await?;
         match frame.message {
-            Message::ClusterStatusAnswer(answer) => Ok(answer),
-            other => Err(unexpected("the node", "ClusterStatus", &other).into()),
+            Message::ClusterStatusAnswer(response) => Ok(response),
+            other => Err(unexpected_response("the node", "ClusterStatus", &other).into()),
         }
     }
 
@@ -691,60 +701,60 @@ impl Admin {
     /// - [`AdminError::Request`] if the leader rejects the request, or the request times out; after a timeout the
     ///   transfer may still take effect.
     pub async fn transfer_leader(&self, name: &TopicName, partition: u32, to: NodeId) -> Result<(), AdminError> {
-        let topic = self.inner.cluster.topic(name).await?;
-        let transfer = TransferLeader { topic: topic.id, partition, to };
-        let frame = self.ask_leader(name, TopicPartition { topic: topic.id, partition }, transfer.into()).await?;
-        self.inner.cluster.ask();
-        done("TransferLeader", &frame)
+        let topic = self.client.cluster.topic(name).await?;
+        let transfer = TransferLeader { topic: topic.id, partition, target: to };
+        let frame = self.call_leader(name, TopicPartition { topic: topic.id, partition }, transfer.into()).await?;
+        self.client.cluster.request_refresh();
+        expect_done("TransferLeader", &frame)
     }
 
     /// Sends a request to a partition's leader, and retries with the new leader after a leader change.
-    pub(super) async fn ask_leader(
+    pub(super) async fn call_leader(
         &self,
         name: &TopicName,
         at: TopicPartition,
         request: Message,
     ) -> Result<Frame, AdminError> {
-        let begun = clock::now();
-        let mut why = String::from("no leader is known");
+        let started = clock::now();
+        let mut last_error = String::from("no leader is known");
 
         loop {
-            if let Some(route) = self.inner.cluster.route(at) {
-                let live = self.inner.cluster.connection(route.node).await;
+            if let Some(route) = self.client.cluster.route(at) {
+                let connection = self.client.cluster.connection(route.node).await;
                 // A request that timed out may have taken effect, and its error says so; a dial that timed out is tried
                 // again.
-                let is_sent = live.is_ok();
-                match async { live?.call(request.clone(), self.inner.request_timeout).await }.await {
+                let is_sent = connection.is_ok();
+                match async { connection?.call(request.clone(), self.client.request_timeout).await }.await {
                     Ok(frame) => return Ok(frame),
-                    Err(RequestError::Refused { refused }) if refused.code.is_retriable() => {
-                        if refused.code == Code::NotLeader {
-                            self.inner.cluster.refused(at, route, &refused);
+                    Err(RequestError::Refused { refused: rejection }) if rejection.code.is_retriable() => {
+                        if rejection.code == Code::NotLeader {
+                            self.client.cluster.handle_rejection(at, route, &rejection);
                         }
-                        why = refused.message;
+                        last_error = rejection.message;
                     }
-                    Err(error @ RequestError::Unreachable { .. }) => why = error.to_string(),
-                    Err(error @ RequestError::TimedOut { .. }) if !is_sent => why = error.to_string(),
+                    Err(error @ RequestError::Unreachable { .. }) => last_error = error.to_string(),
+                    Err(error @ RequestError::TimedOut { .. }) if !is_sent => last_error = error.to_string(),
                     Err(error) => return Err(error.into()),
                 }
             }
 
-            if begun.elapsed() >= self.inner.request_timeout {
-                return Err(AdminError::NoLeader { topic: name.to_string(), partition: at.partition, why });
+            if started.elapsed() >= self.client.request_timeout {
+                return Err(AdminError::NoLeader { topic: name.to_string(), partition: at.partition, why: last_error });
             }
 
-            self.inner.cluster.ask();
-            tokio::time::sleep(PAUSE_MIN).await;
+            self.client.cluster.request_refresh();
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
 
-fn done(asked: &'static str, frame: &Frame) -> Result<(), AdminError> {
+fn expect_done(request_type: &'static str, frame: &Frame) -> Result<(), AdminError> {
     match frame.message {
         Message::Done(_) => Ok(()),
-        _ => Err(answered(asked, frame)),
+        _ => Err(unexpected_response_error(request_type, frame)),
     }
 }
 
-fn answered(asked: &'static str, frame: &Frame) -> AdminError {
-    unexpected("the node", asked, &frame.message).into()
+fn unexpected_response_error(request_type: &'static str, frame: &Frame) -> AdminError {
+    unexpected_response("the node", request_type, &frame.message).into()
 }

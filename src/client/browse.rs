@@ -7,7 +7,7 @@ use crate::types::{GroupName, Position, TopicName};
 use std::{collections::BTreeMap, time::Duration};
 
 /// Longest time that one poll waits for records.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Reader of the records that were in a topic when the reader was created. It belongs to no group and settles nothing,
 /// so workers still get these records.
@@ -15,12 +15,12 @@ const POLL: Duration = Duration::from_millis(500);
 pub struct Browse {
     consumer: Consumer,
     topic: TopicName,
-    left: BTreeMap<u32, Part>,
+    remaining: BTreeMap<u32, PartitionRange>,
 }
 
 /// Records of one partition that are still to be read.
 #[derive(Debug)]
-struct Part {
+struct PartitionRange {
     end: u64,
     /// Ranges of settled offsets to leave out, each `first .. end`, in order.
     settled: Vec<(u64, u64)>,
@@ -33,12 +33,12 @@ impl Client {
     /// Fails if the topic does not exist, the group has no work queue in it, or a partition has no reachable leader.
     pub async fn browse(&self, group: &GroupName, topic: &TopicName) -> Result<Browse, WorkError> {
         let states = self.admin().queue_states(group, std::slice::from_ref(topic), None, true).await;
-        let part = |state: super::QueueState| {
+        let to_range = |state: super::QueueState| {
             let super::QueuePartition { start, end, settled, .. } = state.state;
-            (state.partition, start, Part { end, settled })
+            (state.partition, start, PartitionRange { end, settled })
         };
-        let parts = states.map_err(WorkError::asked)?.into_iter().map(part);
-        self.read_parts(topic, parts.collect()).await.map_err(WorkError::from)
+        let ranges = states.map_err(WorkError::from_admin_error)?.into_iter().map(to_range);
+        self.read_ranges(topic, ranges.collect()).await.map_err(WorkError::from)
     }
 
     /// Reads all records that the topic has now.
@@ -46,22 +46,27 @@ impl Client {
     /// # Errors
     /// Fails if the topic does not exist, or a partition is offline or has no reachable leader.
     pub async fn read_all(&self, topic: &TopicName) -> Result<Browse, WorkError> {
-        let ends = self.admin().list_offsets(topic, Position::Latest).await.map_err(WorkError::asked)?;
-        let parts = ends.into_iter().map(|(partition, end)| (partition, 0, Part { end, settled: Vec::new() }));
-        self.read_parts(topic, parts.collect()).await.map_err(WorkError::from)
+        let ends = self.admin().list_offsets(topic, Position::Latest).await.map_err(WorkError::from_admin_error)?;
+        let ranges =
+            ends.into_iter().map(|(partition, end)| (partition, 0, PartitionRange { end, settled: Vec::new() }));
+        self.read_ranges(topic, ranges.collect()).await.map_err(WorkError::from)
     }
 
-    async fn read_parts(&self, topic: &TopicName, parts: Vec<(u32, u64, Part)>) -> Result<Browse, ConsumeError> {
-        let parts = parts.into_iter().filter(|(_, start, part)| *start < part.end);
-        let mut left = BTreeMap::new();
-        let mut from = Vec::new();
-        for (partition, start, part) in parts {
-            from.push((topic.clone(), partition, Position::Offset(start)));
-            left.insert(partition, part);
+    async fn read_ranges(
+        &self,
+        topic: &TopicName,
+        ranges: Vec<(u32, u64, PartitionRange)>,
+    ) -> Result<Browse, ConsumeError> {
+        let ranges = ranges.into_iter().filter(|(_, start, range)| *start < range.end);
+        let mut remaining = BTreeMap::new();
+        let mut start_positions = Vec::new();
+        for (partition, start, range) in ranges {
+            start_positions.push((topic.clone(), partition, Position::Offset(start)));
+            remaining.insert(partition, range);
         }
 
-        let consumer = self.consumer().assign(from).await?;
-        Ok(Browse { consumer, topic: topic.clone(), left })
+        let consumer = self.consumer().assign(start_positions).await?;
+        Ok(Browse { consumer, topic: topic.clone(), remaining })
     }
 }
 
@@ -73,14 +78,16 @@ impl Browse {
     /// Returns [`WorkError::Consume`] if the underlying [`Consumer::poll`] fails.
     pub async fn next(&mut self) -> Result<Option<Vec<Delivery>>, WorkError> {
         loop {
-            let Self { consumer, topic, left } = self;
-            left.retain(|partition, part| consumer.position(topic, *partition).is_none_or(|next| next < part.end));
-            if left.is_empty() {
+            let Self { consumer, topic, remaining } = self;
+            remaining
+                .retain(|partition, range| consumer.position(topic, *partition).is_none_or(|next| next < range.end));
+            if remaining.is_empty() {
                 return Ok(None);
             }
 
-            let mut records = consumer.poll(POLL).await?;
-            records.retain(|record| left.get(&record.partition).is_some_and(|part| part.has(record.offset)));
+            let mut records = consumer.poll(POLL_TIMEOUT).await?;
+            records
+                .retain(|record| remaining.get(&record.partition).is_some_and(|range| range.contains(record.offset)));
             if !records.is_empty() {
                 return Ok(Some(records));
             }
@@ -88,10 +95,10 @@ impl Browse {
     }
 }
 
-impl Part {
-    fn has(&self, offset: u64) -> bool {
-        let later = self.settled.partition_point(|(first, _)| *first <= offset);
-        let is_settled = later.checked_sub(1).is_some_and(|at| offset < self.settled[at].1);
+impl PartitionRange {
+    fn contains(&self, offset: u64) -> bool {
+        let next_range = self.settled.partition_point(|(first, _)| *first <= offset);
+        let is_settled = next_range.checked_sub(1).is_some_and(|at| offset < self.settled[at].1);
         offset < self.end && !is_settled
     }
 }

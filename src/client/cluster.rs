@@ -12,8 +12,8 @@
 
 use super::{
     error::{LookupError, RequestError},
-    pool::{Live, Pool, lock},
-    refresher::{NEWS_WAIT, refresher},
+    pool::{ConnectionPool, NodeConnection, lock},
+    refresher::{METADATA_LONG_POLL_TIMEOUT, refresh_task},
     stats::Counters,
 };
 use crate::{
@@ -40,25 +40,25 @@ use tokio::{
 
 /// Time without a response after which a request without side effects, such as one for metadata, is also sent to the
 /// next node.
-pub(super) const HEDGE_AFTER: Duration = Duration::from_millis(200);
+pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// Time without a response after which a request that changes something is also sent to the next node. It is long
 /// because such a request may take seconds, and not every node should carry it out.
-const NEXT_AFTER: Duration = Duration::from_secs(2);
+const MUTATION_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// Longest wait for metadata from the node that has just carried out a change for this client.
-const LEARN_MAX: Duration = Duration::from_secs(1);
+const POST_MUTATION_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest delay between two attempts at a request that any node can serve.
-pub(super) const PACE_MAX: Duration = Duration::from_millis(250);
+pub(super) const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
 /// Backoff between attempts at a request that any node can serve.
-pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), PACE_MAX);
+pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), RETRY_DELAY_MAX);
 /// Shortest and longest ban on a leader that rejected a request. The ban doubles with each further rejection by the
 /// same leader.
-const BAN_MIN: Duration = Duration::from_millis(50);
-const BAN_MAX: Duration = Duration::from_secs(3);
+const BAN_DURATION_MIN: Duration = Duration::from_millis(50);
+const BAN_DURATION_MAX: Duration = Duration::from_secs(3);
 /// How long the client trusts metadata that reports a partition as offline. While requests are waiting, the metadata is
 /// refreshed sooner.
-const OFFLINE_FRESH: Duration = Duration::from_secs(1);
+const OFFLINE_STATUS_TTL: Duration = Duration::from_secs(1);
 /// How long the lookup of an unknown topic is retried before it fails: a lagging node may not know the topic yet.
-const UNKNOWN_TOPIC_PATIENCE: Duration = Duration::from_millis(600);
+const UNKNOWN_TOPIC_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Topic as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,16 +86,16 @@ pub(super) struct Route {
 /// is up.
 #[derive(Clone, Copy)]
 struct LeaderBan {
-    banned: Route,
+    route: Route,
     until: Instant,
     /// Yields the duration of the next ban on the same leader.
     backoff: Backoff,
     /// Whether the same leader was banned before.
-    again: bool,
+    is_repeat: bool,
 }
 
 #[derive(Default)]
-struct Known {
+struct PartitionRoute {
     leader: Option<NodeId>,
     epoch: u64,
     ban: Option<LeaderBan>,
@@ -103,21 +103,21 @@ struct Known {
     offline: Option<(Refused, Instant)>,
 }
 
-impl Known {
+impl PartitionRoute {
     fn route(&self) -> Option<Route> {
         let route = Route { node: self.leader?, epoch: self.epoch };
-        let ban = self.ban(route);
+        let ban = self.ban_for(route);
         ban.is_none_or(|ban| ban.until <= clock::now()).then_some(route)
     }
 
     /// Returns the ban that applies to this leader, even if the ban has expired.
-    fn ban(&self, route: Route) -> Option<LeaderBan> {
-        self.ban.filter(|ban| route == ban.banned || route.epoch < ban.banned.epoch)
+    fn ban_for(&self, route: Route) -> Option<LeaderBan> {
+        self.ban.filter(|ban| route == ban.route || route.epoch < ban.route.epoch)
     }
 
     /// Bans a leader that rejected a request: for longer with each rejection, and for `BAN_DURATION_MAX` at once if the
     /// node shuts down.
-    fn refuse(&mut self, by: Route, code: Code) {
+    fn ban_leader(&mut self, leader: Route, code: Code) {
         // A node that is short of memory or disk still leads, and a ban would hold up this client's other requests for
         // the partition.
         if matches!(code, Code::Overloaded | Code::DiskFull) {
@@ -125,137 +125,137 @@ impl Known {
         }
 
         let now = clock::now();
-        let before = self.ban(by);
-        if before.is_some_and(|ban| now < ban.until || by.epoch < ban.banned.epoch) {
+        let previous = self.ban_for(leader);
+        if previous.is_some_and(|ban| now < ban.until || leader.epoch < ban.route.epoch) {
             // The rejected request was already in flight before the ban.
             return;
         }
 
         // A node that shuts down does not lead again.
-        let is_sure = code == Code::ShuttingDown || Bug::FencedTooLong.is_injected();
-        let mut backoff = match before {
-            _ if is_sure => Backoff::new(BAN_MAX, BAN_MAX),
+        let is_permanent = code == Code::ShuttingDown || Bug::FencedTooLong.is_injected();
+        let mut backoff = match previous {
+            _ if is_permanent => Backoff::new(BAN_DURATION_MAX, BAN_DURATION_MAX),
             Some(ban) => ban.backoff,
-            None => Backoff::new(BAN_MIN, BAN_MAX),
+            None => Backoff::new(BAN_DURATION_MIN, BAN_DURATION_MAX),
         };
         let until = now + backoff.next_delay();
-        self.ban = Some(LeaderBan { banned: by, until, backoff, again: before.is_some() });
+        self.ban = Some(LeaderBan { route: leader, until, backoff, is_repeat: previous.is_some() });
     }
 
     /// Whether requests to this leader are retries after an expired ban. They still count as such when a newer leader
     /// has become known before their response comes.
-    fn is_retried(&self, route: Route) -> bool {
-        self.ban(route).is_some_and(|ban| ban.again || ban.until <= clock::now())
+    fn is_retry_after_ban(&self, route: Route) -> bool {
+        self.ban_for(route).is_some_and(|ban| ban.is_repeat || ban.until <= clock::now())
     }
 
     /// Stores a leader and its epoch unless they are older than the known ones; returns whether the known leader or
     /// epoch changed.
-    fn learn(&mut self, leader: Option<NodeId>, epoch: u64) -> bool {
-        let news = leader.is_some() && (epoch > self.epoch || self.leader.is_none() && epoch == self.epoch);
+    fn update_leader(&mut self, leader: Option<NodeId>, epoch: u64) -> bool {
+        let changed = leader.is_some() && (epoch > self.epoch || self.leader.is_none() && epoch == self.epoch);
         // A first leader may be known before its epoch is.
-        let news = news || leader.is_some() && epoch == 0 && self.epoch == 0 && self.leader != leader;
-        if news {
+        let changed = changed || leader.is_some() && epoch == 0 && self.epoch == 0 && self.leader != leader;
+        if changed {
             self.leader = leader;
             self.epoch = epoch;
         }
-        news
+        changed
     }
 }
 
 #[derive(Default)]
-struct State {
+struct MetadataCache {
     version: u64,
     nodes: BTreeMap<NodeId, String>,
     topics: BTreeMap<TopicName, Arc<Topic>>,
     /// Topics whose metadata each refresh asks for.
-    interest: BTreeSet<TopicName>,
+    tracked_topics: BTreeSet<TopicName>,
     /// Number of lookups in progress for each topic that is not known yet.
-    sought: BTreeMap<TopicName, usize>,
+    pending_lookups: BTreeMap<TopicName, usize>,
     /// Last value of each node's metadata change counter (`MetadataAnswer::change_count`).
-    heard: BTreeMap<NodeId, u64>,
-    routes: BTreeMap<TopicPartition, Known>,
+    change_counts: BTreeMap<NodeId, u64>,
+    routes: BTreeMap<TopicPartition, PartitionRoute>,
 }
 
-impl State {
-    fn has(&self, topic: TopicId) -> bool {
-        self.topics.values().any(|known| known.id == topic)
+impl MetadataCache {
+    fn has_topic(&self, topic: TopicId) -> bool {
+        self.topics.values().any(|cached| cached.id == topic)
     }
 
     /// Removes a deleted topic and its routes (topic ids are never reused); returns whether the topic was known.
-    fn forget(&mut self, name: &TopicName) -> bool {
+    fn remove_topic(&mut self, name: &TopicName) -> bool {
         let Some(topic) = self.topics.remove(name) else { return false };
-        self.interest.remove(name);
+        self.tracked_topics.remove(name);
         self.routes.retain(|partition, _| partition.topic != topic.id);
         true
     }
 }
 
 /// Guard for the lookup of a topic that is not known yet: refreshes ask for the topic as long as such a guard exists.
-struct Search<'a>(&'a Cluster, &'a TopicName);
+struct LookupGuard<'a>(&'a Cluster, &'a TopicName);
 
-impl<'a> Search<'a> {
+impl<'a> LookupGuard<'a> {
     fn new(cluster: &'a Cluster, name: &'a TopicName) -> Self {
-        *lock(&cluster.state).sought.entry(name.clone()).or_default() += 1;
+        *lock(&cluster.cache).pending_lookups.entry(name.clone()).or_default() += 1;
         Self(cluster, name)
     }
 }
 
-impl Drop for Search<'_> {
+impl Drop for LookupGuard<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.0.state);
-        if let Some(searches) = state.sought.get_mut(self.1) {
-            *searches -= 1;
-            if *searches == 0 {
-                state.sought.remove(self.1);
+        let mut cache = lock(&self.0.cache);
+        if let Some(count) = cache.pending_lookups.get_mut(self.1) {
+            *count -= 1;
+            if *count == 0 {
+                cache.pending_lookups.remove(self.1);
             }
         }
     }
 }
 
 pub(super) struct Cluster {
-    pub(super) pool: Pool,
+    pub(super) pool: ConnectionPool,
     bootstrap: Vec<String>,
     pub(super) request_timeout: Duration,
     counters: Arc<Counters>,
-    state: Mutex<State>,
+    cache: Mutex<MetadataCache>,
     changed: watch::Sender<u64>,
     /// Request counter, which rotates the node that is tried first.
-    turn: AtomicUsize,
+    next_target: AtomicUsize,
     /// Number of refreshes requested so far; a request's number is its ticket.
-    pub(super) asked: AtomicU64,
+    pub(super) refresh_requests: AtomicU64,
     /// Highest ticket that a finished refresh covers, and the error of that refresh if it failed.
-    pub(super) answered: watch::Sender<(u64, Option<RequestError>)>,
+    pub(super) last_refresh: watch::Sender<(u64, Option<RequestError>)>,
     wake: mpsc::Sender<()>,
     /// Time until which a caller wants the refresher to watch for changes of leaders or topics.
-    pub(super) wanted_until: Mutex<Option<Instant>>,
+    pub(super) watch_until: Mutex<Option<Instant>>,
     /// Wakes the refresher for a caller that needs a response, whether or not the metadata changed.
-    pub(super) hurried: Notify,
+    pub(super) immediate_refresh: Notify,
 }
 
 impl Cluster {
     /// Creates the client's view of the cluster, and the task that refreshes it.
     pub(super) fn new(
-        pool: Pool,
+        pool: ConnectionPool,
         bootstrap: Vec<String>,
         request_timeout: Duration,
         counters: Arc<Counters>,
     ) -> (Arc<Self>, impl Future<Output = ()> + Send) {
-        let (wake, asked_again) = mpsc::channel(1);
+        let (wake, wake_receiver) = mpsc::channel(1);
         let cluster = Arc::new(Self {
             pool,
             bootstrap,
             request_timeout,
             counters,
-            state: Mutex::default(),
+            cache: Mutex::default(),
             changed: watch::Sender::new(0),
-            turn: AtomicUsize::new(0),
-            asked: AtomicU64::new(0),
-            answered: watch::Sender::new((0, None)),
+            next_target: AtomicUsize::new(0),
+            refresh_requests: AtomicU64::new(0),
+            last_refresh: watch::Sender::new((0, None)),
             wake,
-            wanted_until: Mutex::default(),
-            hurried: Notify::new(),
+            watch_until: Mutex::default(),
+            immediate_refresh: Notify::new(),
         });
-        let refresher = refresher(Arc::downgrade(&cluster), asked_again);
+        let refresher = refresh_task(Arc::downgrade(&cluster), wake_receiver);
         (cluster, refresher)
     }
 
@@ -266,115 +266,116 @@ impl Cluster {
     }
 
     /// Returns a receiver of the counter that rises with each change of topics or leaders.
-    pub(super) fn changes(&self) -> watch::Receiver<u64> {
+    pub(super) fn subscribe_changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
     /// Returns the leader that requests for the partition go to now; `None` while no leader is known, or the known one
     /// is banned.
     pub(super) fn route(&self, partition: TopicPartition) -> Option<Route> {
-        lock(&self.state).routes.get(&partition).and_then(Known::route)
+        lock(&self.cache).routes.get(&partition).and_then(PartitionRoute::route)
     }
 
     /// Whether requests for the partition go to this leader as retries: it rejected one before, and its ban expired
     /// while no other leader was known.
-    pub(super) fn is_retried(&self, partition: TopicPartition, route: Route) -> bool {
-        lock(&self.state).routes.get(&partition).is_some_and(|known| known.is_retried(route))
+    pub(super) fn is_retry_after_ban(&self, partition: TopicPartition, route: Route) -> bool {
+        lock(&self.cache).routes.get(&partition).is_some_and(|entry| entry.is_retry_after_ban(route))
     }
 
     /// Whether the topic exists, according to the newest metadata that this client has seen.
-    pub(super) fn has(&self, topic: TopicId) -> bool {
-        lock(&self.state).has(topic)
+    pub(super) fn has_topic(&self, topic: TopicId) -> bool {
+        lock(&self.cache).has_topic(topic)
     }
 
     /// Returns the error to report for a partition that is deleted, or offline (a majority of its replicas is
     /// damaged). Returns `None` for a partition that is only between two leaders, where waiting helps.
-    pub(super) fn offline(&self, partition: TopicPartition) -> Option<Refused> {
-        let state = lock(&self.state);
-        if !state.routes.contains_key(&partition) && !state.has(partition.topic) {
-            let said = format!("topic {} no longer exists: it was deleted", partition.topic);
-            return Some(Refused::new(Code::UnknownTopic, said));
+    pub(super) fn unavailable_error(&self, partition: TopicPartition) -> Option<Refused> {
+        let cache = lock(&self.cache);
+        if !cache.routes.contains_key(&partition) && !cache.has_topic(partition.topic) {
+            let message = format!("topic {} no longer exists: it was deleted", partition.topic);
+            return Some(Refused::new(Code::UnknownTopic, message));
         }
 
-        let known = state.routes.get(&partition).filter(|known| known.route().is_none())?;
-        let (refused, since) = known.offline.as_ref()?;
-        (since.elapsed() < OFFLINE_FRESH).then(|| refused.clone())
+        let entry = cache.routes.get(&partition).filter(|entry| entry.route().is_none())?;
+        let (rejection, since) = entry.offline.as_ref()?;
+        (since.elapsed() < OFFLINE_STATUS_TTL).then(|| rejection.clone())
     }
 
     /// Handles a leader's rejection of a request for a partition: bans that leader until the ban expires or a newer
     /// leader is known, and follows the rejection's leader hint if it has one.
-    pub(super) fn refused(&self, partition: TopicPartition, by: Route, refused: &Refused) {
+    pub(super) fn handle_rejection(&self, partition: TopicPartition, leader: Route, rejection: &Refused) {
         let changed = {
-            let mut state = lock(&self.state);
+            let mut cache = lock(&self.cache);
             // Without an entry the topic is deleted, and there is nothing to learn.
-            state.routes.get_mut(&partition).is_some_and(|known| {
-                known.refuse(by, refused.code);
-                let hint = refused.leader.filter(|node| *node != by.node || refused.leader_epoch > by.epoch);
+            cache.routes.get_mut(&partition).is_some_and(|entry| {
+                entry.ban_leader(leader, rejection.code);
+                let hint =
+                    rejection.leader.filter(|node| *node != leader.node || rejection.leader_epoch > leader.epoch);
                 // A hint at a later leader is used without a metadata refresh, but only if it has an epoch.
-                hint.is_some() && refused.leader_epoch > 0 && known.learn(hint, refused.leader_epoch)
+                hint.is_some() && rejection.leader_epoch > 0 && entry.update_leader(hint, rejection.leader_epoch)
             })
         };
 
         if changed {
-            Counters::one(&self.counters.leader_changes);
+            Counters::increment(&self.counters.leader_changes);
             self.changed.send_modify(|n| *n += 1);
         } else {
-            self.ask();
+            self.request_refresh();
         }
     }
 
     /// Asks the refresher to watch for metadata changes for a while. A caller that is still waiting after that asks
     /// again.
-    pub(super) fn ask(&self) {
-        self.asked.fetch_add(1, Relaxed);
-        *lock(&self.wanted_until) = Some(clock::now() + NEWS_WAIT);
+    pub(super) fn request_refresh(&self) {
+        self.refresh_requests.fetch_add(1, Relaxed);
+        *lock(&self.watch_until) = Some(clock::now() + METADATA_LONG_POLL_TIMEOUT);
         // A full channel means that a refresh is already due.
         let _ = self.wake.try_send(());
     }
 
     /// Requests an immediate refresh; returns a ticket number, which the number in `last_refresh` reaches when that
     /// refresh is done.
-    fn hurry(&self) -> u64 {
-        let ticket = self.asked.fetch_add(1, Relaxed) + 1;
-        self.hurried.notify_one();
+    fn request_immediate_refresh(&self) -> u64 {
+        let ticket = self.refresh_requests.fetch_add(1, Relaxed) + 1;
+        self.immediate_refresh.notify_one();
         let _ = self.wake.try_send(());
         ticket
     }
 
     /// Waits for a refresh that starts after this call.
     pub(super) async fn refresh(&self) -> Result<(), RequestError> {
-        let mut answered = self.answered.subscribe();
-        let ticket = self.hurry();
-        let answer = async {
-            let answer = answered.wait_for(|(done, _)| *done >= ticket).await;
-            answer.map_or(Some(RequestError::Closed), |answer| answer.1.clone())
+        let mut last_refresh = self.last_refresh.subscribe();
+        let ticket = self.request_immediate_refresh();
+        let finished = async {
+            let finished = last_refresh.wait_for(|(done, _)| *done >= ticket).await;
+            finished.map_or(Some(RequestError::Closed), |finished| finished.1.clone())
         };
         tokio::select! {
             biased;
-            failed = answer => failed.map_or(Ok(()), Err),
+            error = finished => error.map_or(Ok(()), Err),
             () = self.pool.closed() => Err(RequestError::Closed),
         }
     }
 
     /// Looks up a topic in the cached metadata, and queries the nodes if it is not there.
     pub(super) async fn topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
-        if let Some(topic) = self.known(name) {
+        if let Some(topic) = self.cached_topic(name) {
             return Ok(topic);
         }
 
-        let _search = Search::new(self, name);
-        let begun = clock::now();
+        let _guard = LookupGuard::new(self, name);
+        let started = clock::now();
         loop {
             let refreshed = self.refresh().await;
-            if let Some(topic) = self.known(name) {
+            if let Some(topic) = self.cached_topic(name) {
                 return Ok(topic);
             }
 
             match refreshed {
-                Err(error) if begun.elapsed() >= self.request_timeout || error == RequestError::Closed => {
+                Err(error) if started.elapsed() >= self.request_timeout || error == RequestError::Closed => {
                     return Err(LookupError::Unreachable { topic: name.clone(), why: error.to_string() });
                 }
-                Ok(()) if begun.elapsed() >= UNKNOWN_TOPIC_PATIENCE => {
+                Ok(()) if started.elapsed() >= UNKNOWN_TOPIC_TIMEOUT => {
                     return Err(LookupError::UnknownTopic { topic: name.clone() });
                 }
                 _ => {}
@@ -384,7 +385,11 @@ impl Cluster {
 
     /// Looks up a topic. If the cached topic lacks this partition, refreshes the metadata once, as partitions may have
     /// been added.
-    pub(super) async fn topic_with(&self, name: &TopicName, partition: u32) -> Result<Arc<Topic>, LookupError> {
+    pub(super) async fn topic_with_partition(
+        &self,
+        name: &TopicName,
+        partition: u32,
+    ) -> Result<Arc<Topic>, LookupError> {
         let topic = self.topic(name).await?;
         if partition < topic.partitions {
             return Ok(topic);
@@ -394,59 +399,63 @@ impl Cluster {
         self.topic(name).await
     }
 
-    pub(super) fn known(&self, name: &TopicName) -> Option<Arc<Topic>> {
-        lock(&self.state).topics.get(name).cloned()
+    pub(super) fn cached_topic(&self, name: &TopicName) -> Option<Arc<Topic>> {
+        lock(&self.cache).topics.get(name).cloned()
     }
 
     /// Keeps the metadata of this topic up to date from now on.
-    pub(super) fn interested(&self, name: &TopicName) {
-        if lock(&self.state).interest.insert(name.clone()) {
-            self.hurry();
+    pub(super) fn track_topic(&self, name: &TopicName) {
+        if lock(&self.cache).tracked_topics.insert(name.clone()) {
+            self.request_immediate_refresh();
         }
     }
 
     /// Returns the partitions of the topic that currently have a usable leader.
-    pub(super) fn led(&self, topic: &Topic) -> Vec<u32> {
-        let state = lock(&self.state);
-        let led = |p: &u32| {
+    pub(super) fn partitions_with_leader(&self, topic: &Topic) -> Vec<u32> {
+        let cache = lock(&self.cache);
+        let has_leader = |p: &u32| {
             let partition = TopicPartition { topic: topic.id, partition: *p };
-            state.routes.get(&partition).and_then(Known::route).is_some()
+            cache.routes.get(&partition).and_then(PartitionRoute::route).is_some()
         };
-        (0..topic.partitions).filter(led).collect()
+        (0..topic.partitions).filter(has_leader).collect()
     }
 
     /// Sends a request without side effects to any node, and to further nodes when that one is slow; retries until the
     /// request timeout.
-    pub(super) async fn any(&self, message: impl Into<Message>) -> Result<(NodeId, Frame), RequestError> {
-        let (live, frame) = self.insist(HEDGE_AFTER, message.into()).await?;
-        Ok((live.node(), frame))
+    pub(super) async fn call_any(&self, message: impl Into<Message>) -> Result<(NodeId, Frame), RequestError> {
+        let (connection, frame) = self.call_with_retries(HEDGE_DELAY, message.into()).await?;
+        Ok((connection.node(), frame))
     }
 
     /// Sends a request that changes something to one node, and to another when the first does not respond, so the
     /// request may be carried out twice. Then refreshes the cached metadata from the node that responded, so that the
     /// cache contains the change.
-    pub(super) async fn one(&self, message: impl Into<Message>) -> Result<Frame, RequestError> {
-        let (live, frame) = self.insist(NEXT_AFTER, message.into()).await?;
-        self.learn_from(&live).await;
+    pub(super) async fn call_mutating(&self, message: impl Into<Message>) -> Result<Frame, RequestError> {
+        let (connection, frame) = self.call_with_retries(MUTATION_HEDGE_DELAY, message.into()).await?;
+        self.refresh_from(&connection).await;
         Ok(frame)
     }
 
-    async fn insist(&self, next_after: Duration, message: Message) -> Result<(Arc<Live>, Frame), RequestError> {
-        let begun = clock::now();
+    async fn call_with_retries(
+        &self,
+        hedge_delay: Duration,
+        message: Message,
+    ) -> Result<(Arc<NodeConnection>, Frame), RequestError> {
+        let started = clock::now();
         let mut backoff = RETRY_BACKOFF;
 
         loop {
-            let error = match self.hedged(self.targets(), next_after, |_| message.clone()).await {
-                Ok(answer) => return Ok(answer),
+            let error = match self.call_hedged(self.targets(), hedge_delay, |_| message.clone()).await {
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
 
-            let hopeless = match &error {
-                RequestError::Refused { refused } => !refused.code.is_retriable(),
+            let is_fatal = match &error {
+                RequestError::Refused { refused: rejection } => !rejection.code.is_retriable(),
                 RequestError::Unexpected { .. } | RequestError::Closed => true,
                 RequestError::Unreachable { .. } | RequestError::TimedOut { .. } => false,
             };
-            if hopeless || begun.elapsed() >= self.request_timeout {
+            if is_fatal || started.elapsed() >= self.request_timeout {
                 return Err(error);
             }
 
@@ -456,157 +465,167 @@ impl Cluster {
 
     /// Merges the metadata of the node that made a change, so that older metadata from other nodes is recognized as
     /// stale.
-    async fn learn_from(&self, live: &Live) {
-        let (topics, _) = self.heard();
-        let asked = live.call(Metadata { topics: Some(topics.clone()), ..Metadata::default() }, LEARN_MAX).await;
+    async fn refresh_from(&self, connection: &NodeConnection) {
+        let (topics, _) = self.refresh_params();
+        let result = connection
+            .call(Metadata { topics: Some(topics.clone()), ..Metadata::default() }, POST_MUTATION_REFRESH_TIMEOUT)
+            .await;
         // The change has been applied even if this request fails.
-        if let Ok(Frame { message: Message::MetadataAnswer(answer), .. }) = asked {
-            self.merge(live.node(), answer, &topics);
+        if let Ok(Frame { message: Message::MetadataAnswer(metadata), .. }) = result {
+            self.merge(connection.node(), metadata, &topics);
         }
     }
 
     /// Returns the version of the newest metadata that this client has seen.
     pub(super) fn version(&self) -> u64 {
-        lock(&self.state).version
+        lock(&self.cache).version
     }
 
     /// Sends a hedged request: tries one more node after each `hedge_delay` or failure, and returns the first response.
     /// A node that returned a retriable error is retried while other nodes have yet to respond.
-    pub(super) async fn hedged(
+    pub(super) async fn call_hedged(
         &self,
         targets: Vec<Target>,
-        pause: Duration,
+        hedge_delay: Duration,
         message: impl Fn(&Target) -> Message,
-    ) -> Result<(Arc<Live>, Frame), RequestError> {
-        let ask = |to: Target, attempt: u32| {
+    ) -> Result<(Arc<NodeConnection>, Frame), RequestError> {
+        let send = |to: Target, attempt: u32| {
             let message = message(&to);
             async move {
                 if let Some(retries) = attempt.checked_sub(1) {
                     tokio::time::sleep(RETRY_BACKOFF.delay(retries)).await;
                 }
-                let answer = self.ask_one(&to, message).await;
-                (to, attempt, answer)
+                let result = self.call_target(&to, message).await;
+                (to, attempt, result)
             }
         };
 
         let mut targets = targets.into_iter();
-        let mut asked = FuturesUnordered::new();
-        let mut last = None;
+        let mut in_flight = FuturesUnordered::new();
+        let mut last_error = None;
         // Number of nodes whose first attempt is still in flight.
-        let mut open = 0_usize;
+        let mut first_attempts = 0_usize;
 
         loop {
             if let Some(target) = targets.next() {
-                asked.push(ask(target, 0));
-                open += 1;
+                in_flight.push(send(target, 0));
+                first_attempts += 1;
             }
 
-            let more = targets.len() > 0;
+            let has_more_targets = targets.len() > 0;
             tokio::select! {
                 biased;
-                answer = asked.next() => {
-                    let Some((to, attempt, answer)) = answer else {
-                        return Err(last.unwrap_or_else(|| super::pool::unreachable(&NodeId(0), "no known nodes")));
+                result = in_flight.next() => {
+                    let Some((to, attempt, result)) = result else {
+                        return Err(last_error.unwrap_or_else(|| super::pool::unreachable_error(&NodeId(0), "no known nodes")));
                     };
-                    open -= usize::from(attempt == 0);
-                    match answer {
-                        Ok(answer) => return Ok(answer),
-                        Err(RequestError::Refused { refused }) if !refused.code.is_retriable() => {
-                            return Err(RequestError::Refused { refused });
+                    first_attempts -= usize::from(attempt == 0);
+                    match result {
+                        Ok(result) => return Ok(result),
+                        Err(RequestError::Refused { refused: rejection }) if !rejection.code.is_retriable() => {
+                            return Err(RequestError::Refused { refused: rejection });
                         }
                         Err(error) => {
-                            if matches!(error, RequestError::Refused { .. }) && (open > 0 || more) {
-                                asked.push(ask(to, attempt.saturating_add(1)));
+                            if matches!(error, RequestError::Refused { .. }) && (first_attempts > 0 || has_more_targets) {
+                                in_flight.push(send(to, attempt.saturating_add(1)));
                             }
-                            last = Some(error);
+                            last_error = Some(error);
                         }
                     }
                 }
-                () = tokio::time::sleep(pause), if more => {}
+                () = tokio::time::sleep(hedge_delay), if has_more_targets => {}
             }
         }
     }
 
-    async fn ask_one(&self, target: &Target, message: Message) -> Result<(Arc<Live>, Frame), RequestError> {
-        let live = match target {
+    async fn call_target(
+        &self,
+        target: &Target,
+        message: Message,
+    ) -> Result<(Arc<NodeConnection>, Frame), RequestError> {
+        let connection = match target {
             Target::Node(node) => self.pool.connection(*node).await?,
             Target::Address(address) => self.pool.bootstrap(address).await?,
         };
-        let answer = live.call(message, self.request_timeout).await?;
-        match &answer.message {
+        let response = connection.call(message, self.request_timeout).await?;
+        match &response.message {
             // Another node may know the coordinator.
             Message::GroupFound(found) if found.node.is_none() => Err(RequestError::Refused {
                 refused: Refused::new(Code::NotReady, "the consumer group coordinator is electing a leader"),
             }),
-            _ => Ok((live, answer)),
+            _ => Ok((connection, response)),
         }
     }
 
     /// Returns the nodes to try, starting with a different one each time, so that a node that lags or hangs is not
     /// always first.
     pub(super) fn targets(&self) -> Vec<Target> {
-        self.targets_from(self.turn.fetch_add(1, Relaxed))
+        self.targets_from(self.next_target.fetch_add(1, Relaxed))
     }
 
-    pub(super) fn targets_from(&self, turn: usize) -> Vec<Target> {
+    pub(super) fn targets_from(&self, rotation: usize) -> Vec<Target> {
         let mut nodes = self.pool.nodes();
-        if let Some(turn) = turn.checked_rem(nodes.len()) {
-            nodes.rotate_left(turn);
+        if let Some(rotation) = rotation.checked_rem(nodes.len()) {
+            nodes.rotate_left(rotation);
         }
         nodes.into_iter().map(Target::Node).chain(self.bootstrap.iter().cloned().map(Target::Address)).collect()
     }
 
     /// Returns the topics that a metadata request should name, and the last value of each node's metadata change
     /// counter.
-    pub(super) fn heard(&self) -> (Vec<TopicName>, BTreeMap<NodeId, u64>) {
-        let state = lock(&self.state);
-        (state.interest.iter().chain(state.sought.keys()).cloned().collect(), state.heard.clone())
+    pub(super) fn refresh_params(&self) -> (Vec<TopicName>, BTreeMap<NodeId, u64>) {
+        let cache = lock(&self.cache);
+        (
+            cache.tracked_topics.iter().chain(cache.pending_lookups.keys()).cloned().collect(),
+            cache.change_counts.clone(),
+        )
     }
 
     /// Merges a node's metadata into the cached view; returns whether any of it was new.
-    pub(super) fn merge(&self, from: NodeId, answer: MetadataAnswer, asked: &[TopicName]) -> bool {
-        Counters::one(&self.counters.metadata_answers);
-        let mut leaders = 0;
+    pub(super) fn merge(&self, from: NodeId, response: MetadataAnswer, requested: &[TopicName]) -> bool {
+        Counters::increment(&self.counters.metadata_answers);
+        let mut leader_changes = 0;
 
-        let (news, nodes) = {
-            let mut state = lock(&self.state);
-            state.heard.insert(from, answer.news);
-            let current = answer.version >= state.version;
-            let mut news = answer.version > state.version;
-            if current {
-                state.version = answer.version;
-                state.nodes = answer.nodes.into_iter().map(|n| (n.node, n.address)).collect();
-                for gone in asked.iter().filter(|name| !answer.topics.iter().any(|t| t.name == **name)) {
-                    news |= state.forget(gone);
+        let (changed, nodes) = {
+            let mut cache = lock(&self.cache);
+            cache.change_counts.insert(from, response.change_count);
+            let is_current = response.version >= cache.version;
+            let mut changed = response.version > cache.version;
+            if is_current {
+                cache.version = response.version;
+                cache.nodes = response.nodes.into_iter().map(|n| (n.node, n.address)).collect();
+                for deleted in requested.iter().filter(|name| !response.topics.iter().any(|t| t.name == **name)) {
+                    changed |= cache.remove_topic(deleted);
                 }
             }
 
-            for topic in answer.topics {
-                let is_known = state.topics.get(&topic.name).is_some_and(|known| known.id == topic.id);
-                if !is_known && !current {
+            for topic in response.topics {
+                let is_known = cache.topics.get(&topic.name).is_some_and(|entry| entry.id == topic.id);
+                if !is_known && !is_current {
                     // The node lags behind: the topic may be deleted.
                     continue;
                 }
                 if !is_known {
                     // Any cached topic with this name has a different id, so it was deleted.
-                    state.forget(&topic.name);
+                    cache.remove_topic(&topic.name);
                 }
 
-                for (partition, said) in topic.partitions.iter().enumerate() {
+                for (partition, reported) in topic.partitions.iter().enumerate() {
                     let partition =
                         TopicPartition { topic: topic.id, partition: u32::try_from(partition).unwrap_or(u32::MAX) };
-                    let known = state.routes.entry(partition).or_default();
-                    leaders += u64::from(known.learn(said.leader, said.leader_epoch));
-                    if current {
-                        let offline = said.offline.then(|| Refused::offline(&said.damaged, said.replicas.len()));
-                        if offline.is_some() && said.leader.is_none() {
-                            known.leader = None;
+                    let entry = cache.routes.entry(partition).or_default();
+                    leader_changes += u64::from(entry.update_leader(reported.leader, reported.leader_epoch));
+                    if is_current {
+                        let offline =
+                            reported.offline.then(|| Refused::offline(&reported.damaged, reported.replicas.len()));
+                        if offline.is_some() && reported.leader.is_none() {
+                            entry.leader = None;
                         }
-                        known.offline = offline.map(|refused| (refused, clock::now()));
+                        entry.offline = offline.map(|rejection| (rejection, clock::now()));
                     }
                 }
 
-                if current {
+                if is_current {
                     let partitions = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
                     let name = topic.name.clone();
                     let topic = Topic {
@@ -616,41 +635,41 @@ impl Cluster {
                         replication_factor: topic.replication_factor,
                         settings: topic.settings,
                     };
-                    state.interest.insert(name.clone());
-                    news |= state.topics.get(&name).is_none_or(|known| **known != topic);
-                    state.topics.insert(name, Arc::new(topic));
+                    cache.tracked_topics.insert(name.clone());
+                    changed |= cache.topics.get(&name).is_none_or(|entry| **entry != topic);
+                    cache.topics.insert(name, Arc::new(topic));
                 }
             }
-            (news || leaders > 0, state.nodes.clone())
+            (changed || leader_changes > 0, cache.nodes.clone())
         };
 
         self.pool.set_addresses(&nodes);
-        Counters::add(&self.counters.leader_changes, leaders);
-        if news {
+        Counters::add(&self.counters.leader_changes, leader_changes);
+        if changed {
             self.changed.send_modify(|n| *n += 1);
         }
-        news
+        changed
     }
 
     /// Returns the nodes, with the addresses at which clients reach them.
     pub(super) fn nodes(&self) -> BTreeMap<NodeId, String> {
-        lock(&self.state).nodes.clone()
+        lock(&self.cache).nodes.clone()
     }
 
     /// Returns the connection to a node, and dials it when there is none.
-    pub(super) async fn connection(&self, node: NodeId) -> Result<Arc<Live>, RequestError> {
+    pub(super) async fn connection(&self, node: NodeId) -> Result<Arc<NodeConnection>, RequestError> {
         self.pool.connection(node).await
     }
 
-    /// Sends a request to a node and waits for the response, as [`Live::call`] does; dials the node when there is no
-    /// connection.
+    /// Sends a request to a node and waits for the response, as [`NodeConnection::call`] does; dials the node when
+    /// there is no connection.
     pub(super) async fn call(
         &self,
         node: NodeId,
         request: impl Into<Message>,
-        wait: Duration,
+        timeout: Duration,
     ) -> Result<Frame, RequestError> {
-        self.connection(node).await?.call(request, wait).await
+        self.connection(node).await?.call(request, timeout).await
     }
 }
 
@@ -664,29 +683,29 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_second_try_stays_one_when_the_next_leader_is_known_before_its_refusal() {
-        let mut known = Known::default();
-        let first = Route { node: NodeId(1), epoch: 1 };
-        known.learn(Some(first.node), first.epoch);
-        known.refuse(first, Code::NotLeader);
-        assert!(!known.is_retried(first));
+    async fn request_after_ban_still_counts_as_retry_after_leader_change() {
+        let mut entry = PartitionRoute::default();
+        let old_leader = Route { node: NodeId(1), epoch: 1 };
+        entry.update_leader(Some(old_leader.node), old_leader.epoch);
+        entry.ban_leader(old_leader, Code::NotLeader);
+        assert!(!entry.is_retry_after_ban(old_leader));
 
-        tokio::time::advance(BAN_MIN).await;
-        assert_eq!(known.route(), Some(first));
+        tokio::time::advance(BAN_DURATION_MIN).await;
+        assert_eq!(entry.route(), Some(old_leader));
 
-        known.learn(Some(NodeId(2)), 2);
-        assert!(known.is_retried(first));
+        entry.update_leader(Some(NodeId(2)), 2);
+        assert!(entry.is_retry_after_ban(old_leader));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_leader_without_room_is_not_banned() {
-        let mut known = Known::default();
+    async fn overloaded_or_disk_full_leader_is_not_banned() {
+        let mut entry = PartitionRoute::default();
         let leader = Route { node: NodeId(1), epoch: 1 };
-        known.learn(Some(leader.node), leader.epoch);
+        entry.update_leader(Some(leader.node), leader.epoch);
 
         for code in [Code::Overloaded, Code::DiskFull] {
-            known.refuse(leader, code);
-            assert_eq!(known.route(), Some(leader), "{code:?}");
+            entry.ban_leader(leader, code);
+            assert_eq!(entry.route(), Some(leader), "{code:?}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     types::NodeId,
-    wire::{Connection, LinkClosed},
+    wire::{Connection, StreamClosed},
 };
 use futures_util::{
     future::BoxFuture,
@@ -11,7 +11,7 @@ use futures_util::{
 use std::{sync::Arc, time::Duration};
 
 /// Time without a response from one address after which the next address is dialled in parallel.
-const NEXT_DIAL: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Transport that opens connections to nodes. The caller applies the timeout, and keeps the connections for reuse.
 pub trait Dialer: Send + Sync + 'static {
@@ -20,7 +20,11 @@ pub trait Dialer: Send + Sync + 'static {
     ///
     /// # Errors
     /// The future resolves to an error with the reason if the connection cannot be established.
-    fn dial(&self, node: Option<NodeId>, address: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, LinkClosed>>;
+    fn dial(
+        &self,
+        node: Option<NodeId>,
+        address: &str,
+    ) -> BoxFuture<'static, Result<Arc<dyn Connection>, StreamClosed>>;
 
     /// Waits until the nodes have been notified of all closed connections. Returns at once unless the dialer's network
     /// needs time for that.
@@ -30,26 +34,26 @@ pub trait Dialer: Send + Sync + 'static {
 }
 
 /// Dials addresses in order and returns the first connection, or all errors. An address that does not respond delays
-/// the next one only by `NEXT_DIAL`; then both attempts run in parallel (RFC 8305).
-pub(super) async fn first_of<A, T, E, F: Future<Output = Result<T, E>>>(
+/// the next one only by `CONNECTION_ATTEMPT_DELAY`; then both attempts run in parallel (RFC 8305).
+pub(super) async fn dial_first_reachable<A, T, E, F: Future<Output = Result<T, E>>>(
     addresses: impl IntoIterator<Item = A>,
     dial: impl Fn(A) -> F,
 ) -> Result<T, Vec<E>> {
-    let mut waiting = addresses.into_iter().peekable();
-    let mut dialling = FuturesUnordered::new();
-    let mut failed = Vec::new();
+    let mut remaining = addresses.into_iter().peekable();
+    let mut attempts = FuturesUnordered::new();
+    let mut errors = Vec::new();
 
     loop {
-        dialling.extend(waiting.next().map(&dial));
-        let more = waiting.peek().is_some();
+        attempts.extend(remaining.next().map(&dial));
+        let has_more = remaining.peek().is_some();
         tokio::select! {
             biased;
-            answer = dialling.next() => match answer {
-                Some(Ok(made)) => return Ok(made),
-                Some(Err(error)) => failed.push(error),
-                None => return Err(failed),
+            result = attempts.next() => match result {
+                Some(Ok(connection)) => return Ok(connection),
+                Some(Err(error)) => errors.push(error),
+                None => return Err(errors),
             },
-            () = tokio::time::sleep(NEXT_DIAL), if more => {}
+            () = tokio::time::sleep(CONNECTION_ATTEMPT_DELAY), if has_more => {}
         }
     }
 }
@@ -61,8 +65,8 @@ mod tests {
 
     /// Over UDP, an address without a listener does not refuse the connection; it just never responds.
     #[tokio::test(start_paused = true)]
-    async fn a_silent_address_holds_up_the_next_one_for_a_moment() {
-        let begun = Instant::now();
+    async fn unresponsive_address_delays_next_dial_by_attempt_delay() {
+        let started = Instant::now();
         let dial = |address: &'static str| async move {
             match address {
                 "unresponsive" => std::future::pending().await,
@@ -71,10 +75,10 @@ mod tests {
             }
         };
 
-        assert_eq!(first_of(["unresponsive", "unresponsive", "refuses", "node"], dial).await, Ok("node"));
-        assert_eq!(begun.elapsed(), NEXT_DIAL * 2);
+        assert_eq!(dial_first_reachable(["unresponsive", "unresponsive", "refuses", "node"], dial).await, Ok("node"));
+        assert_eq!(started.elapsed(), CONNECTION_ATTEMPT_DELAY * 2);
 
-        assert_eq!(first_of(["refuses", "refuses"], dial).await, Err(vec!["refuses"; 2]));
-        assert_eq!(first_of([], dial).await, Err(vec![]));
+        assert_eq!(dial_first_reachable(["refuses", "refuses"], dial).await, Err(vec!["refuses"; 2]));
+        assert_eq!(dial_first_reachable([], dial).await, Err(vec![]));
     }
 }

@@ -5,7 +5,7 @@ use crate::{
     api::{Code, Refused},
     batch::{BuildError, RecordsError},
     types::{GroupName, TopicName},
-    wire::quic::NEEDS_CERTIFICATE,
+    wire::quic::CERTIFICATE_REQUIRED_MESSAGE,
 };
 use std::time::Duration;
 
@@ -43,7 +43,9 @@ impl Advice for ConnectError {
     fn advice(&self) -> String {
         match self {
             Self::NoBootstrap => "specify at least one node address as host:port".into(),
-            Self::Unreachable { attempts } if attempts.iter().any(|(_, why)| why.contains(NEEDS_CERTIFICATE)) => {
+            Self::Unreachable { attempts }
+                if attempts.iter().any(|(_, reason)| reason.contains(CERTIFICATE_REQUIRED_MESSAGE)) =>
+            {
                 "present a client certificate signed by the cluster CA (command line: --certificate FILE --key FILE; \
                  create one with `highwater cert client`)"
                     .into()
@@ -100,7 +102,7 @@ impl RequestError {
     /// Returns the broker's error code, or `None` if the error did not come from a broker.
     pub fn code(&self) -> Option<Code> {
         match self {
-            Self::Refused { refused } => Some(refused.code),
+            Self::Refused { refused: rejection } => Some(rejection.code),
             _ => None,
         }
     }
@@ -109,7 +111,7 @@ impl RequestError {
 impl Advice for RequestError {
     fn reaction(&self) -> Reaction {
         match self {
-            Self::Refused { refused } => refusal_reaction(refused.code),
+            Self::Refused { refused: rejection } => reaction_for_code(rejection.code),
             Self::Unreachable { .. } => Reaction::Refresh,
             Self::TimedOut { .. } => Reaction::Retry { after_ms: 500 },
             Self::Unexpected { .. } | Self::Closed => Reaction::Reject,
@@ -118,7 +120,7 @@ impl Advice for RequestError {
 
     fn advice(&self) -> String {
         match self {
-            Self::Refused { refused } => refusal_advice(refused.code).into(),
+            Self::Refused { refused: rejection } => advice_for_code(rejection.code).into(),
             Self::Unreachable { .. } => "check that the node is running and reachable from this host".into(),
             Self::TimedOut { .. } => "check whether the request took effect before retrying".into(),
             Self::Unexpected { .. } => {
@@ -294,16 +296,16 @@ impl Advice for ProduceError {
                 Reaction::Reject
             }
             Self::TimedOut { .. } => Reaction::Retry { after_ms: 1_000 },
-            Self::Offline { refused, .. } => refusal_reaction(refused.code),
+            Self::Offline { refused: rejection, .. } => reaction_for_code(rejection.code),
             Self::Batch(error) => error.reaction(),
         }
     }
 
     fn advice(&self) -> String {
         match self {
-            Self::Refused { refused, maybe_appended: false, .. } => refusal_advice(refused.code).into(),
-            Self::Refused { refused, .. } => {
-                let advice = refusal_advice(refused.code);
+            Self::Refused { refused: rejection, maybe_appended: false, .. } => advice_for_code(rejection.code).into(),
+            Self::Refused { refused: rejection, .. } => {
+                let advice = advice_for_code(rejection.code);
                 format!("{advice}; check the end of the partition before resending: the batch may have been written")
             }
             Self::OutcomeUnknown { .. } => {
@@ -313,9 +315,12 @@ impl Advice for ProduceError {
                 "check the end of the partition before resending: the record may have been written".into()
             }
             Self::TimedOut { .. } => "check the cluster (highwater cluster status), then resend the record".into(),
-            Self::Offline { refused, maybe_appended: false, .. } => refusal_advice(refused.code).into(),
-            Self::Offline { refused, .. } => {
-                format!("{}; check the end of the partition before resending the record", refusal_advice(refused.code))
+            Self::Offline { refused: rejection, maybe_appended: false, .. } => advice_for_code(rejection.code).into(),
+            Self::Offline { refused: rejection, .. } => {
+                format!(
+                    "{}; check the end of the partition before resending the record",
+                    advice_for_code(rejection.code)
+                )
             }
             Self::Batch(error) => error.advice(),
             Self::Closed => "close the producer before its client".into(),
@@ -339,7 +344,7 @@ pub enum ConsumeError {
     },
     /// The consumer's position is below the log start or above the end of the log, and its policy for that case is
     /// `OutOfRange::Error`.
-    #[error("offset {offset} is out of range: {topic}/{partition} {}", not_there(*offset, *nearest))]
+    #[error("offset {offset} is out of range: {topic}/{partition} {}", describe_log_bound(*offset, *nearest))]
     OutOfRange {
         /// Topic of the partition.
         topic: TopicName,
@@ -399,7 +404,7 @@ pub enum ConsumeError {
     Closed,
 }
 
-fn not_there(offset: u64, nearest: u64) -> String {
+fn describe_log_bound(offset: u64, nearest: u64) -> String {
     match offset < nearest {
         true => format!("starts at offset {nearest}, and earlier records were deleted"),
         false => format!("currently ends at offset {nearest}"),
@@ -407,8 +412,8 @@ fn not_there(offset: u64, nearest: u64) -> String {
 }
 
 impl ConsumeError {
-    pub(super) fn damaged(topic: &TopicName, partition: u32, offset: u64, why: &RecordsError) -> Self {
-        Self::Damaged { topic: topic.clone(), partition, offset, why: why.to_string() }
+    pub(super) fn damaged(topic: &TopicName, partition: u32, offset: u64, error: &RecordsError) -> Self {
+        Self::Damaged { topic: topic.clone(), partition, offset, why: error.to_string() }
     }
 }
 
@@ -417,7 +422,9 @@ impl Advice for ConsumeError {
         match self {
             Self::Lookup(error) => error.reaction(),
             Self::Request(error) => error.reaction(),
-            Self::Refused { refused, .. } | Self::Group { refused, .. } => refusal_reaction(refused.code),
+            Self::Refused { refused: rejection, .. } | Self::Group { refused: rejection, .. } => {
+                reaction_for_code(rejection.code)
+            }
             _ => Reaction::Reject,
         }
     }
@@ -426,12 +433,14 @@ impl Advice for ConsumeError {
         match self {
             Self::Lookup(error) => error.advice(),
             Self::Request(error) => error.advice(),
-            Self::Refused { refused, .. } if refused.code == Code::Internal => {
+            Self::Refused { refused: rejection, .. } if rejection.code == Code::Internal => {
                 "start the nodes with the partition's other replicas so that the damaged data is repaired from them; \
                  if there are none, seek past the damaged data"
                     .into()
             }
-            Self::Refused { refused, .. } | Self::Group { refused, .. } => refusal_advice(refused.code).into(),
+            Self::Refused { refused: rejection, .. } | Self::Group { refused: rejection, .. } => {
+                advice_for_code(rejection.code).into()
+            }
             Self::UnknownPartition { topic, .. } => {
                 format!("check the topic's partitions (highwater topic describe {topic})")
             }
@@ -447,7 +456,7 @@ impl Advice for ConsumeError {
 }
 
 /// Returns how an application should react to this error code: retry, refresh its metadata, or give up.
-pub(super) fn refusal_reaction(code: Code) -> Reaction {
+pub(super) fn reaction_for_code(code: Code) -> Reaction {
     match code {
         Code::NotLeader | Code::NotCoordinator | Code::ShuttingDown | Code::UnknownPartition | Code::OutcomeUnknown => {
             Reaction::Refresh
@@ -478,7 +487,7 @@ pub(super) fn refusal_reaction(code: Code) -> Reaction {
 }
 
 /// Returns the advice that is shown to the user for this error code.
-pub(super) fn refusal_advice(code: Code) -> &'static str {
+pub(super) fn advice_for_code(code: Code) -> &'static str {
     match code {
         Code::NotLeader | Code::NotCoordinator => "refresh the metadata to find the leader, then retry",
         Code::OutcomeUnknown => {

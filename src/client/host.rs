@@ -20,7 +20,7 @@ pub trait Host: Send + Sync + 'static {
 #[derive(Debug)]
 pub struct TokioHost {
     runtime: tokio::runtime::Handle,
-    random: Mutex<u64>,
+    rng_state: Mutex<u64>,
 }
 
 impl TokioHost {
@@ -30,20 +30,20 @@ impl TokioHost {
     /// Outside of a tokio runtime.
     pub fn current() -> Self {
         let entropy = std::hash::RandomState::new().build_hasher().finish();
-        Self { runtime: tokio::runtime::Handle::current(), random: Mutex::new(entropy) }
+        Self { runtime: tokio::runtime::Handle::current(), rng_state: Mutex::new(entropy) }
     }
 }
 
 impl Host for TokioHost {
     #[allow(clippy::disallowed_methods, reason = "this is the only place where the client reads the wall clock")]
     fn now_ms(&self) -> i64 {
-        let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-        i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
+        let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+        i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX)
     }
 
     fn random_u64(&self) -> u64 {
-        let mut state = self.random.lock();
-        splitmix(&mut state)
+        let mut state = self.rng_state.lock();
+        splitmix64(&mut state)
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -52,7 +52,7 @@ impl Host for TokioHost {
 }
 
 /// Next number of the splitmix64 generator.
-pub(super) fn splitmix(state: &mut u64) -> u64 {
+pub(super) fn splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

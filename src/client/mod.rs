@@ -86,7 +86,6 @@ pub mod consumer;
 mod dial;
 mod error;
 mod host;
-mod later;
 mod pipeline;
 mod pool;
 pub mod producer;
@@ -94,6 +93,7 @@ mod queues;
 mod quic;
 mod record;
 mod refresher;
+mod schedule;
 mod stats;
 pub mod worker;
 
@@ -123,8 +123,8 @@ use crate::{
     types::{GroupName, NodeId, TopicName},
 };
 use cluster::Cluster;
-use dial::first_of;
-use pool::Pool;
+use dial::dial_first_reachable;
+use pool::ConnectionPool;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 /// Default time that a request waits for its response. A node that has to ask other nodes to serve a request gives up
@@ -132,24 +132,24 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of one offset lookup at one node. After it the partition's leader is looked up again, as the leader may
 /// have changed.
-const OFFSETS_WAIT: Duration = Duration::from_secs(2);
+const LIST_OFFSETS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Default time in which a connection must be established.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Upper limit (one year) of the client's timeouts and other durations; longer settings are reduced to it.
-pub(crate) const WAIT_MAX: Duration = Duration::from_millis(limits::PATIENCE_MS_MAX);
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_millis(limits::CLIENT_TIMEOUT_MS_MAX);
 /// Longest wait for nodes to be notified of closed connections. A node that misses the notification finds out when the
 /// connection times out.
-const GOODBYE_MAX: Duration = Duration::from_millis(100);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Client of a cluster, from which producers, consumers and workers are created. Clones share connections, metadata and
 /// counters.
 #[derive(Clone)]
 pub struct Client {
-    inner: Arc<Inner>,
+    inner: Arc<ClientState>,
 }
 
 /// State shared by a client and all its producers, consumers and workers.
-pub(crate) struct Inner {
+pub(crate) struct ClientState {
     cluster: Arc<Cluster>,
     host: Arc<dyn Host>,
     counters: Arc<stats::Counters>,
@@ -209,13 +209,13 @@ impl Builder {
 
     /// Limits the time that a request waits for its response, retries included. Default: 10 s.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
-        self.request_timeout = timeout.min(WAIT_MAX);
+        self.request_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
     /// Limits the time in which a connection must be established. Default: 2 s.
     pub fn dial_timeout(mut self, timeout: Duration) -> Self {
-        self.dial_timeout = timeout.min(WAIT_MAX);
+        self.dial_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
@@ -244,19 +244,20 @@ impl Builder {
                 })
             }
             (None, None) => {
-                let why = "TLS settings are required to connect over the network: set them with `Builder::tls`".into();
-                return Err(ConnectError::Setup { why });
+                let reason =
+                    "TLS settings are required to connect over the network: set them with `Builder::tls`".into();
+                return Err(ConnectError::Setup { why: reason });
             }
         };
 
         let host = self.host.unwrap_or_else(|| Arc::new(TokioHost::current()));
         let counters = Arc::<stats::Counters>::default();
-        let pool = Pool::new(dialer, host.clone(), self.name, self.dial_timeout, counters.clone());
-        reach(&pool, &self.bootstrap).await?;
+        let pool = ConnectionPool::new(dialer, host.clone(), self.name, self.dial_timeout, counters.clone());
+        connect_to_any(&pool, &self.bootstrap).await?;
 
         let (cluster, refresher) = Cluster::new(pool, self.bootstrap, self.request_timeout, counters.clone());
         host.spawn(Box::pin(refresher));
-        let inner = Inner { cluster, host, counters, request_timeout: self.request_timeout };
+        let inner = ClientState { cluster, host, counters, request_timeout: self.request_timeout };
         Ok(Client { inner: Arc::new(inner) })
     }
 }
@@ -274,12 +275,12 @@ impl fmt::Debug for Client {
 }
 
 /// Connects to the first node that responds.
-async fn reach(pool: &Pool, bootstrap: &[String]) -> Result<(), ConnectError> {
+async fn connect_to_any(pool: &ConnectionPool, bootstrap: &[String]) -> Result<(), ConnectError> {
     let dial = async |address: &String| match pool.bootstrap(address).await {
         Ok(_) => Ok(()),
         Err(error) => Err((address.clone(), error.to_string())),
     };
-    first_of(bootstrap, dial).await.map_err(|attempts| ConnectError::Unreachable { attempts })
+    dial_first_reachable(bootstrap, dial).await.map_err(|attempts| ConnectError::Unreachable { attempts })
 }
 
 impl Client {
@@ -364,7 +365,7 @@ impl Client {
     pub async fn disconnect(&self) {
         self.close();
         // A node that does not confirm in time detects the closed connection by its idle timeout.
-        let _ = tokio::time::timeout(GOODBYE_MAX, self.inner.cluster.pool.told()).await;
+        let _ = tokio::time::timeout(DISCONNECT_TIMEOUT, self.inner.cluster.pool.wait_until_notified()).await;
     }
 }
 

@@ -2,7 +2,8 @@
 //! responses arrive in the same order.
 //!
 //! Invariants:
-//! - each request completes exactly once: with the broker's response, or with [`Lost`] if the pipeline stops first;
+//! - each request completes exactly once: with the broker's response, or with [`ResponseLost`] if the pipeline stops
+//!   first;
 //! - a pipeline that gets no response times out, but not because the network is slow: the time counts from its last
 //!   response, and is extended by the time needed to transmit the bytes in flight on the connection.
 
@@ -10,7 +11,7 @@ use super::pool::lock;
 use crate::{
     api::Message,
     clock,
-    wire::{Connection, Frame, Link, LinkClosed, LinkReceiver, LinkSender},
+    wire::{Connection, Frame, FrameReceiver, FrameSender, FrameStream, StreamClosed},
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -28,21 +29,21 @@ use tokio::{
 };
 
 /// Maximum number of requests that are sent in one write.
-const TOGETHER_MAX: usize = 32;
+const REQUESTS_PER_WRITE_MAX: usize = 32;
 /// Bandwidth of the slowest expected network path, in bytes per millisecond (half a megabit per second).
-const LINE_BYTES_PER_MS: usize = 64;
+const SLOWEST_NETWORK_BYTES_PER_MS: usize = 64;
 /// Upper limit of the transmission time that is added to a pipeline's timeout for the bytes in flight. After a longer
 /// wait a record could not be sent again within the producer's default delivery timeout.
-const LINE_WAIT_MAX: Duration = Duration::from_secs(60);
+const TRANSMISSION_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Failure of a request whose connection ended before the response came: its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Lost(pub(super) String);
+pub(super) struct ResponseLost(pub(super) String);
 
-struct Outgoing {
+struct QueuedRequest {
     message: Message,
     body: Vec<Bytes>,
-    answer: oneshot::Sender<Result<Frame, Lost>>,
+    responder: oneshot::Sender<Result<Frame, ResponseLost>>,
 }
 
 /// Handle for sending requests into a pipeline. The pipeline ends when all clones are dropped and all requests have
@@ -51,9 +52,9 @@ struct Outgoing {
 pub(super) struct Pipeline {
     // The channel is unbounded in number but not in bytes: each partition has a window of batches, whose bytes hold
     // permits.
-    queue: mpsc::UnboundedSender<Outgoing>,
+    queue: mpsc::UnboundedSender<QueuedRequest>,
     /// Bytes of in-flight requests in all pipelines of the connection.
-    unanswered: Arc<AtomicUsize>,
+    in_flight_bytes: Arc<AtomicUsize>,
 }
 
 impl Pipeline {
@@ -62,42 +63,42 @@ impl Pipeline {
     /// connection; `on_close` is called with the reason when the pipeline stops.
     pub(super) fn new(
         connection: Arc<dyn Connection>,
-        patience: Duration,
-        unanswered: Arc<AtomicUsize>,
-        ended: impl FnOnce(&str) + Send + 'static,
+        response_timeout: Duration,
+        in_flight_bytes: Arc<AtomicUsize>,
+        on_close: impl FnOnce(&str) + Send + 'static,
     ) -> (Self, impl Future<Output = ()> + Send) {
         let (queue, requests) = mpsc::unbounded_channel();
-        let under_way = unanswered.clone();
+        let driver_in_flight_bytes = in_flight_bytes.clone();
 
         let driver = async move {
-            let why = match timeout(patience, connection.open()).await {
+            let reason = match timeout(response_timeout, connection.open()).await {
                 Err(_) => "timed out waiting for a free stream".into(),
-                Ok(Err(LinkClosed(why))) => why,
-                Ok(Ok(Link { sender, receiver })) => {
-                    let pending = Mutex::new(Pending::default());
-                    let begun = Notify::new();
-                    let why = tokio::select! {
+                Ok(Err(StreamClosed(reason))) => reason,
+                Ok(Ok(FrameStream { sender, receiver })) => {
+                    let state = Mutex::new(PipelineState::default());
+                    let request_sent = Notify::new();
+                    let reason = tokio::select! {
                         biased;
-                        why = read(receiver, &pending, &under_way) => why,
-                        why = write(sender, requests, &pending, &begun, &under_way) => why,
-                        why = silence(&pending, &begun, patience, &under_way) => why,
+                        reason = read_responses(receiver, &state, &driver_in_flight_bytes) => reason,
+                        reason = write_requests(sender, requests, &state, &request_sent, &driver_in_flight_bytes) => reason,
+                        reason = wait_for_timeout(&state, &request_sent, response_timeout, &driver_in_flight_bytes) => reason,
                     };
-                    lock(&pending).fail(&why);
-                    why
+                    lock(&state).fail_all(&reason);
+                    reason
                 }
             };
-            ended(&why);
+            on_close(&reason);
         };
 
-        (Self { queue, unanswered }, driver)
+        (Self { queue, in_flight_bytes }, driver)
     }
 
     /// Queues a request; requests are sent in the order of the calls. Returns the receiver of the request's response.
-    pub(super) fn send(&self, message: Message, body: Vec<Bytes>) -> oneshot::Receiver<Result<Frame, Lost>> {
-        let (answer, receiver) = oneshot::channel();
-        self.unanswered.fetch_add(len(&body), Relaxed);
+    pub(super) fn send(&self, message: Message, body: Vec<Bytes>) -> oneshot::Receiver<Result<Frame, ResponseLost>> {
+        let (responder, receiver) = oneshot::channel();
+        self.in_flight_bytes.fetch_add(body_len(&body), Relaxed);
         // A pipeline that has ended drops the sender, and the receiver sees the loss.
-        let _ = self.queue.send(Outgoing { message, body, answer });
+        let _ = self.queue.send(QueuedRequest { message, body, responder });
         receiver
     }
 
@@ -107,96 +108,100 @@ impl Pipeline {
     }
 }
 
-fn len(body: &[Bytes]) -> usize {
+fn body_len(body: &[Bytes]) -> usize {
     body.iter().map(Bytes::len).sum()
 }
 
 /// Request that was written, or is about to be, and waits for its response.
-struct Waiting {
+struct InFlightRequest {
     correlation: u32,
     bytes: usize,
-    answer: oneshot::Sender<Result<Frame, Lost>>,
+    responder: oneshot::Sender<Result<Frame, ResponseLost>>,
 }
 
 #[derive(Default)]
-struct Pending {
+struct PipelineState {
     next_correlation: u32,
-    waiting: VecDeque<Waiting>,
+    in_flight: VecDeque<InFlightRequest>,
     /// Start of the current wait (the last response, or the first request after an idle time), with the bytes that were
     /// in flight on the connection then.
-    heard: Option<(Instant, usize)>,
-    no_more: bool,
+    last_progress: Option<(Instant, usize)>,
+    queue_closed: bool,
 }
 
-impl Pending {
-    fn fail(&mut self, why: &str) {
-        for Waiting { answer, .. } in self.waiting.drain(..) {
-            let _ = answer.send(Err(Lost(why.to_owned())));
+impl PipelineState {
+    fn fail_all(&mut self, reason: &str) {
+        for InFlightRequest { responder, .. } in self.in_flight.drain(..) {
+            let _ = responder.send(Err(ResponseLost(reason.to_owned())));
         }
     }
 }
 
-async fn write(
-    mut sender: Box<dyn LinkSender>,
-    mut requests: mpsc::UnboundedReceiver<Outgoing>,
-    pending: &Mutex<Pending>,
-    begun: &Notify,
-    unanswered: &AtomicUsize,
+async fn write_requests(
+    mut sender: Box<dyn FrameSender>,
+    mut requests: mpsc::UnboundedReceiver<QueuedRequest>,
+    state: &Mutex<PipelineState>,
+    request_sent: &Notify,
+    in_flight_bytes: &AtomicUsize,
 ) -> String {
-    let mut together = Vec::new();
+    let mut batch = Vec::new();
     loop {
-        if requests.recv_many(&mut together, TOGETHER_MAX).await == 0 {
-            lock(pending).no_more = true;
-            if lock(pending).waiting.is_empty() {
+        if requests.recv_many(&mut batch, REQUESTS_PER_WRITE_MAX).await == 0 {
+            lock(state).queue_closed = true;
+            if lock(state).in_flight.is_empty() {
                 return "pipeline no longer in use".into();
             }
             return std::future::pending().await;
         }
 
         let frames = {
-            let mut pending = lock(pending);
-            if pending.waiting.is_empty() {
-                pending.heard = Some((clock::now(), unanswered.load(Relaxed)));
-                begun.notify_one();
+            let mut state = lock(state);
+            if state.in_flight.is_empty() {
+                state.last_progress = Some((clock::now(), in_flight_bytes.load(Relaxed)));
+                request_sent.notify_one();
             }
-            let frame = |Outgoing { message, body, answer }: Outgoing| {
-                let correlation = pending.next_correlation;
-                pending.next_correlation = correlation.wrapping_add(1);
-                pending.waiting.push_back(Waiting { correlation, bytes: len(&body), answer });
-                Frame { correlation, message, body }
+            let to_frame = |QueuedRequest { message, body, responder }: QueuedRequest| {
+                let correlation = state.next_correlation;
+                state.next_correlation = correlation.wrapping_add(1);
+                state.in_flight.push_back(InFlightRequest { correlation, bytes: body_len(&body), responder });
+                Frame { correlation_id: correlation, message, body }
             };
-            together.drain(..).map(frame).collect()
+            batch.drain(..).map(to_frame).collect()
         };
 
-        if let Err(LinkClosed(why)) = sender.send(frames).await {
-            return why;
+        if let Err(StreamClosed(reason)) = sender.send(frames).await {
+            return reason;
         }
     }
 }
 
-async fn read(mut receiver: Box<dyn LinkReceiver>, pending: &Mutex<Pending>, unanswered: &AtomicUsize) -> String {
+async fn read_responses(
+    mut receiver: Box<dyn FrameReceiver>,
+    state: &Mutex<PipelineState>,
+    in_flight_bytes: &AtomicUsize,
+) -> String {
     loop {
         let frame = match receiver.receive().await {
             Ok(frame) => frame,
-            Err(LinkClosed(why)) => return why,
+            Err(StreamClosed(reason)) => return reason,
         };
 
-        let mut pending = lock(pending);
-        pending.heard = Some((clock::now(), unanswered.load(Relaxed)));
-        match pending.waiting.pop_front() {
-            Some(Waiting { correlation, bytes, answer }) if correlation == frame.correlation => {
-                unanswered.fetch_sub(bytes, Relaxed);
-                drop(answer.send(Ok(frame)));
+        let mut state = lock(state);
+        state.last_progress = Some((clock::now(), in_flight_bytes.load(Relaxed)));
+        match state.in_flight.pop_front() {
+            Some(InFlightRequest { correlation, bytes, responder }) if correlation == frame.correlation_id => {
+                in_flight_bytes.fetch_sub(bytes, Relaxed);
+                drop(responder.send(Ok(frame)));
             }
-            Some(Waiting { correlation: expected, answer, .. }) => {
-                let why = format!("correlation id mismatch: expected {expected}, got {}", frame.correlation);
-                let _ = answer.send(Err(Lost(why.clone())));
-                return why;
+            Some(InFlightRequest { correlation: expected, responder, .. }) => {
+                let reason = format!("correlation id mismatch: expected {expected}, got {}", frame.correlation_id);
+                let _ = responder.send(Err(ResponseLost(reason.clone())));
+                return reason;
             }
             None => return "received a response with no request in flight".into(),
         }
 
-        if pending.no_more && pending.waiting.is_empty() {
+        if state.queue_closed && state.in_flight.is_empty() {
             return "pipeline no longer in use".into();
         }
     }
@@ -204,26 +209,31 @@ async fn read(mut receiver: Box<dyn LinkReceiver>, pending: &Mutex<Pending>, una
 
 /// Waits until requests have gone unanswered for longer than `response_timeout` plus the time to transmit the bytes in
 /// flight; returns the reason for ending the pipeline.
-async fn silence(pending: &Mutex<Pending>, begun: &Notify, patience: Duration, unanswered: &AtomicUsize) -> String {
+async fn wait_for_timeout(
+    state: &Mutex<PipelineState>,
+    request_sent: &Notify,
+    response_timeout: Duration,
+    in_flight_bytes: &AtomicUsize,
+) -> String {
     loop {
         let since = {
-            let pending = lock(pending);
-            pending.heard.filter(|_| !pending.waiting.is_empty())
+            let state = lock(state);
+            state.last_progress.filter(|_| !state.in_flight.is_empty())
         };
-        let Some((since, under_way)) = since else {
-            begun.notified().await;
+        let Some((since, initial_bytes)) = since else {
+            request_sent.notified().await;
             continue;
         };
 
-        let bytes = under_way.max(unanswered.load(Relaxed));
-        let line = u64::try_from(bytes / LINE_BYTES_PER_MS).unwrap_or(u64::MAX);
-        let until = since + patience + Duration::from_millis(line).min(LINE_WAIT_MAX);
-        if clock::now() >= until {
+        let bytes = initial_bytes.max(in_flight_bytes.load(Relaxed));
+        let transmission_ms = u64::try_from(bytes / SLOWEST_NETWORK_BYTES_PER_MS).unwrap_or(u64::MAX);
+        let deadline = since + response_timeout + Duration::from_millis(transmission_ms).min(TRANSMISSION_TIME_MAX);
+        if clock::now() >= deadline {
             return "produce request timed out".into();
         }
 
         // Bytes in flight on other pipelines may complete meanwhile, which shortens the deadline, so it is computed
         // again.
-        sleep_until(until.min(clock::now() + patience)).await;
+        sleep_until(deadline.min(clock::now() + response_timeout)).await;
     }
 }

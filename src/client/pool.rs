@@ -16,7 +16,7 @@ use crate::{
     api::{Hello, Message, Welcome},
     clock,
     types::NodeId,
-    wire::{Connection, Frame, Link, LinkClosed},
+    wire::{Connection, Frame, FrameStream, StreamClosed},
 };
 use highwater_util::{Backoff, Bug};
 use parking_lot::{Mutex, MutexGuard};
@@ -39,37 +39,37 @@ const PROTOCOL_MIN: u16 = 1;
 /// such as those of all topics.
 const PROTOCOL_MAX: u16 = 2;
 /// Maximum number of idle streams that a connection keeps for reuse.
-const IDLE_LINKS_MAX: usize = 8;
+const IDLE_STREAMS_MAX: usize = 8;
 /// Maximum number of pipelines per connection. Partitions are spread over them, so that a slow partition holds up few
 /// others.
-const PIPELINES: usize = 16;
+const PIPELINES_MAX: usize = 16;
 /// Backoff after a failed attempt to connect to a node.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// Number of consecutive requests without a response after which a connection counts as broken.
-const SILENT_MAX: u32 = 2;
+const CONSECUTIVE_TIMEOUTS_MAX: u32 = 2;
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock()
 }
 
 /// Connections to all nodes.
-pub(super) struct Pool {
+pub(super) struct ConnectionPool {
     dialer: Arc<dyn Dialer>,
     host: Arc<dyn Host>,
-    name: String,
+    client_name: String,
     dial_timeout: Duration,
     counters: Arc<Counters>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     /// Id of the cluster, set by the first node that reports one in its handshake.
-    cluster: OnceLock<u64>,
+    cluster_id: OnceLock<u64>,
     closed: watch::Sender<bool>,
 }
 
 struct Peer {
     node: NodeId,
     address: Mutex<String>,
-    live: Mutex<Option<Arc<Live>>>,
-    dialing: tokio::sync::Mutex<DialState>,
+    connection: Mutex<Option<Arc<NodeConnection>>>,
+    dial_state: tokio::sync::Mutex<DialState>,
 }
 
 /// Failed attempts to connect to a node since the last successful one.
@@ -80,46 +80,50 @@ struct DialState {
     last_error: String,
 }
 
-impl Pool {
+impl ConnectionPool {
     pub(super) fn new(
         dialer: Arc<dyn Dialer>,
         host: Arc<dyn Host>,
-        name: String,
+        client_name: String,
         dial_timeout: Duration,
         counters: Arc<Counters>,
     ) -> Self {
         let peers = Mutex::default();
-        let cluster = OnceLock::new();
+        let cluster_id = OnceLock::new();
         let closed = watch::Sender::new(false);
-        Self { dialer, host, name, dial_timeout, counters, peers, cluster, closed }
+        Self { dialer, host, client_name, dial_timeout, counters, peers, cluster_id, closed }
     }
 
     /// Connects to an address whose node is not known yet.
-    pub(super) async fn bootstrap(&self, address: &str) -> Result<Arc<Live>, RequestError> {
-        let live = self.dial(None, address).await?;
-        let peer = self.peer(live.welcome.node, address);
-        self.keep(&peer, live)
+    pub(super) async fn bootstrap(&self, address: &str) -> Result<Arc<NodeConnection>, RequestError> {
+        let connection = self.dial(None, address).await?;
+        let peer = self.get_or_insert_peer(connection.welcome.node, address);
+        self.store_connection(&peer, connection)
     }
 
     /// Stores a new connection and returns the one to use, which is an older connection to the node if that still
     /// works. If the client was closed meanwhile, closes the new connection and fails.
-    fn keep(&self, peer: &Peer, live: Arc<Live>) -> Result<Arc<Live>, RequestError> {
-        let mut current = lock(&peer.live);
+    fn store_connection(
+        &self,
+        peer: &Peer,
+        connection: Arc<NodeConnection>,
+    ) -> Result<Arc<NodeConnection>, RequestError> {
+        let mut current = lock(&peer.connection);
         if self.is_closed() {
-            live.end();
+            connection.close();
             return Err(RequestError::Closed);
         }
-        if let Some(known) = current.as_ref().filter(|known| !known.is_broken()) {
-            return Ok(known.clone());
+        if let Some(existing) = current.as_ref().filter(|existing| !existing.is_broken()) {
+            return Ok(existing.clone());
         }
-        *current = Some(live.clone());
-        Ok(live)
+        *current = Some(connection.clone());
+        Ok(connection)
     }
 
     /// Updates the nodes' addresses from metadata; an empty address does not overwrite a known one.
     pub(super) fn set_addresses(&self, nodes: &BTreeMap<NodeId, String>) {
         for (node, address) in nodes {
-            let peer = self.peer(*node, address);
+            let peer = self.get_or_insert_peer(*node, address);
             if !address.is_empty() {
                 address.clone_into(&mut lock(&peer.address));
             }
@@ -127,30 +131,30 @@ impl Pool {
     }
 
     /// Returns the connection to a node, and dials it when there is none.
-    pub(super) async fn connection(&self, node: NodeId) -> Result<Arc<Live>, RequestError> {
+    pub(super) async fn connection(&self, node: NodeId) -> Result<Arc<NodeConnection>, RequestError> {
         if self.is_closed() {
             return Err(RequestError::Closed);
         }
 
         let peer = lock(&self.peers).get(&node).cloned();
-        let peer = peer.ok_or_else(|| unreachable(&node, "its address is unknown"))?;
-        if let Some(live) = peer.current() {
-            return Ok(live);
+        let peer = peer.ok_or_else(|| unreachable_error(&node, "its address is unknown"))?;
+        if let Some(connection) = peer.usable_connection() {
+            return Ok(connection);
         }
 
-        let mut state = peer.dialing.lock().await;
-        if let Some(live) = peer.current() {
-            return Ok(live);
+        let mut state = peer.dial_state.lock().await;
+        if let Some(connection) = peer.usable_connection() {
+            return Ok(connection);
         }
         if state.retry_at.is_some_and(|at| at > clock::now()) {
-            return Err(unreachable(&node, &state.last_error));
+            return Err(unreachable_error(&node, &state.last_error));
         }
 
         let address = lock(&peer.address).clone();
         match self.dial(Some(node), &address).await {
-            Ok(live) => {
+            Ok(connection) => {
                 *state = DialState::default();
-                self.keep(&peer, live)
+                self.store_connection(&peer, connection)
             }
             Err(error) => {
                 let delay = RECONNECT_BACKOFF.delay(state.failures);
@@ -166,7 +170,7 @@ impl Pool {
     /// Returns all known nodes, those with a working connection first.
     pub(super) fn nodes(&self) -> Vec<NodeId> {
         let peers = lock(&self.peers);
-        let (connected, others): (Vec<_>, Vec<_>) = peers.values().partition(|peer| peer.current().is_some());
+        let (connected, others): (Vec<_>, Vec<_>) = peers.values().partition(|peer| peer.usable_connection().is_some());
         connected.iter().chain(&others).map(|peer| peer.node).collect()
     }
 
@@ -174,8 +178,8 @@ impl Pool {
     pub(super) fn close(&self) {
         self.closed.send_replace(true);
         for peer in lock(&self.peers).values() {
-            if let Some(live) = lock(&peer.live).take() {
-                live.end();
+            if let Some(connection) = lock(&peer.connection).take() {
+                connection.close();
             }
         }
     }
@@ -191,94 +195,100 @@ impl Pool {
     }
 
     /// Waits until the nodes have been notified of all connections that were closed.
-    pub(super) async fn told(&self) {
+    pub(super) async fn wait_until_notified(&self) {
         self.dialer.told().await;
     }
 
-    fn peer(&self, node: NodeId, address: &str) -> Arc<Peer> {
-        let make = || {
+    fn get_or_insert_peer(&self, node: NodeId, address: &str) -> Arc<Peer> {
+        let new_peer = || {
             let address = Mutex::new(address.to_owned());
-            let live = Mutex::default();
-            let dialing = Default::default();
-            Arc::new(Peer { node, address, live, dialing })
+            let connection = Mutex::default();
+            let dial_state = Default::default();
+            Arc::new(Peer { node, address, connection, dial_state })
         };
-        lock(&self.peers).entry(node).or_insert_with(make).clone()
+        lock(&self.peers).entry(node).or_insert_with(new_peer).clone()
     }
 
-    async fn dial(&self, node: Option<NodeId>, address: &str) -> Result<Arc<Live>, RequestError> {
+    async fn dial(&self, node: Option<NodeId>, address: &str) -> Result<Arc<NodeConnection>, RequestError> {
         if self.is_closed() {
             return Err(RequestError::Closed);
         }
         let label = node.map_or_else(|| address.to_owned(), |node| format!("node {node} ({address})"));
-        let made = tokio::time::timeout(self.dial_timeout, self.handshake(node, address, &label)).await;
-        let made = made.unwrap_or_else(|_| Err(RequestError::TimedOut { node: label, waited: self.dial_timeout }));
-        Counters::one(if made.is_ok() { &self.counters.connections } else { &self.counters.dials_failed });
-        made
+        let result = tokio::time::timeout(self.dial_timeout, self.handshake(node, address, &label)).await;
+        let result = result.unwrap_or_else(|_| Err(RequestError::TimedOut { node: label, waited: self.dial_timeout }));
+        Counters::increment(if result.is_ok() { &self.counters.connections } else { &self.counters.dials_failed });
+        result
     }
 
-    async fn handshake(&self, node: Option<NodeId>, address: &str, label: &str) -> Result<Arc<Live>, RequestError> {
-        let lost = |LinkClosed(why)| RequestError::Unreachable { node: label.to_owned(), why };
-        let connection = self.dialer.dial(node, address).await.map_err(lost)?;
-        let mut link = connection.open().await.map_err(lost)?;
+    async fn handshake(
+        &self,
+        node: Option<NodeId>,
+        address: &str,
+        label: &str,
+    ) -> Result<Arc<NodeConnection>, RequestError> {
+        let to_error = |StreamClosed(reason)| RequestError::Unreachable { node: label.to_owned(), why: reason };
+        let connection = self.dialer.dial(node, address).await.map_err(to_error)?;
+        let mut stream = connection.open().await.map_err(to_error)?;
 
-        let hello = Hello { version_min: PROTOCOL_MIN, version_max: PROTOCOL_MAX, client: self.name.clone() };
-        link.sender.send(vec![Frame::new(0, hello)]).await.map_err(lost)?;
-        let welcome = match link.receiver.receive().await.map_err(lost)?.message {
+        let hello =
+            Hello { version_min: PROTOCOL_MIN, version_max: PROTOCOL_MAX, client_name: self.client_name.clone() };
+        stream.sender.send(vec![Frame::new(0, hello)]).await.map_err(to_error)?;
+        let welcome = match stream.receiver.receive().await.map_err(to_error)?.message {
             Message::Welcome(welcome) => welcome,
-            Message::Refused(refused) => return Err(RequestError::Refused { refused }),
-            other => return Err(unexpected(label, "Hello", &other)),
+            Message::Refused(rejection) => return Err(RequestError::Refused { refused: rejection }),
+            other => return Err(unexpected_response(label, "Hello", &other)),
         };
 
         if let Some(expected) = node.filter(|node| *node != welcome.node) {
-            let why = format!("node id mismatch: expected node {expected}, found node {}", welcome.node);
-            return Err(RequestError::Unreachable { node: label.to_owned(), why });
+            let reason = format!("node id mismatch: expected node {expected}, found node {}", welcome.node);
+            return Err(RequestError::Unreachable { node: label.to_owned(), why: reason });
         }
 
         // A node that has just been started may not know its cluster's id yet.
-        if welcome.cluster_id != 0 && *self.cluster.get_or_init(|| welcome.cluster_id) != welcome.cluster_id {
-            let why =
+        if welcome.cluster_id != 0 && *self.cluster_id.get_or_init(|| welcome.cluster_id) != welcome.cluster_id {
+            let reason =
                 "cluster id mismatch: it belongs to a different cluster than the nodes contacted earlier".to_owned();
-            return Err(RequestError::Unreachable { node: label.to_owned(), why });
+            return Err(RequestError::Unreachable { node: label.to_owned(), why: reason });
         }
 
-        Ok(Arc::new(Live {
+        Ok(Arc::new(NodeConnection {
             welcome,
             connection,
             host: self.host.clone(),
             counters: self.counters.clone(),
-            idle: Mutex::new(vec![link]),
+            idle_streams: Mutex::new(vec![stream]),
             pipelines: Mutex::default(),
-            unanswered: Arc::default(),
+            in_flight_bytes: Arc::default(),
             broken: AtomicBool::new(false),
-            ended: AtomicBool::new(false),
-            silent: AtomicU32::new(0),
+            closed_by_client: AtomicBool::new(false),
+            consecutive_timeouts: AtomicU32::new(0),
         }))
     }
 }
 
 impl Peer {
-    fn current(&self) -> Option<Arc<Live>> {
-        lock(&self.live).as_ref().filter(|live| !live.is_broken()).cloned()
+    fn usable_connection(&self) -> Option<Arc<NodeConnection>> {
+        lock(&self.connection).as_ref().filter(|connection| !connection.is_broken()).cloned()
     }
 }
 
 /// Connection whose handshake is done.
-pub(super) struct Live {
+pub(super) struct NodeConnection {
     pub(super) welcome: Welcome,
     pub(super) connection: Arc<dyn Connection>,
     host: Arc<dyn Host>,
     counters: Arc<Counters>,
-    idle: Mutex<Vec<Link>>,
+    idle_streams: Mutex<Vec<FrameStream>>,
     pipelines: Mutex<BTreeMap<usize, Pipeline>>,
     /// Bytes of in-flight requests in all pipelines.
-    unanswered: Arc<AtomicUsize>,
+    in_flight_bytes: Arc<AtomicUsize>,
     broken: AtomicBool,
     /// Whether the connection ended because the client was closed.
-    ended: AtomicBool,
-    silent: AtomicU32,
+    closed_by_client: AtomicBool,
+    consecutive_timeouts: AtomicU32,
 }
 
-impl Live {
+impl NodeConnection {
     pub(super) fn node(&self) -> NodeId {
         self.welcome.node
     }
@@ -288,120 +298,126 @@ impl Live {
     }
 
     /// Closes the connection because the client is closed.
-    fn end(&self) {
-        self.ended.store(true, Relaxed);
+    fn close(&self) {
+        self.closed_by_client.store(true, Relaxed);
         self.broken.store(true, Relaxed);
         self.connection.close("client closed");
     }
 
     /// Closes the connection after a failure; it is never used again.
-    pub(super) fn break_off(&self, why: &str) {
+    pub(super) fn abort(&self, reason: &str) {
         if !self.broken.swap(true, Relaxed) {
-            Counters::one(&self.counters.connections_lost);
-            tracing::debug!(node = %self.node(), reason = why, "connection lost");
-            self.connection.close(why);
+            Counters::increment(&self.counters.connections_lost);
+            tracing::debug!(node = %self.node(), reason = reason, "connection lost");
+            self.connection.close(reason);
         }
     }
 
     /// Marks the connection as broken, and returns the error for the request: `Closed` if the client itself was closed.
-    fn lost(&self, LinkClosed(why): &LinkClosed) -> RequestError {
-        self.break_off(why);
-        if self.ended.load(Relaxed) { RequestError::Closed } else { unreachable(&self.node(), why) }
+    fn handle_stream_closed(&self, StreamClosed(reason): &StreamClosed) -> RequestError {
+        self.abort(reason);
+        if self.closed_by_client.load(Relaxed) { RequestError::Closed } else { unreachable_error(&self.node(), reason) }
     }
 
     /// Sends a request on a stream of its own and waits for the response. `timeout` limits the time until the
     /// response's first byte; the rest may take longer, as long as bytes keep coming. The future may be dropped at any
     /// point.
-    pub(super) async fn call(&self, message: impl Into<Message>, wait: Duration) -> Result<Frame, RequestError> {
+    pub(super) async fn call(&self, message: impl Into<Message>, timeout: Duration) -> Result<Frame, RequestError> {
         let message = message.into();
-        let until = clock::now() + wait;
-        let timed_out = || RequestError::TimedOut { node: format!("node {}", self.node()), waited: wait };
+        let deadline = clock::now() + timeout;
+        let timed_out = || RequestError::TimedOut { node: format!("node {}", self.node()), waited: timeout };
 
         // A timeout while all streams are in use by other requests does not count against the node.
-        let link = timeout_at(until, self.link()).await.map_err(|_| timed_out())?;
-        let mut link = link.map_err(|closed| self.lost(&closed))?;
+        let stream = timeout_at(deadline, self.acquire_stream()).await.map_err(|_| timed_out())?;
+        let mut stream = stream.map_err(|closed| self.handle_stream_closed(&closed))?;
         // Nor does a timeout while the request is still being sent.
-        let sent = timeout_at(until, link.sender.send(vec![Frame::new(0, message)])).await.map_err(|_| timed_out())?;
-        let answer = match sent {
-            Ok(()) => self.answer(link, until).await,
+        let sent =
+            timeout_at(deadline, stream.sender.send(vec![Frame::new(0, message)])).await.map_err(|_| timed_out())?;
+        let response = match sent {
+            Ok(()) => self.receive_response(stream, deadline).await,
             Err(closed) => Err(closed),
         };
 
-        match answer {
+        match response {
             Ok(Some(frame)) => {
-                self.silent.store(0, Relaxed);
+                self.consecutive_timeouts.store(0, Relaxed);
                 match frame.message {
-                    Message::Refused(refused) => Err(RequestError::Refused { refused }),
+                    Message::Refused(rejection) => Err(RequestError::Refused { refused: rejection }),
                     _ => Ok(frame),
                 }
             }
-            Err(closed) => Err(self.lost(&closed)),
+            Err(closed) => Err(self.handle_stream_closed(&closed)),
             Ok(None) => {
-                if self.silent.fetch_add(1, Relaxed) + 1 >= SILENT_MAX {
-                    self.break_off("too many consecutive request timeouts");
+                if self.consecutive_timeouts.fetch_add(1, Relaxed) + 1 >= CONSECUTIVE_TIMEOUTS_MAX {
+                    self.abort("too many consecutive request timeouts");
                 }
                 Err(timed_out())
             }
         }
     }
 
-    async fn link(&self) -> Result<Link, LinkClosed> {
-        let idle = lock(&self.idle).pop();
+    async fn acquire_stream(&self) -> Result<FrameStream, StreamClosed> {
+        let idle = lock(&self.idle_streams).pop();
         match idle {
-            Some(link) => Ok(link),
+            Some(stream) => Ok(stream),
             None => self.connection.open().await,
         }
     }
 
     /// Waits for the response on a stream, and keeps the stream for reuse; `None` when no byte of the response has come
     /// by `deadline`.
-    async fn answer(&self, mut link: Link, until: Instant) -> Result<Option<Frame>, LinkClosed> {
-        let answer = match timeout_at(until, link.receiver.receive()).await {
-            Ok(answer) => answer?,
-            Err(_) if link.receiver.is_arriving() && !Bug::FetchCutShort.is_injected() => {
-                link.receiver.receive().await?
+    async fn receive_response(
+        &self,
+        mut stream: FrameStream,
+        deadline: Instant,
+    ) -> Result<Option<Frame>, StreamClosed> {
+        let response = match timeout_at(deadline, stream.receiver.receive()).await {
+            Ok(response) => response?,
+            Err(_) if stream.receiver.is_arriving() && !Bug::FetchCutShort.is_injected() => {
+                stream.receiver.receive().await?
             }
             Err(_) => return Ok(None),
         };
-        let mut idle = lock(&self.idle);
-        if idle.len() < IDLE_LINKS_MAX {
-            idle.push(link);
+        let mut idle = lock(&self.idle_streams);
+        if idle.len() < IDLE_STREAMS_MAX {
+            idle.push(stream);
         }
-        Ok(Some(answer))
+        Ok(Some(response))
     }
 
     /// Opens a new stream for a push subscription, on which the node streams records to a consumer.
-    pub(super) async fn open(&self) -> Result<Link, RequestError> {
-        self.connection.open().await.map_err(|closed| self.lost(&closed))
+    pub(super) async fn open_stream(&self) -> Result<FrameStream, RequestError> {
+        self.connection.open().await.map_err(|closed| self.handle_stream_closed(&closed))
     }
 
     /// Returns the pipeline for produce requests that `key` maps to, and starts it if needed. `response_timeout` is the
     /// time that the node has to respond.
-    pub(super) fn pipeline(self: &Arc<Self>, key: usize, patience: Duration) -> Pipeline {
+    pub(super) fn pipeline(self: &Arc<Self>, key: usize, response_timeout: Duration) -> Pipeline {
         let mut pipelines = lock(&self.pipelines);
-        if let Some(pipeline) = pipelines.get(&(key % PIPELINES)).filter(|pipeline| !pipeline.is_closed()) {
+        if let Some(pipeline) = pipelines.get(&(key % PIPELINES_MAX)).filter(|pipeline| !pipeline.is_closed()) {
             return pipeline.clone();
         }
 
-        let live = Arc::downgrade(self);
-        let ended = move |why: &str| {
-            if let Some(live) = live.upgrade() {
-                live.break_off(why);
+        let connection = Arc::downgrade(self);
+        let on_close = move |reason: &str| {
+            if let Some(connection) = connection.upgrade() {
+                connection.abort(reason);
             }
         };
-        let (pipeline, driver) = Pipeline::new(self.connection.clone(), patience, self.unanswered.clone(), ended);
+        let (pipeline, driver) =
+            Pipeline::new(self.connection.clone(), response_timeout, self.in_flight_bytes.clone(), on_close);
         self.host.spawn(Box::pin(driver));
-        pipelines.insert(key % PIPELINES, pipeline.clone());
+        pipelines.insert(key % PIPELINES_MAX, pipeline.clone());
         pipeline
     }
 }
 
-pub(super) fn unreachable(node: &NodeId, why: &str) -> RequestError {
-    RequestError::Unreachable { node: format!("node {node}"), why: why.to_owned() }
+pub(super) fn unreachable_error(node: &NodeId, reason: &str) -> RequestError {
+    RequestError::Unreachable { node: format!("node {node}"), why: reason.to_owned() }
 }
 
-pub(super) fn unexpected(node: &str, asked: &'static str, found: &Message) -> RequestError {
-    RequestError::Unexpected { node: node.to_owned(), asked, found: format!("{:?}", found.kind()) }
+pub(super) fn unexpected_response(node: &str, request_type: &'static str, response: &Message) -> RequestError {
+    RequestError::Unexpected { node: node.to_owned(), asked: request_type, found: format!("{:?}", response.kind()) }
 }
 
 #[cfg(test)]
@@ -411,38 +427,38 @@ mod tests {
     use futures_util::future::BoxFuture;
 
     /// Fake connection on which opening a stream never completes, as if all streams were in use.
-    struct Full;
+    struct SaturatedConnection;
 
-    impl Connection for Full {
-        fn open(&self) -> BoxFuture<'_, Result<Link, LinkClosed>> {
+    impl Connection for SaturatedConnection {
+        fn open(&self) -> BoxFuture<'_, Result<FrameStream, StreamClosed>> {
             Box::pin(std::future::pending())
         }
-        fn accept(&self) -> BoxFuture<'_, Result<Link, LinkClosed>> {
+        fn accept(&self) -> BoxFuture<'_, Result<FrameStream, StreamClosed>> {
             Box::pin(std::future::pending())
         }
         fn close(&self, _: &str) {}
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_whose_links_all_wait_is_not_broken() {
-        let live = Live {
+    async fn timeouts_waiting_for_free_stream_do_not_break_connection() {
+        let connection = NodeConnection {
             welcome: Welcome::default(),
-            connection: Arc::new(Full),
+            connection: Arc::new(SaturatedConnection),
             host: Arc::new(TestHost::new(1)),
             counters: Arc::default(),
-            idle: Mutex::default(),
+            idle_streams: Mutex::default(),
             pipelines: Mutex::default(),
-            unanswered: Arc::default(),
+            in_flight_bytes: Arc::default(),
             broken: AtomicBool::new(false),
-            ended: AtomicBool::new(false),
-            silent: AtomicU32::new(0),
+            closed_by_client: AtomicBool::new(false),
+            consecutive_timeouts: AtomicU32::new(0),
         };
 
-        for _ in 0..=SILENT_MAX {
-            let asked = live.call(Metadata::default(), Duration::from_secs(1)).await;
-            assert!(matches!(asked, Err(RequestError::TimedOut { .. })), "{asked:?}");
+        for _ in 0..=CONSECUTIVE_TIMEOUTS_MAX {
+            let result = connection.call(Metadata::default(), Duration::from_secs(1)).await;
+            assert!(matches!(result, Err(RequestError::TimedOut { .. })), "{result:?}");
         }
 
-        assert!(!live.is_broken(), "closing the connection would fail the requests in flight on its streams");
+        assert!(!connection.is_broken(), "closing the connection would fail the requests in flight on its streams");
     }
 }

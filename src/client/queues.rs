@@ -3,7 +3,7 @@
 //! A work queue leases each record of a topic to one worker of a group, and again after each failed attempt. A record
 //! is settled once it has left the queue: accepted by a worker, dead-lettered, expired or purged.
 
-use super::{Admin, AdminError, cluster::Route, pool::unexpected};
+use super::{Admin, AdminError, cluster::Route, pool::unexpected_response};
 use crate::{
     api::{Code, DescribeQueue, Message, PurgeQueue, QueuePartition, Refused},
     clock,
@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Delay before a request to a leader is retried.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Description of a work queue to be created: a group whose workers get the records of the given topics one by one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,20 +40,20 @@ impl NewQueue {
 
     /// Sets how long a worker may keep a record without renewing its lease.
     pub fn lease(mut self, lease: Duration) -> Self {
-        self.spec.lease_ms = ms(lease);
+        self.spec.lease_ms = to_millis(lease);
         self
     }
 
     /// Sets the delay before a record is delivered again after its first failure; the delay doubles with each further
     /// failure.
-    pub fn backoff(mut self, pause: Duration) -> Self {
-        self.spec.backoff_ms = ms(pause);
+    pub fn backoff(mut self, delay: Duration) -> Self {
+        self.spec.backoff_ms = to_millis(delay);
         self
     }
 
     /// Sets the age at which an unsettled record expires.
-    pub fn ttl(mut self, time: Duration) -> Self {
-        self.spec.ttl_ms = Some(ms(time));
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.spec.ttl_ms = Some(to_millis(ttl));
         self
     }
 
@@ -83,8 +83,8 @@ impl NewQueue {
     }
 }
 
-fn ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+fn to_millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// State of a work queue in one partition, with the partition's topic and number.
@@ -122,11 +122,11 @@ impl Admin {
     /// The same as for [`topics`](Self::topics).
     pub async fn queues_of(&self, group: &GroupName) -> Result<BTreeMap<TopicName, QueueSpec>, AdminError> {
         let name = format!("{QUEUE_SETTING}{group}");
-        let of = |topic: super::TopicMetadata| {
-            let spec = topic.settings.iter().find(|(known, _)| *known == name)?.1.parse().ok()?;
+        let queue_of = |topic: super::TopicMetadata| {
+            let spec = topic.settings.iter().find(|(key, _)| *key == name)?.1.parse().ok()?;
             Some((topic.name, spec))
         };
-        Ok(self.topics().await?.into_iter().filter_map(of).collect())
+        Ok(self.topics().await?.into_iter().filter_map(queue_of).collect())
     }
 
     /// Describes a work queue in each partition of these topics; with `record`, also the state of the record at that
@@ -172,21 +172,27 @@ impl Admin {
         records: Vec<(u64, u64)>,
         cancel: bool,
     ) -> Result<u64, AdminError> {
-        let known = self.inner().cluster.topic_with(topic, partition).await?;
-        if partition >= known.partitions {
-            let said = format!(
+        let metadata = self.client().cluster.topic_with_partition(topic, partition).await?;
+        if partition >= metadata.partitions {
+            let message = format!(
                 "partition {partition} not found: the topic has partitions 0 to {}",
-                known.partitions.saturating_sub(1)
+                metadata.partitions.saturating_sub(1)
             );
-            let refused = Refused::new(Code::UnknownPartition, said);
-            return Err(AdminError::Partition { topic: topic.to_string(), partition, refused });
+            let rejection = Refused::new(Code::UnknownPartition, message);
+            return Err(AdminError::Partition { topic: topic.to_string(), partition, refused: rejection });
         }
 
-        let at = TopicPartition { topic: known.id, partition };
-        let purge = PurgeQueue { group: group.clone(), topic: at.topic, partition, records, cancel };
-        match self.ask_leader(topic, at, purge.into()).await?.message {
+        let at = TopicPartition { topic: metadata.id, partition };
+        let purge = PurgeQueue {
+            group: group.clone(),
+            topic: at.topic,
+            partition,
+            ranges: records,
+            keep_pending_dead_letters: cancel,
+        };
+        match self.call_leader(topic, at, purge.into()).await?.message {
             Message::Purged(purged) => Ok(purged.records),
-            other => Err(unexpected("the partition leader", "PurgeQueue", &other).into()),
+            other => Err(unexpected_response("the partition leader", "PurgeQueue", &other).into()),
         }
     }
 
@@ -197,64 +203,74 @@ impl Admin {
         record: Option<u64>,
         with_settled: bool,
     ) -> Result<Vec<QueueState>, AdminError> {
-        let inner = self.inner();
-        let mut open = BTreeMap::new();
+        let client = self.client();
+        let mut pending = BTreeMap::new();
         for name in topics {
             let topic = self.describe_topic(name).await?;
             let partitions = (0..).zip(&topic.partitions);
-            open.extend(partitions.map(|(n, _)| (TopicPartition { topic: topic.id, partition: n }, name.clone())));
+            pending.extend(partitions.map(|(n, _)| (TopicPartition { topic: topic.id, partition: n }, name.clone())));
         }
 
-        let begun = clock::now();
+        let started = clock::now();
         let mut found = Vec::new();
-        let mut why = String::from("no leader is known");
-        while !open.is_empty() {
+        let mut last_error = String::from("no leader is known");
+        while !pending.is_empty() {
             let mut by_node: BTreeMap<_, Vec<(TopicPartition, Route)>> = BTreeMap::new();
-            for partition in open.keys() {
-                if let Some(route) = inner.cluster.route(*partition) {
+            for partition in pending.keys() {
+                if let Some(route) = client.cluster.route(*partition) {
                     by_node.entry(route.node).or_default().push((*partition, route));
                 }
             }
 
-            for (node, asked) in by_node {
-                let partitions = asked.iter().map(|(it, _)| (it.topic, it.partition)).collect();
-                let describe = DescribeQueue { group: group.clone(), partitions, record, with_settled };
-                let answer = inner.cluster.call(node, describe, inner.request_timeout).await;
-                let described = match answer.map(|frame| frame.message) {
+            for (node, routes) in by_node {
+                let partitions = routes.iter().map(|(it, _)| (it.topic, it.partition)).collect();
+                let request = DescribeQueue { group: group.clone(), partitions, record_offset: record, with_settled };
+                let response = client.cluster.call(node, request, client.request_timeout).await;
+                let described = match response.map(|frame| frame.message) {
                     Ok(Message::QueueDescription(described)) => described.partitions,
-                    Ok(other) => return Err(unexpected(&format!("node {node}"), "DescribeQueue", &other).into()),
+                    Ok(other) => {
+                        return Err(unexpected_response(&format!("node {node}"), "DescribeQueue", &other).into());
+                    }
                     Err(error) => {
-                        why = error.to_string();
+                        last_error = error.to_string();
                         continue;
                     }
                 };
 
-                for ((partition, route), state) in asked.into_iter().zip(described) {
-                    let Entry::Occupied(entry) = open.entry(partition) else { continue };
+                for ((partition, route), state) in routes.into_iter().zip(described) {
+                    let Entry::Occupied(entry) = pending.entry(partition) else { continue };
                     match &state.refused {
                         None => {
                             found.push(QueueState { topic: entry.remove(), partition: partition.partition, state });
                         }
-                        Some(refused) if refused.code.is_retriable() => {
-                            why.clone_from(&refused.message);
-                            inner.cluster.refused(partition, route, refused);
+                        Some(rejection) if rejection.code.is_retriable() => {
+                            last_error.clone_from(&rejection.message);
+                            client.cluster.handle_rejection(partition, route, rejection);
                         }
-                        Some(refused) => {
+                        Some(rejection) => {
                             let topic = entry.remove().to_string();
-                            let refused = refused.clone();
-                            return Err(AdminError::Partition { topic, partition: partition.partition, refused });
+                            let rejection = rejection.clone();
+                            return Err(AdminError::Partition {
+                                topic,
+                                partition: partition.partition,
+                                refused: rejection,
+                            });
                         }
                     }
                 }
             }
 
-            let Some((partition, topic)) = open.first_key_value() else { break };
-            if begun.elapsed() >= inner.request_timeout {
-                return Err(AdminError::NoLeader { topic: topic.to_string(), partition: partition.partition, why });
+            let Some((partition, topic)) = pending.first_key_value() else { break };
+            if started.elapsed() >= client.request_timeout {
+                return Err(AdminError::NoLeader {
+                    topic: topic.to_string(),
+                    partition: partition.partition,
+                    why: last_error,
+                });
             }
 
-            inner.cluster.ask();
-            tokio::time::sleep(PAUSE).await;
+            client.cluster.request_refresh();
+            tokio::time::sleep(RETRY_DELAY).await;
         }
 
         found.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));

@@ -63,16 +63,16 @@ impl Record {
     }
 
     /// Bytes that the record takes up in a producer's buffer.
-    pub(crate) fn cost(&self) -> usize {
-        const BOOKKEEPING: usize = 56;
-        BOOKKEEPING + self.size()
+    pub(crate) fn buffer_size(&self) -> usize {
+        const BOOKKEEPING_BYTES: usize = 56;
+        BOOKKEEPING_BYTES + self.estimated_size()
     }
 
     /// Returns roughly how many bytes the record takes in a batch before compression.
-    pub(crate) fn size(&self) -> usize {
-        const FRAME: usize = 8;
+    pub(crate) fn estimated_size(&self) -> usize {
+        const FRAMING_BYTES: usize = 8;
         let headers = self.headers.iter().map(|h| h.name.len() + h.value.as_ref().map_or(0, Bytes::len) + 16);
-        FRAME
+        FRAMING_BYTES
             + self.key.as_ref().map_or(0, Bytes::len)
             + self.value.as_ref().map_or(0, Bytes::len)
             + headers.sum::<usize>()

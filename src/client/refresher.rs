@@ -8,9 +8,9 @@
 //!   exponentially when they contain none.
 
 use super::{
-    cluster::{Cluster, HEDGE_AFTER, PACE_MAX, RETRY_BACKOFF, Target},
+    cluster::{Cluster, HEDGE_DELAY, RETRY_BACKOFF, RETRY_DELAY_MAX, Target},
     error::RequestError,
-    pool::{lock, unexpected, unreachable},
+    pool::{lock, unexpected_response, unreachable_error},
 };
 use crate::{
     api::{Message, Metadata},
@@ -27,71 +27,72 @@ use tokio::{sync::mpsc, time::timeout};
 
 /// Longest time that a node holds a metadata request while nothing changes. It is shorter than `OFFLINE_STATUS_TTL` in
 /// `cluster.rs`, so that the client's knowledge of an offline partition is renewed before it expires.
-pub(super) const NEWS_WAIT: Duration = Duration::from_millis(750);
+pub(super) const METADATA_LONG_POLL_TIMEOUT: Duration = Duration::from_millis(750);
 /// Number of consecutive quick responses above which a response with changes is followed by `BUSY_REFRESH_DELAY`. While
 /// many leaders move, every response has changes, and each costs the node work for all topics that the client uses.
-const NEWS_MANY: u32 = 4;
-const NEWS_PACE: Duration = Duration::from_millis(80);
+const QUICK_RESPONSES_MAX: u32 = 4;
+const BUSY_REFRESH_DELAY: Duration = Duration::from_millis(80);
 /// Age at which metadata is refreshed without any other reason, as partitions may have been added.
-const AGE_MAX: Duration = Duration::from_secs(60);
+const METADATA_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Kind of request that the next refresh sends.
 #[derive(Clone, Copy)]
-enum First {
+enum RefreshMode {
     /// A request for the current metadata, which the node serves without delay.
-    Answer,
+    Immediate,
     /// A long poll for changes that `node` has not reported yet. A second node is queried too, as `node` may lag or be
     /// down.
-    News { of: NodeId },
+    LongPoll { node: NodeId },
 }
 
 impl Cluster {
     /// Fetches metadata; returns the node that responded, and whether anything changed.
-    async fn fetch_metadata(&self, first: First) -> Result<(NodeId, bool), RequestError> {
-        let (topics, heard) = self.heard();
-        let (targets, wait, pause) = match first {
-            First::Answer => (self.targets(), Duration::ZERO, HEDGE_AFTER),
-            First::News { of } => {
+    async fn fetch_metadata(&self, mode: RefreshMode) -> Result<(NodeId, bool), RequestError> {
+        let (topics, change_counts) = self.refresh_params();
+        let (targets, wait, hedge_delay) = match mode {
+            RefreshMode::Immediate => (self.targets(), Duration::ZERO, HEDGE_DELAY),
+            RefreshMode::LongPoll { node: preferred } => {
                 // The same two nodes are polled for a while, as a node that is polled for the first time responds at
                 // once.
-                let mut targets = self.targets_from(usize::try_from(self.asked.load(Relaxed)).unwrap_or(0));
+                let mut targets = self.targets_from(usize::try_from(self.refresh_requests.load(Relaxed)).unwrap_or(0));
                 // Bootstrap addresses are for a client that knows no node. The sort is stable.
                 targets.retain(|target| matches!(target, Target::Node(_)));
-                targets.sort_by_key(|target| !matches!(target, Target::Node(node) if *node == of));
+                targets.sort_by_key(|target| !matches!(target, Target::Node(node) if *node == preferred));
                 targets.truncate(2);
-                (targets, NEWS_WAIT.min(self.request_timeout / 2), Duration::ZERO)
+                (targets, METADATA_LONG_POLL_TIMEOUT.min(self.request_timeout / 2), Duration::ZERO)
             }
         };
 
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
         let message = |to: &Target| {
-            let after = if let Target::Node(node) = to { heard.get(node) } else { None };
-            Metadata { topics: Some(topics.clone()), wait_ms, after: after.copied().unwrap_or(0) }.into()
+            let after = if let Target::Node(node) = to { change_counts.get(node) } else { None };
+            Metadata { topics: Some(topics.clone()), wait_ms, last_change_count: after.copied().unwrap_or(0) }.into()
         };
 
-        let asked = self.hedged(targets, pause, message);
-        let (live, answer) = match first {
+        let request = self.call_hedged(targets, hedge_delay, message);
+        let (connection, response) = match mode {
             // Unanswered requests are left to time out by themselves, which is how a broken connection is detected.
-            First::Answer => asked.await?,
-            First::News { of } => {
-                let asked = timeout(wait + HEDGE_AFTER, asked).await;
-                asked.map_err(|_| unreachable(&of, "no metadata response from this or any other node"))??
+            RefreshMode::Immediate => request.await?,
+            RefreshMode::LongPoll { node: preferred } => {
+                let request = timeout(wait + HEDGE_DELAY, request).await;
+                request
+                    .map_err(|_| unreachable_error(&preferred, "no metadata response from this or any other node"))??
             }
         };
 
-        let node = live.node();
-        let Message::MetadataAnswer(answer) = answer.message else {
-            return Err(unexpected(&format!("node {node}"), "Metadata", &answer.message));
+        let node = connection.node();
+        let Message::MetadataAnswer(response) = response.message else {
+            return Err(unexpected_response(&format!("node {node}"), "Metadata", &response.message));
         };
-        Ok((node, self.merge(node, answer, &topics)))
+        Ok((node, self.merge(node, response, &topics)))
     }
 }
 
 /// Guard that closes the client when the refreshing task ends, even by a panic or because its runtime is dropped:
 /// otherwise callers would wait for metadata forever.
-struct Served(Weak<Cluster>);
+struct CloseOnDrop(Weak<Cluster>);
 
-impl Drop for Served {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         if let Some(cluster) = self.0.upgrade() {
             cluster.close();
@@ -100,72 +101,75 @@ impl Drop for Served {
 }
 
 /// Task that refreshes the metadata for as long as the client exists.
-pub(super) fn refresher(cluster: Weak<Cluster>, asked: mpsc::Receiver<()>) -> impl Future<Output = ()> + Send {
+pub(super) fn refresh_task(
+    cluster: Weak<Cluster>,
+    wake_receiver: mpsc::Receiver<()>,
+) -> impl Future<Output = ()> + Send {
     // The guard exists before the task first runs, as it may never do so.
-    let served = Served(cluster);
-    async move { refresh(&served.0, asked).await }
+    let guard = CloseOnDrop(cluster);
+    async move { run_refresh_loop(&guard.0, wake_receiver).await }
 }
 
-async fn refresh(cluster: &Weak<Cluster>, mut asked: mpsc::Receiver<()>) {
-    let mut pace = RETRY_BACKOFF;
-    let mut first = First::Answer;
-    let mut rested = clock::now();
-    let mut wanted = false;
-    let mut quick = 0_u32;
+async fn run_refresh_loop(cluster: &Weak<Cluster>, mut wake_receiver: mpsc::Receiver<()>) {
+    let mut backoff = RETRY_BACKOFF;
+    let mut mode = RefreshMode::Immediate;
+    let mut idle_since = clock::now();
+    let mut keep_watching = false;
+    let mut quick_responses = 0_u32;
 
-    while wanted || !matches!(timeout(AGE_MAX, asked.recv()).await, Ok(None)) {
+    while keep_watching || !matches!(timeout(METADATA_AGE_MAX, wake_receiver.recv()).await, Ok(None)) {
         let Some(cluster) = cluster.upgrade() else { return };
-        let _ = asked.try_recv();
-        if rested.elapsed() > PACE_MAX {
-            pace = RETRY_BACKOFF;
-            first = First::Answer;
-            quick = 0;
+        let _ = wake_receiver.try_recv();
+        if idle_since.elapsed() > RETRY_DELAY_MAX {
+            backoff = RETRY_BACKOFF;
+            mode = RefreshMode::Immediate;
+            quick_responses = 0;
         }
 
         // The notification is consumed before the ticket is read, so that this refresh counts for all callers that have
         // requested an immediate one so far.
-        if cluster.hurried.notified().now_or_never().is_some() {
-            first = First::Answer;
+        if cluster.immediate_refresh.notified().now_or_never().is_some() {
+            mode = RefreshMode::Immediate;
         }
-        let mut ticket = cluster.asked.load(Relaxed);
+        let mut ticket = cluster.refresh_requests.load(Relaxed);
 
-        let begun = clock::now();
+        let started = clock::now();
         let fetched = tokio::select! {
             biased;
-            fetched = cluster.fetch_metadata(first) => fetched,
-            () = cluster.hurried.notified(), if matches!(first, First::News { .. }) => {
-                ticket = cluster.asked.load(Relaxed);
-                cluster.fetch_metadata(First::Answer).await
+            fetched = cluster.fetch_metadata(mode) => fetched,
+            () = cluster.immediate_refresh.notified(), if matches!(mode, RefreshMode::LongPoll { .. }) => {
+                ticket = cluster.refresh_requests.load(Relaxed);
+                cluster.fetch_metadata(RefreshMode::Immediate).await
             }
         };
 
         // Quick responses increase the delay: a node with many changes, or one that does not hold requests, would
         // otherwise be polled in a tight loop.
-        let is_quick = begun.elapsed() < PACE_MAX;
-        let failed = match fetched {
-            Ok((of, news)) => {
-                quick = if is_quick { quick + 1 } else { 0 };
-                match news {
-                    _ if !is_quick => pace = RETRY_BACKOFF,
-                    true if quick <= NEWS_MANY => pace = RETRY_BACKOFF,
-                    true => pace = Backoff::new(NEWS_PACE, PACE_MAX),
-                    false => _ = pace.next_delay(),
+        let is_quick = started.elapsed() < RETRY_DELAY_MAX;
+        let last_error = match fetched {
+            Ok((node, changed)) => {
+                quick_responses = if is_quick { quick_responses + 1 } else { 0 };
+                match changed {
+                    _ if !is_quick => backoff = RETRY_BACKOFF,
+                    true if quick_responses <= QUICK_RESPONSES_MAX => backoff = RETRY_BACKOFF,
+                    true => backoff = Backoff::new(BUSY_REFRESH_DELAY, RETRY_DELAY_MAX),
+                    false => _ = backoff.next_delay(),
                 }
-                first = First::News { of };
+                mode = RefreshMode::LongPoll { node };
                 None
             }
             Err(error) => {
-                pace.next_delay();
-                first = First::Answer;
+                backoff.next_delay();
+                mode = RefreshMode::Immediate;
                 Some(error)
             }
         };
 
-        cluster.answered.send_replace((ticket, failed));
-        wanted = lock(&cluster.wanted_until).is_some_and(|until| clock::now() < until);
+        cluster.last_refresh.send_replace((ticket, last_error));
+        keep_watching = lock(&cluster.watch_until).is_some_and(|until| clock::now() < until);
         drop(cluster);
 
-        tokio::time::sleep(pace.peek()).await;
-        rested = clock::now();
+        tokio::time::sleep(backoff.peek()).await;
+        idle_since = clock::now();
     }
 }

@@ -70,7 +70,7 @@ impl Counters {
         counter.fetch_add(n, Relaxed);
     }
 
-    pub(super) fn one(counter: &AtomicU64) {
+    pub(super) fn increment(counter: &AtomicU64) {
         Self::add(counter, 1);
     }
 }

@@ -38,20 +38,20 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let refuse = |why: &str| format!("invalid address {text:?} ({why}); expected \"host:port\"");
-        let (host, port) = text.rsplit_once(':').ok_or_else(|| refuse("missing port"))?;
-        let port = port.parse().map_err(|_| refuse("the port must be a number below 65536"))?;
+        let invalid = |reason: &str| format!("invalid address {text:?} ({reason}); expected \"host:port\"");
+        let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("missing port"))?;
+        let port = port.parse().map_err(|_| invalid("the port must be a number below 65536"))?;
         if port == 0 {
-            return Err(refuse("the port must not be 0"));
+            return Err(invalid("the port must not be 0"));
         }
 
         let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
             Some(ip) => {
-                ip.parse::<Ipv6Addr>().map_err(|_| refuse("only an IPv6 address may be in brackets"))?.to_string()
+                ip.parse::<Ipv6Addr>().map_err(|_| invalid("only an IPv6 address may be in brackets"))?.to_string()
             }
-            None if host.is_empty() => return Err(refuse("missing host")),
+            None if host.is_empty() => return Err(invalid("missing host")),
             None if host.contains(|c: char| !(c.is_ascii_alphanumeric() || c == '.' || c == '-' || c == '_')) => {
-                return Err(refuse("invalid character in the host; an IPv6 address must be in brackets"));
+                return Err(invalid("invalid character in the host; an IPv6 address must be in brackets"));
             }
             None => host.to_owned(),
         };

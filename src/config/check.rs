@@ -1,79 +1,84 @@
 //! Validation of a parsed config: ranges of values, and consistency between keys.
 
-use super::{Address, Config, Listener, ListenerKind, load::Report};
+use super::{Address, Config, Listener, ListenerKind, load::ProblemReport};
 use crate::{limits, tls, types};
 use std::{collections::BTreeMap, net::SocketAddr};
 
 /// Returns warnings about settings that are valid but probably a mistake.
-pub(super) fn remarks(config: &Config) -> Vec<String> {
-    let remark = |listener: &Listener| {
+pub(super) fn warnings(config: &Config) -> Vec<String> {
+    let warning_for = |listener: &Listener| {
         let bind = listener.bind;
         let address = listener.advertised.as_ref()?;
-        let leads_nowhere = address.is_loopback() && !bind.ip().is_loopback() && listener.kind != ListenerKind::Http;
-        leads_nowhere.then(|| {
+        let is_unreachable = address.is_loopback() && !bind.ip().is_loopback() && listener.kind != ListenerKind::Http;
+        is_unreachable.then(|| {
             format!(
                 "the listener on {bind} advertises {address}, which clients on other machines cannot reach; \
                  set `advertised` to this machine's host name or IP address"
             )
         })
     };
-    config.listeners.0.iter().filter_map(remark).collect()
+    config.listeners.0.iter().filter_map(warning_for).collect()
 }
 
-pub(super) fn check(config: &Config, report: &mut Report<'_>) {
-    cluster(config, report);
-    node(config, report);
+pub(super) fn check(config: &Config, report: &mut ProblemReport<'_>) {
+    check_cluster(config, report);
+    check_node(config, report);
     for (i, listener) in config.listeners.0.iter().enumerate() {
         check_listener(&format!("listener.{i}"), listener, report);
     }
-    ports(config, report);
-    sizes(config, report);
-    timings(config, report);
+    check_ports(config, report);
+    check_sizes(config, report);
+    check_timings(config, report);
 }
 
-fn cluster(config: &Config, report: &mut Report<'_>) {
+fn check_cluster(config: &Config, report: &mut ProblemReport<'_>) {
     let cluster = &config.cluster;
     if !tls::is_cluster_name(&cluster.name) {
-        let said = format!(
+        let message = format!(
             "invalid cluster name {:?}; use 1 to {} characters of a-z, 0-9 and '-' (not first or last), \
              because the name is part of certificates",
             cluster.name,
             limits::CERTIFIED_NAME_BYTES_MAX
         );
-        report.about("cluster.name", &said);
+        report.add_for_key("cluster.name", &message);
     }
 
     if cluster.seeds.is_empty() {
-        report.about(
+        report.add_for_key(
             "cluster.seeds",
             "a cluster needs at least one seed: { id = 1, peer = \"host:7421\", control = \"host:7422\" }",
         );
     }
     if cluster.seeds.len() > limits::SEEDS_MAX {
-        let said = format!(
+        let message = format!(
             "too many seeds ({}, the maximum is {}); let the other nodes join the cluster later",
             cluster.seeds.len(),
             limits::SEEDS_MAX
         );
-        report.about("cluster.seeds", &said);
+        report.add_for_key("cluster.seeds", &message);
     }
 
     if !(1..=limits::COORDINATORS_MAX).contains(&cluster.home_groups) {
-        report.about("cluster.home_groups", &format!("home_groups must be between 1 and {}", limits::COORDINATORS_MAX));
+        report.add_for_key(
+            "cluster.home_groups",
+            &format!("home_groups must be between 1 and {}", limits::COORDINATORS_MAX),
+        );
     }
 
     let mut ids = BTreeMap::new();
     let mut addresses: BTreeMap<&Address, usize> = BTreeMap::new();
     for (i, seed) in cluster.seeds.iter().enumerate() {
         let path = format!("cluster.seeds.{i}");
-        check_id(&format!("{path}.id"), seed.id, report);
+        check_node_id(&format!("{path}.id"), seed.id, report);
         if ids.insert(seed.id, i).is_some() {
-            report
-                .about(&format!("{path}.id"), &format!("duplicate seed id {}; use a unique id for each node", seed.id));
+            report.add_for_key(
+                &format!("{path}.id"),
+                &format!("duplicate seed id {}; use a unique id for each node", seed.id),
+            );
         }
         for (key, address) in [("peer", &seed.peer), ("control", &seed.control)] {
             if addresses.insert(address, i).is_some() {
-                report.about(
+                report.add_for_key(
                     &format!("{path}.{key}"),
                     &format!("duplicate seed address {address}; use unique peer and control addresses for each seed"),
                 );
@@ -82,99 +87,101 @@ fn cluster(config: &Config, report: &mut Report<'_>) {
     }
 }
 
-fn check_id(path: &str, id: types::NodeId, report: &mut Report<'_>) {
+fn check_node_id(path: &str, id: types::NodeId, report: &mut ProblemReport<'_>) {
     if id.0 == 0 || id.0 >= limits::NODE_ID_END {
-        report.about(path, &format!("invalid node id {id}; expected 1 to {}", limits::NODE_ID_END - 1));
+        report.add_for_key(path, &format!("invalid node id {id}; expected 1 to {}", limits::NODE_ID_END - 1));
     }
 }
 
-fn node(config: &Config, report: &mut Report<'_>) {
+fn check_node(config: &Config, report: &mut ProblemReport<'_>) {
     let node = &config.node;
-    check_id("node.id", node.id, report);
+    check_node_id("node.id", node.id, report);
     if node.data_dir.as_os_str().is_empty() {
-        report.about("node.data_dir", "data_dir is empty; set it to a directory that only this node uses");
+        report.add_for_key("node.data_dir", "data_dir is empty; set it to a directory that only this node uses");
     }
     if node.arbiters > 1_024 {
-        report.about("node.arbiters", "arbiters must be at most 1024; use 0 to derive it from the number of cores");
+        report
+            .add_for_key("node.arbiters", "arbiters must be at most 1024; use 0 to derive it from the number of cores");
     }
 
     let seed = config.cluster.seeds.iter().find(|seed| seed.id == node.id);
-    for (name, bind, said, seed) in [
+    for (name, bind, advertised, seed) in [
         ("peer", node.peer_bind, &node.peer_advertised, seed.map(|seed| &seed.peer)),
         ("control", node.control_bind, &node.control_advertised, seed.map(|seed| &seed.control)),
     ] {
         let bind_path = format!("node.{name}_bind");
-        let said_path = format!("node.{name}_advertised");
-        if let (Some(said), Some(seed)) = (said, seed)
-            && said != seed
+        let advertised_path = format!("node.{name}_advertised");
+        if let (Some(advertised), Some(seed)) = (advertised, seed)
+            && advertised != seed
         {
             let message = format!(
-                "this node is seed {}, whose {name} address in [cluster] is {seed}, not {said}; remove this key",
+                "this node is seed {}, whose {name} address in [cluster] is {seed}, not {advertised}; remove this key",
                 node.id
             );
-            report.about(&said_path, &message);
+            report.add_for_key(&advertised_path, &message);
         }
 
-        match said.as_ref().or(seed) {
+        match advertised.as_ref().or(seed) {
             None if bind.ip().is_unspecified() => {
                 let message = format!(
                     "{bind} listens on all interfaces and this node is not a seed: \
                      set {name}_advertised to the address that other nodes connect to"
                 );
-                report.about(&bind_path, &message);
+                report.add_for_key(&bind_path, &message);
             }
             Some(address) if bind.ip().is_loopback() && !address.is_loopback() => {
                 let message = format!(
                     "{bind} is only reachable from this machine, but the node advertises {address}; bind to 0.0.0.0:{}",
                     bind.port()
                 );
-                report.about(&bind_path, &message);
+                report.add_for_key(&bind_path, &message);
             }
             _ => {}
         }
     }
 }
 
-fn check_listener(path: &str, listener: &Listener, report: &mut Report<'_>) {
+fn check_listener(path: &str, listener: &Listener, report: &mut ProblemReport<'_>) {
     let key = |name: &str| format!("{path}.{name}");
     let bind = listener.bind;
-    let open = !bind.ip().is_loopback();
+    let is_exposed = !bind.ip().is_loopback();
 
     if listener.client_certificates && listener.anonymous {
-        report.about(&key("anonymous"), "anonymous and client_certificates are mutually exclusive; choose one");
+        report.add_for_key(&key("anonymous"), "anonymous and client_certificates are mutually exclusive; choose one");
     }
     if listener.client_certificates && listener.kind == ListenerKind::Http {
-        report.about(
+        report.add_for_key(
             &key("client_certificates"),
             "an http listener does not support TLS; bind it to loopback, or set anonymous = true",
         );
-    } else if open && !listener.anonymous && !listener.client_certificates {
-        let certificates = if listener.kind == ListenerKind::Http { "" } else { ", set client_certificates = true" };
+    } else if is_exposed && !listener.anonymous && !listener.client_certificates {
+        let certificate_option =
+            if listener.kind == ListenerKind::Http { "" } else { ", set client_certificates = true" };
         let message = format!(
             "{bind} is exposed to the network without authentication: \
-             bind to 127.0.0.1{certificates}, or set anonymous = true to allow all clients"
+             bind to 127.0.0.1{certificate_option}, or set anonymous = true to allow all clients"
         );
-        report.about(&key("bind"), &message);
+        report.add_for_key(&key("bind"), &message);
     }
 
     if listener.client_ca.is_some() && !listener.client_certificates {
-        report.about(&key("client_ca"), "client_ca requires client_certificates = true");
+        report.add_for_key(&key("client_ca"), "client_ca requires client_certificates = true");
     }
 
     match &listener.advertised {
         None if bind.ip().is_unspecified() && listener.kind != ListenerKind::Http => {
             let message = format!("{bind} listens on all interfaces: set `advertised` to the address that clients use");
-            report.about(&key("bind"), &message);
+            report.add_for_key(&key("bind"), &message);
         }
-        Some(address) if !open && !address.is_loopback() => {
+        Some(address) if !is_exposed && !address.is_loopback() => {
             let message = format!("the listener advertises {address}, but {bind} is only reachable from this machine");
-            report.about(&key("advertised"), &message);
+            report.add_for_key(&key("advertised"), &message);
         }
         _ => {}
     }
 }
 
-fn ports(config: &Config, report: &mut Report<'_>) {
+fn check_ports(config: &Config, report: &mut ProblemReport<'_>) {
     let mut udp = vec![
         ("node.peer_bind".to_owned(), config.node.peer_bind),
         ("node.control_bind".to_owned(), config.node.control_bind),
@@ -190,71 +197,89 @@ fn ports(config: &Config, report: &mut Report<'_>) {
 
     for (transport, bound) in [("UDP", udp), ("TCP", tcp)] {
         for (i, (path, bind)) in bound.iter().enumerate() {
-            if let Some((other, _)) = bound[..i].iter().find(|(_, other)| clash(*bind, *other)) {
-                report.about(path, &format!("{transport} port {} is already used by {other}", bind.port()));
+            if let Some((other, _)) = bound[..i].iter().find(|(_, other)| binds_conflict(*bind, *other)) {
+                report.add_for_key(path, &format!("{transport} port {} is already used by {other}", bind.port()));
             }
         }
     }
 }
 
 /// Whether two addresses cannot be bound at the same time. Port 0 takes any free one and never clashes.
-fn clash(a: SocketAddr, b: SocketAddr) -> bool {
+fn binds_conflict(a: SocketAddr, b: SocketAddr) -> bool {
     a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified())
 }
 
-fn sizes(config: &Config, report: &mut Report<'_>) {
-    let batch = u64::from(limits::BATCH_BYTES_MAX);
+fn check_sizes(config: &Config, report: &mut ProblemReport<'_>) {
+    let batch_max = u64::from(limits::BATCH_BYTES_MAX);
     let log = &config.log;
     let pools = &config.pools;
     let topics = &config.topics;
-    let mut range = |path: &str, value: u64, min: u64, max: u64, why: &str| {
+    let mut check_range = |path: &str, value: u64, min: u64, max: u64, reason: &str| {
         if !(min..=max).contains(&value) {
-            report.about(path, &format!("{path} must be between {min} and {max}, but is {value}: {why}"));
+            report.add_for_key(path, &format!("{path} must be between {min} and {max}, but is {value}: {reason}"));
         }
     };
 
     const GIB: u64 = 1 << 30;
-    range(
+    check_range(
         "log.wal_file_bytes",
         log.wal_file_bytes,
-        4 * batch,
+        4 * batch_max,
         4 * GIB,
         "a file must hold several maximum-size batches",
     );
-    range(
+    check_range(
         "log.wal_files_max",
         log.wal_files_max.into(),
         2,
         1_024,
         "one file is written while another is being recycled",
     );
-    range("log.segment_bytes", log.segment_bytes, batch, 16 * GIB, "a segment must hold a maximum-size batch");
-    range("log.cache_bytes", log.cache_bytes, 4 * batch, u64::MAX, "this cache serves the newest records");
-    range("log.tail_bytes", log.tail_bytes, 4 * batch, u64::MAX, "this cache serves consumers at the end of the log");
+    check_range(
+        "log.segment_bytes",
+        log.segment_bytes,
+        batch_max,
+        16 * GIB,
+        "a segment must hold a maximum-size batch",
+    );
+    check_range("log.cache_bytes", log.cache_bytes, 4 * batch_max, u64::MAX, "this cache serves the newest records");
+    check_range(
+        "log.tail_bytes",
+        log.tail_bytes,
+        4 * batch_max,
+        u64::MAX,
+        "this cache serves consumers at the end of the log",
+    );
 
-    let why = "the pool must hold several maximum-size batches";
-    range("pools.produce_bytes", pools.produce_bytes, 4 * batch, u64::MAX, why);
-    range("pools.response_bytes", pools.response_bytes, 4 * batch, u64::MAX, why);
-    range(
+    let reason = "the pool must hold several maximum-size batches";
+    check_range("pools.produce_bytes", pools.produce_bytes, 4 * batch_max, u64::MAX, reason);
+    check_range("pools.response_bytes", pools.response_bytes, 4 * batch_max, u64::MAX, reason);
+    check_range(
         "pools.control_bytes",
         pools.control_bytes,
-        batch,
+        batch_max,
         u64::MAX,
         "the pool must hold the largest control request",
     );
-    let why = "operators need connections in addition to applications";
-    range("pools.connections", pools.connections.into(), 20, 1_000_000, why);
+    let reason = "operators need connections in addition to applications";
+    check_range("pools.connections", pools.connections.into(), 20, 1_000_000, reason);
 
-    let why = "each partition is a separate Raft group";
-    range("topics.partitions", topics.partitions.into(), 1, limits::PARTITIONS_PER_TOPIC_MAX.into(), why);
-    let why = "seven replicas tolerate three failures, and more only add latency";
-    range("topics.replication_factor", topics.replication_factor.into(), 1, limits::REPLICATION_FACTOR_MAX.into(), why);
+    let reason = "each partition is a separate Raft group";
+    check_range("topics.partitions", topics.partitions.into(), 1, limits::PARTITIONS_PER_TOPIC_MAX.into(), reason);
+    let reason = "seven replicas tolerate three failures, and more only add latency";
+    check_range(
+        "topics.replication_factor",
+        topics.replication_factor.into(),
+        1,
+        limits::REPLICATION_FACTOR_MAX.into(),
+        reason,
+    );
 
     let forever = i64::MAX.unsigned_abs();
     let ms = config.retention.ms.0.unwrap_or(forever);
-    range("retention.ms", ms, 1_000, forever, "records are retained for at least 1 s (-1 means forever)");
+    check_range("retention.ms", ms, 1_000, forever, "records are retained for at least 1 s (-1 means forever)");
     if let Some(bytes) = config.retention.bytes.0 {
-        range(
+        check_range(
             "retention.bytes",
             bytes,
             log.segment_bytes,
@@ -262,7 +287,7 @@ fn sizes(config: &Config, report: &mut Report<'_>) {
             "retention removes whole segments (log.segment_bytes)",
         );
     }
-    range(
+    check_range(
         "retention.check_ms",
         config.retention.check_ms,
         100,
@@ -271,20 +296,20 @@ fn sizes(config: &Config, report: &mut Report<'_>) {
     );
 }
 
-fn timings(config: &Config, report: &mut Report<'_>) {
+fn check_timings(config: &Config, report: &mut ProblemReport<'_>) {
     let raft = &config.raft;
-    let mut hold = |good: bool, path: &str, why: String| {
-        if !good {
-            report.about(path, &why);
+    let mut require = |is_valid: bool, path: &str, message: String| {
+        if !is_valid {
+            report.add_for_key(path, &message);
         }
     };
 
-    hold(
+    require(
         (10..=60_000).contains(&raft.heartbeat_ms),
         "raft.heartbeat_ms",
         "heartbeat_ms must be between 10 and 60000".into(),
     );
-    hold(
+    require(
         raft.suspicion_ms >= raft.heartbeat_ms.saturating_mul(2),
         "raft.suspicion_ms",
         format!(
@@ -293,34 +318,34 @@ fn timings(config: &Config, report: &mut Report<'_>) {
         ),
     );
 
-    hold(
+    require(
         raft.election_ms_min > raft.heartbeat_ms,
         "raft.election_ms_min",
         format!("election_ms_min must be greater than heartbeat_ms ({})", raft.heartbeat_ms),
     );
-    hold(
+    require(
         raft.election_ms_max > raft.election_ms_min,
         "raft.election_ms_max",
         format!("election_ms_max must be greater than election_ms_min ({})", raft.election_ms_min),
     );
-    hold(
+    require(
         raft.election_ms_max <= 600_000,
         "raft.election_ms_max",
         "election_ms_max must be at most 600000 (10 minutes)".into(),
     );
 
-    hold(
+    require(
         (1..=10_000).contains(&raft.rank_step_ms),
         "raft.rank_step_ms",
         "rank_step_ms must be between 1 and 10000".into(),
     );
-    hold(
+    require(
         (50..=60_000).contains(&raft.transfer_ms),
         "raft.transfer_ms",
         "transfer_ms must be between 50 and 60000".into(),
     );
-    hold(config.node.drain_ms <= 600_000, "node.drain_ms", "drain_ms must be at most 600000 (10 minutes)".into());
-    hold(
+    require(config.node.drain_ms <= 600_000, "node.drain_ms", "drain_ms must be at most 600000 (10 minutes)".into());
+    require(
         (limits::SESSION_GRACE_MS_MIN..=limits::SESSION_GRACE_MS_MAX).contains(&config.groups.session_grace_ms),
         "groups.session_grace_ms",
         format!(

@@ -61,48 +61,48 @@ impl Config {
                 ),
             )
         })?;
-        let text = text(&bytes).map_err(|(line, message)| problem(line, message))?;
+        let text = decode_text(&bytes).map_err(|(line, message)| problem(line, message))?;
         Self::parse(text, &name)
     }
 
     /// Validates a config that was built in code: returns the problems for which [`parse`](Self::parse) would reject
     /// it.
     pub fn problems(&self) -> Vec<String> {
-        let mut report = Report { text: "", problems: Vec::new(), lines: BTreeMap::new() };
+        let mut report = ProblemReport { text: "", problems: Vec::new(), key_spans: BTreeMap::new() };
         check::check(self, &mut report);
         report.problems.into_iter().map(|(_, message)| message).collect()
     }
 
     /// Returns warnings about settings that are valid but probably a mistake.
-    pub fn remarks(&self) -> Vec<String> {
-        check::remarks(self)
+    pub fn warnings(&self) -> Vec<String> {
+        check::warnings(self)
     }
 
     /// Whether the text of a config file sets `node.id`. A file without that key configures node 1.
-    pub fn names_its_node(text: &str) -> bool {
+    pub fn sets_node_id(text: &str) -> bool {
         let table = text.parse::<toml::Table>().ok();
         table.and_then(|table| table.get("node")?.get("id").cloned()).is_some()
     }
 
     /// Parses and validates the text of a config file; `name` is the file name that problems are reported under.
     pub fn parse(text: &str, name: &str) -> Result<Self, Problems> {
-        let mut report = Report { text, problems: Vec::new(), lines: BTreeMap::new() };
+        let mut report = ProblemReport { text, problems: Vec::new(), key_spans: BTreeMap::new() };
         let (table, errors) = DeTable::parse_recoverable(text);
         for error in &errors {
-            report.at(error.span(), error.message());
+            report.add_at_span(error.span(), error.message());
         }
-        note_lines(&mut report.lines, "", table.get_ref());
+        collect_table_spans(&mut report.key_spans, "", table.get_ref());
 
         let mut config = None;
         if errors.is_empty() {
-            let mut unknown = Vec::new();
+            let mut unknown_keys = Vec::new();
             let spanned = Spanned::new(table.span(), DeValue::Table(table.into_inner()));
-            match serde_ignored::deserialize(spanned.into_deserializer(), |path| unknown.push(path.to_string())) {
-                Ok(read) => config = Some(read),
-                Err(error) => report.at(error.span(), &in_words(&error)),
+            match serde_ignored::deserialize(spanned.into_deserializer(), |path| unknown_keys.push(path.to_string())) {
+                Ok(parsed) => config = Some(parsed),
+                Err(error) => report.add_at_span(error.span(), &describe_error(&error)),
             }
             let known = KnownKeys::new();
-            unknown.iter().for_each(|path| report.about(path, &known.advise(path)));
+            unknown_keys.iter().for_each(|path| report.add_for_key(path, &known.describe_unknown(path)));
         }
 
         if let Some(config) = &config {
@@ -135,7 +135,7 @@ impl Config {
 }
 
 /// Decodes a file's bytes as UTF-8 text. The error has the offending line, if known, and a message.
-fn text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
+fn decode_text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
     let error = match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => return Ok(text),
         Ok(_) => None,
@@ -148,56 +148,56 @@ fn text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
         return Err((None, "the file is UTF-16 (the default of PowerShell and some editors); save it as UTF-8".into()));
     }
 
-    let at = error.or_else(|| bytes.iter().position(|byte| *byte == 0)).unwrap_or(0);
-    let line = 1 + bytes[..at].iter().filter(|byte| **byte == b'\n').count();
-    Err((Some(line), format!("invalid byte 0x{:02x} in UTF-8 text; save the file as UTF-8", bytes[at])))
+    let position = error.or_else(|| bytes.iter().position(|byte| *byte == 0)).unwrap_or(0);
+    let line = 1 + bytes[..position].iter().filter(|byte| **byte == b'\n').count();
+    Err((Some(line), format!("invalid byte 0x{:02x} in UTF-8 text; save the file as UTF-8", bytes[position])))
 }
 
-fn in_words(error: &toml::de::Error) -> String {
-    let said = error.message();
-    if let Some((kind, _)) = said.strip_prefix("unknown variant `").and_then(|rest| rest.split_once('`')) {
+fn describe_error(error: &toml::de::Error) -> String {
+    let message = error.message();
+    if let Some((kind, _)) = message.strip_prefix("unknown variant `").and_then(|rest| rest.split_once('`')) {
         if kind == "console" {
             return r#"kind "console" is not supported in this release; use "http" for health and metrics"#.into();
         }
-        let meant = ["native", "kafka", "http"]
+        let suggestion = ["native", "kafka", "http"]
             .into_iter()
             .find(|known| strsim::damerau_levenshtein(&kind.to_lowercase(), known) <= 2);
-        let meant = meant.map_or(String::new(), |known| format!("; did you mean \"{known}\"?"));
-        return format!("unknown listener kind {kind:?}, expected \"native\", \"kafka\" or \"http\"{meant}");
+        let suggestion = suggestion.map_or(String::new(), |known| format!("; did you mean \"{known}\"?"));
+        return format!("unknown listener kind {kind:?}, expected \"native\", \"kafka\" or \"http\"{suggestion}");
     }
 
-    match said {
-        said if said.contains("socket address") => {
-            format!("{said}; expected an IP address and port, such as \"127.0.0.1:7420\"")
+    match message {
+        message if message.contains("socket address") => {
+            format!("{message}; expected an IP address and port, such as \"127.0.0.1:7420\"")
         }
-        said => said.to_owned(),
+        message => message.to_owned(),
     }
 }
 
 /// Problems found so far, and the text that they are in.
-pub(super) struct Report<'a> {
+pub(super) struct ProblemReport<'a> {
     text: &'a str,
     problems: Vec<(usize, String)>,
     /// Byte range of each key in the text, by the key's path (`cluster.seeds.0.id`).
-    lines: BTreeMap<String, Range<usize>>,
+    key_spans: BTreeMap<String, Range<usize>>,
 }
 
-impl Report<'_> {
+impl ProblemReport<'_> {
     /// Reports a problem at the line of the key `path`; if the file lacks that key, at the line of the nearest
     /// enclosing table.
-    pub(super) fn about(&mut self, path: &str, message: &str) {
+    pub(super) fn add_for_key(&mut self, path: &str, message: &str) {
         let mut path = path;
         let span = loop {
-            match (self.lines.get(path), path.rsplit_once('.')) {
+            match (self.key_spans.get(path), path.rsplit_once('.')) {
                 (Some(span), _) => break Some(span.clone()),
                 (None, Some((parent, _))) => path = parent,
                 (None, None) => break None,
             }
         };
-        self.at(span, message);
+        self.add_at_span(span, message);
     }
 
-    fn at(&mut self, span: Option<Range<usize>>, message: &str) {
+    fn add_at_span(&mut self, span: Option<Range<usize>>, message: &str) {
         let start = span.map_or(0, |span| span.start).min(self.text.len());
         let line = 1 + self.text.as_bytes()[..start].iter().filter(|byte| **byte == b'\n').count();
         self.problems.push((line, message.trim_end().replace('\n', ", ")));
@@ -215,25 +215,25 @@ impl Report<'_> {
     }
 }
 
-fn note_lines(lines: &mut BTreeMap<String, Range<usize>>, path: &str, table: &DeTable<'_>) {
+fn collect_table_spans(spans: &mut BTreeMap<String, Range<usize>>, path: &str, table: &DeTable<'_>) {
     for (key, value) in table {
         let path = if path.is_empty() { key.get_ref().to_string() } else { format!("{path}.{}", key.get_ref()) };
-        note_value(lines, &path, key.span(), value);
+        collect_value_spans(spans, &path, key.span(), value);
     }
 }
 
-fn note_value(
-    lines: &mut BTreeMap<String, Range<usize>>,
+fn collect_value_spans(
+    spans: &mut BTreeMap<String, Range<usize>>,
     path: &str,
     span: Range<usize>,
     value: &Spanned<DeValue<'_>>,
 ) {
-    lines.insert(path.to_owned(), span);
+    spans.insert(path.to_owned(), span);
     match value.get_ref() {
-        DeValue::Table(table) => note_lines(lines, path, table),
+        DeValue::Table(table) => collect_table_spans(spans, path, table),
         DeValue::Array(items) => {
             for (i, item) in items.iter().enumerate() {
-                note_value(lines, &format!("{path}.{i}"), item.span(), item);
+                collect_value_spans(spans, &format!("{path}.{i}"), item.span(), item);
             }
         }
         _ => {}
@@ -253,24 +253,25 @@ impl KnownKeys {
 
     /// Returns the message for an unknown key. It suggests the most similar known key, or the table that the key
     /// belongs in.
-    fn advise(&self, path: &str) -> String {
+    fn describe_unknown(&self, path: &str) -> String {
         // In these paths `?` stands for an `Option` and a number for a list index; an unknown key may be a number too.
         let path = path.trim_end_matches(".?");
         let (parents, key) = path.rsplit_once('.').unwrap_or(("", path));
-        let named = |part: &&str| !part.is_empty() && part.parse::<usize>().is_err() && *part != "?";
-        let table = parents.split('.').filter(named).collect::<Vec<_>>().join(".");
-        let place = if table.is_empty() { "at the top level".to_owned() } else { format!("in [{table}]") };
+        let is_table_name = |part: &&str| !part.is_empty() && part.parse::<usize>().is_err() && *part != "?";
+        let table = parents.split('.').filter(is_table_name).collect::<Vec<_>>().join(".");
+        let location = if table.is_empty() { "at the top level".to_owned() } else { format!("in [{table}]") };
 
         let siblings = self.0.get(&table).map_or(&[][..], |keys| keys);
-        let near = |known: &&String| strsim::damerau_levenshtein(key, known) <= (key.len().max(known.len()) / 3).max(1);
-        let best = siblings.iter().filter(near).min_by_key(|known| strsim::damerau_levenshtein(key, known));
+        let is_similar =
+            |known: &&String| strsim::damerau_levenshtein(key, known) <= (key.len().max(known.len()) / 3).max(1);
+        let best = siblings.iter().filter(is_similar).min_by_key(|known| strsim::damerau_levenshtein(key, known));
         let elsewhere = self.0.iter().find(|(other, keys)| !other.is_empty() && keys.iter().any(|k| k == key));
 
         match (best, elsewhere) {
-            (Some(best), _) => format!("unknown key `{key}` {place}; did you mean `{best}`?"),
-            (None, Some((other, _))) => format!("unknown key `{key}` {place}; it belongs in [{other}]"),
-            (None, None) if siblings.is_empty() => format!("unknown key `{key}` {place}"),
-            (None, None) => format!("unknown key `{key}` {place}; expected one of {}", siblings.join(", ")),
+            (Some(best), _) => format!("unknown key `{key}` {location}; did you mean `{best}`?"),
+            (None, Some((other, _))) => format!("unknown key `{key}` {location}; it belongs in [{other}]"),
+            (None, None) if siblings.is_empty() => format!("unknown key `{key}` {location}"),
+            (None, None) => format!("unknown key `{key}` {location}; expected one of {}", siblings.join(", ")),
         }
     }
 }

@@ -43,7 +43,7 @@ pub struct Config {
     /// Id, data directory and addresses of this node.
     pub node: Node,
     /// Listeners for clients.
-    #[serde(rename = "listener", default = "Listeners::of_a_file")]
+    #[serde(rename = "listener", default = "Listeners::file_defaults")]
     pub listeners: Listeners,
     /// Certificates and key.
     pub tls: Tls,
@@ -255,9 +255,9 @@ pub struct Topics {
 #[serde(default)]
 pub struct Retention {
     /// Age at which records are removed, in milliseconds; -1: never.
-    pub ms: Keep,
+    pub ms: RetentionLimit,
     /// Bytes per partition above which the oldest segments are removed; -1: no limit.
-    pub bytes: Keep,
+    pub bytes: RetentionLimit,
     /// Interval at which a node checks for records to remove, in milliseconds.
     pub check_ms: u64,
 }
@@ -265,9 +265,9 @@ pub struct Retention {
 /// Limit of retention: a number, or `None` for no limit (-1 in a file).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "i64", into = "i64")]
-pub struct Keep(pub Option<u64>);
+pub struct RetentionLimit(pub Option<u64>);
 
-impl TryFrom<i64> for Keep {
+impl TryFrom<i64> for RetentionLimit {
     type Error = String;
     fn try_from(n: i64) -> Result<Self, String> {
         match (n, u64::try_from(n)) {
@@ -278,9 +278,9 @@ impl TryFrom<i64> for Keep {
     }
 }
 
-impl From<Keep> for i64 {
-    fn from(keep: Keep) -> i64 {
-        keep.0.map_or(-1, |n| i64::try_from(n).unwrap_or(i64::MAX))
+impl From<RetentionLimit> for i64 {
+    fn from(limit: RetentionLimit) -> i64 {
+        limit.0.map_or(-1, |n| i64::try_from(n).unwrap_or(i64::MAX))
     }
 }
 
@@ -292,7 +292,7 @@ pub struct Groups {
     pub session_grace_ms: u64,
     /// Time after which the offsets of a consumer group without members or commits are deleted, in milliseconds; -1:
     /// never.
-    pub retention_ms: Keep,
+    pub retention_ms: RetentionLimit,
 }
 
 const fn loopback(port: u16) -> SocketAddr {
@@ -328,7 +328,7 @@ impl Default for Node {
 
 impl Listeners {
     /// Returns the default listeners for a config file without `[[listener]]` tables: native and HTTP, on loopback.
-    pub fn of_a_file() -> Self {
+    pub fn file_defaults() -> Self {
         Self(vec![
             Listener::new(ListenerKind::Native, loopback(limits::PORT_NATIVE)),
             Listener::new(ListenerKind::Http, loopback(limits::PORT_HTTP)),
@@ -398,8 +398,8 @@ impl Default for Topics {
 impl Default for Retention {
     fn default() -> Self {
         Self {
-            ms: Keep(Some(limits::RETENTION_MS_DEFAULT)),
-            bytes: Keep(None),
+            ms: RetentionLimit(Some(limits::RETENTION_MS_DEFAULT)),
+            bytes: RetentionLimit(None),
             check_ms: limits::RETENTION_CHECK_MS_DEFAULT,
         }
     }
@@ -409,7 +409,7 @@ impl Default for Groups {
     fn default() -> Self {
         Self {
             session_grace_ms: limits::SESSION_GRACE_MS_DEFAULT,
-            retention_ms: Keep(Some(limits::GROUP_RETENTION_MS_DEFAULT)),
+            retention_ms: RetentionLimit(Some(limits::GROUP_RETENTION_MS_DEFAULT)),
         }
     }
 }
@@ -431,7 +431,7 @@ impl Config {
 
         let mut config = Self::default();
         config.cluster.seeds = (1..=nodes).map(seed).collect();
-        config.listeners = Listeners::of_a_file();
+        config.listeners = Listeners::file_defaults();
         config.node.id = NodeId(id.into());
         config.node.data_dir = format!("highwater-data/node-{id}").into();
         config.node.peer_bind.set_port(port(id, limits::PORT_PEER));
@@ -453,8 +453,8 @@ impl Config {
     /// Addresses at which other nodes reach this one: for replication and for control.
     pub fn advertised_to_peers(&self) -> (Address, Address) {
         let seed = self.cluster.seeds.iter().find(|seed| seed.id == self.node.id);
-        let choose = |said: &Option<Address>, seed: Option<&Address>, bind: SocketAddr| {
-            said.as_ref().or(seed).cloned().unwrap_or_else(|| bind.into())
+        let choose = |configured: &Option<Address>, seed: Option<&Address>, bind: SocketAddr| {
+            configured.as_ref().or(seed).cloned().unwrap_or_else(|| bind.into())
         };
         (
             choose(&self.node.peer_advertised, seed.map(|s| &s.peer), self.node.peer_bind),
@@ -465,13 +465,13 @@ impl Config {
     /// Returns a hash of the sections that must be the same on all nodes: `[cluster]` in the upper 32 bits, `[raft]` in
     /// the lower 32.
     pub fn digest(&self) -> u64 {
-        (self.cluster.digest() & !LOWER_HALF) | (self.raft.digest() & LOWER_HALF)
+        (self.cluster.digest() & !RAFT_DIGEST_MASK) | (self.raft.digest() & RAFT_DIGEST_MASK)
     }
 
     /// Names the sections in which two nodes differ, by their [digests](Self::digest); `None` when they agree.
-    pub fn sections_that_differ(one: u64, other: u64) -> Option<&'static str> {
-        let differing = one ^ other;
-        match (differing & !LOWER_HALF != 0, differing & LOWER_HALF != 0) {
+    pub fn sections_that_differ(left: u64, right: u64) -> Option<&'static str> {
+        let differing = left ^ right;
+        match (differing & !RAFT_DIGEST_MASK != 0, differing & RAFT_DIGEST_MASK != 0) {
             (false, false) => None,
             (true, false) => Some("[cluster]"),
             (false, true) => Some("[raft]"),
@@ -481,10 +481,10 @@ impl Config {
 }
 
 /// Bits of a digest that belong to `[raft]`.
-const LOWER_HALF: u64 = u32::MAX as u64;
+const RAFT_DIGEST_MASK: u64 = u32::MAX as u64;
 
 /// Hashes text with FNV-1a.
-fn hash(canonical: &str) -> u64 {
+fn fnv1a(canonical: &str) -> u64 {
     canonical.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
 }
 
@@ -503,7 +503,7 @@ impl Cluster {
         for seed in seeds {
             canonical += &format!("{} {} {}\n", seed.id, seed.peer, seed.control);
         }
-        hash(&canonical)
+        fnv1a(&canonical)
     }
 }
 
@@ -511,7 +511,7 @@ impl Raft {
     /// Digest of the section: nodes with the same digest have the same timings.
     pub fn digest(&self) -> u64 {
         let Self { heartbeat_ms, suspicion_ms, election_ms_min, election_ms_max, rank_step_ms, transfer_ms } = self;
-        hash(&format!(
+        fnv1a(&format!(
             "1\n{heartbeat_ms}\n{suspicion_ms}\n{election_ms_min}\n{election_ms_max}\n{rank_step_ms}\n{transfer_ms}\n"
         ))
     }
@@ -538,10 +538,10 @@ impl Listener {
 }
 
 #[cfg(test)]
-mod digests {
+mod digest_tests {
     use super::*;
 
-    fn differing(change: impl Fn(&mut Config)) -> Option<&'static str> {
+    fn differing_sections(change: impl Fn(&mut Config)) -> Option<&'static str> {
         let one = Config::local(1, 3);
         let mut other = Config::local(2, 3);
         change(&mut other);
@@ -549,10 +549,10 @@ mod digests {
     }
 
     #[test]
-    fn what_must_be_the_same_on_all_nodes_is_compared_by_section() {
-        assert_eq!(differing(|_| ()), None, "per-node settings may differ");
-        assert_eq!(differing(|c| c.log.cache_bytes += 1), None);
-        assert_eq!(differing(|c| c.cluster.home_groups = 4), Some("[cluster]"));
+    fn digest_identifies_differing_cluster_and_raft_sections() {
+        assert_eq!(differing_sections(|_| ()), None, "per-node settings may differ");
+        assert_eq!(differing_sections(|c| c.log.cache_bytes += 1), None);
+        assert_eq!(differing_sections(|c| c.cluster.home_groups = 4), Some("[cluster]"));
 
         let raft: [fn(&mut Raft) -> &mut u64; 6] = [
             |raft| &mut raft.heartbeat_ms,
@@ -563,11 +563,11 @@ mod digests {
             |raft| &mut raft.transfer_ms,
         ];
         for timing in raft {
-            assert_eq!(differing(|c| *timing(&mut c.raft) += 1), Some("[raft]"));
+            assert_eq!(differing_sections(|c| *timing(&mut c.raft) += 1), Some("[raft]"));
         }
 
         assert_eq!(
-            differing(|c| {
+            differing_sections(|c| {
                 c.cluster.name.push('x');
                 c.raft.election_ms_max += 1;
             }),

@@ -1,6 +1,6 @@
 use super::*;
 
-fn file(name: &str) -> String {
+fn read_shipped_file(name: &str) -> String {
     std::fs::read_to_string(format!("{}/config/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
 }
 
@@ -15,85 +15,85 @@ fn with_optional_keys(text: &str) -> String {
     text.lines().map(|line| if shows_key(&line) { &line[1..] } else { line }.to_owned() + "\n").collect()
 }
 
-fn paths(table: &toml::Table, at: &str, into: &mut std::collections::BTreeSet<String>) {
+fn collect_key_paths(table: &toml::Table, prefix: &str, key_paths: &mut std::collections::BTreeSet<String>) {
     for (key, value) in table {
-        let path = format!("{at}{key}");
+        let path = format!("{prefix}{key}");
         match value {
-            toml::Value::Table(inner) => paths(inner, &format!("{path}."), into),
+            toml::Value::Table(inner) => collect_key_paths(inner, &format!("{path}."), key_paths),
             toml::Value::Array(items) => {
                 items
                     .iter()
                     .filter_map(toml::Value::as_table)
-                    .for_each(|inner| paths(inner, &format!("{path}."), into));
+                    .for_each(|inner| collect_key_paths(inner, &format!("{path}."), key_paths));
             }
-            _ => _ = into.insert(path),
+            _ => _ = key_paths.insert(path),
         }
     }
 }
 
 #[test]
-fn the_commented_file_is_the_default() {
-    assert_eq!(Config::parse(&file("highwater.toml"), "highwater.toml"), Ok(of_an_empty_file()));
+fn template_parses_to_default_config() {
+    assert_eq!(Config::parse(&read_shipped_file("highwater.toml"), "highwater.toml"), Ok(empty_file_config()));
 }
 
 /// Returns the config that an empty file gives. Unlike `Config::default()`, which embedded nodes use, it has listeners.
-fn of_an_empty_file() -> Config {
-    let listeners = Listeners::of_a_file();
+fn empty_file_config() -> Config {
+    let listeners = Listeners::file_defaults();
     assert_eq!((listeners.0.len(), Config::default().listeners.0.len()), (2, 0));
     Config { listeners, ..Config::default() }
 }
 
 #[test]
-fn the_commented_file_has_every_key() {
-    let mut shown = Default::default();
+fn template_lists_every_key() {
+    let mut documented = Default::default();
     let mut known = Default::default();
-    let text = with_optional_keys(&file("highwater.toml"));
-    paths(&text.parse().unwrap(), "", &mut shown);
-    paths(&toml::Table::try_from(Config::with_every_key()).unwrap(), "", &mut known);
-    assert_eq!(shown, known);
+    let text = with_optional_keys(&read_shipped_file("highwater.toml"));
+    collect_key_paths(&text.parse().unwrap(), "", &mut documented);
+    collect_key_paths(&toml::Table::try_from(Config::with_every_key()).unwrap(), "", &mut known);
+    assert_eq!(documented, known);
 
-    let refused = problems(&text);
+    let reported = problems(&text);
     assert_eq!(
-        refused.lines().filter(|line| line.contains("unknown") || line.contains("invalid")).count(),
+        reported.lines().filter(|line| line.contains("unknown") || line.contains("invalid")).count(),
         0,
-        "{refused}"
+        "{reported}"
     );
 }
 
 #[test]
-fn the_ready_files_are_a_local_cluster() {
+fn shipped_node_files_match_local_cluster_config() {
     for id in 1..=3 {
         let name = format!("node-{id}.toml");
         let mut config = Config::local(id, 3);
         config.listeners.0.push(Listener::new(ListenerKind::Kafka, loopback(limits::PORT_KAFKA + id - 1)));
-        assert_eq!(Config::parse(&file(&name), &name), Ok(config));
+        assert_eq!(Config::parse(&read_shipped_file(&name), &name), Ok(config));
     }
 }
 
 #[test]
-fn an_empty_file_is_the_default() {
-    assert_eq!(Config::parse("", "x.toml"), Ok(of_an_empty_file()));
+fn empty_file_parses_to_default_config() {
+    assert_eq!(Config::parse("", "x.toml"), Ok(empty_file_config()));
 }
 
 #[test]
-fn what_is_written_reads_back() {
+fn config_round_trips_through_toml() {
     let mut config = Config::local(2, 3);
     config.listeners.0[0].anonymous = true;
-    config.retention.bytes = Keep(Some(1 << 40));
-    config.retention.ms = Keep(None);
+    config.retention.bytes = RetentionLimit(Some(1 << 40));
+    config.retention.ms = RetentionLimit(None);
     assert_eq!(Config::parse(&config.to_toml(), "x.toml"), Ok(config));
     let config = Config::default();
     assert_eq!(Config::parse(&config.to_toml(), "x.toml"), Ok(config));
 }
 
 #[test]
-fn unknown_keys_are_refused() {
-    let said = problems(
+fn unknown_keys_are_rejected_with_suggestions() {
+    let errors = problems(
         "nodes = 3\n[log]\nwal_fle_bytes = 3\nheartbeat_ms = 7\nzebra = 1\n[rafts]\nx = 1\n\
          [cluster]\nseeds = [\n  { id = 1, peer = \"h:1\", control = \"h:2\", adress = 1 },\n]\n\
          [[listener]]\nkind = \"http\"\nbind = \"127.0.0.1:1\"\nadvertized = \"h:1\"",
     );
-    insta::assert_snapshot!(said, @r"
+    insta::assert_snapshot!(errors, @r"
     x.toml:1: 127.0.0.1:7421 is only reachable from this machine, but the node advertises h:1; bind to 0.0.0.0:7421
     x.toml:1: 127.0.0.1:7422 is only reachable from this machine, but the node advertises h:2; bind to 0.0.0.0:7422
     x.toml:1: unknown key `nodes` at the top level; did you mean `node`?
@@ -107,15 +107,15 @@ fn unknown_keys_are_refused() {
 }
 
 #[test]
-fn an_unknown_key_may_be_a_number() {
-    let said = problems("7 = 1\n[node]\n7 = 1\n");
-    assert!(said.contains("x.toml:1: unknown key `7` at the top level"), "{said}");
-    assert!(said.contains("x.toml:3: unknown key `7` in [node]; expected one of"), "{said}");
+fn numeric_unknown_key_is_reported() {
+    let errors = problems("7 = 1\n[node]\n7 = 1\n");
+    assert!(errors.contains("x.toml:1: unknown key `7` at the top level"), "{errors}");
+    assert!(errors.contains("x.toml:3: unknown key `7` in [node]; expected one of"), "{errors}");
 }
 
 #[test]
-fn all_problems_of_a_file_are_said_at_once() {
-    let said = problems(
+fn all_validation_problems_are_reported_together() {
+    let errors = problems(
         r#"
 [cluster]
 name = "Köln"
@@ -151,7 +151,7 @@ bytes = 1
 "#,
     );
 
-    insta::assert_snapshot!(said, @r#"
+    insta::assert_snapshot!(errors, @r#"
     x.toml:3: invalid cluster name "Köln"; use 1 to 40 characters of a-z, 0-9 and '-' (not first or last), because the name is part of certificates
     x.toml:6: duplicate seed address 10.0.0.1:7421; use unique peer and control addresses for each seed
     x.toml:6: duplicate seed id 1; use a unique id for each node
@@ -172,8 +172,8 @@ bytes = 1
 }
 
 #[test]
-fn wrong_types_and_syntax_have_their_line() {
-    let said = [
+fn type_and_syntax_errors_report_line_numbers() {
+    let errors = [
         problems("[node]\n\nid = \"one\""),
         problems("[node]\nid = -1"),
         problems("[node]\npeer_bind = \"localhost:7421\""),
@@ -189,7 +189,7 @@ fn wrong_types_and_syntax_have_their_line() {
         Config::load("no/such/file.toml".as_ref()).unwrap_err().to_string(),
     ];
 
-    insta::assert_snapshot!(said.join("\n"), @r#"
+    insta::assert_snapshot!(errors.join("\n"), @r#"
     x.toml:3: invalid type: string "one", expected u32
     x.toml:2: invalid value: integer `-1`, expected u32
     x.toml:2: invalid socket address syntax; expected an IP address and port, such as "127.0.0.1:7420"
@@ -208,9 +208,9 @@ fn wrong_types_and_syntax_have_their_line() {
 }
 
 #[test]
-fn open_listeners_say_whom_they_let_in() {
-    let listener = |more: &str| {
-        Config::parse(&format!("[[listener]]\nkind = \"native\"\nbind = \"0.0.0.0:7420\"\n{more}"), "x.toml")
+fn exposed_listener_requires_auth_setting_and_advertised_address() {
+    let listener = |extra_keys: &str| {
+        Config::parse(&format!("[[listener]]\nkind = \"native\"\nbind = \"0.0.0.0:7420\"\n{extra_keys}"), "x.toml")
     };
     assert!(listener("advertised = \"h:1\"").is_err());
     assert!(listener("anonymous = true").is_err());
@@ -219,14 +219,14 @@ fn open_listeners_say_whom_they_let_in() {
 }
 
 #[test]
-fn the_kind_of_a_console_is_reserved() {
+fn console_listener_kind_is_reserved() {
     let text = "[[listener]]\nkind = \"console\"\nbind = \"127.0.0.1:7424\"";
-    let said = Config::parse(text, "x.toml").unwrap_err().to_string();
-    assert!(said.contains("x.toml:2: kind \"console\" is not supported"), "{said}");
+    let errors = Config::parse(text, "x.toml").unwrap_err().to_string();
+    assert!(errors.contains("x.toml:2: kind \"console\" is not supported"), "{errors}");
 }
 
 #[test]
-fn addresses_print_as_they_parse() {
+fn valid_addresses_round_trip_and_invalid_ones_are_rejected() {
     for text in ["localhost:1", "10.0.0.1:7421", "[::1]:7421", "broker-1.example.org:65535"] {
         assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
     }
@@ -238,19 +238,19 @@ fn addresses_print_as_they_parse() {
 }
 
 #[test]
-fn the_digest_is_of_the_cluster_alone() {
+fn cluster_digest_depends_only_on_cluster_section() {
     let digest = |change: fn(&mut Config)| {
         let mut config = Config::local(1, 3);
         change(&mut config);
         config.cluster.digest()
     };
-    let same = digest(|_| ());
-    assert_eq!(same, Config::local(3, 3).cluster.digest());
-    assert_eq!(same, digest(|c| c.cluster.seeds.reverse()));
+    let baseline = digest(|_| ());
+    assert_eq!(baseline, Config::local(3, 3).cluster.digest());
+    assert_eq!(baseline, digest(|c| c.cluster.seeds.reverse()));
 
     // The digest is stored, and exchanged between releases: it may change only with the version number that leads the
     // hashed text.
-    assert_eq!(format!("{same:016x}"), "fb289f62f9f94185");
+    assert_eq!(format!("{baseline:016x}"), "fb289f62f9f94185");
 
     for other in [
         digest(|c| c.cluster.name.push('x')),
@@ -259,12 +259,12 @@ fn the_digest_is_of_the_cluster_alone() {
         digest(|c| _ = c.cluster.seeds.pop()),
         digest(|c| c.cluster.seeds[2].control = "h:1".parse().unwrap()),
     ] {
-        assert_ne!(same, other);
+        assert_ne!(baseline, other);
     }
 }
 
 #[test]
-fn a_node_tells_its_peers_where_it_is() {
+fn advertised_peer_addresses_come_from_key_seed_or_bind() {
     let mut config = Config::local(2, 3);
     assert_eq!(config.advertised_to_peers().0.to_string(), "127.0.0.1:7431");
     config.cluster.seeds[1].peer = "ten:7431".parse().unwrap();
@@ -276,23 +276,23 @@ fn a_node_tells_its_peers_where_it_is() {
 }
 
 #[test]
-fn a_file_that_is_no_utf_8_is_told_what_it_is() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("x.toml");
+fn non_utf8_file_reports_encoding_error() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("x.toml");
     let text = "[node]\nid = 2\n";
     let utf_16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-    let with_mark = [vec![0xff, 0xfe], utf_16(u16::to_le_bytes)].concat();
+    let with_bom = [vec![0xff, 0xfe], utf_16(u16::to_le_bytes)].concat();
     let latin_1 = [text.as_bytes(), b"# K\xf6ln\n"].concat();
 
     let utf_16_error = "x.toml: the file is UTF-16 (the default of PowerShell and some editors); save it as UTF-8";
-    for (bytes, said) in [
-        (with_mark, utf_16_error),
+    for (bytes, expected) in [
+        (with_bom, utf_16_error),
         (utf_16(u16::to_be_bytes), utf_16_error),
         (latin_1, "x.toml:3: invalid byte 0xf6 in UTF-8 text; save the file as UTF-8"),
     ] {
         std::fs::write(&path, bytes).unwrap();
         let found = Config::load(&path).unwrap_err().to_string();
-        assert!(found.ends_with(said), "{found}");
+        assert!(found.ends_with(expected), "{found}");
     }
 
     std::fs::write(&path, [b"\xef\xbb\xbf", text.as_bytes()].concat()).unwrap();
@@ -300,17 +300,17 @@ fn a_file_that_is_no_utf_8_is_told_what_it_is() {
 }
 
 #[test]
-fn what_is_seldom_meant_is_remarked() {
+fn loopback_advertisement_and_missing_node_id_are_detected() {
     let listener = "[[listener]]\nkind = \"native\"\nbind = \"0.0.0.0:7420\"\nanonymous = true\nadvertised = ";
-    let remarks = |address: &str| Config::parse(&format!("{listener}\"{address}\""), "x.toml").unwrap().remarks();
-    assert!(remarks("localhost:7420")[0].contains("clients on other machines cannot reach"));
-    assert_eq!(remarks("broker-1:7420"), Vec::<String>::new());
-    assert!(!Config::names_its_node("") && !Config::names_its_node("[node]\ndata_dir = \"x\""));
-    assert!(Config::names_its_node("node = { id = 1 }"));
+    let warnings = |address: &str| Config::parse(&format!("{listener}\"{address}\""), "x.toml").unwrap().warnings();
+    assert!(warnings("localhost:7420")[0].contains("clients on other machines cannot reach"));
+    assert_eq!(warnings("broker-1:7420"), Vec::<String>::new());
+    assert!(!Config::sets_node_id("") && !Config::sets_node_id("[node]\ndata_dir = \"x\""));
+    assert!(Config::sets_node_id("node = { id = 1 }"));
 }
 
 #[test]
-fn a_config_made_in_code_is_checked_too() {
+fn config_built_in_code_is_validated() {
     assert_eq!(Config::local(1, 3).problems(), Vec::<String>::new());
     let mut config = Config::local(1, 3);
     config.listeners.0[1].client_certificates = true;

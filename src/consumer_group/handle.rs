@@ -11,7 +11,7 @@ use crate::{
     api::{self, Code, Refused},
     metrics::Metrics,
     replica::{self, ActorAddress, Leaders, ReplicaHandle, ReplicaIdentity},
-    runtime::{Env, Lost, ReplySlot},
+    runtime::{Env, LostResponse, ReplySlot},
     types::{GroupName, NodeId, TopicId, TopicPartition},
 };
 use arc_swap::ArcSwap;
@@ -26,16 +26,16 @@ use tokio::sync::watch;
 
 /// Timeout of a request at the coordinator, added to the time for which the request may wait there by design, as a
 /// heartbeat does.
-const DEADLINE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The longest time that a Kafka member's sync request waits for the group's leader to assign partitions.
-const SYNC_WAIT_MAX: Duration = Duration::from_secs(300);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A handle to the coordinators of consumer groups on this node. Clones refer to the same ones, and may be used from
 /// any thread.
 #[derive(Clone)]
 pub struct Groups {
-    shared: Arc<Shared>,
+    registry: Arc<CoordinatorRegistry>,
     /// The certificate name of the client on whose behalf this handle sends requests.
     certificate: Option<Arc<str>>,
 }
@@ -46,29 +46,29 @@ pub trait ClusterView: Send + Sync + 'static {
     /// Returns this node's id.
     fn node(&self) -> NodeId;
     /// Returns the number of coordinators in the cluster.
-    fn coordinators(&self) -> u64;
+    fn coordinator_count(&self) -> u64;
     /// Returns the known leader of each Raft group.
     fn leaders(&self) -> &Leaders;
     /// Returns the cluster's feature level, which says which log commands all nodes understand.
     fn feature_level(&self) -> u32;
     /// Returns the metadata version of the topics that [`ClusterView::topics`] would return now.
-    fn version(&self) -> u64;
+    fn metadata_version(&self) -> u64;
     /// Returns the metadata version and all topics.
-    fn topics(&self) -> (u64, BTreeMap<TopicId, machine::TopicFacts>);
+    fn topics(&self) -> (u64, BTreeMap<TopicId, machine::TopicInfo>);
     /// Subscribes to changes of the metadata version.
-    fn changed(&self) -> watch::Receiver<u64>;
+    fn subscribe(&self) -> watch::Receiver<u64>;
 }
 
 /// The result of listing the consumer groups on one node.
 #[derive(Debug)]
-pub struct Listed {
+pub struct GroupListing {
     /// The groups that this node coordinates, sorted by name.
     pub groups: Vec<api::GroupSummary>,
     /// The coordinators whose local replica returned no list, each with its leader if known.
-    pub elsewhere: Vec<(GroupId, Option<NodeId>)>,
+    pub not_led_here: Vec<(GroupId, Option<NodeId>)>,
 }
 
-struct Shared {
+struct CoordinatorRegistry {
     view: Arc<dyn ClusterView>,
     metrics: Metrics,
     retention_ms: OnceLock<Option<u64>>,
@@ -76,9 +76,9 @@ struct Shared {
 }
 
 /// A coordinator's response, wrapped so that a request that is dropped unanswered yields `NotCoordinator`.
-pub(super) struct Answered<T>(Result<T, Refused>);
+pub(super) struct CoordinatorResponse<T>(Result<T, Refused>);
 
-impl<T> Lost for Answered<T> {
+impl<T> LostResponse for CoordinatorResponse<T> {
     fn lost() -> Self {
         Self(Err(Refused::new(
             Code::NotCoordinator,
@@ -89,11 +89,11 @@ impl<T> Lost for Answered<T> {
 
 /// A group's committed position in a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
+pub struct GroupOffset {
     /// The consumer group.
     pub group: GroupName,
     /// The topic and partition.
-    pub at: TopicPartition,
+    pub partition: TopicPartition,
     /// The next offset to consume.
     pub offset: u64,
 }
@@ -102,7 +102,7 @@ pub struct Committed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommittedOffset {
     /// The topic and partition.
-    pub at: TopicPartition,
+    pub partition: TopicPartition,
     /// The next offset to consume.
     pub offset: u64,
     /// The leader epoch of the last consumed record; 0 if the client gave none.
@@ -113,59 +113,62 @@ pub struct CommittedOffset {
 
 /// The channel through which a coordinator responds to one request.
 #[derive(Debug)]
-pub(super) struct AnswerSlot<T>(ReplySlot<Answered<T>>);
+pub(super) struct ResponseSlot<T>(ReplySlot<CoordinatorResponse<T>>);
 
-impl<T> AnswerSlot<T> {
-    pub(super) fn answer(self, answer: Result<T, Refused>) {
-        self.0.answer(Answered(answer));
+impl<T> ResponseSlot<T> {
+    pub(super) fn respond(self, response: Result<T, Refused>) {
+        self.0.respond(CoordinatorResponse(response));
     }
 }
 
 #[cfg(test)]
-impl<T: std::fmt::Debug + Send + 'static> AnswerSlot<T> {
+impl<T: std::fmt::Debug + Send + 'static> ResponseSlot<T> {
     /// Creates a reply slot and the future of its response.
     pub(super) fn channel() -> (Self, impl Future<Output = Result<T, Refused>>) {
-        let (slot, answer) = ReplySlot::<Answered<T>>::channel();
-        (Self(slot), async move { answer.await.0 })
+        let (slot, response) = ReplySlot::<CoordinatorResponse<T>>::channel();
+        (Self(slot), async move { response.await.0 })
     }
 }
 
 impl Groups {
     /// Creates a handle that hosts no coordinator yet.
     pub fn new(view: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
-        let shared = Shared { view, metrics, retention_ms: OnceLock::new(), coordinators: ArcSwap::default() };
-        Self { shared: Arc::new(shared), certificate: None }
+        let registry =
+            CoordinatorRegistry { view, metrics, retention_ms: OnceLock::new(), coordinators: ArcSwap::default() };
+        Self { registry: Arc::new(registry), certificate: None }
     }
 
     /// Returns a handle for a client with this certificate name. A native member that is used through it then rejects
     /// requests from clients with another name.
     #[must_use]
     pub fn for_certificate(&self, name: Option<&str>) -> Self {
-        Self { shared: self.shared.clone(), certificate: name.map(Arc::from) }
+        Self { registry: self.registry.clone(), certificate: name.map(Arc::from) }
     }
 
     /// Sets how long unused groups without members are kept, in milliseconds; `None`, the default, keeps them for ever.
     /// Later calls are ignored.
-    pub fn keep_for(&self, retention_ms: Option<u64>) {
-        let _ = self.shared.retention_ms.set(retention_ms);
+    pub fn set_retention(&self, retention_ms: Option<u64>) {
+        let _ = self.registry.retention_ms.set(retention_ms);
     }
 
     /// Makes this node's coordinators delete groups that were unused for longer than `set_retention` allows. `now_ms`
     /// is the wall-clock time in milliseconds since 1970, and the caller must be sure that it is right.
-    pub fn forget_idle(&self, now_ms: u64) {
-        if let Some(retention_ms) = self.shared.retention_ms.get().copied().flatten() {
+    pub fn delete_idle_groups(&self, now_ms: u64) {
+        if let Some(retention_ms) = self.registry.retention_ms.get().copied().flatten() {
             let before_ms = now_ms.saturating_sub(retention_ms);
-            let renew_ms = now_ms.saturating_sub(retention_ms / 2);
-            let coordinators = self.shared.coordinators.load();
-            coordinators.values().for_each(|address| address.send(Request::ForgetIdle { before_ms, renew_ms }));
+            let renew_before_ms = now_ms.saturating_sub(retention_ms / 2);
+            let coordinators = self.registry.coordinators.load();
+            coordinators
+                .values()
+                .for_each(|address| address.send(Request::DeleteIdleGroups { before_ms, renew_before_ms }));
         }
     }
 
     /// Starts this node's replica of a coordinator on the current actor thread.
-    pub(crate) fn host(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
+    pub(crate) fn start_replica(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
         let address = ActorAddress::default();
         let group = identity.group;
-        self.shared.coordinators.rcu(|coordinators| {
+        self.registry.coordinators.rcu(|coordinators| {
             let mut coordinators = BTreeMap::clone(coordinators);
             coordinators.insert(group, address.clone());
             coordinators
@@ -174,15 +177,15 @@ impl Groups {
         let replica_handle = replica::start(
             env,
             address.clone(),
-            CoordinatorLogic::new(self.shared.view.clone(), self.shared.metrics.clone()),
+            CoordinatorLogic::new(self.registry.view.clone(), self.registry.metrics.clone()),
             identity,
         );
 
-        let mut changed = self.shared.view.changed();
-        let coordinator = Arc::downgrade(&self.shared);
+        let mut changed = self.registry.view.subscribe();
+        let registry = Arc::downgrade(&self.registry);
         env.spawn_local(async move {
             while changed.changed().await.is_ok()
-                && coordinator.upgrade().is_some_and(|coordinator| coordinator.coordinators.load().contains_key(&group))
+                && registry.upgrade().is_some_and(|registry| registry.coordinators.load().contains_key(&group))
             {
                 address.send(Request::TopicsChanged);
             }
@@ -192,8 +195,8 @@ impl Groups {
     }
 
     /// Unregisters a coordinator whose replica is closed.
-    pub(crate) fn remove(&self, group: GroupId) {
-        self.shared.coordinators.rcu(|coordinators| {
+    pub(crate) fn remove_replica(&self, group: GroupId) {
+        self.registry.coordinators.rcu(|coordinators| {
             let mut coordinators = BTreeMap::clone(coordinators);
             coordinators.remove(&group);
             coordinators
@@ -202,37 +205,37 @@ impl Groups {
 
     /// Returns a group's coordinator: the Raft group, and its current leader as far as this node knows.
     pub fn coordinator_of(&self, group: &GroupName) -> (GroupId, Option<NodeId>) {
-        let coordinator = GroupId(1 + machine::coordinator_of(group, self.shared.view.coordinators()));
-        (coordinator, self.shared.view.leaders().of(coordinator).and_then(|leader| leader.node))
+        let coordinator = GroupId(1 + machine::coordinator_index(group, self.registry.view.coordinator_count()));
+        (coordinator, self.registry.view.leaders().get(coordinator).and_then(|leader| leader.node))
     }
 
-    async fn ask<T: Send + 'static>(
+    async fn call<T: Send + 'static>(
         &self,
         group: &GroupName,
-        wait: Duration,
-        request: impl FnOnce(AnswerSlot<T>) -> Request,
+        max_wait: Duration,
+        request: impl FnOnce(ResponseSlot<T>) -> Request,
     ) -> Result<T, Refused> {
         let (coordinator, leader) = self.coordinator_of(group);
-        let elsewhere = || Refused {
-            leader: leader.filter(|node| *node != self.shared.view.node()),
+        let not_coordinator = || Refused {
+            leader: leader.filter(|node| *node != self.registry.view.node()),
             ..Refused::new(
                 Code::NotCoordinator,
                 format!("this node is not the coordinator of consumer group {group}; look up the coordinator again"),
             )
         };
-        let address = self.shared.coordinators.load().get(&coordinator).cloned().ok_or_else(elsewhere)?;
+        let address = self.registry.coordinators.load().get(&coordinator).cloned().ok_or_else(not_coordinator)?;
 
-        let (slot, answer) = ReplySlot::channel();
-        let request = request(AnswerSlot(slot));
+        let (slot, response) = ReplySlot::channel();
+        let request = request(ResponseSlot(slot));
         address.send(match &self.certificate {
             Some(name) => Request::Authenticated(name.clone(), Box::new(request)),
             None => request,
         });
 
-        match tokio::time::timeout(wait + DEADLINE, answer).await {
-            Ok(Answered(answer)) => answer.map_err(|refused| match refused.code {
-                Code::NotCoordinator => elsewhere(),
-                _ => refused,
+        match tokio::time::timeout(max_wait + REQUEST_TIMEOUT, response).await {
+            Ok(CoordinatorResponse(response)) => response.map_err(|error| match error.code {
+                Code::NotCoordinator => not_coordinator(),
+                _ => error,
             }),
             Err(_) => Err(Refused::new(
                 Code::TimedOut,
@@ -244,77 +247,86 @@ impl Groups {
     /// Adds a member to a group, or changes its subscription.
     pub async fn join(&self, join: api::Join) -> Result<api::Joined, Refused> {
         let group = join.group.clone();
-        self.ask(&group, Duration::ZERO, |slot| Request::Join(join, slot)).await
+        self.call(&group, Duration::ZERO, |slot| Request::Join(join, slot)).await
     }
 
     /// Reports that a member is alive and which partitions it holds. Returns when its assignment changes or its wait
     /// has passed.
-    pub async fn heartbeat(&self, beat: api::Heartbeat) -> Result<api::HeartbeatAnswer, Refused> {
-        let group = beat.group.clone();
-        let wait = Duration::from_millis(beat.wait_ms.into());
-        self.ask(&group, wait, |slot| Request::Heartbeat(beat, slot)).await
+    pub async fn heartbeat(&self, heartbeat: api::Heartbeat) -> Result<api::HeartbeatAnswer, Refused> {
+        let group = heartbeat.group.clone();
+        let max_wait = Duration::from_millis(heartbeat.wait_ms.into());
+        self.call(&group, max_wait, |slot| Request::Heartbeat(heartbeat, slot)).await
     }
 
     /// Removes a native member from its group at the member's request.
     pub async fn leave(&self, leave: api::Leave) -> Result<api::Done, Refused> {
         let group = leave.group.clone();
-        self.ask(&group, Duration::ZERO, |slot| Request::Leave(leave, slot)).await
+        self.call(&group, Duration::ZERO, |slot| Request::Leave(leave, slot)).await
     }
 
     /// Sets the start offsets of partitions that have no committed offset, and returns the offsets in effect.
     pub async fn start(&self, start: api::Start) -> Result<api::Started, Refused> {
         let group = start.group.clone();
-        self.ask(&group, Duration::ZERO, |slot| Request::Start(start, slot)).await
+        self.call(&group, Duration::ZERO, |slot| Request::Start(start, slot)).await
     }
 
     /// Commits offsets.
     pub async fn commit(&self, commit: api::Commit) -> Result<api::Committed, Refused> {
         let group = commit.group.clone();
-        self.ask(&group, Duration::ZERO, |slot| Request::Commit(commit, slot)).await
+        self.call(&group, Duration::ZERO, |slot| Request::Commit(commit, slot)).await
     }
 
     /// Describes a group's members and offsets. The coordinator confirms its leadership first, so the response is never
     /// stale.
     pub async fn describe(&self, describe: api::DescribeGroup) -> Result<api::GroupDescription, Refused> {
         let group = describe.group;
-        self.ask(&group.clone(), Duration::ZERO, |slot| Request::Describe(group, slot)).await
+        self.call(&group.clone(), Duration::ZERO, |slot| Request::Describe(group, slot)).await
     }
 
     /// Sets the committed offsets of a group without members.
     pub async fn reset(&self, reset: api::ResetGroup) -> Result<api::Done, Refused> {
         let group = reset.group.clone();
-        self.ask(&group, Duration::ZERO, |slot| Request::Reset(reset, slot)).await
+        self.call(&group, Duration::ZERO, |slot| Request::Reset(reset, slot)).await
     }
 
     /// Deletes committed offsets, unless the group has native members or a Kafka member reads one of the topics.
     pub async fn delete_offsets(&self, delete: api::DeleteOffsets) -> Result<api::Done, Refused> {
         let group = delete.group.clone();
-        self.ask(&group, Duration::ZERO, |slot| Request::DeleteOffsets(delete, slot)).await
+        self.call(&group, Duration::ZERO, |slot| Request::DeleteOffsets(delete, slot)).await
     }
 
     /// Removes a group without members.
     pub async fn delete(&self, delete: api::DeleteGroup) -> Result<api::Done, Refused> {
         let group = delete.group;
-        self.ask(&group.clone(), Duration::ZERO, |slot| Request::Delete(group, slot)).await
+        self.call(&group.clone(), Duration::ZERO, |slot| Request::Delete(group, slot)).await
     }
 
     /// Joins a member by Kafka's protocol; returns when the rebalance has gathered the group's members.
-    pub async fn join_classic(&self, join: classic::Join) -> Result<Result<classic::Joined, classic::Wrong>, Refused> {
+    pub async fn join_classic(
+        &self,
+        join: classic::JoinRequest,
+    ) -> Result<Result<classic::JoinResponse, classic::GroupError>, Refused> {
         let group = join.group.clone();
-        let wait = join.rebalance.max(join.session);
-        self.ask(&group, wait, |slot| Request::Classic(classic::Request::Join(join, slot))).await
+        let max_wait = join.rebalance_timeout.max(join.session_timeout);
+        self.call(&group, max_wait, |slot| Request::Classic(classic::Request::Join(join, slot))).await
     }
 
     /// Gets a Kafka member's assignment; returns once the group's leader has assigned the partitions.
-    pub async fn sync_classic(&self, sync: classic::Sync) -> Result<Result<classic::Synced, classic::Wrong>, Refused> {
-        let group = sync.who.group.clone();
-        self.ask(&group, SYNC_WAIT_MAX, |slot| Request::Classic(classic::Request::Sync(sync, slot))).await
+    pub async fn sync_classic(
+        &self,
+        sync: classic::SyncRequest,
+    ) -> Result<Result<classic::SyncResponse, classic::GroupError>, Refused> {
+        let group = sync.identity.group.clone();
+        self.call(&group, SYNC_TIMEOUT, |slot| Request::Classic(classic::Request::Sync(sync, slot))).await
     }
 
     /// Handles a Kafka member's heartbeat.
-    pub async fn heartbeat_classic(&self, who: classic::Who) -> Result<Result<(), classic::Wrong>, Refused> {
-        let group = who.group.clone();
-        self.ask(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Heartbeat(who, slot))).await
+    pub async fn heartbeat_classic(
+        &self,
+        identity: classic::MemberIdentity,
+    ) -> Result<Result<(), classic::GroupError>, Refused> {
+        let group = identity.group.clone();
+        self.call(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Heartbeat(identity, slot))).await
     }
 
     /// Removes Kafka members, each named by its member id or its instance id.
@@ -322,83 +334,89 @@ impl Groups {
         &self,
         group: GroupName,
         members: Vec<(String, Option<String>)>,
-    ) -> Result<Vec<Result<(), classic::Wrong>>, Refused> {
-        let of = group.clone();
-        self.ask(&of, Duration::ZERO, |slot| Request::Classic(classic::Request::Leave(group, members, slot))).await
+    ) -> Result<Vec<Result<(), classic::GroupError>>, Refused> {
+        let name = group.clone();
+        self.call(&name, Duration::ZERO, |slot| Request::Classic(classic::Request::Leave(group, members, slot))).await
     }
 
     /// Commits offsets for a member that speaks Kafka's protocol, or for a non-member while the group has no members.
     pub async fn commit_classic(
         &self,
-        who: classic::Who,
+        identity: classic::MemberIdentity,
         offsets: Vec<api::CommitOffset>,
-    ) -> Result<Result<api::Committed, classic::Wrong>, Refused> {
-        let group = who.group.clone();
-        self.ask(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Commit(who, offsets, slot))).await
-    }
-
-    /// Deletes committed offsets of an existing group, for a client that may commit by Kafka's protocol.
-    pub async fn uncommit_classic(
-        &self,
-        who: classic::Who,
-        partitions: Vec<TopicPartition>,
-    ) -> Result<Result<api::Committed, classic::Wrong>, Refused> {
-        let group = who.group.clone();
-        self.ask(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Uncommit(who, partitions, slot)))
+    ) -> Result<Result<api::Committed, classic::GroupError>, Refused> {
+        let group = identity.group.clone();
+        self.call(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Commit(identity, offsets, slot)))
             .await
     }
 
+    /// Deletes committed offsets of an existing group, for a client that may commit by Kafka's protocol.
+    pub async fn delete_offsets_classic(
+        &self,
+        identity: classic::MemberIdentity,
+        partitions: Vec<TopicPartition>,
+    ) -> Result<Result<api::Committed, classic::GroupError>, Refused> {
+        let group = identity.group.clone();
+        self.call(&group, Duration::ZERO, |slot| {
+            Request::Classic(classic::Request::DeleteOffsets(identity, partitions, slot))
+        })
+        .await
+    }
+
     /// Returns all committed offsets of a group, none if it does not exist. The response is never stale.
-    pub async fn committed(&self, group: GroupName) -> Result<Vec<CommittedOffset>, Refused> {
-        let of = group.clone();
-        self.ask(&of, Duration::ZERO, |slot| Request::Classic(classic::Request::Offsets(group, slot))).await
+    pub async fn committed_offsets(&self, group: GroupName) -> Result<Vec<CommittedOffset>, Refused> {
+        let name = group.clone();
+        self.call(&name, Duration::ZERO, |slot| Request::Classic(classic::Request::FetchOffsets(group, slot))).await
     }
 
     /// Describes a group for Kafka clients; `None` if it does not exist.
-    pub async fn describe_classic(&self, group: GroupName) -> Result<Option<classic::Description>, Refused> {
-        let of = group.clone();
-        self.ask(&of, Duration::ZERO, |slot| Request::Classic(classic::Request::Describe(group, slot))).await
+    pub async fn describe_classic(&self, group: GroupName) -> Result<Option<classic::GroupDescription>, Refused> {
+        let name = group.clone();
+        self.call(&name, Duration::ZERO, |slot| Request::Classic(classic::Request::Describe(group, slot))).await
     }
 
     /// Lists, for Kafka clients, the groups that this node currently coordinates.
-    pub async fn overview(&self) -> Vec<classic::Overview> {
-        let answers = self.ask_all(|slot| Request::Classic(classic::Request::Overview(slot))).await;
-        answers.into_values().flatten().flatten().collect()
+    pub async fn list_classic(&self) -> Vec<classic::GroupOverview> {
+        let responses = self.call_all(|slot| Request::Classic(classic::Request::ListGroups(slot))).await;
+        responses.into_values().flatten().flatten().collect()
     }
 
     /// Returns the committed offsets of the groups that this node coordinates. Leadership is not confirmed first, so
     /// they may be stale.
-    pub async fn positions(&self) -> Vec<Committed> {
-        self.ask_all(Request::Positions).await.into_values().flatten().flatten().collect()
+    pub async fn all_committed_offsets(&self) -> Vec<GroupOffset> {
+        self.call_all(Request::AllOffsets).await.into_values().flatten().flatten().collect()
     }
 
     /// Lists the groups that this node currently coordinates.
-    pub async fn list(&self) -> Listed {
+    pub async fn list(&self) -> GroupListing {
         let mut groups = Vec::new();
-        let mut elsewhere = Vec::new();
-        for (coordinator, answer) in self.ask_all(Request::List).await {
-            match answer {
-                Some(some) => groups.extend(some),
-                None => elsewhere
-                    .push((coordinator, self.shared.view.leaders().of(coordinator).and_then(|leader| leader.node))),
+        let mut not_led_here = Vec::new();
+        for (coordinator, response) in self.call_all(Request::List).await {
+            match response {
+                Some(summaries) => groups.extend(summaries),
+                None => not_led_here
+                    .push((coordinator, self.registry.view.leaders().get(coordinator).and_then(|leader| leader.node))),
             }
         }
 
         groups.sort_by(|a, b| a.group.cmp(&b.group));
-        Listed { groups, elsewhere }
+        GroupListing { groups, not_led_here }
     }
 
     /// Sends a request to all coordinators that have a replica on this node, concurrently. The response is `None` for a
     /// coordinator that this node does not lead, or that does not respond in time.
-    async fn ask_all<T: Send + 'static>(&self, request: fn(AnswerSlot<T>) -> Request) -> BTreeMap<GroupId, Option<T>> {
-        let coordinators = self.shared.coordinators.load_full();
-        let ask = |address: &ActorAddress<Request>| {
-            let (slot, answer) = ReplySlot::channel();
-            address.send(request(AnswerSlot(slot)));
-            tokio::time::timeout(DEADLINE, answer)
+    async fn call_all<T: Send + 'static>(
+        &self,
+        request: fn(ResponseSlot<T>) -> Request,
+    ) -> BTreeMap<GroupId, Option<T>> {
+        let coordinators = self.registry.coordinators.load_full();
+        let send = |address: &ActorAddress<Request>| {
+            let (slot, response) = ReplySlot::channel();
+            address.send(request(ResponseSlot(slot)));
+            tokio::time::timeout(REQUEST_TIMEOUT, response)
         };
 
-        let answers = join_all(coordinators.values().map(ask)).await;
-        coordinators.keys().copied().zip(answers.into_iter().map(|answer| answer.ok()?.0.ok())).collect()
+        let responses = join_all(coordinators.values().map(send)).await;
+        coordinators.keys().copied().zip(responses.into_iter().map(|response| response.ok()?.0.ok())).collect()
     }
 }

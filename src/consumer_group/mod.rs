@@ -10,4 +10,4 @@ mod handle;
 pub mod machine;
 mod observe;
 
-pub use handle::{ClusterView, Committed, CommittedOffset, Groups, Listed};
+pub use handle::{ClusterView, CommittedOffset, GroupListing, GroupOffset, Groups};

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     api,
-    replica::{Entry, Status},
+    replica::{AppliedEntry, RaftStatus},
     types::{Generation, GroupName, MemberId, NodeId},
 };
 use highwater_raft::observe::{TARGET, is_on};
@@ -16,12 +16,12 @@ pub(super) use highwater_raft::observe::reached;
 
 /// The node that last led this coordinator, as far as its replica knows.
 #[derive(Default)]
-pub(super) struct LastCoordinator(Option<NodeId>);
+pub(super) struct LastLeader(Option<NodeId>);
 
-impl LastCoordinator {
+impl LastLeader {
     /// Whether leadership has just moved here from another node. False if this node is re-elected, or has just started
     /// and knows no earlier leader.
-    pub(super) fn moves_here(&mut self, status: &Status) -> bool {
+    pub(super) fn has_moved_here(&mut self, status: &RaftStatus) -> bool {
         let Some(leader) = status.leader else { return false };
         self.0.replace(leader).is_some_and(|last| last != leader) && status.leading
     }
@@ -29,9 +29,9 @@ impl LastCoordinator {
 
 /// Traces an assignment sent to a member.
 #[inline]
-pub(super) fn told(group: &GroupName, member: &MemberId, answer: &api::HeartbeatAnswer) {
+pub(super) fn assignment_sent(group: &GroupName, member: &MemberId, answer: &api::HeartbeatAnswer) {
     if is_on() {
-        let partitions = joined(answer.assigned.iter().map(|assigned| (assigned.topic, assigned.partition)));
+        let partitions = format_partitions(answer.assigned.iter().map(|assigned| (assigned.topic, assigned.partition)));
         let generation = answer.generation.0;
         tracing::trace!(
             target: TARGET, fact = "told", of = group.as_str(), member = member.as_str(), generation,
@@ -42,9 +42,9 @@ pub(super) fn told(group: &GroupName, member: &MemberId, answer: &api::Heartbeat
 
 /// Traces a member's report of the partitions it consumes.
 #[inline]
-pub(super) fn said(beat: &api::Heartbeat) {
+pub(super) fn ownership_reported(beat: &api::Heartbeat) {
     if is_on() {
-        let partitions = joined(beat.owned.iter().map(|owned| (owned.topic, owned.partition)));
+        let partitions = format_partitions(beat.owned.iter().map(|owned| (owned.topic, owned.partition)));
         let of = beat.group.as_str();
         let member = beat.member.as_str();
         let generation = beat.generation.0;
@@ -54,17 +54,17 @@ pub(super) fn said(beat: &api::Heartbeat) {
 
 /// Traces the commits, resets and removed members of an applied entry.
 #[inline]
-pub(super) fn applied(machine: &CoordinatorMachine, entry: &Entry<'_, CoordinatorLogic>) {
+pub(super) fn entry_applied(machine: &CoordinatorMachine, entry: &AppliedEntry<'_, CoordinatorLogic>) {
     if is_on() {
         for (raw, reply) in entry.commands.iter().zip(entry.replies) {
             if let Some(Ok(command)) = Command::decode(raw) {
-                told_by(machine, entry.at.index, &command, reply);
+                command_applied(machine, entry.at.index, &command, reply);
             }
         }
     }
 }
 
-fn told_by(machine: &CoordinatorMachine, index: u64, command: &Command, reply: &Reply) {
+fn command_applied(machine: &CoordinatorMachine, index: u64, command: &Command, reply: &Reply) {
     let offset = |of: &GroupName, offset: &super::machine::CommitOffset, reset: bool| {
         let partition = offset.partition.to_string();
         tracing::trace!(
@@ -78,7 +78,7 @@ fn told_by(machine: &CoordinatorMachine, index: u64, command: &Command, reply: &
     };
 
     match (command, reply) {
-        (Command::Commit(commit), Reply::Committed { refused }) => {
+        (Command::Commit(commit), Reply::Committed { rejected: refused }) => {
             let accepted = (0u32..).zip(&commit.offsets).filter(|(i, _)| !refused.iter().any(|(at, _)| at == i));
             accepted.for_each(|(_, committed)| offset(&commit.group, committed, false));
         }
@@ -89,7 +89,7 @@ fn told_by(machine: &CoordinatorMachine, index: u64, command: &Command, reply: &
     }
 }
 
-fn joined(partitions: impl Iterator<Item = (crate::types::TopicId, u32)>) -> String {
+fn format_partitions(partitions: impl Iterator<Item = (crate::types::TopicId, u32)>) -> String {
     partitions.fold(String::new(), |mut out, (topic, partition)| {
         let space = if out.is_empty() { "" } else { " " };
         let _ = write!(out, "{space}{topic}/{partition}");
@@ -102,10 +102,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_coordinator_moves_only_to_another_node() {
-        let mut last = LastCoordinator::default();
+    fn move_is_detected_only_when_leadership_comes_from_another_node() {
+        let mut last = LastLeader::default();
         let mut moves = |leader: Option<u32>, leading| {
-            last.moves_here(&Status { leader: leader.map(NodeId), leading, ..Status::default() })
+            last.has_moved_here(&RaftStatus { leader: leader.map(NodeId), leading, ..RaftStatus::default() })
         };
 
         assert!(!moves(Some(1), true), "the previous leader is unknown");

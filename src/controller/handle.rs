@@ -5,9 +5,9 @@
 
 use super::{
     actor::{ControllerLogic, Request},
-    answer::{Answer, ExecuteError, Executed},
-    machine::{Command, Metadata, RaiseLevel, TakeProducerBlock},
+    machine::{AllocateProducerIds, Command, Metadata, RaiseFeatureLevel},
     replica_health::ReplicaHealth,
+    response::{CommandOutput, ExecuteError, ExecuteResponse},
 };
 use crate::{
     api::{Code, Refused},
@@ -29,18 +29,18 @@ use std::{
 use tokio::sync::{Mutex, watch};
 
 /// The Raft group of the controller.
-pub const GROUP: GroupId = GroupId(limits::CONTROLLER_GROUP);
+pub const CONTROLLER_GROUP: GroupId = GroupId(limits::CONTROLLER_GROUP);
 
 /// Delay between attempts to find the leader.
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout of one request to the leader, after which the leader is looked up again.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node's view of the controller. Clones share the same state, and may be used from any thread.
 #[derive(Clone)]
-pub struct Controller(Arc<Shared>);
+pub struct Controller(Arc<ControllerView>);
 
-pub(super) struct Shared {
+pub(super) struct ControllerView {
     pub(super) node: NodeId,
     metadata: ArcSwap<Metadata>,
     version: watch::Sender<u64>,
@@ -49,10 +49,10 @@ pub(super) struct Shared {
     leaders: Leaders,
     pub(super) replica_health: ReplicaHealth,
     peer_client: Arc<dyn PeerClient>,
-    producers: Mutex<(i64, u64)>,
+    producer_id_block: Mutex<(i64, u64)>,
 }
 
-impl Shared {
+impl ControllerView {
     /// Records the cluster's committed feature level; a level lower than the known one is ignored.
     pub(super) fn publish_level(&self, level: u32) {
         self.feature_level.fetch_max(level, Relaxed);
@@ -70,7 +70,7 @@ impl Shared {
 impl Controller {
     /// Creates the controller handle of `node`. The node's replica is started later, by `Controller::start_replica`.
     pub fn new(node: NodeId, leaders: Leaders, peer_client: Arc<dyn PeerClient>) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(ControllerView {
             node,
             metadata: ArcSwap::default(),
             version: watch::Sender::new(0),
@@ -79,12 +79,12 @@ impl Controller {
             leaders,
             replica_health: ReplicaHealth::default(),
             peer_client,
-            producers: Mutex::new((0, 0)),
+            producer_id_block: Mutex::new((0, 0)),
         }))
     }
 
     /// Starts this node's replica of the controller group on the current arbiter (actor thread).
-    pub(crate) fn host(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
+    pub(crate) fn start_replica(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
         replica::start(env, self.0.address.clone(), ControllerLogic::new(self.0.clone()), identity)
     }
 
@@ -105,33 +105,36 @@ impl Controller {
 
     /// Raises the cluster's feature level to `level` if it is lower. A raise is rejected unless all nodes have reported
     /// that they know `level`; if no raise is needed, their reports do not matter.
-    pub async fn require_level(&self, level: u32, deadline: Duration) -> Result<(), Refused> {
+    pub async fn require_level(&self, level: u32, timeout: Duration) -> Result<(), Refused> {
         if self.feature_level() >= level {
             return Ok(());
         }
 
         // The check cannot be left to the leader: a leader that runs Highwater's first release proposes any command
         // unchecked.
-        let is_older = |node: &NodeId| *node != self.0.node && self.0.replica_health.level_of(*node) < Some(level);
+        let is_older =
+            |node: &NodeId| *node != self.0.node && self.0.replica_health.feature_level_of(*node) < Some(level);
         if let Some(node) = self.metadata().nodes.keys().copied().find(is_older) {
-            let said = format!(
+            let message = format!(
                 "node {node} runs an older release or has not reported its version yet: \
                  upgrade all nodes to this release"
             );
-            let code = self.0.replica_health.level_of(node).map_or(Code::NotReady, |_| Code::Unsupported);
-            return Err(Refused::new(code, said));
+            let code = self.0.replica_health.feature_level_of(node).map_or(Code::NotReady, |_| Code::Unsupported);
+            return Err(Refused::new(code, message));
         }
         if self.metadata().nodes.is_empty() {
             return Err(Refused::new(Code::NotReady, "this node has no cluster metadata yet; retry shortly"));
         }
 
-        self.execute(Command::RaiseLevel(RaiseLevel { level }), deadline).await.map_err(|error| error.refused())?;
+        self.execute(Command::RaiseFeatureLevel(RaiseFeatureLevel { level }), timeout)
+            .await
+            .map_err(|error| error.to_api_error())?;
         self.0.publish_level(level);
         Ok(())
     }
 
     /// Subscribes to changes of the version of [`Controller::metadata`].
-    pub fn changed(&self) -> watch::Receiver<u64> {
+    pub fn watch_version(&self) -> watch::Receiver<u64> {
         self.0.version.subscribe()
     }
 
@@ -147,88 +150,92 @@ impl Controller {
 
     /// Returns a partition's leader and its epoch, as far as this node knows.
     pub fn leader_of(&self, partition: TopicPartition) -> Option<(NodeId, u64)> {
-        let Leader { node, epoch } = self.0.leaders.of(self.metadata().group_of(partition)?)?;
+        let Leader { node, epoch } = self.0.leaders.get(self.metadata().group_of(partition)?)?;
         node.map(|node| (node, epoch))
     }
 
     /// Returns the controller group's leader, as far as this node knows.
     pub fn leader(&self) -> Option<NodeId> {
-        self.0.leaders.of(GROUP)?.node
+        self.0.leaders.get(CONTROLLER_GROUP)?.node
     }
 
     /// Runs a command at the leader and waits until this node's snapshot reflects it. Retries across elections:
     /// every command is safe to repeat.
-    pub async fn execute(&self, command: Command, deadline: Duration) -> Result<Answer, ExecuteError> {
-        let until = clock::now() + deadline;
+    pub async fn execute(&self, command: Command, timeout: Duration) -> Result<CommandOutput, ExecuteError> {
+        let until = clock::now() + timeout;
         let raw = command.encode();
         loop {
-            let left = until.saturating_duration_since(clock::now()).min(ATTEMPT);
+            let remaining = until.saturating_duration_since(clock::now()).min(ATTEMPT_TIMEOUT);
             let attempt = match self.leader() {
-                Some(leader) if leader == self.0.node => self.execute_here(raw.clone(), left).await,
-                Some(leader) => self.forward(leader, &raw, left).await,
+                Some(leader) if leader == self.0.node => self.execute_local(raw.clone(), remaining).await,
+                Some(leader) => self.forward(leader, &raw, remaining).await,
                 None => Err(ExecuteError::NotLeader { leader: None }),
             };
 
             match attempt {
-                Ok(Executed { answer, version }) => {
-                    let mut seen = self.changed();
+                Ok(ExecuteResponse { output, version }) => {
+                    let mut applied_version = self.watch_version();
                     // If this node's metadata lags past the deadline, the result is still valid: the command's effect
                     // is just not visible here yet.
-                    let _ = tokio::time::timeout_at(until, seen.wait_for(|seen| *seen >= version)).await;
-                    return Ok(answer);
+                    let _ = tokio::time::timeout_at(
+                        until,
+                        applied_version.wait_for(|applied_version| *applied_version >= version),
+                    )
+                    .await;
+                    return Ok(output);
                 }
-                Err(ExecuteError::Refused(refused)) => return Err(ExecuteError::Refused(refused)),
+                Err(ExecuteError::Rejected(error)) => return Err(ExecuteError::Rejected(error)),
                 Err(ExecuteError::NotLeader { .. } | ExecuteError::NoQuorum | ExecuteError::TimedOut) => {}
             }
 
-            if clock::now() + RETRY >= until {
+            if clock::now() + RETRY_DELAY >= until {
                 return Err(ExecuteError::TimedOut);
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     /// Runs a command if this node leads; also serves commands that other nodes forward.
-    pub async fn execute_here(&self, command: RawCommand, deadline: Duration) -> Result<Executed, ExecuteError> {
-        let (slot, answer) = ReplySlot::channel();
+    pub async fn execute_local(&self, command: RawCommand, timeout: Duration) -> Result<ExecuteResponse, ExecuteError> {
+        let (slot, response) = ReplySlot::channel();
         self.0.address.send(Request::Execute(command, slot));
-        tokio::time::timeout(deadline, answer).await.unwrap_or(Err(ExecuteError::TimedOut))
+        tokio::time::timeout(timeout, response).await.unwrap_or(Err(ExecuteError::TimedOut))
     }
 
     async fn forward(
         &self,
         leader: NodeId,
         command: &RawCommand,
-        deadline: Duration,
-    ) -> Result<Executed, ExecuteError> {
+        timeout: Duration,
+    ) -> Result<ExecuteResponse, ExecuteError> {
         let mut request = Vec::with_capacity(1 + command.body.len());
         request.push(command.kind);
         request.extend_from_slice(&command.body);
-        let answer = self.0.peer_client.ask(leader, Service::Execute, request.into(), deadline).await;
-        let bytes = answer.map_err(|_| ExecuteError::NotLeader { leader: None })?;
+        let response = self.0.peer_client.send_request(leader, Service::Execute, request.into(), timeout).await;
+        let bytes = response.map_err(|_| ExecuteError::NotLeader { leader: None })?;
         decode(&bytes).unwrap_or(Err(ExecuteError::TimedOut))
     }
 
     /// Serves [`Service::Execute`], a command that node `from` has forwarded. A node may register, or allocate producer
     /// ids, only for itself.
-    pub async fn serve(&self, from: NodeId, mut request: Bytes) -> Bytes {
-        let speaks_for = |kind| match Command::decode(&RawCommand { kind, body: request.slice(1..) })?.ok()? {
+    pub async fn serve_forwarded(&self, from: NodeId, mut request: Bytes) -> Bytes {
+        let claimed_node = |kind| match Command::decode(&RawCommand { kind, body: request.slice(1..) })?.ok()? {
             Command::RegisterNode(register) => Some(register.node),
-            Command::TakeProducerBlock(take) => Some(take.node),
+            Command::AllocateProducerIds(take) => Some(take.node),
             _ => None,
         };
-        let stranger = request.first().and_then(|kind| speaks_for(*kind)).filter(|node| *node != from);
+        let impersonated = request.first().and_then(|kind| claimed_node(*kind)).filter(|node| *node != from);
 
-        let result = match (stranger, request.is_empty()) {
+        let result = match (impersonated, request.is_empty()) {
             (Some(node), _) => {
-                let said =
+                let message =
                     format!("node {from} cannot act on behalf of node {node}; send the command from node {node}");
-                Err(ExecuteError::Refused(Refused::new(Code::Denied, said)))
+                Err(ExecuteError::Rejected(Refused::new(Code::Denied, message)))
             }
             (None, true) => Err(ExecuteError::NotLeader { leader: None }),
             (None, false) => {
                 let kind = request.split_to(1)[0];
-                self.execute_here(RawCommand { kind, body: request }, ATTEMPT).await
+                self.execute_local(RawCommand { kind, body: request }, ATTEMPT_TIMEOUT).await
             }
         };
 
@@ -236,14 +243,16 @@ impl Controller {
     }
 
     /// Allocates a producer id that was never issued before.
-    pub async fn take_producer(&self, deadline: Duration) -> Result<ProducerId, ExecuteError> {
+    pub async fn allocate_producer_id(&self, timeout: Duration) -> Result<ProducerId, ExecuteError> {
         // The lock is held across the request, so that concurrent callers share the new block.
         let mut block =
-            tokio::time::timeout(deadline, self.0.producers.lock()).await.map_err(|_| ExecuteError::TimedOut)?;
+            tokio::time::timeout(timeout, self.0.producer_id_block.lock()).await.map_err(|_| ExecuteError::TimedOut)?;
         if block.1 == 0 {
-            let command = Command::TakeProducerBlock(TakeProducerBlock { node: self.0.node });
-            match self.execute(command, deadline).await? {
-                Answer::ProducerBlock { first, count } if is_block(first, count) => *block = (first.0, count),
+            let command = Command::AllocateProducerIds(AllocateProducerIds { node: self.0.node });
+            match self.execute(command, timeout).await? {
+                CommandOutput::ProducerBlock { first, count } if is_valid_block(first, count) => {
+                    *block = (first.0, count)
+                }
                 _ => return Err(ExecuteError::TimedOut),
             }
         }
@@ -254,25 +263,26 @@ impl Controller {
     }
 
     /// Waits until this node knows a leader of every partition of a topic. Returns `false` if `timeout` elapses first.
-    pub async fn led(&self, topic: TopicId, deadline: Duration) -> bool {
-        let mut changed = self.0.leaders.changed();
-        let all_led = async {
+    pub async fn wait_for_leaders(&self, topic: TopicId, timeout: Duration) -> bool {
+        let mut changed = self.0.leaders.subscribe();
+        let all_have_leaders = async {
             loop {
                 changed.mark_unchanged();
                 let metadata = self.metadata();
-                let led = |group: &GroupId| self.0.leaders.of(*group).is_some_and(|leader| leader.node.is_some());
-                if metadata.topic(topic).is_some_and(|topic| topic.partitions.iter().all(led))
+                let has_leader =
+                    |group: &GroupId| self.0.leaders.get(*group).is_some_and(|leader| leader.node.is_some());
+                if metadata.topic(topic).is_some_and(|topic| topic.partitions.iter().all(has_leader))
                     || changed.changed().await.is_err()
                 {
                     return;
                 }
             }
         };
-        tokio::time::timeout(deadline, all_led).await.is_ok()
+        tokio::time::timeout(timeout, all_have_leaders).await.is_ok()
     }
 }
 
 /// Checks that a block of producer ids, which may come from another node, is a valid range.
-fn is_block(first: ProducerId, count: u64) -> bool {
+fn is_valid_block(first: ProducerId, count: u64) -> bool {
     first.0 >= 0 && count > 0 && first.0.checked_add_unsigned(count).is_some()
 }

@@ -4,15 +4,15 @@
 //! Entry points: [`Controller`] is a node's handle; [`machine`] has the rules; [`placement`] decides where replicas go.
 
 mod actor;
-mod answer;
 mod handle;
 pub mod machine;
 pub mod placement;
 pub mod reconcile;
 mod replica_health;
+mod response;
 
-pub use answer::{Answer, ExecuteError, Executed};
-pub use handle::{Controller, GROUP};
-pub use replica_health::{ReplicaHealth, ReplicaTrouble};
+pub use handle::{CONTROLLER_GROUP, Controller};
+pub use replica_health::{ReplicaHealth, ReplicaProblem};
+pub use response::{CommandOutput, ExecuteError, ExecuteResponse};
 
 pub use crate::released::node::controller::*;

@@ -5,7 +5,7 @@
 //! the controller group, if this node's replica was replaced meanwhile. That is harmless: replica ids only grow, and a
 //! lower one never replaces a higher one.
 
-use super::machine::{Metadata, Placement, Purpose, Replica, ReplicaState};
+use super::machine::{GroupPurpose, Metadata, Placement, Replica, ReplicaState};
 use crate::types::NodeId;
 use highwater_raft::{GroupId, ReplicaId};
 use std::collections::BTreeMap;
@@ -13,20 +13,20 @@ use std::collections::BTreeMap;
 /// An action that brings this node's replicas in line with the metadata. `plan` lists removals first: a node holds one
 /// replica of a group, so the old one must go before its replacement is created.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ReconcileStep {
     /// Close the replica and delete its data.
     Remove {
         /// The Raft group.
         group: GroupId,
     },
     /// Open the replica, or create it if the data directory does not have it.
-    Host {
+    Open {
         /// The Raft group.
         group: GroupId,
         /// The replica's id.
         replica: ReplicaId,
         /// The group's purpose.
-        purpose: Purpose,
+        purpose: GroupPurpose,
         /// The group's initial membership, if the replica is one of the group's initial voters.
         initial: Option<InitialMembership>,
     },
@@ -39,11 +39,11 @@ pub struct InitialMembership {
     /// The voters and their nodes.
     pub voters: BTreeMap<ReplicaId, NodeId>,
     /// Whether this replica stands for election at once, without waiting for an election timeout.
-    pub is_first: bool,
+    pub starts_election: bool,
 }
 
 /// Returns the steps that turn `hosted`, the replicas that `node` has now, into those that `metadata` assigns to it.
-pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, ReplicaId>) -> Vec<Step> {
+pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, ReplicaId>) -> Vec<ReconcileStep> {
     let wanted: BTreeMap<GroupId, (&Placement, ReplicaId, ReplicaState)> = metadata
         .hosted_by(node)
         .map(|(group, placement, replica)| (group, (placement, replica.id, replica.state)))
@@ -51,18 +51,19 @@ pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, Replic
 
     let is_wanted =
         |(group, replica): &(&GroupId, &ReplicaId)| wanted.get(group).is_some_and(|(_, id, _)| id <= *replica);
-    let removals = hosted.iter().filter(|entry| !is_wanted(entry)).map(|(group, _)| Step::Remove { group: *group });
+    let removals =
+        hosted.iter().filter(|entry| !is_wanted(entry)).map(|(group, _)| ReconcileStep::Remove { group: *group });
 
     let additions = wanted
         .iter()
         .filter(|(group, (_, id, state))| {
-            hosted.get(group).is_none_or(|here| here < id) && *state != ReplicaState::Dying
+            hosted.get(group).is_none_or(|current| current < id) && *state != ReplicaState::Faulty
         })
-        .map(|(group, (placement, id, _))| Step::Host {
+        .map(|(group, (placement, id, _))| ReconcileStep::Open {
             group: *group,
             replica: *id,
             purpose: placement.purpose,
-            initial: initial(placement, *id),
+            initial: initial_membership(placement, *id),
         });
 
     removals.chain(additions).collect()
@@ -70,10 +71,11 @@ pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, Replic
 
 /// Returns the group's initial membership if `replica` is one of its initial voters and still votes. The first such
 /// voter in placement order starts the election.
-fn initial(placement: &Placement, replica: ReplicaId) -> Option<InitialMembership> {
-    let may = |r: &&Replica| r.state == ReplicaState::Voter && placement.founders.contains_key(&r.id);
-    let turn = placement.replicas.iter().filter(may).position(|r| r.id == replica)?;
-    Some(InitialMembership { voters: placement.founders.clone(), is_first: turn == 0 })
+fn initial_membership(placement: &Placement, replica: ReplicaId) -> Option<InitialMembership> {
+    let is_initial_voter =
+        |r: &&Replica| r.state == ReplicaState::Voter && placement.initial_voters.contains_key(&r.id);
+    let rank = placement.replicas.iter().filter(is_initial_voter).position(|r| r.id == replica)?;
+    Some(InitialMembership { voters: placement.initial_voters.clone(), starts_election: rank == 0 })
 }
 
 #[cfg(test)]
@@ -84,8 +86,8 @@ mod tests {
     fn metadata() -> Metadata {
         let voter = |id, node| Replica::new(ReplicaId(id), NodeId(node), ReplicaState::Voter);
         let partition = |n, replicas: Vec<Replica>| Placement {
-            purpose: Purpose::Partition(TopicPartition { topic: TopicId::default(), partition: n }),
-            founders: replicas.iter().map(|r| (r.id, r.node)).collect(),
+            purpose: GroupPurpose::Partition(TopicPartition { topic: TopicId::default(), partition: n }),
+            initial_voters: replicas.iter().map(|r| (r.id, r.node)).collect(),
             replicas,
         };
         let mut metadata = Metadata::default();
@@ -95,12 +97,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_hosted_and_the_first_founder_leads() {
+    fn missing_replicas_are_opened_and_first_voter_starts_election() {
         let steps = plan(&metadata(), NodeId(1), &BTreeMap::from([(GroupId(1030), ReplicaId(80))]));
         let [
-            Step::Remove { group: GroupId(1030) },
-            Step::Host { replica: ReplicaId(70), initial: Some(InitialMembership { voters, is_first: true }), .. },
-            Step::Host { replica: ReplicaId(73), initial: Some(InitialMembership { is_first: false, .. }), .. },
+            ReconcileStep::Remove { group: GroupId(1030) },
+            ReconcileStep::Open {
+                replica: ReplicaId(70),
+                initial: Some(InitialMembership { voters, starts_election: true }),
+                ..
+            },
+            ReconcileStep::Open {
+                replica: ReplicaId(73),
+                initial: Some(InitialMembership { starts_election: false, .. }),
+                ..
+            },
         ] = &steps[..]
         else {
             panic!("{steps:?}")
@@ -109,33 +119,36 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_is_never_replaced_by_an_older_one() {
+    fn replica_is_never_replaced_by_older_one() {
         let hosted = BTreeMap::from([(GroupId(1024), ReplicaId(95)), (GroupId(1025), ReplicaId(73))]);
         assert_eq!(plan(&metadata(), NodeId(1), &hosted), []);
     }
 
     #[test]
-    fn a_successor_takes_the_place_of_a_dead_replica() {
+    fn faulty_replica_is_removed_before_its_replacement_opens() {
         let mut metadata = metadata();
         let group = metadata.groups.get_mut(&GroupId(1024)).unwrap();
-        group.replicas[0].state = ReplicaState::Dying;
+        group.replicas[0].state = ReplicaState::Faulty;
         group.replicas.insert(1, Replica::new(ReplicaId(90), NodeId(1), ReplicaState::Learner));
         let hosted = BTreeMap::from([(GroupId(1024), ReplicaId(70)), (GroupId(1025), ReplicaId(73))]);
 
         let steps = plan(&metadata, NodeId(1), &hosted);
         assert!(
-            matches!(&steps[..], [Step::Remove { .. }, Step::Host { replica: ReplicaId(90), initial: None, .. }]),
+            matches!(
+                &steps[..],
+                [ReconcileStep::Remove { .. }, ReconcileStep::Open { replica: ReplicaId(90), initial: None, .. }]
+            ),
             "{steps:?}"
         );
 
         let steps = plan(&metadata, NodeId(2), &BTreeMap::from([(GroupId(1025), ReplicaId(72))]));
-        let [Step::Host { replica: ReplicaId(71), initial: Some(initial), .. }] = &steps[..] else {
+        let [ReconcileStep::Open { replica: ReplicaId(71), initial: Some(initial), .. }] = &steps[..] else {
             panic!("{steps:?}")
         };
         let voters = BTreeMap::from([(ReplicaId(70), NodeId(1)), (ReplicaId(71), NodeId(2))]);
         assert_eq!(
             *initial,
-            InitialMembership { voters, is_first: true },
+            InitialMembership { voters, starts_election: true },
             "the faulty replica does not start the election, but is still an initial voter"
         );
     }

@@ -24,16 +24,16 @@ impl Message for Work {
 /// Sends a worker's records to an actor, as many at a time as the worker's concurrency. Runs until the worker fails or
 /// the future is dropped.
 pub async fn work_for(worker: Worker, recipient: Recipient<Work>) -> Result<(), WorkError> {
-    let hand = move |record| {
+    let handler = move |record| {
         let handled = recipient.send(Work(record));
         async move { handled.await.map_err(|error| Failure::again(format!("the actor is gone: {error}")))? }
     };
-    worker.run(hand).await
+    worker.run(handler).await
 }
 
-struct Bridge(Recipient<Delivery>);
+struct ActorListener(Recipient<Delivery>);
 
-impl Listener for Bridge {
+impl Listener for ActorListener {
     fn deliver(&mut self, delivery: Delivery) -> BoxFuture<'_, ControlFlow<()>> {
         let handled = self.0.send(delivery);
         Box::pin(async move {
@@ -51,5 +51,5 @@ impl Listener for Bridge {
 ///
 /// A handler cannot reject a record: once it has returned, the record is processed and will be committed.
 pub fn deliver_to(consumer: Consumer, credit: Credit, recipient: Recipient<Delivery>) -> Listening {
-    consumer.listen(credit, Bridge(recipient))
+    consumer.listen(credit, ActorListener(recipient))
 }

@@ -18,7 +18,7 @@ use std::{
 };
 
 /// The cluster's name, which its certificates carry.
-const NAME: &str = "embedded";
+const CLUSTER_NAME: &str = "embedded";
 
 /// Cluster whose nodes all run in this process. They keep everything in one directory: data, certificates, and a config
 /// file each.
@@ -41,7 +41,7 @@ const NAME: &str = "embedded";
 /// `highwater --cluster data/node-1.toml topic list`.
 pub struct LocalCluster {
     nodes: Vec<Node>,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl LocalCluster {
@@ -51,14 +51,14 @@ impl LocalCluster {
     /// # Errors
     /// When the directory cannot be written, a port is in use, or a node does not start. Nodes that had started are
     /// stopped again first.
-    pub async fn open(folder: impl AsRef<Path>, nodes: u16) -> Result<Self, NodeError> {
-        let folder = folder.as_ref();
-        std::fs::create_dir_all(folder).map_err(|error| unusable(folder, &error))?;
-        let folder = folder.canonicalize().map_err(|error| unusable(folder, &error))?;
-        let configs = configs(&folder, nodes.max(1))?;
-        certificates(&folder, &configs).map_err(|error| NodeError::Identity(error.to_string()))?;
+    pub async fn open(directory: impl AsRef<Path>, nodes: u16) -> Result<Self, NodeError> {
+        let directory = directory.as_ref();
+        std::fs::create_dir_all(directory).map_err(|error| directory_error(directory, &error))?;
+        let directory = directory.canonicalize().map_err(|error| directory_error(directory, &error))?;
+        let configs = load_or_create_configs(&directory, nodes.max(1))?;
+        ensure_certificates(&directory, &configs).map_err(|error| NodeError::Identity(error.to_string()))?;
 
-        let mut cluster = Self { nodes: Vec::new(), folder };
+        let mut cluster = Self { nodes: Vec::new(), directory };
         for config in configs {
             match Node::builder(config).start().await {
                 Ok(node) => cluster.nodes.push(node),
@@ -104,13 +104,13 @@ impl LocalCluster {
 
     /// Returns the path of the CA certificate for clients in other programs to trust.
     pub fn ca(&self) -> PathBuf {
-        self.folder.join("certs/ca.pem")
+        self.directory.join("certs/ca.pem")
     }
 
     /// Resolves with the error of the first node that fails. The other nodes keep serving, as long as they are a
     /// majority.
     pub async fn failed(&self) -> NodeError {
-        let ended = |node: &Node| {
+        let wait_for_failure = |node: &Node| {
             let node = node.clone();
             Box::pin(async move {
                 match node.run().await {
@@ -123,7 +123,7 @@ impl LocalCluster {
         if self.nodes.is_empty() {
             return std::future::pending().await;
         }
-        select_all(self.nodes.iter().map(ended)).await.0
+        select_all(self.nodes.iter().map(wait_for_failure)).await.0
     }
 
     /// Stops all nodes; all acknowledged records are on their disks.
@@ -141,63 +141,64 @@ impl LocalCluster {
 
 impl std::fmt::Debug for LocalCluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LocalCluster").field("directory", &self.folder).field("nodes", &self.nodes.len()).finish()
+        f.debug_struct("LocalCluster").field("directory", &self.directory).field("nodes", &self.nodes.len()).finish()
     }
 }
 
 /// Loads the nodes' configs from `directory`, with their paths updated to its current location, or creates new configs.
-fn configs(folder: &Path, nodes: u16) -> Result<Vec<Config>, NodeError> {
-    let file = |id: u16| folder.join(format!("node-{id}.toml"));
+fn load_or_create_configs(directory: &Path, nodes: u16) -> Result<Vec<Config>, NodeError> {
+    let config_path = |id: u16| directory.join(format!("node-{id}.toml"));
     let mut configs = Vec::new();
-    if file(1).exists() {
+    if config_path(1).exists() {
         for id in 1..=nodes {
-            configs.push(Config::load(&file(id)).map_err(|problems| NodeError::Directory(problems.to_string()))?);
+            configs
+                .push(Config::load(&config_path(id)).map_err(|problems| NodeError::Directory(problems.to_string()))?);
         }
         if configs[0].cluster.seeds.len() != configs.len() {
             let count = configs[0].cluster.seeds.len();
             return Err(NodeError::Directory(format!(
                 "{} contains a cluster of {count} nodes, not {nodes}",
-                folder.display()
+                directory.display()
             )));
         }
     } else {
-        let ports = free_ports(usize::from(nodes)).map_err(|error| unusable(folder, &error))?;
-        configs.extend((1..=nodes).map(|id| config(id, &ports)));
+        let ports = find_free_ports(usize::from(nodes)).map_err(|error| directory_error(directory, &error))?;
+        configs.extend((1..=nodes).map(|id| node_config(id, &ports)));
     }
 
     for (id, config) in (1..).zip(&mut configs) {
-        config.node.data_dir = folder.join(format!("node-{id}"));
-        config.tls.ca = folder.join("certs/ca.pem");
-        config.tls.certificate = folder.join(format!("certs/node-{id}.pem"));
-        config.tls.key = folder.join(format!("certs/node-{id}.key"));
+        config.node.data_dir = directory.join(format!("node-{id}"));
+        config.tls.ca = directory.join("certs/ca.pem");
+        config.tls.certificate = directory.join(format!("certs/node-{id}.pem"));
+        config.tls.key = directory.join(format!("certs/node-{id}.key"));
     }
 
     // The config of node 1 is written last, so that its presence means that all configs exist.
     for (id, config) in (1..=nodes).zip(&configs).rev() {
-        write(&file(id), &config.to_toml()).map_err(|error| unusable(folder, &error))?;
+        write_atomically(&config_path(id), &config.to_toml()).map_err(|error| directory_error(directory, &error))?;
     }
     Ok(configs)
 }
 
 /// Writes a file atomically.
-fn write(path: &Path, text: &str) -> io::Result<()> {
-    if std::fs::read_to_string(path).is_ok_and(|there| there == text) {
+fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
+    if std::fs::read_to_string(path).is_ok_and(|existing| existing == text) {
         return Ok(());
     }
 
-    let new = path.with_extension("toml.new");
-    let mut file = File::create(&new)?;
+    let temp_path = path.with_extension("toml.new");
+    let mut file = File::create(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
 
-    std::fs::rename(new, path)?;
-    path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+    std::fs::rename(temp_path, path)?;
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
-fn config(id: u16, ports: &[[u16; 4]]) -> Config {
+fn node_config(id: u16, ports: &[[u16; 4]]) -> Config {
     let loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let mut config = Config::local(id, u16::try_from(ports.len()).unwrap_or(u16::MAX));
-    config.cluster.name = NAME.into();
+    config.cluster.name = CLUSTER_NAME.into();
     for (seed, [_, peer, control, _]) in config.cluster.seeds.iter_mut().zip(ports) {
         seed.peer = loopback(*peer).into();
         seed.control = loopback(*control).into();
@@ -214,42 +215,42 @@ fn config(id: u16, ports: &[[u16; 4]]) -> Config {
 
 /// Finds four unused ports for each node: three UDP ports (native clients, and the peer and control traffic between
 /// nodes) and a TCP port for HTTP.
-fn free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
+fn find_free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
     // The sockets stay bound until the last port is chosen, so that none is chosen twice.
-    let mut held = Vec::new();
+    let mut udp_sockets = Vec::new();
     let mut listeners = Vec::new();
     let mut ports = Vec::new();
 
     for _ in 0..nodes {
         let udp = [(); 3].map(|()| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)));
         let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let mut of_node = [0, 0, 0, tcp.local_addr()?.port()];
-        for (port, socket) in of_node.iter_mut().zip(udp) {
+        let mut node_ports = [0, 0, 0, tcp.local_addr()?.port()];
+        for (port, socket) in node_ports.iter_mut().zip(udp) {
             let socket = socket?;
             *port = socket.local_addr()?.port();
-            held.push(socket);
+            udp_sockets.push(socket);
         }
         listeners.push(tcp);
-        ports.push(of_node);
+        ports.push(node_ports);
     }
     Ok(ports)
 }
 
-fn certificates(folder: &Path, configs: &[Config]) -> Result<(), TlsError> {
-    let certs = folder.join("certs");
+fn ensure_certificates(directory: &Path, configs: &[Config]) -> Result<(), TlsError> {
+    let certs = directory.join("certs");
     let now_ms = Env::real().now_ms();
     if configs.iter().all(|config| config.tls.certificate.exists() && config.tls.key.exists()) {
         return Ok(());
     }
 
     let authority = if certs.join("ca.pem").exists() {
-        Authority::read(&certs, NAME, now_ms)?
+        Authority::read(&certs, CLUSTER_NAME, now_ms)?
     } else {
-        let made = Authority::create(NAME, FOR_DAYS_DEFAULT, now_ms)?;
+        let created = Authority::create(CLUSTER_NAME, FOR_DAYS_DEFAULT, now_ms)?;
         // A key without its certificate is left from an interrupted start, and has signed nothing.
         let _ = std::fs::remove_file(certs.join("ca.key"));
-        made.write(&certs)?;
-        made
+        created.write(&certs)?;
+        created
     };
 
     for id in (1..).take(configs.len()) {
@@ -258,8 +259,8 @@ fn certificates(folder: &Path, configs: &[Config]) -> Result<(), TlsError> {
     Ok(())
 }
 
-fn unusable(folder: &Path, error: &io::Error) -> NodeError {
-    NodeError::Directory(format!("{}: {error}", folder.display()))
+fn directory_error(directory: &Path, error: &io::Error) -> NodeError {
+    NodeError::Directory(format!("{}: {error}", directory.display()))
 }
 
 #[cfg(test)]
@@ -267,41 +268,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_keeps_its_ports_and_moves_with_its_folder() {
+    fn cluster_keeps_its_ports_when_directory_is_moved() {
         let parent = tempfile::tempdir().unwrap();
         let before = parent.path().join("before");
         let after = parent.path().join("after");
         std::fs::create_dir(&before).unwrap();
-        let made = configs(&before, 3).unwrap();
-        certificates(&before, &made).unwrap();
+        let created = load_or_create_configs(&before, 3).unwrap();
+        ensure_certificates(&before, &created).unwrap();
 
         std::fs::rename(&before, &after).unwrap();
-        let again = configs(&after, 3).unwrap();
-        assert_eq!(again[2].listeners, made[2].listeners);
-        assert_eq!(again[2].cluster, made[2].cluster);
-        assert_eq!(again[2].node.data_dir, after.join("node-3"));
-        certificates(&after, &again).unwrap();
+        let reloaded = load_or_create_configs(&after, 3).unwrap();
+        assert_eq!(reloaded[2].listeners, created[2].listeners);
+        assert_eq!(reloaded[2].cluster, created[2].cluster);
+        assert_eq!(reloaded[2].node.data_dir, after.join("node-3"));
+        ensure_certificates(&after, &reloaded).unwrap();
 
-        let other = configs(&after, 1).unwrap_err().to_string();
-        assert!(other.contains("a cluster of 3 nodes, not 1"), "{other}");
+        let error = load_or_create_configs(&after, 1).unwrap_err().to_string();
+        assert!(error.contains("a cluster of 3 nodes, not 1"), "{error}");
     }
 
     /// Half-created configs and certificates are created again, as after a process that was killed, or a disk that
     /// filled up, during the first start.
     #[test]
-    fn what_is_half_made_is_made_anew() {
-        let folder = tempfile::tempdir().unwrap();
-        let folder = folder.path();
-        let in_the_way = folder.join("node-2.toml");
-        std::fs::create_dir(&in_the_way).unwrap();
-        configs(folder, 3).unwrap_err();
-        std::fs::remove_dir(in_the_way).unwrap();
-        let made = configs(folder, 3).unwrap();
+    fn interrupted_first_start_recreates_configs_and_certificates() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        let obstacle = directory.join("node-2.toml");
+        std::fs::create_dir(&obstacle).unwrap();
+        load_or_create_configs(directory, 3).unwrap_err();
+        std::fs::remove_dir(obstacle).unwrap();
+        let created = load_or_create_configs(directory, 3).unwrap();
 
         // The CA's key is written before its certificate, so an interrupted start can leave only the key.
-        std::fs::create_dir(folder.join("certs")).unwrap();
-        std::fs::write(folder.join("certs/ca.key"), "orphaned key").unwrap();
-        certificates(folder, &made).unwrap();
-        assert_eq!(configs(folder, 3).unwrap()[1].listeners, made[1].listeners);
+        std::fs::create_dir(directory.join("certs")).unwrap();
+        std::fs::write(directory.join("certs/ca.key"), "orphaned key").unwrap();
+        ensure_certificates(directory, &created).unwrap();
+        assert_eq!(load_or_create_configs(directory, 3).unwrap()[1].listeners, created[1].listeners);
     }
 }

@@ -4,19 +4,19 @@ use crate::{
     client::{Client, ConnectError, Dialer, Host},
     node::Node,
     types::NodeId,
-    wire::{Connection, LinkClosed, MemoryConnection},
+    wire::{Connection, MemoryConnection, StreamClosed},
 };
 use futures_util::future::BoxFuture;
 use highwater_raft::env::Env;
 use std::{collections::BTreeMap, sync::Arc};
 
-type Connect = dyn Fn() -> MemoryConnection + Send + Sync;
+type ConnectFn = dyn Fn() -> MemoryConnection + Send + Sync;
 
 /// Dialer that reaches nodes of this process over channels, and all others through the dialer passed to `fallback`.
 #[derive(Default)]
 pub struct LocalDialer {
-    here: BTreeMap<NodeId, Box<Connect>>,
-    elsewhere: Option<Arc<dyn Dialer>>,
+    local_nodes: BTreeMap<NodeId, Box<ConnectFn>>,
+    fallback: Option<Arc<dyn Dialer>>,
 }
 
 impl LocalDialer {
@@ -28,19 +28,23 @@ impl LocalDialer {
     /// Adds a node of this process. The dialer keeps a handle of the node, so the node stays alive as long as the
     /// dialer does.
     pub fn node(self, node: &Node) -> Self {
-        let here = node.clone();
-        self.reached_by(node.id(), move || here.local())
+        let handle = node.clone();
+        self.node_with_connector(node.id(), move || handle.local())
     }
 
     /// Adds a node, with the function that connects to it.
-    pub fn reached_by(mut self, node: NodeId, connect: impl Fn() -> MemoryConnection + Send + Sync + 'static) -> Self {
-        self.here.insert(node, Box::new(connect));
+    pub fn node_with_connector(
+        mut self,
+        node: NodeId,
+        connect: impl Fn() -> MemoryConnection + Send + Sync + 'static,
+    ) -> Self {
+        self.local_nodes.insert(node, Box::new(connect));
         self
     }
 
     /// Sets the dialer that is used for nodes in other processes.
-    pub fn elsewhere(mut self, dialer: Arc<dyn Dialer>) -> Self {
-        self.elsewhere = Some(dialer);
+    pub fn fallback(mut self, dialer: Arc<dyn Dialer>) -> Self {
+        self.fallback = Some(dialer);
         self
     }
 
@@ -52,23 +56,27 @@ impl LocalDialer {
 
 impl std::fmt::Debug for LocalDialer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LocalDialer").field("local_nodes", &self.here.keys()).finish_non_exhaustive()
+        f.debug_struct("LocalDialer").field("local_nodes", &self.local_nodes.keys()).finish_non_exhaustive()
     }
 }
 
 impl Dialer for LocalDialer {
-    fn dial(&self, node: Option<NodeId>, address: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, LinkClosed>> {
-        let named = || address.strip_prefix("local:").and_then(|id| id.parse().ok()).map(NodeId);
-        let here = node.or_else(named).and_then(|node| self.here.get(&node));
-        match (here, &self.elsewhere) {
+    fn dial(
+        &self,
+        node: Option<NodeId>,
+        address: &str,
+    ) -> BoxFuture<'static, Result<Arc<dyn Connection>, StreamClosed>> {
+        let node_from_address = || address.strip_prefix("local:").and_then(|id| id.parse().ok()).map(NodeId);
+        let connector = node.or_else(node_from_address).and_then(|node| self.local_nodes.get(&node));
+        match (connector, &self.fallback) {
             (Some(connect), _) => {
                 let connection: Arc<dyn Connection> = Arc::new(connect());
                 Box::pin(std::future::ready(Ok(connection)))
             }
-            (None, Some(elsewhere)) if !address.is_empty() => elsewhere.dial(node, address),
+            (None, Some(fallback)) if !address.is_empty() => fallback.dial(node, address),
             (None, _) => {
                 let node = node.map_or_else(|| address.to_owned(), |node| format!("node {node}"));
-                Box::pin(std::future::ready(Err(LinkClosed(format!("{node} is not running in this process")))))
+                Box::pin(std::future::ready(Err(StreamClosed(format!("{node} is not running in this process")))))
             }
         }
     }

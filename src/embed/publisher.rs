@@ -60,66 +60,66 @@ impl Advice for PublishError {
 }
 
 /// Maximum number of bytes of records that wait for space in the producer's buffer.
-const WAITING_BYTES_MAX: usize = 8 << 20;
+const QUEUED_BYTES_MAX: usize = 8 << 20;
 
-struct Waiting {
+struct QueuedRecord {
     record: Record,
     /// Permit for the record's bytes, which bounds the queue of waiting records.
     permit: OwnedSemaphorePermit,
-    answer: oneshot::Sender<Result<Receipt, SendError>>,
+    reply: oneshot::Sender<Result<Receipt, SendError>>,
 }
 
 /// Actor that publishes the records sent to it, in the order of the messages.
 pub struct Publisher {
     // Unbounded in number: each record in it holds a permit.
-    queue: mpsc::UnboundedSender<Waiting>,
-    room: Arc<Semaphore>,
+    queue: mpsc::UnboundedSender<QueuedRecord>,
+    capacity: Arc<Semaphore>,
 }
 
 impl Publisher {
     /// Creates a publisher that sends through this producer, and starts its background task where the producer's own
     /// tasks run.
     pub fn new(producer: Producer) -> Self {
-        let (queue, waiting) = mpsc::unbounded_channel();
+        let (queue, receiver) = mpsc::unbounded_channel();
         let host = producer.host();
-        host.spawn(Box::pin(feed(producer, waiting)));
-        Self { queue, room: Arc::new(Semaphore::new(WAITING_BYTES_MAX)) }
+        host.spawn(Box::pin(forward_to_producer(producer, receiver)));
+        Self { queue, capacity: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)) }
     }
 }
 
 /// Passes queued records to the producer, waiting for space in its buffer on behalf of the actor, which must not wait.
 /// Records whose topic is being looked up wait separately, so that a topic that does not exist blocks no other
 /// records.
-async fn feed(producer: Producer, mut queue: mpsc::UnboundedReceiver<Waiting>) {
-    let mut searches = FuturesUnordered::new();
-    let mut sought = BTreeMap::<TopicName, Vec<Waiting>>::new();
-    let mut more = true;
+async fn forward_to_producer(producer: Producer, mut queue: mpsc::UnboundedReceiver<QueuedRecord>) {
+    let mut lookups = FuturesUnordered::new();
+    let mut awaiting_lookup = BTreeMap::<TopicName, Vec<QueuedRecord>>::new();
+    let mut queue_open = true;
 
     loop {
         tokio::select! {
             biased;
-            Some((topic, found)) = searches.next() => {
-                for waiting in sought.remove(&topic).unwrap_or_default() {
+            Some((topic, found)) = lookups.next() => {
+                for queued in awaiting_lookup.remove(&topic).unwrap_or_default() {
                     match &found {
-                        Ok(topic) => publish(&producer, topic, waiting).await,
-                        Err(error) => drop(waiting.answer.send(Err(SendError::clone(error)))),
+                        Ok(topic) => publish(&producer, topic, queued).await,
+                        Err(error) => drop(queued.reply.send(Err(SendError::clone(error)))),
                     }
                 }
             }
-            waiting = queue.recv(), if more => match waiting {
-                None => more = false,
-                Some(waiting) => {
-                    let record = &waiting.record;
-                    if let Some(others) = sought.get_mut(&record.topic) {
-                        others.push(waiting);
-                    } else if let Some(topic) = producer.knows(record) {
-                        publish(&producer, &topic, waiting).await;
+            queued = queue.recv(), if queue_open => match queued {
+                None => queue_open = false,
+                Some(queued) => {
+                    let record = &queued.record;
+                    if let Some(others) = awaiting_lookup.get_mut(&record.topic) {
+                        others.push(queued);
+                    } else if let Some(topic) = producer.cached_topic(record) {
+                        publish(&producer, &topic, queued).await;
                     } else {
                         let producer = &producer;
                         let record = record.clone();
-                        sought.insert(record.topic.clone(), vec![waiting]);
-                        searches.push(async move {
-                            let found = producer.topic(&record).await;
+                        awaiting_lookup.insert(record.topic.clone(), vec![queued]);
+                        lookups.push(async move {
+                            let found = producer.lookup_topic(&record).await;
                             (record.topic, found)
                         });
                     }
@@ -130,17 +130,17 @@ async fn feed(producer: Producer, mut queue: mpsc::UnboundedReceiver<Waiting>) {
     }
 }
 
-async fn publish(producer: &Producer, topic: &Arc<Topic>, Waiting { record, permit, answer }: Waiting) {
+async fn publish(producer: &Producer, topic: &Arc<Topic>, QueuedRecord { record, permit, reply }: QueuedRecord) {
     // The topic is not looked up again: otherwise each record for a missing partition would cost a metadata refresh.
     let receipt = producer.send_to(topic.clone(), record).await;
     drop(permit);
     // The sender of the message may have stopped waiting; the record is sent all the same.
-    let _ = answer.send(receipt);
+    let _ = reply.send(receipt);
 }
 
 impl std::fmt::Debug for Publisher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Publisher").field("capacity", &self.room.available_permits()).finish_non_exhaustive()
+        f.debug_struct("Publisher").field("capacity", &self.capacity.available_permits()).finish_non_exhaustive()
     }
 }
 
@@ -153,13 +153,13 @@ impl Handler<Publish> for Publisher {
 
     fn handle(&mut self, Publish(record): Publish, _: &mut Context<Self>) -> Self::Result {
         // A record larger than the whole budget reserves all of it, and is queued alone.
-        let bytes = u32::try_from(record.cost().min(WAITING_BYTES_MAX)).unwrap_or(u32::MAX);
-        let Ok(permit) = self.room.clone().try_acquire_many_owned(bytes) else {
-            return Box::pin(std::future::ready(Err(PublishError::Full { bytes_max: WAITING_BYTES_MAX })));
+        let bytes = u32::try_from(record.buffer_size().min(QUEUED_BYTES_MAX)).unwrap_or(u32::MAX);
+        let Ok(permit) = self.capacity.clone().try_acquire_many_owned(bytes) else {
+            return Box::pin(std::future::ready(Err(PublishError::Full { bytes_max: QUEUED_BYTES_MAX })));
         };
 
-        let (answer, receipt) = oneshot::channel();
-        let queued = self.queue.send(Waiting { record, permit, answer });
+        let (reply, receipt) = oneshot::channel();
+        let queued = self.queue.send(QueuedRecord { record, permit, reply });
         Box::pin(async move {
             queued.map_err(|_| PublishError::Ended)?;
             Ok(receipt.await.map_err(|_| PublishError::Ended)??.await?)

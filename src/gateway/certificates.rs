@@ -9,19 +9,19 @@
 use super::Gateway;
 use crate::{
     config::{self, Listener},
-    metrics::OfListener,
+    metrics::ListenerLabel,
     runtime::Phase,
-    tls::{self, Clients, Identity, Pem, Revoked, Roots, TlsError, Watch},
+    tls::{self, Clients, FileWatcher, Identity, Pem, Revoked, Roots, TlsError},
 };
 use rustls::ServerConfig;
 use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
 /// The time before a certificate's expiry at which warnings begin, in seconds.
-const WARN_BEFORE_S: u64 = 30 * DAY_S;
+const EXPIRY_WARN_THRESHOLD_S: u64 = 30 * DAY_S;
 /// The interval between checks of the expiry while no warning is due.
-const CHECK_AGAIN: Duration = Duration::from_secs(60);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between warnings of a certificate's expiry.
-const WARN_AGAIN: Duration = Duration::from_secs(DAY_S);
+const EXPIRY_WARN_INTERVAL: Duration = Duration::from_secs(DAY_S);
 const DAY_S: u64 = 24 * 3_600;
 
 /// Certificates and key of a node.
@@ -29,33 +29,33 @@ const DAY_S: u64 = 24 * 3_600;
 pub struct Certificates {
     cluster: String,
     files: config::Tls,
-    given: Option<Pem>,
+    pem: Option<Pem>,
 }
 
 impl Certificates {
     /// Uses `pem` if it is given, and otherwise the files that the config names.
-    pub fn new(config: &config::Config, given: Option<Pem>) -> Self {
-        Self { cluster: config.cluster.name.clone(), files: config.tls.clone(), given }
+    pub fn new(config: &config::Config, pem: Option<Pem>) -> Self {
+        Self { cluster: config.cluster.name.clone(), files: config.tls.clone(), pem }
     }
 
     /// Loads the node's own certificate and key.
     pub fn identity(&self) -> Result<Identity, TlsError> {
-        match &self.given {
-            Some(given) => Identity::from_pem(&given.certificate, &given.key),
+        match &self.pem {
+            Some(pem) => Identity::from_pem(&pem.certificate, &pem.key),
             None => Identity::read(&self.files.certificate, &self.files.key),
         }
     }
 
     /// Builds a listener's TLS config, which accepts all clients unless the listener requires client certificates.
-    pub(super) fn answer(&self, identity: &Identity, listener: &Listener) -> Result<ServerConfig, TlsError> {
-        let clients = listener.client_certificates.then(|| self.clients(listener)).transpose()?;
+    pub(super) fn server_config(&self, identity: &Identity, listener: &Listener) -> Result<ServerConfig, TlsError> {
+        let clients = listener.client_certificates.then(|| self.client_auth(listener)).transpose()?;
         tls::listener_config(identity, clients.as_ref())
     }
 
-    fn clients(&self, listener: &Listener) -> Result<Clients, TlsError> {
-        let roots = match (&listener.client_ca, &self.given) {
+    fn client_auth(&self, listener: &Listener) -> Result<Clients, TlsError> {
+        let roots = match (&listener.client_ca, &self.pem) {
             (Some(ca), _) => Roots::read(ca)?,
-            (None, Some(given)) => Roots::from_pem(&given.ca)?,
+            (None, Some(pem)) => Roots::from_pem(&pem.ca)?,
             (None, None) => Roots::read(&self.files.ca)?,
         };
         let revoked = self.files.revoked.as_deref().map_or(Ok(Revoked::default()), Revoked::read)?;
@@ -63,20 +63,20 @@ impl Certificates {
     }
 
     /// Returns the files that a listener's TLS config is built from.
-    fn files(&self, listener: &Listener) -> Vec<PathBuf> {
-        let own = [&self.files.certificate, &self.files.key].into_iter().filter(|_| self.given.is_none());
-        let of_clients = [Some(&self.files.ca), self.files.revoked.as_ref(), listener.client_ca.as_ref()];
-        let of_clients = of_clients.into_iter().flatten().filter(|_| listener.client_certificates);
-        own.chain(of_clients).cloned().collect()
+    fn watched_files(&self, listener: &Listener) -> Vec<PathBuf> {
+        let identity_files = [&self.files.certificate, &self.files.key].into_iter().filter(|_| self.pem.is_none());
+        let client_auth_files = [Some(&self.files.ca), self.files.revoked.as_ref(), listener.client_ca.as_ref()];
+        let client_auth_files = client_auth_files.into_iter().flatten().filter(|_| listener.client_certificates);
+        identity_files.chain(client_auth_files).cloned().collect()
     }
 }
 
 impl Gateway {
     /// Returns an explanation for failing handshakes if the node's certificate has expired.
-    pub fn certificate_over(&self) -> Option<String> {
-        let ends_s = self.0.certificate_ends_s.load(Ordering::Relaxed);
-        (ends_s > 0 && ends_s <= self.now_s()).then(|| {
-            let ago = in_words(self.now_s() - ends_s);
+    pub fn certificate_expiry_error(&self) -> Option<String> {
+        let expires_at_s = self.0.certificate_expires_at_s.load(Ordering::Relaxed);
+        (expires_at_s > 0 && expires_at_s <= self.now_s()).then(|| {
+            let ago = format_duration(self.now_s() - expires_at_s);
             format!(
                 "node certificate expired {ago} ago and clients reject it; issue a new one with `highwater cert node`"
             )
@@ -88,47 +88,51 @@ impl Gateway {
     }
 
     /// Records the expiry of the certificate now in use.
-    pub(super) fn note_end(&self, listener: &Listener, identity: &Identity) {
-        let ends_s = identity.ends_s().unwrap_or(0);
-        self.0.certificate_ends_s.store(ends_s, Ordering::Relaxed);
-        let shown = i64::try_from(ends_s).unwrap_or(i64::MAX);
-        let of = OfListener { listener: listener.bind.to_string() };
-        self.0.broker.metrics().certificate_expiration_timestamp_seconds.get_or_create(&of).set(shown);
+    pub(super) fn record_certificate_expiry(&self, listener: &Listener, identity: &Identity) {
+        let expires_at_s = identity.expires_at_s().unwrap_or(0);
+        self.0.certificate_expires_at_s.store(expires_at_s, Ordering::Relaxed);
+        let gauge_value = i64::try_from(expires_at_s).unwrap_or(i64::MAX);
+        let labels = ListenerLabel { listener: listener.bind.to_string() };
+        self.0.broker.metrics().certificate_expiration_timestamp_seconds.get_or_create(&labels).set(gauge_value);
     }
 
     /// Warns of the certificate's expiry, and reloads the listener's files when they change, until the node drains.
-    pub(super) fn renew(
+    pub(super) fn reload_certificates(
         self,
         certificates: Certificates,
         listener: Listener,
-        take: impl Fn(ServerConfig),
+        install: impl Fn(ServerConfig),
     ) -> impl Future<Output = ()> {
         // No files are watched in a simulation: virtual time does not advance while another thread reads them.
-        let files = if self.0.env.is_simulated() { Vec::new() } else { certificates.files(&listener) };
-        self.renew_from(Watch::new(files), certificates, listener, take)
+        let files = if self.0.env.is_simulated() { Vec::new() } else { certificates.watched_files(&listener) };
+        self.run_certificate_reload(FileWatcher::new(files), certificates, listener, install)
     }
 
-    async fn renew_from(
+    async fn run_certificate_reload(
         self,
-        mut watch: Watch,
+        mut watch: FileWatcher,
         certificates: Certificates,
         listener: Listener,
-        take: impl Fn(ServerConfig),
+        install: impl Fn(ServerConfig),
     ) {
-        let mut draining = std::pin::pin!(self.0.phases.reached(Phase::Draining));
+        let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
         loop {
-            let pause = if self.warn_of_end() || watch.is_empty() { WARN_AGAIN } else { CHECK_AGAIN };
+            let interval = if self.warn_if_certificate_expiring() || watch.is_empty() {
+                EXPIRY_WARN_INTERVAL
+            } else {
+                EXPIRY_CHECK_INTERVAL
+            };
             tokio::select! {
                 biased;
                 () = &mut draining => return,
                 () = watch.changed() => {}
-                () = tokio::time::sleep(pause) => continue,
+                () = tokio::time::sleep(interval) => continue,
             }
 
-            match certificates.identity().and_then(|it| Ok((certificates.answer(&it, &listener)?, it))) {
-                Ok((answer, identity)) => {
-                    take(answer);
-                    self.note_end(&listener, &identity);
+            match certificates.identity().and_then(|it| Ok((certificates.server_config(&it, &listener)?, it))) {
+                Ok((config, identity)) => {
+                    install(config);
+                    self.record_certificate_expiry(&listener, &identity);
                     tracing::info!(listener = %listener.bind, "reloaded TLS certificates");
                 }
                 Err(error) => tracing::warn!(
@@ -141,26 +145,26 @@ impl Gateway {
     }
 
     /// Logs a warning if the certificate expires soon or has expired. Returns whether it did.
-    pub(super) fn warn_of_end(&self) -> bool {
-        let ends_s = self.0.certificate_ends_s.load(Ordering::Relaxed);
-        let left = ends_s.saturating_sub(self.now_s());
-        if ends_s == 0 || left > WARN_BEFORE_S {
+    pub(super) fn warn_if_certificate_expiring(&self) -> bool {
+        let expires_at_s = self.0.certificate_expires_at_s.load(Ordering::Relaxed);
+        let remaining_s = expires_at_s.saturating_sub(self.now_s());
+        if expires_at_s == 0 || remaining_s > EXPIRY_WARN_THRESHOLD_S {
             return false;
         }
 
-        match self.certificate_over() {
+        match self.certificate_expiry_error() {
             Some(message) => tracing::error!("{message}"),
             None => tracing::warn!(
                 "node certificate expires in {}, after which clients and peers will reject it; issue a new one with \
                  `highwater cert node` (no restart needed)",
-                in_words(left)
+                format_duration(remaining_s)
             ),
         }
         true
     }
 }
 
-fn in_words(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match seconds {
         0..7_200 => format!("{} minutes", seconds / 60),
         7_200..172_800 => format!("{} hours", seconds / 3_600),

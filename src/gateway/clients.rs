@@ -11,31 +11,31 @@
 use crate::{
     api::{Code, Refused},
     clock, limits,
-    metrics::{Metrics, Reason},
+    metrics::{Metrics, ReasonLabel},
 };
 use parking_lot::{Mutex, MutexGuard};
 use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// The minimum interval between log lines about rejected connections.
-const SAY_AGAIN: Duration = Duration::from_secs(10);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Length to which a client's name is truncated, in characters.
 const NAME_CHARS_MAX: usize = 100;
 
 /// Registry of all client connections of a node. Clones share the same registry.
 #[derive(Clone)]
-pub(super) struct Clients(Arc<Shared>);
+pub(super) struct ConnectionRegistry(Arc<RegistryState>);
 
-struct Shared {
-    max: u32,
+struct RegistryState {
+    connections_max: u32,
     metrics: Metrics,
-    table: Mutex<Table>,
+    counts: Mutex<ConnectionCounts>,
 }
 
 /// Identity of a client program: its address and client name. The name distinguishes a program that leaks connections
 /// from other programs at the same address.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Program {
+struct ClientKey {
     /// The client's IP address; absent for clients in this process.
     ip: Option<IpAddr>,
     /// The client's name; empty until the client has sent it in its first request.
@@ -43,123 +43,123 @@ struct Program {
 }
 
 #[derive(Default)]
-struct Table {
+struct ConnectionCounts {
     connections: u32,
-    held: BTreeMap<Program, u32>,
-    refused: u64,
-    said: Option<Instant>,
+    by_client: BTreeMap<ClientKey, u32>,
+    rejected_since_log: u64,
+    last_logged_at: Option<Instant>,
 }
 
-impl Table {
-    fn take(&mut self, program: Program) {
-        *self.held.entry(program).or_default() += 1;
+impl ConnectionCounts {
+    fn increment(&mut self, key: ClientKey) {
+        *self.by_client.entry(key).or_default() += 1;
     }
 
-    fn give_back(&mut self, program: &Program) {
-        if let Some(held) = self.held.get_mut(program) {
-            *held -= 1;
-            if *held == 0 {
-                self.held.remove(program);
+    fn decrement(&mut self, key: &ClientKey) {
+        if let Some(count) = self.by_client.get_mut(key) {
+            *count -= 1;
+            if *count == 0 {
+                self.by_client.remove(key);
             }
         }
     }
 }
 
 /// A connection's slot under the limit; freed on drop.
-pub(super) struct Seat {
-    clients: Clients,
-    program: Program,
+pub(super) struct ConnectionSlot {
+    registry: ConnectionRegistry,
+    key: ClientKey,
 }
 
-impl Clients {
+impl ConnectionRegistry {
     pub(super) fn new(max: u32, metrics: Metrics) -> Self {
-        Self(Arc::new(Shared { max, metrics, table: Mutex::default() }))
+        Self(Arc::new(RegistryState { connections_max: max, metrics, counts: Mutex::default() }))
     }
 
     /// Returns the number of open connections.
     pub(super) fn count(&self) -> u32 {
-        self.table().connections
+        self.lock_counts().connections
     }
 
     /// Whether half of the slots are taken. From then on, QUIC clients must prove their address, and each client is
     /// limited to its share.
-    pub(super) fn are_many(&self) -> bool {
-        self.count() >= self.0.max / 2
+    pub(super) fn is_half_full(&self) -> bool {
+        self.count() >= self.0.connections_max / 2
     }
 
     /// Reserves a slot for a connection from `ip` (`None` for this process); fails if none is free.
-    pub(super) fn admit(&self, ip: Option<IpAddr>) -> Result<Seat, &'static str> {
-        let kept = if ip.is_none_or(|ip| ip.to_canonical().is_loopback()) {
+    pub(super) fn admit(&self, ip: Option<IpAddr>) -> Result<ConnectionSlot, &'static str> {
+        let reserved = if ip.is_none_or(|ip| ip.to_canonical().is_loopback()) {
             0
         } else {
-            self.0.max.div_ceil(limits::CONNECTIONS_KEPT)
+            self.0.connections_max.div_ceil(limits::RESERVED_CONNECTIONS_DIVISOR)
         };
 
-        let mut table = self.table();
-        if ip.is_some() && table.connections + kept >= self.0.max {
+        let mut counts = self.lock_counts();
+        if ip.is_some() && counts.connections + reserved >= self.0.connections_max {
             return Err("too many connections");
         }
 
-        let program = Program { ip: ip.map(|ip| ip.to_canonical()), client: String::new() };
-        table.connections += 1;
-        table.take(program.clone());
-        Ok(Seat { clients: self.clone(), program })
+        let key = ClientKey { ip: ip.map(|ip| ip.to_canonical()), client: String::new() };
+        counts.connections += 1;
+        counts.increment(key.clone());
+        Ok(ConnectionSlot { registry: self.clone(), key })
     }
 
     /// Counts a rejected connection, and logs it at a limited rate.
-    pub(super) fn refused(&self, reason: &'static str, from: &str, error: &str) {
-        self.0.metrics.connections_refused.get_or_create(&Reason { reason }).inc();
+    pub(super) fn record_rejection(&self, reason: &'static str, from: &str, error: &str) {
+        self.0.metrics.connections_rejected.get_or_create(&ReasonLabel { reason }).inc();
 
         let now = clock::now();
         let rejected = {
-            let mut table = self.table();
-            table.refused += 1;
-            if table.said.is_some_and(|said| now < said + SAY_AGAIN) {
+            let mut counts = self.lock_counts();
+            counts.rejected_since_log += 1;
+            if counts.last_logged_at.is_some_and(|logged_at| now < logged_at + REJECTION_LOG_INTERVAL) {
                 return;
             }
-            table.said = Some(now);
-            std::mem::take(&mut table.refused)
+            counts.last_logged_at = Some(now);
+            std::mem::take(&mut counts.rejected_since_log)
         };
 
         let connections = self.count();
-        let top_clients = self.most();
+        let top_clients = self.describe_top_clients();
         tracing::warn!(rejected, connections, last_client = from, error, top_clients, "rejected connections");
     }
 
     /// Describes the three clients that hold the most connections, for the log.
-    pub(super) fn most(&self) -> String {
-        let mut counts: Vec<_> = self.table().held.clone().into_iter().collect();
+    pub(super) fn describe_top_clients(&self) -> String {
+        let mut counts: Vec<_> = self.lock_counts().by_client.clone().into_iter().collect();
         counts.sort_by_key(|(_, count)| Reverse(*count));
 
-        let say = |(Program { ip, client }, count): &(Program, u32)| {
+        let describe = |(ClientKey { ip, client }, count): &(ClientKey, u32)| {
             let from = ip.map_or("this process".to_owned(), |ip| ip.to_string());
             format!("{count} from {from} ({client:?})")
         };
-        counts.iter().take(3).map(say).collect::<Vec<_>>().join(", ")
+        counts.iter().take(3).map(describe).collect::<Vec<_>>().join(", ")
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.table.lock()
+    fn lock_counts(&self) -> MutexGuard<'_, ConnectionCounts> {
+        self.0.counts.lock()
     }
 }
 
-impl Seat {
+impl ConnectionSlot {
     /// Records the client's name, and rejects the connection if that client exceeds its share.
-    pub(super) fn name(&mut self, client: &str) -> Result<(), Refused> {
-        let shared = &self.clients.0;
-        let program = Program { ip: self.program.ip, client: client.chars().take(NAME_CHARS_MAX).collect() };
+    pub(super) fn set_client_name(&mut self, client: &str) -> Result<(), Refused> {
+        let state = &self.registry.0;
+        let key = ClientKey { ip: self.key.ip, client: client.chars().take(NAME_CHARS_MAX).collect() };
 
-        let mut table = self.clients.table();
-        table.give_back(&self.program);
-        table.take(program.clone());
-        let held = table.held[&program];
-        let share = (shared.max / limits::CONNECTIONS_SHARE).max(1);
-        let are_many = table.connections > shared.max / 2;
-        drop(table);
+        let mut counts = self.registry.lock_counts();
+        counts.decrement(&self.key);
+        counts.increment(key.clone());
+        let held = counts.by_client[&key];
+        let share = (state.connections_max / limits::CONNECTIONS_SHARE).max(1);
+        let is_over_half = counts.connections > state.connections_max / 2;
+        drop(counts);
 
-        self.program = program;
-        match self.program.ip {
-            Some(ip) if are_many && held > share => {
+        self.key = key;
+        match self.key.ip {
+            Some(ip) if is_over_half && held > share => {
                 let message = format!(
                     "{ip} has {held} connections as client {client:?}, more than its share of this node's connection \
                      limit; reuse one client per program and close unused clients, or raise pools.connections in the \
@@ -172,11 +172,11 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut table = self.clients.table();
-        table.connections -= 1;
-        table.give_back(&self.program);
+        let mut counts = self.registry.lock_counts();
+        counts.connections -= 1;
+        counts.decrement(&self.key);
     }
 }
 
@@ -186,47 +186,51 @@ mod tests {
     use crate::types::NodeId;
 
     /// Admits connections until one is rejected; returns their slots and the reason for the rejection.
-    fn fill(clients: &Clients, ip: [u8; 4], client: &str) -> (Vec<Seat>, String) {
-        let mut seats = Vec::new();
+    fn connect_until_rejected(
+        clients: &ConnectionRegistry,
+        ip: [u8; 4],
+        client: &str,
+    ) -> (Vec<ConnectionSlot>, String) {
+        let mut slots = Vec::new();
         loop {
-            let why = match clients.admit(Some(ip.into())) {
-                Ok(mut seat) => match seat.name(client) {
+            let reason = match clients.admit(Some(ip.into())) {
+                Ok(mut slot) => match slot.set_client_name(client) {
                     Ok(()) => {
-                        seats.push(seat);
+                        slots.push(slot);
                         continue;
                     }
-                    Err(refused) => refused.message,
+                    Err(error) => error.message,
                 },
-                Err(why) => why.to_owned(),
+                Err(reason) => reason.to_owned(),
             };
-            return (seats, why);
+            return (slots, reason);
         }
     }
 
     #[test]
-    fn one_program_that_leaks_connections_locks_out_nobody_else() {
-        let clients = Clients::new(20, Metrics::new(NodeId(1)));
-        let (leaked, why) = fill(&clients, [10, 0, 0, 7], "shop");
+    fn client_that_leaks_connections_does_not_lock_out_others() {
+        let clients = ConnectionRegistry::new(20, Metrics::new(NodeId(1)));
+        let (leaked, reason) = connect_until_rejected(&clients, [10, 0, 0, 7], "shop");
         assert_eq!(leaked.len(), 10, "a single client gets half of the slots");
-        assert!(why.starts_with("10.0.0.7 has 11 connections as client \"shop\""), "{why}");
-        assert_eq!(clients.most(), "10 from 10.0.0.7 (\"shop\")");
+        assert!(reason.starts_with("10.0.0.7 has 11 connections as client \"shop\""), "{reason}");
+        assert_eq!(clients.describe_top_clients(), "10 from 10.0.0.7 (\"shop\")");
 
-        let others =
-            [([10, 0, 0, 8], "shop"), ([10, 0, 0, 7], "highwater")].map(|(ip, name)| fill(&clients, ip, name).0);
+        let others = [([10, 0, 0, 8], "shop"), ([10, 0, 0, 7], "highwater")]
+            .map(|(ip, name)| connect_until_rejected(&clients, ip, name).0);
         assert_eq!(others.each_ref().map(Vec::len), [2, 2], "other addresses and client names get their share");
 
         drop((leaked, others));
-        assert_eq!((clients.count(), clients.most()), (0, String::new()));
+        assert_eq!((clients.count(), clients.describe_top_clients()), (0, String::new()));
     }
 
     #[test]
-    fn the_last_places_are_for_this_machine() {
-        let clients = Clients::new(200, Metrics::new(NodeId(1)));
-        let from = |n: u8| clients.admit(Some([10, 0, 0, n].into()));
-        let seats: Vec<_> = (0..=u8::MAX).map_while(|n| from(n).ok()).collect();
-        assert_eq!(seats.len(), 198);
+    fn last_slots_are_reserved_for_loopback_clients() {
+        let clients = ConnectionRegistry::new(200, Metrics::new(NodeId(1)));
+        let admit_from = |n: u8| clients.admit(Some([10, 0, 0, n].into()));
+        let slots: Vec<_> = (0..=u8::MAX).map_while(|n| admit_from(n).ok()).collect();
+        assert_eq!(slots.len(), 198);
 
         let operator = clients.admit(Some([127, 0, 0, 1].into()));
-        assert!(operator.is_ok_and(|mut seat| seat.name("highwater").is_ok()));
+        assert!(operator.is_ok_and(|mut slot| slot.set_client_name("highwater").is_ok()));
     }
 }

@@ -9,9 +9,9 @@
 //! | `/health/ready` | 503 with the reason when the node does not serve clients now |
 //! | `/metrics` | for Prometheus: OpenMetrics if the client accepts it, else the classic text format, which browsers show |
 
-use super::{ListenError, incoming::Incoming};
+use super::{ListenError, incoming::BoundedListener};
 use crate::{
-    auth::{Admission, admission},
+    auth::{AdmissionPolicy, admission_policy},
     config::Listener,
     metrics,
     runtime::{Env, run_critical},
@@ -29,9 +29,9 @@ use tokio::net::TcpListener;
 /// The source of the node's health and metrics; queried for each HTTP request.
 pub trait Health: Send + Sync + 'static {
     /// Checks whether the process can keep running without a restart; the error says why not.
-    fn live(&self) -> Result<(), String>;
+    fn liveness(&self) -> Result<(), String>;
     /// Whether the node serves clients; the error says why not.
-    fn ready(&self) -> Result<(), String>;
+    fn readiness(&self) -> Result<(), String>;
     /// Returns the metrics in the format of [`metrics::CONTENT_TYPE`].
     fn metrics(&self) -> String;
 }
@@ -47,17 +47,17 @@ impl Admin {
         listener: &Listener,
         node: Arc<dyn Health>,
         env: &Env,
-        until: impl Future<Output = ()> + Send + 'static,
+        shutdown: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Self, ListenError> {
-        if admission(listener)? == Admission::Certificate {
-            return Err(ListenError::NoCertificates { bind: listener.bind });
+        if admission_policy(listener)? == AdmissionPolicy::ClientCertificate {
+            return Err(ListenError::ClientCertificatesUnsupported { bind: listener.bind });
         }
 
-        let refused = |error: std::io::Error| ListenError::Bind { bind: listener.bind, why: error.to_string() };
-        let socket = TcpListener::bind(listener.bind).await.map_err(refused)?;
-        let address = socket.local_addr().map_err(refused)?;
+        let bind_error = |error: std::io::Error| ListenError::Bind { bind: listener.bind, reason: error.to_string() };
+        let socket = TcpListener::bind(listener.bind).await.map_err(bind_error)?;
+        let address = socket.local_addr().map_err(bind_error)?;
 
-        let serving = axum::serve(Incoming::new(socket), routes(node)).with_graceful_shutdown(until);
+        let serving = axum::serve(BoundedListener::new(socket), build_router(node)).with_graceful_shutdown(shutdown);
         env.spawn(run_critical(env.clone(), "the HTTP listener", async move {
             if let Err(error) = serving.await {
                 tracing::warn!(%error, "HTTP listener failed");
@@ -79,50 +79,50 @@ const INDEX: &str = "<!doctype html><title>Highwater</title><h1>Highwater</h1><u
 <li><a href=\"/metrics\">/metrics</a>: for Prometheus</ul>\n";
 
 /// A path with its handler.
-type Page = (&'static str, MethodRouter<Arc<dyn Health>>);
+type Route = (&'static str, MethodRouter<Arc<dyn Health>>);
 
 /// Returns all routes of the HTTP listener. Their handlers see [`Health`] only, so none can read records or change the
 /// cluster.
-fn pages() -> Vec<Page> {
+fn route_table() -> Vec<Route> {
     vec![
         ("/", get(async || Html(INDEX))),
-        ("/health", get(|State(node): State<Arc<dyn Health>>| async move { overall(&*node) })),
-        ("/health/live", get(|State(node): State<Arc<dyn Health>>| async move { health(node.live()) })),
-        ("/health/ready", get(|State(node): State<Arc<dyn Health>>| async move { health(node.ready()) })),
+        ("/health", get(|State(node): State<Arc<dyn Health>>| async move { overall_health(&*node) })),
+        ("/health/live", get(|State(node): State<Arc<dyn Health>>| async move { check_response(node.liveness()) })),
+        ("/health/ready", get(|State(node): State<Arc<dyn Health>>| async move { check_response(node.readiness()) })),
         ("/metrics", get(metrics)),
     ]
 }
 
-fn routes(node: Arc<dyn Health>) -> Router {
+fn build_router(node: Arc<dyn Health>) -> Router {
     let mut router = Router::<Arc<dyn Health>>::new();
-    for (path, page) in pages() {
-        router = router.route(path, page);
+    for (path, handler) in route_table() {
+        router = router.route(path, handler);
     }
     router.with_state(node)
 }
 
-fn health(state: Result<(), String>) -> Response {
+fn check_response(state: Result<(), String>) -> Response {
     match state {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()).into_response(),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
 }
 
-fn overall(node: &dyn Health) -> Response {
-    let live = node.live();
-    let ready = node.ready();
+fn overall_health(node: &dyn Health) -> Response {
+    let live = node.liveness();
+    let ready = node.readiness();
     let status = if live.is_ok() && ready.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let word = |state: Result<(), String>| state.err().unwrap_or_else(|| "ok".to_owned());
-    (status, format!("live: {}\nready: {}\n", word(live), word(ready))).into_response()
+    let describe = |state: Result<(), String>| state.err().unwrap_or_else(|| "ok".to_owned());
+    (status, format!("live: {}\nready: {}\n", describe(live), describe(ready))).into_response()
 }
 
 async fn metrics(State(node): State<Arc<dyn Health>>, headers: HeaderMap) -> Response {
     let accepts = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    let (kind, text) = match accepts.into_iter().any(|accept| accept.contains("application/openmetrics-text")) {
+    let (content_type, text) = match accepts.into_iter().any(|accept| accept.contains("application/openmetrics-text")) {
         true => (metrics::CONTENT_TYPE, node.metrics()),
-        false => (metrics::CONTENT_TYPE_TEXT, metrics::as_text(&node.metrics())),
+        false => (metrics::CONTENT_TYPE_TEXT, metrics::to_prometheus_text(&node.metrics())),
     };
-    ([(header::CONTENT_TYPE, kind)], text).into_response()
+    ([(header::CONTENT_TYPE, content_type)], text).into_response()
 }
 
 #[cfg(test)]
@@ -135,16 +135,16 @@ mod tests {
         sync::oneshot,
     };
 
-    struct Said {
+    struct StubHealth {
         live: Result<(), String>,
         ready: Result<(), String>,
     }
 
-    impl Health for Said {
-        fn live(&self) -> Result<(), String> {
+    impl Health for StubHealth {
+        fn liveness(&self) -> Result<(), String> {
             self.live.clone()
         }
-        fn ready(&self) -> Result<(), String> {
+        fn readiness(&self) -> Result<(), String> {
             self.ready.clone()
         }
         fn metrics(&self) -> String {
@@ -153,64 +153,67 @@ mod tests {
     }
 
     /// Requests a page, and returns its status code and body.
-    async fn page(node: Said, path: &str) -> (String, String) {
-        let (head, body) = ask(node, path, "").await;
-        (head.split(' ').nth(1).unwrap().to_owned(), body)
+    async fn get_page(node: StubHealth, path: &str) -> (String, String) {
+        let (headers, body) = send_get(node, path, "").await;
+        (headers.split(' ').nth(1).unwrap().to_owned(), body)
     }
 
     /// Requests a page with `extra_headers`, and returns the response's status line and headers, and its body.
-    async fn ask(node: Said, path: &str, more: &str) -> (String, String) {
+    async fn send_get(node: StubHealth, path: &str, extra_headers: &str) -> (String, String) {
         let (stop, stopped) = oneshot::channel::<()>();
-        let until = async {
+        let shutdown = async {
             let _ = stopped.await;
         };
         let bind = SocketAddr::from(([127, 0, 0, 1], 0));
         let listener = Listener::new(ListenerKind::Http, bind);
-        let admin = Admin::listen(&listener, Arc::new(node), &Env::real(), until).await.unwrap();
+        let admin = Admin::listen(&listener, Arc::new(node), &Env::real(), shutdown).await.unwrap();
 
         let mut stream = TcpStream::connect(admin.local_addr()).await.unwrap();
-        let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n{more}connection: close\r\n\r\n");
+        let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n{extra_headers}connection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
 
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
         drop(stop);
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        (head.to_owned(), body.to_owned())
+        let (headers, body) = response.split_once("\r\n\r\n").unwrap();
+        (headers.to_owned(), body.to_owned())
     }
 
-    const WELL: Said = Said { live: Ok(()), ready: Ok(()) };
+    const HEALTHY: StubHealth = StubHealth { live: Ok(()), ready: Ok(()) };
 
     #[tokio::test]
-    async fn metrics_are_text_unless_open_metrics_are_asked_for() {
+    async fn metrics_use_text_format_unless_client_accepts_openmetrics() {
         let browser = "accept: text/html,application/xhtml+xml,*/*;q=0.8\r\n";
         let classic = "accept: text/plain;version=0.0.4;q=0.5,*/*;q=0.1\r\n";
         for accept in ["", browser, classic] {
-            let (head, body) = ask(WELL, "/metrics", accept).await;
-            assert!(head.contains("content-type: text/plain; version=0.0.4; charset=utf-8"), "{head}");
+            let (headers, body) = send_get(HEALTHY, "/metrics", accept).await;
+            assert!(headers.contains("content-type: text/plain; version=0.0.4; charset=utf-8"), "{headers}");
             assert!(body.contains("# TYPE highwater_produce_batches_total counter\n"), "{body}");
         }
 
         let prometheus = "accept: application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3\r\n";
-        let (head, body) = ask(WELL, "/metrics", prometheus).await;
-        assert!(head.contains("content-type: application/openmetrics-text") && body.ends_with("# EOF\n"), "{head}");
+        let (headers, body) = send_get(HEALTHY, "/metrics", prometheus).await;
+        assert!(
+            headers.contains("content-type: application/openmetrics-text") && body.ends_with("# EOF\n"),
+            "{headers}"
+        );
     }
 
     #[tokio::test]
-    async fn the_front_page_leads_to_all_others() {
-        let (status, body) = page(WELL, "/").await;
+    async fn index_page_links_to_all_routes() {
+        let (status, body) = get_page(HEALTHY, "/").await;
         assert_eq!(status, "200");
         for path in ["/health", "/health/live", "/health/ready", "/metrics"] {
             assert!(body.contains(&format!("href=\"{path}\"")));
-            assert_eq!(page(WELL, path).await.0, "200");
+            assert_eq!(get_page(HEALTHY, path).await.0, "200");
         }
     }
 
     #[tokio::test]
-    async fn idle_connections_keep_nobody_out_and_take_few_files() {
+    async fn oldest_idle_connections_are_evicted_at_connection_limit() {
         let bind = SocketAddr::from(([127, 0, 0, 1], 0));
         let listener = Listener::new(ListenerKind::Http, bind);
-        let admin = Admin::listen(&listener, Arc::new(WELL), &Env::real(), std::future::pending()).await.unwrap();
+        let admin = Admin::listen(&listener, Arc::new(HEALTHY), &Env::real(), std::future::pending()).await.unwrap();
 
         let mut idle = Vec::new();
         for _ in 0..crate::limits::HTTP_CONNECTIONS_MAX + 10 {
@@ -219,9 +222,9 @@ mod tests {
 
         let mut stream = TcpStream::connect(admin.local_addr()).await.unwrap();
         stream.write_all(b"GET /health HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 
         for oldest in &mut idle[..10] {
             // Send a request: an open connection would respond, whereas an idle one would be closed by its timeout
@@ -232,36 +235,41 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_opens_no_new_page_on_listeners_for_monitors() {
-        let paths: Vec<_> = pages().into_iter().map(|(path, _)| path).collect();
+    fn monitoring_listener_exposes_only_the_released_routes() {
+        let paths: Vec<_> = route_table().into_iter().map(|(path, _)| path).collect();
         let allowed = ["/", "/health", "/health/live", "/health/ready", "/metrics"];
         assert_eq!(paths, allowed, "HTTP listeners are often anonymous; a console needs its own listener");
     }
 
     #[tokio::test]
-    async fn a_listener_that_cannot_keep_its_word_is_refused() {
+    async fn http_listener_rejects_client_certificates_option() {
         let bind = SocketAddr::from(([0, 0, 0, 0], 0));
         let listener = Listener { client_certificates: true, ..Listener::new(ListenerKind::Http, bind) };
-        let refused = Admin::listen(&listener, Arc::new(WELL), &Env::real(), std::future::pending()).await;
-        assert_eq!(refused.err(), Some(ListenError::NoCertificates { bind }));
+        let result = Admin::listen(&listener, Arc::new(HEALTHY), &Env::real(), std::future::pending()).await;
+        assert_eq!(result.err(), Some(ListenError::ClientCertificatesUnsupported { bind }));
     }
 
     #[tokio::test]
-    async fn health_tells_of_both_and_is_well_when_both_are() {
-        let not = |why: &str| -> Result<(), String> { Err(why.to_owned()) };
+    async fn health_reports_both_checks_and_is_ok_only_if_both_pass() {
+        let failing = |reason: &str| -> Result<(), String> { Err(reason.to_owned()) };
         for (live, ready, status, body) in [
             (Ok(()), Ok(()), "200", "live: ok\nready: ok\n"),
-            (Ok(()), not("no leader is known"), "503", "live: ok\nready: no leader is known\n"),
-            (not("storage failed"), not("storage failed"), "503", "live: storage failed\nready: storage failed\n"),
-            (not("storage failed"), Ok(()), "503", "live: storage failed\nready: ok\n"),
+            (Ok(()), failing("no leader is known"), "503", "live: ok\nready: no leader is known\n"),
+            (
+                failing("storage failed"),
+                failing("storage failed"),
+                "503",
+                "live: storage failed\nready: storage failed\n",
+            ),
+            (failing("storage failed"), Ok(()), "503", "live: storage failed\nready: ok\n"),
         ] {
-            assert_eq!(page(Said { live, ready }, "/health").await, (status.to_owned(), body.to_owned()));
+            assert_eq!(get_page(StubHealth { live, ready }, "/health").await, (status.to_owned(), body.to_owned()));
         }
     }
 
     #[tokio::test]
-    async fn a_node_that_cannot_go_on_says_why() {
-        let node = Said { live: Err("storage failed".to_owned()), ready: Ok(()) };
-        assert_eq!(page(node, "/health/live").await, ("503".to_owned(), "storage failed\n".to_owned()));
+    async fn failed_liveness_check_returns_503_with_reason() {
+        let node = StubHealth { live: Err("storage failed".to_owned()), ready: Ok(()) };
+        assert_eq!(get_page(node, "/health/live").await, ("503".to_owned(), "storage failed\n".to_owned()));
     }
 }

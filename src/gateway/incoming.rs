@@ -20,40 +20,40 @@ use tokio::{
 };
 
 /// The timeout for a complete request, from the connection's start or the request's first byte.
-const REQUEST_WAIT_MAX: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle timeout between requests: longer than usual scrape intervals.
-const IDLE_MAX: Duration = Duration::from_secs(75);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Accepts connections for axum.
-pub(super) struct Incoming {
+pub(super) struct BoundedListener {
     socket: TcpListener,
     /// Senders that each close one open connection, oldest connection first.
-    open: VecDeque<oneshot::Sender<()>>,
+    close_senders: VecDeque<oneshot::Sender<()>>,
 }
 
-impl Incoming {
+impl BoundedListener {
     pub(super) fn new(socket: TcpListener) -> Self {
-        Self { socket, open: VecDeque::new() }
+        Self { socket, close_senders: VecDeque::new() }
     }
 }
 
-impl axum::serve::Listener for Incoming {
-    type Io = Timed<TcpStream>;
+impl axum::serve::Listener for BoundedListener {
+    type Io = TimeoutStream<TcpStream>;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Self::Io, SocketAddr) {
-        let (stream, from) = axum::serve::Listener::accept(&mut self.socket).await;
+        let (stream, address) = axum::serve::Listener::accept(&mut self.socket).await;
 
-        self.open.retain(|connection| !connection.is_closed());
-        if self.open.len() >= limits::HTTP_CONNECTIONS_MAX
-            && let Some(oldest) = self.open.pop_front()
+        self.close_senders.retain(|connection| !connection.is_closed());
+        if self.close_senders.len() >= limits::HTTP_CONNECTIONS_MAX
+            && let Some(oldest) = self.close_senders.pop_front()
         {
             let _ = oldest.send(());
         }
 
         let (close, closed) = oneshot::channel();
-        self.open.push_back(close);
-        (Timed::new(stream, closed), from)
+        self.close_senders.push_back(close);
+        (TimeoutStream::new(stream, closed), address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -62,27 +62,27 @@ impl axum::serve::Listener for Incoming {
 }
 
 /// A stream that fails when its client exceeds a timeout, or when it is evicted for a newer connection.
-pub(super) struct Timed<S> {
+pub(super) struct TimeoutStream<S> {
     stream: S,
     closed: Option<oneshot::Receiver<()>>,
     /// Whether a request has started and has no response yet.
-    is_asking: bool,
-    until: Pin<Box<Sleep>>,
+    request_in_progress: bool,
+    deadline: Pin<Box<Sleep>>,
 }
 
-impl<S> Timed<S> {
+impl<S> TimeoutStream<S> {
     fn new(stream: S, closed: oneshot::Receiver<()>) -> Self {
-        let until = Box::pin(sleep_until(clock::now() + REQUEST_WAIT_MAX));
-        Self { stream, closed: Some(closed), is_asking: false, until }
+        let deadline = Box::pin(sleep_until(clock::now() + REQUEST_TIMEOUT));
+        Self { stream, closed: Some(closed), request_in_progress: false, deadline }
     }
 
-    fn give(&mut self, wait: Duration) {
-        let until: Instant = clock::now() + wait;
-        self.until.as_mut().reset(until);
+    fn reset_deadline(&mut self, timeout: Duration) {
+        let deadline: Instant = clock::now() + timeout;
+        self.deadline.as_mut().reset(deadline);
     }
 
     /// Resolves when the connection has timed out, or is evicted for a newer one.
-    fn poll_over(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
+    fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         if let Some(closed) = &mut self.closed
             && let Poll::Ready(close) = Pin::new(closed).poll(context)
         {
@@ -91,33 +91,37 @@ impl<S> Timed<S> {
                 return Poll::Ready(io::ErrorKind::ConnectionAborted.into());
             }
         }
-        ready!(self.until.as_mut().poll(context));
+        ready!(self.deadline.as_mut().poll(context));
         Poll::Ready(io::ErrorKind::TimedOut.into())
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Timed<S> {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if let Poll::Ready(over) = self.poll_over(context) {
-            return Poll::Ready(Err(over));
+impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Poll::Ready(error) = self.poll_expired(context) {
+            return Poll::Ready(Err(error));
         }
-        let before = into.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
-        if into.filled().len() > before && !std::mem::replace(&mut self.is_asking, true) {
-            self.give(REQUEST_WAIT_MAX);
+        let filled_before = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+        if buffer.filled().len() > filled_before && !std::mem::replace(&mut self.request_in_progress, true) {
+            self.reset_deadline(REQUEST_TIMEOUT);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Timed<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if let Poll::Ready(over) = self.poll_over(context) {
-            return Poll::Ready(Err(over));
+        if let Poll::Ready(error) = self.poll_expired(context) {
+            return Poll::Ready(Err(error));
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
-        self.is_asking = false;
-        self.give(IDLE_MAX);
+        self.request_in_progress = false;
+        self.reset_deadline(IDLE_TIMEOUT);
         Poll::Ready(written)
     }
 
@@ -136,12 +140,12 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_has_a_time_for_each_request_and_between_them() {
+    async fn request_timeout_starts_at_first_byte_and_is_not_extended() {
         let (mut client, server) = duplex(100);
         let (_close, closed) = oneshot::channel();
-        let mut server = Timed::new(server, closed);
-        let begun = clock::now();
-        let seconds = || begun.elapsed().as_secs();
+        let mut server = TimeoutStream::new(server, closed);
+        let started = clock::now();
+        let seconds = || started.elapsed().as_secs();
 
         client.write_all(b"GET /").await.unwrap();
         server.read_exact(&mut [0; 5]).await.unwrap();
@@ -149,29 +153,29 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(60)).await;
 
         // Sending one byte at a time does not extend the request's timeout.
-        let slow = async {
+        let slow_client = async {
             for _ in 0..5 {
                 client.write_all(b"G").await.unwrap();
                 tokio::time::sleep(Duration::from_secs(3)).await;
             }
         };
-        let ended = async { server.read_exact(&mut [0; 100]).await.map_err(|error| (error.kind(), seconds())) };
-        assert_eq!(futures_util::join!(ended, slow).0, Err((io::ErrorKind::TimedOut, 70)));
+        let read_result = async { server.read_exact(&mut [0; 100]).await.map_err(|error| (error.kind(), seconds())) };
+        assert_eq!(futures_util::join!(read_result, slow_client).0, Err((io::ErrorKind::TimedOut, 70)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_says_nothing_is_let_go() {
+    async fn silent_connection_times_out_and_evicted_one_is_aborted() {
         let (_client, server) = duplex(100);
         let (close, closed) = oneshot::channel();
-        let mut server = Timed::new(server, closed);
-        let begun = clock::now();
+        let mut server = TimeoutStream::new(server, closed);
+        let started = clock::now();
         assert_eq!(server.read(&mut [0; 1]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert_eq!(begun.elapsed(), REQUEST_WAIT_MAX);
+        assert_eq!(started.elapsed(), REQUEST_TIMEOUT);
         assert!(!close.is_closed());
 
         let (_client, server) = duplex(100);
         let (close, closed) = oneshot::channel();
-        let mut server = Timed::new(server, closed);
+        let mut server = TimeoutStream::new(server, closed);
         close.send(()).unwrap();
         assert_eq!(server.read(&mut [0; 1]).await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
     }

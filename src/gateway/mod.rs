@@ -36,10 +36,10 @@ use crate::{
     auth::AdmissionError,
     broker::Broker,
     quota::Pools,
-    runtime::{Arbiters, Env, Phases},
+    runtime::{Arbiters, Env, PhaseTracker},
     tls::TlsError,
 };
-use clients::Clients;
+use clients::ConnectionRegistry;
 use futures_util::FutureExt;
 use std::{
     net::SocketAddr,
@@ -62,17 +62,17 @@ pub enum ListenError {
     #[error(
         "client_certificates is not supported on http listeners, which have no TLS: {bind} would be unauthenticated"
     )]
-    NoCertificates {
+    ClientCertificatesUnsupported {
         /// The listener's address.
         bind: SocketAddr,
     },
     /// The address cannot be listened on.
-    #[error("failed to listen on {bind}: {why}")]
+    #[error("failed to listen on {bind}: {reason}")]
     Bind {
         /// The listener's address.
         bind: SocketAddr,
         /// The operating system's error message.
-        why: String,
+        reason: String,
     },
 }
 
@@ -81,7 +81,7 @@ impl Advice for ListenError {
         match self {
             Self::Admission(error) => error.reaction(),
             Self::Tls(error) => error.reaction(),
-            Self::NoCertificates { .. } => Reaction::Reject,
+            Self::ClientCertificatesUnsupported { .. } => Reaction::Reject,
             Self::Bind { .. } => Reaction::Stop,
         }
     }
@@ -90,7 +90,7 @@ impl Advice for ListenError {
         match self {
             Self::Admission(error) => error.advice(),
             Self::Tls(error) => error.advice(),
-            Self::NoCertificates { bind } => {
+            Self::ClientCertificatesUnsupported { bind } => {
                 format!("bind to 127.0.0.1:{}, or set anonymous = true to allow unauthenticated clients", bind.port())
             }
             Self::Bind { bind, .. } => {
@@ -102,27 +102,36 @@ impl Advice for ListenError {
 
 /// State shared by all listeners. Clones refer to the same state.
 #[derive(Clone)]
-pub struct Gateway(Arc<Shared>);
+pub struct Gateway(Arc<GatewayState>);
 
-struct Shared {
+struct GatewayState {
     env: Env,
     arbiters: Arbiters,
-    phases: Phases,
+    phases: PhaseTracker,
     pools: Pools,
     broker: Broker,
-    clients: Clients,
+    clients: ConnectionRegistry,
     /// Expiry time of the node's certificate, in seconds since 1970; 0 while no certificate is loaded.
-    certificate_ends_s: AtomicU64,
-    next: AtomicU64,
+    certificate_expires_at_s: AtomicU64,
+    next_arbiter: AtomicU64,
 }
 
 impl Gateway {
     /// Creates a gateway whose connections run on `arbiters` until the node's shutdown phases close them.
-    pub fn new(env: Env, arbiters: Arbiters, phases: Phases, pools: Pools, broker: Broker) -> Self {
-        let clients = Clients::new(pools.connections, broker.metrics().clone());
-        let certificate_ends_s = AtomicU64::new(0);
-        let next = AtomicU64::new(0);
-        Self(Arc::new(Shared { env, arbiters, phases, pools, broker, clients, certificate_ends_s, next }))
+    pub fn new(env: Env, arbiters: Arbiters, phases: PhaseTracker, pools: Pools, broker: Broker) -> Self {
+        let clients = ConnectionRegistry::new(pools.connections_max, broker.metrics().clone());
+        let certificate_expires_at_s = AtomicU64::new(0);
+        let next_arbiter = AtomicU64::new(0);
+        Self(Arc::new(GatewayState {
+            env,
+            arbiters,
+            phases,
+            pools,
+            broker,
+            clients,
+            certificate_expires_at_s,
+            next_arbiter,
+        }))
     }
 
     /// Returns the number of open connections.
@@ -137,10 +146,10 @@ impl Gateway {
 
     /// Runs a connection's task on the next arbiter, or in the current `LocalSet` if the node has no arbiters of its
     /// own.
-    fn start<F: Future<Output = ()> + 'static>(&self, serve: impl FnOnce() -> F + Send + 'static) {
-        let arbiter = self.0.arbiters.of(self.0.next.fetch_add(1, Ordering::Relaxed));
+    fn spawn_on_arbiter<F: Future<Output = ()> + 'static>(&self, make_task: impl FnOnce() -> F + Send + 'static) {
+        let arbiter = self.0.arbiters.index_for(self.0.next_arbiter.fetch_add(1, Ordering::Relaxed));
         // The first poll hands the task over, and it is not awaited. A stopped arbiter drops it, which closes the
         // connection.
-        let _ = self.0.arbiters.run(&self.0.env, arbiter, serve).now_or_never();
+        let _ = self.0.arbiters.run(&self.0.env, arbiter, make_task).now_or_never();
     }
 }

@@ -1,9 +1,9 @@
 //! Tests of the gateways over real partitions and a real controller, with a stand-in for Raft that commits at once.
 
 mod access;
-mod ends;
 mod http;
 mod kafka;
+mod task_failures;
 
 use super::{Certificates, Gateway};
 use crate::{
@@ -21,10 +21,10 @@ use crate::{
     partition::{Handle, PartitionContext, Partitions, TailBudget},
     quota::Pools,
     replica::{Consensus, Leaders, ReplicaHandle, ReplicaIdentity},
-    runtime::{Arbiters, Env, PeerClient, PeerClientError, Phase, Phases, Service, TaskSet},
+    runtime::{Arbiters, Env, PeerClient, PeerClientError, Phase, PhaseTracker, Service, TaskSet},
     tls,
     types::{AckLevel, NodeId, Position, TopicId, TopicPartition},
-    wire::{Connection, Frame, Link, quic},
+    wire::{Connection, Frame, FrameStream, quic},
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -61,7 +61,7 @@ struct SingleVoter {
 impl Consensus for SingleVoter {
     fn propose(&self, proposal: u64, term: u64, payload: Payload) {
         let index = self.index.fetch_add(1, Ordering::Relaxed) + 1;
-        let owner = self.replica_handle.owner();
+        let owner = self.replica_handle.event_queue();
         owner.event(Event::HandedOver { proposal, index });
         owner.event(Event::Flushed { index });
         let entries = vec![Committed { index, term, payload }];
@@ -74,68 +74,87 @@ impl Consensus for SingleVoter {
     }
 }
 
-async fn host(replica_handle: &ReplicaHandle) {
-    replica_handle.opened(Arc::new(SingleVoter { replica_handle: replica_handle.clone(), index: AtomicU64::new(0) }));
+async fn start_replica(replica_handle: &ReplicaHandle) {
+    replica_handle
+        .set_consensus(Arc::new(SingleVoter { replica_handle: replica_handle.clone(), index: AtomicU64::new(0) }));
     let (done, restored) = oneshot::channel();
-    replica_handle.owner().event(Event::Restore { machine: Bytes::new(), offset: 0, last: Default::default(), done });
+    replica_handle.event_queue().event(Event::Restore {
+        machine: Bytes::new(),
+        offset: 0,
+        last: Default::default(),
+        done,
+    });
     restored.await.unwrap().unwrap();
     set_role(replica_handle, 1, true);
-    settle().await;
+    run_pending_tasks().await;
 }
 
 fn set_role(replica_handle: &ReplicaHandle, term: u64, leading: bool) {
     let node = highwater_raft::NodeId(if leading { 1 } else { 2 });
     let members = BTreeMap::from([(ReplicaId(1), Member { node: highwater_raft::NodeId(1), voter: true })]);
     let leader = Some((ReplicaId(u64::from(node.0)), node));
-    replica_handle.owner().event(Event::Role(Role { term, leader, leading, ready: leading, members, members_at: 0 }));
+    replica_handle.event_queue().event(Event::Role(Role {
+        term,
+        leader,
+        leading,
+        ready: leading,
+        members,
+        members_at: 0,
+    }));
 }
 
-async fn settle() {
+async fn run_pending_tasks() {
     for _ in 0..50 {
         tokio::task::yield_now().await;
     }
 }
 
-struct Alone;
+struct NoPeers;
 
-impl PeerClient for Alone {
-    fn ask(&self, to: NodeId, _: Service, _: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, PeerClientError>> {
+impl PeerClient for NoPeers {
+    fn send_request(
+        &self,
+        to: NodeId,
+        _: Service,
+        _: Bytes,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, PeerClientError>> {
         Box::pin(async move { Err(PeerClientError::Unreachable { node: to }) })
     }
-    fn others(&self) -> Vec<NodeId> {
+    fn live_peers(&self) -> Vec<NodeId> {
         Vec::new()
     }
 }
 
-struct World {
+struct TestNode {
     gateway: Gateway,
     controller: Controller,
-    phases: Phases,
+    phases: PhaseTracker,
     /// Replicas of the topic's two partitions.
     replica_handles: Vec<ReplicaHandle>,
     topic: TopicId,
 }
 
-impl World {
+impl TestNode {
     async fn new(env: Env, pools: config::Pools) -> Self {
         let disk = SimDisk::new(env.clone(), SimLimits::default());
         let options = Options { wal_file_bytes: 1 << 20, free_bytes_min: 0, ..Options::default() };
         let directory = Directory::open(disk, options, env.clone()).await.unwrap();
 
         let leaders = Leaders::default();
-        let peer_client: Arc<dyn PeerClient> = Arc::new(Alone);
+        let peer_client: Arc<dyn PeerClient> = Arc::new(NoPeers);
         let controller = Controller::new(NodeId(1), leaders.clone(), peer_client.clone());
         let identity = |group| {
-            let on_failed = Rc::new(|why: String| assert!(std::thread::panicking(), "a replica failed: {why}"));
+            let on_failed = Rc::new(|reason: String| assert!(std::thread::panicking(), "a replica failed: {reason}"));
             ReplicaIdentity { group, replica: ReplicaId(1), leaders: leaders.clone(), on_failed }
         };
-        host(&controller.host(&env, identity(controller::GROUP))).await;
-        leaders.note(controller::GROUP, Some(NodeId(1)), 1);
+        start_replica(&controller.start_replica(&env, identity(controller::CONTROLLER_GROUP))).await;
+        leaders.record(controller::CONTROLLER_GROUP, Some(NodeId(1)), 1);
 
-        let wait = Duration::from_secs(1);
+        let timeout = Duration::from_secs(1);
         let seed = Seed { node: NodeId(1), directory: None, addresses: Default::default() };
         let bootstrap = Bootstrap { cluster_id: 77, seeds: vec![seed], coordinators: 1 };
-        controller.execute(Command::Bootstrap(bootstrap), wait).await.unwrap();
+        controller.execute(Command::Bootstrap(bootstrap), timeout).await.unwrap();
 
         let topic = TopicId([5; 16]);
         let create = CreateTopic {
@@ -146,22 +165,22 @@ impl World {
             settings: Vec::new(),
             avoid: Default::default(),
         };
-        controller.execute(Command::CreateTopic(create), wait).await.unwrap();
+        controller.execute(Command::CreateTopic(create), timeout).await.unwrap();
 
         let metrics = Metrics::new(NodeId(1));
         let context = PartitionContext {
             env: env.clone(),
             directory: directory.clone(),
             metrics: metrics.clone(),
-            tails: TailBudget::new(4 << 20),
+            tail_budget: TailBudget::new(4 << 20),
         };
         let partitions = Partitions::default();
         let mut replica_handles = Vec::new();
         for partition in 0..2 {
             let at = TopicPartition { topic, partition };
             let group: GroupId = controller.metadata().group_of(at).unwrap();
-            let (handle, replica_handle) = Handle::host(&context, at, ReplicaId(1), identity(group), None);
-            host(&replica_handle).await;
+            let (handle, replica_handle) = Handle::start(&context, at, ReplicaId(1), identity(group), None);
+            start_replica(&replica_handle).await;
             partitions.insert(handle);
             replica_handles.push(replica_handle);
         }
@@ -172,70 +191,78 @@ impl World {
         let responses = pools.response.clone();
         let broker = Broker::new(env.clone(), &config::Config::default(), metrics, parts, peer_client, responses);
 
-        let phases = Phases::default();
-        phases.enter(Phase::Serving);
-        let gateway = Gateway::new(env, Arbiters::here(), phases.clone(), pools, broker);
+        let phases = PhaseTracker::default();
+        phases.advance_to(Phase::Serving);
+        let gateway = Gateway::new(env, Arbiters::current_thread(), phases.clone(), pools, broker);
         Self { gateway, controller, phases, replica_handles, topic }
     }
 
     /// Opens an in-process connection and completes its `Hello` handshake.
-    async fn client(&self) -> Client {
+    async fn client(&self) -> NativeClient {
         let connection = Arc::new(self.gateway.connect());
-        let mut link = Client { link: connection.open().await.unwrap(), next: 0, connection };
-        let hello = Hello { version_min: 1, version_max: 1, client: "test".into() };
-        let Message::Welcome(welcome) = link.ask(hello, None).await.message else { panic!("expected Welcome") };
+        let mut client = NativeClient { stream: connection.open().await.unwrap(), last_correlation_id: 0, connection };
+        let hello = Hello { version_min: 1, version_max: 1, client_name: "test".into() };
+        let Message::Welcome(welcome) = client.request(hello, None).await.message else { panic!("expected Welcome") };
         assert_eq!((welcome.version, welcome.node, welcome.cluster_id), (1, NodeId(1), 77));
-        link
+        client
     }
 
-    fn want(&self, partition: u32, offset: u64) -> FetchPartition {
+    fn fetch_partition(&self, partition: u32, offset: u64) -> FetchPartition {
         FetchPartition { topic: self.topic, partition, offset, bytes_max: 0, from_follower: false }
     }
 
-    fn poll(&self, wait_ms_max: u32, offset: u64) -> Fetch {
-        Fetch { wait_ms_max, partitions: vec![self.want(0, offset), self.want(1, 0)], ..Fetch::default() }
+    fn fetch_request(&self, wait_ms_max: u32, offset: u64) -> Fetch {
+        Fetch {
+            wait_ms_max,
+            partitions: vec![self.fetch_partition(0, offset), self.fetch_partition(1, 0)],
+            ..Fetch::default()
+        }
     }
 
-    fn produce(&self, partition: u32) -> api::Produce {
+    fn produce_request(&self, partition: u32) -> api::Produce {
         api::Produce { topic: self.topic, partition, ack: AckLevel::Quorum, timeout_ms: 1000 }
     }
 }
 
-struct Client {
-    link: Link,
-    next: u32,
+struct NativeClient {
+    stream: FrameStream,
+    last_correlation_id: u32,
     connection: Arc<dyn Connection>,
 }
 
-impl Client {
-    async fn open(&self) -> Self {
-        Self { link: self.connection.open().await.unwrap(), next: 0, connection: self.connection.clone() }
+impl NativeClient {
+    async fn open_stream(&self) -> Self {
+        Self {
+            stream: self.connection.open().await.unwrap(),
+            last_correlation_id: 0,
+            connection: self.connection.clone(),
+        }
     }
 
     async fn send(&mut self, message: impl Into<Message>, body: Option<Bytes>) -> u32 {
-        self.next += 1;
-        let frame = Frame::new(self.next, message).with_body(body.into_iter().collect());
-        self.link.sender.send(vec![frame]).await.unwrap();
-        self.next
+        self.last_correlation_id += 1;
+        let frame = Frame::new(self.last_correlation_id, message).with_body(body.into_iter().collect());
+        self.stream.sender.send(vec![frame]).await.unwrap();
+        self.last_correlation_id
     }
 
     async fn receive(&mut self) -> Frame {
-        timeout(Duration::from_secs(100), self.link.receiver.receive())
+        timeout(Duration::from_secs(100), self.stream.receiver.receive())
             .await
             .expect("timed out waiting for a response")
             .unwrap()
     }
 
-    async fn ask(&mut self, message: impl Into<Message>, body: Option<Bytes>) -> Frame {
+    async fn request(&mut self, message: impl Into<Message>, body: Option<Bytes>) -> Frame {
         let correlation = self.send(message, body).await;
         let frame = self.receive().await;
-        assert_eq!(frame.correlation, correlation);
+        assert_eq!(frame.correlation_id, correlation);
         frame
     }
 
-    async fn refused(&mut self, message: impl Into<Message>, body: Option<Bytes>) -> (Code, String) {
-        match self.ask(message, body).await.message {
-            Message::Refused(refused) => (refused.code, refused.message),
+    async fn request_error(&mut self, message: impl Into<Message>, body: Option<Bytes>) -> (Code, String) {
+        match self.request(message, body).await.message {
+            Message::Refused(error) => (error.code, error.message),
             other => panic!("expected an error response, got {other:?}"),
         }
     }
@@ -249,108 +276,109 @@ fn batch(records: usize) -> Bytes {
     builder.build().unwrap().into_bytes()
 }
 
-fn simulated() -> Env {
+fn simulated_env() -> Env {
     Env::simulated(1, 1_700_000_000_000, TaskSet::default())
 }
 
-async fn local(test: impl Future<Output = ()>) {
+async fn run_local(test: impl Future<Output = ()>) {
     LocalSet::new().run_until(test).await;
 }
 
-async fn world() -> World {
-    World::new(simulated(), config::Pools::default()).await
+async fn test_node() -> TestNode {
+    TestNode::new(simulated_env(), config::Pools::default()).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fetch_that_waits_for_more_holds_no_bytes() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        let produced = client.ask(world.produce(0), Some(batch(3))).await.message;
+async fn fetch_waiting_for_min_bytes_holds_no_response_memory() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        let produced = client.request(node.produce_request(0), Some(batch(3))).await.message;
         assert!(matches!(produced, Message::Produced(_)), "{produced:?}");
 
-        let mut poller = client.open().await;
-        let some = u32::try_from(batch(3).len()).unwrap();
-        poller.send(Fetch { bytes_min: some + 1, ..world.poll(30_000, 0) }, None).await;
-        settle().await;
-        assert_eq!(world.gateway.pools().response.taken(), 0, "a parked fetch should hold no memory");
+        let mut poller = client.open_stream().await;
+        let batch_bytes = u32::try_from(batch(3).len()).unwrap();
+        poller.send(Fetch { bytes_min: batch_bytes + 1, ..node.fetch_request(30_000, 0) }, None).await;
+        run_pending_tasks().await;
+        assert_eq!(node.gateway.pools().response.used(), 0, "a parked fetch should hold no memory");
 
-        client.ask(world.produce(0), Some(batch(3))).await;
-        let answer = poller.receive().await;
-        let Message::Fetched(fetched) = &answer.message else { panic!("expected Fetched") };
-        assert_eq!(fetched.partitions[0].bytes, 2 * some);
-        settle().await;
-        assert_eq!(world.gateway.pools().response.taken(), 0, "memory should be released after sending");
+        client.request(node.produce_request(0), Some(batch(3))).await;
+        let response = poller.receive().await;
+        let Message::Fetched(fetched) = &response.message else { panic!("expected Fetched") };
+        assert_eq!(fetched.partitions[0].bytes, 2 * batch_bytes);
+        run_pending_tasks().await;
+        assert_eq!(node.gateway.pools().response.used(), 0, "memory should be released after sending");
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_produced_is_fetched_and_a_parked_fetch_wakes_for_it() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        let mut poller = client.open().await;
-        let parked = poller.send(world.poll(30_000, 0), None).await;
+async fn parked_fetch_wakes_and_returns_produced_records() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        let mut poller = client.open_stream().await;
+        let parked = poller.send(node.fetch_request(30_000, 0), None).await;
         let started = Instant::now();
-        settle().await;
+        run_pending_tasks().await;
 
         for expected in [0, 3] {
-            let Message::Produced(produced) = client.ask(world.produce(0), Some(batch(3))).await.message else {
+            let Message::Produced(produced) = client.request(node.produce_request(0), Some(batch(3))).await.message
+            else {
                 panic!("expected Produced")
             };
-            settle().await;
+            run_pending_tasks().await;
             assert_eq!((produced.base_offset, produced.quorum, produced.voters), (Some(expected), 1, 1));
         }
 
-        let answer = poller.receive().await;
-        assert_eq!(answer.correlation, parked);
+        let response = poller.receive().await;
+        assert_eq!(response.correlation_id, parked);
         assert!(started.elapsed() < Duration::from_secs(1), "fetch should return before its deadline");
-        let Message::Fetched(fetched) = &answer.message else { panic!("expected Fetched") };
+        let Message::Fetched(fetched) = &response.message else { panic!("expected Fetched") };
         let [partition] = &fetched.partitions[..] else { panic!("expected one partition: {fetched:?}") };
         assert_eq!((partition.partition, partition.high_watermark), (0, 3));
-        assert_eq!(partition.bytes as usize, answer.body().len());
-        let batch = Batch::parse(answer.body()).unwrap();
+        assert_eq!(partition.bytes as usize, response.body().len());
+        let batch = Batch::parse(response.body()).unwrap();
         assert_eq!((batch.header().base_offset, batch.header().partition_leader_epoch, batch.count()), (0, 1, 3));
 
-        let Message::Fetched(rest) = poller.ask(world.poll(30_000, 3), None).await.message else {
+        let Message::Fetched(rest) = poller.request(node.fetch_request(30_000, 3), None).await.message else {
             panic!("expected Fetched")
         };
         assert_eq!(rest.partitions[0].high_watermark, 6);
 
         let started = Instant::now();
-        let empty = poller.ask(world.poll(50, 6), None).await;
+        let empty = poller.request(node.fetch_request(50, 6), None).await;
         assert_eq!(started.elapsed(), Duration::from_millis(50), "an empty fetch should return at its deadline");
         assert_eq!((empty.message, empty.body), (api::Fetched::default().into(), Vec::new()));
-        assert_eq!(world.gateway.pools().response.taken(), 0, "memory should be released after sending");
-        assert_eq!(world.gateway.pools().produce.taken(), 0);
-        assert_eq!(world.gateway.pools().control.taken(), 0);
+        assert_eq!(node.gateway.pools().response.used(), 0, "memory should be released after sending");
+        assert_eq!(node.gateway.pools().produce.used(), 0);
+        assert_eq!(node.gateway.pools().control.used(), 0);
     })
     .await;
 }
 
 /// Successive fetches on one stream start at successive partitions, even when two streams fetch alternately.
 #[tokio::test(start_paused = true)]
-async fn an_answer_that_has_room_for_one_batch_goes_to_the_partitions_in_turn() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
+async fn fetches_limited_to_one_batch_rotate_through_partitions() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
         for partition in [0, 0, 0, 1, 1, 1] {
-            client.ask(world.produce(partition), Some(batch(1))).await;
+            client.request(node.produce_request(partition), Some(batch(1))).await;
         }
 
-        let mut pollers = [client.open().await, client.open().await];
+        let mut pollers = [client.open_stream().await, client.open_stream().await];
         let mut served = [Vec::new(), Vec::new()];
         for _ in 0..6 {
             for (poller, served) in pollers.iter_mut().zip(&mut served) {
-                let offset = |partition| served.iter().filter(|one| **one == partition).count() as u64;
-                let partitions = [0, 1].map(|partition| world.want(partition, offset(partition))).into();
+                let offset = |partition| served.iter().filter(|entry| **entry == partition).count() as u64;
+                let partitions = [0, 1].map(|partition| node.fetch_partition(partition, offset(partition))).into();
                 let fetch = Fetch { bytes_max: 1, partitions, ..Fetch::default() };
-                let Message::Fetched(fetched) = poller.ask(fetch, None).await.message else {
+                let Message::Fetched(fetched) = poller.request(fetch, None).await.message else {
                     panic!("expected Fetched")
                 };
-                let [one] = &fetched.partitions[..] else { panic!("expected one batch: {fetched:?}") };
-                served.push(one.partition);
+                let [entry] = &fetched.partitions[..] else { panic!("expected one batch: {fetched:?}") };
+                served.push(entry.partition);
             }
         }
         assert_eq!(served, [[0, 1, 0, 1, 0, 1]; 2]);
@@ -359,99 +387,100 @@ async fn an_answer_that_has_room_for_one_batch_goes_to_the_partitions_in_turn() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_come_in_the_order_of_requests_and_other_links_do_not_wait() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        let first = client.send(world.poll(500, 0), None).await;
+async fn responses_keep_request_order_without_blocking_other_streams() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        let first = client.send(node.fetch_request(500, 0), None).await;
         let second = client.send(api::Metadata::default(), None).await;
-        let third = client.send(world.produce(1), Some(batch(1))).await;
+        let third = client.send(node.produce_request(1), Some(batch(1))).await;
 
-        let mut other = client.open().await;
+        let mut other = client.open_stream().await;
         let started = Instant::now();
-        other.ask(api::Metadata::default(), None).await;
+        other.request(api::Metadata::default(), None).await;
         assert_eq!(started.elapsed(), Duration::ZERO);
 
         // The produce after the fetch wakes it.
         let frames = [client.receive().await, client.receive().await, client.receive().await];
-        assert_eq!(frames.clone().map(|frame| frame.correlation), [first, second, third]);
+        assert_eq!(frames.clone().map(|frame| frame.correlation_id), [first, second, third]);
         assert_eq!(frames.map(|frame| frame.message.kind()), [Kind::Fetched, Kind::MetadataAnswer, Kind::Produced]);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn bad_requests_get_words_and_the_link_goes_on() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
+async fn invalid_requests_get_error_messages_and_stream_stays_open() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
 
-        let whole = batch(3);
-        let mut wrong_checksum = whole.to_vec();
+        let intact = batch(3);
+        let mut wrong_checksum = intact.to_vec();
         *wrong_checksum.last_mut().unwrap() ^= 1;
-        let mut too_many = whole.to_vec();
+        let mut too_many = intact.to_vec();
         too_many[57..61].copy_from_slice(&4_i32.to_be_bytes());
-        let mut large = whole.to_vec();
+        let mut large = intact.to_vec();
         large[8..12].copy_from_slice(&(2_i32 << 20).to_be_bytes());
         large.resize((2 << 20) + 12, 0);
-        let mut old = whole.to_vec();
-        old[16] = 1;
-        let unknown_topic = api::Produce { topic: TopicId([9; 16]), ..world.produce(0) };
-        let follower = api::Produce { partition: 2, ..world.produce(0) };
+        let mut old_magic = intact.to_vec();
+        old_magic[16] = 1;
+        let unknown_topic = api::Produce { topic: TopicId([9; 16]), ..node.produce_request(0) };
+        let unknown_partition = api::Produce { partition: 2, ..node.produce_request(0) };
 
-        let table: Vec<(Message, Vec<u8>, Code, &str)> = vec![
-            (world.produce(0).into(), vec![], Code::BadRequest, "at least one record batch"),
-            (world.produce(0).into(), whole[..40].to_vec(), Code::BadBatch, "40"),
-            (world.produce(0).into(), whole[..whole.len() - 1].to_vec(), Code::BadBatch, "announced"),
-            (world.produce(0).into(), wrong_checksum, Code::BadBatch, "checksum"),
-            (world.produce(0).into(), too_many, Code::BadBatch, "4 records"),
-            (world.produce(0).into(), large, Code::BatchTooLarge, "at most 1048576"),
-            (world.produce(0).into(), old, Code::BadBatch, "magic"),
-            (unknown_topic.into(), whole.to_vec(), Code::UnknownTopic, "there is no topic"),
-            (follower.into(), whole.to_vec(), Code::UnknownPartition, "2 partitions"),
+        let cases: Vec<(Message, Vec<u8>, Code, &str)> = vec![
+            (node.produce_request(0).into(), vec![], Code::BadRequest, "at least one record batch"),
+            (node.produce_request(0).into(), intact[..40].to_vec(), Code::BadBatch, "40"),
+            (node.produce_request(0).into(), intact[..intact.len() - 1].to_vec(), Code::BadBatch, "announced"),
+            (node.produce_request(0).into(), wrong_checksum, Code::BadBatch, "checksum"),
+            (node.produce_request(0).into(), too_many, Code::BadBatch, "4 records"),
+            (node.produce_request(0).into(), large, Code::BatchTooLarge, "at most 1048576"),
+            (node.produce_request(0).into(), old_magic, Code::BadBatch, "magic"),
+            (unknown_topic.into(), intact.to_vec(), Code::UnknownTopic, "there is no topic"),
+            (unknown_partition.into(), intact.to_vec(), Code::UnknownPartition, "2 partitions"),
             (api::Metadata::default().into(), vec![1], Code::BadRequest, "unexpected body"),
             (Hello::default().into(), vec![], Code::BadRequest, "another one"),
             (api::Produced::default().into(), vec![], Code::BadRequest, "only a broker sends it"),
         ];
 
-        for (message, body, code, words) in table {
+        for (message, body, code, expected_text) in cases {
             let kind = message.kind();
             let body = (!body.is_empty()).then(|| body.into());
-            let (found, said) = client.refused(message, body).await;
-            assert!(found == code && said.contains(words), "{kind:?}: {found:?} {said}");
+            let (found, text) = client.request_error(message, body).await;
+            assert!(found == code && text.contains(expected_text), "{kind:?}: {found:?} {text}");
         }
 
-        assert_eq!(client.ask(world.produce(0), Some(whole)).await.message.kind(), Kind::Produced);
+        assert_eq!(client.request(node.produce_request(0), Some(intact)).await.message.kind(), Kind::Produced);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn partitions_of_a_fetch_are_refused_one_by_one() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        client.ask(world.produce(0), Some(batch(2))).await;
-        let unknown = FetchPartition { topic: TopicId([9; 16]), ..world.want(0, 0) };
-        let partitions = vec![unknown, world.want(0, 1), world.want(7, 0), world.want(1, 100)];
+async fn fetch_reports_errors_per_partition() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        client.request(node.produce_request(0), Some(batch(2))).await;
+        let unknown = FetchPartition { topic: TopicId([9; 16]), ..node.fetch_partition(0, 0) };
+        let partitions =
+            vec![unknown, node.fetch_partition(0, 1), node.fetch_partition(7, 0), node.fetch_partition(1, 100)];
         let fetch = Fetch { wait_ms_max: 30_000, partitions, ..Fetch::default() };
-        let frame = client.ask(fetch, None).await;
+        let frame = client.request(fetch, None).await;
         let Message::Fetched(fetched) = frame.message else { panic!("expected Fetched") };
-        let told: Vec<_> = fetched.partitions.iter().map(|p| p.refused.as_ref().map(|refused| refused.code)).collect();
-        assert_eq!(told, [Some(Code::UnknownTopic), None, Some(Code::UnknownPartition), Some(Code::NotReady)]);
+        let codes: Vec<_> = fetched.partitions.iter().map(|p| p.error.as_ref().map(|error| error.code)).collect();
+        assert_eq!(codes, [Some(Code::UnknownTopic), None, Some(Code::UnknownPartition), Some(Code::NotReady)]);
         assert!(fetched.partitions[1].bytes > 0, "the valid partition should return records");
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn offsets_are_listed_by_meaning() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        client.ask(world.produce(0), Some(batch(5))).await;
+async fn list_offsets_resolves_positions_and_reports_errors_per_partition() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        client.request(node.produce_request(0), Some(batch(5))).await;
 
-        let query = |partition, at| api::OffsetQuery { topic: world.topic, partition, at };
+        let query = |partition, at| api::OffsetQuery { topic: node.topic, partition, position: at };
         let partitions = vec![
             query(0, Position::Earliest),
             query(0, Position::Latest),
@@ -460,229 +489,231 @@ async fn offsets_are_listed_by_meaning() {
             query(1, Position::Latest),
             query(4, Position::Latest),
         ];
-        let Message::ListedOffsets(listed) = client.ask(api::ListOffsets { partitions }, None).await.message else {
+        let Message::ListedOffsets(listed) = client.request(api::ListOffsets { partitions }, None).await.message else {
             panic!("expected ListedOffsets")
         };
 
         let found: Vec<_> =
-            listed.partitions.iter().map(|p| p.refused.as_ref().map_or(Ok(p.offset), |r| Err(r.code))).collect();
-        let wanted = [Ok(0), Ok(5), Ok(3), Err(Code::OffsetOutOfRange), Ok(0), Err(Code::UnknownPartition)];
-        assert_eq!(found, wanted);
+            listed.partitions.iter().map(|p| p.error.as_ref().map_or(Ok(p.offset), |r| Err(r.code))).collect();
+        let expected = [Ok(0), Ok(5), Ok(3), Err(Code::OffsetOutOfRange), Ok(0), Err(Code::UnknownPartition)];
+        assert_eq!(found, expected);
         assert_eq!(listed.partitions[3].offset, 5, "the nearest valid offset");
 
         let partitions = vec![query(4, Position::Latest); crate::limits::PARTITIONS_PER_SESSION_MAX as usize + 1];
-        let Message::ListedOffsets(listed) = client.ask(api::ListOffsets { partitions }, None).await.message else {
+        let Message::ListedOffsets(listed) = client.request(api::ListOffsets { partitions }, None).await.message else {
             panic!("expected ListedOffsets")
         };
-        let code_at = |place: usize| listed.partitions[place].refused.as_ref().map(|refused| refused.code);
+        let code_at = |index: usize| listed.partitions[index].error.as_ref().map(|error| error.code);
         assert_eq!([code_at(9_999), code_at(10_000)], [Some(Code::UnknownPartition), Some(Code::BadRequest)]);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_waits_is_told_when_the_leader_moves() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        let mut listener = client.open().await;
-        client.send(world.poll(30_000, 0), None).await;
-        let subscribe = api::Subscribe { partitions: vec![world.want(0, 0)], records: 10, bytes: 1 << 20 };
-        listener.send(subscribe, None).await;
-        settle().await;
+async fn leader_change_fails_fetches_subscriptions_and_produces_with_not_leader() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        let mut subscriber = client.open_stream().await;
+        client.send(node.fetch_request(30_000, 0), None).await;
+        let subscribe = api::Subscribe { partitions: vec![node.fetch_partition(0, 0)], records: 10, bytes: 1 << 20 };
+        subscriber.send(subscribe, None).await;
+        run_pending_tasks().await;
 
-        set_role(&world.replica_handles[0], 2, false);
+        set_role(&node.replica_handles[0], 2, false);
         let Message::Fetched(fetched) = client.receive().await.message else { panic!("expected Fetched") };
-        let refused = fetched.partitions[0].refused.as_ref().unwrap();
-        assert_eq!((refused.code, refused.leader, refused.leader_epoch), (Code::NotLeader, Some(NodeId(2)), 2));
-        let Message::Delivery(delivery) = listener.receive().await.message else { panic!("expected Delivery") };
-        assert_eq!(delivery.partition.refused.unwrap().code, Code::NotLeader);
+        let error = fetched.partitions[0].error.as_ref().unwrap();
+        assert_eq!((error.code, error.leader, error.leader_epoch), (Code::NotLeader, Some(NodeId(2)), 2));
+        let Message::Delivery(delivery) = subscriber.receive().await.message else { panic!("expected Delivery") };
+        assert_eq!(delivery.partition.error.unwrap().code, Code::NotLeader);
 
-        let (code, _) = client.refused(world.produce(0), Some(batch(1))).await;
+        let (code, _) = client.request_error(node.produce_request(0), Some(batch(1))).await;
         assert_eq!(code, Code::NotLeader);
-        let unacknowledged = api::Produce { ack: AckLevel::None, ..world.produce(0) };
-        assert_eq!(client.refused(unacknowledged, Some(batch(1))).await.0, Code::NotLeader);
+        let unacknowledged = api::Produce { ack: AckLevel::None, ..node.produce_request(0) };
+        assert_eq!(client.request_error(unacknowledged, Some(batch(1))).await.0, Code::NotLeader);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_read_for_a_listener_that_left_meanwhile_holds_no_bytes() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        client.ask(world.produce(0), Some(batch(3))).await;
-        client.ask(world.produce(1), Some(batch(3))).await;
-        let partitions = vec![world.want(0, 0), world.want(1, 0)];
+async fn unsubscribe_during_read_releases_response_memory() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        client.request(node.produce_request(0), Some(batch(3))).await;
+        client.request(node.produce_request(1), Some(batch(3))).await;
+        let partitions = vec![node.fetch_partition(0, 0), node.fetch_partition(1, 0)];
         let subscribe = || api::Subscribe { partitions: partitions.clone(), records: 10, bytes: 1 << 20 };
 
         // Both frames go in one write, so that a read is under way when the subscription ends, or (second case) loses a
         // partition.
-        for left in [vec![], vec![(world.topic, 0)]] {
-            let mut listener = client.open().await;
-            let unsubscribe = api::Unsubscribe { partitions: left };
+        for removed in [vec![], vec![(node.topic, 0)]] {
+            let mut subscriber = client.open_stream().await;
+            let unsubscribe = api::Unsubscribe { partitions: removed };
             let frames = vec![Frame::new(1, subscribe()), Frame::new(2, unsubscribe)];
-            listener.link.sender.send(frames).await.unwrap();
-            while listener.receive().await.message.kind() != Kind::Done {}
-            drop(listener);
-            settle().await;
-            assert_eq!(world.gateway.pools().response.taken(), 0);
+            subscriber.stream.sender.send(frames).await.unwrap();
+            while subscriber.receive().await.message.kind() != Kind::Done {}
+            drop(subscriber);
+            run_pending_tasks().await;
+            assert_eq!(node.gateway.pools().response.used(), 0);
         }
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listener_gets_what_it_has_credit_for_and_no_more() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        let mut listener = client.open().await;
-        let partitions = vec![world.want(0, 0), world.want(1, 0)];
-        let correlation = listener.send(api::Subscribe { partitions, records: 5, bytes: 1 << 20 }, None).await;
+async fn subscription_deliveries_are_limited_by_credit() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        let mut subscriber = client.open_stream().await;
+        let partitions = vec![node.fetch_partition(0, 0), node.fetch_partition(1, 0)];
+        let correlation = subscriber.send(api::Subscribe { partitions, records: 5, bytes: 1 << 20 }, None).await;
         for partition in [0, 1, 0, 1] {
-            client.ask(world.produce(partition), Some(batch(4))).await;
+            client.request(node.produce_request(partition), Some(batch(4))).await;
         }
 
-        let mut taken = BTreeMap::from([(0, 0), (1, 0)]);
-        let mut take = |frame: Frame| {
+        let mut received = BTreeMap::from([(0, 0), (1, 0)]);
+        let mut record_delivery = |frame: Frame| {
             let Message::Delivery(delivery) = &frame.message else { panic!("expected Delivery, got {frame:?}") };
-            assert_eq!(frame.correlation, correlation);
-            let at = taken.get_mut(&delivery.partition.partition).unwrap();
+            assert_eq!(frame.correlation_id, correlation);
+            let next_offset = received.get_mut(&delivery.partition.partition).unwrap();
             // The first batch may start before the requested offset; the rest of the last one is delivered again.
             let first = Batch::parse(frame.body().slice(..batch(4).len())).unwrap();
-            assert!(u64::try_from(first.header().base_offset).unwrap() <= *at);
-            *at += u64::from(delivery.records);
+            assert!(u64::try_from(first.header().base_offset).unwrap() <= *next_offset);
+            *next_offset += u64::from(delivery.records);
             delivery.records
         };
 
-        assert_eq!(take(listener.receive().await) + take(listener.receive().await), 5);
-        settle().await;
+        assert_eq!(record_delivery(subscriber.receive().await) + record_delivery(subscriber.receive().await), 5);
+        run_pending_tasks().await;
 
-        listener.send(api::Grant { records: 100, bytes: 1 << 20 }, None).await;
+        subscriber.send(api::Grant { records: 100, bytes: 1 << 20 }, None).await;
         let mut rest = 0;
         while rest < 11 {
-            rest += take(listener.receive().await);
+            rest += record_delivery(subscriber.receive().await);
         }
-        assert_eq!(taken, BTreeMap::from([(0, 8), (1, 8)]));
+        assert_eq!(received, BTreeMap::from([(0, 8), (1, 8)]));
 
-        client.ask(world.produce(1), Some(batch(4))).await;
-        let ended = listener.send(api::Unsubscribe::default(), None).await;
-        assert_eq!(listener.receive().await.message.kind(), Kind::Delivery, "queued before Unsubscribe");
-        let done = listener.receive().await;
-        assert_eq!((done.correlation, done.message), (ended, api::Done {}.into()));
-        assert_eq!(world.gateway.pools().response.taken(), 0);
+        client.request(node.produce_request(1), Some(batch(4))).await;
+        let unsubscribe = subscriber.send(api::Unsubscribe::default(), None).await;
+        assert_eq!(subscriber.receive().await.message.kind(), Kind::Delivery, "queued before Unsubscribe");
+        let done = subscriber.receive().await;
+        assert_eq!((done.correlation_id, done.message), (unsubscribe, api::Done {}.into()));
+        assert_eq!(node.gateway.pools().response.used(), 0);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn overload_is_refused_and_over_when_it_is_over() {
-    local(async {
+async fn produce_larger_than_pool_is_rejected_and_leaks_no_memory() {
+    run_local(async {
         let pools = config::Pools { produce_bytes: 1_000, ..config::Pools::default() };
-        let world = World::new(simulated(), pools).await;
-        let mut client = world.client().await;
+        let node = TestNode::new(simulated_env(), pools).await;
+        let mut client = node.client().await;
         let large = batch(200);
         assert!(large.len() > 1_000);
-        let (code, said) = client.refused(world.produce(0), Some(large)).await;
+        let (code, text) = client.request_error(node.produce_request(0), Some(large)).await;
         assert_eq!(code, Code::Overloaded);
-        assert!(said.contains("produce pool"), "{said}");
-        let overloaded = crate::metrics::Reason { reason: code.name() };
-        assert_eq!(world.gateway.0.broker.metrics().produce_refused.get_or_create(&overloaded).get(), 1);
-        client.ask(api::Metadata::default(), None).await;
-        assert_eq!(world.gateway.pools().produce.taken(), 0);
+        assert!(text.contains("produce pool"), "{text}");
+        let overloaded = crate::metrics::ReasonLabel { reason: code.name() };
+        assert_eq!(node.gateway.0.broker.metrics().produce_rejected.get_or_create(&overloaded).get(), 1);
+        client.request(api::Metadata::default(), None).await;
+        assert_eq!(node.gateway.pools().produce.used(), 0);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn versions_that_do_not_meet_are_told_so() {
-    local(async {
-        let world = world().await;
-        let hello = |min, max| Message::from(Hello { version_min: min, version_max: max, client: "test".into() });
-        let table = [
+async fn handshake_rejects_incompatible_versions_and_missing_hello() {
+    run_local(async {
+        let node = test_node().await;
+        let hello = |min, max| Message::from(Hello { version_min: min, version_max: max, client_name: "test".into() });
+        let cases = [
             (hello(3, 9), Code::UnsupportedVersion, "3 to 9"),
             (hello(0, 0), Code::UnsupportedVersion, "0 to 0"),
             (hello(9, 1), Code::UnsupportedVersion, "9 to 1"),
             (api::Metadata::default().into(), Code::BadRequest, "expected Hello"),
         ];
 
-        for (first, code, words) in table {
-            let connection = Arc::new(world.gateway.connect());
-            let mut client = Client { link: connection.open().await.unwrap(), next: 0, connection };
-            let (found, said) = client.refused(first, None).await;
-            assert!(found == code && said.contains(words), "{found:?} {said}");
-            assert_eq!(client.link.receiver.receive().await.unwrap_err().0, said);
+        for (first, code, expected_text) in cases {
+            let connection = Arc::new(node.gateway.connect());
+            let mut client =
+                NativeClient { stream: connection.open().await.unwrap(), last_correlation_id: 0, connection };
+            let (found, text) = client.request_error(first, None).await;
+            assert!(found == code && text.contains(expected_text), "{found:?} {text}");
+            assert_eq!(client.stream.receiver.receive().await.unwrap_err().0, text);
         }
 
-        let connection = Arc::new(world.gateway.connect());
-        let mut client = Client { link: connection.open().await.unwrap(), next: 0, connection };
-        assert_eq!(client.ask(hello(0, 40), None).await.message.kind(), Kind::Welcome);
+        let connection = Arc::new(node.gateway.connect());
+        let mut client = NativeClient { stream: connection.open().await.unwrap(), last_correlation_id: 0, connection };
+        assert_eq!(client.request(hello(0, 40), None).await.message.kind(), Kind::Welcome);
 
-        let silent = world.gateway.connect();
-        let mut link = silent.open().await.unwrap();
-        assert_eq!(link.receiver.receive().await.unwrap_err().0, "timed out after 10 s waiting for Hello");
+        let silent = node.gateway.connect();
+        let mut stream = silent.open().await.unwrap();
+        assert_eq!(stream.receiver.receive().await.unwrap_err().0, "timed out after 10 s waiting for Hello");
 
         drop(client);
-        settle().await;
-        assert_eq!(world.gateway.connections(), 0);
+        run_pending_tasks().await;
+        assert_eq!(node.gateway.connections(), 0);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_shuts_down_lets_go_of_its_clients() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        client.send(world.poll(30_000, 0), None).await;
-        settle().await;
+async fn shutdown_serves_clients_while_draining_then_disconnects_them() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        client.send(node.fetch_request(30_000, 0), None).await;
+        run_pending_tasks().await;
 
-        world.phases.enter(Phase::Draining);
-        settle().await;
+        node.phases.advance_to(Phase::Draining);
+        run_pending_tasks().await;
         // Partitions that the node still leads accept writes and reads.
-        let mut producer = client.open().await;
-        assert_eq!(producer.ask(world.produce(0), Some(batch(1))).await.message.kind(), Kind::Produced);
+        let mut producer = client.open_stream().await;
+        assert_eq!(producer.request(node.produce_request(0), Some(batch(1))).await.message.kind(), Kind::Produced);
         assert_eq!(client.receive().await.message.kind(), Kind::Fetched);
-        let Message::Fetched(fetched) = client.ask(world.poll(30_000, 0), None).await.message else {
+        let Message::Fetched(fetched) = client.request(node.fetch_request(30_000, 0), None).await.message else {
             panic!("expected Fetched")
         };
-        assert_eq!((fetched.partitions[0].high_watermark, &fetched.partitions[0].refused), (1, &None));
+        assert_eq!((fetched.partitions[0].high_watermark, &fetched.partitions[0].error), (1, &None));
 
-        client.send(world.poll(30_000, 1), None).await;
-        settle().await;
-        world.phases.enter(Phase::Closing);
-        let Message::Refused(refused) = client.receive().await.message else { panic!("expected an error response") };
-        assert_eq!(refused.code, Code::ShuttingDown);
-        assert_eq!(client.link.receiver.receive().await.unwrap_err().0, "this node is shutting down");
-        settle().await;
-        assert_eq!(world.gateway.connections(), 0);
+        client.send(node.fetch_request(30_000, 1), None).await;
+        run_pending_tasks().await;
+        node.phases.advance_to(Phase::Closing);
+        let Message::Refused(error) = client.receive().await.message else { panic!("expected an error response") };
+        assert_eq!(error.code, Code::ShuttingDown);
+        assert_eq!(client.stream.receiver.receive().await.unwrap_err().0, "this node is shutting down");
+        run_pending_tasks().await;
+        assert_eq!(node.gateway.connections(), 0);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_cluster_is_described() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        let Message::MetadataAnswer(metadata) = client.ask(api::Metadata::default(), None).await.message else {
+async fn cluster_requests_return_metadata_status_producer_ids_and_errors() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        let Message::MetadataAnswer(metadata) = client.request(api::Metadata::default(), None).await.message else {
             panic!("expected metadata")
         };
         let topic = &metadata.topics[0];
-        assert_eq!((topic.name.as_str(), topic.id, topic.partitions.len()), ("orders", world.topic, 2));
+        assert_eq!((topic.name.as_str(), topic.id, topic.partitions.len()), ("orders", node.topic, 2));
         assert_eq!((topic.partitions[0].leader, topic.partitions[0].leader_epoch), (Some(NodeId(1)), 1));
 
-        let Message::ClusterStatusAnswer(status) = client.ask(api::ClusterStatus {}, None).await.message else {
+        let Message::ClusterStatusAnswer(status) = client.request(api::ClusterStatus {}, None).await.message else {
             panic!("expected cluster status")
         };
         assert_eq!((status.cluster_id, status.partitions, status.leaderless), (77, 2, 0));
         assert_eq!((status.nodes[0].alive, status.nodes[0].leaders, status.nodes[0].replicas), (true, 2, 2));
 
-        let ids: Vec<_> = [client.ask(api::InitProducer {}, None).await, client.ask(api::InitProducer {}, None).await]
-            .into_iter()
-            .map(|frame| frame.message)
-            .collect();
+        let ids: Vec<_> =
+            [client.request(api::InitProducer {}, None).await, client.request(api::InitProducer {}, None).await]
+                .into_iter()
+                .map(|frame| frame.message)
+                .collect();
         let [Message::ProducerReady(first), Message::ProducerReady(second)] = &ids[..] else {
             panic!("expected ProducerReady")
         };
@@ -695,41 +726,41 @@ async fn the_cluster_is_described() {
             replication_factor: 1,
             settings: Vec::new(),
         };
-        assert_eq!(client.refused(create, None).await.0, Code::TopicExists);
+        assert_eq!(client.request_error(create, None).await.0, Code::TopicExists);
         let group = "billing".parse().unwrap();
-        assert_eq!(client.refused(api::DescribeGroup { group }, None).await.0, Code::NotCoordinator);
+        assert_eq!(client.request_error(api::DescribeGroup { group }, None).await.0, Code::NotCoordinator);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn metadata_wait_for_news() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
+async fn metadata_long_poll_returns_on_change_or_timeout() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
         let wait_ms = 1_500;
-        let told = async |client: &mut Client, after| {
-            let begun = Instant::now();
-            let asked = api::Metadata { topics: None, wait_ms, after };
-            let Message::MetadataAnswer(answer) = client.ask(asked, None).await.message else {
+        let poll_metadata = async |client: &mut NativeClient, after| {
+            let started = Instant::now();
+            let request = api::Metadata { topics: None, wait_ms, last_change_count: after };
+            let Message::MetadataAnswer(response) = client.request(request, None).await.message else {
                 panic!("expected metadata")
             };
-            (answer.news, answer.topics[0].partitions[1].leader_epoch, begun.elapsed().as_millis())
+            (response.change_count, response.topics[0].partitions[1].leader_epoch, started.elapsed().as_millis())
         };
 
-        let (news, epoch, waited) = told(&mut client, 0).await;
+        let (version, epoch, waited) = poll_metadata(&mut client, 0).await;
         assert_eq!((epoch, waited), (1, 0), "the first poll should return at once");
-        assert_eq!(told(&mut client, news).await, (news, 1, u128::from(wait_ms)), "no change");
+        assert_eq!(poll_metadata(&mut client, version).await, (version, 1, u128::from(wait_ms)), "no change");
 
-        let (later, ()) = futures_util::join!(told(&mut client, news), async {
+        let (later, ()) = futures_util::join!(poll_metadata(&mut client, version), async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            assert_eq!(world.gateway.pools().control.taken(), 0, "a long poll should not hold the control pool");
-            set_role(&world.replica_handles[1], 2, true);
+            assert_eq!(node.gateway.pools().control.used(), 0, "a long poll should not hold the control pool");
+            set_role(&node.replica_handles[1], 2, true);
         });
         assert_eq!((later.1, later.2), (2, 1_003), "changes are coalesced for 3 ms");
-        assert_ne!(later.0, news);
+        assert_ne!(later.0, version);
 
-        let (again, _, waited) = told(&mut client, news).await;
+        let (again, _, waited) = poll_metadata(&mut client, version).await;
         assert_eq!((again, waited), (later.0, 3), "a stale client should not wait for another change");
     })
     .await;
@@ -753,50 +784,55 @@ fn listener(kind: ListenerKind, ip: [u8; 4]) -> Listener {
 }
 
 #[tokio::test]
-async fn the_same_over_quic_and_garbage_ends_only_its_own_connection() {
-    local(async {
-        let world = World::new(Env::real(), config::Pools::default()).await;
+async fn quic_serves_requests_and_malformed_frame_closes_only_its_connection() {
+    run_local(async {
+        let node = TestNode::new(Env::real(), config::Pools::default()).await;
         let authority = tls::Authority::create("test", 10, Env::real().now_ms()).unwrap();
         let certificates = certificates(&authority);
         let roots = authority.roots().unwrap();
 
-        let open = world.gateway.listen(&listener(ListenerKind::Native, [0, 0, 0, 0]), &certificates);
+        let open = node.gateway.listen_native(&listener(ListenerKind::Native, [0, 0, 0, 0]), &certificates);
         assert!(matches!(open.err().unwrap(), super::ListenError::Admission(AdmissionError::OpenToNetwork { .. })));
 
-        let native = world.gateway.listen(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates).unwrap();
+        let native =
+            node.gateway.listen_native(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates).unwrap();
         let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
-        let config = quic::client_config(tls::client_config(&roots, None).unwrap(), quic::Way::Loopback).unwrap();
+        let config =
+            quic::client_config(tls::client_config(&roots, None).unwrap(), quic::NetworkPath::Loopback).unwrap();
         let address = native.local_addr().unwrap();
         let dial = || async {
             let connection = quic::connect(&endpoint, config.clone(), address, "localhost").await.unwrap();
-            let mut client =
-                Client { link: connection.open().await.unwrap(), next: 0, connection: Arc::new(connection.clone()) };
-            let hello = Hello { version_min: 1, version_max: 1, client: "test".into() };
-            assert_eq!(client.ask(hello, None).await.message.kind(), Kind::Welcome);
+            let mut client = NativeClient {
+                stream: connection.open().await.unwrap(),
+                last_correlation_id: 0,
+                connection: Arc::new(connection.clone()),
+            };
+            let hello = Hello { version_min: 1, version_max: 1, client_name: "test".into() };
+            assert_eq!(client.request(hello, None).await.message.kind(), Kind::Welcome);
             (client, connection)
         };
 
         let (mut client, connection) = dial().await;
-        let mut poller = client.open().await;
-        poller.send(world.poll(30_000, 0), None).await;
-        assert_eq!(client.ask(world.produce(0), Some(batch(100))).await.message.kind(), Kind::Produced);
+        let mut poller = client.open_stream().await;
+        poller.send(node.fetch_request(30_000, 0), None).await;
+        assert_eq!(client.request(node.produce_request(0), Some(batch(100))).await.message.kind(), Kind::Produced);
         let fetched = poller.receive().await;
         assert_eq!(Batch::parse(fetched.body()).unwrap().count(), 100);
 
-        let whole = crate::wire::tests::samples();
-        for message in &whole {
-            let mut bytes = Frame::new(1, message.clone()).encode_head().to_vec();
+        let samples = crate::wire::tests::samples();
+        for message in &samples {
+            let mut bytes = Frame::new(1, message.clone()).encode_without_body().to_vec();
             // Makes the encoded message's map declare one more field than it has.
             bytes[16] += 1;
             let (_, bad) = dial().await;
-            let (mut send, _receive) = bad.quinn().open_bi().await.unwrap();
+            let (mut send, _receive) = bad.quinn_connection().open_bi().await.unwrap();
             send.write_all(&bytes).await.unwrap();
-            let why = timeout(Duration::from_secs(10), bad.closed()).await.unwrap().0;
-            assert!(why.contains("does not decode"), "{:?}: {why}", message.kind());
+            let reason = timeout(Duration::from_secs(10), bad.closed()).await.unwrap().0;
+            assert!(reason.contains("does not decode"), "{:?}: {reason}", message.kind());
         }
-        assert_eq!(client.ask(world.produce(0), Some(batch(1))).await.message.kind(), Kind::Produced);
+        assert_eq!(client.request(node.produce_request(0), Some(batch(1))).await.message.kind(), Kind::Produced);
 
-        world.phases.enter(Phase::Closing);
+        node.phases.advance_to(Phase::Closing);
         assert_eq!(connection.closed().await.0, "this node is shutting down");
         native.close().await;
     })
@@ -804,41 +840,41 @@ async fn the_same_over_quic_and_garbage_ends_only_its_own_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fetch_without_room_for_its_answer_is_refused_before_its_client_gives_up() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        client.ask(world.produce(0), Some(batch(3))).await;
-        let pool = &world.gateway.pools().response;
-        let _all = pool.take(pool.limit()).unwrap();
-        let begun = Instant::now();
-        assert_eq!(client.refused(world.poll(1_000, 0), None).await.0, Code::Overloaded);
-        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+async fn fetch_is_rejected_before_its_deadline_when_response_pool_is_full() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        client.request(node.produce_request(0), Some(batch(3))).await;
+        let pool = &node.gateway.pools().response;
+        let _all = pool.try_acquire(pool.limit()).unwrap();
+        let started = Instant::now();
+        assert_eq!(client.request_error(node.fetch_request(1_000, 0), None).await.0, Code::Overloaded);
+        assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_subscription_on_a_link_ends_the_connection_with_words() {
-    local(async {
-        let world = world().await;
-        let client = world.client().await;
-        let mut listener = client.open().await;
-        let subscribe = || api::Subscribe { partitions: vec![world.want(0, 0)], records: 10, bytes: 1 << 20 };
-        listener.send(subscribe(), None).await;
-        listener.send(api::Unsubscribe::default(), None).await;
+async fn second_subscription_on_stream_closes_connection_with_reason() {
+    run_local(async {
+        let node = test_node().await;
+        let client = node.client().await;
+        let mut subscriber = client.open_stream().await;
+        let subscribe = || api::Subscribe { partitions: vec![node.fetch_partition(0, 0)], records: 10, bytes: 1 << 20 };
+        subscriber.send(subscribe(), None).await;
+        subscriber.send(api::Unsubscribe::default(), None).await;
         assert_eq!(
-            listener.receive().await.message.kind(),
+            subscriber.receive().await.message.kind(),
             Kind::Done,
             "Unsubscribe should end the first subscription"
         );
 
-        listener.send(subscribe(), None).await;
-        listener.send(subscribe(), None).await;
-        let ended = listener.link.receiver.receive().await.unwrap_err().0;
-        assert!(ended.contains("has a subscription"), "{ended}");
-        settle().await;
-        assert_eq!(world.gateway.connections(), 0);
+        subscriber.send(subscribe(), None).await;
+        subscriber.send(subscribe(), None).await;
+        let reason = subscriber.stream.receiver.receive().await.unwrap_err().0;
+        assert!(reason.contains("has a subscription"), "{reason}");
+        run_pending_tasks().await;
+        assert_eq!(node.gateway.connections(), 0);
     })
     .await;
 }

@@ -1,8 +1,8 @@
 //! The node builder. Parts that are not supplied default to the real implementation.
 
 use super::{
-    Failure, Inner, Node, NodeError, bootstrap::Seeds, burials, lag, no_network::NoNetwork, older_copies,
-    replicas::ReplicaManager, segment_repair, startup::Startup, status::NodeHealth,
+    FirstFailure, Node, NodeError, NodeState, bootstrap::ClusterDiscovery, dead_letters, lag, no_network::NoNetwork,
+    replicas::ReplicaManager, rollback_detection, segment_repair, startup::Startup, status::NodeHealth,
 };
 use crate::{
     advice::Advice as _,
@@ -11,7 +11,7 @@ use crate::{
     consumer_group::Groups,
     controller::{
         Controller,
-        machine::{Addresses, Refusal},
+        machine::{Addresses, Rejection},
     },
     gateway::{self, Gateway, ListenError, http::Admin},
     limits,
@@ -20,7 +20,7 @@ use crate::{
     peer::{self, Peers},
     quota::{self, Pools},
     replica::Leaders,
-    runtime::{Arbiters, Env, PeerClient, Phase, Phases},
+    runtime::{Arbiters, Env, PeerClient, Phase, PhaseTracker},
     tls,
 };
 use highwater_raft::{
@@ -127,19 +127,19 @@ impl Builder {
     /// Builds and starts the node, which then finds its cluster by itself: see [`Node::serving`] and [`Node::run`].
     pub async fn start(self) -> Result<Node, NodeError> {
         let env = self.env.clone().unwrap_or_else(Env::real);
-        let threads = |error: std::io::Error| NodeError::Threads(error.to_string());
+        let thread_error = |error: std::io::Error| NodeError::Threads(error.to_string());
         let arbiters = if env.is_simulated() {
-            Arbiters::here()
+            Arbiters::current_thread()
         } else {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
             let count =
                 if self.config.node.arbiters == 0 { cores.saturating_sub(1) } else { self.config.node.arbiters };
-            Arbiters::own(&format!("highwater-{}", self.config.node.id), count).map_err(threads)?
+            Arbiters::spawn(&format!("highwater-{}", self.config.node.id), count).map_err(thread_error)?
         };
 
-        let on_it = env.clone();
-        let all = arbiters.clone();
-        let built = arbiters.run(&env, 0, move || self.build(on_it, all)).await;
+        let node_env = env.clone();
+        let node_arbiters = arbiters.clone();
+        let built = arbiters.run(&env, 0, move || self.build(node_env, node_arbiters)).await;
         let node = built.unwrap_or_else(|error| Err(NodeError::Threads(error.to_string())));
         if node.is_err() {
             arbiters.stop();
@@ -149,12 +149,13 @@ impl Builder {
 
     async fn build(self, env: Env, arbiters: Arbiters) -> Result<Node, NodeError> {
         let Self { config, disk, network, native_address, certificates, boot, accept_older_copies, .. } = self;
-        for problem in config.problems().into_iter().chain(config.remarks()) {
+        for problem in config.problems().into_iter().chain(config.warnings()) {
             tracing::warn!(problem, "configuration problem");
         }
 
-        let certificates = Certificates { config: config.tls.clone(), given: certificates };
-        let watch = tls::Watch::new(if env.is_simulated() { Vec::new() } else { certificates.files() });
+        let certificates = CertificateSource { config: config.tls.clone(), supplied: certificates };
+        let certificate_watch =
+            tls::FileWatcher::new(if env.is_simulated() { Vec::new() } else { certificates.files() });
         let node = config.node.id;
         let boot = boot.unwrap_or_else(|| BootId(env.random_u64()));
 
@@ -178,40 +179,42 @@ impl Builder {
                 (Arc::new(NoNetwork) as Arc<dyn Network>, None)
             }
             None => {
-                let quic = dial(&config, &directory, &certificates, boot, accept_older_copies, &env).await?;
+                let quic =
+                    start_quic_network(&config, &directory, &certificates, boot, accept_older_copies, &env).await?;
                 (quic.clone() as Arc<dyn Network>, Some(quic))
             }
         };
 
-        let ages: group::Arbiters = Arc::new({
+        let arbiter_ages: group::Arbiters = Arc::new({
             let arbiters = arbiters.clone();
-            move || arbiters.ages()
+            move || arbiters.heartbeat_ages()
         });
-        let timing = timing(&config);
+        let timing = raft_timing(&config);
         let arbiter_age_max = timing.arbiter_age_max();
-        let options = HostOptions { timing, arbiters: Some(ages.clone()), ..HostOptions::new(node.into(), boot) };
+        let options =
+            HostOptions { timing, arbiters: Some(arbiter_ages.clone()), ..HostOptions::new(node.into(), boot) };
         let host = RaftHost::start(options, directory.clone(), network, env.clone())
             .map_err(|error| NodeError::Threads(error.to_string()))?;
 
         let peer_client: Arc<dyn PeerClient> = Arc::new(Peers::new(host.clone()));
         let controller = Controller::new(node, Leaders::default(), peer_client.clone());
         if !env.is_simulated() {
-            controller.replica_health().note_room(node, quota::replicas_max(&config));
+            controller.replica_health().set_replica_capacity(node, quota::replicas_max(&config));
         }
 
         let metrics = Metrics::new(node);
-        let flushes = metrics.clone();
-        directory.observe_flushes(move |took| flushes.wal_flush_seconds.observe(took.as_secs_f64()));
+        let flush_metrics = metrics.clone();
+        directory.observe_flushes(move |elapsed| flush_metrics.wal_flush_seconds.observe(elapsed.as_secs_f64()));
 
         let groups = Groups::new(Arc::new(controller.clone()), metrics.clone());
-        groups.keep_for(config.groups.retention_ms.0);
+        groups.set_retention(config.groups.retention_ms.0);
         let partitions = Partitions::default();
-        let tails = TailBudget::new(config.log.tail_bytes);
+        let tail_budget = TailBudget::new(config.log.tail_bytes);
         let context = PartitionContext {
             env: env.clone(),
             directory: directory.clone(),
             metrics: metrics.clone(),
-            tails: tails.clone(),
+            tail_budget: tail_budget.clone(),
         };
 
         let (manager, failures) = ReplicaManager::new(
@@ -222,23 +225,23 @@ impl Builder {
             (partitions.clone(), context),
         );
 
-        let seeds = Seeds::new(&config, directory.clone(), peer_client.clone(), env.clone());
-        if let Some(owner) = seeds.other_owner() {
-            let refusal = Refusal::OtherNodesDirectory { owner, node };
-            return Err(NodeError::Refused { why: format!("{refusal}; {}", refusal.advice()) });
+        let discovery = ClusterDiscovery::new(&config, directory.clone(), peer_client.clone(), env.clone());
+        if let Some(owner) = discovery.other_directory_owner() {
+            let rejection = Rejection::DirectoryMismatch { owner, node };
+            return Err(NodeError::Refused { why: format!("{rejection}; {}", rejection.advice()) });
         }
 
-        let answer = seeds.clone();
+        let responder = discovery.clone();
         host.serve(Arc::new(peer::PeerServer {
             controller: controller.clone(),
             partitions: partitions.clone(),
-            seed: Arc::new(move |asked| answer.answer(asked)),
-            entries: segment_repair::serve(manager.clone()),
-            append: burials::serve(partitions.clone(), controller.clone()),
+            seed: Arc::new(move |request| responder.handle_seed_request(request)),
+            entries: segment_repair::entries_handler(manager.clone()),
+            append: dead_letters::append_handler(partitions.clone(), controller.clone()),
             env: env.clone(),
         }));
 
-        let phases = Phases::default();
+        let phases = PhaseTracker::default();
         let pools = Pools::new(&config.pools);
         let broker = Broker::new(
             env.clone(),
@@ -256,20 +259,20 @@ impl Builder {
             host: host.clone(),
             manager: manager.clone(),
             quic: quic.clone(),
-            ages,
+            arbiter_ages,
             arbiter_age_max,
             gateway: gateway.clone(),
-            tails,
+            tail_budget,
             cache_bytes: config.log.cache_bytes,
             phases: phases.clone(),
             metrics: metrics.clone(),
         });
 
         let listeners = open_listeners(&config, &certificates, &gateway, &health, &phases, &env).await?;
-        let addresses = addresses(&config, &listeners, native_address);
+        let addresses = advertised_addresses(&config, &listeners, native_address);
 
-        let failure = Failure::default();
-        let inner = Inner {
+        let failure = FirstFailure::default();
+        let state = NodeState {
             config: config.clone(),
             arbiters,
             phases: phases.clone(),
@@ -285,10 +288,10 @@ impl Builder {
             health,
             listeners,
             failure: failure.clone(),
-            closing: tokio::sync::Mutex::default(),
+            close_lock: tokio::sync::Mutex::default(),
         };
-        let ended = failure.clone();
-        inner.arbiters.on_end(move |error| ended.set(NodeError::Threads(error.to_string())));
+        let arbiter_failure = failure.clone();
+        state.arbiters.on_unexpected_exit(move |error| arbiter_failure.report(NodeError::Threads(error.to_string())));
 
         let startup = Startup {
             config,
@@ -300,23 +303,23 @@ impl Builder {
             manager,
             partitions: partitions.clone(),
             peer_client: peer_client.clone(),
-            seeds,
+            discovery,
             addresses,
             phases,
             failure,
         };
 
-        if let Some(quic) = startup.quic.clone().filter(|_| !watch.is_empty()) {
+        if let Some(quic) = startup.quic.clone().filter(|_| !certificate_watch.is_empty()) {
             let config = startup.config.clone();
-            startup.keep("certificate reloader", move || {
-                certificates.clone().renew(watch.clone(), config.clone(), quic.clone())
+            startup.spawn_restarting("certificate reloader", move || {
+                certificates.clone().reload_on_change(certificate_watch.clone(), config.clone(), quic.clone())
             });
         }
-        startup.keep("consumer lag monitor", move || {
+        startup.spawn_restarting("consumer lag monitor", move || {
             lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });
-        startup.begin(failures);
-        Ok(Node(Arc::new(inner)))
+        startup.spawn_tasks(failures);
+        Ok(Node(Arc::new(state)))
     }
 }
 
@@ -331,7 +334,7 @@ fn log_options(config: &Config) -> Options {
     }
 }
 
-fn timing(config: &Config) -> Timing {
+fn raft_timing(config: &Config) -> Timing {
     let ms = Duration::from_millis;
     let raft = &config.raft;
     Timing {
@@ -348,24 +351,24 @@ fn timing(config: &Config) -> Timing {
 
 /// The node's certificates: PEM texts, or the files that the config names, which are read when needed.
 #[derive(Clone)]
-struct Certificates {
+struct CertificateSource {
     config: crate::config::Tls,
-    given: Option<tls::Pem>,
+    supplied: Option<tls::Pem>,
 }
 
-impl Certificates {
+impl CertificateSource {
     /// The files that [`load_peer_identity`](Self::load_peer_identity) reads.
     fn files(&self) -> Vec<std::path::PathBuf> {
-        let own = [&self.config.ca, &self.config.certificate, &self.config.key];
-        own.into_iter().filter(|_| self.given.is_none()).chain(&self.config.revoked).cloned().collect()
+        let identity_files = [&self.config.ca, &self.config.certificate, &self.config.key];
+        identity_files.into_iter().filter(|_| self.supplied.is_none()).chain(&self.config.revoked).cloned().collect()
     }
 
     /// Gives the network new certificates whenever the files change. If the new certificates are unusable, the previous
     /// ones stay in use.
-    async fn renew(self, mut watch: tls::Watch, config: Config, quic: Arc<QuicNetwork>) {
+    async fn reload_on_change(self, mut watch: tls::FileWatcher, config: Config, quic: Arc<QuicNetwork>) {
         loop {
             watch.changed().await;
-            let identity = self.of_peer(&config).map_err(|error| error.to_string());
+            let identity = self.load_peer_identity(&config).map_err(|error| error.to_string());
             match identity.and_then(|identity| quic.replace_identity(&identity).map_err(|error| error.to_string())) {
                 Ok(()) => tracing::info!("reloaded the [tls] files for peer connections"),
                 Err(error) => tracing::warn!(
@@ -376,14 +379,18 @@ impl Certificates {
         }
     }
 
-    fn of_peer(&self, config: &Config) -> Result<NodeIdentity, NodeError> {
-        let (mut ca_pem, cert_pem, key_pem) = match self.given.clone() {
-            Some(given) => (given.ca.into(), given.certificate.into(), given.key.into()),
-            None => (read(&self.config.ca)?, read(&self.config.certificate)?, read(&self.config.key)?),
+    fn load_peer_identity(&self, config: &Config) -> Result<NodeIdentity, NodeError> {
+        let (mut ca_pem, cert_pem, key_pem) = match self.supplied.clone() {
+            Some(pem) => (pem.ca.into(), pem.certificate.into(), pem.key.into()),
+            None => (
+                read_pem_file(&self.config.ca)?,
+                read_pem_file(&self.config.certificate)?,
+                read_pem_file(&self.config.key)?,
+            ),
         };
         if let Some(revoked) = &self.config.revoked {
             ca_pem.push(b'\n');
-            ca_pem.extend(read(revoked)?);
+            ca_pem.extend(read_pem_file(revoked)?);
         }
         let cluster_name = config.cluster.name.clone();
         let node = config.node.id.into();
@@ -391,97 +398,99 @@ impl Certificates {
     }
 }
 
-async fn dial(
+async fn start_quic_network(
     config: &Config,
     directory: &Directory,
-    certificates: &Certificates,
+    certificates: &CertificateSource,
     boot: BootId,
     accept_older_copies: bool,
     env: &Env,
 ) -> Result<Arc<QuicNetwork>, NodeError> {
-    let identity = certificates.of_peer(config)?;
+    let identity = certificates.load_peer_identity(config)?;
     let (peer, control) = config.advertised_to_peers();
     let mut options = quic::Options::new(identity, boot, config.node.peer_bind, config.node.control_bind);
     options.advertised = Some((peer.to_string(), control.to_string()));
 
     if accept_older_copies {
-        older_copies::accept(directory).await.map_err(NodeError::Storage)?;
+        rollback_detection::accept_older_copies(directory).await.map_err(NodeError::Storage)?;
     }
-    older_copies::prepare(directory, &mut options).await?;
+    rollback_detection::prepare_transport(directory, &mut options).await?;
     QuicNetwork::start(options, env.clone()).await.map_err(NodeError::Network)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, NodeError> {
+fn read_pem_file(path: &Path) -> Result<Vec<u8>, NodeError> {
     // A relative path depends on the working directory, so the error shows the absolute one.
-    let cannot = |error| {
+    let read_error = |error| {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         NodeError::Identity(format!("failed to read {}: {error}", path.display()))
     };
-    std::fs::read(path).map_err(cannot)
+    std::fs::read(path).map_err(read_error)
 }
 
 async fn open_listeners(
     config: &Config,
-    certificates: &Certificates,
+    certificates: &CertificateSource,
     gateway: &Gateway,
     health: &Arc<NodeHealth>,
-    phases: &Phases,
+    phases: &PhaseTracker,
     env: &Env,
 ) -> Result<Vec<SocketAddr>, NodeError> {
-    let certificates = gateway::Certificates::new(config, certificates.given.clone());
+    let certificates = gateway::Certificates::new(config, certificates.supplied.clone());
     let mut opened = Vec::new();
-    let mut kafka = Vec::new();
+    let mut kafka_addresses = Vec::new();
 
     for listener in &config.listeners.0 {
-        let failed = |why: String| NodeError::Listen { what: format!("listener {}", listener.bind), why };
-        let listen_failed = |error| match error {
+        let listen_error =
+            |reason: String| NodeError::Listen { what: format!("listener {}", listener.bind), why: reason };
+        let convert_error = |error| match error {
             ListenError::Tls(error) => NodeError::Identity(error.to_string()),
-            error => failed(error.to_string()),
+            error => listen_error(error.to_string()),
         };
 
         let address = match listener.kind {
             ListenerKind::Native => {
-                let native = gateway.listen(listener, &certificates).map_err(listen_failed)?;
-                let address = native.local_addr().map_err(|error| failed(error.to_string()))?;
+                let native = gateway.listen_native(listener, &certificates).map_err(convert_error)?;
+                let address = native.local_addr().map_err(|error| listen_error(error.to_string()))?;
                 let stopping = phases.clone();
                 env.spawn(async move {
-                    stopping.reached(Phase::Closing).await;
+                    stopping.wait_for(Phase::Closing).await;
                     native.close().await;
                 });
                 address
             }
             ListenerKind::Http => {
                 let stopping = phases.clone();
-                let until = async move { stopping.reached(Phase::Closing).await };
-                Admin::listen(listener, health.clone(), env, until).await.map_err(listen_failed)?.local_addr()
+                let shutdown = async move { stopping.wait_for(Phase::Closing).await };
+                Admin::listen(listener, health.clone(), env, shutdown).await.map_err(convert_error)?.local_addr()
             }
             ListenerKind::Kafka => {
-                let opened = gateway.listen_kafka(listener, kafka.len(), &certificates).await;
-                let address = opened.map_err(listen_failed)?;
-                kafka.push(listener.advertised.as_ref().map_or_else(|| address.to_string(), ToString::to_string));
+                let opened = gateway.listen_kafka(listener, kafka_addresses.len(), &certificates).await;
+                let address = opened.map_err(convert_error)?;
+                kafka_addresses
+                    .push(listener.advertised.as_ref().map_or_else(|| address.to_string(), ToString::to_string));
                 address
             }
         };
         opened.push(address);
     }
 
-    health.controller.replica_health().note_kafka(config.node.id, kafka);
+    health.controller.replica_health().set_kafka_addresses(config.node.id, kafka_addresses);
     Ok(opened)
 }
 
 /// Returns the addresses advertised to other nodes and clients.
-fn addresses(config: &Config, listeners: &[SocketAddr], native: Option<String>) -> Addresses {
+fn advertised_addresses(config: &Config, listeners: &[SocketAddr], native: Option<String>) -> Addresses {
     let (peer, control) = config.advertised_to_peers();
-    let of = |kind| {
+    let address_of = |kind| {
         let found = config.listeners.0.iter().zip(listeners).find(|(listener, _)| listener.kind == kind);
         found.map(|(listener, bound)| {
             listener.advertised.as_ref().map_or_else(|| bound.to_string(), ToString::to_string)
         })
     };
     Addresses {
-        native: native.or_else(|| of(ListenerKind::Native)).unwrap_or_default(),
+        native: native.or_else(|| address_of(ListenerKind::Native)).unwrap_or_default(),
         peer: peer.to_string(),
         control: control.to_string(),
-        http: of(ListenerKind::Http).unwrap_or_default(),
+        http: address_of(ListenerKind::Http).unwrap_or_default(),
     }
 }

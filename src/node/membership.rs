@@ -3,13 +3,13 @@
 
 use super::{
     leader_balancer,
-    replicas::{Hosted, ReplicaManager},
+    replicas::{HostedReplica, ReplicaManager},
 };
 use crate::{
     clock,
     controller::{
         Controller,
-        machine::{Command, Placement, Purpose, Replica, ReplicaCaughtUp, ReplicaState, Swapped},
+        machine::{Command, GroupPurpose, Placement, Replica, ReplicaCaughtUp, ReplicaState, VotersChanged},
     },
     runtime::PeerClient,
 };
@@ -25,48 +25,48 @@ use std::{
     time::Duration,
 };
 
-const EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which no node must have joined, left or restarted before leaders move back to their preferred nodes.
-const SETTLED: Duration = Duration::from_secs(5);
-const EXECUTE: Duration = Duration::from_secs(5);
+const REBALANCE_DELAY: Duration = Duration::from_secs(5);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum lag, in entries, of a learner that counts as caught up: the missing entries fit into one append.
-const BEHIND_MAX: u64 = 64;
+const LAG_ENTRIES_MAX: u64 = 64;
 
 /// Maintains the Raft groups that this node leads, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_client: Arc<dyn PeerClient>) {
     tokio::join!(
-        lead(&manager, &controller, peer_client),
-        watch_offline(&manager, &controller),
-        watch_hearing(&manager, &controller)
+        maintain_led_groups(&manager, &controller, peer_client),
+        watch_offline_partitions(&manager, &controller),
+        watch_isolation(&manager, &controller)
     );
 }
 
 /// Notifies this node's leaders whether they can reach a majority of their voters. An isolated leader may have been
 /// replaced, so its readers must find the new one.
-async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
+async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
     let false = Bug::CutLeaderKept.is_injected() else { return };
 
-    let mut lives = manager.liveness();
+    let mut liveness = manager.liveness();
     // This task may have been restarted: leaders that it marked as isolated must still be notified when the majority
     // is back.
-    let mut deaf = controller.leaders().doubted();
+    let mut isolated = controller.leaders().isolated();
     loop {
         // The timeout catches changes of roles and members, which send no notification here.
-        if let Ok(Err(_)) = tokio::time::timeout(EVERY, lives.changed()).await {
+        if let Ok(Err(_)) = tokio::time::timeout(POLL_INTERVAL, liveness.changed()).await {
             return;
         }
 
         let suspected: BTreeSet<_> = {
-            let lives = lives.borrow_and_update();
-            lives
+            let liveness = liveness.borrow_and_update();
+            liveness
                 .iter()
-                .filter(|(_, life)| life.state == State::Suspected(Suspicion::Silent))
+                .filter(|(_, peer)| peer.state == State::Suspected(Suspicion::Silent))
                 .map(|(node, _)| *node)
                 .collect()
         };
 
-        let hosted = manager.all();
-        let is_deaf = |(group, hosted): (&GroupId, &Hosted)| {
+        let hosted = manager.hosted_replicas();
+        let isolated_term = |(group, hosted): (&GroupId, &HostedReplica)| {
             let role = hosted.raft.role();
             let role = role.borrow();
             let mut voters = 0;
@@ -77,49 +77,49 @@ async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
             }
             (role.leading && 2 * silent >= voters).then_some((*group, role.term))
         };
-        let now_deaf: BTreeMap<GroupId, u64> = hosted.iter().filter_map(is_deaf).collect();
+        let now_isolated: BTreeMap<GroupId, u64> = hosted.iter().filter_map(isolated_term).collect();
 
-        for (group, term) in deaf.iter().filter(|(group, term)| now_deaf.get(group) != Some(term)) {
-            hosted.get(group).into_iter().for_each(|hosted| hosted.replica_handle.deaf(*term, false));
+        for (group, term) in isolated.iter().filter(|(group, term)| now_isolated.get(group) != Some(term)) {
+            hosted.get(group).into_iter().for_each(|hosted| hosted.replica_handle.set_isolated(*term, false));
         }
-        for (group, term) in now_deaf.iter().filter(|(group, term)| deaf.get(group) != Some(term)) {
+        for (group, term) in now_isolated.iter().filter(|(group, term)| isolated.get(group) != Some(term)) {
             tracing::info!(
                 group = group.0,
                 term,
                 "Raft leader cannot reach a majority; readers are told to find another leader"
             );
-            hosted[group].replica_handle.deaf(*term, true);
+            hosted[group].replica_handle.set_isolated(*term, true);
         }
-        controller.leaders().doubt(&now_deaf);
-        deaf = now_deaf;
+        controller.leaders().set_isolated(&now_isolated);
+        isolated = now_isolated;
     }
 }
 
-async fn lead(manager: &ReplicaManager, controller: &Controller, peer_client: Arc<dyn PeerClient>) {
-    let mut lives = BTreeMap::new();
-    let mut since = clock::now();
+async fn maintain_led_groups(manager: &ReplicaManager, controller: &Controller, peer_client: Arc<dyn PeerClient>) {
+    let mut liveness = BTreeMap::new();
+    let mut stable_since = clock::now();
     loop {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
 
         let metadata = controller.metadata();
-        let hosted = manager.all();
+        let hosted = manager.hosted_replicas();
         for (group, hosted) in &hosted {
             let Some(placement) = metadata.groups.get(group) else { continue };
             let role = hosted.raft.role().borrow().clone();
             if role.leading
                 && role.ready
-                && let Err(error) = attend(controller, *group, hosted, placement, &role).await
+                && let Err(error) = reconcile_members(controller, *group, hosted, placement, &role).await
             {
                 tracing::debug!(group = group.0, %error, "failed to change Raft membership; retrying");
             }
         }
 
-        let now_lives = manager.lives();
-        if now_lives != lives {
-            lives = now_lives;
-            since = clock::now();
-        } else if since.elapsed() >= SETTLED {
-            leader_balancer::balance(controller, &hosted, &peer_client.others()).await;
+        let current_liveness = manager.liveness_snapshot();
+        if current_liveness != liveness {
+            liveness = current_liveness;
+            stable_since = clock::now();
+        } else if stable_since.elapsed() >= REBALANCE_DELAY {
+            leader_balancer::balance(controller, &hosted, &peer_client.live_peers()).await;
         }
     }
 }
@@ -127,44 +127,44 @@ async fn lead(manager: &ReplicaManager, controller: &Controller, peer_client: Ar
 /// Notifies the leader of each offline partition (a majority of its replicas is damaged or lost) whether a quorum still
 /// responds. Without a quorum the leader keeps its role, as no other can be elected, and its clients would wait in
 /// vain. The check can last a whole quorum timeout, so the partitions are checked concurrently.
-async fn watch_offline(manager: &ReplicaManager, controller: &Controller) {
+async fn watch_offline_partitions(manager: &ReplicaManager, controller: &Controller) {
     // This task may have been restarted, so any leader may already be marked as having lost its quorum.
-    let mut asked: BTreeSet<_> = manager.all().into_keys().collect();
+    let mut checked: BTreeSet<_> = manager.hosted_replicas().into_keys().collect();
     loop {
-        tokio::time::sleep(EVERY).await;
-        let hosted = manager.all();
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let hosted = manager.hosted_replicas();
         let metadata = controller.metadata();
         let offline: BTreeSet<GroupId> =
             metadata.groups.iter().filter(|(_, placement)| placement.is_offline()).map(|(group, _)| *group).collect();
-        let led = |group: &GroupId| {
-            let Purpose::Partition(partition) = metadata.groups.get(group)?.purpose else { return None };
+        let led_partition = |group: &GroupId| {
+            let GroupPurpose::Partition(partition) = metadata.groups.get(group)?.purpose else { return None };
             let raft = hosted.get(group)?.raft.clone();
             let handle = manager.partitions().find(partition).filter(|_| raft.role().borrow().leading)?;
             Some((handle, raft))
         };
 
         // These partitions are no longer offline: their damaged or lost replicas are replaced or back.
-        for (handle, _) in asked.difference(&offline).filter_map(led) {
-            handle.strand(false);
+        for (handle, _) in checked.difference(&offline).filter_map(led_partition) {
+            handle.set_quorum_lost(false);
         }
 
-        let answers = offline.iter().filter_map(led);
-        let answers = answers.map(|(handle, raft)| async move { handle.strand(raft.barrier().await.is_err()) });
-        futures_util::future::join_all(answers).await;
-        asked = offline;
+        let checks = offline.iter().filter_map(led_partition);
+        let checks = checks.map(|(handle, raft)| async move { handle.set_quorum_lost(raft.barrier().await.is_err()) });
+        futures_util::future::join_all(checks).await;
+        checked = offline;
     }
 }
 
-async fn attend(
+async fn reconcile_members(
     controller: &Controller,
     group: GroupId,
-    hosted: &Hosted,
+    hosted: &HostedReplica,
     placement: &Placement,
     role: &Role,
 ) -> Result<(), ChangeError> {
     let actual: BTreeSet<ReplicaId> =
         role.members.iter().filter(|(_, member)| member.voter).map(|(id, _)| *id).collect();
-    for replica in placement.members_wanted() {
+    for replica in placement.desired_members() {
         if !role.members.contains_key(&replica.id) {
             return hosted.raft.add_learner(replica.id, replica.node.into()).await;
         }
@@ -174,35 +174,36 @@ async fn attend(
     let progress = hosted.raft.progress().unwrap_or_default();
     for replica in placement.replicas.iter().filter(|replica| replica.state == ReplicaState::Learner) {
         let matching = progress.get(&replica.id).copied().flatten();
-        if matching.is_some_and(|matching| matching.index + BEHIND_MAX >= last) {
-            say(controller, Command::ReplicaCaughtUp(ReplicaCaughtUp { group, replica: replica.id })).await;
+        if matching.is_some_and(|matching| matching.index + LAG_ENTRIES_MAX >= last) {
+            notify_controller(controller, Command::ReplicaCaughtUp(ReplicaCaughtUp { group, replica: replica.id }))
+                .await;
         }
     }
 
-    let wanted = placement.voters_wanted(&actual);
+    let wanted = placement.desired_voters(&actual);
     if wanted != actual && wanted.iter().all(|id| role.members.contains_key(id)) {
         return hosted.raft.set_voters(wanted, true).await;
     }
 
-    let is_news = |replica: &Replica| match replica.state {
-        ReplicaState::Ready => actual.contains(&replica.id),
-        ReplicaState::Dying => !actual.contains(&replica.id),
+    let needs_report = |replica: &Replica| match replica.state {
+        ReplicaState::CaughtUp => actual.contains(&replica.id),
+        ReplicaState::Faulty => !actual.contains(&replica.id),
         ReplicaState::Voter | ReplicaState::Learner | ReplicaState::Observer => false,
     };
     // An uncommitted membership change may be undone by another leader.
-    let is_decided = hosted.raft.log().applied().is_some_and(|applied| applied.index >= role.members_at);
-    if is_decided && placement.replicas.iter().any(is_news) {
+    let is_committed = hosted.raft.log().applied().is_some_and(|applied| applied.index >= role.members_at);
+    if is_committed && placement.replicas.iter().any(needs_report) {
         highwater_raft::observe::reached("learner swap committed");
         if placement.is_offline() {
             highwater_raft::observe::reached("group that seemed lost has a quorum");
         }
-        say(controller, Command::Swapped(Swapped { group, voters: actual })).await;
+        notify_controller(controller, Command::VotersChanged(VotersChanged { group, voters: actual })).await;
     }
     Ok(())
 }
 
-async fn say(controller: &Controller, command: Command) {
-    if let Err(error) = controller.execute(command, EXECUTE).await {
+async fn notify_controller(controller: &Controller, command: Command) {
+    if let Err(error) = controller.execute(command, COMMAND_TIMEOUT).await {
         tracing::debug!(%error, "failed to notify the controller; retrying");
     }
 }

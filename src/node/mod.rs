@@ -16,18 +16,18 @@
 
 mod bootstrap;
 mod builder;
-mod burials;
-mod context;
+mod cluster_view;
+mod dead_letters;
 mod error;
 mod lag;
 mod leader_balancer;
 mod membership;
 mod no_network;
-mod older_copies;
 mod queues;
 mod replicas;
 mod restart_backoff;
 mod retention;
+mod rollback_detection;
 mod segment_repair;
 mod startup;
 mod status;
@@ -38,9 +38,9 @@ pub use builder::Builder;
 pub use error::NodeError;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use {
-    bootstrap::{Founding, Seeding},
-    burials::Appended,
-    segment_repair::{Page, Piece, Wanted},
+    bootstrap::{FoundingRecord, SeedStatus},
+    dead_letters::AppendResponse,
+    segment_repair::{EntriesPage, EntriesRequest, PageEntry},
 };
 
 use crate::{
@@ -51,7 +51,7 @@ use crate::{
     gateway::{Gateway, http::Health as _},
     partition::Partitions,
     quota::Pools,
-    runtime::{Arbiters, PeerClient, Phase, Phases},
+    runtime::{Arbiters, PeerClient, Phase, PhaseTracker},
     types::NodeId,
     wire::MemoryConnection,
 };
@@ -64,17 +64,17 @@ use tokio::sync::watch;
 
 /// The timeout for closing the replicas and the log, which may never finish after a failure. It is longer than a
 /// temporary disk stall.
-const CLOSE_MAX: Duration = Duration::from_secs(60);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running node. Clones refer to the same node, which runs until [`Node::shutdown`], a failure, or the last clone is
 /// dropped.
 #[derive(Clone)]
-pub struct Node(Arc<Inner>);
+pub struct Node(Arc<NodeState>);
 
-struct Inner {
+struct NodeState {
     config: Config,
     arbiters: Arbiters,
-    phases: Phases,
+    phases: PhaseTracker,
     directory: Directory,
     host: RaftHost,
     quic: Option<Arc<QuicNetwork>>,
@@ -86,32 +86,32 @@ struct Inner {
     gateway: Gateway,
     health: Arc<NodeHealth>,
     listeners: Vec<SocketAddr>,
-    failure: Failure,
+    failure: FirstFailure,
     /// Lock held while the node closes. If the closing future is dropped, the next holder finishes the remaining steps.
-    closing: tokio::sync::Mutex<()>,
+    close_lock: tokio::sync::Mutex<()>,
 }
 
 /// The first failure that stops a node.
 #[derive(Clone)]
-struct Failure(Arc<(Mutex<Option<NodeError>>, watch::Sender<bool>)>);
+struct FirstFailure(Arc<(Mutex<Option<NodeError>>, watch::Sender<bool>)>);
 
-impl Default for Failure {
+impl Default for FirstFailure {
     fn default() -> Self {
         Self(Arc::new((Mutex::new(None), watch::Sender::new(false))))
     }
 }
 
-impl Failure {
-    fn note(&self, error: NodeError) {
+impl FirstFailure {
+    fn record(&self, error: NodeError) {
         self.0.0.lock().get_or_insert(error);
     }
 
-    fn set(&self, error: NodeError) {
-        let why = error.to_string();
-        self.note(error);
+    fn report(&self, error: NodeError) {
+        let message = error.to_string();
+        self.record(error);
         self.0.1.send_replace(true);
         // Logged last: if the disk has failed, logging may fail too.
-        tracing::error!(error = why, "fatal error; stopping the node");
+        tracing::error!(error = message, "fatal error; stopping the node");
     }
 
     async fn wait(&self) {
@@ -126,14 +126,14 @@ impl Failure {
 
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Node").field("id", &self.id()).field("phase", &self.0.phases.now()).finish_non_exhaustive()
+        f.debug_struct("Node").field("id", &self.id()).field("phase", &self.0.phases.current()).finish_non_exhaustive()
     }
 }
 
-impl Drop for Inner {
+impl Drop for NodeState {
     fn drop(&mut self) {
-        self.phases.enter(Phase::Stopped);
-        self.host.let_go();
+        self.phases.advance_to(Phase::Stopped);
+        self.host.stop_serving();
         self.arbiters.stop();
     }
 }
@@ -153,14 +153,14 @@ impl Node {
 
     /// Returns the handle for reading the node's lifecycle phase and waiting for a later one.
     #[doc(hidden)]
-    pub fn phases(&self) -> &Phases {
+    pub fn phases(&self) -> &PhaseTracker {
         &self.0.phases
     }
 
     /// Waits until the node serves: it belongs to a cluster and knows the metadata. Watch [`Node::run`] for a failure
     /// meanwhile.
     pub async fn serving(&self) {
-        self.0.phases.reached(Phase::Serving).await;
+        self.0.phases.wait_for(Phase::Serving).await;
     }
 
     /// Resolves when the node has stopped: `Ok` after [`Node::shutdown`], an error when it failed. The future may be
@@ -170,7 +170,7 @@ impl Node {
         tokio::select! {
             biased;
             () = self.0.failure.wait() => self.close().await,
-            () = self.0.phases.reached(Phase::Stopped) => self.0.failure.take().map_or(Ok(()), Err),
+            () = self.0.phases.wait_for(Phase::Stopped) => self.0.failure.take().map_or(Ok(()), Err),
         }
     }
 
@@ -227,11 +227,12 @@ impl Node {
     /// # Errors
     /// Returns the node's failure, as [`Node::run`] would, if it failed meanwhile. The node has stopped in either case.
     pub async fn shutdown(&self) -> Result<(), NodeError> {
-        let inner = &self.0;
-        inner.phases.enter(Phase::Draining);
-        let deadline = clock::now() + Duration::from_millis(inner.config.node.drain_ms);
-        leader_balancer::hand_over_all(&inner.manager, &inner.controller, &inner.peer_client.others(), deadline).await;
-        while inner.gateway.pools().produce.taken() > 0 && clock::now() < deadline {
+        let state = &self.0;
+        state.phases.advance_to(Phase::Draining);
+        let deadline = clock::now() + Duration::from_millis(state.config.node.drain_ms);
+        leader_balancer::transfer_all(&state.manager, &state.controller, &state.peer_client.live_peers(), deadline)
+            .await;
+        while state.gateway.pools().produce.used() > 0 && clock::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         self.close().await
@@ -242,7 +243,7 @@ impl Node {
     /// # Errors
     /// The same as for [`Node::shutdown`].
     pub async fn stop(&self) -> Result<(), NodeError> {
-        self.0.phases.enter(Phase::Draining);
+        self.0.phases.advance_to(Phase::Draining);
         self.close().await
     }
 
@@ -250,39 +251,39 @@ impl Node {
     /// replica.
     #[cfg(feature = "testing")]
     pub fn fail_replica(&self, group: highwater_raft::GroupId) -> bool {
-        let hosted = self.0.manager.all().remove(&group);
+        let hosted = self.0.manager.hosted_replicas().remove(&group);
         let failed_replica =
-            hosted.map(|it| replicas::FailedReplica { group, replica: it.replica, why: "injected failure".into() });
-        failed_replica.map(|failed_replica| self.0.manager.has_failed(failed_replica)).is_some()
+            hosted.map(|it| replicas::FailedReplica { group, replica: it.replica, reason: "injected failure".into() });
+        failed_replica.map(|failed_replica| self.0.manager.report_failure(failed_replica)).is_some()
     }
 
     /// Closes the node; each step is idempotent. If the node has failed, only the first caller that finishes gets the
     /// error.
     async fn close(&self) -> Result<(), NodeError> {
-        let inner = &self.0;
-        let _closing = inner.closing.lock().await;
-        if inner.phases.now() < Phase::Stopped {
-            inner.phases.enter(Phase::Closing);
-            let closing = tokio::time::timeout(CLOSE_MAX, async {
-                for group in inner.manager.all().into_keys() {
-                    inner.manager.close(group).await;
+        let state = &self.0;
+        let _guard = state.close_lock.lock().await;
+        if state.phases.current() < Phase::Stopped {
+            state.phases.advance_to(Phase::Closing);
+            let closing = tokio::time::timeout(CLOSE_TIMEOUT, async {
+                for group in state.manager.hosted_replicas().into_keys() {
+                    state.manager.close(group).await;
                 }
-                inner.host.shutdown().await;
-                inner.directory.close().await
+                state.host.shutdown().await;
+                state.directory.close().await
             });
 
             match closing.await {
                 Ok(None) => {}
-                Ok(Some(error)) => inner.failure.note(NodeError::Storage(error)),
+                Ok(Some(error)) => state.failure.record(NodeError::Storage(error)),
                 Err(_) => tracing::warn!("timed out closing the node; the log will be recovered without data loss"),
             }
 
-            if let Some(quic) = &inner.quic {
+            if let Some(quic) = &state.quic {
                 quic.shutdown().await;
             }
-            inner.phases.enter(Phase::Stopped);
-            inner.arbiters.stop();
+            state.phases.advance_to(Phase::Stopped);
+            state.arbiters.stop();
         }
-        inner.failure.take().map_or(Ok(()), Err)
+        state.failure.take().map_or(Ok(()), Err)
     }
 }

@@ -14,34 +14,38 @@ use std::time::Duration;
 
 /// The delay during which changes of metadata and leaders are batched. It also covers a replica that reports its own
 /// leadership just after the node has learnt of it.
-const GATHER: Duration = Duration::from_millis(10);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
 /// The interval at which all leaders are sent their queues again, to make up for failed proposals.
-const AGAIN: Duration = Duration::from_secs(5);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sends leaders their topics' queues, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
-    let mut metadata = controller.changed();
-    let mut leaders = controller.leaders().changed();
+    let mut metadata = controller.watch_version();
+    let mut leaders = controller.leaders().subscribe();
     loop {
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(DEBOUNCE_DELAY).await;
         metadata.mark_unchanged();
         leaders.mark_unchanged();
 
-        let known = controller.metadata();
-        manager.all().into_values().filter_map(|hosted| hosted.handle).for_each(|handle| tell(&handle, &known));
+        let snapshot = controller.metadata();
+        manager
+            .hosted_replicas()
+            .into_values()
+            .filter_map(|hosted| hosted.handle)
+            .for_each(|handle| sync_queues(&handle, &snapshot));
 
         tokio::select! {
             biased;
-            gone = metadata.changed() => if gone.is_err() { return },
-            gone = leaders.changed() => if gone.is_err() { return },
-            () = tokio::time::sleep(AGAIN) => {}
+            result = metadata.changed() => if result.is_err() { return },
+            result = leaders.changed() => if result.is_err() { return },
+            () = tokio::time::sleep(RESYNC_INTERVAL) => {}
         }
     }
 }
 
 /// Sends a partition's replica, if it is the leader, the queues of its topic.
-pub(super) fn tell(handle: &Handle, metadata: &Metadata) {
-    if let Some(topic) = metadata.topic(handle.partition().topic).filter(|_| handle.marks().role == Role::Leader) {
-        handle.want_queues(topic.settings.queues().map(|(_, queue)| queue), metadata.version);
+pub(super) fn sync_queues(handle: &Handle, metadata: &Metadata) {
+    if let Some(topic) = metadata.topic(handle.partition().topic).filter(|_| handle.watermarks().role == Role::Leader) {
+        handle.reconcile_queues(topic.settings.queues().map(|(_, queue)| queue), metadata.version);
     }
 }

@@ -12,9 +12,9 @@
 //! **Invariant:** nothing expires by an untrusted clock: a clock that most other nodes contradict, that no other node
 //! of the cluster can confirm, or that has just jumped.
 
-mod doubt;
+mod clock_check;
 
-use super::replicas::{Hosted, ReplicaManager};
+use super::replicas::{HostedReplica, ReplicaManager};
 use crate::{
     clock, config,
     controller::{Controller, machine::Metadata},
@@ -27,7 +27,7 @@ use crate::{
     runtime::{Env, PeerClient},
     types::TopicPartition,
 };
-use doubt::Watch;
+use clock_check::ClockMonitor;
 use highwater_raft::machine::stamp_ms;
 use std::{io, sync::Arc, time::Duration};
 
@@ -39,24 +39,24 @@ pub(super) async fn run(
     env: Env,
     retention: config::Retention,
 ) {
-    let mut watch = Watch::default();
-    let mut ahead = None;
+    let mut clock_monitor = ClockMonitor::default();
+    let mut future_stamp = None;
     loop {
         tokio::time::sleep(Duration::from_millis(retention.check_ms)).await;
-        let others = clocks::ask(&*peer_client, &env, controller.metadata().nodes.len()).await;
-        let now_ms = watch.believed(clock::now(), env.now_ms(), &others);
+        let peer_clocks = clocks::read_peer_clocks(&*peer_client, &env, controller.metadata().nodes.len()).await;
+        let now_ms = clock_monitor.trusted_time(clock::now(), env.now_ms(), &peer_clocks);
 
         let metadata = controller.metadata();
-        for (group, hosted) in manager.all() {
-            if let Err(error) = look(&hosted, &metadata, &retention, now_ms).await {
+        for (group, hosted) in manager.hosted_replicas() {
+            if let Err(error) = apply_retention(&hosted, &metadata, &retention, now_ms).await {
                 tracing::warn!(group = group.0, %error, "failed to apply retention; old records are kept for now");
             }
         }
 
         if let Some(now_ms) = now_ms {
-            manager.groups().forget_idle(now_ms);
-            let before = std::mem::replace(&mut ahead, stamped_ahead(&manager, now_ms));
-            if let Some((partition, until_ms)) = ahead.filter(|_| ahead != before) {
+            manager.groups().delete_idle_groups(now_ms);
+            let previous = std::mem::replace(&mut future_stamp, find_future_stamp(&manager, now_ms));
+            if let Some((partition, until_ms)) = future_stamp.filter(|_| future_stamp != previous) {
                 tracing::warn!(
                     %partition,
                     until_ms,
@@ -69,28 +69,29 @@ pub(super) async fn run(
 
 /// Returns the partition whose last entry has the latest stamp, and that stamp in milliseconds since 1970, if the stamp
 /// is ahead of `now_ms` by more than the allowed clock skew.
-fn stamped_ahead(manager: &ReplicaManager, now_ms: u64) -> Option<(TopicPartition, u64)> {
-    let handles = manager.all().into_values().filter_map(|hosted| hosted.handle);
-    let latest = handles.map(|handle| (handle.partition(), handle.stamp_ms())).max_by_key(|(_, stamp_ms)| *stamp_ms);
-    latest.filter(|(_, stamp_ms)| stamp_ms.saturating_sub(now_ms) > limits::CLOCK_APART_MS_MAX)
+fn find_future_stamp(manager: &ReplicaManager, now_ms: u64) -> Option<(TopicPartition, u64)> {
+    let handles = manager.hosted_replicas().into_values().filter_map(|hosted| hosted.handle);
+    let latest =
+        handles.map(|handle| (handle.partition(), handle.timestamp_ms())).max_by_key(|(_, stamp_ms)| *stamp_ms);
+    latest.filter(|(_, stamp_ms)| stamp_ms.saturating_sub(now_ms) > limits::CLOCK_SKEW_MS_MAX)
 }
 
 /// Applies retention to one replica. Without `now_ms` nothing expires by time.
-async fn look(
-    hosted: &Hosted,
+async fn apply_retention(
+    hosted: &HostedReplica,
     metadata: &Metadata,
     retention: &config::Retention,
     now_ms: Option<u64>,
 ) -> io::Result<()> {
     let Some(handle) = &hosted.handle else { return hosted.raft.compact(0).await };
-    let marks = handle.marks();
-    if marks.role == Role::Leader && marks.ready {
+    let watermarks = handle.watermarks();
+    if watermarks.role == Role::Leader && watermarks.ready {
         if let Some(now_ms) = now_ms {
-            handle.tidy(ExpireProducers { before_ms: now_ms.saturating_sub(limits::PRODUCER_EXPIRY_MS) });
+            handle.expire_producers(ExpireProducers { before_ms: now_ms.saturating_sub(limits::PRODUCER_EXPIRY_MS) });
         }
-        expire(hosted, handle, metadata, now_ms).await?;
-        let offset = trim_to(hosted, handle, metadata, retention, now_ms).await?;
-        if offset > marks.log_start {
+        expire_queue_records(hosted, handle, metadata, now_ms).await?;
+        let offset = retention_offset(hosted, handle, metadata, retention, now_ms).await?;
+        if offset > watermarks.log_start {
             tracing::debug!(partition = %handle.partition(), offset, "advancing log start offset for retention");
             handle.propose(Trim { offset }.command());
         }
@@ -98,26 +99,32 @@ async fn look(
 
     // Compacts even if the log start did not move: entries that were still in the write-ahead log may be in a segment
     // by now.
-    if marks.log_start > 0 { hosted.raft.compact(marks.log_start).await } else { Ok(()) }
+    if watermarks.log_start > 0 { hosted.raft.compact(watermarks.log_start).await } else { Ok(()) }
 }
 
 /// Expires records that have exceeded their queue's time to live.
-async fn expire(hosted: &Hosted, handle: &Handle, metadata: &Metadata, now_ms: Option<u64>) -> io::Result<()> {
+async fn expire_queue_records(
+    hosted: &HostedReplica,
+    handle: &Handle,
+    metadata: &Metadata,
+    now_ms: Option<u64>,
+) -> io::Result<()> {
     let (Some(topic), Some(now_ms)) = (metadata.topic(handle.partition().topic), now_ms) else { return Ok(()) };
     for (_, queue) in topic.settings.queues() {
         let Some(ttl_ms) = queue.ttl_ms else { continue };
-        let end = handle.marks().high_watermark;
-        let before = now_ms.saturating_sub(ttl_ms);
+        let end = handle.watermarks().high_watermark;
+        let cutoff_ms = now_ms.saturating_sub(ttl_ms);
         let log = hosted.raft.log();
-        let young = log.first_kept(|entry| stamp_ms(&entry.payload).is_none_or(|came| came >= before)).await?;
-        handle.expire(queue.id, young.unwrap_or(end));
+        let first_unexpired =
+            log.first_kept(|entry| stamp_ms(&entry.payload).is_none_or(|appended_ms| appended_ms >= cutoff_ms)).await?;
+        handle.expire_records(queue.id, first_unexpired.unwrap_or(end));
     }
     Ok(())
 }
 
 /// Returns the offset below which retention removes the partition's records; 0 if it keeps all.
-async fn trim_to(
-    hosted: &Hosted,
+async fn retention_offset(
+    hosted: &HostedReplica,
     handle: &Handle,
     metadata: &Metadata,
     retention: &config::Retention,
@@ -125,23 +132,24 @@ async fn trim_to(
 ) -> io::Result<u64> {
     let Some(topic) = metadata.topic(handle.partition().topic) else { return Ok(0) };
     // Read before the search, so that records appended meanwhile are not trimmed if the search finds nothing to keep.
-    let end = handle.marks().high_watermark;
+    let end = handle.watermarks().high_watermark;
     let log = hosted.raft.log();
 
     let mut offset = 0;
     if let Some((ms, now_ms)) = topic.settings.retention_ms(retention.ms.0).zip(now_ms) {
-        let before = now_ms.saturating_sub(ms);
-        let stays = log.first_kept(|entry| stamp_ms(&entry.payload).is_none_or(|came| came >= before)).await?;
-        offset = stays.unwrap_or(end);
+        let cutoff_ms = now_ms.saturating_sub(ms);
+        let first_retained =
+            log.first_kept(|entry| stamp_ms(&entry.payload).is_none_or(|appended_ms| appended_ms >= cutoff_ms)).await?;
+        offset = first_retained.unwrap_or(end);
     }
 
     if let Some(bytes) = topic.settings.retention_bytes(retention.bytes.0) {
         offset = offset.max(log.offset_within(bytes).await?);
     }
 
-    if topic.settings.queues().next().is_some() && topic.settings.holds_for_queues() {
+    if topic.settings.queues().next().is_some() && topic.settings.retains_unsettled_records() {
         // A partition that has not learnt of its topic's queues yet keeps all its records.
-        let held = offset.min(handle.unsettled().unwrap_or(0));
+        let held = offset.min(handle.first_unsettled_offset().unwrap_or(0));
         offset = match topic.settings.retention_hold_bytes() {
             Some(bytes) => held.max(offset.min(log.offset_within(bytes).await?)),
             None => held,

@@ -14,7 +14,7 @@
 
 use super::replicas::{FailedReplica, ReplicaManager};
 use crate::{
-    controller::{Controller, ReplicaTrouble},
+    controller::{Controller, ReplicaProblem},
     runtime::{PeerClient, Service},
     types::{NodeId, decode, encode},
 };
@@ -27,15 +27,15 @@ use highwater_raft::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-const EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for fetching one page of entries from a peer.
-const ASK: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit on a page's payload bytes, unless a single entry is larger.
-const PAGE_BYTES: usize = 1 << 20;
+const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// A request for the log entries of a Raft group with the indexes `from..to`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Wanted {
+pub(crate) struct EntriesRequest {
     #[serde(rename = "g")]
     pub(crate) group: u64,
     #[serde(rename = "f")]
@@ -46,27 +46,27 @@ pub(crate) struct Wanted {
 
 /// The response to a request for entries: a prefix of them, or none if the responding node does not have them.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Page {
+pub(crate) struct EntriesPage {
     #[serde(rename = "e", default)]
-    pub(crate) entries: Vec<Piece>,
+    pub(crate) entries: Vec<PageEntry>,
     /// The index of the first entry that the responding node keeps; absent if it has no open replica of the group, or
     /// cannot read the log.
     #[serde(rename = "b", default)]
-    pub(crate) begin: Option<u64>,
+    pub(crate) first_retained_index: Option<u64>,
 }
 
-impl Page {
+impl EntriesPage {
     /// Whether the page matches the request: consecutive entries from `from`, at least one, all below `to`.
-    pub(crate) fn answers(&self, from: u64, to: u64) -> bool {
+    pub(crate) fn matches_range(&self, from: u64, to: u64) -> bool {
         !self.entries.is_empty()
-            && (from..to).zip(&self.entries).filter(|(index, piece)| piece.index == *index).count()
+            && (from..to).zip(&self.entries).filter(|(index, page_entry)| page_entry.index == *index).count()
                 == self.entries.len()
     }
 }
 
 /// An applied log entry with the offsets and timestamp that the log keeps beside it, as sent in a page.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Piece {
+pub(crate) struct PageEntry {
     #[serde(rename = "i")]
     index: u64,
     #[serde(rename = "t")]
@@ -90,13 +90,13 @@ mod raw {
     use bytes::Bytes;
     use serde::{Deserializer, Serializer, de::Visitor};
 
-    pub(super) fn serialize<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(bytes)
+    pub(super) fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(bytes)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-        struct Raw;
-        impl Visitor<'_> for Raw {
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+        struct BytesVisitor;
+        impl Visitor<'_> for BytesVisitor {
             type Value = Bytes;
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("bytes")
@@ -105,11 +105,11 @@ mod raw {
                 Ok(Bytes::copy_from_slice(bytes))
             }
         }
-        from.deserialize_bytes(Raw)
+        deserializer.deserialize_bytes(BytesVisitor)
     }
 }
 
-impl From<Applied> for Piece {
+impl From<Applied> for PageEntry {
     fn from(Applied { entry, stamp }: Applied) -> Self {
         let Entry { index, term, kind, payload } = entry;
         let Stamp { offset, offset_end, max_timestamp, note, .. } = stamp;
@@ -117,44 +117,47 @@ impl From<Applied> for Piece {
     }
 }
 
-impl From<Piece> for Applied {
-    fn from(piece: Piece) -> Self {
-        let Piece { index, term, kind, offset, offset_end, max_timestamp, note, payload } = piece;
+impl From<PageEntry> for Applied {
+    fn from(page_entry: PageEntry) -> Self {
+        let PageEntry { index, term, kind, offset, offset_end, max_timestamp, note, payload } = page_entry;
         let entry = Entry { index, term, kind, payload: payload.into() };
         Self { entry, stamp: Stamp { index, offset, offset_end, max_timestamp, note } }
     }
 }
 
 /// Serves [`Service::Entries`]: responds to a peer's request for log entries with one page of them.
-pub(super) fn serve(manager: ReplicaManager) -> crate::peer::ServiceHandler {
+pub(super) fn entries_handler(manager: ReplicaManager) -> crate::peer::ServiceHandler {
     Arc::new(move |request| -> BoxFuture<'static, Bytes> {
         let manager = manager.clone();
         async move {
-            let page = page(&manager, &request).await.unwrap_or_default();
+            let page = read_page(&manager, &request).await.unwrap_or_default();
             encode(&page)
         }
         .boxed()
     })
 }
 
-async fn page(manager: &ReplicaManager, request: &Bytes) -> Option<Page> {
-    let Wanted { group, from, to } = decode(request).ok()?;
-    let hosted = manager.all().remove(&GroupId(group))?;
+async fn read_page(manager: &ReplicaManager, request: &Bytes) -> Option<EntriesPage> {
+    let EntriesRequest { group, from, to } = decode(request).ok()?;
+    let hosted = manager.hosted_replicas().remove(&GroupId(group))?;
     let log = hosted.raft.log();
-    let entries = log.read_range(from, to, PAGE_BYTES).await.ok()?;
-    let begin = log.purged().map_or(0, |purged| purged.index + 1);
-    Some(Page { entries: entries.into_iter().map(Piece::from).collect(), begin: Some(begin) })
+    let entries = log.read_range(from, to, PAGE_BYTES_MAX).await.ok()?;
+    let first_retained = log.purged().map_or(0, |purged| purged.index + 1);
+    Some(EntriesPage {
+        entries: entries.into_iter().map(PageEntry::from).collect(),
+        first_retained_index: Some(first_retained),
+    })
 }
 
 /// Handles damage in this node's replicas, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_client: Arc<dyn PeerClient>) {
     loop {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
 
         let mut repairing = BTreeMap::new();
         for (group, log) in manager.logs() {
-            if let Some(why) = log.fault() {
-                manager.has_failed(FailedReplica { group, replica: log.replica(), why });
+            if let Some(reason) = log.fault() {
+                manager.report_failure(FailedReplica { group, replica: log.replica(), reason });
                 continue;
             }
             let damaged = log.damaged();
@@ -162,67 +165,67 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
                 repairing.insert(group, (log, damaged));
             }
         }
-        say(&manager, &controller, repairing.keys().copied());
+        publish_replica_health(&manager, &controller, repairing.keys().copied());
 
         for (group, (log, ranges)) in repairing {
             for range in ranges {
-                match repair(&controller, &*peer_client, group, &log, range).await {
-                    Outcome::Repaired => {}
-                    Outcome::NotYet => continue,
-                    Outcome::Gone if manager.waits(group) => {
+                match repair_segment(&controller, &*peer_client, group, &log, range).await {
+                    RepairOutcome::Repaired => {}
+                    RepairOutcome::RetryLater => continue,
+                    RepairOutcome::NotRetained if manager.awaits_repair(group) => {
                         log.mark_faulty(format!(
                             "entries {}..{} are damaged, and no other node has them",
                             range.0, range.1
                         ));
                     }
                     // The peers no longer retain these entries, and retention will remove them here too.
-                    Outcome::Gone => continue,
+                    RepairOutcome::NotRetained => continue,
                 }
-                manager.try_again();
+                manager.request_reconcile();
             }
         }
     }
 }
 
-fn say(manager: &ReplicaManager, controller: &Controller, repairing: impl Iterator<Item = GroupId>) {
-    let mut replica_health: BTreeMap<GroupId, ReplicaTrouble> =
-        repairing.map(|group| (group, ReplicaTrouble::Repairing)).collect();
-    replica_health.extend(manager.damaged().into_iter().map(|group| (group, ReplicaTrouble::Damaged)));
-    replica_health.extend(manager.failed().into_iter().map(|group| (group, ReplicaTrouble::Failed)));
-    if controller.replica_health().note(controller.node(), replica_health) {
-        controller.leaders().stir();
+fn publish_replica_health(manager: &ReplicaManager, controller: &Controller, repairing: impl Iterator<Item = GroupId>) {
+    let mut replica_health: BTreeMap<GroupId, ReplicaProblem> =
+        repairing.map(|group| (group, ReplicaProblem::Repairing)).collect();
+    replica_health.extend(manager.damaged_groups().into_iter().map(|group| (group, ReplicaProblem::Damaged)));
+    replica_health.extend(manager.groups_in_backoff().into_iter().map(|group| (group, ReplicaProblem::Failed)));
+    if controller.replica_health().set_problems(controller.node(), replica_health) {
+        controller.leaders().notify_subscribers();
     }
 }
 
 /// The outcome of an attempt to repair a segment.
-enum Outcome {
+enum RepairOutcome {
     Repaired,
     /// Some peer has not responded, or cannot read the segment either.
-    NotYet,
+    RetryLater,
     /// No other node retains the segment's entries.
-    Gone,
+    NotRetained,
 }
 
-async fn repair(
+async fn repair_segment(
     controller: &Controller,
     peer_client: &dyn PeerClient,
     group: GroupId,
     log: &log::Group,
     (first, end): (u64, u64),
-) -> Outcome {
+) -> RepairOutcome {
     let metadata = controller.metadata();
-    let Some(placement) = metadata.groups.get(&group) else { return Outcome::NotYet };
-    let mut others = placement.nodes();
-    others.retain(|node| *node != controller.node());
+    let Some(placement) = metadata.groups.get(&group) else { return RepairOutcome::RetryLater };
+    let mut peers = placement.nodes();
+    peers.retain(|node| *node != controller.node());
 
-    let alive = peer_client.others();
-    let mut gone = 0;
-    for peer in others.iter().filter(|node| alive.contains(node)) {
-        let entries = match fetch(peer_client, *peer, group, (first, end)).await {
-            Fetched::All(entries) => entries,
-            Fetched::None => continue,
-            Fetched::Gone => {
-                gone += 1;
+    let alive = peer_client.live_peers();
+    let mut not_retained = 0;
+    for peer in peers.iter().filter(|node| alive.contains(node)) {
+        let entries = match fetch_entries(peer_client, *peer, group, (first, end)).await {
+            FetchOutcome::Complete(entries) => entries,
+            FetchOutcome::Unavailable => continue,
+            FetchOutcome::NotRetained => {
+                not_retained += 1;
                 continue;
             }
         };
@@ -230,7 +233,7 @@ async fn repair(
         match log.replace_segment(entries).await {
             Ok(()) => {
                 tracing::info!(group = group.0, first, end, peer = peer.0, "a damaged segment was replaced");
-                return Outcome::Repaired;
+                return RepairOutcome::Repaired;
             }
             Err(error) => {
                 tracing::warn!(group = group.0, first, end, peer = peer.0, %error, "failed to replace segment");
@@ -238,31 +241,40 @@ async fn repair(
         }
     }
 
-    if gone == others.len() { Outcome::Gone } else { Outcome::NotYet }
+    if not_retained == peers.len() { RepairOutcome::NotRetained } else { RepairOutcome::RetryLater }
 }
 
 /// The result of fetching a range of entries from a peer.
-enum Fetched {
-    All(Vec<Applied>),
-    None,
-    Gone,
+enum FetchOutcome {
+    Complete(Vec<Applied>),
+    Unavailable,
+    NotRetained,
 }
 
-async fn fetch(peer_client: &dyn PeerClient, peer: NodeId, group: GroupId, (first, end): (u64, u64)) -> Fetched {
+async fn fetch_entries(
+    peer_client: &dyn PeerClient,
+    peer: NodeId,
+    group: GroupId,
+    (first, end): (u64, u64),
+) -> FetchOutcome {
     let mut entries: Vec<Applied> = Vec::new();
     loop {
         let from = entries.last().map_or(first, |last| last.entry.index + 1);
         if from >= end {
-            return Fetched::All(entries);
+            return FetchOutcome::Complete(entries);
         }
 
-        let wanted = Wanted { group: group.0, from, to: end };
-        let page = match peer_client.ask(peer, Service::Entries, encode(&wanted), ASK).await {
-            Ok(answer) => decode::<Page>(&answer).unwrap_or_default(),
-            Err(_) => return Fetched::None,
+        let request = EntriesRequest { group: group.0, from, to: end };
+        let page = match peer_client.send_request(peer, Service::Entries, encode(&request), FETCH_TIMEOUT).await {
+            Ok(response) => decode::<EntriesPage>(&response).unwrap_or_default(),
+            Err(_) => return FetchOutcome::Unavailable,
         };
-        if !page.answers(from, end) {
-            return if page.begin.is_some_and(|begin| begin > first) { Fetched::Gone } else { Fetched::None };
+        if !page.matches_range(from, end) {
+            return if page.first_retained_index.is_some_and(|first_retained| first_retained > first) {
+                FetchOutcome::NotRetained
+            } else {
+                FetchOutcome::Unavailable
+            };
         }
         entries.extend(page.entries.into_iter().map(Applied::from));
     }
@@ -275,10 +287,10 @@ mod tests {
     use highwater_raft::testing::golden;
 
     /// A mock peer that responds to every request with the same page.
-    struct Always(Bytes);
+    struct FixedPagePeer(Bytes);
 
-    impl PeerClient for Always {
-        fn ask(
+    impl PeerClient for FixedPagePeer {
+        fn send_request(
             &self,
             _: NodeId,
             _: Service,
@@ -288,26 +300,38 @@ mod tests {
             std::future::ready(Ok(self.0.clone())).boxed()
         }
 
-        fn others(&self) -> Vec<NodeId> {
+        fn live_peers(&self) -> Vec<NodeId> {
             Vec::new()
         }
     }
 
     /// A page that does not continue the requested range is rejected, or the fetch loop would make no progress.
     #[test]
-    fn a_page_that_does_not_answer_is_none() {
+    fn fetch_rejects_page_outside_requested_range() {
         let fetched = |indexes: &[u64]| {
-            let piece = |index: &u64| {
+            let page_entry = |index: &u64| {
                 let note = Bytes::new();
                 let payload = Bytes::new();
-                Piece { index: *index, term: 2, kind: 1, offset: 0, offset_end: 0, max_timestamp: -1, note, payload }
+                PageEntry {
+                    index: *index,
+                    term: 2,
+                    kind: 1,
+                    offset: 0,
+                    offset_end: 0,
+                    max_timestamp: -1,
+                    note,
+                    payload,
+                }
             };
-            let page = Page { entries: indexes.iter().map(piece).collect(), begin: Some(3) };
-            let peer_client = Always(rmp_serde::to_vec_named(&page).unwrap().into());
-            match fetch(&peer_client, NodeId(2), GroupId(1_024), (5, 8)).now_or_never().expect("mock peer is ready") {
-                Fetched::All(entries) => Some(entries.len()),
-                Fetched::None => None,
-                Fetched::Gone => unreachable!("the peer retains entries from index 3"),
+            let page = EntriesPage { entries: indexes.iter().map(page_entry).collect(), first_retained_index: Some(3) };
+            let peer_client = FixedPagePeer(rmp_serde::to_vec_named(&page).unwrap().into());
+            match fetch_entries(&peer_client, NodeId(2), GroupId(1_024), (5, 8))
+                .now_or_never()
+                .expect("mock peer is ready")
+            {
+                FetchOutcome::Complete(entries) => Some(entries.len()),
+                FetchOutcome::Unavailable => None,
+                FetchOutcome::NotRetained => unreachable!("the peer retains entries from index 3"),
             }
         };
 
@@ -318,15 +342,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_and_answered_is_what_it_was() {
+    fn entries_request_and_page_match_golden_files() {
         let note = Bytes::from_static(b"note");
         let payload = Bytes::from_static(b"payload");
-        let piece = Piece { index: 5, term: 2, kind: 1, offset: 40, offset_end: 43, max_timestamp: -1, note, payload };
-        let wanted = Wanted { group: 1_024, from: 5, to: 9 };
-        golden("peers/entries-wanted.hex", &rmp_serde::to_vec_named(&wanted).unwrap());
+        let page_entry =
+            PageEntry { index: 5, term: 2, kind: 1, offset: 40, offset_end: 43, max_timestamp: -1, note, payload };
+        let request = EntriesRequest { group: 1_024, from: 5, to: 9 };
+        golden("peers/entries-wanted.hex", &rmp_serde::to_vec_named(&request).unwrap());
         golden(
             "peers/entries-page.hex",
-            &rmp_serde::to_vec_named(&Page { entries: vec![piece], begin: Some(3) }).unwrap(),
+            &rmp_serde::to_vec_named(&EntriesPage { entries: vec![page_entry], first_retained_index: Some(3) })
+                .unwrap(),
         );
     }
 }

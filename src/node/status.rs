@@ -5,9 +5,9 @@ use crate::{
     advice::Advice as _,
     controller::Controller,
     gateway::{Gateway, http::Health},
-    metrics::{Metrics, PeerState, Pool, Reason},
+    metrics::{Metrics, PeerStateLabel, PoolLabel, ReasonLabel},
     partition::{Role, TailBudget},
-    runtime::{Phase, Phases},
+    runtime::{Phase, PhaseTracker},
     types::TopicName,
 };
 use futures_util::FutureExt as _;
@@ -29,34 +29,35 @@ pub(super) struct NodeHealth {
     pub(super) quic: Option<Arc<QuicNetwork>>,
     /// A function that returns the time since each arbiter (actor thread) last ran a task. Above `arbiter_age_max` the
     /// node is not live.
-    pub(super) ages: group::Arbiters,
+    pub(super) arbiter_ages: group::Arbiters,
     pub(super) arbiter_age_max: Duration,
     pub(super) gateway: Gateway,
-    pub(super) tails: TailBudget,
+    pub(super) tail_budget: TailBudget,
     pub(super) cache_bytes: u64,
-    pub(super) phases: Phases,
+    pub(super) phases: PhaseTracker,
     pub(super) metrics: Metrics,
 }
 
 impl NodeHealth {
     /// Samples the gauges that are not updated as events happen.
-    fn measure(&self) {
+    fn sample_gauges(&self) {
         let metrics = &self.metrics;
         let metadata = self.controller.metadata();
-        metrics.keep_topics(|topic| topic.parse().is_ok_and(|name| metadata.topics.contains_key::<TopicName>(&name)));
+        metrics.retain_topics(|topic| topic.parse().is_ok_and(|name| metadata.topics.contains_key::<TopicName>(&name)));
 
         let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
-        let partitions: Vec<_> = self.manager.all().into_values().filter_map(|hosted| hosted.handle).collect();
-        let led = partitions.iter().filter(|handle| handle.marks().role == Role::Leader).count();
+        let partitions: Vec<_> =
+            self.manager.hosted_replicas().into_values().filter_map(|hosted| hosted.handle).collect();
+        let led = partitions.iter().filter(|handle| handle.watermarks().role == Role::Leader).count();
         metrics.partitions_hosted.set(gauge(partitions.len() as u64));
-        let unwell = self.controller.replica_health().of(self.controller.node()).len();
-        metrics.replicas_unwell.set(gauge(unwell as u64));
+        let unhealthy = self.controller.replica_health().problems_of(self.controller.node()).len();
+        metrics.replicas_unhealthy.set(gauge(unhealthy as u64));
         metrics.partitions_led.set(gauge(led as u64));
 
         metrics.connections.set(self.gateway.connections().into());
-        if let Some(refused @ 1..) = self.quic.as_ref().map(|quic| quic.refused()) {
-            let counter = metrics.connections_refused.get_or_create(&Reason { reason: "peer_port" });
-            counter.inner().fetch_max(refused, Ordering::Relaxed);
+        if let Some(rejected @ 1..) = self.quic.as_ref().map(|quic| quic.rejected_connections()) {
+            let counter = metrics.connections_rejected.get_or_create(&ReasonLabel { reason: "peer_port" });
+            counter.inner().fetch_max(rejected, Ordering::Relaxed);
         }
 
         let stats = self.directory.stats();
@@ -65,32 +66,32 @@ impl NodeHealth {
         metrics.disk_free_bytes.set(gauge(stats.free_bytes));
 
         let pools = self.gateway.pools();
-        let three = [("produce", &pools.produce), ("response", &pools.response), ("control", &pools.control)];
-        let three = three.map(|(pool, bytes)| (pool, bytes.taken(), bytes.limit()));
-        let tail = ("tail", self.tails.used(), self.tails.limit());
+        let byte_pools = [("produce", &pools.produce), ("response", &pools.response), ("control", &pools.control)];
+        let byte_pools = byte_pools.map(|(pool, bytes)| (pool, bytes.used(), bytes.limit()));
+        let tail = ("tail", self.tail_budget.used(), self.tail_budget.limit());
         let cache = ("cache", stats.cached_bytes as u64, self.cache_bytes);
-        for (pool, used, size) in three.into_iter().chain([tail, cache]) {
-            metrics.pool_used_bytes.get_or_create(&Pool { pool }).set(gauge(used));
-            metrics.pool_size_bytes.get_or_create(&Pool { pool }).set(gauge(size));
+        for (pool, used, size) in byte_pools.into_iter().chain([tail, cache]) {
+            metrics.pool_used_bytes.get_or_create(&PoolLabel { pool }).set(gauge(used));
+            metrics.pool_size_bytes.get_or_create(&PoolLabel { pool }).set(gauge(size));
         }
 
-        let lives = self.host.liveness();
-        let lives = lives.borrow();
-        let word = |state: &State| match state {
+        let liveness = self.host.liveness();
+        let liveness = liveness.borrow();
+        let state_label = |state: &State| match state {
             State::Alive => "alive",
             State::Suspected(_) => "suspected",
             State::Unknown => "unknown",
         };
         for state in ["alive", "suspected", "unknown"] {
-            let count = lives.values().filter(|life| word(&life.state) == state).count();
-            metrics.peers.get_or_create(&PeerState { state }).set(gauge(count as u64));
+            let count = liveness.values().filter(|peer| state_label(&peer.state) == state).count();
+            metrics.peers.get_or_create(&PeerStateLabel { state }).set(gauge(count as u64));
         }
     }
 }
 
 impl Health for NodeHealth {
-    fn live(&self) -> Result<(), String> {
-        if self.phases.now() == Phase::Stopped {
+    fn liveness(&self) -> Result<(), String> {
+        if self.phases.current() == Phase::Stopped {
             return Err("the node has stopped".into());
         }
         // A single poll shows whether storage has failed.
@@ -99,7 +100,7 @@ impl Health for NodeHealth {
             return Err(format!("storage failed: {}; see the node's log for details", error.advice()));
         }
         // A stuck arbiter also makes the other nodes consider this one dead.
-        match (self.ages)().into_iter().enumerate().find(|(_, age)| *age > self.arbiter_age_max) {
+        match (self.arbiter_ages)().into_iter().enumerate().find(|(_, age)| *age > self.arbiter_age_max) {
             Some((arbiter, age)) => Err(format!(
                 "arbiter {arbiter} has made no progress for {} ms; if this persists, restart the node and report a \
                  stack trace of its threads",
@@ -109,19 +110,19 @@ impl Health for NodeHealth {
         }
     }
 
-    fn ready(&self) -> Result<(), String> {
-        self.live()?;
+    fn readiness(&self) -> Result<(), String> {
+        self.liveness()?;
         // Readiness ignores faults that can hit all nodes at once, such as full disks: a load balancer would remove
         // every node, even for clients that read or free space. Clients learn of such faults from error codes.
-        match self.phases.now() {
+        match self.phases.current() {
             // An expired certificate is the exception: such a node has no clients to lose.
-            Phase::Serving => self.gateway.certificate_over().map_or(Ok(()), Err),
+            Phase::Serving => self.gateway.certificate_expiry_error().map_or(Ok(()), Err),
             other => Err(format!("the node is not serving (phase: {other:?})")),
         }
     }
 
     fn metrics(&self) -> String {
-        self.measure();
+        self.sample_gauges();
         self.metrics.encode()
     }
 }
@@ -139,9 +140,9 @@ mod tests {
     use tokio::{task::LocalSet, time::timeout};
 
     const EPOCH_MS: u64 = 1_700_000_000_000;
-    const SOON: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
-    async fn one_node() -> (Node, std::sync::Arc<SimDisk>) {
+    async fn start_single_node() -> (Node, std::sync::Arc<SimDisk>) {
         let mut config = Config::local(1, 1);
         config.listeners.0.clear();
         config.log.wal_file_bytes = 1 << 20;
@@ -152,39 +153,39 @@ mod tests {
         let tasks = TaskSet::default();
         let env = Env::simulated(2, EPOCH_MS, tasks.clone());
         let node = tasks.tag(Node::builder(config).env(env).disk(disk.clone()).start()).await.unwrap();
-        timeout(SOON, node.serving()).await.unwrap();
+        timeout(TIMEOUT, node.serving()).await.unwrap();
         (node, disk)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_with_a_stuck_arbiter_is_neither_live_nor_ready() {
+    async fn node_with_stuck_arbiter_is_neither_live_nor_ready() {
         let test = async {
-            let (node, _disk) = one_node().await;
-            let of = &node.0.health;
-            let turned = std::sync::Arc::new(parking_lot::Mutex::new(Duration::ZERO));
-            let age = turned.clone();
+            let (node, _disk) = start_single_node().await;
+            let original = &node.0.health;
+            let arbiter_age = std::sync::Arc::new(parking_lot::Mutex::new(Duration::ZERO));
+            let age = arbiter_age.clone();
             let health = NodeHealth {
-                controller: of.controller.clone(),
-                directory: of.directory.clone(),
-                host: of.host.clone(),
-                manager: of.manager.clone(),
+                controller: original.controller.clone(),
+                directory: original.directory.clone(),
+                host: original.host.clone(),
+                manager: original.manager.clone(),
                 quic: None,
-                ages: std::sync::Arc::new(move || vec![Duration::ZERO, *age.lock()]),
-                arbiter_age_max: of.arbiter_age_max,
-                gateway: of.gateway.clone(),
-                tails: of.tails.clone(),
-                cache_bytes: of.cache_bytes,
-                phases: of.phases.clone(),
-                metrics: of.metrics.clone(),
+                arbiter_ages: std::sync::Arc::new(move || vec![Duration::ZERO, *age.lock()]),
+                arbiter_age_max: original.arbiter_age_max,
+                gateway: original.gateway.clone(),
+                tail_budget: original.tail_budget.clone(),
+                cache_bytes: original.cache_bytes,
+                phases: original.phases.clone(),
+                metrics: original.metrics.clone(),
             };
 
-            *turned.lock() = health.arbiter_age_max;
-            assert_eq!((health.live(), health.ready()), (Ok(()), Ok(())));
+            *arbiter_age.lock() = health.arbiter_age_max;
+            assert_eq!((health.liveness(), health.readiness()), (Ok(()), Ok(())));
 
-            *turned.lock() = health.arbiter_age_max + Duration::from_millis(1);
-            let why = health.live().unwrap_err();
-            assert!(why.starts_with("arbiter 1 has made no progress for 2001 ms"), "{why}");
-            assert_eq!(health.ready(), Err(why));
+            *arbiter_age.lock() = health.arbiter_age_max + Duration::from_millis(1);
+            let reason = health.liveness().unwrap_err();
+            assert!(reason.starts_with("arbiter 1 has made no progress for 2001 ms"), "{reason}");
+            assert_eq!(health.readiness(), Err(reason));
             node.stop().await.unwrap();
         };
         LocalSet::new().run_until(test).await;
@@ -192,41 +193,41 @@ mod tests {
 
     /// A fault common to all nodes must not make a load balancer remove all of them.
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_serves_readers_is_ready_also_when_its_disk_is_full() {
+    async fn node_with_full_disk_stays_ready() {
         let test = async {
-            let (node, disk) = one_node().await;
+            let (node, disk) = start_single_node().await;
             disk.fill_up(true);
             tokio::time::sleep(Duration::from_secs(2)).await;
             let health = node.0.health.clone();
-            assert!(health.directory.is_low());
-            assert_eq!(health.ready(), Ok(()));
+            assert!(health.directory.is_low_on_space());
+            assert_eq!(health.readiness(), Ok(()));
             node.stop().await.unwrap();
         };
         LocalSet::new().run_until(test).await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_whose_disk_failed_is_neither_live_nor_ready() {
+    async fn node_with_failed_disk_is_neither_live_nor_ready() {
         let test = async {
-            let (node, disk) = one_node().await;
+            let (node, disk) = start_single_node().await;
             let health = node.0.health.clone();
-            assert_eq!(health.live(), Ok(()));
+            assert_eq!(health.liveness(), Ok(()));
 
             // The test does not await `Node::run`: the health report must not depend on that.
             disk.fail_next_sync();
-            let _ = health.directory.note("a-note", Bytes::from_static(b"x")).await;
-            timeout(SOON, health.directory.failed()).await.unwrap();
+            let _ = health.directory.set_metadata("a-note", Bytes::from_static(b"x")).await;
+            timeout(TIMEOUT, health.directory.failed()).await.unwrap();
 
-            let why = health.live().unwrap_err();
-            assert!(why.starts_with("storage failed: ") && why.contains("check the disk"), "{why}");
+            let reason = health.liveness().unwrap_err();
+            assert!(reason.starts_with("storage failed: ") && reason.contains("check the disk"), "{reason}");
             assert!(
-                !why.contains(&health.directory.failed().await.to_string()),
-                "paths must appear only in the log: {why}"
+                !reason.contains(&health.directory.failed().await.to_string()),
+                "paths must appear only in the log: {reason}"
             );
-            assert_eq!(health.ready(), Err(why));
+            assert_eq!(health.readiness(), Err(reason));
 
             node.stop().await.unwrap_err();
-            assert_eq!(health.live(), Err("the node has stopped".into()));
+            assert_eq!(health.liveness(), Err("the node has stopped".into()));
         };
         LocalSet::new().run_until(test).await;
     }

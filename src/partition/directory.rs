@@ -1,6 +1,6 @@
 //! The partitions hosted on this node.
 
-use super::{Handle, queue::Tables};
+use super::{Handle, queue::RecordTableCache};
 use crate::types::TopicPartition;
 use arc_swap::ArcSwap;
 use std::{collections::BTreeMap, sync::Arc};
@@ -9,29 +9,29 @@ use std::{collections::BTreeMap, sync::Arc};
 /// replica. Clones share the map.
 #[derive(Clone, Default)]
 pub struct Partitions {
-    hosted: Arc<ArcSwap<BTreeMap<TopicPartition, Handle>>>,
-    tables: Tables,
+    replicas: Arc<ArcSwap<BTreeMap<TopicPartition, Handle>>>,
+    record_tables: RecordTableCache,
 }
 
 impl Partitions {
     /// Returns the local replica of a partition, if there is one.
     pub fn find(&self, partition: TopicPartition) -> Option<Handle> {
-        self.hosted.load().get(&partition).cloned()
+        self.replicas.load().get(&partition).cloned()
     }
 
     /// Returns all hosted partitions, in order.
     pub fn all(&self) -> Arc<BTreeMap<TopicPartition, Handle>> {
-        self.hosted.load_full()
+        self.replicas.load_full()
     }
 
     /// Returns the node's cache of decoded batches, from which the work queues of all partitions deliver single
     /// records.
-    pub(crate) fn tables(&self) -> &Tables {
-        &self.tables
+    pub(crate) fn record_tables(&self) -> &RecordTableCache {
+        &self.record_tables
     }
 
     pub(crate) fn insert(&self, handle: Handle) {
-        self.hosted.rcu(|map| {
+        self.replicas.rcu(|map| {
             let mut map = BTreeMap::clone(map);
             map.insert(handle.partition(), handle.clone());
             map
@@ -39,7 +39,7 @@ impl Partitions {
     }
 
     pub(crate) fn remove(&self, partition: TopicPartition) {
-        self.hosted.rcu(|map| {
+        self.replicas.rcu(|map| {
             let mut map = BTreeMap::clone(map);
             map.remove(&partition);
             map

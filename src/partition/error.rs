@@ -1,14 +1,14 @@
 //! Errors of partition operations, and their conversion to the error responses of the native protocol.
 
-use super::machine::Refusal;
+use super::machine::CommandRejection;
 use crate::{
     advice::{Advice, Reaction},
     api::{Code, Refused},
-    runtime::Lost,
+    runtime::LostResponse,
     types::NodeId,
 };
 
-fn or_unknown(leader: &Option<NodeId>) -> String {
+fn describe_leader(leader: &Option<NodeId>) -> String {
     leader.map_or_else(|| "unknown".into(), |node| format!("node {node}"))
 }
 
@@ -16,7 +16,7 @@ fn or_unknown(leader: &Option<NodeId>) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProduceError {
     /// Another replica leads.
-    #[error("this node is not the partition leader (leader: {})", or_unknown(leader))]
+    #[error("this node is not the partition leader (leader: {})", describe_leader(leader))]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
@@ -25,7 +25,7 @@ pub enum ProduceError {
     },
     /// The state machine rejected a batch.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] CommandRejection),
     /// No quorum responds; the batches were certainly not appended.
     #[error("no quorum of replicas is reachable")]
     NoQuorum,
@@ -33,8 +33,8 @@ pub enum ProduceError {
     #[error("free space in the data directory is below the minimum")]
     DiskFull,
     /// The leader lost its role with the batches in flight: they may or may not be appended.
-    #[error("the leader changed while the batches were in flight (new leader: {})", or_unknown(leader))]
-    Unknown {
+    #[error("the leader changed while the batches were in flight (new leader: {})", describe_leader(leader))]
+    OutcomeUnknown {
         /// The current leader, if known.
         leader: Option<NodeId>,
         /// The leader's epoch.
@@ -45,29 +45,29 @@ pub enum ProduceError {
     Gone,
 }
 
-impl Lost for Result<super::Produced, ProduceError> {
+impl LostResponse for Result<super::Produced, ProduceError> {
     fn lost() -> Self {
-        Err(ProduceError::Unknown { leader: None, epoch: 0 })
+        Err(ProduceError::OutcomeUnknown { leader: None, epoch: 0 })
     }
 }
 
 impl ProduceError {
     /// Adjusts a batch's error if an earlier batch of the same request was appended: `NotLeader`, `NoQuorum` and
     /// `Gone`, which would imply that nothing was appended, become `OutcomeUnknown`.
-    pub(super) fn behind_an_appended_one(self) -> Self {
+    pub(super) fn after_partial_append(self) -> Self {
         match self {
-            Self::NotLeader { leader, epoch } => Self::Unknown { leader, epoch },
-            Self::NoQuorum | Self::Gone => Self::Unknown { leader: None, epoch: 0 },
+            Self::NotLeader { leader, epoch } => Self::OutcomeUnknown { leader, epoch },
+            Self::NoQuorum | Self::Gone => Self::OutcomeUnknown { leader: None, epoch: 0 },
             other => other,
         }
     }
 
     /// Converts the error to an error response of the native protocol.
-    pub fn refused(&self) -> Refused {
+    pub fn to_error_response(&self) -> Refused {
         let (code, leader, leader_epoch) = match self {
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
-            Self::Unknown { leader, epoch } => (Code::OutcomeUnknown, *leader, *epoch),
-            Self::Refused(refusal) => (code_of(refusal), None, 0),
+            Self::OutcomeUnknown { leader, epoch } => (Code::OutcomeUnknown, *leader, *epoch),
+            Self::Rejected(rejection) => (error_code(rejection), None, 0),
             Self::NoQuorum => (Code::NoQuorum, None, 0),
             Self::DiskFull => (Code::DiskFull, None, 0),
             Self::Gone => (Code::NotLeader, None, 0),
@@ -76,39 +76,39 @@ impl ProduceError {
     }
 }
 
-fn code_of(refusal: &Refusal) -> Code {
-    match refusal {
-        Refusal::OutOfOrder { .. } => Code::OutOfOrderSequence,
-        Refusal::Fenced { .. } => Code::ProducerFenced,
-        Refusal::UnknownProducer { .. } => Code::UnknownProducer,
-        Refusal::BadBatch(_) => Code::BadBatch,
-        Refusal::NoOffsets { .. }
-        | Refusal::TrimBeyondEnd { .. }
-        | Refusal::UnknownQueue { .. }
-        | Refusal::TooManyQueues { .. }
-        | Refusal::Malformed { .. }
-        | Refusal::UnknownCommand { .. } => Code::Internal,
+fn error_code(rejection: &CommandRejection) -> Code {
+    match rejection {
+        CommandRejection::OutOfOrder { .. } => Code::OutOfOrderSequence,
+        CommandRejection::Fenced { .. } => Code::ProducerFenced,
+        CommandRejection::UnknownProducer { .. } => Code::UnknownProducer,
+        CommandRejection::BadBatch(_) => Code::BadBatch,
+        CommandRejection::OffsetOverflow { .. }
+        | CommandRejection::TrimBeyondEnd { .. }
+        | CommandRejection::UnknownQueue { .. }
+        | CommandRejection::TooManyQueues { .. }
+        | CommandRejection::Malformed { .. }
+        | CommandRejection::UnknownCommand { .. } => Code::Internal,
     }
 }
 
 impl Advice for ProduceError {
     fn reaction(&self) -> Reaction {
         match self {
-            Self::NotLeader { .. } | Self::Unknown { .. } | Self::Gone => Reaction::Refresh,
+            Self::NotLeader { .. } | Self::OutcomeUnknown { .. } | Self::Gone => Reaction::Refresh,
             Self::DiskFull => Reaction::Retry { after_ms: 1_000 },
             Self::NoQuorum => Reaction::Retry { after_ms: 200 },
-            Self::Refused(refusal) => refusal.reaction(),
+            Self::Rejected(rejection) => rejection.reaction(),
         }
     }
 
     fn advice(&self) -> String {
         match self {
             Self::NotLeader { .. } | Self::Gone => "refresh metadata and produce to the current leader".into(),
-            Self::Unknown { .. } => {
+            Self::OutcomeUnknown { .. } => {
                 "resend the batches with the same sequence numbers to the new leader; it discards duplicates".into()
             }
             Self::NoQuorum => "retry; if the error persists, start the nodes that are down".into(),
-            Self::Refused(refusal) => refusal.advice(),
+            Self::Rejected(rejection) => rejection.advice(),
             Self::DiskFull => "free up disk space on the leader, or shorten the retention of its topics".into(),
         }
     }
@@ -128,14 +128,14 @@ pub enum FetchError {
     /// The offset is above this replica's high watermark. The replica may lag, so a retry or another replica may have
     /// the offset.
     #[error("offset {offset} is above the high watermark {high_watermark} of this replica")]
-    NotYet {
+    AboveHighWatermark {
         /// The requested offset.
         offset: u64,
         /// This replica's high watermark.
         high_watermark: u64,
     },
     /// This replica does not serve readers: it has failed, was removed, or has not opened its log yet.
-    #[error("this node cannot currently serve the partition (leader: {})", or_unknown(leader))]
+    #[error("this node cannot currently serve the partition (leader: {})", describe_leader(leader))]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
@@ -149,30 +149,30 @@ pub enum FetchError {
         epoch: u64,
     },
     /// The bytes on disk fail verification.
-    #[error("the log is corrupt at offset {offset}: {why}")]
-    Damaged {
+    #[error("the log is corrupt at offset {offset}: {reason}")]
+    Corrupt {
         /// The offset that could not be read.
         offset: u64,
         /// A description of the check that failed.
-        why: String,
+        reason: String,
     },
     /// Reading from the disk failed.
-    #[error("failed to read the log: {why}")]
+    #[error("failed to read the log: {reason}")]
     Io {
         /// The operating system's error message.
-        why: String,
+        reason: String,
     },
 }
 
 impl FetchError {
     /// Converts the error to an error response of the native protocol.
-    pub fn refused(&self) -> Refused {
+    pub fn to_error_response(&self) -> Refused {
         let (code, leader, leader_epoch) = match self {
             Self::OutOfRange { .. } => (Code::OffsetOutOfRange, None, 0),
-            Self::NotYet { .. } => (Code::NotReady, None, 0),
+            Self::AboveHighWatermark { .. } => (Code::NotReady, None, 0),
             Self::NotReady { epoch } => (Code::NotReady, None, *epoch),
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
-            Self::Damaged { .. } | Self::Io { .. } => (Code::Internal, None, 0),
+            Self::Corrupt { .. } | Self::Io { .. } => (Code::Internal, None, 0),
         };
         Refused { code, message: self.to_string(), leader, leader_epoch }
     }
@@ -182,8 +182,8 @@ impl Advice for FetchError {
     fn reaction(&self) -> Reaction {
         match self {
             Self::OutOfRange { .. } => Reaction::Reject,
-            Self::NotYet { .. } | Self::NotReady { .. } => Reaction::Retry { after_ms: 50 },
-            Self::NotLeader { .. } | Self::Damaged { .. } | Self::Io { .. } => Reaction::Refresh,
+            Self::AboveHighWatermark { .. } | Self::NotReady { .. } => Reaction::Retry { after_ms: 50 },
+            Self::NotLeader { .. } | Self::Corrupt { .. } | Self::Io { .. } => Reaction::Refresh,
         }
     }
 
@@ -192,9 +192,9 @@ impl Advice for FetchError {
             Self::OutOfRange { log_start, .. } => {
                 format!("resume at offset {log_start}, or increase retention so that consumers have time to read")
             }
-            Self::NotYet { .. } | Self::NotReady { .. } => "retry in a few milliseconds".into(),
+            Self::AboveHighWatermark { .. } | Self::NotReady { .. } => "retry in a few milliseconds".into(),
             Self::NotLeader { .. } => "refresh metadata and read from the current leader".into(),
-            Self::Damaged { .. } => "read from another replica; this one will be repaired from its peers".into(),
+            Self::Corrupt { .. } => "read from another replica; this one will be repaired from its peers".into(),
             Self::Io { .. } => "read from another replica and check this node's disk".into(),
         }
     }
@@ -204,7 +204,7 @@ impl Advice for FetchError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
     /// Another replica leads.
-    #[error("this node is not the leader (leader: {})", or_unknown(leader))]
+    #[error("this node is not the leader (leader: {})", describe_leader(leader))]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
@@ -220,7 +220,7 @@ pub enum Unavailable {
 }
 
 /// A request that a replica drops without a response, as when its term ends, fails with `NotLeader`.
-impl<T> Lost for Result<T, Unavailable> {
+impl<T> LostResponse for Result<T, Unavailable> {
     fn lost() -> Self {
         Err(Unavailable::NotLeader { leader: None, epoch: 0 })
     }
@@ -228,7 +228,7 @@ impl<T> Lost for Result<T, Unavailable> {
 
 impl Unavailable {
     /// Converts the error to an error response of the native protocol.
-    pub fn refused(&self) -> Refused {
+    pub fn to_error_response(&self) -> Refused {
         let (code, leader, leader_epoch) = match self {
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
             Self::NoQuorum => (Code::NoQuorum, None, 0),

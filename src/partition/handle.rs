@@ -9,10 +9,9 @@
 use super::{
     actor::PartitionLogic,
     error::{FetchError, ProduceError, Unavailable},
-    machine,
-    marks::{MarkCells, Marks, Role},
-    queue, serve,
-    tail::{TailBudget, TailLog},
+    machine, queue, serve,
+    tail::{TailBudget, TailCache},
+    watermarks::{AtomicWatermarks, Role, Watermarks},
 };
 use crate::{
     batch::{Batch, Producer},
@@ -40,7 +39,7 @@ use std::{
 
 /// A handle to this node's replica of a partition. Clones refer to the same replica, and may be used from any thread.
 #[derive(Clone)]
-pub struct Handle(Arc<Shared>);
+pub struct Handle(Arc<SharedPartitionState>);
 
 /// The resources that a node gives to each of its partition replicas. Clones refer to the same resources.
 #[derive(Clone)]
@@ -52,24 +51,24 @@ pub struct PartitionContext {
     /// The node's metrics.
     pub metrics: Metrics,
     /// The memory budget that the tail caches of all partitions share.
-    pub tails: TailBudget,
+    pub tail_budget: TailBudget,
 }
 
 /// State shared by the handle and the actor.
-pub(super) struct Shared {
+pub(super) struct SharedPartitionState {
     pub(super) partition: TopicPartition,
     pub(super) group: GroupId,
     pub(super) replica: ReplicaId,
-    pub(super) marks: MarkCells,
-    pub(super) tail: TailLog,
+    pub(super) watermarks: AtomicWatermarks,
+    pub(super) tail: TailCache,
     pub(super) address: ActorAddress<Request>,
     pub(super) raft: OnceLock<highwater_raft::group::Group>,
     /// The lowest offset that some work queue of the partition has not settled; [`NO_QUEUE`] without queues.
-    pub(super) unsettled: AtomicU64,
+    pub(super) first_unsettled: AtomicU64,
     /// The number of records that work queues have given up on and that are not in their dead-letter topics yet.
-    pub(super) dying: AtomicU64,
+    pub(super) pending_dead_letters: AtomicU64,
     /// The leader's timestamp on the last applied entry, in milliseconds since 1970.
-    pub(super) stamp_ms: AtomicU64,
+    pub(super) timestamp_ms: AtomicU64,
 }
 
 /// The value of `first_unsettled` for a partition without queues.
@@ -109,7 +108,7 @@ pub struct Produced {
 
 /// A fetch's request to be woken when the high watermark reaches a given point.
 #[derive(Debug)]
-pub struct Park {
+pub struct ParkRequest {
     /// The offset or byte count that the high watermark must reach.
     pub wake_at: WakeAt,
     /// The epoch that the session saw in the watermarks. If the replica's epoch differs by now, the waiter is woken at
@@ -121,11 +120,11 @@ pub struct Park {
 
 /// A record batch ready to be sent to a consumer. Its bytes are `prefix` followed by `rest`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Served {
+pub struct ServedBatch {
     /// Offset of the batch's first record.
     pub base_offset: u64,
     /// The offset after the batch's last record.
-    pub offset_end: u64,
+    pub end_offset: u64,
     /// The batch's highest record timestamp, in milliseconds since 1970.
     pub max_timestamp: i64,
     /// The first bytes of the batch: base offset, length and leader epoch.
@@ -134,33 +133,33 @@ pub struct Served {
     pub rest: Bytes,
 }
 
-impl Served {
+impl ServedBatch {
     /// Returns the batch's size in bytes.
     pub fn bytes_len(&self) -> usize {
         self.prefix.len() + self.rest.len()
     }
 
     /// The number of records in the batch.
-    pub fn records(&self) -> u64 {
-        self.offset_end - self.base_offset
+    pub fn record_count(&self) -> u64 {
+        self.end_offset - self.base_offset
     }
 }
 
 /// The result of a read.
-pub enum Read {
+pub enum ReadResult {
     /// Batches from memory; never empty.
-    Hot(Vec<Served>),
+    Cached(Vec<ServedBatch>),
     /// A read from disk, which resolves to at least one batch.
-    Cold(BoxFuture<'static, Result<Vec<Served>, FetchError>>),
+    FromDisk(BoxFuture<'static, Result<Vec<ServedBatch>, FetchError>>),
     /// The offset is the high watermark: the reader has to wait for new records.
     Empty,
     /// The read is rejected: the offset is outside the log, or this replica does not serve now.
-    Refused(FetchError),
+    Rejected(FetchError),
 }
 
 /// The offset that a `Position` (earliest, latest, an offset or a time) resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct ResolvedOffset {
     /// The resolved offset; the high watermark if no record is at or after the requested time.
     pub offset: u64,
     /// The leader's epoch.
@@ -171,23 +170,23 @@ pub struct Found {
 #[derive(Debug)]
 pub(super) enum Request {
     Produce(Produce),
-    Park(Park),
+    Park(ParkRequest),
     Unpark {
         token: u64,
     },
     Barrier(ReplySlot<Result<(), Unavailable>>),
     /// Sets whether this leader has lost its quorum: most replicas are damaged, and no majority responds.
-    Strand(bool),
+    SetQuorumLost(bool),
     /// A request about a work queue; see `queue/`.
     Queue(queue::Request),
     /// Asks for the offset at which a leader epoch ended.
     EndOfEpoch(u64, ReplySlot<Result<Option<(u64, u64)>, Unavailable>>),
     /// Asks for the idempotent producers that the partition remembers.
-    Producers(ReplySlot<Result<Vec<(Producer, u64)>, Unavailable>>),
+    ListProducers(ReplySlot<Result<Vec<(Producer, u64)>, Unavailable>>),
     /// Proposes a command for which no request waits, such as a trim by retention.
     Propose(Command),
     /// Expires idle producers, if there are any and the partition has more than `limits::PRODUCERS_KEPT` producers.
-    Tidy(machine::ExpireProducers),
+    ExpireProducers(machine::ExpireProducers),
     /// Makes the turn panic, for tests of failure handling.
     #[cfg(any(test, feature = "testing"))]
     Panic,
@@ -199,29 +198,29 @@ impl Handle {
     }
 
     /// Sends a request that only a leader serves to this replica's actor, and waits for the response.
-    pub(super) async fn ask<T: Send + 'static>(
+    pub(super) async fn call<T: Send + 'static>(
         &self,
         request: impl FnOnce(ReplySlot<Result<T, Unavailable>>) -> Request,
     ) -> Result<T, Unavailable> {
-        let (slot, answer) = ReplySlot::channel();
+        let (slot, response) = ReplySlot::channel();
         self.send(request(slot));
-        answer.await
+        response.await
     }
 
     /// Returns the lowest offset that some work queue has not settled, as far as this replica knows; `None` without
     /// queues.
-    pub fn unsettled(&self) -> Option<u64> {
-        Some(self.0.unsettled.load(Relaxed)).filter(|offset| *offset != NO_QUEUE)
+    pub fn first_unsettled_offset(&self) -> Option<u64> {
+        Some(self.0.first_unsettled.load(Relaxed)).filter(|offset| *offset != NO_QUEUE)
     }
 
     /// Whether work queues of this partition have given up on records that are not in their dead-letter topics yet.
-    pub fn has_dying(&self) -> bool {
-        self.0.dying.load(Relaxed) > 0
+    pub fn has_pending_dead_letters(&self) -> bool {
+        self.0.pending_dead_letters.load(Relaxed) > 0
     }
 
     /// The time with which a leader stamped the last applied entry, in milliseconds since 1970. It never goes back.
-    pub(crate) fn stamp_ms(&self) -> u64 {
-        self.0.stamp_ms.load(Relaxed)
+    pub(crate) fn timestamp_ms(&self) -> u64 {
+        self.0.timestamp_ms.load(Relaxed)
     }
 
     /// Returns the topic and partition.
@@ -240,8 +239,8 @@ impl Handle {
     }
 
     /// Returns the current log start, high watermark and role; never waits.
-    pub fn marks(&self) -> Marks {
-        self.0.marks.read()
+    pub fn watermarks(&self) -> Watermarks {
+        self.0.watermarks.read()
     }
 
     /// Appends batches; a replica that does not lead rejects them.
@@ -251,7 +250,7 @@ impl Handle {
 
     /// Registers a waiter to be woken once. If the high watermark is already far enough, the waiter is woken in the
     /// actor's next turn.
-    pub fn park(&self, park: Park) {
+    pub fn park(&self, park: ParkRequest) {
         self.0.address.send(Request::Park(park));
     }
 
@@ -264,51 +263,58 @@ impl Handle {
 impl Handle {
     /// Reads batches, starting with the batch that contains `offset`: at least one, then as many as fit into
     /// `bytes_max`.
-    pub fn read(&self, offset: u64, bytes_max: usize) -> Read {
-        let marks = self.marks();
-        match marks.role {
-            Role::Gone => return Read::Refused(FetchError::NotLeader { leader: marks.leader, epoch: marks.epoch }),
-            Role::Leader | Role::Follower if !marks.ready => {
-                return Read::Refused(FetchError::NotReady { epoch: marks.epoch });
+    pub fn read(&self, offset: u64, bytes_max: usize) -> ReadResult {
+        let watermarks = self.watermarks();
+        match watermarks.role {
+            Role::Gone => {
+                return ReadResult::Rejected(FetchError::NotLeader {
+                    leader: watermarks.leader,
+                    epoch: watermarks.epoch,
+                });
+            }
+            Role::Leader | Role::Follower if !watermarks.ready => {
+                return ReadResult::Rejected(FetchError::NotReady { epoch: watermarks.epoch });
             }
             Role::Leader | Role::Follower => {}
         }
 
-        let start = marks.log_start;
-        let end = marks.high_watermark;
+        let start = watermarks.log_start;
+        let end = watermarks.high_watermark;
         if offset < start {
-            return Read::Refused(FetchError::OutOfRange { offset, log_start: start });
+            return ReadResult::Rejected(FetchError::OutOfRange { offset, log_start: start });
         }
         if offset > end {
-            return Read::Refused(FetchError::NotYet { offset, high_watermark: end });
+            return ReadResult::Rejected(FetchError::AboveHighWatermark { offset, high_watermark: end });
         }
         if offset == end {
-            return Read::Empty;
+            return ReadResult::Empty;
         }
 
         match (self.0.tail.read(offset, end, bytes_max), self.0.raft.get()) {
-            (Some(served), _) => Read::Hot(served),
-            (None, Some(raft)) => Read::Cold(Box::pin(cold(raft.log(), marks.epoch, offset..end, bytes_max))),
-            (None, None) => Read::Refused(FetchError::NotReady { epoch: marks.epoch }),
+            (Some(batches), _) => ReadResult::Cached(batches),
+            (None, Some(raft)) => {
+                ReadResult::FromDisk(Box::pin(read_from_disk(raft.log(), watermarks.epoch, offset..end, bytes_max)))
+            }
+            (None, None) => ReadResult::Rejected(FetchError::NotReady { epoch: watermarks.epoch }),
         }
     }
 
     /// Waits until a quorum has confirmed, after this call, that this replica leads, and the replica has applied all
     /// entries committed before the call. All callers in one turn of the actor share one round of messages.
     pub async fn barrier(&self) -> Result<(), Unavailable> {
-        self.ask(Request::Barrier).await
+        self.call(Request::Barrier).await
     }
 
     /// Returns the newest epoch at or below `epoch` that wrote records, and the offset at which it ended; `None` while
     /// the log is empty. Only a leader responds.
     pub async fn end_of_epoch(&self, epoch: u64) -> Result<Option<(u64, u64)>, Unavailable> {
-        self.ask(|slot| Request::EndOfEpoch(epoch, slot)).await
+        self.call(|slot| Request::EndOfEpoch(epoch, slot)).await
     }
 
     /// Returns the idempotent producers that the leader remembers, each with its last record's sequence number and the
     /// time of its last append, in milliseconds since 1970.
     pub async fn producers(&self) -> Result<Vec<(Producer, u64)>, Unavailable> {
-        self.ask(Request::Producers).await
+        self.call(Request::ListProducers).await
     }
 
     /// Size of the partition's log on this node's disk, in bytes.
@@ -321,65 +327,65 @@ impl Handle {
 
     /// Resolves a position (earliest, latest, an offset or a time) to an offset. Call [`Handle::barrier`] first if the
     /// result must not be stale.
-    pub async fn offset_at(&self, position: Position) -> Result<Found, FetchError> {
-        let marks = self.marks();
+    pub async fn resolve_position(&self, position: Position) -> Result<ResolvedOffset, FetchError> {
+        let watermarks = self.watermarks();
         let offset = match position {
-            Position::Earliest => marks.log_start,
-            Position::Latest => marks.high_watermark,
-            Position::Offset(offset) if offset < marks.log_start => {
-                return Err(FetchError::OutOfRange { offset, log_start: marks.log_start });
+            Position::Earliest => watermarks.log_start,
+            Position::Latest => watermarks.high_watermark,
+            Position::Offset(offset) if offset < watermarks.log_start => {
+                return Err(FetchError::OutOfRange { offset, log_start: watermarks.log_start });
             }
-            Position::Offset(offset) if offset > marks.high_watermark => {
-                return Err(FetchError::NotYet { offset, high_watermark: marks.high_watermark });
+            Position::Offset(offset) if offset > watermarks.high_watermark => {
+                return Err(FetchError::AboveHighWatermark { offset, high_watermark: watermarks.high_watermark });
             }
             Position::Offset(offset) => offset,
             Position::Time(timestamp) => {
-                self.first_record_at(timestamp).await?.map_or(marks.high_watermark, |(offset, _)| offset)
+                self.first_record_at(timestamp).await?.map_or(watermarks.high_watermark, |(offset, _)| offset)
             }
         };
 
-        Ok(Found { offset, leader_epoch: marks.epoch })
+        Ok(ResolvedOffset { offset, leader_epoch: watermarks.epoch })
     }
 
     /// Returns the offset and timestamp of the first record that has the largest timestamp.
-    pub async fn newest_record(&self) -> Result<Option<(u64, i64)>, FetchError> {
-        let epoch = self.marks().epoch;
+    pub async fn record_with_max_timestamp(&self) -> Result<Option<(u64, i64)>, FetchError> {
+        let epoch = self.watermarks().epoch;
         let log = self.0.raft.get().ok_or(FetchError::NotReady { epoch })?.log();
-        let io = |error: std::io::Error| FetchError::Io { why: error.to_string() };
+        let io_error = |error: std::io::Error| FetchError::Io { reason: error.to_string() };
 
         // The log can only find an entry at or after a given time, so bisect for the latest time at which it finds one.
-        let mut there = 0;
-        let mut beyond = i64::MAX;
-        while there + 1 < beyond {
-            let middle = there + (beyond - there) / 2;
-            match log.find_time(middle).await.map_err(io)? {
-                Some(_) => there = middle,
-                None => beyond = middle,
+        let mut low = 0;
+        let mut high = i64::MAX;
+        while low + 1 < high {
+            let middle = low + (high - low) / 2;
+            match log.find_time(middle).await.map_err(io_error)? {
+                Some(_) => low = middle,
+                None => high = middle,
             }
         }
 
-        self.first_record_at(there).await
+        self.first_record_at(low).await
     }
 
     /// Returns the offset and timestamp of the first record whose timestamp is at least `timestamp`, as Kafka does.
     pub async fn first_record_at(&self, timestamp: i64) -> Result<Option<(u64, i64)>, FetchError> {
-        let marks = self.marks();
-        let raft = self.0.raft.get().ok_or(FetchError::NotReady { epoch: marks.epoch })?;
-        let io = |error: std::io::Error| FetchError::Io { why: error.to_string() };
-        let Some(entry) = raft.log().find_time(timestamp).await.map_err(io)? else { return Ok(None) };
+        let watermarks = self.watermarks();
+        let raft = self.0.raft.get().ok_or(FetchError::NotReady { epoch: watermarks.epoch })?;
+        let io_error = |error: std::io::Error| FetchError::Io { reason: error.to_string() };
+        let Some(entry) = raft.log().find_time(timestamp).await.map_err(io_error)? else { return Ok(None) };
 
-        let mut offset = entry.max(marks.log_start);
-        while offset < marks.high_watermark {
-            let served = match self.read(offset, ENTRY_BYTES) {
-                Read::Hot(served) => served,
-                Read::Cold(served) => served.await?,
-                Read::Empty => return Ok(None),
-                Read::Refused(error) => return Err(error),
+        let mut offset = entry.max(watermarks.log_start);
+        while offset < watermarks.high_watermark {
+            let served = match self.read(offset, TIMESTAMP_SEARCH_READ_BYTES) {
+                ReadResult::Cached(served) => served,
+                ReadResult::FromDisk(served) => served.await?,
+                ReadResult::Empty => return Ok(None),
+                ReadResult::Rejected(error) => return Err(error),
             };
             for served in served {
-                offset = served.offset_end;
+                offset = served.end_offset;
                 if served.max_timestamp >= timestamp
-                    && let Some(found) = first_record_in(&served, marks.log_start, timestamp)
+                    && let Some(found) = first_record_in(&served, watermarks.log_start, timestamp)
                 {
                     return Ok(Some(found));
                 }
@@ -391,40 +397,40 @@ impl Handle {
 
     /// Starts this node's replica on the current actor thread. `previous_watermarks` holds the last watermarks of an
     /// earlier replica that failed in this process.
-    pub(crate) fn host(
+    pub(crate) fn start(
         context: &PartitionContext,
         partition: TopicPartition,
         replica: ReplicaId,
         identity: ReplicaIdentity,
-        served: Option<Marks>,
+        previous_watermarks: Option<Watermarks>,
     ) -> (Self, ReplicaHandle) {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(SharedPartitionState {
             partition,
             group: identity.group,
             replica,
-            marks: MarkCells::default(),
-            tail: TailLog::new(context.tails.clone()),
+            watermarks: AtomicWatermarks::default(),
+            tail: TailCache::new(context.tail_budget.clone()),
             address: ActorAddress::default(),
             raft: OnceLock::new(),
-            unsettled: AtomicU64::new(NO_QUEUE),
-            stamp_ms: AtomicU64::new(0),
-            dying: AtomicU64::new(0),
+            first_unsettled: AtomicU64::new(NO_QUEUE),
+            timestamp_ms: AtomicU64::new(0),
+            pending_dead_letters: AtomicU64::new(0),
         });
 
-        let logic = PartitionLogic::new(shared.clone(), context, served);
+        let logic = PartitionLogic::new(shared.clone(), context, previous_watermarks);
         let replica_handle = replica::start(&context.env, shared.address.clone(), logic, identity);
         (Self(shared), replica_handle)
     }
 
     /// Records that the log is open, which allows reads from disk.
-    pub(crate) fn opened(&self, raft: highwater_raft::group::Group) {
+    pub(crate) fn set_raft_group(&self, raft: highwater_raft::group::Group) {
         assert!(self.0.raft.set(raft).is_ok(), "the replica was opened twice");
     }
 
     /// Expires idle producers, if this replica leads and the partition remembers more than `limits::PRODUCERS_KEPT`
     /// producers.
-    pub(crate) fn tidy(&self, expire: machine::ExpireProducers) {
-        self.0.address.send(Request::Tidy(expire));
+    pub(crate) fn expire_producers(&self, expire: machine::ExpireProducers) {
+        self.0.address.send(Request::ExpireProducers(expire));
     }
 
     /// Makes the replica's next turn panic; only for tests of failure handling.
@@ -434,22 +440,22 @@ impl Handle {
     }
 
     /// Transfers leadership to the replica `target`; fails unless this replica leads.
-    pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
+    pub(crate) async fn transfer_leadership(&self, target: ReplicaId) -> Result<(), TransferError> {
         match self.0.raft.get() {
-            Some(raft) => raft.transfer(to).await,
+            Some(raft) => raft.transfer(target).await,
             None => Err(TransferError::NotLeader { hint: None }),
         }
     }
 
     /// Notifies a leader whether it has lost its quorum: most replicas are damaged, and no majority responds. Such a
     /// leader serves nothing.
-    pub(crate) fn strand(&self, stranded: bool) {
-        self.0.address.send(Request::Strand(stranded));
+    pub(crate) fn set_quorum_lost(&self, quorum_lost: bool) {
+        self.0.address.send(Request::SetQuorumLost(quorum_lost));
     }
 
     /// Advances the log start to `offset`, and waits until that has taken effect.
-    pub(crate) async fn trimmed(&self, offset: u64) -> Result<(), Unavailable> {
-        self.enter(machine::Trim { offset }.command()).await.map(drop)
+    pub(crate) async fn trim(&self, offset: u64) -> Result<(), Unavailable> {
+        self.propose_and_wait(machine::Trim { offset }.command()).await.map(drop)
     }
 
     /// Proposes a command if this replica leads, without waiting for the outcome.
@@ -459,37 +465,37 @@ impl Handle {
 }
 
 /// The number of bytes that a search by timestamp reads at a time.
-const ENTRY_BYTES: usize = 256 << 10;
+const TIMESTAMP_SEARCH_READ_BYTES: usize = 256 << 10;
 
-async fn cold(
+async fn read_from_disk(
     log: highwater_raft::log::Group,
     epoch: u64,
     Range { start: offset, end }: Range<u64>,
     bytes_max: usize,
-) -> Result<Vec<Served>, FetchError> {
+) -> Result<Vec<ServedBatch>, FetchError> {
     let entries = log.read_applied(offset, bytes_max).await.map_err(|error| match error {
         ReadError::BelowStart { start } => FetchError::OutOfRange { offset, log_start: start },
-        ReadError::Io(error) => FetchError::Io { why: error.to_string() },
-        other => FetchError::Damaged { offset, why: other.to_string() },
+        ReadError::Io(error) => FetchError::Io { reason: error.to_string() },
+        other => FetchError::Corrupt { offset, reason: other.to_string() },
     })?;
 
-    let damaged = |index| FetchError::Damaged {
+    let corrupt = |index| FetchError::Corrupt {
         offset,
-        why: format!("the batch index of log entry {index} does not match its payload"),
+        reason: format!("the batch index of log entry {index} does not match its payload"),
     };
-    let served = serve::batches(&entries, offset, end, bytes_max).map_err(damaged)?;
+    let batches = serve::read_batches(&entries, offset, end, bytes_max).map_err(corrupt)?;
 
-    match served.first() {
-        Some(first) if first.base_offset <= offset => Ok(served),
+    match batches.first() {
+        Some(first) if first.base_offset <= offset => Ok(batches),
         // The high watermark covers an entry a moment before the log knows that the entry is applied.
         None => Err(FetchError::NotReady { epoch }),
-        Some(_) => Err(FetchError::Damaged { offset, why: "no log entry contains this offset".into() }),
+        Some(_) => Err(FetchError::Corrupt { offset, reason: "no log entry contains this offset".into() }),
     }
 }
 
-fn first_record_in(served: &Served, log_start: u64, timestamp: i64) -> Option<(u64, i64)> {
-    let whole = [&served.prefix[..], &served.rest[..]].concat();
-    let records = Batch::trusted(whole.into()).ok()?.records();
+fn first_record_in(batch: &ServedBatch, log_start: u64, timestamp: i64) -> Option<(u64, i64)> {
+    let bytes = [&batch.prefix[..], &batch.rest[..]].concat();
+    let records = Batch::trusted(bytes.into()).ok()?.records();
     let found =
         records.filter_map(Result::ok).find(|record| record.offset >= log_start && record.timestamp >= timestamp);
     found.map(|record| (record.offset, record.timestamp))
@@ -505,7 +511,7 @@ mod tests {
     };
 
     #[tokio::test(start_paused = true)]
-    async fn what_the_log_does_not_know_as_applied_yet_is_not_damaged() {
+    async fn read_of_entry_not_marked_applied_is_not_ready_rather_than_corrupt() {
         let read = async {
             let env = Env::simulated(1, 0, TaskSet::default());
             let disk = SimDisk::new(env.clone(), SimLimits::default());
@@ -514,7 +520,7 @@ mod tests {
 
             let entry = Entry { index: 0, term: 3, kind: 0, payload: Bytes::from_static(b"batches").into() };
             log.append(vec![entry], Box::new(|_| ()));
-            cold(log, 3, 0..1, 1 << 20).await
+            read_from_disk(log, 3, 0..1, 1 << 20).await
         };
 
         let read = tokio::task::LocalSet::new().run_until(read).await;

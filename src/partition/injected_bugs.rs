@@ -7,22 +7,22 @@
 use super::{
     actor::PartitionLogic,
     error::{ProduceError, Unavailable},
-    handle::{Produced, Served, Shared},
+    handle::{Produced, ServedBatch, SharedPartitionState},
     machine::PartitionMachine,
-    serve::{self, Item},
+    serve::{self, BatchIndexItem},
 };
-use crate::{api::Standing, batch::Batch, runtime::ReplySlot};
+use crate::{api::SettleResult, batch::Batch, runtime::ReplySlot};
 use std::{
     cell::RefCell,
     sync::{Arc, Weak},
 };
 
 type ProduceSlot = ReplySlot<Result<Produced, ProduceError>>;
-type SettleSlot = ReplySlot<Result<Vec<Standing>, Unavailable>>;
+type SettleSlot = ReplySlot<Result<Vec<SettleResult>, Unavailable>>;
 
 thread_local! {
     /// The guesses of each replica whose actor runs on this thread.
-    static GUESSES: RefCell<Vec<(Weak<Shared>, OffsetGuesses)>> = const { RefCell::new(Vec::new()) };
+    static GUESSES: RefCell<Vec<(Weak<SharedPartitionState>, OffsetGuesses)>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The offsets that one replica has guessed for the batches that it proposed.
@@ -31,7 +31,7 @@ struct OffsetGuesses {
     /// The offset after the last guessed one.
     end: u64,
     /// The proposed batches whose guessed offsets apply has not reached yet.
-    uncommitted: Vec<Served>,
+    uncommitted: Vec<ServedBatch>,
 }
 
 impl OffsetGuesses {
@@ -49,7 +49,7 @@ impl PartitionLogic {
         let records = batches.iter().map(|batch| u64::from(batch.count())).sum();
         let guess = self.with_guesses(|guesses| guesses.assign(machine, records));
         ReplySlot::new(move |result: Result<Produced, ProduceError>| {
-            slot.answer(result.map(|ack| Produced { base_offset: ack.base_offset.map(|_| guess), ..ack }));
+            slot.respond(result.map(|ack| Produced { base_offset: ack.base_offset.map(|_| guess), ..ack }));
         })
     }
 
@@ -58,14 +58,14 @@ impl PartitionLogic {
         self.with_guesses(|guesses| {
             for batch in batches {
                 let bytes = batch.clone().into_bytes();
-                let item = Item {
+                let item = BatchIndexItem {
                     position: 0,
                     len: u32::try_from(bytes.len()).expect("batch size is limited and fits in u32"),
                     base_offset: guesses.assign(machine, u64::from(batch.count())),
                     records: batch.count(),
                     max_timestamp: batch.header().max_timestamp,
                 };
-                guesses.uncommitted.push(serve::place(item, &bytes, term));
+                guesses.uncommitted.push(serve::prepare_batch(item, &bytes, term));
             }
         });
     }
@@ -74,10 +74,10 @@ impl PartitionLogic {
     pub(super) fn serve_proposed(&self, machine: &PartitionMachine) -> u64 {
         let tail = &self.shared.tail;
         self.with_guesses(|guesses| {
-            guesses.uncommitted.retain(|batch| batch.offset_end > machine.next_offset());
+            guesses.uncommitted.retain(|batch| batch.end_offset > machine.next_offset());
             for batch in &guesses.uncommitted {
                 // Caching an applied batch drops the uncommitted ones after it, so they may need to be cached again.
-                if tail.read(batch.base_offset, batch.offset_end, 1).is_none() {
+                if tail.read(batch.base_offset, batch.end_offset, 1).is_none() {
                     tail.push(batch.clone());
                 }
             }
@@ -99,7 +99,7 @@ impl PartitionLogic {
 }
 
 /// `SettleNotAwaited`: responds before the proposal is committed, and returns a slot that discards the real outcome.
-pub(super) fn reply_early(slot: SettleSlot, results: &[Standing]) -> SettleSlot {
-    slot.answer(Ok(results.to_vec()));
+pub(super) fn reply_early(slot: SettleSlot, results: &[SettleResult]) -> SettleSlot {
+    slot.respond(Ok(results.to_vec()));
     ReplySlot::ignored()
 }

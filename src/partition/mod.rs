@@ -10,21 +10,21 @@ mod error;
 mod handle;
 mod injected_bugs;
 pub mod machine;
-mod marks;
 mod observe;
 mod queue;
 mod serve;
 mod tail;
 mod waiters;
+mod watermarks;
 
 pub use directory::Partitions;
 pub use error::{FetchError, ProduceError, Unavailable};
-pub use handle::{Found, Handle, Park, PartitionContext, Produce, Produced, Read, Served};
-pub use marks::{Marks, Role};
-pub use queue::{Burying, Grant, Watch};
-pub(crate) use queue::{Packed, time_in};
-pub use tail::{TailBudget, TailLog};
-pub use waiters::{Waiter, Waiters, WakeAt, WakeTarget, Wakeup, Why};
+pub use handle::{Handle, ParkRequest, PartitionContext, Produce, Produced, ReadResult, ResolvedOffset, ServedBatch};
+pub use queue::{DeadLetterTask, LeaseGrant, Watch};
+pub(crate) use queue::{PackedRecords, parse_time_header};
+pub use tail::{TailBudget, TailCache};
+pub use waiters::{Waiter, Waiters, WakeAt, WakeReason, WakeTarget, Wakeup};
+pub use watermarks::{Role, Watermarks};
 
 pub use crate::released::node::partition::*;
 

@@ -13,7 +13,7 @@
 //!   lock that readers do not take. The budget's lock is never taken while a tail's is held.
 //! - The tails of a node together exceed the budget by one batch at most.
 
-use super::handle::Served;
+use super::handle::ServedBatch;
 use arc_swap::ArcSwap;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
@@ -24,27 +24,27 @@ use std::{
     },
 };
 
-const SLOTS: usize = 256;
+const CHUNK_SLOTS: usize = 256;
 /// The bytes of batches at which a chunk is full. The limit keeps each eviction small even with large batches.
-const CHUNK_BYTES: u64 = 256 << 10;
+const CHUNK_BYTES_MAX: u64 = 256 << 10;
 /// The bytes of memory that an empty chunk uses.
-const CHUNK_BYTES_MIN: u64 = (SLOTS * size_of::<OnceLock<Served>>()) as u64;
+const CHUNK_OVERHEAD_BYTES: u64 = (CHUNK_SLOTS * size_of::<OnceLock<ServedBatch>>()) as u64;
 
 /// The memory budget that all tails of a node share. Clones refer to the same budget.
 #[derive(Clone)]
-pub struct TailBudget(Arc<Budget>);
+pub struct TailBudget(Arc<BudgetState>);
 
-struct Budget {
+struct BudgetState {
     limit: u64,
     used: AtomicU64,
     /// The chunks of all tails, oldest first; entries of chunks that were dropped already are skipped.
-    order: Mutex<VecDeque<(Weak<Tail>, Weak<Chunk>)>>,
+    eviction_order: Mutex<VecDeque<(Weak<TailState>, Weak<Chunk>)>>,
 }
 
 impl TailBudget {
     /// Creates a budget of `limit` bytes for all tails together.
     pub fn new(limit: u64) -> Self {
-        Self(Arc::new(Budget { limit, used: AtomicU64::new(0), order: Mutex::default() }))
+        Self(Arc::new(BudgetState { limit, used: AtomicU64::new(0), eviction_order: Mutex::default() }))
     }
 
     /// Returns the bytes that all tails of the node hold now.
@@ -57,12 +57,12 @@ impl TailBudget {
         self.0.limit
     }
 
-    fn order(&self) -> MutexGuard<'_, VecDeque<(Weak<Tail>, Weak<Chunk>)>> {
-        self.0.order.lock()
+    fn lock_eviction_order(&self) -> MutexGuard<'_, VecDeque<(Weak<TailState>, Weak<Chunk>)>> {
+        self.0.eviction_order.lock()
     }
 
-    fn remember(&self, tail: &Arc<Tail>, chunk: &Arc<Chunk>) {
-        let mut order = self.order();
+    fn register_chunk(&self, tail: &Arc<TailState>, chunk: &Arc<Chunk>) {
+        let mut order = self.lock_eviction_order();
         while order.front().is_some_and(|(_, chunk)| chunk.strong_count() == 0) {
             order.pop_front();
         }
@@ -70,153 +70,153 @@ impl TailBudget {
     }
 
     /// Drops the oldest chunks of the node until the rest is within the limit.
-    fn shrink(&self) {
+    fn evict_to_limit(&self) {
         while self.used() > self.0.limit {
-            let Some((tail, chunk)) = self.order().pop_front() else { return };
+            let Some((tail, chunk)) = self.lock_eviction_order().pop_front() else { return };
             if let (Some(tail), Some(chunk)) = (tail.upgrade(), chunk.upgrade()) {
-                tail.drop_up_to(&chunk);
+                tail.evict_through(&chunk);
             }
         }
     }
 }
 
 /// The tail of one partition: the cache of its newest batches.
-pub struct TailLog(Arc<Tail>);
+pub struct TailCache(Arc<TailState>);
 
-struct Tail {
+struct TailState {
     chunks: ArcSwap<Vec<Arc<Chunk>>>,
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
     budget: TailBudget,
 }
 
 struct Chunk {
-    first: u64,
-    slots: Vec<OnceLock<Served>>,
+    first_offset: u64,
+    slots: Vec<OnceLock<ServedBatch>>,
     filled: AtomicUsize,
     bytes: AtomicU64,
 }
 
 impl Chunk {
-    fn new(first: u64) -> Self {
+    fn new(first_offset: u64) -> Self {
         Self {
-            first,
-            slots: (0..SLOTS).map(|_| OnceLock::new()).collect(),
+            first_offset,
+            slots: (0..CHUNK_SLOTS).map(|_| OnceLock::new()).collect(),
             filled: AtomicUsize::new(0),
-            bytes: AtomicU64::new(CHUNK_BYTES_MIN),
+            bytes: AtomicU64::new(CHUNK_OVERHEAD_BYTES),
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.filled.load(Ordering::Relaxed) < SLOTS
-            && self.bytes.load(Ordering::Relaxed) < CHUNK_BYTES + CHUNK_BYTES_MIN
+    fn has_capacity(&self) -> bool {
+        self.filled.load(Ordering::Relaxed) < CHUNK_SLOTS
+            && self.bytes.load(Ordering::Relaxed) < CHUNK_BYTES_MAX + CHUNK_OVERHEAD_BYTES
     }
 
-    fn filled(&self) -> impl DoubleEndedIterator<Item = &Served> {
+    fn batches(&self) -> impl DoubleEndedIterator<Item = &ServedBatch> {
         self.slots[..self.filled.load(Ordering::Acquire)].iter().filter_map(OnceLock::get)
     }
 
     /// Returns the index of the first slot whose batch contains `offset` or begins after it.
     fn position(&self, offset: u64) -> usize {
         let filled = self.filled.load(Ordering::Acquire);
-        self.slots[..filled].partition_point(|slot| slot.get().is_some_and(|served| served.offset_end <= offset))
+        self.slots[..filled].partition_point(|slot| slot.get().is_some_and(|batch| batch.end_offset <= offset))
     }
 }
 
-impl Tail {
-    fn writing(&self) -> MutexGuard<'_, ()> {
-        self.writing.lock()
+impl TailState {
+    fn lock_for_write(&self) -> MutexGuard<'_, ()> {
+        self.write_lock.lock()
     }
 
     /// Appends a batch; returns the new chunk if the batch started one.
-    fn append(&self, served: Served) -> Option<Arc<Chunk>> {
-        let len = u64::try_from(served.bytes_len()).expect("batch size fits in u64");
-        let _writing = self.writing();
+    fn append(&self, batch: ServedBatch) -> Option<Arc<Chunk>> {
+        let len = u64::try_from(batch.bytes_len()).expect("batch size fits in u64");
+        let _guard = self.lock_for_write();
         let chunks = self.chunks.load();
 
-        let last = chunks.last().and_then(|chunk| Some((chunk, chunk.filled().next_back()?.offset_end)));
-        let follows = last.filter(|(_, end)| *end == served.base_offset).map(|(chunk, _)| chunk);
-        let (chunk, begun) = match follows.filter(|chunk| chunk.has_room()) {
+        let last = chunks.last().and_then(|chunk| Some((chunk, chunk.batches().next_back()?.end_offset)));
+        let contiguous_chunk = last.filter(|(_, end)| *end == batch.base_offset).map(|(chunk, _)| chunk);
+        let (chunk, is_new_chunk) = match contiguous_chunk.filter(|chunk| chunk.has_capacity()) {
             Some(chunk) => (chunk.clone(), false),
-            None => (Arc::new(Chunk::new(served.base_offset)), true),
+            None => (Arc::new(Chunk::new(batch.base_offset)), true),
         };
 
         let slot = chunk.filled.load(Ordering::Relaxed);
-        assert!(chunk.slots[slot].set(served).is_ok(), "tail cache slot was filled twice");
+        assert!(chunk.slots[slot].set(batch).is_ok(), "tail cache slot was filled twice");
         chunk.filled.store(slot + 1, Ordering::Release);
         chunk.bytes.fetch_add(len, Ordering::Relaxed);
-        self.budget.0.used.fetch_add(if begun { len + CHUNK_BYTES_MIN } else { len }, Ordering::Relaxed);
+        self.budget.0.used.fetch_add(if is_new_chunk { len + CHUNK_OVERHEAD_BYTES } else { len }, Ordering::Relaxed);
 
-        if !begun {
+        if !is_new_chunk {
             return None;
         }
-        let kept = if follows.is_some() { &chunks[..] } else { self.gone(&chunks) };
-        self.chunks.store(Arc::new(kept.iter().chain([&chunk]).cloned().collect()));
+        let retained = if contiguous_chunk.is_some() { &chunks[..] } else { self.release_budget(&chunks) };
+        self.chunks.store(Arc::new(retained.iter().chain([&chunk]).cloned().collect()));
         Some(chunk)
     }
 
     /// Subtracts the bytes of these dropped chunks from the budget's use. Returns an empty slice, for the caller to
     /// keep in their place.
-    fn gone<'a>(&self, chunks: &'a [Arc<Chunk>]) -> &'a [Arc<Chunk>] {
+    fn release_budget<'a>(&self, chunks: &'a [Arc<Chunk>]) -> &'a [Arc<Chunk>] {
         let bytes = chunks.iter().map(|chunk| chunk.bytes.load(Ordering::Relaxed)).sum();
         self.budget.0.used.fetch_sub(bytes, Ordering::Relaxed);
         &[]
     }
 
     /// Drops a chunk and all older ones; does nothing if the chunk was dropped already.
-    fn drop_up_to(&self, chunk: &Arc<Chunk>) {
-        let _writing = self.writing();
+    fn evict_through(&self, chunk: &Arc<Chunk>) {
+        let _guard = self.lock_for_write();
         let chunks = self.chunks.load();
-        if let Some(at) = chunks.iter().position(|known| Arc::ptr_eq(known, chunk)) {
-            self.gone(&chunks[..=at]);
-            self.chunks.store(Arc::new(chunks[at + 1..].to_vec()));
+        if let Some(index) = chunks.iter().position(|known| Arc::ptr_eq(known, chunk)) {
+            self.release_budget(&chunks[..=index]);
+            self.chunks.store(Arc::new(chunks[index + 1..].to_vec()));
         }
     }
 }
 
-impl Drop for Tail {
+impl Drop for TailState {
     fn drop(&mut self) {
-        self.gone(&self.chunks.load());
+        self.release_budget(&self.chunks.load());
     }
 }
 
-impl TailLog {
+impl TailCache {
     /// Creates an empty tail that counts against `budget`.
     pub fn new(budget: TailBudget) -> Self {
-        Self(Arc::new(Tail { chunks: ArcSwap::default(), writing: Mutex::new(()), budget }))
+        Self(Arc::new(TailState { chunks: ArcSwap::default(), write_lock: Mutex::new(()), budget }))
     }
 
     /// Appends a batch. If its base offset does not follow the last cached batch, all earlier batches are dropped.
-    pub(super) fn push(&self, served: Served) {
+    pub(super) fn push(&self, batch: ServedBatch) {
         let budget = &self.0.budget;
-        if let Some(chunk) = self.0.append(served) {
-            budget.remember(&self.0, &chunk);
+        if let Some(chunk) = self.0.append(batch) {
+            budget.register_chunk(&self.0, &chunk);
         }
-        budget.shrink();
+        budget.evict_to_limit();
     }
 
     /// Drops all cached batches.
     pub(super) fn clear(&self) {
-        let _writing = self.0.writing();
-        self.0.gone(&self.0.chunks.swap(Arc::default()));
+        let _guard = self.0.lock_for_write();
+        self.0.release_budget(&self.0.chunks.swap(Arc::default()));
     }
 
     /// Reads batches below `end`, starting with the batch that contains `offset`: at least one, then as many as fit
     /// into `bytes_max`. `None` when the tail does not reach back to `offset`.
-    pub fn read(&self, offset: u64, end: u64, bytes_max: usize) -> Option<Vec<Served>> {
+    pub fn read(&self, offset: u64, end: u64, bytes_max: usize) -> Option<Vec<ServedBatch>> {
         let chunks = self.0.chunks.load();
-        let at = chunks.partition_point(|chunk| chunk.first <= offset).checked_sub(1)?;
+        let first_chunk = chunks.partition_point(|chunk| chunk.first_offset <= offset).checked_sub(1)?;
 
         let mut out = Vec::new();
         let mut bytes = 0;
-        let first = chunks[at].position(offset);
-        for (n, chunk) in chunks[at..].iter().enumerate() {
-            for served in chunk.filled().skip(if n == 0 { first } else { 0 }) {
-                let len = served.bytes_len();
-                if served.offset_end > end || (!out.is_empty() && bytes + len > bytes_max) {
+        let first_slot = chunks[first_chunk].position(offset);
+        for (n, chunk) in chunks[first_chunk..].iter().enumerate() {
+            for batch in chunk.batches().skip(if n == 0 { first_slot } else { 0 }) {
+                let len = batch.bytes_len();
+                if batch.end_offset > end || (!out.is_empty() && bytes + len > bytes_max) {
                     return (!out.is_empty()).then_some(out);
                 }
                 bytes += len;
-                out.push(served.clone());
+                out.push(batch.clone());
             }
         }
 
@@ -229,15 +229,15 @@ mod tests {
     use super::*;
     use bytes::Bytes;
 
-    fn tail(limit: u64) -> (TailLog, TailBudget) {
+    fn tail(limit: u64) -> (TailCache, TailBudget) {
         let budget = TailBudget::new(limit);
-        (TailLog::new(budget.clone()), budget)
+        (TailCache::new(budget.clone()), budget)
     }
 
-    fn batch(base_offset: u64, records: u64, len: usize) -> Served {
-        Served {
+    fn batch(base_offset: u64, records: u64, len: usize) -> ServedBatch {
+        ServedBatch {
             base_offset,
-            offset_end: base_offset + records,
+            end_offset: base_offset + records,
             max_timestamp: 0,
             prefix: Bytes::from_static(&[0; 16]),
             rest: vec![0; len - 16].into(),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_begin_in_the_batch_that_contains_the_offset_and_stop_at_the_watermark() {
+    fn read_starts_at_containing_batch_and_stops_at_high_watermark() {
         let (tail, _) = tail(1 << 20);
         for n in 0..1000 {
             tail.push(batch(n * 3, 3, 100));
@@ -253,19 +253,19 @@ mod tests {
         let read = tail.read(1000, 1500, 10_000).unwrap();
         assert_eq!((read[0].base_offset, read.len()), (999, 100));
         assert_eq!(tail.read(1000, 1500, 1).unwrap().len(), 1);
-        assert_eq!(tail.read(1000, 1500, usize::MAX).unwrap().last().unwrap().offset_end, 1500);
+        assert_eq!(tail.read(1000, 1500, usize::MAX).unwrap().last().unwrap().end_offset, 1500);
         assert_eq!(tail.read(2999, 3000, 1).unwrap()[0].base_offset, 2997);
         assert!(tail.read(3000, 3000, 1).is_none());
     }
 
     #[test]
-    fn the_oldest_of_all_partitions_goes_and_batches_of_any_size_are_bounded() {
+    fn budget_evicts_oldest_chunks_across_partitions_for_any_batch_size() {
         for len in [20, 100, 16 << 10, 1 << 20] {
             let budget = TailBudget::new(4 << 20);
-            let quiet = TailLog::new(budget.clone());
-            let busy = TailLog::new(budget.clone());
-            quiet.push(batch(0, 1, len));
-            assert!(quiet.read(0, 1, 1).is_some());
+            let idle = TailCache::new(budget.clone());
+            let busy = TailCache::new(budget.clone());
+            idle.push(batch(0, 1, len));
+            assert!(idle.read(0, 1, 1).is_some());
 
             for n in 0..(16 << 20) / len as u64 {
                 busy.push(batch(n, 1, len));
@@ -273,26 +273,26 @@ mod tests {
             }
 
             let end = (16 << 20) / len as u64;
-            assert!(quiet.read(0, 1, 1).is_none() && busy.read(0, end, 1).is_none(), "{len}");
+            assert!(idle.read(0, 1, 1).is_none() && busy.read(0, end, 1).is_none(), "{len}");
             assert!(busy.read(end - 2, end, 1).is_some(), "{len}");
 
             // An idle partition that is written again gets a share of the budget.
-            quiet.push(batch(1, 1, len));
-            assert!(quiet.read(1, 2, 1).is_some());
+            idle.push(batch(1, 1, len));
+            assert!(idle.read(1, 2, 1).is_some());
             assert!(budget.used() > 2 << 20);
 
-            drop((quiet, busy));
+            drop((idle, busy));
             assert_eq!(budget.used(), 0);
         }
     }
 
     #[test]
-    fn a_gap_starts_the_tail_anew() {
+    fn offset_gap_resets_the_cache() {
         let (tail, budget) = tail(1 << 20);
         tail.push(batch(0, 5, 100));
         tail.push(batch(7, 5, 100));
         assert!(tail.read(0, 12, 1).is_none());
-        assert_eq!((tail.read(7, 12, 1).unwrap()[0].base_offset, budget.used()), (7, 100 + CHUNK_BYTES_MIN));
+        assert_eq!((tail.read(7, 12, 1).unwrap()[0].base_offset, budget.used()), (7, 100 + CHUNK_OVERHEAD_BYTES));
         tail.clear();
         assert_eq!((tail.read(7, 12, 1), budget.used()), (None, 0));
     }
@@ -308,16 +308,16 @@ mod tests {
                 let tail = tail.clone();
                 let end = end.clone();
                 std::thread::spawn(move || {
-                    let mut at = 0;
-                    while at < 20_000 {
-                        let mark = end.load(Ordering::Acquire);
-                        match tail.read(at, mark, 4_000) {
+                    let mut offset = 0;
+                    while offset < 20_000 {
+                        let high_watermark = end.load(Ordering::Acquire);
+                        match tail.read(offset, high_watermark, 4_000) {
                             Some(read) => {
-                                assert!(read.windows(2).all(|w| w[0].offset_end == w[1].base_offset));
-                                at = read.last().unwrap().offset_end;
+                                assert!(read.windows(2).all(|w| w[0].end_offset == w[1].base_offset));
+                                offset = read.last().unwrap().end_offset;
                             }
                             None => {
-                                at = at.max(mark.saturating_sub(50));
+                                offset = offset.max(high_watermark.saturating_sub(50));
                                 std::thread::yield_now();
                             }
                         }

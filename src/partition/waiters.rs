@@ -35,11 +35,11 @@ pub enum WakeAt {
 
 /// Why a waiter was woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum WakeReason {
     /// The waiter's threshold was reached.
     Ready,
     /// The replica's role, epoch or readiness to serve has changed.
-    Moved,
+    RoleChanged,
     /// The log start moved.
     Truncated,
     /// The replica is gone from this node, or the node shuts down.
@@ -52,12 +52,12 @@ pub struct Wakeup {
     /// The waiter's token.
     pub token: u64,
     /// The reason for the wake-up.
-    pub why: Why,
+    pub reason: WakeReason,
 }
 
 /// The receiver of a session's wake-ups. A partition's actor calls it, so it must only forward them and never block.
 pub trait WakeTarget: Send + Sync + 'static {
-    /// Delivers wake-ups, at most [`limits::FIRES_PER_MESSAGE_MAX`] per call.
+    /// Delivers wake-ups, at most [`limits::WAKEUPS_PER_MESSAGE_MAX`] per call.
     fn wake(&self, wakeups: Vec<Wakeup>);
 }
 
@@ -77,7 +77,7 @@ impl Waiter {
     }
 
     /// Drops the waiter without waking it, at its session's request.
-    pub fn forget(mut self) {
+    pub fn cancel(mut self) {
         self.0 = None;
     }
 }
@@ -85,7 +85,7 @@ impl Waiter {
 impl Drop for Waiter {
     fn drop(&mut self) {
         if let Some((target, token)) = self.0.take() {
-            target.wake(vec![Wakeup { token, why: Why::Gone }]);
+            target.wake(vec![Wakeup { token, reason: WakeReason::Gone }]);
         }
     }
 }
@@ -101,8 +101,8 @@ impl fmt::Debug for Waiter {
 pub struct Waiters {
     by_bytes: BTreeMap<(u64, u64), Waiter>,
     by_offset: BTreeMap<(u64, u64), Waiter>,
-    places: BTreeMap<u64, WakeAt>,
-    wakeups: Wakeups,
+    thresholds: BTreeMap<u64, WakeAt>,
+    wakeups: PendingWakeups,
 }
 
 impl Waiters {
@@ -113,7 +113,7 @@ impl Waiters {
         self.unpark(token);
 
         if epoch_differs {
-            return self.wakeups.add(waiter, Why::Moved);
+            return self.wakeups.add(waiter, WakeReason::RoleChanged);
         }
 
         let reached = match wake_at {
@@ -121,10 +121,10 @@ impl Waiters {
             WakeAt::Offset(at) => offset >= at,
         };
         if reached && !Bug::ParkBlind.is_injected() {
-            return self.wakeups.add(waiter, Why::Ready);
+            return self.wakeups.add(waiter, WakeReason::Ready);
         }
 
-        self.places.insert(token, wake_at);
+        self.thresholds.insert(token, wake_at);
         match wake_at {
             WakeAt::Bytes(at) => self.by_bytes.insert((at, token), waiter),
             WakeAt::Offset(at) => self.by_offset.insert((at, token), waiter),
@@ -133,56 +133,56 @@ impl Waiters {
 
     /// Removes a waiter without waking it.
     pub fn unpark(&mut self, token: u64) {
-        let waiter = match self.places.remove(&token) {
+        let waiter = match self.thresholds.remove(&token) {
             Some(WakeAt::Bytes(at)) => self.by_bytes.remove(&(at, token)),
             Some(WakeAt::Offset(at)) => self.by_offset.remove(&(at, token)),
             None => None,
         };
         if let Some(waiter) = waiter {
-            waiter.forget();
+            waiter.cancel();
         }
     }
 
     /// Queues wake-ups for all waiters whose threshold is reached now that the high watermark is at `offset`, with
     /// `bytes` below it.
     pub fn advance(&mut self, bytes: u64, offset: u64) {
-        for (map, mark) in [(&mut self.by_bytes, bytes), (&mut self.by_offset, offset)] {
+        for (map, current) in [(&mut self.by_bytes, bytes), (&mut self.by_offset, offset)] {
             while let Some(first) = map.first_entry()
-                && first.key().0 <= mark
+                && first.key().0 <= current
             {
                 let waiter = first.remove();
-                self.places.remove(&waiter.token());
-                self.wakeups.add(waiter, Why::Ready);
+                self.thresholds.remove(&waiter.token());
+                self.wakeups.add(waiter, WakeReason::Ready);
             }
         }
     }
 
     /// Queues wake-ups for all waiters, whatever their thresholds.
-    pub fn fire_all(&mut self, why: Why) {
-        self.places.clear();
+    pub fn queue_all_wakeups(&mut self, reason: WakeReason) {
+        self.thresholds.clear();
         for map in [&mut self.by_bytes, &mut self.by_offset] {
             for waiter in std::mem::take(map).into_values() {
-                self.wakeups.add(waiter, why);
+                self.wakeups.add(waiter, reason);
             }
         }
     }
 
     /// Delivers the wake-ups queued since the last call, and passes every wake-up to `on_wakeup`. Called after
     /// producers are acknowledged.
-    pub fn wake(&mut self, each: impl FnMut(&Wakeup)) {
+    pub fn deliver_wakeups(&mut self, on_wakeup: impl FnMut(&Wakeup)) {
         let wakeups = std::mem::take(&mut self.wakeups);
-        wakeups.all.iter().flat_map(|(_, woken)| woken).for_each(each);
-        wakeups.wake();
+        wakeups.by_target.iter().flat_map(|(_, target_wakeups)| target_wakeups).for_each(on_wakeup);
+        wakeups.deliver();
     }
 
     /// Returns the number of parked waiters.
     pub fn len(&self) -> usize {
-        self.places.len()
+        self.thresholds.len()
     }
 
     /// Whether no waiter is parked.
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.thresholds.is_empty()
     }
 
     /// Whether a parked waiter's threshold is reached at these `bytes` and `offset`. Never true at the end of a turn.
@@ -194,30 +194,31 @@ impl Waiters {
 
 /// The wake-ups gathered in a turn, grouped by target. Targets are in the order of their first wake-up.
 #[derive(Default)]
-struct Wakeups {
-    all: Vec<(Arc<dyn WakeTarget>, Vec<Wakeup>)>,
+struct PendingWakeups {
+    by_target: Vec<(Arc<dyn WakeTarget>, Vec<Wakeup>)>,
     /// Each target's index in `by_target`, by the target's memory address. There is one target per connection, so there
     /// may be many.
-    places: HashMap<usize, usize>,
+    target_indexes: HashMap<usize, usize>,
 }
 
-impl Wakeups {
-    fn add(&mut self, mut waiter: Waiter, why: Why) {
+impl PendingWakeups {
+    fn add(&mut self, mut waiter: Waiter, reason: WakeReason) {
         let Some((target, token)) = waiter.0.take() else { return };
-        let woken = Wakeup { token, why };
-        let place = *self.places.entry(Arc::as_ptr(&target).cast::<()>().addr()).or_insert(self.all.len());
-        match self.all.get_mut(place) {
-            Some((_, wakeups)) => wakeups.push(woken),
-            None => self.all.push((target, vec![woken])),
+        let wakeup = Wakeup { token, reason };
+        let index =
+            *self.target_indexes.entry(Arc::as_ptr(&target).cast::<()>().addr()).or_insert(self.by_target.len());
+        match self.by_target.get_mut(index) {
+            Some((_, wakeups)) => wakeups.push(wakeup),
+            None => self.by_target.push((target, vec![wakeup])),
         }
     }
 
-    fn wake(self) {
-        for (target, wakeups) in self.all {
-            if wakeups.len() <= limits::FIRES_PER_MESSAGE_MAX {
+    fn deliver(self) {
+        for (target, wakeups) in self.by_target {
+            if wakeups.len() <= limits::WAKEUPS_PER_MESSAGE_MAX {
                 target.wake(wakeups);
             } else {
-                wakeups.chunks(limits::FIRES_PER_MESSAGE_MAX).for_each(|some| target.wake(some.to_vec()));
+                wakeups.chunks(limits::WAKEUPS_PER_MESSAGE_MAX).for_each(|chunk| target.wake(chunk.to_vec()));
             }
         }
     }
@@ -231,8 +232,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[derive(Default)]
-    struct SessionWake(Mutex<Vec<Wakeup>>);
-    impl WakeTarget for SessionWake {
+    struct RecordingTarget(Mutex<Vec<Wakeup>>);
+    impl WakeTarget for RecordingTarget {
         fn wake(&self, wakeups: Vec<Wakeup>) {
             self.0.lock().extend(wakeups);
         }
@@ -240,15 +241,15 @@ mod tests {
 
     /// Guards against a linear search through the targets for each waiter, with which this test would take minutes.
     #[test]
-    fn many_wake_targets_are_told_at_once() {
+    fn waking_many_targets_takes_linear_time() {
         const TARGETS: u64 = 100_000;
-        let wake_targets: Vec<_> = (0..TARGETS).map(|_| Arc::new(SessionWake::default())).collect();
-        let mut parked = Waiters::default();
+        let wake_targets: Vec<_> = (0..TARGETS).map(|_| Arc::new(RecordingTarget::default())).collect();
+        let mut waiters = Waiters::default();
         for (token, wake_target) in (1..).zip(&wake_targets) {
-            parked.park(WakeAt::Offset(1), Waiter::new(wake_target.clone(), token), 0, 0, false);
+            waiters.park(WakeAt::Offset(1), Waiter::new(wake_target.clone(), token), 0, 0, false);
         }
-        parked.advance(0, 1);
-        parked.wake(|_| ());
+        waiters.advance(0, 1);
+        waiters.deliver_wakeups(|_| ());
         assert!(wake_targets.iter().all(|wake_target| wake_target.0.lock().len() == 1));
     }
 
@@ -257,7 +258,7 @@ mod tests {
         Park { bytes: bool, at: u64, stale: bool },
         Unpark(usize),
         Advance { bytes: u64, records: u64 },
-        FireAll,
+        WakeAll,
     }
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -266,7 +267,7 @@ mod tests {
                 .prop_map(|(bytes, at, stale)| Step::Park { bytes, at, stale }),
             1 => (0..20usize).prop_map(Step::Unpark),
             3 => (0..60u64, 0..40u64).prop_map(|(bytes, records)| Step::Advance { bytes, records }),
-            1 => Just(Step::FireAll),
+            1 => Just(Step::WakeAll),
         ];
         prop::collection::vec(step, 0..60)
     }
@@ -275,9 +276,9 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn parked_and_satisfiable_is_impossible_and_each_fires_once(steps in steps()) {
-            let wake_target = Arc::new(SessionWake::default());
-            let mut parked = Waiters::default();
+        fn satisfied_waiters_never_stay_parked_and_wake_exactly_once(steps in steps()) {
+            let wake_target = Arc::new(RecordingTarget::default());
+            let mut waiters = Waiters::default();
             let mut bytes = 0;
             let mut offset = 0;
             let mut token = 0;
@@ -289,34 +290,34 @@ mod tests {
                         token += 1;
                         waiting.insert(token);
                         let at = if by_bytes { WakeAt::Bytes(at) } else { WakeAt::Offset(at) };
-                        parked.park(at, Waiter::new(wake_target.clone(), token), bytes, offset, stale);
+                        waiters.park(at, Waiter::new(wake_target.clone(), token), bytes, offset, stale);
                     }
                     Step::Unpark(nth) => {
                         if let Some(token) = waiting.iter().nth(nth).copied() {
-                            parked.unpark(token);
+                            waiters.unpark(token);
                             waiting.remove(&token);
                         }
                     }
                     Step::Advance { bytes: more, records } => {
                         bytes += more;
                         offset += records;
-                        parked.advance(bytes, offset);
+                        waiters.advance(bytes, offset);
                     }
-                    Step::FireAll => parked.fire_all(Why::Moved),
+                    Step::WakeAll => waiters.queue_all_wakeups(WakeReason::RoleChanged),
                 }
 
-                parked.wake(|_| ());
-                for woken in wake_target.0.lock().drain(..) {
-                    prop_assert!(waiting.remove(&woken.token), "{woken:?} woken twice or after being unparked");
+                waiters.deliver_wakeups(|_| ());
+                for wakeup in wake_target.0.lock().drain(..) {
+                    prop_assert!(waiting.remove(&wakeup.token), "{wakeup:?} woken twice or after being unparked");
                 }
-                prop_assert!(!parked.is_satisfiable(bytes, offset));
-                prop_assert_eq!(parked.len(), waiting.len());
+                prop_assert!(!waiters.is_satisfiable(bytes, offset));
+                prop_assert_eq!(waiters.len(), waiting.len());
             }
 
-            drop(parked);
-            for woken in wake_target.0.lock().drain(..) {
-                prop_assert_eq!(woken.why, Why::Gone);
-                prop_assert!(waiting.remove(&woken.token));
+            drop(waiters);
+            for wakeup in wake_target.0.lock().drain(..) {
+                prop_assert_eq!(wakeup.reason, WakeReason::Gone);
+                prop_assert!(waiting.remove(&wakeup.token));
             }
             prop_assert!(waiting.is_empty());
         }

@@ -8,7 +8,7 @@
 
 pub mod clocks;
 pub mod gossip;
-pub mod marks;
+pub mod watermarks;
 
 use crate::{
     controller::Controller,
@@ -39,30 +39,30 @@ impl Peers {
 }
 
 impl PeerClient for Peers {
-    fn ask(
+    fn send_request(
         &self,
         to: NodeId,
         service: Service,
         request: Bytes,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerClientError>> {
         let host = self.0.clone();
         Box::pin(async move {
-            let mut head = BytesMut::with_capacity(1);
-            head.put_u8(service as u8);
-            let body = Payload::new([head.freeze(), request]);
-            let answer = host.request(to.into(), body, deadline).await.map_err(|error| match error {
+            let mut header = BytesMut::with_capacity(1);
+            header.put_u8(service as u8);
+            let body = Payload::new([header.freeze(), request]);
+            let response = host.request(to.into(), body, timeout).await.map_err(|error| match error {
                 RequestError::Unreachable { .. } => PeerClientError::Unreachable { node: to },
-                other => PeerClientError::NoAnswer { node: to, why: other.to_string() },
+                other => PeerClientError::NoResponse { node: to, reason: other.to_string() },
             })?;
-            Ok(answer.contiguous())
+            Ok(response.contiguous())
         })
     }
 
-    fn others(&self) -> Vec<NodeId> {
+    fn live_peers(&self) -> Vec<NodeId> {
         let liveness = self.0.liveness();
-        let alive = liveness.borrow();
-        alive.iter().filter(|(_, life)| life.state == State::Alive).map(|(node, _)| (*node).into()).collect()
+        let peers = liveness.borrow();
+        peers.iter().filter(|(_, peer)| peer.state == State::Alive).map(|(node, _)| (*node).into()).collect()
     }
 }
 
@@ -87,27 +87,27 @@ impl Server for PeerServer {
         let mut request = body.contiguous();
         let service = if request.is_empty() { None } else { Service::from_u8(request.split_to(1)[0]) };
 
-        let answer = match service {
+        let response = match service {
             Some(Service::Execute) => {
                 let controller = self.controller.clone();
-                return Box::pin(async move { controller.serve(from.into(), request).await.into() });
+                return Box::pin(async move { controller.serve_forwarded(from.into(), request).await.into() });
             }
-            Some(Service::Leaders) => gossip::exchange(&self.controller, from.into(), &request),
+            Some(Service::Gossip) => gossip::exchange(&self.controller, from.into(), &request),
             Some(Service::Seed) => (self.seed)(&request),
-            Some(Service::Clock) => clocks::tell(self.env.now_ms()),
-            Some(Service::Marks) => marks::tell(&self.partitions, &request),
+            Some(Service::Clock) => clocks::encode_response(self.env.now_ms()),
+            Some(Service::Watermarks) => watermarks::handle_request(&self.partitions, &request),
             Some(Service::Entries) => {
-                let answer = (self.entries)(request);
-                return Box::pin(async move { answer.await.into() });
+                let response = (self.entries)(request);
+                return Box::pin(async move { response.await.into() });
             }
             Some(Service::Append) => {
-                let answer = (self.append)(request);
-                return Box::pin(async move { answer.await.into() });
+                let response = (self.append)(request);
+                return Box::pin(async move { response.await.into() });
             }
             // An unknown service, requested by a newer node, gets an empty response, which no known service returns.
             None => Bytes::new(),
         };
 
-        Box::pin(std::future::ready(answer.into()))
+        Box::pin(std::future::ready(response.into()))
     }
 }

@@ -7,33 +7,33 @@ use std::{fs, path::Path};
 /// the cgroup's or machine's memory.
 pub fn replicas_max(config: &Config) -> u32 {
     match config.topics.replicas_max {
-        0 => by_memory(config, memory_bytes(Path::new("/"))),
-        said => said,
+        0 => replicas_max_for_memory(config, memory_bytes(Path::new("/"))),
+        configured => configured,
     }
 }
 
-fn by_memory(config: &Config, memory: Option<u64>) -> u32 {
+fn replicas_max_for_memory(config: &Config, memory: Option<u64>) -> u32 {
     let log = &config.log;
     let pools = &config.pools;
-    let taken = [log.cache_bytes, log.tail_bytes, pools.produce_bytes, pools.response_bytes, pools.control_bytes];
-    let left = memory.map(|memory| memory.saturating_sub(taken.iter().sum()) / u64::from(limits::REPLICA_BYTES));
-    let replicas = left.map_or(limits::REPLICAS_PER_NODE_MAX, |left| u32::try_from(left).unwrap_or(u32::MAX));
+    let reserved = [log.cache_bytes, log.tail_bytes, pools.produce_bytes, pools.response_bytes, pools.control_bytes];
+    let fitting = memory.map(|memory| memory.saturating_sub(reserved.iter().sum()) / u64::from(limits::REPLICA_BYTES));
+    let replicas = fitting.map_or(limits::REPLICAS_PER_NODE_MAX, |fitting| u32::try_from(fitting).unwrap_or(u32::MAX));
     replicas.clamp(limits::REPLICAS_PER_NODE_MIN, limits::REPLICAS_PER_NODE_MAX)
 }
 
 /// Returns the minimum of the machine's memory and the limits of this process's control group (version 2) and its
 /// parents.
 fn memory_bytes(root: &Path) -> Option<u64> {
-    let groups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
-    let own = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default());
-    let limit = |group: &Path| fs::read_to_string(root.join("sys/fs/cgroup").join(group).join("memory.max"));
-    let limits = own.ancestors().filter_map(|group| limit(group).ok()?.trim().parse().ok());
+    let cgroups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    let own_cgroup = Path::new(cgroups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default());
+    let read_limit = |group: &Path| fs::read_to_string(root.join("sys/fs/cgroup").join(group).join("memory.max"));
+    let limits = own_cgroup.ancestors().filter_map(|group| read_limit(group).ok()?.trim().parse().ok());
 
-    let machine = fs::read_to_string(root.join("proc/meminfo")).ok().and_then(|text| {
+    let machine_bytes = fs::read_to_string(root.join("proc/meminfo")).ok().and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
     });
-    limits.chain(machine).min()
+    limits.chain(machine_bytes).min()
 }
 
 #[cfg(test)]
@@ -41,19 +41,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_machine_takes_fewer_replicas() {
+    fn replica_limit_scales_with_memory() {
         let mut config = Config::default();
-        let of = |gib: u64| by_memory(&config, Some(gib << 30));
-        assert_eq!((of(1), of(2), of(1_000)), (425, 1_192, limits::REPLICAS_PER_NODE_MAX));
-        assert_eq!(by_memory(&config, Some(0)), limits::REPLICAS_PER_NODE_MIN);
-        assert_eq!(by_memory(&config, None), limits::REPLICAS_PER_NODE_MAX);
+        let limit_for_gib = |gib: u64| replicas_max_for_memory(&config, Some(gib << 30));
+        assert_eq!(
+            (limit_for_gib(1), limit_for_gib(2), limit_for_gib(1_000)),
+            (425, 1_192, limits::REPLICAS_PER_NODE_MAX)
+        );
+        assert_eq!(replicas_max_for_memory(&config, Some(0)), limits::REPLICAS_PER_NODE_MIN);
+        assert_eq!(replicas_max_for_memory(&config, None), limits::REPLICAS_PER_NODE_MAX);
         assert!(memory_bytes(Path::new("/")).is_none_or(|bytes| bytes > 1 << 26));
         config.topics.replicas_max = 7;
         assert_eq!(replicas_max(&config), 7);
     }
 
     #[test]
-    fn the_lowest_limit_of_a_control_group_and_its_parents_counts() {
+    fn memory_limit_is_minimum_of_cgroup_and_its_ancestors() {
         let memory = |files: &[(&str, &str)]| {
             let root = tempfile::tempdir().unwrap();
             for (file, text) in files.iter().chain([&("proc/meminfo", "MemTotal:   8 kB\n")]) {
@@ -64,10 +67,10 @@ mod tests {
         };
 
         let unit = ("proc/self/cgroup", "0::/system.slice/highwater.service\n");
-        let own = |limit| ("sys/fs/cgroup/system.slice/highwater.service/memory.max", limit);
-        assert_eq!(memory(&[unit, own("max\n")]), Some(8_192));
-        assert_eq!(memory(&[unit, own("500\n")]), Some(500));
-        assert_eq!(memory(&[unit, own("500\n"), ("sys/fs/cgroup/system.slice/memory.max", "400\n")]), Some(400));
+        let own_limit = |limit| ("sys/fs/cgroup/system.slice/highwater.service/memory.max", limit);
+        assert_eq!(memory(&[unit, own_limit("max\n")]), Some(8_192));
+        assert_eq!(memory(&[unit, own_limit("500\n")]), Some(500));
+        assert_eq!(memory(&[unit, own_limit("500\n"), ("sys/fs/cgroup/system.slice/memory.max", "400\n")]), Some(400));
         assert_eq!(memory(&[("proc/self/cgroup", "0::/\n"), ("sys/fs/cgroup/memory.max", "300\n")]), Some(300));
     }
 }

@@ -21,10 +21,10 @@ use crate::{
 };
 
 /// Factor by which a decoded list of names is larger than its bytes on the wire.
-const DECODED_LARGER: u64 = 4;
+const DECODED_SIZE_FACTOR: u64 = 4;
 /// Size in bytes of the longest request that `DECODED_SIZE_FACTOR` applies to. Longer requests count at their wire
 /// size, so that even the longest fits into the smallest pool.
-const DECODED_LARGER_MAX: u32 = limits::FRAME_HEAD_BYTES_MAX / 8;
+const SCALED_REQUEST_BYTES_MAX: u32 = limits::FRAME_MESSAGE_BYTES_MAX / 8;
 
 /// The memory pools of one node. Clones share the same pools.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ pub struct Pools {
     /// Pool for all requests other than produce.
     pub control: BytePool,
     /// Maximum number of client connections of the node.
-    pub connections: u32,
+    pub connections_max: u32,
 }
 
 impl Pools {
@@ -46,33 +46,35 @@ impl Pools {
             produce: BytePool::new("produce", config.produce_bytes),
             response: BytePool::new("response", config.response_bytes),
             control: BytePool::new("control", config.control_bytes),
-            connections: config.connections,
+            connections_max: config.connections,
         }
     }
 
     /// Returns the pools for one connection, which is limited to its share of the produce and control pools.
-    pub fn of_connection(&self) -> Self {
-        let share = |pool: &BytePool, name, least: u32| {
-            pool.share(name, (pool.limit() / limits::POOL_SHARE).max(least.into()).min(pool.limit()))
+    pub fn for_connection(&self) -> Self {
+        let share = |pool: &BytePool, name, min_bytes: u32| {
+            pool.share(name, (pool.limit() / limits::POOL_SHARE).max(min_bytes.into()).min(pool.limit()))
         };
         Self {
             // A share holds at least the largest batch with its framing.
             produce: share(&self.produce, "connection's share of the produce", 2 * limits::BATCH_BYTES_MAX),
             response: self.response.clone(),
-            control: share(&self.control, "connection's share of the control", limits::FRAME_HEAD_BYTES_MAX),
-            connections: self.connections,
+            control: share(&self.control, "connection's share of the control", limits::FRAME_MESSAGE_BYTES_MAX),
+            connections_max: self.connections_max,
         }
     }
 
     /// Reserves memory for the next `bytes` bytes of a request whose total size is `total_bytes`, before they are
     /// buffered. The caller holds the returned permit until the response is sent.
-    pub fn admit(&self, kind: Kind, bytes: usize, whole: usize) -> Result<BytePermit, Refused> {
+    pub fn admit(&self, kind: Kind, bytes: usize, total_bytes: usize) -> Result<BytePermit, Refused> {
         let bytes = bytes as u64;
         match kind {
-            Kind::Produce => self.produce.take(bytes),
+            Kind::Produce => self.produce.try_acquire(bytes),
             // Names and numbers take more memory once they are decoded.
-            _ if whole <= DECODED_LARGER_MAX as usize => self.control.take(DECODED_LARGER * bytes),
-            _ => self.control.take(bytes),
+            _ if total_bytes <= SCALED_REQUEST_BYTES_MAX as usize => {
+                self.control.try_acquire(DECODED_SIZE_FACTOR * bytes)
+            }
+            _ => self.control.try_acquire(bytes),
         }
         .map_err(|full| overloaded(&full))
     }
@@ -88,20 +90,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_produce_pool_leaves_control_alone() {
+    fn full_produce_pool_does_not_block_control_requests() {
         let pools = Pools::new(&config::Pools { produce_bytes: 10_000, ..config::Pools::default() });
-        let held = pools.admit(Kind::Produce, 8_100, 8_100).unwrap();
-        let refused = pools.admit(Kind::Produce, 8_100, 8_100).unwrap_err();
-        assert_eq!(refused.code, Code::Overloaded);
+        let permit = pools.admit(Kind::Produce, 8_100, 8_100).unwrap();
+        let error = pools.admit(Kind::Produce, 8_100, 8_100).unwrap_err();
+        assert_eq!(error.code, Code::Overloaded);
         assert!(pools.admit(Kind::Commit, 100, 100).is_ok());
-        drop(held);
+        drop(permit);
         assert!(pools.admit(Kind::Produce, 8_100, 8_100).is_ok());
     }
 
     #[test]
-    fn a_control_request_counts_as_large_as_it_is_decoded() {
+    fn control_request_is_charged_for_its_decoded_size() {
         let pools = Pools::new(&config::Pools::default());
-        let _held = [Kind::Metadata, Kind::Produce].map(|kind| pools.admit(kind, 10_000, 10_000).unwrap());
-        assert_eq!((pools.control.taken(), pools.produce.taken()), (40_000, 10_000));
+        let _permits = [Kind::Metadata, Kind::Produce].map(|kind| pools.admit(kind, 10_000, 10_000).unwrap());
+        assert_eq!((pools.control.used(), pools.produce.used()), (40_000, 10_000));
     }
 }

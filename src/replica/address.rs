@@ -32,13 +32,13 @@ impl<R: Send + 'static> ActorAddress<R> {
     /// Sends a request to the current actor. Without an actor the request is dropped, and its reply slot responds with
     /// an error.
     pub fn send(&self, request: R) {
-        if let Some(to) = &*self.0.load() {
-            to.do_send(Envelope(request));
+        if let Some(recipient) = &*self.0.load() {
+            recipient.do_send(Envelope(request));
         }
     }
 
     /// Directs future requests to `recipient`; with `None` they are dropped.
-    pub fn readdress(&self, to: Option<Recipient<Envelope<R>>>) {
-        self.0.store(to.map(Arc::new));
+    pub fn set_recipient(&self, recipient: Option<Recipient<Envelope<R>>>) {
+        self.0.store(recipient.map(Arc::new));
     }
 }

@@ -13,64 +13,64 @@ use std::collections::VecDeque;
 
 /// The queue of a replica's events: those from Raft, and those from the node and the replica's own tasks.
 pub struct EventQueue {
-    notes: Mutex<Option<Notes>>,
+    state: Mutex<Option<QueueState>>,
     wake: Wake,
 }
 
 #[derive(Default)]
-struct Notes {
-    events: VecDeque<Note>,
+struct QueueState {
+    events: VecDeque<ReplicaEvent>,
     /// The highest log index flushed to this replica's disk; `None` once a turn has taken the value.
     flushed: Option<u64>,
     /// Whether passive events trigger a turn.
     eager: bool,
 }
 
-pub(super) enum Note {
+pub(super) enum ReplicaEvent {
     Raft(Event),
     Barrier { round: u64, result: Result<u64, BarrierError> },
     Opened,
-    Deaf { term: u64, deaf: bool },
+    Isolated { term: u64, isolated: bool },
     Close,
 }
 
 impl EventQueue {
     pub(super) fn new(wake: Wake) -> Self {
-        Self { notes: Mutex::new(Some(Notes::default())), wake }
+        Self { state: Mutex::new(Some(QueueState::default())), wake }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Notes>> {
-        self.notes.lock()
+    fn lock(&self) -> MutexGuard<'_, Option<QueueState>> {
+        self.state.lock()
     }
 
-    pub(super) fn push(&self, note: Note) {
+    pub(super) fn push(&self, event: ReplicaEvent) {
         // An event for a stopped replica is dropped outside of the lock, because the reply slots in it respond from
         // their `Drop`.
-        let (refused, wanted) = match (&mut *self.lock(), note) {
-            (Some(notes), Note::Raft(Event::Flushed { index })) => {
-                notes.flushed = notes.flushed.max(Some(index));
-                (None, notes.eager)
+        let (discarded, needs_turn) = match (&mut *self.lock(), event) {
+            (Some(state), ReplicaEvent::Raft(Event::Flushed { index })) => {
+                state.flushed = state.flushed.max(Some(index));
+                (None, state.eager)
             }
-            (Some(notes), note) => {
-                let calm = matches!(note, Note::Raft(Event::HandedOver { .. }));
-                notes.events.push_back(note);
-                (None, notes.eager || !calm)
+            (Some(state), event) => {
+                let is_passive = matches!(event, ReplicaEvent::Raft(Event::HandedOver { .. }));
+                state.events.push_back(event);
+                (None, state.eager || !is_passive)
             }
-            (None, note) => (Some(note), false),
+            (None, event) => (Some(event), false),
         };
 
-        drop(refused);
-        if wanted {
+        drop(discarded);
+        if needs_turn {
             self.wake.arm();
         }
     }
 
     /// Sets whether passive events trigger a turn, including those already queued.
-    pub(super) fn be_eager(&self, eager: bool) {
+    pub(super) fn set_eager(&self, eager: bool) {
         let missed = match &mut *self.lock() {
-            Some(notes) => {
-                notes.eager = eager;
-                eager && (notes.flushed.is_some() || !notes.events.is_empty())
+            Some(state) => {
+                state.eager = eager;
+                eager && (state.flushed.is_some() || !state.events.is_empty())
             }
             None => false,
         };
@@ -79,33 +79,33 @@ impl EventQueue {
         }
     }
 
-    pub(super) fn pop(&self) -> Option<Note> {
+    pub(super) fn pop(&self) -> Option<ReplicaEvent> {
         self.lock().as_mut()?.events.pop_front()
     }
 
     /// Takes the highest index flushed to this replica's disk since the last call.
-    pub(super) fn flushed(&self) -> Option<u64> {
+    pub(super) fn take_flushed(&self) -> Option<u64> {
         self.lock().as_mut()?.flushed.take()
     }
 
     /// Whether no event is queued.
     pub(super) fn is_empty(&self) -> bool {
-        self.lock().as_ref().is_none_or(|notes| notes.events.is_empty())
+        self.lock().as_ref().is_none_or(|state| state.events.is_empty())
     }
 
-    pub(super) fn close(&self) {
-        self.push(Note::Close);
+    pub(super) fn request_close(&self) {
+        self.push(ReplicaEvent::Close);
     }
 
     /// Drops the queued events and discards further ones.
-    pub(super) fn end(&self) {
-        let rest = self.lock().take();
-        drop(rest);
+    pub(super) fn shut_down(&self) {
+        let remaining = self.lock().take();
+        drop(remaining);
     }
 }
 
 impl Owner for EventQueue {
     fn event(&self, event: Event) {
-        self.push(Note::Raft(event));
+        self.push(ReplicaEvent::Raft(event));
     }
 }

@@ -5,7 +5,7 @@
 
 use super::{
     Envelope, Replica, ReplicaLogic,
-    turn::{After, Leading, Then},
+    turn::{LeaderState, Transition, TurnResult},
 };
 use crate::{
     clock,
@@ -31,8 +31,8 @@ impl<D: ReplicaLogic> FollowerActor<D> {
     pub(super) fn start(replica: Replica<D>) {
         let env = replica.env.clone();
         runtime::start(&env, move |context: &mut Context<Self>| {
-            replica.address.readdress(Some(context.address().recipient()));
-            replica.wake.aim(context.address().recipient());
+            replica.address.set_recipient(Some(context.address().recipient()));
+            replica.wake.set_target(context.address().recipient());
             Self { wake: replica.wake.clone(), replica: Some(replica), requests: VecDeque::new(), timer: None }
         });
     }
@@ -65,23 +65,23 @@ impl<D: ReplicaLogic> Handler<Turn> for FollowerActor<D> {
 /// Runs a turn of a replica. Returns the replica if it stays with this actor; otherwise the actor stops.
 pub(super) fn run_turn<D: ReplicaLogic, A: Actor<Context = Context<A>> + Handler<Turn>>(
     mut replica: Replica<D>,
-    leading: Option<&mut Leading<D>>,
+    leading: Option<&mut LeaderState<D>>,
     requests: &mut VecDeque<D::Request>,
     timer: &mut Option<(Instant, SpawnHandle)>,
     context: &mut Context<A>,
 ) -> Option<Replica<D>> {
-    let then = match catch_unwind(AssertUnwindSafe(|| replica.turn(leading, requests))) {
-        Ok(After { next, then: Then::Stay }) => {
+    let transition = match catch_unwind(AssertUnwindSafe(|| replica.run_turn(leading, requests))) {
+        Ok(TurnResult { next_turn: next, transition: Transition::Stay }) => {
             set_timer(timer, next, context);
-            replica.wake.over(&replica.env);
+            replica.wake.end_turn(&replica.env);
             return Some(replica);
         }
-        Ok(After { then, .. }) => then,
-        Err(panic) => Then::Failed(panicked(&*panic)),
+        Ok(TurnResult { transition, .. }) => transition,
+        Err(panic) => Transition::Failed(panic_reason(&*panic)),
     };
 
     context.stop();
-    replica.go_on(then);
+    replica.apply_transition(transition);
     None
 }
 
@@ -103,6 +103,6 @@ where
 }
 
 /// Formats the payload of a panic in a turn as the reason for the replica's failure.
-pub(super) fn panicked(panic: &(dyn Any + Send)) -> String {
+pub(super) fn panic_reason(panic: &(dyn Any + Send)) -> String {
     format!("replica actor panicked: {}", runtime::panic_message(panic))
 }

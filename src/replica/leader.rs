@@ -3,8 +3,8 @@
 
 use super::{
     Envelope, Replica, ReplicaLogic,
-    follower::{FollowerActor, panicked, run_turn},
-    turn::{Leading, Then},
+    follower::{FollowerActor, panic_reason, run_turn},
+    turn::{LeaderState, Transition},
 };
 use crate::runtime::{self, Turn};
 use actix::{Actor, AsyncContext, Context, Handler, SpawnHandle};
@@ -17,21 +17,21 @@ use tokio::time::Instant;
 /// The actor that holds a [`Replica`] for one term as leader.
 pub(super) struct LeaderActor<D: ReplicaLogic> {
     replica: Option<Replica<D>>,
-    leading: Leading<D>,
+    leading: LeaderState<D>,
     requests: VecDeque<D::Request>,
     timer: Option<(Instant, SpawnHandle)>,
 }
 
 impl<D: ReplicaLogic> LeaderActor<D> {
     pub(super) fn start(mut replica: Replica<D>) {
-        let leading = match catch_unwind(AssertUnwindSafe(|| Leading::new(&mut replica))) {
+        let leading = match catch_unwind(AssertUnwindSafe(|| LeaderState::new(&mut replica))) {
             Ok(leading) => leading,
-            Err(panic) => return replica.end(Some(panicked(&*panic))),
+            Err(panic) => return replica.stop(Some(panic_reason(&*panic))),
         };
         let env = replica.env.clone();
         runtime::start(&env, move |context: &mut Context<Self>| {
-            replica.address.readdress(Some(context.address().recipient()));
-            replica.wake.aim(context.address().recipient());
+            replica.address.set_recipient(Some(context.address().recipient()));
+            replica.wake.set_target(context.address().recipient());
             Self { replica: Some(replica), leading, requests: VecDeque::new(), timer: None }
         });
     }
@@ -64,38 +64,38 @@ impl<D: ReplicaLogic> Handler<Turn> for LeaderActor<D> {
 impl<D: ReplicaLogic> Replica<D> {
     /// Hands the replica to a new leader or follower actor, according to its role, or stops the replica if `transition`
     /// says so.
-    pub(super) fn go_on(self, then: Then) {
-        match then {
-            Then::Stay | Then::HandOver if self.status.leading => LeaderActor::start(self),
-            Then::Stay | Then::HandOver => FollowerActor::start(self),
-            Then::Close => self.end(None),
-            Then::Failed(why) => self.end(Some(why)),
+    pub(super) fn apply_transition(self, transition: Transition) {
+        match transition {
+            Transition::Stay | Transition::HandOver if self.status.leading => LeaderActor::start(self),
+            Transition::Stay | Transition::HandOver => FollowerActor::start(self),
+            Transition::Close => self.stop(None),
+            Transition::Failed(reason) => self.stop(Some(reason)),
         }
     }
 
     /// Stops the replica, and reports `failure` to the node if it is set. Queued requests and events are dropped, which
     /// responds to them.
-    pub(super) fn end(mut self, failed: Option<String>) {
-        self.ended = true;
-        self.let_go();
-        self.logic.gone();
-        if let Some(why) = failed {
-            (self.identity.on_failed)(why);
+    pub(super) fn stop(mut self, failure: Option<String>) {
+        self.stopped = true;
+        self.detach();
+        self.logic.on_stopped();
+        if let Some(reason) = failure {
+            (self.identity.on_failed)(reason);
         }
     }
 
-    fn let_go(&self) {
-        self.events.end();
-        self.wake.rest();
-        self.address.readdress(None);
+    fn detach(&self) {
+        self.events.shut_down();
+        self.wake.clear_target();
+        self.address.set_recipient(None);
     }
 }
 
 impl<D: ReplicaLogic> Drop for Replica<D> {
     fn drop(&mut self) {
         // A simulated crash of the node drops the replica too, but without a panic: no failure is reported then.
-        if !self.ended && std::thread::panicking() {
-            self.let_go();
+        if !self.stopped && std::thread::panicking() {
+            self.detach();
             (self.identity.on_failed)("replica actor panicked".into());
         }
     }

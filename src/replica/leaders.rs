@@ -21,48 +21,48 @@ pub struct Leader {
 /// The table of known leaders. It is only a hint for clients; correctness does not depend on it. Clones share the
 /// table.
 #[derive(Clone)]
-pub struct Leaders(Arc<Table>);
+pub struct Leaders(Arc<SharedLeaderTable>);
 
-struct Table {
-    known: Mutex<Known>,
+struct SharedLeaderTable {
+    table: Mutex<LeaderTable>,
     changed: watch::Sender<u64>,
 }
 
 #[derive(Default)]
-struct Known {
+struct LeaderTable {
     groups: BTreeMap<GroupId, Leader>,
     /// The Raft groups that this node leads without reaching a majority, with their epochs.
-    doubted: BTreeMap<GroupId, u64>,
+    isolated: BTreeMap<GroupId, u64>,
 }
 
-impl Known {
+impl LeaderTable {
     /// Iterates over the leaders as reported to others: an isolated leader counts as none.
-    fn told(&self) -> impl Iterator<Item = (GroupId, Leader)> {
-        self.groups.iter().map(|(group, leader)| (*group, self.doubt(*group, *leader)))
+    fn visible_leaders(&self) -> impl Iterator<Item = (GroupId, Leader)> {
+        self.groups.iter().map(|(group, leader)| (*group, self.hide_if_isolated(*group, *leader)))
     }
 
-    fn doubt(&self, group: GroupId, leader: Leader) -> Leader {
-        let is_doubted = self.doubted.get(&group) == Some(&leader.epoch);
-        Leader { node: leader.node.filter(|_| !is_doubted), ..leader }
+    fn hide_if_isolated(&self, group: GroupId, leader: Leader) -> Leader {
+        let is_isolated = self.isolated.get(&group) == Some(&leader.epoch);
+        Leader { node: leader.node.filter(|_| !is_isolated), ..leader }
     }
 }
 
 impl Default for Leaders {
     fn default() -> Self {
-        Self(Arc::new(Table { known: Mutex::default(), changed: watch::Sender::new(0) }))
+        Self(Arc::new(SharedLeaderTable { table: Mutex::default(), changed: watch::Sender::new(0) }))
     }
 }
 
 impl Leaders {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.0.known.lock()
+    fn lock(&self) -> MutexGuard<'_, LeaderTable> {
+        self.0.table.lock()
     }
 
     /// Records a reported leader if its epoch is newer than the known one, or if it names the node of the known epoch
     /// for the first time.
-    pub fn note(&self, group: GroupId, node: Option<NodeId>, epoch: u64) {
-        let changes = {
-            let mut known = self.known();
+    pub fn record(&self, group: GroupId, node: Option<NodeId>, epoch: u64) {
+        let changed = {
+            let mut known = self.lock();
             let known = known.groups.entry(group).or_insert(Leader { node: None, epoch: 0 });
             let newer = epoch > known.epoch || (epoch == known.epoch && known.node.is_none() && node.is_some());
             if newer {
@@ -70,60 +70,60 @@ impl Leaders {
             }
             newer
         };
-        if changes {
+        if changed {
             self.0.changed.send_modify(|count| *count += 1);
         }
     }
 
     /// The leader of a Raft group, if one is known.
-    pub fn of(&self, group: GroupId) -> Option<Leader> {
-        let known = self.known();
-        known.groups.get(&group).map(|leader| known.doubt(group, *leader))
+    pub fn get(&self, group: GroupId) -> Option<Leader> {
+        let known = self.lock();
+        known.groups.get(&group).map(|leader| known.hide_if_isolated(group, *leader))
     }
 
     /// Returns the Raft groups that `node` leads, each with its epoch.
     pub fn led_by(&self, node: NodeId) -> Vec<(GroupId, u64)> {
         let led = |(group, leader): (GroupId, Leader)| (leader.node == Some(node)).then_some((group, leader.epoch));
-        self.known().told().filter_map(led).collect()
+        self.lock().visible_leaders().filter_map(led).collect()
     }
 
     /// Returns the leaders of all known groups.
     pub fn all(&self) -> BTreeMap<GroupId, Leader> {
-        self.known().told().collect()
+        self.lock().visible_leaders().collect()
     }
 
     /// Sets the Raft groups, each with its epoch, that this node leads without reaching a majority. Clients are not
     /// directed here for them.
-    pub fn doubt(&self, groups: &BTreeMap<GroupId, u64>) {
-        let changes = {
-            let mut known = self.known();
-            let changes = known.doubted != *groups;
-            known.doubted.clone_from(groups);
-            changes
+    pub fn set_isolated(&self, groups: &BTreeMap<GroupId, u64>) {
+        let changed = {
+            let mut known = self.lock();
+            let changed = known.isolated != *groups;
+            known.isolated.clone_from(groups);
+            changed
         };
-        if changes {
-            self.stir();
+        if changed {
+            self.notify_subscribers();
         }
     }
 
     /// Returns the groups last passed to [`Leaders::set_isolated`].
-    pub fn doubted(&self) -> BTreeMap<GroupId, u64> {
-        self.known().doubted.clone()
+    pub fn isolated(&self) -> BTreeMap<GroupId, u64> {
+        self.lock().isolated.clone()
     }
 
     /// Notifies subscribers although no leader has changed. Called when other data that is reported with this table
     /// changes: replica health.
-    pub fn stir(&self) {
+    pub fn notify_subscribers(&self) {
         self.0.changed.send_modify(|count| *count += 1);
     }
 
     /// Removes a deleted Raft group.
-    pub fn forget(&self, group: GroupId) {
-        self.known().groups.remove(&group);
+    pub fn remove(&self, group: GroupId) {
+        self.lock().groups.remove(&group);
     }
 
     /// Subscribes to a counter that rises when a leader changes or `notify_subscribers` is called.
-    pub fn changed(&self) -> watch::Receiver<u64> {
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.0.changed.subscribe()
     }
 }

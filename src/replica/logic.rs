@@ -22,7 +22,7 @@ use bytes::Bytes;
 use highwater_raft::{
     Payload,
     group::Role,
-    machine::{At, Command, Machine},
+    machine::{Command, EntryContext, Machine},
 };
 use std::collections::BTreeMap;
 use tokio::time::Instant;
@@ -37,39 +37,39 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
     /// A request waiting for a command or a barrier. Dropped when the term ends.
     type Slot: Unpin + 'static;
     /// The state that the logic keeps while it leads, apart from slots. Dropped when the term ends.
-    type Term: Unpin + 'static;
+    type TermState: Unpin + 'static;
 
     /// Returns the offset that the machine's next record gets, for the log's sparse index.
-    fn offset(machine: &Self::Machine) -> u64;
+    fn next_offset(machine: &Self::Machine) -> u64;
 
     /// Starts a term as leader, and returns the logic's state for that term.
-    fn promoted(&mut self, machine: &Self::Machine, status: &Status, out: &mut Outbox<Self>) -> Self::Term;
+    fn start_term(&mut self, machine: &Self::Machine, status: &RaftStatus, out: &mut Outbox<Self>) -> Self::TermState;
 
     /// Handles a request as leader. The leader may not be ready yet; see `status`.
-    fn lead(
+    fn handle_as_leader(
         &mut self,
-        term: &mut Self::Term,
+        term: &mut Self::TermState,
         machine: &Self::Machine,
-        status: &Status,
+        status: &RaftStatus,
         request: Self::Request,
         out: &mut Outbox<Self>,
     );
 
     /// Handles a request while not leading.
-    fn follow(&mut self, machine: &Self::Machine, status: &Status, request: Self::Request);
+    fn handle_as_follower(&mut self, machine: &Self::Machine, status: &RaftStatus, request: Self::Request);
 
     /// Handles an applied entry, on leader and followers alike. The returned data is stored beside the entry in the
     /// log.
-    fn applied(&mut self, machine: &Self::Machine, entry: &Entry<'_, Self>) -> Noted;
+    fn on_applied(&mut self, machine: &Self::Machine, entry: &AppliedEntry<'_, Self>) -> EntryAnnotation;
 
     /// Reacts to the machine being replaced by a checkpoint.
-    fn restored(&mut self, machine: &Self::Machine);
+    fn on_restored(&mut self, machine: &Self::Machine);
 
     /// Publishes this turn's changes to readers, before any response is sent.
-    fn publish(&mut self, machine: &Self::Machine, status: &Status);
+    fn publish(&mut self, machine: &Self::Machine, status: &RaftStatus);
 
     /// Reports the outcome of a command or barrier to its slot.
-    fn answer(&mut self, slot: Self::Slot, outcome: Outcome<Self>, machine: &Self::Machine, status: &Status);
+    fn on_outcome(&mut self, slot: Self::Slot, outcome: Outcome<Self>, machine: &Self::Machine, status: &RaftStatus);
 
     /// Whether the slot waits for its command to be flushed to the local disk. If so, a flush triggers a turn, and with
     /// it [`ReplicaLogic::on_flushed`], at once.
@@ -79,14 +79,14 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
     }
 
     /// Reports that this slot's command is on this replica's disk, though not yet on a quorum's.
-    fn flushed(&mut self, slot: &mut Self::Slot, status: &Status) {
+    fn on_flushed(&mut self, slot: &mut Self::Slot, status: &RaftStatus) {
         let _ = (slot, status);
     }
 
     /// Carries out the side effects of this turn's entries; leader only.
-    fn effects(
+    fn run_effects(
         &mut self,
-        term: &mut Self::Term,
+        term: &mut Self::TermState,
         machine: &Self::Machine,
         effects: Vec<<Self::Machine as Machine>::Effect>,
         out: &mut Outbox<Self>,
@@ -96,22 +96,22 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
 
     /// Wakes waiting readers and handles timers, in each turn after responses are sent. `term` is present while
     /// leading. Returns the time at which the next turn is due even if no message arrives.
-    fn settle(
+    fn finish_turn(
         &mut self,
-        term: Option<&mut Self::Term>,
+        term: Option<&mut Self::TermState>,
         machine: &Self::Machine,
-        status: &Status,
+        status: &RaftStatus,
         now: Instant,
         out: &mut Outbox<Self>,
     ) -> Option<Instant>;
 
     /// Notifies readers and waiters that the replica is stopping.
-    fn gone(&mut self);
+    fn on_stopped(&mut self);
 }
 
 /// A replica's role and membership in its Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Status {
+pub struct RaftStatus {
     /// Whether the log is open and the machine restored from its checkpoint.
     pub open: bool,
     /// The highest Raft term that this replica has seen.
@@ -126,8 +126,8 @@ pub struct Status {
     pub members: BTreeMap<u64, (NodeId, bool)>,
 }
 
-impl Status {
-    pub(super) fn take(&mut self, role: Role) {
+impl RaftStatus {
+    pub(super) fn update(&mut self, role: Role) {
         assert!(role.term >= self.term, "term went back from {} to {}", self.term, role.term);
         self.term = role.term;
         self.leader = role.leader.map(|(_, node)| node.into());
@@ -138,20 +138,20 @@ impl Status {
     }
 
     /// Returns the number of voters.
-    pub fn voters(&self) -> u32 {
+    pub fn voter_count(&self) -> u32 {
         u32::try_from(self.members.values().filter(|(_, votes)| *votes).count()).expect("a Raft group has few voters")
     }
 
     /// Returns the number of voters that make a majority.
     pub fn quorum(&self) -> u32 {
-        self.voters() / 2 + 1
+        self.voter_count() / 2 + 1
     }
 }
 
 /// A log entry that was just applied, with its commands and the machine's replies.
-pub struct Entry<'a, D: ReplicaLogic> {
+pub struct AppliedEntry<'a, D: ReplicaLogic> {
     /// The entry's index, term and timestamp.
-    pub at: At,
+    pub at: EntryContext,
     /// The whole payload; the bodies of `commands` are slices of it.
     pub payload: &'a Payload,
     /// The byte position in `payload` at which each command's body begins.
@@ -164,21 +164,21 @@ pub struct Entry<'a, D: ReplicaLogic> {
 
 /// Data that apply stores beside an entry in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Noted {
+pub struct EntryAnnotation {
     /// The highest timestamp of the entry's records, in milliseconds since 1970; `None` for an entry without records.
     pub max_timestamp: Option<i64>,
     /// Logic-specific bytes, which the log returns with the entry when the entry is read. A partition lists its
     /// batches here.
-    pub note: Bytes,
+    pub data: Bytes,
 }
 
 /// The outcome of a command or a barrier.
 pub enum Outcome<D: ReplicaLogic> {
     /// The command was applied, with this reply.
-    Applied(At, <D::Machine as Machine>::Reply),
+    Applied(EntryContext, <D::Machine as Machine>::Reply),
     /// The barrier passed: this replica still led after the request arrived, and has applied all entries committed
     /// before then.
-    Shown,
+    BarrierPassed,
     /// The command was certainly not applied: another replica leads, or the term is over.
     NotLeader,
     /// The command was certainly not applied: no quorum responds.
@@ -186,18 +186,18 @@ pub enum Outcome<D: ReplicaLogic> {
     /// The command may or may not be applied: its proposal was in flight when the term ended.
     Unknown,
     /// The replica has failed or was closed.
-    Gone,
+    Stopped,
 }
 
 impl<D: ReplicaLogic> std::fmt::Debug for Outcome<D> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Applied(at, reply) => write!(f, "Applied({}, {reply:?})", at.index),
-            Self::Shown => f.write_str("BarrierPassed"),
+            Self::BarrierPassed => f.write_str("BarrierPassed"),
             Self::NotLeader => f.write_str("NotLeader"),
             Self::NoQuorum => f.write_str("NoQuorum"),
             Self::Unknown => f.write_str("Unknown"),
-            Self::Gone => f.write_str("Stopped"),
+            Self::Stopped => f.write_str("Stopped"),
         }
     }
 }

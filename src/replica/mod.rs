@@ -38,7 +38,7 @@ mod turn;
 pub use address::{ActorAddress, Envelope};
 pub use events::EventQueue;
 pub use leaders::{Leader, Leaders};
-pub use logic::{Entry, Noted, Outbox, Outcome, ReplicaLogic, Status};
+pub use logic::{AppliedEntry, EntryAnnotation, Outbox, Outcome, RaftStatus, ReplicaLogic};
 pub use sequence::ProposalSequence;
 
 pub use crate::released::node::replica::*;
@@ -84,15 +84,15 @@ pub struct Replica<D: ReplicaLogic> {
     logic: D,
     machine: D::Machine,
     sequence: ProposalSequence,
-    status: Status,
+    status: RaftStatus,
     /// Whether Raft considers this replica a ready leader: the first entry of the term is applied.
-    is_sure: bool,
+    raft_ready: bool,
     /// The term in which this replica, as leader, cannot reach a majority of the voters; `None` while it can.
-    deaf: Option<u64>,
-    proposals: u64,
+    isolated_in_term: Option<u64>,
+    next_proposal_id: u64,
     /// The number of barrier rounds started, over all terms.
-    rounds: u64,
-    ended: bool,
+    barrier_rounds: u64,
+    stopped: bool,
     events: Arc<EventQueue>,
     wake: Wake,
     address: ActorAddress<D::Request>,
@@ -123,25 +123,25 @@ pub struct ReplicaHandle {
 
 impl ReplicaHandle {
     /// Returns the receiver of Raft's events, to pass to `RaftHost::open`.
-    pub fn owner(&self) -> Arc<EventQueue> {
+    pub fn event_queue(&self) -> Arc<EventQueue> {
         self.events.clone()
     }
 
     /// Gives the replica its Raft group, once `RaftHost::open` has returned.
-    pub fn opened(&self, consensus: Arc<dyn Consensus>) {
+    pub fn set_consensus(&self, consensus: Arc<dyn Consensus>) {
         assert!(self.consensus.set(consensus).is_ok(), "a replica must be opened only once");
-        self.events.push(events::Note::Opened);
+        self.events.push(events::ReplicaEvent::Opened);
     }
 
     /// Notifies the leader of `term` that the node has lost (`isolated`) or regained contact with a majority of the
     /// voters.
-    pub fn deaf(&self, term: u64, deaf: bool) {
-        self.events.push(events::Note::Deaf { term, deaf });
+    pub fn set_isolated(&self, term: u64, isolated: bool) {
+        self.events.push(events::ReplicaEvent::Isolated { term, isolated });
     }
 
     /// Stops the replica's actor after its current turn; pending requests get a response.
     pub fn close(&self) {
-        self.events.close();
+        self.events.request_close();
     }
 }
 
@@ -162,12 +162,12 @@ pub fn start<D: ReplicaLogic>(
         logic,
         machine: D::Machine::default(),
         sequence: ProposalSequence::default(),
-        status: Status::default(),
-        is_sure: false,
-        deaf: None,
-        proposals: 0,
-        rounds: 0,
-        ended: false,
+        status: RaftStatus::default(),
+        raft_ready: false,
+        isolated_in_term: None,
+        next_proposal_id: 0,
+        barrier_rounds: 0,
+        stopped: false,
         events,
         wake,
         address,

@@ -25,14 +25,14 @@ const ENTRY_COMMANDS_MAX: usize = 4_096;
 
 pub(super) struct ProposalQueue<D: ReplicaLogic> {
     waiting: VecDeque<(Command, D::Slot)>,
-    flying: VecDeque<Flying<D>>,
-    mending: bool,
+    in_flight: VecDeque<InFlightProposal<D>>,
+    needs_requeue: bool,
     /// Whether a proposal's outcome is unknown. Nothing more is proposed then: the term is over, as Raft will soon
     /// report.
-    over: bool,
+    halted: bool,
 }
 
-struct Flying<D: ReplicaLogic> {
+struct InFlightProposal<D: ReplicaLogic> {
     proposal: u64,
     n: u64,
     handed_over: bool,
@@ -51,7 +51,7 @@ pub(super) struct Proposal {
 
 impl<D: ReplicaLogic> Default for ProposalQueue<D> {
     fn default() -> Self {
-        Self { waiting: VecDeque::new(), flying: VecDeque::new(), mending: false, over: false }
+        Self { waiting: VecDeque::new(), in_flight: VecDeque::new(), needs_requeue: false, halted: false }
     }
 }
 
@@ -63,14 +63,14 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
     /// Builds the next entry from the waiting commands; `None` if none waits or proposing is paused. `proposal` is the
     /// id under which Raft will report on the entry, and `last_accepted` is the last `n` that apply accepted in this
     /// term.
-    pub(super) fn next(&mut self, proposal: u64, last: u64) -> Option<Proposal> {
-        let mending = self.mending && !Bug::Unfenced.is_injected();
-        let open = !mending && !self.over && self.flying.back().is_none_or(|flying| flying.handed_over);
-        if !open || self.waiting.is_empty() {
+    pub(super) fn next_proposal(&mut self, proposal: u64, last_accepted: u64) -> Option<Proposal> {
+        let needs_requeue = self.needs_requeue && !Bug::Unfenced.is_injected();
+        let can_propose = !needs_requeue && !self.halted && self.in_flight.back().is_none_or(|entry| entry.handed_over);
+        if !can_propose || self.waiting.is_empty() {
             return None;
         }
 
-        let n = self.flying.back().map_or(last, |flying| flying.n) + 1;
+        let n = self.in_flight.back().map_or(last_accepted, |entry| entry.n) + 1;
         let mut commands = Vec::new();
         let mut slots = Vec::new();
         let mut bytes = 0;
@@ -84,103 +84,103 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
             slots.push(slot);
         }
 
-        let kept = commands.clone();
-        self.flying.push_back(Flying {
+        let retained = commands.clone();
+        self.in_flight.push_back(InFlightProposal {
             proposal,
             n,
             handed_over: false,
             index: None,
             failed: false,
             flushed: false,
-            commands: kept,
+            commands: retained,
             slots,
         });
         Some(Proposal { n, commands })
     }
 
     /// Whether commands are waiting to be proposed.
-    pub(super) fn waits(&self) -> bool {
+    pub(super) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     /// Records that the log has the proposal at `index`.
-    pub(super) fn handed_over(&mut self, proposal: u64, index: u64) {
-        if let Some(flying) = self.flying.iter_mut().find(|flying| flying.proposal == proposal) {
-            flying.handed_over = true;
-            flying.index = Some(index);
+    pub(super) fn mark_handed_over(&mut self, proposal: u64, index: u64) {
+        if let Some(entry) = self.in_flight.iter_mut().find(|entry| entry.proposal == proposal) {
+            entry.handed_over = true;
+            entry.index = Some(index);
         }
     }
 
     /// Iterates over the slots of the entries up to `index`, which are now on this replica's disk. No later call
     /// returns them again.
-    pub(super) fn flushed(&mut self, index: u64) -> impl Iterator<Item = &mut D::Slot> {
-        let newly = move |flying: &mut Flying<D>| {
-            let is_new = !flying.flushed && flying.index.is_some_and(|at| at <= index);
-            flying.flushed |= is_new;
+    pub(super) fn mark_flushed(&mut self, index: u64) -> impl Iterator<Item = &mut D::Slot> {
+        let mark_if_new = move |entry: &mut InFlightProposal<D>| {
+            let is_new = !entry.flushed && entry.index.is_some_and(|at| at <= index);
+            entry.flushed |= is_new;
             is_new
         };
-        self.flying
+        self.in_flight
             .iter_mut()
-            .filter_map(move |flying| newly(flying).then_some(flying))
-            .flat_map(|flying| &mut flying.slots)
+            .filter_map(move |entry| mark_if_new(entry).then_some(entry))
+            .flat_map(|entry| &mut entry.slots)
     }
 
     /// Takes the slots of this term's entry `n`, which apply accepted, in the order of its commands.
-    pub(super) fn counted(&mut self, n: u64) -> Vec<D::Slot> {
-        let may_match = |flying: &Flying<D>| !(flying.failed && Bug::Unfenced.is_injected());
-        let position = self.flying.iter().position(|flying| flying.n == n && may_match(flying));
+    pub(super) fn take_accepted(&mut self, n: u64) -> Vec<D::Slot> {
+        let may_match = |entry: &InFlightProposal<D>| !(entry.failed && Bug::Unfenced.is_injected());
+        let position = self.in_flight.iter().position(|entry| entry.n == n && may_match(entry));
         assert!(position == Some(0) || Bug::Unfenced.is_injected(), "accepted entry {n} is not the oldest in flight");
-        position.and_then(|position| self.flying.remove(position)).map(|flying| flying.slots).unwrap_or_default()
+        position.and_then(|position| self.in_flight.remove(position)).map(|entry| entry.slots).unwrap_or_default()
     }
 
     /// Records that apply skipped entry `n` of this term.
-    pub(super) fn skipped(&mut self, n: u64) {
-        if let Some(flying) = self.flying.iter_mut().find(|flying| flying.n == n && !flying.failed) {
-            flying.failed = true;
-            flying.handed_over = true;
-            self.mending = true;
+    pub(super) fn mark_skipped(&mut self, n: u64) {
+        if let Some(entry) = self.in_flight.iter_mut().find(|entry| entry.n == n && !entry.failed) {
+            entry.failed = true;
+            entry.handed_over = true;
+            self.needs_requeue = true;
         }
     }
 
     /// Whether `proposal` is in flight together with at least one other proposal.
-    pub(super) fn is_amid(&self, proposal: u64) -> bool {
-        self.flying.len() > 1 && self.flying.iter().any(|flying| flying.proposal == proposal)
+    pub(super) fn is_pipelined(&self, proposal: u64) -> bool {
+        self.in_flight.len() > 1 && self.in_flight.iter().any(|entry| entry.proposal == proposal)
     }
 
     /// Records that Raft rejected the proposal, which is therefore in no log.
-    pub(super) fn refused(&mut self, proposal: u64) {
-        if let Some(flying) = self.flying.iter_mut().find(|flying| flying.proposal == proposal) {
-            flying.failed = true;
-            flying.handed_over = true;
-            self.mending = true;
+    pub(super) fn mark_rejected(&mut self, proposal: u64) {
+        if let Some(entry) = self.in_flight.iter_mut().find(|entry| entry.proposal == proposal) {
+            entry.failed = true;
+            entry.handed_over = true;
+            self.needs_requeue = true;
         }
     }
 
     /// Stops proposing for this term, because a proposal's outcome is unknown.
-    pub(super) fn give_up(&mut self) {
-        self.over = true;
+    pub(super) fn halt(&mut self) {
+        self.halted = true;
     }
 
     /// Whether all proposals in flight have failed, so that only a barrier is needed before they are proposed again.
-    pub(super) fn wants_barrier(&self) -> bool {
-        let known = |flying: &Flying<D>| flying.failed || Bug::Unfenced.is_injected();
-        self.mending && !self.over && self.flying.iter().all(known)
+    pub(super) fn needs_barrier(&self) -> bool {
+        let has_outcome = |entry: &InFlightProposal<D>| entry.failed || Bug::Unfenced.is_injected();
+        self.needs_requeue && !self.halted && self.in_flight.iter().all(has_outcome)
     }
 
     /// Puts the commands of all failed proposals back at the front of the queue. Called once a barrier has confirmed
     /// leadership.
-    pub(super) fn mend(&mut self) {
-        if !self.wants_barrier() {
+    pub(super) fn requeue_failed(&mut self) {
+        if !self.needs_barrier() {
             return;
         }
 
-        self.mending = false;
-        let (failed, open): (VecDeque<_>, VecDeque<_>) =
-            std::mem::take(&mut self.flying).into_iter().partition(|flying| flying.failed);
-        self.flying = open;
-        for flying in failed.into_iter().rev() {
-            for again in flying.commands.into_iter().zip(flying.slots).rev() {
-                self.waiting.push_front(again);
+        self.needs_requeue = false;
+        let (failed, pending): (VecDeque<_>, VecDeque<_>) =
+            std::mem::take(&mut self.in_flight).into_iter().partition(|entry| entry.failed);
+        self.in_flight = pending;
+        for entry in failed.into_iter().rev() {
+            for retry in entry.commands.into_iter().zip(entry.slots).rev() {
+                self.waiting.push_front(retry);
             }
         }
     }
@@ -188,13 +188,13 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
     /// Empties the queue. Returns two lists of slots: for commands that were certainly not applied, and for commands
     /// that may have been.
     pub(super) fn drain(&mut self) -> (Vec<D::Slot>, Vec<D::Slot>) {
-        let (failed, open): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.flying).into_iter().partition(|flying| flying.failed);
+        let (failed, pending): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.in_flight).into_iter().partition(|entry| entry.failed);
         let waiting = std::mem::take(&mut self.waiting).into_iter().map(|(_, slot)| slot);
-        self.mending = false;
+        self.needs_requeue = false;
         (
             failed.into_iter().flat_map(|f| f.slots).chain(waiting).collect(),
-            open.into_iter().flat_map(|f| f.slots).collect(),
+            pending.into_iter().flat_map(|f| f.slots).collect(),
         )
     }
 }

@@ -9,12 +9,12 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use highwater_raft::machine::{Damaged, Head};
+use highwater_raft::machine::{Damaged, EnvelopeHeader};
 use highwater_util::Bug;
 
 /// Format version of the encoded sequence, which precedes a machine's checkpoint.
 const VERSION: u8 = 1;
-const LEN: usize = 1 + 3 * 8;
+const ENCODED_LEN: usize = 1 + 3 * 8;
 
 /// The position of the last entry that apply accepted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,24 +31,24 @@ pub struct ProposalSequence {
 impl ProposalSequence {
     /// Whether apply accepts the entry with this Raft `term` and `header`; if so, records it as the last
     /// accepted entry.
-    pub fn admit(&mut self, term: u64, head: &Head) -> bool {
+    pub fn admit(&mut self, term: u64, header: &EnvelopeHeader) -> bool {
         let next = if term > self.term { 1 } else { self.n + 1 };
-        let counts = head.term == term && term >= self.term && head.n == next;
-        if !counts && !Bug::Unfenced.is_injected() {
+        let is_next = header.term == term && term >= self.term && header.n == next;
+        if !is_next && !Bug::Unfenced.is_injected() {
             return false;
         }
-        *self = Self { term, n: head.n, stamp_ms: self.stamp_ms.max(head.stamp_ms) };
+        *self = Self { term, n: header.n, stamp_ms: self.stamp_ms.max(header.stamp_ms) };
         true
     }
 
     /// The last proposal number accepted in `term`; 0 if that is not the sequence's term.
-    pub fn last_of(&self, term: u64) -> u64 {
+    pub fn last_accepted_in(&self, term: u64) -> u64 {
         if term == self.term { self.n } else { 0 }
     }
 
     /// Prepends the sequence to a machine's checkpoint.
-    pub fn wrap(&self, machine: &Bytes) -> Bytes {
-        let mut out = BytesMut::with_capacity(LEN + machine.len());
+    pub fn prepend_to(&self, machine: &Bytes) -> Bytes {
+        let mut out = BytesMut::with_capacity(ENCODED_LEN + machine.len());
         out.put_u8(VERSION);
         out.put_u64(self.term);
         out.put_u64(self.n);
@@ -58,10 +58,10 @@ impl ProposalSequence {
     }
 
     /// Splits a checkpoint into the sequence and the machine's bytes.
-    pub fn unwrap(mut bytes: Bytes) -> Result<(Self, Bytes), Damaged> {
-        let damaged = |why: String| Damaged { what: "replica checkpoint", why };
-        if bytes.len() < LEN {
-            return Err(damaged(format!("too short: {} bytes, expected at least {LEN}", bytes.len())));
+    pub fn split_from(mut bytes: Bytes) -> Result<(Self, Bytes), Damaged> {
+        let damaged = |reason: String| Damaged { what: "replica checkpoint", why: reason };
+        if bytes.len() < ENCODED_LEN {
+            return Err(damaged(format!("too short: {} bytes, expected at least {ENCODED_LEN}", bytes.len())));
         }
         let version = bytes.get_u8();
         if version != VERSION {
@@ -77,18 +77,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sequence_v1() {
+    fn v1_encoding_matches_golden_file() {
         let bytes =
-            ProposalSequence { term: 7, n: 3, stamp_ms: 1_700_000_000_000 }.wrap(&Bytes::from_static(b"machine"));
+            ProposalSequence { term: 7, n: 3, stamp_ms: 1_700_000_000_000 }.prepend_to(&Bytes::from_static(b"machine"));
         highwater_raft::testing::golden("machines/fence-v1.hex", &bytes);
         assert_eq!(VERSION, 1);
     }
 
     #[test]
-    fn only_the_next_of_its_own_term_counts() {
+    fn only_next_proposal_of_current_term_is_accepted() {
         let mut sequence = ProposalSequence::default();
-        let mut admit =
-            |raft_term, term, n| sequence.admit(raft_term, &Head { term, n, stamp_ms: 5, commands: Vec::new() });
+        let mut admit = |raft_term, term, n| {
+            sequence.admit(raft_term, &EnvelopeHeader { term, n, stamp_ms: 5, commands: Vec::new() })
+        };
         assert!(admit(7, 7, 1) && admit(7, 7, 2));
         assert!(!admit(7, 7, 4), "3 is missing");
         assert!(!admit(7, 7, 2), "a duplicate");
@@ -97,8 +98,8 @@ mod tests {
         assert!(admit(8, 8, 1));
         assert!(!admit(7, 7, 5), "an older term");
 
-        let (back, machine) = ProposalSequence::unwrap(sequence.wrap(&Bytes::from_static(b"m"))).unwrap();
-        assert_eq!((back, &machine[..]), (sequence, &b"m"[..]));
-        assert!(ProposalSequence::unwrap(Bytes::from_static(b"short")).is_err());
+        let (decoded, machine) = ProposalSequence::split_from(sequence.prepend_to(&Bytes::from_static(b"m"))).unwrap();
+        assert_eq!((decoded, &machine[..]), (sequence, &b"m"[..]));
+        assert!(ProposalSequence::split_from(Bytes::from_static(b"short")).is_err());
     }
 }

@@ -9,8 +9,8 @@
 
 use super::{
     Replica,
-    events::Note,
-    logic::{Entry, Noted, Outbox, Outcome, ReplicaLogic},
+    events::ReplicaEvent,
+    logic::{AppliedEntry, EntryAnnotation, Outbox, Outcome, ReplicaLogic},
     observe,
     proposals::ProposalQueue,
     sequence::ProposalSequence,
@@ -19,25 +19,25 @@ use crate::{clock, limits};
 use highwater_raft::{
     group::{AppliedAnswer, BarrierError, Committed, Event, MachineState, Refusal},
     log::Stamp,
-    machine::{self, At, Damaged, Machine},
+    machine::{self, Damaged, EntryContext, Machine},
 };
 use std::{collections::VecDeque, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
 /// Delay between a failed barrier and the next one. Without a majority, Raft rejects proposals and barriers at once, so
 /// a caller that retries every rejected proposal would spin.
-const REFUSED_PAUSE: Duration = Duration::from_millis(10);
+const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A leader's state for one term.
-pub(super) struct Leading<D: ReplicaLogic> {
+pub(super) struct LeaderState<D: ReplicaLogic> {
     pub(super) term: u64,
-    pub(super) state: D::Term,
+    pub(super) state: D::TermState,
     pub(super) proposals: ProposalQueue<D>,
     /// Whether any request in this term wanted a response at the local flush. Stays set, since more such requests
     /// are likely.
     flush_wanted: bool,
     /// The last index flushed locally in this term; entries flushed in another term may have been truncated since.
-    flushed: Option<u64>,
+    flushed_index: Option<u64>,
     barriers: Barriers<D>,
 }
 
@@ -48,19 +48,19 @@ struct Barriers<D: ReplicaLogic> {
     /// fail with it.
     not_before: Option<Instant>,
     /// The slots that the running barrier will complete.
-    asked: Vec<D::Slot>,
+    current: Vec<D::Slot>,
     /// The slots that requested a barrier after the running one started; the next barrier completes them.
     waiting: Vec<D::Slot>,
 }
 
 /// The result of a turn: when the next turn is due at the latest, and whether the replica stays with its actor.
-pub(super) struct After {
-    pub(super) next: Option<Instant>,
-    pub(super) then: Then,
+pub(super) struct TurnResult {
+    pub(super) next_turn: Option<Instant>,
+    pub(super) transition: Transition,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Then {
+pub(super) enum Transition {
     Stay,
     /// The role or the term has changed, so the replica goes to a new actor.
     HandOver,
@@ -70,40 +70,41 @@ pub(super) enum Then {
     Failed(String),
 }
 
-type Answers<D> = Vec<(<D as ReplicaLogic>::Slot, Outcome<D>)>;
-type Dones = Vec<(oneshot::Sender<AppliedAnswer>, AppliedAnswer)>;
+type SlotOutcomes<D> = Vec<(<D as ReplicaLogic>::Slot, Outcome<D>)>;
+type ApplyResponses = Vec<(oneshot::Sender<AppliedAnswer>, AppliedAnswer)>;
 
 /// The outcomes, side effects and proposals that a turn collects before it carries them out.
-struct Work<D: ReplicaLogic> {
-    answers: Answers<D>,
+struct TurnOutput<D: ReplicaLogic> {
+    outcomes: SlotOutcomes<D>,
     effects: Vec<<D::Machine as Machine>::Effect>,
-    dones: Dones,
-    out: Outbox<D>,
-    then: Then,
+    apply_responses: ApplyResponses,
+    outbox: Outbox<D>,
+    transition: Transition,
 }
 
 /// The result of applying an entry.
-enum Verdict<D: ReplicaLogic> {
+enum ApplyResult<D: ReplicaLogic> {
     Blank,
     Skipped { term: u64, n: u64 },
-    Counted { at: At, n: u64, replies: Vec<<D::Machine as Machine>::Reply> },
+    Accepted { at: EntryContext, n: u64, replies: Vec<<D::Machine as Machine>::Reply> },
 }
 
-impl<D: ReplicaLogic> Leading<D> {
+impl<D: ReplicaLogic> LeaderState<D> {
     pub(super) fn new(replica: &mut Replica<D>) -> Self {
         let mut out = Outbox::default();
-        let _ = replica.events.flushed();
-        let state = replica.logic.promoted(&replica.machine, &replica.status, &mut out);
+        let _ = replica.events.take_flushed();
+        let state = replica.logic.start_term(&replica.machine, &replica.status, &mut out);
 
-        let barriers = Barriers { round: 0, running: false, not_before: None, asked: Vec::new(), waiting: Vec::new() };
+        let barriers =
+            Barriers { round: 0, running: false, not_before: None, current: Vec::new(), waiting: Vec::new() };
         let proposals = ProposalQueue::default();
-        let mut leading =
-            Self { term: replica.status.term, state, proposals, flush_wanted: false, flushed: None, barriers };
-        leading.take(out);
-        leading
+        let mut leader =
+            Self { term: replica.status.term, state, proposals, flush_wanted: false, flushed_index: None, barriers };
+        leader.enqueue(out);
+        leader
     }
 
-    fn take(&mut self, out: Outbox<D>) {
+    fn enqueue(&mut self, out: Outbox<D>) {
         for (command, slot) in out.commands {
             self.flush_wanted |= D::wants_flush(&slot);
             self.proposals.push(command, slot);
@@ -113,51 +114,63 @@ impl<D: ReplicaLogic> Leading<D> {
 
     /// Takes all waiting slots at the end of the term. Slots of commands that may be applied get the outcome
     /// `maybe_applied`, all others `not_applied`.
-    fn drain(&mut self, not: impl Fn() -> Outcome<D>, maybe: impl Fn() -> Outcome<D>) -> Answers<D> {
-        let (surely_not, open) = self.proposals.drain();
-        let barriers = self.barriers.asked.drain(..).chain(self.barriers.waiting.drain(..));
-        let mut answers: Answers<D> = open.into_iter().map(|slot| (slot, maybe())).collect();
-        answers.extend(surely_not.into_iter().chain(barriers).map(|slot| (slot, not())));
-        answers
+    fn drain(
+        &mut self,
+        not_applied: impl Fn() -> Outcome<D>,
+        maybe_applied: impl Fn() -> Outcome<D>,
+    ) -> SlotOutcomes<D> {
+        let (unapplied, uncertain) = self.proposals.drain();
+        let barriers = self.barriers.current.drain(..).chain(self.barriers.waiting.drain(..));
+        let mut outcomes: SlotOutcomes<D> = uncertain.into_iter().map(|slot| (slot, maybe_applied())).collect();
+        outcomes.extend(unapplied.into_iter().chain(barriers).map(|slot| (slot, not_applied())));
+        outcomes
     }
 }
 
 impl<D: ReplicaLogic> Replica<D> {
     /// Runs one turn. `leading` is `Some` in the leader actor.
-    pub(super) fn turn(&mut self, mut leading: Option<&mut Leading<D>>, requests: &mut VecDeque<D::Request>) -> After {
-        self.wake.taken();
-        let begun = clock::now();
-        let is_long = || clock::now() - begun > Duration::from_micros(limits::TURN_US_MAX);
-        let mut work = Work {
-            answers: Vec::new(),
+    pub(super) fn run_turn(
+        &mut self,
+        mut leader: Option<&mut LeaderState<D>>,
+        requests: &mut VecDeque<D::Request>,
+    ) -> TurnResult {
+        self.wake.start_turn();
+        let started = clock::now();
+        let is_over_budget = || clock::now() - started > Duration::from_micros(limits::TURN_US_MAX);
+        let mut output = TurnOutput {
+            outcomes: Vec::new(),
             effects: Vec::new(),
-            dones: Vec::new(),
-            out: Outbox::default(),
-            then: Then::Stay,
+            apply_responses: Vec::new(),
+            outbox: Outbox::default(),
+            transition: Transition::Stay,
         };
 
-        if let Some(index) = self.events.flushed()
-            && let Some(leading) = leading.as_deref_mut()
+        if let Some(index) = self.events.take_flushed()
+            && let Some(leader) = leader.as_deref_mut()
         {
-            leading.flushed = leading.flushed.max(Some(index));
-            self.flushed_up_to(leading);
+            leader.flushed_index = leader.flushed_index.max(Some(index));
+            self.notify_flushed(leader);
         }
 
-        while let Some(note) = self.events.pop() {
-            self.note(note, leading.as_deref_mut(), &mut work);
-            if is_long() || work.then != Then::Stay {
+        while let Some(event) = self.events.pop() {
+            self.handle_event(event, leader.as_deref_mut(), &mut output);
+            if is_over_budget() || output.transition != Transition::Stay {
                 break;
             }
         }
 
-        while !(is_long() || work.then != Then::Stay)
+        while !(is_over_budget() || output.transition != Transition::Stay)
             && let Some(request) = requests.pop_front()
         {
-            match leading.as_deref_mut() {
-                Some(leading) => {
-                    self.logic.lead(&mut leading.state, &self.machine, &self.status, request, &mut work.out)
-                }
-                None => self.logic.follow(&self.machine, &self.status, request),
+            match leader.as_deref_mut() {
+                Some(leader) => self.logic.handle_as_leader(
+                    &mut leader.state,
+                    &self.machine,
+                    &self.status,
+                    request,
+                    &mut output.outbox,
+                ),
+                None => self.logic.handle_as_follower(&self.machine, &self.status, request),
             }
         }
 
@@ -165,200 +178,217 @@ impl<D: ReplicaLogic> Replica<D> {
             self.wake.arm();
         }
 
-        let leads_on =
-            leading.as_deref().is_some_and(|leading| self.status.leading && self.status.term == leading.term);
-        if work.then == Then::Stay && (leads_on != leading.is_some() || (leading.is_none() && self.status.leading)) {
-            work.then = Then::HandOver;
+        let still_leads =
+            leader.as_deref().is_some_and(|leader| self.status.leading && self.status.term == leader.term);
+        if output.transition == Transition::Stay
+            && (still_leads != leader.is_some() || (leader.is_none() && self.status.leading))
+        {
+            output.transition = Transition::HandOver;
         }
 
-        let next = self.act(leading, &mut work);
-        After { next, then: work.then }
+        let next = self.dispatch(leader, &mut output);
+        TurnResult { next_turn: next, transition: output.transition }
     }
 
-    fn act(&mut self, mut leading: Option<&mut Leading<D>>, work: &mut Work<D>) -> Option<Instant> {
-        if let Some(leading) = leading.as_deref_mut()
-            && work.then != Then::Stay
+    fn dispatch(&mut self, mut leader: Option<&mut LeaderState<D>>, output: &mut TurnOutput<D>) -> Option<Instant> {
+        if let Some(leader) = leader.as_deref_mut()
+            && output.transition != Transition::Stay
         {
-            let gone = matches!(work.then, Then::Close | Then::Failed(_));
-            let not = || if gone { Outcome::Gone } else { Outcome::NotLeader };
-            leading.take(std::mem::take(&mut work.out));
-            work.answers.extend(leading.drain(not, || Outcome::Unknown));
+            let is_stopping = matches!(output.transition, Transition::Close | Transition::Failed(_));
+            let not_applied = || if is_stopping { Outcome::Stopped } else { Outcome::NotLeader };
+            leader.enqueue(std::mem::take(&mut output.outbox));
+            output.outcomes.extend(leader.drain(not_applied, || Outcome::Unknown));
         }
 
         self.logic.publish(&self.machine, &self.status);
-        for (slot, outcome) in work.answers.drain(..) {
-            self.logic.answer(slot, outcome, &self.machine, &self.status);
+        for (slot, outcome) in output.outcomes.drain(..) {
+            self.logic.on_outcome(slot, outcome, &self.machine, &self.status);
         }
 
-        let stays = work.then == Then::Stay;
-        if let Some(leading) = leading.as_deref_mut().filter(|_| stays) {
-            let effects = std::mem::take(&mut work.effects);
-            self.logic.effects(&mut leading.state, &self.machine, effects, &mut work.out);
+        let stays = output.transition == Transition::Stay;
+        if let Some(leader) = leader.as_deref_mut().filter(|_| stays) {
+            let effects = std::mem::take(&mut output.effects);
+            self.logic.run_effects(&mut leader.state, &self.machine, effects, &mut output.outbox);
         }
-        let state = leading.as_deref_mut().filter(|_| stays).map(|leading| &mut leading.state);
-        let next = self.logic.settle(state, &self.machine, &self.status, clock::now(), &mut work.out);
+        let state = leader.as_deref_mut().filter(|_| stays).map(|leader| &mut leader.state);
+        let next = self.logic.finish_turn(state, &self.machine, &self.status, clock::now(), &mut output.outbox);
 
-        let eager = leading.filter(|_| stays).is_some_and(|leading| {
-            leading.take(std::mem::take(&mut work.out));
-            self.propose(leading);
-            self.begin_barrier(leading);
-            leading.flush_wanted || leading.proposals.waits()
+        let eager = leader.filter(|_| stays).is_some_and(|leader| {
+            leader.enqueue(std::mem::take(&mut output.outbox));
+            self.propose(leader);
+            self.start_barrier(leader);
+            leader.flush_wanted || leader.proposals.has_waiting()
         });
-        self.events.be_eager(eager);
+        self.events.set_eager(eager);
 
-        for (done, answer) in work.dones.drain(..) {
+        for (done, response) in output.apply_responses.drain(..) {
             // Raft may have closed the group meanwhile: then the response is not needed.
-            let _ = done.send(answer);
+            let _ = done.send(response);
         }
         next
     }
 
-    fn note(&mut self, note: Note, mut leading: Option<&mut Leading<D>>, work: &mut Work<D>) {
-        match note {
-            Note::Opened => self.status.open = true,
-            Note::Deaf { term, deaf } => {
-                self.deaf = deaf.then_some(term);
+    fn handle_event(
+        &mut self,
+        event: ReplicaEvent,
+        mut leader: Option<&mut LeaderState<D>>,
+        output: &mut TurnOutput<D>,
+    ) {
+        match event {
+            ReplicaEvent::Opened => self.status.open = true,
+            ReplicaEvent::Isolated { term, isolated: deaf } => {
+                self.isolated_in_term = deaf.then_some(term);
                 self.status.ready = self.is_ready();
             }
-            Note::Close => work.then = Then::Close,
-            Note::Barrier { round, result } => {
-                if let Some(leading) = leading.filter(|leading| leading.barriers.round == round) {
-                    Self::barrier_ended(leading, &result, work);
+            ReplicaEvent::Close => output.transition = Transition::Close,
+            ReplicaEvent::Barrier { round, result } => {
+                if let Some(leader) = leader.filter(|leader| leader.barriers.round == round) {
+                    Self::on_barrier_result(leader, &result, output);
                 }
             }
-            Note::Raft(Event::Committed { entries, checkpoint_after, done }) => {
-                let stamps = entries.iter().map(|entry| self.apply(entry, leading.as_deref_mut(), work)).collect();
-                let machine = checkpoint_after.then(|| self.state());
+            ReplicaEvent::Raft(Event::Committed { entries, checkpoint_after, done }) => {
+                let stamps = entries.iter().map(|entry| self.apply(entry, leader.as_deref_mut(), output)).collect();
+                let machine = checkpoint_after.then(|| self.checkpoint());
                 if let (Some(state), Some(last)) = (&machine, entries.last()) {
                     observe::boundary(&self.identity, last.index, &state.machine);
                 }
-                work.dones.push((done, AppliedAnswer { stamps, machine }));
+                output.apply_responses.push((done, AppliedAnswer { stamps, machine }));
             }
-            Note::Raft(Event::Checkpoint { reply }) => drop(reply.send(self.state())),
-            Note::Raft(Event::Restore { machine, offset, done, .. }) => {
+            ReplicaEvent::Raft(Event::Checkpoint { reply }) => drop(reply.send(self.checkpoint())),
+            ReplicaEvent::Raft(Event::Restore { machine, offset, done, .. }) => {
                 let restored = self.restore(machine, offset);
                 // Raft may have closed the group meanwhile.
                 let _ = done.send(restored);
             }
-            Note::Raft(Event::HandedOver { proposal, index }) => {
-                if let Some(leading) = leading {
-                    leading.proposals.handed_over(proposal, index);
-                    self.flushed_up_to(leading);
+            ReplicaEvent::Raft(Event::HandedOver { proposal, index }) => {
+                if let Some(leader) = leader {
+                    leader.proposals.mark_handed_over(proposal, index);
+                    self.notify_flushed(leader);
                 }
             }
             // Flushes are not queued as events: the event queue keeps only the highest flushed index.
-            Note::Raft(Event::Flushed { .. }) => {}
-            Note::Raft(Event::Refused { proposal, why }) => {
-                if let Some(leading) = leading {
-                    match why {
+            ReplicaEvent::Raft(Event::Flushed { .. }) => {}
+            ReplicaEvent::Raft(Event::Refused { proposal, why: reason }) => {
+                if let Some(leader) = leader {
+                    match reason {
                         Refusal::NotLeader { .. } | Refusal::NotNow => {
-                            if leading.proposals.is_amid(proposal) {
+                            if leader.proposals.is_pipelined(proposal) {
                                 observe::reached("proposal refused in mid-pipeline");
                             }
-                            leading.proposals.refused(proposal);
+                            leader.proposals.mark_rejected(proposal);
                         }
-                        Refusal::Unknown | Refusal::Fatal => leading.proposals.give_up(),
+                        Refusal::Unknown | Refusal::Fatal => leader.proposals.halt(),
                     }
                 }
             }
-            Note::Raft(Event::Role(role)) => {
-                self.is_sure = role.ready;
-                self.status.take(role);
+            ReplicaEvent::Raft(Event::Role(role)) => {
+                self.raft_ready = role.ready;
+                self.status.update(role);
                 self.status.ready = self.is_ready();
-                self.identity.leaders.note(self.identity.group, self.status.leader, self.status.term);
+                self.identity.leaders.record(self.identity.group, self.status.leader, self.status.term);
             }
-            Note::Raft(Event::Failed { why }) => work.then = Then::Failed(why),
+            ReplicaEvent::Raft(Event::Failed { why: reason }) => output.transition = Transition::Failed(reason),
         }
     }
 
     /// Whether this leader may serve: its term's first entry is applied, and it can reach a majority. Otherwise it may
     /// have been replaced.
     fn is_ready(&self) -> bool {
-        self.is_sure && self.deaf != Some(self.status.term)
+        self.raft_ready && self.isolated_in_term != Some(self.status.term)
     }
 
-    fn flushed_up_to(&mut self, leading: &mut Leading<D>) {
-        if let Some(index) = leading.flushed {
-            for slot in leading.proposals.flushed(index) {
-                self.logic.flushed(slot, &self.status);
+    fn notify_flushed(&mut self, leader: &mut LeaderState<D>) {
+        if let Some(index) = leader.flushed_index {
+            for slot in leader.proposals.mark_flushed(index) {
+                self.logic.on_flushed(slot, &self.status);
             }
         }
     }
 
-    fn apply(&mut self, entry: &Committed, leading: Option<&mut Leading<D>>, work: &mut Work<D>) -> Stamp {
-        let offset = D::offset(&self.machine);
-        let (verdict, noted) = self.decide(entry, work);
-        let offset_end = D::offset(&self.machine);
+    fn apply(&mut self, entry: &Committed, leader: Option<&mut LeaderState<D>>, output: &mut TurnOutput<D>) -> Stamp {
+        let offset = D::next_offset(&self.machine);
+        let (result, annotation) = self.apply_entry(entry, output);
+        let offset_end = D::next_offset(&self.machine);
         observe::applied(&self.identity, entry);
         assert!(offset <= offset_end, "the next offset went back from {offset} to {offset_end}");
 
-        let leading = leading.filter(|leading| leading.term == entry.term);
-        match (verdict, leading) {
-            (Verdict::Counted { at, n, replies }, Some(leading)) => {
-                let slots = leading.proposals.counted(n);
-                work.answers
+        let leader = leader.filter(|leader| leader.term == entry.term);
+        match (result, leader) {
+            (ApplyResult::Accepted { at, n, replies }, Some(leader)) => {
+                let slots = leader.proposals.take_accepted(n);
+                output
+                    .outcomes
                     .extend(slots.into_iter().zip(replies).map(|(slot, reply)| (slot, Outcome::Applied(at, reply))));
             }
-            (Verdict::Skipped { term, n }, Some(leading)) if term == leading.term => leading.proposals.skipped(n),
-            (Verdict::Blank | Verdict::Skipped { .. } | Verdict::Counted { .. }, _) => {}
+            (ApplyResult::Skipped { term, n }, Some(leader)) if term == leader.term => leader.proposals.mark_skipped(n),
+            (ApplyResult::Blank | ApplyResult::Skipped { .. } | ApplyResult::Accepted { .. }, _) => {}
         }
 
         Stamp {
             index: entry.index,
             offset,
             offset_end,
-            max_timestamp: noted.max_timestamp.unwrap_or(-1),
-            note: noted.note,
+            max_timestamp: annotation.max_timestamp.unwrap_or(-1),
+            note: annotation.data,
         }
     }
 
-    fn decide(&mut self, entry: &Committed, work: &mut Work<D>) -> (Verdict<D>, Noted) {
+    fn apply_entry(&mut self, entry: &Committed, output: &mut TurnOutput<D>) -> (ApplyResult<D>, EntryAnnotation) {
         if entry.payload.is_empty() {
-            return (Verdict::Blank, Noted::default());
+            return (ApplyResult::Blank, EntryAnnotation::default());
         }
-        let (head, commands) = match machine::decode(&entry.payload) {
+        let (header, commands) = match machine::decode(&entry.payload) {
             Ok(decoded) => decoded,
             Err(damaged) => {
                 tracing::error!(index = entry.index, error = %damaged, "skipping log entry that cannot be decoded");
-                return (Verdict::Blank, Noted::default());
+                return (ApplyResult::Blank, EntryAnnotation::default());
             }
         };
 
-        if !self.sequence.admit(entry.term, &head) {
-            return (Verdict::Skipped { term: head.term, n: head.n }, Noted::default());
+        if !self.sequence.admit(entry.term, &header) {
+            return (ApplyResult::Skipped { term: header.term, n: header.n }, EntryAnnotation::default());
         }
 
-        let at = At { index: entry.index, term: entry.term, stamp_ms: self.sequence.stamp_ms };
+        let at = EntryContext { index: entry.index, term: entry.term, stamp_ms: self.sequence.stamp_ms };
         let replies: Vec<_> =
-            commands.iter().map(|command| self.machine.apply(at, command, &mut work.effects)).collect();
+            commands.iter().map(|command| self.machine.apply(at, command, &mut output.effects)).collect();
 
         let mut position = u32::try_from(entry.payload.len()).expect("entry size is bounded");
-        position -= head.commands.iter().map(|(_, len)| len).sum::<u32>();
-        let begin = |(_, len): &(u8, u32)| {
+        position -= header.commands.iter().map(|(_, len)| len).sum::<u32>();
+        let start_of = |(_, len): &(u8, u32)| {
             position += len;
             position - len
         };
-        let positions: Vec<u32> = head.commands.iter().map(begin).collect();
+        let positions: Vec<u32> = header.commands.iter().map(start_of).collect();
 
-        let noted = self.logic.applied(
+        let annotation = self.logic.on_applied(
             &self.machine,
-            &Entry { at, payload: &entry.payload, positions: &positions, commands: &commands, replies: &replies },
+            &AppliedEntry {
+                at,
+                payload: &entry.payload,
+                positions: &positions,
+                commands: &commands,
+                replies: &replies,
+            },
         );
-        (Verdict::Counted { at, n: head.n, replies }, noted)
+        (ApplyResult::Accepted { at, n: header.n, replies }, annotation)
     }
 
-    fn state(&self) -> MachineState {
-        MachineState { machine: self.sequence.wrap(&self.machine.checkpoint()), offset: D::offset(&self.machine) }
+    fn checkpoint(&self) -> MachineState {
+        MachineState {
+            machine: self.sequence.prepend_to(&self.machine.checkpoint()),
+            offset: D::next_offset(&self.machine),
+        }
     }
 
     fn restore(&mut self, bytes: bytes::Bytes, offset: u64) -> Result<(), Damaged> {
         if bytes.is_empty() && offset == 0 {
             (self.machine, self.sequence) = (D::Machine::default(), ProposalSequence::default());
         } else {
-            let (sequence, machine) = ProposalSequence::unwrap(bytes)?;
+            let (sequence, machine) = ProposalSequence::split_from(bytes)?;
             self.machine.restore(&machine)?;
             self.sequence = sequence;
-            let found = D::offset(&self.machine);
+            let found = D::next_offset(&self.machine);
             if found != offset {
                 return Err(Damaged {
                     what: "replica checkpoint",
@@ -366,69 +396,65 @@ impl<D: ReplicaLogic> Replica<D> {
                 });
             }
         }
-        self.logic.restored(&self.machine);
+        self.logic.on_restored(&self.machine);
         Ok(())
     }
 
-    fn propose(&mut self, leading: &mut Leading<D>) {
+    fn propose(&mut self, leader: &mut LeaderState<D>) {
         let Some(consensus) = self.consensus.get() else { return };
-        let proposal = self.proposals;
-        if let Some(entry) = leading.proposals.next(proposal, self.sequence.last_of(leading.term)) {
-            self.proposals += 1;
+        let proposal = self.next_proposal_id;
+        if let Some(entry) = leader.proposals.next_proposal(proposal, self.sequence.last_accepted_in(leader.term)) {
+            self.next_proposal_id += 1;
             let stamp_ms = self.env.now_ms().max(self.sequence.stamp_ms);
-            consensus.propose(
-                proposal,
-                leading.term,
-                machine::encode(leading.term, entry.n, stamp_ms, &entry.commands),
-            );
+            consensus.propose(proposal, leader.term, machine::encode(leader.term, entry.n, stamp_ms, &entry.commands));
         }
     }
 
-    fn begin_barrier(&mut self, leading: &mut Leading<D>) {
-        let barriers = &mut leading.barriers;
-        let wanted = !barriers.waiting.is_empty() || leading.proposals.wants_barrier();
+    fn start_barrier(&mut self, leader: &mut LeaderState<D>) {
+        let barriers = &mut leader.barriers;
+        let wanted = !barriers.waiting.is_empty() || leader.proposals.needs_barrier();
         let Some(consensus) = self.consensus.get().filter(|_| wanted && !barriers.running) else { return };
 
         barriers.running = true;
-        self.rounds += 1;
-        barriers.round = self.rounds;
-        barriers.asked = std::mem::take(&mut barriers.waiting);
+        self.barrier_rounds += 1;
+        barriers.round = self.barrier_rounds;
+        barriers.current = std::mem::take(&mut barriers.waiting);
 
         let round = barriers.round;
         let events = self.events.clone();
-        let shown = consensus.barrier();
+        let barrier = consensus.barrier();
         let not_before = barriers.not_before.take().filter(|at| clock::now() < *at);
         self.env.spawn_local(async move {
             if let Some(at) = not_before {
                 tokio::time::sleep_until(at).await;
             }
-            let result = shown.await;
-            events.push(Note::Barrier { round, result });
+            let result = barrier.await;
+            events.push(ReplicaEvent::Barrier { round, result });
         });
     }
 
-    fn barrier_ended(leading: &mut Leading<D>, result: &Result<u64, BarrierError>, work: &mut Work<D>) {
-        let barriers = &mut leading.barriers;
+    fn on_barrier_result(leader: &mut LeaderState<D>, result: &Result<u64, BarrierError>, output: &mut TurnOutput<D>) {
+        let barriers = &mut leader.barriers;
         barriers.running = false;
-        let asked = std::mem::take(&mut barriers.asked);
+        let slots = std::mem::take(&mut barriers.current);
 
         let outcome = || match result {
-            Ok(_) => Outcome::Shown,
+            Ok(_) => Outcome::BarrierPassed,
             Err(BarrierError::NotLeader { .. }) => Outcome::NotLeader,
             Err(BarrierError::NoQuorum { .. }) => Outcome::NoQuorum,
-            Err(BarrierError::Gone { .. }) => Outcome::Gone,
+            Err(BarrierError::Gone { .. }) => Outcome::Stopped,
         };
-        work.answers.extend(asked.into_iter().map(|slot| (slot, outcome())));
+        output.outcomes.extend(slots.into_iter().map(|slot| (slot, outcome())));
 
         match result {
-            Ok(_) => leading.proposals.mend(),
+            Ok(_) => leader.proposals.requeue_failed(),
             // The failed proposals are certainly in no log. Commands queued after them fail too, so that none
             // overtakes them.
-            Err(_) if leading.proposals.wants_barrier() => {
-                barriers.not_before = Some(clock::now() + REFUSED_PAUSE);
-                let (surely_not, open) = leading.proposals.drain();
-                work.answers.extend(surely_not.into_iter().map(|slot| (slot, outcome())));
-                work.answers.extend(open.into_iter().map(|slot| (slot, Outcome::Unknown)));
+            Err(_) if leader.proposals.needs_barrier() => {
+                barriers.not_before = Some(clock::now() + BARRIER_RETRY_DELAY);
+                let (unapplied, uncertain) = leader.proposals.drain();
+                output.outcomes.extend(unapplied.into_iter().map(|slot| (slot, outcome())));
+                output.outcomes.extend(uncertain.into_iter().map(|slot| (slot, Outcome::Unknown)));
             }
             Err(_) => {}
         }

@@ -25,48 +25,48 @@ use tokio::{
 
 /// The actor threads (arbiters) of one node. Clones refer to the same threads.
 #[derive(Clone)]
-pub struct Arbiters(Arc<Kind>);
+pub struct Arbiters(Arc<Mode>);
 
-enum Kind {
-    Here,
-    Own { arbiters: Vec<Arbiter>, beats: Beats, ended: Ended },
+enum Mode {
+    CurrentThread,
+    Dedicated { arbiters: Vec<Arbiter>, heartbeats: Heartbeats, on_exit: ExitCallback },
 }
 
 /// The callback for an arbiter that exits unexpectedly.
-type Ended = Arc<OnceLock<Box<dyn Fn(ArbitersError) + Send + Sync>>>;
+type ExitCallback = Arc<OnceLock<Box<dyn Fn(ArbitersError) + Send + Sync>>>;
 
 /// A thread that runs actors, held as the queue through which it gets work; `None` once it is stopped.
-struct Arbiter(Mutex<Option<mpsc::UnboundedSender<Begin>>>);
+struct Arbiter(Mutex<Option<mpsc::UnboundedSender<Task>>>);
 
 /// A closure that starts work on the arbiter thread it is sent to.
-type Begin = Box<dyn FnOnce() + Send>;
+type Task = Box<dyn FnOnce() + Send>;
 
 /// The instant at which the arbiters started, and the time of each one's last heartbeat in microseconds since then.
 #[derive(Clone)]
-struct Beats(Arc<(Instant, Vec<AtomicU64>)>);
+struct Heartbeats(Arc<(Instant, Vec<AtomicU64>)>);
 
 /// The interval between an arbiter's heartbeats, which show that its thread is not stuck.
-const BEAT: Duration = Duration::from_millis(250);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Beats {
+impl Heartbeats {
     fn new(count: usize) -> Self {
         Self(Arc::new((clock::now(), (0..count).map(|_| AtomicU64::new(0)).collect())))
     }
 
-    fn now(&self) -> u64 {
+    fn elapsed_micros(&self) -> u64 {
         u64::try_from(self.0.0.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
     /// Records a heartbeat for arbiter `n` every `HEARTBEAT_INTERVAL`. Runs on that arbiter until its thread exits.
     async fn run(self, n: usize) {
         loop {
-            self.0.1[n].store(self.now(), Relaxed);
-            tokio::time::sleep(BEAT).await;
+            self.0.1[n].store(self.elapsed_micros(), Relaxed);
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
 
     fn ages(&self) -> Vec<Duration> {
-        let now = self.now();
+        let now = self.elapsed_micros();
         self.0.1.iter().map(|beat| Duration::from_micros(now.saturating_sub(beat.load(Relaxed)))).collect()
     }
 }
@@ -99,30 +99,30 @@ impl Advice for ArbitersError {
 impl Arbiters {
     /// Creates a single arbiter that is the current thread, which must be in a `LocalSet`; for the simulation and
     /// tests.
-    pub fn here() -> Self {
-        Self(Arc::new(Kind::Here))
+    pub fn current_thread() -> Self {
+        Self(Arc::new(Mode::CurrentThread))
     }
 
     /// Starts `count` threads named `name`-0, `name`-1, …
-    pub fn own(name: &str, count: usize) -> io::Result<Self> {
+    pub fn spawn(name: &str, count: usize) -> io::Result<Self> {
         let count = count.max(1);
-        let ended = Ended::default();
-        let start = |n| Arbiter::start(&format!("{name}-{n}"), n, ended.clone());
+        let on_exit = ExitCallback::default();
+        let start = |n| Arbiter::start(&format!("{name}-{n}"), n, on_exit.clone());
         let arbiters = (0..count).map(start).collect::<io::Result<Vec<_>>>()?;
 
-        let beats = Beats::new(count);
+        let heartbeats = Heartbeats::new(count);
         for (n, arbiter) in arbiters.iter().enumerate() {
-            let beats = beats.clone();
-            arbiter.begin(move || drop(tokio::task::spawn_local(beats.run(n))));
+            let heartbeats = heartbeats.clone();
+            arbiter.submit(move || drop(tokio::task::spawn_local(heartbeats.run(n))));
         }
-        Ok(Self(Arc::new(Kind::Own { arbiters, beats, ended })))
+        Ok(Self(Arc::new(Mode::Dedicated { arbiters, heartbeats, on_exit })))
     }
 
     /// Sets the callback for an arbiter that exits unexpectedly, taking all its tasks with it. The callback may run on
     /// any thread.
-    pub fn on_end(&self, tell: impl Fn(ArbitersError) + Send + Sync + 'static) {
-        if let Kind::Own { ended, .. } = &*self.0 {
-            let _ = ended.set(Box::new(tell));
+    pub fn on_unexpected_exit(&self, callback: impl Fn(ArbitersError) + Send + Sync + 'static) {
+        if let Mode::Dedicated { on_exit, .. } = &*self.0 {
+            let _ = on_exit.set(Box::new(callback));
         }
     }
 
@@ -130,23 +130,23 @@ impl Arbiters {
     #[expect(clippy::len_without_is_empty, reason = "there is always at least one arbiter")]
     pub fn len(&self) -> usize {
         match &*self.0 {
-            Kind::Here => 1,
-            Kind::Own { arbiters, .. } => arbiters.len(),
+            Mode::CurrentThread => 1,
+            Mode::Dedicated { arbiters, .. } => arbiters.len(),
         }
     }
 
     /// Returns how long ago each arbiter last ran a task, for a liveness check on another thread. Empty in simulation,
     /// where one thread runs everything.
-    pub fn ages(&self) -> Vec<Duration> {
+    pub fn heartbeat_ages(&self) -> Vec<Duration> {
         match &*self.0 {
-            Kind::Here => Vec::new(),
-            Kind::Own { beats, .. } => beats.ages(),
+            Mode::CurrentThread => Vec::new(),
+            Mode::Dedicated { heartbeats, .. } => heartbeats.ages(),
         }
     }
 
     /// Returns the index of the arbiter to which `key`, such as a Raft group's id, is assigned; the mapping never
     /// changes.
-    pub fn of(&self, key: u64) -> usize {
+    pub fn index_for(&self, key: u64) -> usize {
         let len = u64::try_from(self.len()).expect("the thread count fits in u64");
         // Fibonacci hashing: neighbouring Raft groups of a topic land on different arbiters whatever their stride.
         usize::try_from((key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % len)
@@ -160,69 +160,69 @@ impl Arbiters {
         F: Future<Output = T> + 'static,
         S: FnOnce() -> F + Send + 'static,
     {
-        let (answer, answered) = oneshot::channel();
-        let on_it = env.clone();
-        let begin = move || {
-            on_it.spawn_local(async move {
-                let _ = answer.send(start().await);
+        let (sender, receiver) = oneshot::channel();
+        let arbiter_env = env.clone();
+        let task = move || {
+            arbiter_env.spawn_local(async move {
+                let _ = sender.send(start().await);
             });
         };
 
         match &*self.0 {
-            Kind::Here => begin(),
-            Kind::Own { arbiters, .. } => {
-                if !arbiters[arbiter].begin(begin) {
+            Mode::CurrentThread => task(),
+            Mode::Dedicated { arbiters, .. } => {
+                if !arbiters[arbiter].submit(task) {
                     return Err(ArbitersError::Stopped { arbiter });
                 }
             }
         }
-        answered.await.map_err(|_| ArbitersError::Stopped { arbiter })
+        receiver.await.map_err(|_| ArbitersError::Stopped { arbiter })
     }
 
     /// Stops the threads, dropping the tasks that still run on them.
     pub fn stop(&self) {
-        if let Kind::Own { arbiters, .. } = &*self.0 {
+        if let Mode::Dedicated { arbiters, .. } = &*self.0 {
             arbiters.iter().for_each(Arbiter::stop);
         }
     }
 }
 
 /// A guard on an arbiter's thread that reports an unexpected exit when dropped.
-struct Living {
+struct ExitGuard {
     arbiter: usize,
-    ended: Ended,
+    on_exit: ExitCallback,
     stopped: bool,
 }
 
-impl Drop for Living {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
-        if let Some(tell) = self.ended.get().filter(|_| !self.stopped) {
-            tell(ArbitersError::Stopped { arbiter: self.arbiter });
+        if let Some(callback) = self.on_exit.get().filter(|_| !self.stopped) {
+            callback(ArbitersError::Stopped { arbiter: self.arbiter });
         }
     }
 }
 
 impl Arbiter {
-    fn start(name: &str, arbiter: usize, ended: Ended) -> io::Result<Self> {
-        let (queue, mut begins) = mpsc::unbounded_channel::<Begin>();
+    fn start(name: &str, arbiter: usize, on_exit: ExitCallback) -> io::Result<Self> {
+        let (queue, mut tasks) = mpsc::unbounded_channel::<Task>();
         Env::real().spawn_socket_thread(name, move || {
             Box::pin(async move {
-                let mut living = Living { arbiter, ended, stopped: false };
-                while let Some(begin) = begins.recv().await {
-                    begin();
+                let mut exit_guard = ExitGuard { arbiter, on_exit, stopped: false };
+                while let Some(task) = tasks.recv().await {
+                    task();
                 }
-                living.stopped = true;
+                exit_guard.stopped = true;
             })
         })?;
         Ok(Self(Mutex::new(Some(queue))))
     }
 
-    fn queue(&self) -> MutexGuard<'_, Option<mpsc::UnboundedSender<Begin>>> {
+    fn queue(&self) -> MutexGuard<'_, Option<mpsc::UnboundedSender<Task>>> {
         self.0.lock()
     }
 
     /// Queues a closure for the thread. Returns `false` if the thread has stopped.
-    fn begin(&self, task: impl FnOnce() + Send + 'static) -> bool {
+    fn submit(&self, task: impl FnOnce() + Send + 'static) -> bool {
         self.queue().as_ref().is_some_and(|queue| queue.send(Box::new(task)).is_ok())
     }
 
@@ -250,11 +250,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_spread_over_arbiters_that_live_on_their_own_threads() {
-        let arbiters = Arbiters::own("test-actors", 3).unwrap();
+    fn keys_spread_evenly_over_arbiters_on_separate_threads() {
+        let arbiters = Arbiters::spawn("test-actors", 3).unwrap();
         let mut counts = [0; 3];
         for group in 1024..1024 + 300 {
-            counts[arbiters.of(group)] += 1;
+            counts[arbiters.index_for(group)] += 1;
         }
         assert!(counts.iter().all(|n| (70..=130).contains(n)), "{counts:?}");
 
@@ -267,18 +267,20 @@ mod tests {
     }
 
     #[test]
-    fn an_arbiter_that_is_stuck_is_not_vouched_for() {
-        let arbiters = Arbiters::own("test-stuck", 2).unwrap();
-        let (release, held) = std::sync::mpsc::channel::<()>();
-        let Kind::Own { arbiters: threads, .. } = &*arbiters.0 else { unreachable!("created with dedicated threads") };
-        threads[1].begin(move || {
-            let _ = held.recv();
+    fn heartbeat_age_grows_while_arbiter_is_blocked() {
+        let arbiters = Arbiters::spawn("test-stuck", 2).unwrap();
+        let (release, blocked) = std::sync::mpsc::channel::<()>();
+        let Mode::Dedicated { arbiters: threads, .. } = &*arbiters.0 else {
+            unreachable!("created with dedicated threads")
+        };
+        threads[1].submit(move || {
+            let _ = blocked.recv();
         });
 
         // Waits until the stuck arbiter's age exceeds any that a running one reaches; the other arbiter keeps running.
         let stuck = loop {
-            let ages = arbiters.ages();
-            if ages[1] > 4 * BEAT {
+            let ages = arbiters.heartbeat_ages();
+            if ages[1] > 4 * HEARTBEAT_INTERVAL {
                 break ages;
             }
             std::thread::yield_now();
@@ -286,22 +288,24 @@ mod tests {
         assert!(stuck[0] < stuck[1], "{stuck:?}");
 
         drop(release);
-        while arbiters.ages()[1] > 2 * BEAT {
+        while arbiters.heartbeat_ages()[1] > 2 * HEARTBEAT_INTERVAL {
             std::thread::yield_now();
         }
         arbiters.stop();
     }
 
     #[test]
-    fn an_arbiter_that_ends_by_itself_is_heard_of_and_one_that_is_stopped_is_not() {
-        let arbiters = Arbiters::own("test-ends", 2).unwrap();
-        let (tell, told) = std::sync::mpsc::channel();
-        arbiters.on_end(move |why| tell.send(why).unwrap());
-        let Kind::Own { arbiters: threads, .. } = &*arbiters.0 else { unreachable!("created with dedicated threads") };
-        threads[1].begin(|| panic!("injected panic"));
-        assert_eq!(told.recv().unwrap(), ArbitersError::Stopped { arbiter: 1 });
+    fn exit_callback_fires_on_panic_but_not_on_stop() {
+        let arbiters = Arbiters::spawn("test-ends", 2).unwrap();
+        let (sender, exits) = std::sync::mpsc::channel();
+        arbiters.on_unexpected_exit(move |error| sender.send(error).unwrap());
+        let Mode::Dedicated { arbiters: threads, .. } = &*arbiters.0 else {
+            unreachable!("created with dedicated threads")
+        };
+        threads[1].submit(|| panic!("injected panic"));
+        assert_eq!(exits.recv().unwrap(), ArbitersError::Stopped { arbiter: 1 });
         arbiters.stop();
         drop(arbiters);
-        assert!(told.recv().is_err(), "a stopped arbiter reports no exit");
+        assert!(exits.recv().is_err(), "a stopped arbiter reports no exit");
     }
 }

@@ -26,8 +26,8 @@ pub use highwater_raft::env::{
 };
 pub use peer_client::{PeerClient, PeerClientError, Service};
 pub use permit::{BytePermit, BytePool, PoolFull};
-pub use phase::{Phase, Phases};
-pub use slot::{Lost, ReplySlot};
+pub use phase::{Phase, PhaseTracker};
+pub use slot::{LostResponse, ReplySlot};
 pub use wake::{Turn, Wake};
 
 pub use crate::released::node::runtime::*;

@@ -15,7 +15,7 @@ pub enum Service {
     /// Run a command of the controller.
     Execute = 1,
     /// Exchange gossip: the Raft groups that each of the two nodes leads, and their health.
-    Leaders = 2,
+    Gossip = 2,
     /// Ask a seed (a founding node listed in the config) whether it belongs to a cluster yet, and whether its config
     /// matches the requester's.
     Seed = 3,
@@ -26,13 +26,13 @@ pub enum Service {
     /// Append a batch to a partition that the peer leads.
     Append = 6,
     /// Read the log starts and high watermarks of partitions that the peer hosts.
-    Marks = 7,
+    Watermarks = 7,
 }
 
 impl Service {
     /// Returns the service that has the number `n` on the wire, if there is one.
     pub fn from_u8(n: u8) -> Option<Self> {
-        let all = [Self::Execute, Self::Leaders, Self::Seed, Self::Entries, Self::Clock, Self::Append, Self::Marks];
+        let all = [Self::Execute, Self::Gossip, Self::Seed, Self::Entries, Self::Clock, Self::Append, Self::Watermarks];
         all.into_iter().find(|service| *service as u8 == n)
     }
 }
@@ -41,16 +41,16 @@ impl Service {
 pub trait PeerClient: Send + Sync + 'static {
     /// Sends a request to node `to` and returns its response, waiting at most `timeout`. A request to this node itself
     /// is served locally.
-    fn ask(
+    fn send_request(
         &self,
         to: NodeId,
         service: Service,
         request: Bytes,
-        deadline: Duration,
+        timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerClientError>>;
 
     /// Returns the ids of the other nodes that this node considers alive, in ascending order.
-    fn others(&self) -> Vec<NodeId>;
+    fn live_peers(&self) -> Vec<NodeId>;
 }
 
 /// The failure of a broker-to-broker request.
@@ -63,12 +63,12 @@ pub enum PeerClientError {
         node: NodeId,
     },
     /// No response arrived; the request may have been served.
-    #[error("no response from node {node}: {why}")]
-    NoAnswer {
+    #[error("no response from node {node}: {reason}")]
+    NoResponse {
         /// The node's id.
         node: NodeId,
         /// A description of why no response arrived.
-        why: String,
+        reason: String,
     },
 }
 
@@ -82,7 +82,7 @@ impl Advice for PeerClientError {
             Self::Unreachable { node } => {
                 format!("check that node {node} is running and that its peer ports are open to this node")
             }
-            Self::NoAnswer { node, .. } => format!("retry; if the error persists, check the log of node {node}"),
+            Self::NoResponse { node, .. } => format!("retry; if the error persists, check the log of node {node}"),
         }
     }
 }
@@ -93,16 +93,16 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn services_keep_their_numbers_and_have_golden_files() {
+    fn service_numbers_are_stable_and_have_golden_files() {
         let known = |n| Some((n, Service::from_u8(n)?));
         let files = (0..=u8::MAX).filter_map(known).map(|(n, service)| match service {
             Service::Execute => (n, "executed"),
-            Service::Leaders => (n, "gossip"),
+            Service::Gossip => (n, "gossip"),
             Service::Seed => (n, "seeding"),
             Service::Entries => (n, "entries-page"),
             Service::Clock => (n, "clock"),
             Service::Append => (n, "append"),
-            Service::Marks => (n, "marks"),
+            Service::Watermarks => (n, "marks"),
         });
         let files: Vec<_> = files.collect();
 
@@ -117,7 +117,7 @@ mod tests {
         ];
         assert_eq!(files, expected);
 
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/peers");
-        assert!(files.iter().all(|(_, name)| folder.join(format!("{name}.hex")).exists()));
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/peers");
+        assert!(files.iter().all(|(_, name)| directory.join(format!("{name}.hex")).exists()));
     }
 }

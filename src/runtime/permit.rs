@@ -30,19 +30,19 @@ struct Pool {
 struct Share {
     name: &'static str,
     limit: u64,
-    taken: AtomicU64,
+    used: AtomicU64,
 }
 
 /// The error for a request that needs more bytes than the pool has left.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the {pool} pool is full: {wanted} bytes requested, {taken} of {limit} in use")]
+#[error("the {pool} pool is full: {requested} bytes requested, {used} of {limit} in use")]
 pub struct PoolFull {
     /// The pool's name.
     pub pool: &'static str,
     /// The number of bytes requested.
-    pub wanted: u64,
+    pub requested: u64,
     /// The number of bytes that were already in use in the pool or share.
-    pub taken: u64,
+    pub used: u64,
     /// The limit of the pool or share, in bytes.
     pub limit: u64,
 }
@@ -68,51 +68,51 @@ impl BytePool {
     /// Creates a user's share of this pool. The share's `limit` is enforced only while more than half of the pool is
     /// in use.
     pub fn share(&self, name: &'static str, limit: u64) -> Self {
-        let share = Share { name, limit, taken: AtomicU64::new(0) };
+        let share = Share { name, limit, used: AtomicU64::new(0) };
         Self { pool: self.pool.clone(), share: Some(Arc::new(share)) }
     }
 
     /// Acquires `bytes` (at least [`limits::REQUEST_BYTES_MIN`]), or fails without waiting.
-    pub fn take(&self, bytes: u64) -> Result<BytePermit, PoolFull> {
+    pub fn try_acquire(&self, bytes: u64) -> Result<BytePermit, PoolFull> {
         let bytes = bytes.max(u64::from(limits::REQUEST_BYTES_MIN));
         let pool = &*self.pool;
-        let taken = pool.limit - pool.free.available_permits() as u64;
+        let used = pool.limit - pool.free.available_permits() as u64;
 
-        let full = match &self.share {
-            Some(share) if taken > pool.limit / 2 && share.taken.load(Relaxed).saturating_add(bytes) > share.limit => {
-                PoolFull { pool: share.name, wanted: bytes, taken: share.taken.load(Relaxed), limit: share.limit }
+        let error = match &self.share {
+            Some(share) if used > pool.limit / 2 && share.used.load(Relaxed).saturating_add(bytes) > share.limit => {
+                PoolFull { pool: share.name, requested: bytes, used: share.used.load(Relaxed), limit: share.limit }
             }
             _ => match u32::try_from(bytes).ok().and_then(|permits| pool.free.try_acquire_many(permits).ok()) {
                 Some(permits) => {
                     permits.forget();
-                    return Ok(self.permit(bytes));
+                    return Ok(self.new_permit(bytes));
                 }
-                None => PoolFull { pool: pool.name, wanted: bytes, taken, limit: pool.limit },
+                None => PoolFull { pool: pool.name, requested: bytes, used, limit: pool.limit },
             },
         };
-        Err(full)
+        Err(error)
     }
 
     /// Waits for `bytes`, after all earlier waiters. A request above the pool's size is reduced to that size. The
     /// caller must apply its own deadline.
-    pub async fn wait(&self, bytes: u64) -> BytePermit {
+    pub async fn acquire(&self, bytes: u64) -> BytePermit {
         let bytes = bytes.max(limits::REQUEST_BYTES_MIN.into()).min(self.pool.limit);
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.pool.free.acquire_many(permits).await.expect("the semaphore is never closed").forget();
-        self.permit(permits.into())
+        self.new_permit(permits.into())
     }
 
-    fn permit(&self, bytes: u64) -> BytePermit {
+    fn new_permit(&self, bytes: u64) -> BytePermit {
         if let Some(share) = &self.share {
-            share.taken.fetch_add(bytes, Relaxed);
+            share.used.fetch_add(bytes, Relaxed);
         }
         BytePermit { pool: Some(self.clone()), bytes }
     }
 
     /// Returns the bytes currently in use; for a share, only its own.
-    pub fn taken(&self) -> u64 {
+    pub fn used(&self) -> u64 {
         match &self.share {
-            Some(share) => share.taken.load(Relaxed),
+            Some(share) => share.used.load(Relaxed),
             None => self.pool.limit - self.pool.free.available_permits() as u64,
         }
     }
@@ -143,9 +143,9 @@ impl BytePermit {
 
     /// Shrinks the permit to at most `bytes`, and returns the rest to the pool.
     pub fn shrink(&mut self, bytes: u64) {
-        let back = self.bytes.saturating_sub(bytes);
-        self.bytes -= back;
-        self.give_back(back);
+        let released = self.bytes.saturating_sub(bytes);
+        self.bytes -= released;
+        self.release(released);
     }
 
     /// Splits `bytes` off into a separate permit.
@@ -163,10 +163,10 @@ impl BytePermit {
         }
     }
 
-    fn give_back(&self, bytes: u64) {
+    fn release(&self, bytes: u64) {
         let Some(BytePool { pool, share }) = self.pool.as_ref().filter(|_| bytes > 0) else { return };
         if let Some(share) = share {
-            share.taken.fetch_sub(bytes, Relaxed);
+            share.used.fetch_sub(bytes, Relaxed);
         }
         pool.free.add_permits(usize::try_from(bytes).expect("acquired bytes fit in usize"));
     }
@@ -174,7 +174,7 @@ impl BytePermit {
 
 impl Drop for BytePermit {
     fn drop(&mut self) {
-        self.give_back(self.bytes);
+        self.release(self.bytes);
     }
 }
 
@@ -189,66 +189,66 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_taken_is_given_back() {
+    fn permits_release_bytes_on_shrink_and_drop() {
         let pool = BytePool::new("test", 10_000);
-        let mut a = pool.take(6_000).unwrap();
-        let refused = pool.take(6_000).unwrap_err();
-        assert_eq!(refused.taken, 6_000);
+        let mut a = pool.try_acquire(6_000).unwrap();
+        let error = pool.try_acquire(6_000).unwrap_err();
+        assert_eq!(error.used, 6_000);
 
         a.shrink(2_000);
-        let b = pool.take(6_000).unwrap();
+        let b = pool.try_acquire(6_000).unwrap();
         a.merge(b);
-        assert_eq!((a.bytes(), pool.taken()), (8_000, 8_000));
+        assert_eq!((a.bytes(), pool.used()), (8_000, 8_000));
 
         let part = a.split(3_000);
         drop(a);
-        assert_eq!((part.bytes(), pool.taken()), (3_000, 3_000));
+        assert_eq!((part.bytes(), pool.used()), (3_000, 3_000));
         drop(part);
-        assert_eq!(pool.taken(), 0);
-        assert_eq!(pool.take(1).unwrap().bytes(), u64::from(limits::REQUEST_BYTES_MIN));
+        assert_eq!(pool.used(), 0);
+        assert_eq!(pool.try_acquire(1).unwrap().bytes(), u64::from(limits::REQUEST_BYTES_MIN));
     }
 
     #[test]
-    fn a_share_is_kept_to_once_half_of_the_pool_is_taken() {
+    fn share_limit_applies_once_pool_is_half_full() {
         let pool = BytePool::new("whole", 100_000);
         let greedy = pool.share("share", 20_000);
         let modest = pool.share("share", 20_000);
 
-        let held = [greedy.take(30_000).unwrap(), greedy.take(30_000).unwrap()];
-        assert_eq!(pool.taken(), 60_000, "a share is unlimited until the pool is half full");
-        assert_eq!(greedy.take(2_000).unwrap_err().pool, "share");
-        let other = modest.take(20_000).unwrap();
-        assert_eq!(modest.take(2_000).unwrap_err().limit, 20_000);
+        let held = [greedy.try_acquire(30_000).unwrap(), greedy.try_acquire(30_000).unwrap()];
+        assert_eq!(pool.used(), 60_000, "a share is unlimited until the pool is half full");
+        assert_eq!(greedy.try_acquire(2_000).unwrap_err().pool, "share");
+        let other = modest.try_acquire(20_000).unwrap();
+        assert_eq!(modest.try_acquire(2_000).unwrap_err().limit, 20_000);
 
         drop((held, other));
-        assert_eq!((pool.taken(), greedy.taken(), modest.taken()), (0, 0, 0));
-        let all = pool.take(99_000).unwrap();
-        assert_eq!(modest.take(2_000).unwrap_err().pool, "whole");
+        assert_eq!((pool.used(), greedy.used(), modest.used()), (0, 0, 0));
+        let all = pool.try_acquire(99_000).unwrap();
+        assert_eq!(modest.try_acquire(2_000).unwrap_err().pool, "whole");
         drop(all);
-        assert_eq!((pool.taken(), modest.taken()), (0, 0));
+        assert_eq!((pool.used(), modest.used()), (0, 0));
     }
 
     #[tokio::test]
-    async fn who_came_later_with_less_does_not_overtake_who_waits() {
+    async fn small_request_does_not_overtake_earlier_waiter() {
         let pool = BytePool::new("test", 10_240);
-        let held: Vec<_> = (0..10).map(|_| pool.take(1_024).unwrap()).collect();
-        let large = pool.wait(8_192);
+        let held: Vec<_> = (0..10).map(|_| pool.try_acquire(1_024).unwrap()).collect();
+        let large = pool.acquire(8_192);
         tokio::pin!(large);
         assert!(futures_util::poll!(large.as_mut()).is_pending());
 
         for held in held.into_iter().take(8) {
             drop(held);
-            assert!(pool.take(1_024).is_err(), "freed bytes are reserved for the waiter");
+            assert!(pool.try_acquire(1_024).is_err(), "freed bytes are reserved for the waiter");
         }
         assert_eq!(large.await.bytes(), 8_192);
-        assert!(pool.take(1_024).is_ok());
+        assert!(pool.try_acquire(1_024).is_ok());
     }
 
     #[tokio::test]
-    async fn who_waits_is_let_in() {
+    async fn oversized_waiter_acquires_whole_pool_after_release() {
         let pool = BytePool::new("test", 10_000);
-        let held = pool.take(9_000).unwrap();
-        let waiting = pool.wait(1 << 40);
+        let held = pool.try_acquire(9_000).unwrap();
+        let waiting = pool.acquire(1 << 40);
         tokio::pin!(waiting);
         assert!(futures_util::poll!(waiting.as_mut()).is_pending());
         drop(held);

@@ -21,34 +21,34 @@ pub enum Phase {
 
 /// The current phase of one node, which tasks can read, advance and wait for. Clones share the same state.
 #[derive(Clone)]
-pub struct Phases(Arc<watch::Sender<Phase>>);
+pub struct PhaseTracker(Arc<watch::Sender<Phase>>);
 
-impl Default for Phases {
+impl Default for PhaseTracker {
     fn default() -> Self {
         Self(Arc::new(watch::Sender::new(Phase::Starting)))
     }
 }
 
-impl Phases {
+impl PhaseTracker {
     /// Returns the current phase.
-    pub fn now(&self) -> Phase {
+    pub fn current(&self) -> Phase {
         *self.0.borrow()
     }
 
     /// Advances to `phase`; does nothing if the node is already in that phase or a later one.
-    pub fn enter(&self, phase: Phase) {
-        self.0.send_if_modified(|now| {
-            let later = phase > *now;
-            if later {
-                *now = phase;
+    pub fn advance_to(&self, phase: Phase) {
+        self.0.send_if_modified(|current| {
+            let is_later = phase > *current;
+            if is_later {
+                *current = phase;
             }
-            later
+            is_later
         });
     }
 
     /// Waits until the node has reached `phase` or a later one.
-    pub async fn reached(&self, phase: Phase) {
+    pub async fn wait_for(&self, phase: Phase) {
         // The sender is in `self`: it cannot be gone while this waits.
-        let _ = self.0.subscribe().wait_for(|now| *now >= phase).await;
+        let _ = self.0.subscribe().wait_for(|current| *current >= phase).await;
     }
 }

@@ -3,15 +3,15 @@
 use tokio::sync::oneshot;
 
 /// A response type with a value for a request that was lost: in the mailbox of a stopped actor, or in a panic.
-pub trait Lost {
+pub trait LostResponse {
     /// Returns the response to a lost request.
     fn lost() -> Self;
 }
 
 /// The reply channel that every request carries. It responds once, in `Drop` at the latest.
-pub struct ReplySlot<T: Lost>(Option<Box<dyn FnOnce(T) + Send>>);
+pub struct ReplySlot<T: LostResponse>(Option<Box<dyn FnOnce(T) + Send>>);
 
-impl<T: Lost> ReplySlot<T> {
+impl<T: LostResponse> ReplySlot<T> {
     /// Creates a slot that calls `deliver` with the response. `deliver` runs on the responding thread and must only
     /// forward the response.
     pub fn new(deliver: impl FnOnce(T) + Send + 'static) -> Self {
@@ -24,25 +24,25 @@ impl<T: Lost> ReplySlot<T> {
     }
 
     /// Delivers the response.
-    pub fn answer(mut self, response: T) {
+    pub fn respond(mut self, response: T) {
         if let Some(deliver) = self.0.take() {
             deliver(response);
         }
     }
 }
 
-impl<T: Lost + Send + 'static> ReplySlot<T> {
+impl<T: LostResponse + Send + 'static> ReplySlot<T> {
     /// Creates a slot, and a future that resolves to the slot's response.
     pub fn channel() -> (Self, impl Future<Output = T> + Send + 'static) {
         let (sender, receiver) = oneshot::channel();
-        let slot = Self::new(move |answer| {
-            let _ = sender.send(answer);
+        let slot = Self::new(move |response| {
+            let _ = sender.send(response);
         });
         (slot, async move { receiver.await.unwrap_or_else(|_| T::lost()) })
     }
 }
 
-impl<T: Lost> Drop for ReplySlot<T> {
+impl<T: LostResponse> Drop for ReplySlot<T> {
     fn drop(&mut self) {
         if let Some(deliver) = self.0.take() {
             deliver(T::lost());
@@ -50,7 +50,7 @@ impl<T: Lost> Drop for ReplySlot<T> {
     }
 }
 
-impl<T: Lost> std::fmt::Debug for ReplySlot<T> {
+impl<T: LostResponse> std::fmt::Debug for ReplySlot<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ReplySlot")
     }
@@ -60,19 +60,19 @@ impl<T: Lost> std::fmt::Debug for ReplySlot<T> {
 mod tests {
     use super::*;
 
-    impl Lost for u32 {
+    impl LostResponse for u32 {
         fn lost() -> Self {
             404
         }
     }
 
     #[tokio::test]
-    async fn a_dropped_slot_answers() {
-        let (slot, answer) = ReplySlot::<u32>::channel();
-        slot.answer(200);
-        assert_eq!(answer.await, 200);
-        let (slot, answer) = ReplySlot::<u32>::channel();
+    async fn dropped_slot_sends_lost_response() {
+        let (slot, response) = ReplySlot::<u32>::channel();
+        slot.respond(200);
+        assert_eq!(response.await, 200);
+        let (slot, response) = ReplySlot::<u32>::channel();
         drop(slot);
-        assert_eq!(answer.await, 404);
+        assert_eq!(response.await, 404);
     }
 }

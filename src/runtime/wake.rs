@@ -29,21 +29,21 @@ impl Message for Turn {
 /// An actor's mailbox is emptied before any other task of its thread runs. So a turn armed during a turn is sent by a
 /// separate task.
 #[derive(Clone, Default)]
-pub struct Wake(Arc<Aim>);
+pub struct Wake(Arc<WakeState>);
 
 #[derive(Default)]
-struct Aim {
+struct WakeState {
     state: AtomicU8,
     target: ArcSwapOption<Recipient<Turn>>,
 }
 
-const RESTING: u8 = 0;
+const IDLE: u8 = 0;
 const ARMED: u8 = 1;
-const TURNING: u8 = 2;
-const AGAIN: u8 = 3;
+const RUNNING: u8 = 2;
+const REARMED: u8 = 3;
 
-impl Aim {
-    fn send(&self) {
+impl WakeState {
+    fn send_turn(&self) {
         if let Some(target) = &*self.target.load() {
             target.do_send(Turn);
         }
@@ -54,40 +54,40 @@ impl Wake {
     /// Ensures that a turn starts after this call.
     pub fn arm(&self) {
         let next = |state| match state {
-            RESTING => Some(ARMED),
-            TURNING => Some(AGAIN),
+            IDLE => Some(ARMED),
+            RUNNING => Some(REARMED),
             _ => None,
         };
-        if self.0.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next) == Ok(RESTING) {
-            self.0.send();
+        if self.0.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next) == Ok(IDLE) {
+            self.0.send_turn();
         }
     }
 
     /// Marks the start of a turn: work that arrives from now on needs another turn.
-    pub fn taken(&self) {
-        self.0.state.swap(TURNING, Ordering::AcqRel);
+    pub fn start_turn(&self) {
+        self.0.state.swap(RUNNING, Ordering::AcqRel);
     }
 
     /// Marks the end of a turn after which the actor keeps running. The next turn, if one was armed meanwhile, runs
     /// after the thread's other tasks.
-    pub fn over(&self, env: &Env) {
-        let rests = self.0.state.compare_exchange(TURNING, RESTING, Ordering::AcqRel, Ordering::Acquire);
-        if rests == Err(AGAIN) {
+    pub fn end_turn(&self, env: &Env) {
+        let exchanged = self.0.state.compare_exchange(RUNNING, IDLE, Ordering::AcqRel, Ordering::Acquire);
+        if exchanged == Err(REARMED) {
             self.0.state.store(ARMED, Ordering::Release);
-            let aim = self.0.clone();
-            env.spawn_local(async move { aim.send() });
+            let state = self.0.clone();
+            env.spawn_local(async move { state.send_turn() });
         }
     }
 
     /// Directs future turns to `target` and sends it one.
-    pub fn aim(&self, target: Recipient<Turn>) {
+    pub fn set_target(&self, target: Recipient<Turn>) {
         self.0.target.store(Some(Arc::new(target.clone())));
         self.0.state.store(ARMED, Ordering::Release);
         target.do_send(Turn);
     }
 
     /// Stops sending turns.
-    pub fn rest(&self) {
+    pub fn clear_target(&self) {
         self.0.target.store(None);
     }
 }
@@ -100,42 +100,42 @@ mod tests {
     use std::{cell::RefCell, rc::Rc};
 
     /// A test actor that always has more work.
-    struct Busy(Wake, Rc<RefCell<Vec<&'static str>>>);
+    struct BusyActor(Wake, Rc<RefCell<Vec<&'static str>>>);
 
-    impl Actor for Busy {
+    impl Actor for BusyActor {
         type Context = Context<Self>;
         fn started(&mut self, context: &mut Self::Context) {
-            self.0.aim(context.address().recipient());
+            self.0.set_target(context.address().recipient());
         }
     }
 
-    impl Handler<Turn> for Busy {
+    impl Handler<Turn> for BusyActor {
         type Result = ();
         fn handle(&mut self, _: Turn, _: &mut Self::Context) {
-            self.0.taken();
+            self.0.start_turn();
             self.1.borrow_mut().push("turn");
             if self.1.borrow().len() < 20 {
                 self.0.arm();
             }
-            self.0.over(&Env::real());
+            self.0.end_turn(&Env::real());
         }
     }
 
     #[tokio::test]
-    async fn between_two_turns_others_have_theirs() {
-        let said = Rc::<RefCell<Vec<_>>>::default();
-        let actor_log = said.clone();
-        let task_log = said.clone();
+    async fn other_tasks_run_between_turns() {
+        let log = Rc::<RefCell<Vec<_>>>::default();
+        let actor_log = log.clone();
+        let task_log = log.clone();
         let test = async {
-            runtime::start(&Env::real(), |_| Busy(Wake::default(), actor_log));
+            runtime::start(&Env::real(), |_| BusyActor(Wake::default(), actor_log));
             tokio::task::spawn_local(async move { task_log.borrow_mut().push("another") });
-            while said.borrow().len() < 20 {
+            while log.borrow().len() < 20 {
                 tokio::task::yield_now().await;
             }
         };
         tokio::task::LocalSet::new().run_until(test).await;
 
-        let place = said.borrow().iter().position(|word| *word == "another");
-        assert!(place.is_some_and(|place| place < 3), "{:?}", said.borrow());
+        let position = log.borrow().iter().position(|entry| *entry == "another");
+        assert!(position.is_some_and(|position| position < 3), "{:?}", log.borrow());
     }
 }

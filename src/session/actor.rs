@@ -6,17 +6,17 @@
 //! An arbiter is a thread that runs actors.
 
 use super::{
-    fill::{Delivery, Found, dismissal, fill, pull},
-    machine::{Effect, FetchId, Input, LinkId, Machine, Pulled, SubscriptionId},
+    machine::{Effect, FetchId, Input, ReadOutcome, SessionMachine, StreamId, SubscriptionId},
     observe,
+    read::{FetchData, PreparedDelivery, read_for_fetch, read_for_subscription, removal_delivery},
 };
 use crate::{
     api::{self, Code, Refused},
     broker::Broker,
     clock,
     metrics::Metrics,
-    partition::{Park, Waiter, WakeTarget, Wakeup, Why},
-    runtime::{self, BytePermit, Lost, ReplySlot, Turn, Wake},
+    partition::{ParkRequest, Waiter, WakeReason, WakeTarget, Wakeup},
+    runtime::{self, BytePermit, LostResponse, ReplySlot, Turn, Wake},
     types::TopicPartition,
 };
 use actix::{Actor, ActorContext, Addr, AsyncContext, Context, Handler, Message, Recipient, SpawnHandle};
@@ -36,7 +36,7 @@ const INPUTS_PER_TURN: usize = 128;
 
 /// A response to a fetch; `permit` is held until the response is sent.
 #[derive(Debug)]
-pub struct Polled {
+pub struct FetchResponse {
     /// The result for each partition.
     pub fetched: api::Fetched,
     /// The record batches of the response.
@@ -45,27 +45,27 @@ pub struct Polled {
     pub permit: Option<BytePermit>,
 }
 
-impl Lost for Result<Polled, Refused> {
+impl LostResponse for Result<FetchResponse, Refused> {
     fn lost() -> Self {
-        Err(ended())
+        Err(session_closed_error())
     }
 }
 
-impl Lost for Result<api::Done, Refused> {
+impl LostResponse for Result<api::Done, Refused> {
     fn lost() -> Self {
-        Err(ended())
+        Err(session_closed_error())
     }
 }
 
-fn ended() -> Refused {
+fn session_closed_error() -> Refused {
     Refused::new(Code::ShuttingDown, "session closed before the request completed; reconnect")
 }
 
 /// Records pushed to a subscriber, within its credit; `permit` is held until they are sent.
 #[derive(Debug)]
-pub struct Push {
+pub struct PushedDelivery {
     /// The correlation id of the request that started the subscription.
-    pub correlation: u32,
+    pub correlation_id: u32,
     /// The delivery's message: the partition and the number of records.
     pub delivery: api::Delivery,
     /// The record batches of the delivery.
@@ -80,60 +80,65 @@ pub struct Push {
 pub struct Session {
     actor: Addr<ConsumerSession>,
     /// The reason why the session ended. If the sender is dropped without a reason, the session has failed.
-    ended: watch::Receiver<Option<&'static str>>,
+    close_reason: watch::Receiver<Option<&'static str>>,
 }
 
 impl Session {
     /// Starts the actor on the current arbiter.
     pub fn start(broker: Broker) -> Self {
         let env = broker.env.clone();
-        let (end, ended) = watch::channel(None);
-        Self { actor: runtime::start(&env, |_| ConsumerSession::new(broker, end)), ended }
+        let (close_tx, close_rx) = watch::channel(None);
+        Self { actor: runtime::start(&env, |_| ConsumerSession::new(broker, close_tx)), close_reason: close_rx }
     }
 
     /// Waits until the session ends and returns the reason. All later requests are rejected, so the connection is
     /// useless.
-    pub async fn ended(&self) -> &'static str {
-        let mut ended = self.ended.clone();
-        let why = ended.wait_for(Option::is_some).await.ok().and_then(|why| *why);
-        why.unwrap_or("consumer session failed on this node; reconnect")
+    pub async fn closed(&self) -> &'static str {
+        let mut close_reason = self.close_reason.clone();
+        let reason = close_reason.wait_for(Option::is_some).await.ok().and_then(|reason| *reason);
+        reason.unwrap_or("consumer session failed on this node; reconnect")
     }
 
     /// Starts a long-poll fetch; `slot` receives the response when the fetch completes.
-    pub fn fetch(&self, link: u64, fetch: api::Fetch, slot: ReplySlot<Result<Polled, Refused>>) {
-        self.actor.do_send(Request::Fetch { link, fetch, slot });
+    pub fn fetch(&self, stream_id: u64, fetch: api::Fetch, slot: ReplySlot<Result<FetchResponse, Refused>>) {
+        self.actor.do_send(Request::Fetch { stream_id, fetch, slot });
     }
 
     /// Starts a push subscription. Deliveries and rejections of partitions go to `pushes`; a second subscription on a
     /// stream ends the session.
     pub fn subscribe(
         &self,
-        link: u64,
-        correlation: u32,
+        stream_id: u64,
+        correlation_id: u32,
         subscribe: api::Subscribe,
-        pushes: mpsc::UnboundedSender<Push>,
+        pushes: mpsc::UnboundedSender<PushedDelivery>,
     ) {
-        self.actor.do_send(Request::Subscribe { link, correlation, subscribe, pushes });
+        self.actor.do_send(Request::Subscribe { stream_id, correlation_id, subscribe, pushes });
     }
 
     /// Adds credit to a stream's subscription.
-    pub fn grant(&self, link: u64, grant: api::Grant) {
-        self.actor.do_send(Request::Grant { link, grant });
+    pub fn grant(&self, stream_id: u64, grant: api::Grant) {
+        self.actor.do_send(Request::Grant { stream_id, grant });
     }
 
     /// Ends a subscription or removes partitions from it; `slot` receives the response after the last delivery.
-    pub fn unsubscribe(&self, link: u64, unsubscribe: api::Unsubscribe, slot: ReplySlot<Result<api::Done, Refused>>) {
-        self.actor.do_send(Request::Unsubscribe { link, unsubscribe, slot });
+    pub fn unsubscribe(
+        &self,
+        stream_id: u64,
+        unsubscribe: api::Unsubscribe,
+        slot: ReplySlot<Result<api::Done, Refused>>,
+    ) {
+        self.actor.do_send(Request::Unsubscribe { stream_id, unsubscribe, slot });
     }
 
     /// Reports that `bytes` bytes of deliveries were written to the stream.
-    pub fn written(&self, link: u64, bytes: u64) {
-        self.actor.do_send(Request::Written { link, bytes });
+    pub fn report_written(&self, stream_id: u64, bytes: u64) {
+        self.actor.do_send(Request::Written { stream_id, bytes });
     }
 
     /// Reports that a stream accepts no more requests: its parked fetches complete and its subscription ends.
-    pub fn link_ended(&self, link: u64) {
-        self.actor.do_send(Request::LinkEnded { link });
+    pub fn report_stream_closed(&self, stream_id: u64) {
+        self.actor.do_send(Request::StreamClosed { stream_id });
     }
 
     /// Drains the session as the node closes: parked fetches and new ones are rejected with `ShuttingDown`.
@@ -148,12 +153,33 @@ impl Session {
 }
 
 enum Request {
-    Fetch { link: LinkId, fetch: api::Fetch, slot: ReplySlot<Result<Polled, Refused>> },
-    Subscribe { link: LinkId, correlation: u32, subscribe: api::Subscribe, pushes: mpsc::UnboundedSender<Push> },
-    Grant { link: LinkId, grant: api::Grant },
-    Unsubscribe { link: LinkId, unsubscribe: api::Unsubscribe, slot: ReplySlot<Result<api::Done, Refused>> },
-    Written { link: LinkId, bytes: u64 },
-    LinkEnded { link: LinkId },
+    Fetch {
+        stream_id: StreamId,
+        fetch: api::Fetch,
+        slot: ReplySlot<Result<FetchResponse, Refused>>,
+    },
+    Subscribe {
+        stream_id: StreamId,
+        correlation_id: u32,
+        subscribe: api::Subscribe,
+        pushes: mpsc::UnboundedSender<PushedDelivery>,
+    },
+    Grant {
+        stream_id: StreamId,
+        grant: api::Grant,
+    },
+    Unsubscribe {
+        stream_id: StreamId,
+        unsubscribe: api::Unsubscribe,
+        slot: ReplySlot<Result<api::Done, Refused>>,
+    },
+    Written {
+        stream_id: StreamId,
+        bytes: u64,
+    },
+    StreamClosed {
+        stream_id: StreamId,
+    },
     Drain,
     Close,
 }
@@ -163,13 +189,23 @@ impl Message for Request {
 }
 
 /// The result of a finished read.
-enum Came {
-    Filled { id: FetchId, found: Result<Found, Refused> },
-    Pulled { subscription: SubscriptionId, place: usize, pulled: Pulled, delivery: Option<Delivery> },
-    Panicked { why: String },
+enum ReadCompleted {
+    Fetch {
+        id: FetchId,
+        result: Result<FetchData, Refused>,
+    },
+    Subscription {
+        subscription: SubscriptionId,
+        index: usize,
+        outcome: ReadOutcome,
+        delivery: Option<PreparedDelivery>,
+    },
+    Panicked {
+        reason: String,
+    },
 }
 
-impl Message for Came {
+impl Message for ReadCompleted {
     type Result = ();
 }
 
@@ -179,61 +215,61 @@ impl Message for Wakeups {
     type Result = ();
 }
 
-struct SessionWake(Recipient<Wakeups>);
+struct SessionWakeTarget(Recipient<Wakeups>);
 
-impl WakeTarget for SessionWake {
+impl WakeTarget for SessionWakeTarget {
     fn wake(&self, wakeups: Vec<Wakeup>) {
         self.0.do_send(Wakeups(wakeups));
     }
 }
 
-enum Work {
+enum WorkItem {
     Request(Request),
-    Came(Came),
+    ReadCompleted(ReadCompleted),
     Wakeup(Wakeup),
     Deadline,
 }
 
-struct Poll {
-    slot: ReplySlot<Result<Polled, Refused>>,
-    found: Found,
+struct PendingResponse {
+    slot: ReplySlot<Result<FetchResponse, Refused>>,
+    data: FetchData,
 }
 
-struct Listener {
-    correlation: u32,
-    pushes: mpsc::UnboundedSender<Push>,
+struct Subscriber {
+    correlation_id: u32,
+    pushes: mpsc::UnboundedSender<PushedDelivery>,
 }
 
 /// The actor that serves a connection's fetches and subscriptions.
 pub(super) struct ConsumerSession {
     /// The session's number, unique on the node.
-    number: u64,
-    end: watch::Sender<Option<&'static str>>,
+    session_id: u64,
+    close_reason: watch::Sender<Option<&'static str>>,
     broker: Broker,
-    machine: Machine,
-    id_last: u64,
-    polls: BTreeMap<FetchId, Poll>,
-    listeners: BTreeMap<LinkId, Listener>,
-    deliveries: BTreeMap<(SubscriptionId, usize), Delivery>,
-    work: VecDeque<Work>,
+    machine: SessionMachine,
+    last_id: u64,
+    pending_responses: BTreeMap<FetchId, PendingResponse>,
+    subscribers: BTreeMap<StreamId, Subscriber>,
+    deliveries: BTreeMap<(SubscriptionId, usize), PreparedDelivery>,
+    work_queue: VecDeque<WorkItem>,
     wake: Wake,
     timer: Option<(Instant, SpawnHandle)>,
-    me: Option<Me>,
-    waits: Waits,
+    addresses: Option<SelfAddresses>,
+    gauges: SessionGauges,
 }
 
 /// This session's contribution to the node's gauges of parked fetches and of subscriptions; it is subtracted on drop.
-struct Waits {
+struct SessionGauges {
     metrics: Metrics,
     parked: i64,
     subscriptions: i64,
 }
 
-impl Waits {
-    fn show(&mut self, parked: usize, subscriptions: usize) {
-        let count = |n: usize| i64::try_from(n).expect("per-session count should fit in i64");
-        let parked = count(parked);
-        let subscriptions = count(subscriptions);
+impl SessionGauges {
+    fn update(&mut self, parked: usize, subscriptions: usize) {
+        let to_i64 = |n: usize| i64::try_from(n).expect("per-session count should fit in i64");
+        let parked = to_i64(parked);
+        let subscriptions = to_i64(subscriptions);
 
         self.metrics.fetches_parked.inc_by(parked - self.parked);
         self.metrics.subscriptions.inc_by(subscriptions - self.subscriptions);
@@ -242,131 +278,133 @@ impl Waits {
     }
 }
 
-impl Drop for Waits {
+impl Drop for SessionGauges {
     fn drop(&mut self) {
-        self.show(0, 0);
+        self.update(0, 0);
     }
 }
 
-struct Me {
+struct SelfAddresses {
     wake_target: Arc<dyn WakeTarget>,
-    came: Recipient<Came>,
+    read_completions: Recipient<ReadCompleted>,
 }
 
 impl ConsumerSession {
-    fn new(broker: Broker, end: watch::Sender<Option<&'static str>>) -> Self {
+    fn new(broker: Broker, close_reason: watch::Sender<Option<&'static str>>) -> Self {
         Self {
-            end,
-            number: broker.tokens.fetch_add(1, Relaxed),
-            machine: Machine::new(broker.tokens.clone()),
-            waits: Waits { metrics: broker.metrics.clone(), parked: 0, subscriptions: 0 },
+            close_reason,
+            session_id: broker.id_counter.fetch_add(1, Relaxed),
+            machine: SessionMachine::new(broker.id_counter.clone()),
+            gauges: SessionGauges { metrics: broker.metrics.clone(), parked: 0, subscriptions: 0 },
             broker,
-            id_last: 0,
-            polls: BTreeMap::new(),
-            listeners: BTreeMap::new(),
+            last_id: 0,
+            pending_responses: BTreeMap::new(),
+            subscribers: BTreeMap::new(),
             deliveries: BTreeMap::new(),
-            work: VecDeque::new(),
+            work_queue: VecDeque::new(),
             wake: Wake::default(),
             timer: None,
-            me: None,
+            addresses: None,
         }
     }
 
-    fn later(&mut self, work: Work) {
-        self.work.push_back(work);
+    fn enqueue(&mut self, work: WorkItem) {
+        self.work_queue.push_back(work);
         self.wake.arm();
     }
 
     fn next_id(&mut self) -> u64 {
-        self.id_last += 1;
-        self.id_last
+        self.last_id += 1;
+        self.last_id
     }
 
-    fn take(&mut self, work: Work, context: &mut Context<Self>) {
+    fn process_work_item(&mut self, work: WorkItem, context: &mut Context<Self>) {
         let input = match work {
-            Work::Request(request) => match self.request(request, context) {
+            WorkItem::Request(request) => match self.handle_request(request, context) {
                 Some(input) => input,
                 None => return,
             },
-            Work::Came(Came::Filled { id, found: Ok(found) }) => {
-                let filled = found.filled.clone();
-                match self.polls.get_mut(&id) {
-                    Some(poll) => poll.found = found,
+            WorkItem::ReadCompleted(ReadCompleted::Fetch { id, result: Ok(data) }) => {
+                let summary = data.summary.clone();
+                match self.pending_responses.get_mut(&id) {
+                    Some(pending) => pending.data = data,
                     None => return,
                 }
 
-                self.step(Input::Filled { id, filled });
+                self.step(Input::FetchReadCompleted { id, summary });
                 // If the fetch was parked, drop its data: a waiting fetch holds no pool bytes, and reads again when it
                 // wakes.
-                if let Some(poll) = self.polls.get_mut(&id) {
-                    poll.found = Found::default();
+                if let Some(pending) = self.pending_responses.get_mut(&id) {
+                    pending.data = FetchData::default();
                 }
                 return;
             }
-            Work::Came(Came::Filled { id, found: Err(refused) }) => {
+            WorkItem::ReadCompleted(ReadCompleted::Fetch { id, result: Err(rejection) }) => {
                 let mut effects = Vec::new();
-                self.machine.refuse(id, refused, &mut effects);
-                return self.run(effects);
+                self.machine.reject_fetch(id, rejection, &mut effects);
+                return self.execute_all(effects);
             }
-            Work::Came(Came::Pulled { subscription, place, pulled, delivery }) => {
+            WorkItem::ReadCompleted(ReadCompleted::Subscription { subscription, index, outcome, delivery }) => {
                 if let Some(delivery) = delivery {
-                    self.deliveries.insert((subscription, place), delivery);
+                    self.deliveries.insert((subscription, index), delivery);
                 }
-                self.step(Input::Pulled { subscription, place, pulled });
+                self.step(Input::SubscriptionReadCompleted { subscription, index, outcome });
                 // Drop an unsent delivery, whose subscription or partition was removed during the read, to free its
                 // pool bytes.
-                self.deliveries.remove(&(subscription, place));
+                self.deliveries.remove(&(subscription, index));
                 return;
             }
             // Stop the session: the fetch or subscription would wait forever for the failed read.
-            Work::Came(Came::Panicked { why }) => {
-                tracing::error!(why, "consumer session read panicked; please file a bug report");
+            WorkItem::ReadCompleted(ReadCompleted::Panicked { reason }) => {
+                tracing::error!(reason, "consumer session read panicked; please file a bug report");
                 return context.stop();
             }
-            Work::Wakeup(woken) => Input::Wakeup { token: woken.token, ready: woken.why == Why::Ready },
-            Work::Deadline => Input::Deadline,
+            WorkItem::Wakeup(wakeup) => {
+                Input::Wakeup { token: wakeup.token, ready: wakeup.reason == WakeReason::Ready }
+            }
+            WorkItem::Deadline => Input::Deadline,
         };
 
         self.step(input);
     }
 
-    fn request(&mut self, request: Request, context: &mut Context<Self>) -> Option<Input> {
+    fn handle_request(&mut self, request: Request, context: &mut Context<Self>) -> Option<Input> {
         Some(match request {
-            Request::Fetch { link, fetch, slot } => {
+            Request::Fetch { stream_id, fetch, slot } => {
                 let id = self.next_id();
-                self.polls.insert(id, Poll { slot, found: Found::default() });
-                Input::Fetch { link, id, fetch }
+                self.pending_responses.insert(id, PendingResponse { slot, data: FetchData::default() });
+                Input::Fetch { stream_id, id, fetch }
             }
-            Request::Subscribe { link, correlation, subscribe, pushes } => {
-                if self.machine.is_subscribed(link) {
+            Request::Subscribe { stream_id, correlation_id, subscribe, pushes } => {
+                if self.machine.is_subscribed(stream_id) {
                     // End the session rather than reject: rejections that the client does not read would pile up
                     // without a bound.
-                    self.end.send_replace(Some(
+                    self.close_reason.send_replace(Some(
                         "stream already has a subscription; unsubscribe first, or open another stream",
                     ));
                     return None;
                 }
 
-                self.listeners.insert(link, Listener { correlation, pushes });
-                observe::granted(self.number, link, true, subscribe.records, subscribe.bytes);
-                Input::Subscribe { link, id: self.next_id(), subscribe }
+                self.subscribers.insert(stream_id, Subscriber { correlation_id, pushes });
+                observe::granted(self.session_id, stream_id, true, subscribe.records, subscribe.bytes);
+                Input::Subscribe { stream_id, id: self.next_id(), subscribe }
             }
-            Request::Grant { link, grant } => {
-                observe::granted(self.number, link, false, grant.records, grant.bytes);
-                Input::Grant { link, records: grant.records, bytes: grant.bytes }
+            Request::Grant { stream_id, grant } => {
+                observe::granted(self.session_id, stream_id, false, grant.records, grant.bytes);
+                Input::Grant { stream_id, records: grant.records, bytes: grant.bytes }
             }
-            Request::Unsubscribe { link, unsubscribe, slot } => {
+            Request::Unsubscribe { stream_id, unsubscribe, slot } => {
                 let partitions = unsubscribe.partitions.into_iter();
                 let partitions =
                     partitions.map(|(topic, partition)| TopicPartition { topic, partition }).collect::<Vec<_>>();
-                self.step(Input::Unsubscribe { link, partitions });
-                slot.answer(Ok(api::Done {}));
+                self.step(Input::Unsubscribe { stream_id, partitions });
+                slot.respond(Ok(api::Done {}));
                 return None;
             }
-            Request::Written { link, bytes } => Input::Written { link, bytes },
-            Request::LinkEnded { link } => {
-                self.listeners.remove(&link);
-                Input::LinkEnded { link }
+            Request::Written { stream_id, bytes } => Input::Written { stream_id, bytes },
+            Request::StreamClosed { stream_id } => {
+                self.subscribers.remove(&stream_id);
+                Input::StreamClosed { stream_id }
             }
             Request::Drain => Input::Drain,
             Request::Close => {
@@ -379,28 +417,28 @@ impl ConsumerSession {
     fn step(&mut self, input: Input) {
         let mut effects = Vec::new();
         self.machine.step(clock::now(), input, &self.broker, &mut effects);
-        self.run(effects);
+        self.execute_all(effects);
     }
 
-    fn run(&mut self, effects: Vec<Effect>) {
+    fn execute_all(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             self.execute(effect);
         }
     }
 
     fn execute(&mut self, effect: Effect) {
-        let Some(me) = &self.me else { return };
+        let Some(addresses) = &self.addresses else { return };
 
         match effect {
             Effect::Park { token, partition, wake_at, epoch } => {
-                let waiter = Waiter::new(me.wake_target.clone(), token);
+                let waiter = Waiter::new(addresses.wake_target.clone(), token);
                 // Without a replica the dropped waiter wakes its session by itself.
                 if let Some(handle) = self.broker.partitions.find(partition) {
-                    let park = Park { wake_at, epoch, waiter };
-                    match self.broker.env.dawdle() {
+                    let park = ParkRequest { wake_at, epoch, waiter };
+                    match self.broker.env.injected_delay() {
                         None => handle.park(park),
-                        Some(time) => self.broker.env.spawn_local(async move {
-                            tokio::time::sleep(time).await;
+                        Some(delay) => self.broker.env.spawn_local(async move {
+                            tokio::time::sleep(delay).await;
                             handle.park(park);
                         }),
                     }
@@ -411,70 +449,83 @@ impl ConsumerSession {
                     handle.unpark(token);
                 }
             }
-            Effect::Fill { id, first } => {
-                let Some(polling) = self.machine.fetches.get(&id) else { return };
-                let reading = fill(self.broker.clone(), polling.fetch.clone(), first);
-                let came = reading.map(move |found| Came::Filled { id, found });
-                self.read(came);
+            Effect::ReadForFetch { id, first_index } => {
+                let Some(pending_fetch) = self.machine.fetches.get(&id) else { return };
+                let read = read_for_fetch(self.broker.clone(), pending_fetch.fetch.clone(), first_index);
+                let completed = read.map(move |prepared| ReadCompleted::Fetch { id, result: prepared });
+                self.start_read(completed);
             }
-            Effect::Answer { id } => {
-                if let Some(Poll { slot, found }) = self.polls.remove(&id) {
+            Effect::Respond { id } => {
+                if let Some(PendingResponse { slot, data: prepared }) = self.pending_responses.remove(&id) {
                     self.broker.metrics.fetch_requests.inc();
-                    self.broker.count_fetched(&found.fetched.partitions);
-                    slot.answer(Ok(Polled { fetched: found.fetched, body: found.body, permit: found.permit }));
+                    self.broker.record_fetched_bytes(&prepared.fetched.partitions);
+                    slot.respond(Ok(FetchResponse {
+                        fetched: prepared.fetched,
+                        body: prepared.body,
+                        permit: prepared.permit,
+                    }));
                 }
             }
-            Effect::Refuse { id, refused } => {
-                if let Some(poll) = self.polls.remove(&id) {
-                    poll.slot.answer(Err(refused));
+            Effect::Reject { id, rejection } => {
+                if let Some(pending) = self.pending_responses.remove(&id) {
+                    pending.slot.respond(Err(rejection));
                 }
             }
-            Effect::Pull { subscription, place, partition, records, bytes } => {
-                let reading = pull(self.broker.clone(), partition, records, bytes);
-                let came =
-                    reading.map(move |(pulled, delivery)| Came::Pulled { subscription, place, pulled, delivery });
-                self.read(came);
+            Effect::ReadForSubscription { subscription, index, partition, records, bytes } => {
+                let read = read_for_subscription(self.broker.clone(), partition, records, bytes);
+                let completed = read.map(move |(outcome, delivery)| ReadCompleted::Subscription {
+                    subscription,
+                    index,
+                    outcome,
+                    delivery,
+                });
+                self.start_read(completed);
             }
-            Effect::Deliver { link, subscription, place, records } => {
-                let Some(found) = self.deliveries.remove(&(subscription, place)) else { return };
+            Effect::Deliver { stream_id, subscription, index, records } => {
+                let Some(prepared) = self.deliveries.remove(&(subscription, index)) else { return };
                 assert_eq!(
-                    u64::from(found.delivery.records),
+                    u64::from(prepared.delivery.records),
                     records,
                     "delivery should match the reserved record count"
                 );
-                let bytes = found.delivery.partition.bytes.into();
-                observe::delivered(self.number, link, records, bytes);
+                let bytes = prepared.delivery.partition.bytes.into();
+                observe::delivered(self.session_id, stream_id, records, bytes);
 
-                if let Some(Listener { correlation, pushes }) = self.listeners.get(&link) {
-                    self.broker.count_fetched([&found.delivery.partition]);
-                    let Delivery { delivery, body, permit } = found;
-                    let _ = pushes.send(Push { correlation: *correlation, delivery, body, permit });
+                if let Some(Subscriber { correlation_id, pushes }) = self.subscribers.get(&stream_id) {
+                    self.broker.record_fetched_bytes([&prepared.delivery.partition]);
+                    let PreparedDelivery { delivery, body, permit } = prepared;
+                    let _ = pushes.send(PushedDelivery { correlation_id: *correlation_id, delivery, body, permit });
                 }
             }
-            Effect::Dismiss { link, partition, refused } => {
-                if let Some(Listener { correlation, pushes }) = self.listeners.get(&link) {
-                    let delivery = dismissal(&self.broker, &partition, refused);
-                    let _ = pushes.send(Push { correlation: *correlation, delivery, body: Vec::new(), permit: None });
+            Effect::NotifyRemoval { stream_id, partition, rejection } => {
+                if let Some(Subscriber { correlation_id, pushes }) = self.subscribers.get(&stream_id) {
+                    let delivery = removal_delivery(&self.broker, &partition, rejection);
+                    let _ = pushes.send(PushedDelivery {
+                        correlation_id: *correlation_id,
+                        delivery,
+                        body: Vec::new(),
+                        permit: None,
+                    });
                 }
             }
         }
     }
 
     /// Runs a read: at once if the data is in memory, as a task only if it has to wait.
-    fn read(&mut self, reading: impl Future<Output = Came> + 'static) {
-        let Some(me) = &self.me else { return };
+    fn start_read(&mut self, read: impl Future<Output = ReadCompleted> + 'static) {
+        let Some(addresses) = &self.addresses else { return };
 
-        let mut reading = Box::pin(reading);
-        match (&mut reading).now_or_never() {
-            Some(came) => {
-                self.work.push_back(Work::Came(came));
+        let mut read = Box::pin(read);
+        match (&mut read).now_or_never() {
+            Some(completed) => {
+                self.work_queue.push_back(WorkItem::ReadCompleted(completed));
                 self.wake.arm();
             }
             None => {
-                let to = me.came.clone();
+                let recipient = addresses.read_completions.clone();
                 self.broker.env.spawn_local(async move {
-                    let came = runtime::catch_panic("consumer session read", reading).await;
-                    to.do_send(came.unwrap_or_else(|why| Came::Panicked { why }));
+                    let completed = runtime::catch_panic("consumer session read", read).await;
+                    recipient.do_send(completed.unwrap_or_else(|reason| ReadCompleted::Panicked { reason }));
                 });
             }
         }
@@ -493,7 +544,7 @@ impl ConsumerSession {
         if let Some(at) = due {
             let handle = context.run_later(at.saturating_duration_since(clock::now()), |session, _| {
                 session.timer = None;
-                session.later(Work::Deadline);
+                session.enqueue(WorkItem::Deadline);
             });
             self.timer = Some((at, handle));
         }
@@ -504,14 +555,17 @@ impl Actor for ConsumerSession {
     type Context = Context<Self>;
 
     fn started(&mut self, context: &mut Self::Context) {
-        let me = context.address();
-        self.wake.aim(me.clone().recipient());
-        self.me = Some(Me { wake_target: Arc::new(SessionWake(me.clone().recipient())), came: me.recipient() });
+        let address = context.address();
+        self.wake.set_target(address.clone().recipient());
+        self.addresses = Some(SelfAddresses {
+            wake_target: Arc::new(SessionWakeTarget(address.clone().recipient())),
+            read_completions: address.recipient(),
+        });
     }
 
     fn stopped(&mut self, _: &mut Self::Context) {
-        self.wake.rest();
-        let tokens = self.machine.tokens();
+        self.wake.clear_target();
+        let tokens = self.machine.parked_waiters();
         for (token, partition) in tokens {
             self.execute(Effect::Unpark { token, partition });
         }
@@ -521,40 +575,40 @@ impl Actor for ConsumerSession {
 impl Handler<Turn> for ConsumerSession {
     type Result = ();
     fn handle(&mut self, _: Turn, context: &mut Self::Context) {
-        self.wake.taken();
+        self.wake.start_turn();
         for _ in 0..INPUTS_PER_TURN {
-            let Some(work) = self.work.pop_front() else { break };
-            self.take(work, context);
+            let Some(work) = self.work_queue.pop_front() else { break };
+            self.process_work_item(work, context);
         }
 
-        if !self.work.is_empty() {
+        if !self.work_queue.is_empty() {
             self.wake.arm();
         }
 
         self.set_timer(context);
-        self.wake.over(&self.broker.env);
-        self.waits.show(self.machine.parked, self.machine.subscriptions.len());
+        self.wake.end_turn(&self.broker.env);
+        self.gauges.update(self.machine.parked_fetches, self.machine.subscriptions.len());
     }
 }
 
 impl Handler<Request> for ConsumerSession {
     type Result = ();
     fn handle(&mut self, request: Request, _: &mut Self::Context) {
-        self.later(Work::Request(request));
+        self.enqueue(WorkItem::Request(request));
     }
 }
 
-impl Handler<Came> for ConsumerSession {
+impl Handler<ReadCompleted> for ConsumerSession {
     type Result = ();
-    fn handle(&mut self, came: Came, _: &mut Self::Context) {
-        self.later(Work::Came(came));
+    fn handle(&mut self, completed: ReadCompleted, _: &mut Self::Context) {
+        self.enqueue(WorkItem::ReadCompleted(completed));
     }
 }
 
 impl Handler<Wakeups> for ConsumerSession {
     type Result = ();
     fn handle(&mut self, Wakeups(wakeups): Wakeups, _: &mut Self::Context) {
-        self.work.extend(wakeups.into_iter().map(Work::Wakeup));
+        self.work_queue.extend(wakeups.into_iter().map(WorkItem::Wakeup));
         self.wake.arm();
     }
 }

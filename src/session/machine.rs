@@ -13,10 +13,10 @@
 //! - A subscription's outstanding and reserved credit never exceed what was granted (asserted at each change).
 
 use super::{
+    long_poll::PendingFetch,
     observe,
-    polling::Polling,
     subscription::Subscription,
-    view::{Seen, View},
+    view::{PartitionSnapshot, PartitionView},
 };
 use crate::{
     api::{self, Code, FetchPartition, Refused},
@@ -38,58 +38,58 @@ pub(super) type FetchId = u64;
 /// The id of a subscription within this session. Successive subscriptions on the same stream get different ids.
 pub(super) type SubscriptionId = u64;
 /// The id of a waiter parked at a partition.
-pub(super) type Token = u64;
+pub(super) type WaiterToken = u64;
 /// The id of a stream within this connection.
-pub(super) type LinkId = u64;
+pub(super) type StreamId = u64;
 
 /// An input to the session's state machine.
 #[derive(Debug)]
 pub(super) enum Input {
     Fetch {
-        link: LinkId,
+        stream_id: StreamId,
         id: FetchId,
         fetch: api::Fetch,
     },
     /// The result of [`Effect::ReadForFetch`].
-    Filled {
+    FetchReadCompleted {
         id: FetchId,
-        filled: Filled,
+        summary: ReadSummary,
     },
     Wakeup {
-        token: Token,
+        token: WaiterToken,
         ready: bool,
     },
     /// A fetch's deadline may have passed.
     Deadline,
     Subscribe {
-        link: LinkId,
+        stream_id: StreamId,
         id: SubscriptionId,
         subscribe: api::Subscribe,
     },
     Grant {
-        link: LinkId,
+        stream_id: StreamId,
         records: u32,
         bytes: u32,
     },
     /// Removes partitions from a subscription; all of them if the list is empty.
     Unsubscribe {
-        link: LinkId,
+        stream_id: StreamId,
         partitions: Vec<TopicPartition>,
     },
     /// The result of [`Effect::ReadForSubscription`].
-    Pulled {
+    SubscriptionReadCompleted {
         subscription: SubscriptionId,
-        place: usize,
-        pulled: Pulled,
+        index: usize,
+        outcome: ReadOutcome,
     },
     /// A delivery of `bytes` bytes was written to the stream.
     Written {
-        link: LinkId,
+        stream_id: StreamId,
         bytes: u64,
     },
     /// No more requests come on the stream.
-    LinkEnded {
-        link: LinkId,
+    StreamClosed {
+        stream_id: StreamId,
     },
     /// The node is closing: no request may wait any more.
     Drain,
@@ -97,146 +97,155 @@ pub(super) enum Input {
 
 /// A summary of the data read for a fetch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Filled {
+pub(super) struct ReadSummary {
     pub(super) bytes: u64,
     /// The number of records from the requested offsets on.
     pub(super) records: u64,
     /// Whether a partition was rejected, which must be reported to the client at once.
-    pub(super) refused: bool,
+    pub(super) has_rejection: bool,
     /// Whether records below the high watermark were left out because of the response's limits.
-    pub(super) more: bool,
+    pub(super) is_truncated: bool,
     /// Each partition's watermarks at the time of the count, in the order of the request. The list is complete unless
     /// `has_rejection` is set.
-    pub(super) seen: Vec<Seen>,
+    pub(super) snapshots: Vec<PartitionSnapshot>,
 }
 
 /// The result of a read for a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Pulled {
+pub(super) enum ReadOutcome {
     /// Batches were read. They are sent in full, but if the credit in records ends within the last one, `records`
     /// counts only up to there.
     Batches { records: u64, bytes: u64 },
     /// The first batch has `bytes` bytes, which is more than the credit reserved for the read.
     TooLarge { bytes: u64 },
     /// No records are available at the offset.
-    Nothing,
+    Empty,
     /// The partition cannot be read here.
-    Refused(Refused),
+    Rejected(Refused),
 }
 
 /// An action for the session's actor to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Park {
-        token: Token,
+        token: WaiterToken,
         partition: TopicPartition,
         wake_at: WakeAt,
         epoch: u64,
     },
     Unpark {
-        token: Token,
+        token: WaiterToken,
         partition: TopicPartition,
     },
     /// Read records for this fetch, starting with the partition at `first_index` in its list.
-    Fill {
+    ReadForFetch {
         id: FetchId,
-        first: usize,
+        first_index: usize,
     },
     /// Send the records of the last read, if any, as the fetch's response.
-    Answer {
+    Respond {
         id: FetchId,
     },
-    Refuse {
+    Reject {
         id: FetchId,
-        refused: Refused,
+        rejection: Refused,
     },
     /// Read records for a subscription, up to the credit that is reserved for this read.
-    Pull {
+    ReadForSubscription {
         subscription: SubscriptionId,
-        place: usize,
+        index: usize,
         partition: FetchPartition,
         records: u64,
         bytes: u64,
     },
     /// Send the records of the last read to the subscriber.
     Deliver {
-        link: LinkId,
+        stream_id: StreamId,
         subscription: SubscriptionId,
-        place: usize,
+        index: usize,
         records: u64,
     },
     /// Notify the subscriber that a partition was removed from the subscription.
-    Dismiss {
-        link: LinkId,
+    NotifyRemoval {
+        stream_id: StreamId,
         partition: FetchPartition,
-        refused: Refused,
+        rejection: Refused,
     },
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Owner {
+pub(super) enum WaiterOwner {
     Fetch(FetchId, usize),
     Subscription(SubscriptionId, usize),
 }
 
 /// The state of all fetches and subscriptions of one connection.
-pub(super) struct Machine {
-    pub(super) fetches: BTreeMap<FetchId, Polling>,
+pub(super) struct SessionMachine {
+    pub(super) fetches: BTreeMap<FetchId, PendingFetch>,
     pub(super) subscriptions: BTreeMap<SubscriptionId, Subscription>,
-    pub(super) by_link: BTreeMap<LinkId, SubscriptionId>,
-    tokens: BTreeMap<Token, (Owner, TopicPartition)>,
+    pub(super) subscription_by_stream: BTreeMap<StreamId, SubscriptionId>,
+    waiters: BTreeMap<WaiterToken, (WaiterOwner, TopicPartition)>,
     deadlines: BTreeSet<(Instant, FetchId)>,
     /// The token counter, shared by all sessions of the node because partitions know waiters by token alone.
-    token_last: Arc<AtomicU64>,
+    last_token: Arc<AtomicU64>,
     /// The number of partitions in all fetches and subscriptions.
-    pub(super) partitions: usize,
+    pub(super) partition_count: usize,
     /// The number of fetches that are parked to wait for records.
-    pub(super) parked: usize,
+    pub(super) parked_fetches: usize,
     /// Rotation counter of each stream, which selects the partition that the stream's next fetch reads first.
-    pub(super) turns: BTreeMap<LinkId, usize>,
+    pub(super) rotations: BTreeMap<StreamId, usize>,
     /// Whether the node is closing, so that no request may wait.
     pub(super) draining: bool,
 }
 
-impl Machine {
+impl SessionMachine {
     /// Creates a connection's state machine, which takes its tokens from the node's counter.
-    pub(super) fn new(token_last: Arc<AtomicU64>) -> Self {
+    pub(super) fn new(last_token: Arc<AtomicU64>) -> Self {
         Self {
             fetches: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
-            by_link: BTreeMap::new(),
-            tokens: BTreeMap::new(),
+            subscription_by_stream: BTreeMap::new(),
+            waiters: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            token_last,
-            partitions: 0,
-            parked: 0,
-            turns: BTreeMap::new(),
+            last_token,
+            partition_count: 0,
+            parked_fetches: 0,
+            rotations: BTreeMap::new(),
             draining: false,
         }
     }
 
     /// Handles one input and adds the resulting actions to `effects`.
-    pub(super) fn step(&mut self, now: Instant, input: Input, view: &impl View, effects: &mut Vec<Effect>) {
+    pub(super) fn step(&mut self, now: Instant, input: Input, view: &impl PartitionView, effects: &mut Vec<Effect>) {
         match input {
-            Input::Fetch { link, id, fetch } => self.fetch(now, link, id, fetch, view, effects),
-            Input::Filled { id, filled } => self.filled(now, id, filled, effects),
-            Input::Wakeup { token, ready } => match self.tokens.remove(&token) {
-                Some((Owner::Fetch(id, place), _)) => self.fetch_fired(id, place, ready, view, effects),
-                Some((Owner::Subscription(id, place), _)) => self.subscription_fired(id, place, view, effects),
+            Input::Fetch { stream_id, id, fetch } => self.handle_fetch(now, stream_id, id, fetch, view, effects),
+            Input::FetchReadCompleted { id, summary } => self.handle_fetch_read(now, id, summary, effects),
+            Input::Wakeup { token, ready } => match self.waiters.remove(&token) {
+                Some((WaiterOwner::Fetch(id, index), _)) => self.handle_fetch_wakeup(id, index, ready, view, effects),
+                Some((WaiterOwner::Subscription(id, index), _)) => {
+                    self.handle_subscription_wakeup(id, index, view, effects)
+                }
                 None => {}
             },
-            Input::Deadline => self.expire(now, effects),
-            Input::Subscribe { link, id, subscribe } => self.subscribe(link, id, subscribe, view, effects),
-            Input::Grant { link, records, bytes } => self.grant(link, records, bytes, view, effects),
-            Input::Unsubscribe { link, partitions } => self.unsubscribe(link, &partitions, effects),
-            Input::Pulled { subscription, place, pulled } => self.pulled(subscription, place, pulled, view, effects),
-            Input::Written { link, bytes } => self.written(link, bytes, view, effects),
-            Input::LinkEnded { link } => {
-                self.turns.remove(&link);
-                self.unsubscribe(link, &[], effects);
-                let of_link: Vec<_> = self.fetches.iter().filter(|(_, p)| p.link == link).map(|(id, _)| *id).collect();
-                for id in of_link {
-                    self.hurry(id, effects);
+            Input::Deadline => self.expire_fetches(now, effects),
+            Input::Subscribe { stream_id, id, subscribe } => self.subscribe(stream_id, id, subscribe, view, effects),
+            Input::Grant { stream_id, records, bytes } => self.grant(stream_id, records, bytes, view, effects),
+            Input::Unsubscribe { stream_id, partitions } => self.unsubscribe(stream_id, &partitions, effects),
+            Input::SubscriptionReadCompleted { subscription, index, outcome } => {
+                self.handle_subscription_read(subscription, index, outcome, view, effects)
+            }
+            Input::Written { stream_id, bytes } => self.handle_written(stream_id, bytes, view, effects),
+            Input::StreamClosed { stream_id } => {
+                self.rotations.remove(&stream_id);
+                self.unsubscribe(stream_id, &[], effects);
+                let stream_fetches: Vec<_> = self
+                    .fetches
+                    .iter()
+                    .filter(|(_, pending)| pending.stream_id == stream_id)
+                    .map(|(id, _)| *id)
+                    .collect();
+                for id in stream_fetches {
+                    self.expedite_fetch(id, effects);
                 }
             }
             Input::Drain => self.drain(effects),
@@ -249,41 +258,42 @@ impl Machine {
     }
 
     /// Returns the tokens currently parked, with their partitions.
-    pub(super) fn tokens(&self) -> Vec<(Token, TopicPartition)> {
-        self.tokens.iter().map(|(token, (_, partition))| (*token, *partition)).collect()
+    pub(super) fn parked_waiters(&self) -> Vec<(WaiterToken, TopicPartition)> {
+        self.waiters.iter().map(|(token, (_, partition))| (*token, *partition)).collect()
     }
 
-    fn expire(&mut self, now: Instant, effects: &mut Vec<Effect>) {
+    fn expire_fetches(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         while let Some(&(at, id)) = self.deadlines.first()
             && at <= now
         {
             self.deadlines.pop_first();
-            self.hurry(id, effects);
+            self.expedite_fetch(id, effects);
         }
     }
 
     fn drain(&mut self, effects: &mut Vec<Effect>) {
         self.draining = true;
-        let all: Vec<_> = self.fetches.iter().filter(|(_, p)| p.is_parked()).map(|(id, _)| *id).collect();
-        for id in all {
-            self.refuse(id, shutting_down(), effects);
+        let parked: Vec<_> =
+            self.fetches.iter().filter(|(_, pending)| pending.is_parked()).map(|(id, _)| *id).collect();
+        for id in parked {
+            self.reject_fetch(id, shutting_down_error(), effects);
         }
     }
 
     /// Checks that the session is not draining, and that `additional` partitions stay within its limit.
-    pub(super) fn admit(&self, more: usize) -> Result<(), Refused> {
+    pub(super) fn check_admission(&self, additional: usize) -> Result<(), Refused> {
         if self.draining {
-            return Err(shutting_down());
+            return Err(shutting_down_error());
         }
 
         let max = limits::PARTITIONS_PER_SESSION_MAX as usize;
-        if self.partitions + more > max {
+        if self.partition_count + additional > max {
             return Err(Refused::new(
                 Code::Overloaded,
                 format!(
-                    "too many partitions requested on this connection: {} in progress plus {more} exceeds the limit \
+                    "too many partitions requested on this connection: {} in progress plus {additional} exceeds the limit \
                      of {max}; wait for pending responses, or use more connections",
-                    self.partitions
+                    self.partition_count
                 ),
             ));
         }
@@ -292,97 +302,104 @@ impl Machine {
 
     pub(super) fn park(
         &mut self,
-        owner: Owner,
+        owner: WaiterOwner,
         partition: TopicPartition,
         wake_at: WakeAt,
         epoch: u64,
         effects: &mut Vec<Effect>,
-    ) -> Token {
-        let token = self.token_last.fetch_add(1, Ordering::Relaxed) + 1;
-        self.tokens.insert(token, (owner, partition));
+    ) -> WaiterToken {
+        let token = self.last_token.fetch_add(1, Ordering::Relaxed) + 1;
+        self.waiters.insert(token, (owner, partition));
         effects.push(Effect::Park { token, partition, wake_at, epoch });
         token
     }
 
-    pub(super) fn unpark(&mut self, token: Token, effects: &mut Vec<Effect>) {
-        if let Some((_, partition)) = self.tokens.remove(&token) {
+    pub(super) fn unpark(&mut self, token: WaiterToken, effects: &mut Vec<Effect>) {
+        if let Some((_, partition)) = self.waiters.remove(&token) {
             effects.push(Effect::Unpark { token, partition });
         }
     }
 
-    pub(super) fn watch_deadline(&mut self, at: Instant, id: FetchId) {
+    pub(super) fn add_deadline(&mut self, at: Instant, id: FetchId) {
         self.deadlines.insert((at, id));
     }
 
-    pub(super) fn drop_deadline(&mut self, at: Instant, id: FetchId) {
+    pub(super) fn remove_deadline(&mut self, at: Instant, id: FetchId) {
         self.deadlines.remove(&(at, id));
     }
 }
 
-fn shutting_down() -> Refused {
+fn shutting_down_error() -> Refused {
     Refused::new(Code::ShuttingDown, "this node is shutting down; refresh metadata from another node")
 }
 
 /// A reader's position relative to a partition's high watermark.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
-    Refused(Refused),
+pub(super) enum ReaderPosition {
+    Rejected(Refused),
     /// The offset is below the watermark: there are records to read.
-    Behind(Seen),
+    Behind(PartitionSnapshot),
     /// The offset is at the watermark.
-    AtEnd(Seen),
+    AtEnd(PartitionSnapshot),
     /// The offset is above a follower's watermark, which will reach it.
-    Ahead(Seen),
+    Ahead(PartitionSnapshot),
 }
 
 /// Compares a reader's offset with the partition's log start and high watermark. Only an offset below the log start is
 /// out of range; for an offset beyond the leader's high watermark the client is asked to retry.
-pub(super) fn standing(want: &FetchPartition, seen: Result<Seen, Refused>) -> Standing {
-    let seen = match seen {
-        Ok(seen) => seen,
-        Err(refused) => return Standing::Refused(refused),
+pub(super) fn classify_position(
+    request: &FetchPartition,
+    snapshot: Result<PartitionSnapshot, Refused>,
+) -> ReaderPosition {
+    let snapshot = match snapshot {
+        Ok(snapshot) => snapshot,
+        Err(rejected) => return ReaderPosition::Rejected(rejected),
     };
-    let refused = |code, message: String| {
-        Standing::Refused(Refused { leader: seen.leader, leader_epoch: seen.epoch, ..Refused::new(code, message) })
+    let rejected = |code, message: String| {
+        ReaderPosition::Rejected(Refused {
+            leader: snapshot.leader,
+            leader_epoch: snapshot.epoch,
+            ..Refused::new(code, message)
+        })
     };
 
-    if !seen.leading && !want.from_follower {
-        return refused(
+    if !snapshot.is_leader && !request.from_follower {
+        return rejected(
             Code::NotLeader,
             "this node is not the partition leader; send the request to the leader".into(),
         );
     }
-    if !seen.ready {
-        let why = match seen.leading {
+    if !snapshot.ready {
+        let reason = match snapshot.is_leader {
             true => "leader is not ready: it was just elected or cannot reach a majority of replicas; retry",
             false => "replica is still catching up after being reopened; retry, or fetch from the leader",
         };
-        return refused(Code::NotReady, why.into());
+        return rejected(Code::NotReady, reason.into());
     }
 
-    if want.offset < seen.log_start {
-        return refused(
+    if request.offset < snapshot.log_start {
+        return rejected(
             Code::OffsetOutOfRange,
             format!(
                 "offset {} is below the log start offset {}: the records were deleted",
-                want.offset, seen.log_start
+                request.offset, snapshot.log_start
             ),
         );
     }
 
-    match want.offset.cmp(&seen.high_watermark) {
-        std::cmp::Ordering::Less => Standing::Behind(seen),
-        std::cmp::Ordering::Equal => Standing::AtEnd(seen),
+    match request.offset.cmp(&snapshot.high_watermark) {
+        std::cmp::Ordering::Less => ReaderPosition::Behind(snapshot),
+        std::cmp::Ordering::Equal => ReaderPosition::AtEnd(snapshot),
         std::cmp::Ordering::Greater => {
             observe::reached("watermark below a client's position");
-            if !seen.leading {
-                return Standing::Ahead(seen);
+            if !snapshot.is_leader {
+                return ReaderPosition::Ahead(snapshot);
             }
-            refused(
+            rejected(
                 Code::NotReady,
                 format!(
                     "offset {} is above the high watermark {}; retry later, or list offsets to find a valid one",
-                    want.offset, seen.high_watermark
+                    request.offset, snapshot.high_watermark
                 ),
             )
         }

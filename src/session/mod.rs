@@ -16,15 +16,15 @@
 //! Not here: admission (`auth`), streams and frames (`gateway`), assignments of group members (`consumer_group`).
 
 mod actor;
-mod fill;
+mod long_poll;
 mod machine;
 mod observe;
-mod polling;
+mod read;
 mod subscription;
 #[cfg(test)]
 mod tests;
 mod view;
 
-pub use actor::{Polled, Push, Session};
+pub use actor::{FetchResponse, PushedDelivery, Session};
 
 pub use crate::released::node::session::*;

@@ -11,8 +11,11 @@
 //! holds little of the broker's memory.
 
 use super::{
-    machine::{Effect, LinkId, Machine, Owner, Pulled, Standing, SubscriptionId, Token, standing},
-    view::{View, partition_of},
+    machine::{
+        Effect, ReadOutcome, ReaderPosition, SessionMachine, StreamId, SubscriptionId, WaiterOwner, WaiterToken,
+        classify_position,
+    },
+    view::{PartitionView, partition_of},
 };
 use crate::{
     api::{self, FetchPartition},
@@ -29,46 +32,46 @@ const UNWRITTEN_BYTES_MAX: u64 = 2 * limits::FETCH_PARTITION_BYTES_MAX as u64;
 
 /// State of one push subscription.
 pub(super) struct Subscription {
-    link: LinkId,
-    credit: Credit,
+    stream_id: StreamId,
+    credit: SubscriptionCredit,
     /// The subscribed partitions; `None` for one that was removed.
-    places: Vec<Option<Place>>,
+    partitions: Vec<Option<SubscribedPartition>>,
     /// Indexes of the partitions believed to have data; the first is read next.
-    waiting: VecDeque<usize>,
+    ready: VecDeque<usize>,
     /// The index of the partition being read.
-    pulling: Option<usize>,
-    unwritten: u64,
+    reading: Option<usize>,
+    unwritten_bytes: u64,
 }
 
-struct Place {
+struct SubscribedPartition {
     /// The partition, with the next offset to read.
-    want: FetchPartition,
-    token: Option<Token>,
+    request: FetchPartition,
+    token: Option<WaiterToken>,
     /// The byte credit that the partition's first batch needs, once known.
-    needs: u64,
+    bytes_needed: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Amount {
+struct CreditAmount {
     records: u64,
     bytes: u64,
 }
 
 /// A subscription's credit counters since it started. All but `reserved` only rise.
 #[derive(Debug, Default)]
-struct Credit {
-    granted: Amount,
-    delivered: Amount,
-    reserved: Amount,
+struct SubscriptionCredit {
+    granted: CreditAmount,
+    delivered: CreditAmount,
+    reserved: CreditAmount,
     /// The maximum byte credit that was ever free at once. No credit is saved up for a larger batch, which might never
     /// get enough.
     bytes_free_max: u64,
 }
 
-impl Credit {
-    fn free(&self) -> Amount {
-        self.check();
-        Amount {
+impl SubscriptionCredit {
+    fn available(&self) -> CreditAmount {
+        self.assert_not_overdrawn();
+        CreditAmount {
             records: self.granted.records - self.delivered.records - self.reserved.records,
             bytes: self.granted.bytes - self.delivered.bytes - self.reserved.bytes,
         }
@@ -77,241 +80,261 @@ impl Credit {
     fn grant(&mut self, records: u32, bytes: u32) {
         self.granted.records = self.granted.records.saturating_add(records.into());
         self.granted.bytes = self.granted.bytes.saturating_add(bytes.into());
-        self.bytes_free_max = self.bytes_free_max.max(self.free().bytes);
+        self.bytes_free_max = self.bytes_free_max.max(self.available().bytes);
     }
 
-    fn reserve(&mut self, amount: Amount) {
-        assert_eq!(self.reserved, Amount::default(), "previous read should have released its reservation");
+    fn reserve(&mut self, amount: CreditAmount) {
+        assert_eq!(self.reserved, CreditAmount::default(), "previous read should have released its reservation");
         self.reserved = amount;
-        self.check();
+        self.assert_not_overdrawn();
     }
 
     /// Counts the `used` part of the reserved credit as delivered, and frees the rest.
-    fn settle(&mut self, used: Amount) {
+    fn complete_reservation(&mut self, used: CreditAmount) {
         assert!(
             used.records <= self.reserved.records && used.bytes <= self.reserved.bytes,
             "read of {used:?} exceeds the reservation of {:?}",
             self.reserved
         );
 
-        let used = if Bug::CreditOvershot.is_injected() { Amount::default() } else { used };
-        self.reserved = Amount::default();
+        let used = if Bug::CreditOvershot.is_injected() { CreditAmount::default() } else { used };
+        self.reserved = CreditAmount::default();
         self.delivered.records += used.records;
         self.delivered.bytes += used.bytes;
-        self.check();
+        self.assert_not_overdrawn();
     }
 
-    fn check(&self) {
+    fn assert_not_overdrawn(&self) {
         assert!(self.delivered.records + self.reserved.records <= self.granted.records, "credit overdrawn: {self:?}");
         assert!(self.delivered.bytes + self.reserved.bytes <= self.granted.bytes, "credit overdrawn: {self:?}");
     }
 }
 
-impl Machine {
+impl SessionMachine {
     /// Whether the stream has a subscription.
-    pub(super) fn is_subscribed(&self, link: LinkId) -> bool {
-        self.by_link.contains_key(&link)
+    pub(super) fn is_subscribed(&self, stream_id: StreamId) -> bool {
+        self.subscription_by_stream.contains_key(&stream_id)
     }
 
     pub(super) fn subscribe(
         &mut self,
-        link: LinkId,
+        stream_id: StreamId,
         id: SubscriptionId,
         subscribe: api::Subscribe,
-        view: &impl View,
+        view: &impl PartitionView,
         effects: &mut Vec<Effect>,
     ) {
-        if let Err(refused) = self.admit(subscribe.partitions.len()) {
+        if let Err(rejection) = self.check_admission(subscribe.partitions.len()) {
             for partition in subscribe.partitions {
-                effects.push(Effect::Dismiss { link, partition, refused: refused.clone() });
+                effects.push(Effect::NotifyRemoval { stream_id, partition, rejection: rejection.clone() });
             }
             return;
         }
 
-        self.partitions += subscribe.partitions.len();
-        let mut credit = Credit::default();
+        self.partition_count += subscribe.partitions.len();
+        let mut credit = SubscriptionCredit::default();
         credit.grant(subscribe.records, subscribe.bytes);
-        let places: Vec<_> =
-            subscribe.partitions.into_iter().map(|want| Some(Place { want, token: None, needs: 1 })).collect();
-        let waiting = (0..places.len()).collect();
+        let partitions: Vec<_> = subscribe
+            .partitions
+            .into_iter()
+            .map(|request| Some(SubscribedPartition { request, token: None, bytes_needed: 1 }))
+            .collect();
+        let ready = (0..partitions.len()).collect();
 
-        let before = self.by_link.insert(link, id);
-        assert!(before.is_none(), "actor should reject a second subscription on a stream");
-        self.subscriptions.insert(id, Subscription { link, credit, places, waiting, pulling: None, unwritten: 0 });
+        let previous = self.subscription_by_stream.insert(stream_id, id);
+        assert!(previous.is_none(), "actor should reject a second subscription on a stream");
+        self.subscriptions
+            .insert(id, Subscription { stream_id, credit, partitions, ready, reading: None, unwritten_bytes: 0 });
 
-        self.advance(id, view, effects);
+        self.schedule_reads(id, view, effects);
     }
 
     pub(super) fn grant(
         &mut self,
-        link: LinkId,
+        stream_id: StreamId,
         records: u32,
         bytes: u32,
-        view: &impl View,
+        view: &impl PartitionView,
         effects: &mut Vec<Effect>,
     ) {
-        let Some(&id) = self.by_link.get(&link) else { return };
+        let Some(&id) = self.subscription_by_stream.get(&stream_id) else { return };
         if let Some(subscription) = self.subscriptions.get_mut(&id) {
             subscription.credit.grant(records, bytes);
-            self.advance(id, view, effects);
+            self.schedule_reads(id, view, effects);
         }
     }
 
-    pub(super) fn written(&mut self, link: LinkId, bytes: u64, view: &impl View, effects: &mut Vec<Effect>) {
-        let Some(&id) = self.by_link.get(&link) else { return };
+    pub(super) fn handle_written(
+        &mut self,
+        stream_id: StreamId,
+        bytes: u64,
+        view: &impl PartitionView,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(&id) = self.subscription_by_stream.get(&stream_id) else { return };
         if let Some(subscription) = self.subscriptions.get_mut(&id) {
-            subscription.unwritten = subscription.unwritten.saturating_sub(bytes);
-            self.advance(id, view, effects);
+            subscription.unwritten_bytes = subscription.unwritten_bytes.saturating_sub(bytes);
+            self.schedule_reads(id, view, effects);
         }
     }
 
-    pub(super) fn unsubscribe(&mut self, link: LinkId, partitions: &[TopicPartition], effects: &mut Vec<Effect>) {
-        let Some(&id) = self.by_link.get(&link) else { return };
+    pub(super) fn unsubscribe(
+        &mut self,
+        stream_id: StreamId,
+        partitions: &[TopicPartition],
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(&id) = self.subscription_by_stream.get(&stream_id) else { return };
         let Some(subscription) = self.subscriptions.get(&id) else { return };
 
-        let named: BTreeSet<_> = partitions.iter().copied().collect();
-        let leaving: Vec<usize> = (0..subscription.places.len())
-            .filter(|i| match &subscription.places[*i] {
-                Some(entry) => named.is_empty() || named.contains(&partition_of(&entry.want)),
+        let selected: BTreeSet<_> = partitions.iter().copied().collect();
+        let removed: Vec<usize> = (0..subscription.partitions.len())
+            .filter(|i| match &subscription.partitions[*i] {
+                Some(entry) => selected.is_empty() || selected.contains(&partition_of(&entry.request)),
                 None => false,
             })
             .collect();
 
-        for place in leaving {
-            self.leave(id, place, effects);
+        for index in removed {
+            self.remove_partition(id, index, effects);
         }
 
         if partitions.is_empty() {
-            self.by_link.remove(&link);
+            self.subscription_by_stream.remove(&stream_id);
             self.subscriptions.remove(&id);
         }
     }
 
     /// Removes a partition from its subscription. Its entry in `ready` is skipped later.
-    fn leave(&mut self, id: SubscriptionId, place: usize, effects: &mut Vec<Effect>) -> Option<FetchPartition> {
+    fn remove_partition(
+        &mut self,
+        id: SubscriptionId,
+        index: usize,
+        effects: &mut Vec<Effect>,
+    ) -> Option<FetchPartition> {
         let subscription = self.subscriptions.get_mut(&id)?;
-        let left = subscription.places[place].take()?;
-        self.partitions -= 1;
-        if let Some(token) = left.token {
+        let removed = subscription.partitions[index].take()?;
+        self.partition_count -= 1;
+        if let Some(token) = removed.token {
             self.unpark(token, effects);
         }
-        Some(left.want)
+        Some(removed.request)
     }
 
-    pub(super) fn subscription_fired(
+    pub(super) fn handle_subscription_wakeup(
         &mut self,
         id: SubscriptionId,
-        place: usize,
-        view: &impl View,
+        index: usize,
+        view: &impl PartitionView,
         effects: &mut Vec<Effect>,
     ) {
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
-        let Some(here) = &mut subscription.places[place] else { return };
-        here.token = None;
-        subscription.waiting.push_back(place);
-        self.advance(id, view, effects);
+        let Some(entry) = &mut subscription.partitions[index] else { return };
+        entry.token = None;
+        subscription.ready.push_back(index);
+        self.schedule_reads(id, view, effects);
     }
 
-    pub(super) fn pulled(
+    pub(super) fn handle_subscription_read(
         &mut self,
         id: SubscriptionId,
-        place: usize,
-        pulled: Pulled,
-        view: &impl View,
+        index: usize,
+        outcome: ReadOutcome,
+        view: &impl PartitionView,
         effects: &mut Vec<Effect>,
     ) {
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
-        assert_eq!(subscription.pulling.take(), Some(place), "completed read should be the one in progress");
-        let Some(here) = &mut subscription.places[place] else {
+        assert_eq!(subscription.reading.take(), Some(index), "completed read should be the one in progress");
+        let Some(entry) = &mut subscription.partitions[index] else {
             // The partition was removed during the read: discard the result.
-            subscription.credit.settle(Amount::default());
-            return self.advance(id, view, effects);
+            subscription.credit.complete_reservation(CreditAmount::default());
+            return self.schedule_reads(id, view, effects);
         };
 
-        here.needs = 1;
-        match pulled {
-            Pulled::Batches { records, bytes } => {
+        entry.bytes_needed = 1;
+        match outcome {
+            ReadOutcome::Batches { records, bytes } => {
                 assert!(records > 0, "successful read should contain at least one record");
-                subscription.credit.settle(Amount { records, bytes });
-                here.want.offset += records;
-                subscription.unwritten += bytes;
-                subscription.waiting.push_back(place);
-                let link = subscription.link;
-                effects.push(Effect::Deliver { link, subscription: id, place, records });
+                subscription.credit.complete_reservation(CreditAmount { records, bytes });
+                entry.request.offset += records;
+                subscription.unwritten_bytes += bytes;
+                subscription.ready.push_back(index);
+                let stream_id = subscription.stream_id;
+                effects.push(Effect::Deliver { stream_id, subscription: id, index, records });
             }
-            Pulled::TooLarge { bytes } => {
-                here.needs = bytes;
-                subscription.credit.settle(Amount::default());
-                subscription.waiting.push_back(place);
+            ReadOutcome::TooLarge { bytes } => {
+                entry.bytes_needed = bytes;
+                subscription.credit.complete_reservation(CreditAmount::default());
+                subscription.ready.push_back(index);
             }
-            Pulled::Nothing => {
-                subscription.credit.settle(Amount::default());
-                subscription.waiting.push_back(place);
+            ReadOutcome::Empty => {
+                subscription.credit.complete_reservation(CreditAmount::default());
+                subscription.ready.push_back(index);
             }
-            Pulled::Refused(refused) => {
-                subscription.credit.settle(Amount::default());
-                let link = subscription.link;
-                if let Some(partition) = self.leave(id, place, effects) {
-                    effects.push(Effect::Dismiss { link, partition, refused });
+            ReadOutcome::Rejected(rejection) => {
+                subscription.credit.complete_reservation(CreditAmount::default());
+                let stream_id = subscription.stream_id;
+                if let Some(partition) = self.remove_partition(id, index, effects) {
+                    effects.push(Effect::NotifyRemoval { stream_id, partition, rejection });
                 }
             }
         }
 
-        self.advance(id, view, effects);
+        self.schedule_reads(id, view, effects);
     }
 
     /// Starts a read of the next partition that has data, if credit allows. At each partition without data, leaves a
     /// waiter for new records.
-    fn advance(&mut self, id: SubscriptionId, view: &impl View, effects: &mut Vec<Effect>) {
+    fn schedule_reads(&mut self, id: SubscriptionId, view: &impl PartitionView, effects: &mut Vec<Effect>) {
         let Some(subscription) = self.subscriptions.get(&id) else { return };
 
         // Reserve credit for a batch that needs more than is free, by holding back later partitions: small batches
         // would starve it.
-        let mut kept = false;
-        for _ in 0..subscription.waiting.len() {
+        let mut saving_credit = false;
+        for _ in 0..subscription.ready.len() {
             let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
-            let Some(place) = subscription.waiting.pop_front() else { return };
-            let Some(here) = &subscription.places[place] else { continue };
-            let partition = partition_of(&here.want);
+            let Some(index) = subscription.ready.pop_front() else { return };
+            let Some(entry) = &subscription.partitions[index] else { continue };
+            let partition = partition_of(&entry.request);
 
-            let (wake_at, epoch) = match standing(&here.want, view.see(&here.want)) {
-                Standing::Behind(_) => {
-                    let free = subscription.credit.free();
-                    let bytes = free.bytes.min(limits::FETCH_PARTITION_BYTES_MAX.into());
-                    let busy = subscription.pulling.is_some() || subscription.unwritten >= UNWRITTEN_BYTES_MAX;
-                    let lacks_bytes = bytes < here.needs;
-                    kept |= !busy && lacks_bytes && here.needs <= subscription.credit.bytes_free_max;
-                    if busy || kept || free.records == 0 || lacks_bytes {
-                        subscription.waiting.push_back(place);
+            let (wake_at, epoch) = match classify_position(&entry.request, view.snapshot(&entry.request)) {
+                ReaderPosition::Behind(_) => {
+                    let available = subscription.credit.available();
+                    let bytes = available.bytes.min(limits::FETCH_PARTITION_BYTES_MAX.into());
+                    let busy = subscription.reading.is_some() || subscription.unwritten_bytes >= UNWRITTEN_BYTES_MAX;
+                    let lacks_bytes = bytes < entry.bytes_needed;
+                    saving_credit |= !busy && lacks_bytes && entry.bytes_needed <= subscription.credit.bytes_free_max;
+                    if busy || saving_credit || available.records == 0 || lacks_bytes {
+                        subscription.ready.push_back(index);
                         continue;
                     }
 
-                    subscription.credit.reserve(Amount { records: free.records, bytes });
-                    subscription.pulling = Some(place);
-                    effects.push(Effect::Pull {
+                    subscription.credit.reserve(CreditAmount { records: available.records, bytes });
+                    subscription.reading = Some(index);
+                    effects.push(Effect::ReadForSubscription {
                         subscription: id,
-                        place,
-                        partition: here.want.clone(),
-                        records: free.records,
+                        index,
+                        partition: entry.request.clone(),
+                        records: available.records,
                         bytes,
                     });
                     continue;
                 }
-                Standing::AtEnd(seen) | Standing::Ahead(seen) => {
-                    (WakeAt::Offset(here.want.offset.saturating_add(1)), seen.epoch)
+                ReaderPosition::AtEnd(snapshot) | ReaderPosition::Ahead(snapshot) => {
+                    (WakeAt::Offset(entry.request.offset.saturating_add(1)), snapshot.epoch)
                 }
-                Standing::Refused(refused) => {
-                    let link = subscription.link;
-                    if let Some(partition) = self.leave(id, place, effects) {
-                        effects.push(Effect::Dismiss { link, partition, refused });
+                ReaderPosition::Rejected(rejection) => {
+                    let stream_id = subscription.stream_id;
+                    if let Some(partition) = self.remove_partition(id, index, effects) {
+                        effects.push(Effect::NotifyRemoval { stream_id, partition, rejection });
                     }
                     continue;
                 }
             };
 
-            let token = self.park(Owner::Subscription(id, place), partition, wake_at, epoch, effects);
-            if let Some(here) = self.subscriptions.get_mut(&id).and_then(|s| s.places[place].as_mut()) {
-                here.token = Some(token);
+            let token = self.park(WaiterOwner::Subscription(id, index), partition, wake_at, epoch, effects);
+            if let Some(entry) = self.subscriptions.get_mut(&id).and_then(|s| s.partitions[index].as_mut()) {
+                entry.token = Some(token);
             }
         }
     }

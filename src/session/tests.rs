@@ -1,12 +1,12 @@
 //! Tests of the session's state machine against model partitions: no fetch completes late or early, and no
 //! subscription gets more than its credit (the records and bytes that the client has granted).
 
-mod elected;
 mod follower;
+mod unready_leader;
 
 use super::{
-    machine::{Effect, Filled, Input, Machine, Pulled, Standing, standing},
-    view::{Seen, View},
+    machine::{Effect, Input, ReadOutcome, ReadSummary, ReaderPosition, SessionMachine, classify_position},
+    view::{PartitionSnapshot, PartitionView},
 };
 use crate::{
     api::{self, Code, FetchPartition, Refused},
@@ -24,28 +24,28 @@ use tokio::time::Instant;
 
 const TOPIC: TopicId = TopicId([7; 16]);
 
-fn want(partition: u32, offset: u64) -> FetchPartition {
+fn fetch_partition(partition: u32, offset: u64) -> FetchPartition {
     FetchPartition { topic: TOPIC, partition, offset, bytes_max: 0, from_follower: false }
 }
 
 /// A model partition: its batches, and the waiters that fetches and subscriptions have left there to be woken by new
 /// records.
 #[derive(Default)]
-struct Part {
+struct ModelPartition {
     /// End offset and size in bytes of each batch.
     batches: Vec<(u64, u64)>,
     bytes: u64,
     epoch: u64,
-    moved: bool,
+    leader_moved: bool,
     waiters: BTreeMap<u64, (WakeAt, u64)>,
 }
 
-impl Part {
+impl ModelPartition {
     fn high_watermark(&self) -> u64 {
         self.batches.last().map_or(0, |(end, _)| *end)
     }
 
-    fn from(&self, offset: u64) -> impl Iterator<Item = (u64, u64, u64)> {
+    fn batches_from(&self, offset: u64) -> impl Iterator<Item = (u64, u64, u64)> {
         let starts = std::iter::once(0).chain(self.batches.iter().map(|(end, _)| *end));
         starts
             .zip(&self.batches)
@@ -54,91 +54,91 @@ impl Part {
     }
 }
 
-struct World {
-    parts: Vec<Part>,
-    machine: Machine,
+struct Harness {
+    partitions: Vec<ModelPartition>,
+    machine: SessionMachine,
     now: Instant,
     wakeups: VecDeque<(u64, bool)>,
     inputs: VecDeque<Input>,
-    answers: BTreeMap<u64, Result<Filled, Code>>,
-    last_filled: BTreeMap<u64, Filled>,
+    responses: BTreeMap<u64, Result<ReadSummary, Code>>,
+    last_summaries: BTreeMap<u64, ReadSummary>,
     fetches: BTreeMap<u64, (api::Fetch, Instant)>,
     delivered: Vec<(u64, u64, u64)>,
-    dismissed: Vec<(u32, Code)>,
-    parks: usize,
-    looked: Cell<usize>,
+    removed_partitions: Vec<(u32, Code)>,
+    park_count: usize,
+    snapshot_count: Cell<usize>,
     /// Reads for subscriptions that stay pending, like reads from disk, until the test completes them.
-    pulls: VecDeque<Effect>,
+    pending_reads: VecDeque<Effect>,
 }
 
-struct Eyes<'a>(&'a [Part], &'a Cell<usize>);
+struct ModelView<'a>(&'a [ModelPartition], &'a Cell<usize>);
 
-impl View for Eyes<'_> {
-    fn see(&self, want: &FetchPartition) -> Result<Seen, Refused> {
+impl PartitionView for ModelView<'_> {
+    fn snapshot(&self, request: &FetchPartition) -> Result<PartitionSnapshot, Refused> {
         self.1.set(self.1.get() + 1);
-        let part = self.0.get(want.partition as usize);
-        let part = part.ok_or_else(|| Refused::new(Code::UnknownPartition, "no such partition"))?;
-        Ok(Seen {
+        let model = self.0.get(request.partition as usize);
+        let model = model.ok_or_else(|| Refused::new(Code::UnknownPartition, "no such partition"))?;
+        Ok(PartitionSnapshot {
             log_start: 0,
-            high_watermark: part.high_watermark(),
-            bytes: part.bytes,
-            epoch: part.epoch,
-            leading: !part.moved,
+            high_watermark: model.high_watermark(),
+            cumulative_bytes: model.bytes,
+            epoch: model.epoch,
+            is_leader: !model.leader_moved,
             ready: true,
             leader: Some(NodeId(2)),
         })
     }
 }
 
-impl World {
+impl Harness {
     fn new(partitions: usize) -> Self {
         Self {
-            parts: (0..partitions).map(|_| Part::default()).collect(),
-            machine: Machine::new(Arc::default()),
+            partitions: (0..partitions).map(|_| ModelPartition::default()).collect(),
+            machine: SessionMachine::new(Arc::default()),
             now: Instant::now(),
             wakeups: VecDeque::new(),
             inputs: VecDeque::new(),
-            answers: BTreeMap::new(),
-            last_filled: BTreeMap::new(),
+            responses: BTreeMap::new(),
+            last_summaries: BTreeMap::new(),
             fetches: BTreeMap::new(),
             delivered: Vec::new(),
-            dismissed: Vec::new(),
-            parks: 0,
-            looked: Cell::new(0),
-            pulls: VecDeque::new(),
+            removed_partitions: Vec::new(),
+            park_count: 0,
+            snapshot_count: Cell::new(0),
+            pending_reads: VecDeque::new(),
         }
     }
 
     fn append(&mut self, partition: usize, records: u64, bytes: u64) {
-        let part = &mut self.parts[partition];
-        let end = part.high_watermark() + records;
-        part.batches.push((end, bytes));
-        part.bytes += bytes;
-        self.wake(partition);
+        let model = &mut self.partitions[partition];
+        let end = model.high_watermark() + records;
+        model.batches.push((end, bytes));
+        model.bytes += bytes;
+        self.wake_waiters(partition);
     }
 
-    fn wake(&mut self, partition: usize) {
-        let part = &mut self.parts[partition];
-        let bytes = part.bytes;
-        let offset = part.high_watermark();
+    fn wake_waiters(&mut self, partition: usize) {
+        let model = &mut self.partitions[partition];
+        let bytes = model.bytes;
+        let offset = model.high_watermark();
 
-        let reached = part.waiters.iter().filter(|(_, (wake_at, _))| match wake_at {
+        let reached = model.waiters.iter().filter(|(_, (wake_at, _))| match wake_at {
             WakeAt::Bytes(at) => bytes >= *at,
             WakeAt::Offset(at) => offset >= *at,
         });
         let reached: Vec<u64> = reached.map(|(token, _)| *token).collect();
 
         for token in reached {
-            part.waiters.remove(&token);
+            model.waiters.remove(&token);
             self.wakeups.push_back((token, true));
         }
     }
 
     fn move_leader(&mut self, partition: usize) {
-        let part = &mut self.parts[partition];
-        part.epoch += 1;
-        part.moved = true;
-        for token in std::mem::take(&mut part.waiters).into_keys() {
+        let model = &mut self.partitions[partition];
+        model.epoch += 1;
+        model.leader_moved = true;
+        for token in std::mem::take(&mut model.waiters).into_keys() {
             self.wakeups.push_back((token, false));
         }
     }
@@ -146,16 +146,16 @@ impl World {
     fn fetch(&mut self, id: u64, fetch: api::Fetch) {
         let deadline = self.now + Duration::from_millis(fetch.wait_ms_max.into());
         self.fetches.insert(id, (fetch.clone(), deadline));
-        self.put(Input::Fetch { link: 1, id, fetch });
+        self.submit(Input::Fetch { stream_id: 1, id, fetch });
     }
 
-    fn put(&mut self, input: Input) {
+    fn submit(&mut self, input: Input) {
         self.inputs.push_back(input);
-        self.settle();
+        self.run_until_idle();
     }
 
     /// Feeds queued inputs and wake-ups to the state machine until none is left.
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         loop {
             let input = match self.inputs.pop_front() {
                 Some(input) => input,
@@ -166,80 +166,88 @@ impl World {
             };
 
             let mut effects = Vec::new();
-            self.machine.step(self.now, input, &Eyes(&self.parts, &self.looked), &mut effects);
-            effects.into_iter().for_each(|effect| self.run(effect));
+            self.machine.step(self.now, input, &ModelView(&self.partitions, &self.snapshot_count), &mut effects);
+            effects.into_iter().for_each(|effect| self.execute(effect));
         }
     }
 
-    fn run(&mut self, effect: Effect) {
+    fn execute(&mut self, effect: Effect) {
         match effect {
             Effect::Park { token, partition, wake_at, epoch } => {
-                self.parks += 1;
-                let part = &mut self.parts[partition.partition as usize];
-                if part.epoch != epoch {
+                self.park_count += 1;
+                let model = &mut self.partitions[partition.partition as usize];
+                if model.epoch != epoch {
                     self.wakeups.push_back((token, false));
                     return;
                 }
-                part.waiters.insert(token, (wake_at, epoch));
-                self.wake(partition.partition as usize);
+                model.waiters.insert(token, (wake_at, epoch));
+                self.wake_waiters(partition.partition as usize);
             }
             Effect::Unpark { token, partition } => {
-                self.parts[partition.partition as usize].waiters.remove(&token);
+                self.partitions[partition.partition as usize].waiters.remove(&token);
             }
-            Effect::Fill { id, .. } => {
-                let filled = self.count(&self.machine.fetches[&id].fetch.clone());
-                self.last_filled.insert(id, filled.clone());
-                self.inputs.push_back(Input::Filled { id, filled });
+            Effect::ReadForFetch { id, .. } => {
+                let summary = self.summarize(&self.machine.fetches[&id].fetch.clone());
+                self.last_summaries.insert(id, summary.clone());
+                self.inputs.push_back(Input::FetchReadCompleted { id, summary });
             }
-            Effect::Answer { id } => {
-                let filled = self.last_filled.remove(&id).unwrap_or_default();
-                assert!(self.answers.insert(id, Ok(filled)).is_none(), "fetch should get exactly one response");
+            Effect::Respond { id } => {
+                let summary = self.last_summaries.remove(&id).unwrap_or_default();
+                assert!(self.responses.insert(id, Ok(summary)).is_none(), "fetch should get exactly one response");
             }
-            Effect::Refuse { id, refused } => {
-                assert!(self.answers.insert(id, Err(refused.code)).is_none(), "fetch should get exactly one response");
+            Effect::Reject { id, rejection } => {
+                assert!(
+                    self.responses.insert(id, Err(rejection.code)).is_none(),
+                    "fetch should get exactly one response"
+                );
             }
-            Effect::Pull { .. } => self.pulls.push_back(effect),
-            Effect::Deliver { records, place, .. } => {
+            Effect::ReadForSubscription { .. } => self.pending_reads.push_back(effect),
+            Effect::Deliver { records, index, .. } => {
                 let bytes = self.delivered.last().map_or(0, |(_, _, total)| *total);
-                self.delivered.push((place as u64, records, bytes));
+                self.delivered.push((index as u64, records, bytes));
             }
-            Effect::Dismiss { partition, refused, .. } => self.dismissed.push((partition.partition, refused.code)),
+            Effect::NotifyRemoval { partition, rejection, .. } => {
+                self.removed_partitions.push((partition.partition, rejection.code))
+            }
         }
     }
 
-    fn count(&self, fetch: &api::Fetch) -> Filled {
-        let mut filled = Filled::default();
-        for want in &fetch.partitions {
-            match standing(want, Eyes(&self.parts, &self.looked).see(want)) {
-                Standing::Refused(_) => filled.refused = true,
-                Standing::AtEnd(seen) | Standing::Ahead(seen) => filled.seen.push(seen),
-                Standing::Behind(seen) => {
-                    filled.seen.push(seen);
-                    for (start, end, bytes) in self.parts[want.partition as usize].from(want.offset) {
-                        filled.records += end - start;
-                        filled.bytes += bytes;
+    fn summarize(&self, fetch: &api::Fetch) -> ReadSummary {
+        let mut summary = ReadSummary::default();
+        for request in &fetch.partitions {
+            match classify_position(request, ModelView(&self.partitions, &self.snapshot_count).snapshot(request)) {
+                ReaderPosition::Rejected(_) => summary.has_rejection = true,
+                ReaderPosition::AtEnd(snapshot) | ReaderPosition::Ahead(snapshot) => summary.snapshots.push(snapshot),
+                ReaderPosition::Behind(snapshot) => {
+                    summary.snapshots.push(snapshot);
+                    for (start, end, bytes) in self.partitions[request.partition as usize].batches_from(request.offset)
+                    {
+                        summary.records += end - start;
+                        summary.bytes += bytes;
                     }
                 }
             }
         }
-        filled
+        summary
     }
 
     /// Completes the oldest pending read of a subscription.
-    fn pull(&mut self) {
-        let Some(Effect::Pull { subscription, place, partition, records, bytes }) = self.pulls.pop_front() else {
+    fn complete_read(&mut self) {
+        let Some(Effect::ReadForSubscription { subscription, index, partition, records, bytes }) =
+            self.pending_reads.pop_front()
+        else {
             return;
         };
 
-        let part = &self.parts[partition.partition as usize];
-        let pulled = if part.moved {
-            Pulled::Refused(Refused::new(Code::NotLeader, "moved"))
+        let model = &self.partitions[partition.partition as usize];
+        let outcome = if model.leader_moved {
+            ReadOutcome::Rejected(Refused::new(Code::NotLeader, "moved"))
         } else {
-            let mut taken = 0;
+            let mut record_count = 0;
             let mut size = 0;
             let mut too_large = None;
-            for (start, end, len) in part.from(partition.offset) {
-                if taken == records {
+            for (start, end, len) in model.batches_from(partition.offset) {
+                if record_count == records {
                     break;
                 }
                 if size + len > bytes {
@@ -247,46 +255,46 @@ impl World {
                     break;
                 }
                 size += len;
-                taken = (taken + end - start).min(records);
+                record_count = (record_count + end - start).min(records);
             }
             match too_large {
-                Some(bytes) => Pulled::TooLarge { bytes },
-                None if taken == 0 => Pulled::Nothing,
-                None => Pulled::Batches { records: taken, bytes: size },
+                Some(bytes) => ReadOutcome::TooLarge { bytes },
+                None if record_count == 0 => ReadOutcome::Empty,
+                None => ReadOutcome::Batches { records: record_count, bytes: size },
             }
         };
 
-        self.put(Input::Pulled { subscription, place, pulled });
+        self.submit(Input::SubscriptionReadCompleted { subscription, index, outcome });
     }
 
-    fn sleep(&mut self, ms: u64) {
+    fn advance_time(&mut self, ms: u64) {
         self.now += Duration::from_millis(ms);
         while self.machine.next_deadline().is_some_and(|at| at <= self.now) {
-            self.put(Input::Deadline);
+            self.submit(Input::Deadline);
         }
     }
 
     /// Asserts that no pending fetch has enough data, an expired deadline or a rejected partition, and that no waiter
     /// has leaked.
-    fn check(&self) {
+    fn assert_invariants(&self) {
         let mut waiters = 0;
         for (id, (fetch, deadline)) in &self.fetches {
-            let filled = self.count(fetch);
-            let enough = filled.bytes >= u64::from(fetch.bytes_min.max(1))
-                && filled.records >= u64::from(fetch.records_min.max(1));
-            match self.answers.get(id) {
+            let summary = self.summarize(fetch);
+            let has_enough = summary.bytes >= u64::from(fetch.bytes_min.max(1))
+                && summary.records >= u64::from(fetch.records_min.max(1));
+            match self.responses.get(id) {
                 Some(_) => assert!(!self.machine.fetches.contains_key(id)),
                 None => {
-                    assert!(!enough, "fetch {id} is still parked despite enough data: {filled:?}");
+                    assert!(!has_enough, "fetch {id} is still parked despite enough data: {summary:?}");
                     assert!(self.now < *deadline, "fetch {id} is still parked after its deadline");
-                    assert!(!filled.refused, "fetch {id} is still parked despite a rejected partition");
+                    assert!(!summary.has_rejection, "fetch {id} is still parked despite a rejected partition");
                     waiters += fetch.partitions.len();
                 }
             }
         }
 
-        let parked: usize = self.parts.iter().map(|part| part.waiters.len()).sum();
-        assert_eq!(parked, self.machine.tokens().len(), "partitions and session should have the same waiters");
+        let parked: usize = self.partitions.iter().map(|model| model.waiters.len()).sum();
+        assert_eq!(parked, self.machine.parked_waiters().len(), "partitions and session should have the same waiters");
         assert!(self.machine.subscriptions.is_empty() && parked == waiters || !self.machine.subscriptions.is_empty());
     }
 }
@@ -294,10 +302,10 @@ impl World {
 #[derive(Clone, Debug)]
 enum Step {
     Append { partition: usize, records: u64, bytes: u64 },
-    Fetch { wait: u32, bytes_min: u32, records_min: u32, partitions: u32, behind: u64 },
+    Fetch { wait: u32, bytes_min: u32, records_min: u32, partitions: u32, lag: u64 },
     Sleep(u64),
-    Move(usize),
-    LinkEnded,
+    MoveLeader(usize),
+    StreamClosed,
 }
 
 const PARTITIONS: usize = 5;
@@ -307,13 +315,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         8 => (0..PARTITIONS, 1..20_u64, 1..400_u64)
             .prop_map(|(partition, records, bytes)| Step::Append { partition, records, bytes }),
         3 => (0..200_u32, 0..2000_u32, 0..60_u32, 1..=u32::try_from(PARTITIONS).unwrap(), 0..30_u64).prop_map(
-            |(wait, bytes_min, records_min, partitions, behind)| {
-                Step::Fetch { wait, bytes_min, records_min, partitions, behind }
+            |(wait, bytes_min, records_min, partitions, lag)| {
+                Step::Fetch { wait, bytes_min, records_min, partitions, lag }
             }
         ),
         2 => (1..60_u64).prop_map(Step::Sleep),
-        1 => (0..PARTITIONS).prop_map(Step::Move),
-        1 => Just(Step::LinkEnded),
+        1 => (0..PARTITIONS).prop_map(Step::MoveLeader),
+        1 => Just(Step::StreamClosed),
     ];
     prop::collection::vec(step, 1..80)
 }
@@ -323,55 +331,55 @@ proptest! {
 
     #[test]
     fn fetch_completes_as_soon_as_satisfied_and_never_earlier(steps in steps()) {
-        let mut world = World::new(PARTITIONS);
+        let mut harness = Harness::new(PARTITIONS);
         let mut id = 0;
 
         for step in steps {
-            let mut excused = false;
+            let mut may_complete_early = false;
             match step {
                 Step::Append { partition, records, bytes } => {
-                    world.append(partition, records, bytes);
-                    world.settle();
+                    harness.append(partition, records, bytes);
+                    harness.run_until_idle();
                 }
-                Step::Fetch { wait, bytes_min, records_min, partitions, behind } => {
+                Step::Fetch { wait, bytes_min, records_min, partitions, lag } => {
                     id += 1;
-                    excused = wait == 0;
+                    may_complete_early = wait == 0;
                     let partitions = (0..partitions)
-                        .map(|p| want(p, world.parts[p as usize].high_watermark().saturating_sub(behind)))
+                        .map(|p| fetch_partition(p, harness.partitions[p as usize].high_watermark().saturating_sub(lag)))
                         .collect();
-                    world.fetch(id, api::Fetch { wait_ms_max: wait, bytes_min, records_min, bytes_max: 0, partitions });
+                    harness.fetch(id, api::Fetch { wait_ms_max: wait, bytes_min, records_min, bytes_max: 0, partitions });
                 }
                 Step::Sleep(ms) => {
-                    world.sleep(ms);
-                    excused = true;
+                    harness.advance_time(ms);
+                    may_complete_early = true;
                 }
-                Step::Move(partition) => {
-                    world.move_leader(partition);
-                    world.settle();
-                    excused = true;
+                Step::MoveLeader(partition) => {
+                    harness.move_leader(partition);
+                    harness.run_until_idle();
+                    may_complete_early = true;
                 }
-                Step::LinkEnded => {
-                    world.put(Input::LinkEnded { link: 1 });
-                    excused = true;
+                Step::StreamClosed => {
+                    harness.submit(Input::StreamClosed { stream_id: 1 });
+                    may_complete_early = true;
                 }
             }
 
-            world.check();
-            let answered: Vec<u64> =
-                world.fetches.keys().filter(|id| world.answers.contains_key(id)).copied().collect();
-            for id in answered {
-                let (fetch, _) = world.fetches.remove(&id).unwrap();
-                let filled = world.answers[&id].as_ref().unwrap();
-                let enough = filled.bytes >= u64::from(fetch.bytes_min.max(1))
-                    && filled.records >= u64::from(fetch.records_min.max(1));
-                prop_assert!(enough || excused || filled.refused, "fetch {} completed early with {:?}", id, filled);
+            harness.assert_invariants();
+            let completed: Vec<u64> =
+                harness.fetches.keys().filter(|id| harness.responses.contains_key(id)).copied().collect();
+            for id in completed {
+                let (fetch, _) = harness.fetches.remove(&id).unwrap();
+                let summary = harness.responses[&id].as_ref().unwrap();
+                let enough = summary.bytes >= u64::from(fetch.bytes_min.max(1))
+                    && summary.records >= u64::from(fetch.records_min.max(1));
+                prop_assert!(enough || may_complete_early || summary.has_rejection, "fetch {} completed early with {:?}", id, summary);
             }
         }
 
-        world.sleep(60_000);
-        prop_assert!(world.machine.fetches.is_empty() && world.machine.tokens().is_empty());
-        prop_assert_eq!(world.machine.partitions, 0);
-        prop_assert_eq!(world.machine.next_deadline(), None);
+        harness.advance_time(60_000);
+        prop_assert!(harness.machine.fetches.is_empty() && harness.machine.parked_waiters().is_empty());
+        prop_assert_eq!(harness.machine.partition_count, 0);
+        prop_assert_eq!(harness.machine.next_deadline(), None);
     }
 
     #[test]
@@ -380,136 +388,136 @@ proptest! {
         grants in prop::collection::vec((1..40_u32, 400..3000_u32), 1..60),
         cold: bool,
     ) {
-        let mut world = World::new(3);
-        let partitions = (0..3).map(|p| want(p, 0)).collect();
-        world.put(Input::Subscribe { link: 4, id: 1, subscribe: api::Subscribe { partitions, records: 0, bytes: 0 } });
-        prop_assert!(world.pulls.is_empty(), "no read should start without credit");
+        let mut harness = Harness::new(3);
+        let partitions = (0..3).map(|p| fetch_partition(p, 0)).collect();
+        harness.submit(Input::Subscribe { stream_id: 4, id: 1, subscribe: api::Subscribe { partitions, records: 0, bytes: 0 } });
+        prop_assert!(harness.pending_reads.is_empty(), "no read should start without credit");
 
         let mut granted = 0_u64;
-        let mut taken = 0_u64;
+        let mut delivered = 0_u64;
         let total: u64 = appends.iter().map(|(_, records, _)| records).sum();
         let rounds = appends.len().max(grants.len());
         for i in 0..rounds {
             if let Some((partition, records, bytes)) = appends.get(i) {
-                world.append(*partition, *records, *bytes);
-                world.settle();
+                harness.append(*partition, *records, *bytes);
+                harness.run_until_idle();
             }
             if let Some((records, bytes)) = grants.get(i) {
                 granted += u64::from(*records);
-                world.put(Input::Grant { link: 4, records: *records, bytes: *bytes });
+                harness.submit(Input::Grant { stream_id: 4, records: *records, bytes: *bytes });
             }
 
-            while !world.pulls.is_empty() {
-                world.pull();
+            while !harness.pending_reads.is_empty() {
+                harness.complete_read();
                 if cold {
                     break;
                 }
             }
-            taken += world.delivered.drain(..).map(|(_, records, _)| records).sum::<u64>();
-            prop_assert!(taken <= granted);
+            delivered += harness.delivered.drain(..).map(|(_, records, _)| records).sum::<u64>();
+            prop_assert!(delivered <= granted);
         }
 
         // With unlimited credit, the remaining records are delivered too.
-        world.put(Input::Grant { link: 4, records: u32::MAX, bytes: u32::MAX });
-        while !world.pulls.is_empty() {
-            world.pull();
-            world.put(Input::Written { link: 4, bytes: u64::MAX });
+        harness.submit(Input::Grant { stream_id: 4, records: u32::MAX, bytes: u32::MAX });
+        while !harness.pending_reads.is_empty() {
+            harness.complete_read();
+            harness.submit(Input::Written { stream_id: 4, bytes: u64::MAX });
         }
-        taken += world.delivered.drain(..).map(|(_, records, _)| records).sum::<u64>();
-        prop_assert_eq!(taken, total);
+        delivered += harness.delivered.drain(..).map(|(_, records, _)| records).sum::<u64>();
+        prop_assert_eq!(delivered, total);
 
-        world.put(Input::Unsubscribe { link: 4, partitions: Vec::new() });
-        prop_assert!(world.machine.subscriptions.is_empty() && world.machine.tokens().is_empty());
-        prop_assert_eq!(world.machine.partitions, 0);
+        harness.submit(Input::Unsubscribe { stream_id: 4, partitions: Vec::new() });
+        prop_assert!(harness.machine.subscriptions.is_empty() && harness.machine.parked_waiters().is_empty());
+        prop_assert_eq!(harness.machine.partition_count, 0);
     }
 }
 
 fn long_poll(bytes_min: u32, partitions: u32) -> api::Fetch {
-    let partitions = (0..partitions).map(|p| want(p, 0)).collect();
+    let partitions = (0..partitions).map(|p| fetch_partition(p, 0)).collect();
     api::Fetch { wait_ms_max: 30_000, bytes_min, partitions, ..api::Fetch::default() }
 }
 
 #[test]
-fn one_record_wakes_who_waits_for_any() {
-    let mut world = World::new(12);
+fn one_record_completes_all_fetches_waiting_for_any_data() {
+    let mut harness = Harness::new(12);
     for id in 0..100 {
-        world.fetch(id, long_poll(1, 12));
+        harness.fetch(id, long_poll(1, 12));
     }
-    assert_eq!(world.machine.tokens().len(), 1200);
+    assert_eq!(harness.machine.parked_waiters().len(), 1200);
 
-    world.append(3, 1, 70);
-    world.settle();
-    assert_eq!(world.answers.len(), 100);
-    assert!(world.machine.tokens().is_empty(), "waiters at the other partitions should be unparked");
+    harness.append(3, 1, 70);
+    harness.run_until_idle();
+    assert_eq!(harness.responses.len(), 100);
+    assert!(harness.machine.parked_waiters().is_empty(), "waiters at the other partitions should be unparked");
 }
 
 #[test]
-fn a_wait_for_many_bytes_costs_few_messages() {
-    let mut world = World::new(100);
-    world.fetch(1, long_poll(1_000_000, 100));
+fn fetch_with_large_bytes_min_parks_few_waiters() {
+    let mut harness = Harness::new(100);
+    harness.fetch(1, long_poll(1_000_000, 100));
 
     let mut appends = 0;
-    while world.answers.is_empty() {
-        world.append(appends % 100, 1, 100);
-        world.settle();
+    while harness.responses.is_empty() {
+        harness.append(appends % 100, 1, 100);
+        harness.run_until_idle();
         appends += 1;
     }
 
     assert_eq!(appends, 10_000, "fetch should complete exactly at bytes_min");
     // 2n·log2(R/n) = 200 · 13.3; plus the initial parks and the small final rounds.
-    assert!(world.parks < 4_000, "{} parks", world.parks);
+    assert!(harness.park_count < 4_000, "{} parks", harness.park_count);
 }
 
 #[test]
-fn a_deadline_answers_with_what_is_there() {
-    let mut world = World::new(2);
-    world.fetch(1, long_poll(1000, 2));
+fn fetch_returns_available_data_at_deadline() {
+    let mut harness = Harness::new(2);
+    harness.fetch(1, long_poll(1000, 2));
 
-    world.append(1, 2, 300);
-    world.settle();
-    world.sleep(29_999);
-    assert!(world.answers.is_empty());
+    harness.append(1, 2, 300);
+    harness.run_until_idle();
+    harness.advance_time(29_999);
+    assert!(harness.responses.is_empty());
 
-    world.sleep(1);
-    let filled = world.answers[&1].as_ref().unwrap();
-    assert_eq!((filled.records, filled.bytes), (2, 300));
+    harness.advance_time(1);
+    let summary = harness.responses[&1].as_ref().unwrap();
+    assert_eq!((summary.records, summary.bytes), (2, 300));
 }
 
 #[test]
-fn what_a_reader_is_told_by_where_it_stands() {
-    let marks = Seen {
+fn reader_position_depends_on_offset_role_and_readiness() {
+    let leader = PartitionSnapshot {
         log_start: 10,
         high_watermark: 20,
-        bytes: 0,
+        cumulative_bytes: 0,
         epoch: 3,
-        leading: true,
+        is_leader: true,
         ready: true,
         leader: Some(NodeId(1)),
     };
 
-    let told = |offset, seen: Seen, from_follower| {
-        let want = FetchPartition { from_follower, ..want(0, offset) };
-        match standing(&want, Ok(seen)) {
-            Standing::Refused(refused) => format!("{:?}", refused.code),
-            Standing::Behind(_) => "behind".into(),
-            Standing::AtEnd(_) => "at end".into(),
-            Standing::Ahead(_) => "ahead".into(),
+    let classify = |offset, snapshot: PartitionSnapshot, from_follower| {
+        let request = FetchPartition { from_follower, ..fetch_partition(0, offset) };
+        match classify_position(&request, Ok(snapshot)) {
+            ReaderPosition::Rejected(rejection) => format!("{:?}", rejection.code),
+            ReaderPosition::Behind(_) => "behind".into(),
+            ReaderPosition::AtEnd(_) => "at end".into(),
+            ReaderPosition::Ahead(_) => "ahead".into(),
         }
     };
 
-    let follower = Seen { leading: false, ..marks };
-    let elected = Seen { ready: false, ..marks };
-    let opened_again = Seen { ready: false, ..follower };
+    let follower = PartitionSnapshot { is_leader: false, ..leader };
+    let unready_leader = PartitionSnapshot { ready: false, ..leader };
+    let reopened = PartitionSnapshot { ready: false, ..follower };
 
     let table: Vec<_> = [9, 10, 19, 20, 21]
         .into_iter()
         .map(|offset| {
             [
-                told(offset, marks, false),
-                told(offset, follower, false),
-                told(offset, follower, true),
-                told(offset, elected, false),
-                told(offset, opened_again, true),
+                classify(offset, leader, false),
+                classify(offset, follower, false),
+                classify(offset, follower, true),
+                classify(offset, unready_leader, false),
+                classify(offset, reopened, true),
             ]
         })
         .collect();
@@ -527,97 +535,99 @@ fn what_a_reader_is_told_by_where_it_stands() {
 }
 
 #[test]
-fn a_partition_that_moves_leaves_its_subscription_and_the_others_go_on() {
-    let mut world = World::new(2);
-    let subscribe = api::Subscribe { partitions: vec![want(0, 0), want(1, 0)], records: 100, bytes: 10_000 };
-    world.put(Input::Subscribe { link: 9, id: 1, subscribe });
+fn leader_change_removes_only_that_partition_from_subscription() {
+    let mut harness = Harness::new(2);
+    let subscribe =
+        api::Subscribe { partitions: vec![fetch_partition(0, 0), fetch_partition(1, 0)], records: 100, bytes: 10_000 };
+    harness.submit(Input::Subscribe { stream_id: 9, id: 1, subscribe });
 
-    world.move_leader(0);
-    world.settle();
-    assert_eq!(world.dismissed, [(0, Code::NotLeader)]);
+    harness.move_leader(0);
+    harness.run_until_idle();
+    assert_eq!(harness.removed_partitions, [(0, Code::NotLeader)]);
 
-    world.append(1, 3, 30);
-    world.settle();
-    world.pull();
-    assert_eq!(world.delivered.len(), 1);
+    harness.append(1, 3, 30);
+    harness.run_until_idle();
+    harness.complete_read();
+    assert_eq!(harness.delivered.len(), 1);
 }
 
 #[test]
-fn too_many_partitions_are_refused_and_the_session_lives() {
-    let mut world = World::new(1);
-    let many = api::Fetch { partitions: vec![want(0, 0); 10_001], wait_ms_max: 1000, ..api::Fetch::default() };
-    world.fetch(1, many);
-    assert_eq!(world.answers[&1], Err(Code::Overloaded));
+fn fetch_over_partition_limit_is_rejected_and_session_stays_usable() {
+    let mut harness = Harness::new(1);
+    let oversized =
+        api::Fetch { partitions: vec![fetch_partition(0, 0); 10_001], wait_ms_max: 1000, ..api::Fetch::default() };
+    harness.fetch(1, oversized);
+    assert_eq!(harness.responses[&1], Err(Code::Overloaded));
 
-    world.fetches.remove(&1);
-    world.fetch(2, long_poll(1, 1));
-    world.append(0, 1, 10);
-    world.settle();
-    assert!(world.answers[&2].is_ok());
+    harness.fetches.remove(&1);
+    harness.fetch(2, long_poll(1, 1));
+    harness.append(0, 1, 10);
+    harness.run_until_idle();
+    assert!(harness.responses[&2].is_ok());
 }
 
 #[test]
-fn a_draining_node_sends_who_waits_away() {
-    let mut world = World::new(1);
-    world.fetch(1, long_poll(1, 1));
-    world.put(Input::Drain);
-    world.fetch(2, long_poll(1, 1));
-    assert_eq!(world.answers[&1], Err(Code::ShuttingDown));
-    assert_eq!(world.answers[&2], Err(Code::ShuttingDown));
-    assert!(world.machine.tokens().is_empty() && world.machine.next_deadline().is_none());
+fn drain_rejects_parked_and_new_fetches() {
+    let mut harness = Harness::new(1);
+    harness.fetch(1, long_poll(1, 1));
+    harness.submit(Input::Drain);
+    harness.fetch(2, long_poll(1, 1));
+    assert_eq!(harness.responses[&1], Err(Code::ShuttingDown));
+    assert_eq!(harness.responses[&2], Err(Code::ShuttingDown));
+    assert!(harness.machine.parked_waiters().is_empty() && harness.machine.next_deadline().is_none());
 }
 
 #[test]
-fn a_fetch_that_reads_while_the_node_begins_to_drain_does_not_wait_afterwards() {
-    let mut world = World::new(1);
-    world.append(0, 1, 10);
+fn fetch_reading_during_drain_completes_without_parking() {
+    let mut harness = Harness::new(1);
+    harness.append(0, 1, 10);
     let fetch = long_poll(1_000, 1);
-    world.fetches.insert(1, (fetch.clone(), world.now));
+    harness.fetches.insert(1, (fetch.clone(), harness.now));
 
     // The fetch's read completes only after the drain.
-    world.inputs.extend([Input::Fetch { link: 1, id: 1, fetch }, Input::Drain]);
-    world.settle();
+    harness.inputs.extend([Input::Fetch { stream_id: 1, id: 1, fetch }, Input::Drain]);
+    harness.run_until_idle();
 
-    assert!(matches!(world.answers[&1], Ok(Filled { bytes: 10, .. })), "{:?}", world.answers);
-    assert!(world.machine.tokens().is_empty() && world.machine.next_deadline().is_none());
+    assert!(matches!(harness.responses[&1], Ok(ReadSummary { bytes: 10, .. })), "{:?}", harness.responses);
+    assert!(harness.machine.parked_waiters().is_empty() && harness.machine.next_deadline().is_none());
 }
 
 /// A slow subscriber returns credit in portions that are each enough for a small batch, but not for a large one.
 #[test]
-fn a_large_batch_gets_its_turn_beside_small_ones() {
+fn large_batches_are_not_starved_by_small_ones() {
     const BYTES: [u64; 2] = [900_000, 100_000];
-    let mut world = World::new(2);
+    let mut harness = Harness::new(2);
     for _ in 0..400 {
-        (0..2).for_each(|partition| world.append(partition, 1, BYTES[partition]));
+        (0..2).for_each(|partition| harness.append(partition, 1, BYTES[partition]));
     }
 
-    let partitions = vec![want(1, 0), want(0, 0)];
-    world.put(Input::Subscribe {
-        link: 1,
+    let partitions = vec![fetch_partition(1, 0), fetch_partition(0, 0)];
+    harness.submit(Input::Subscribe {
+        stream_id: 1,
         id: 1,
         subscribe: api::Subscribe { partitions, records: 1_000, bytes: 1_000_000 },
     });
 
-    let mut held = VecDeque::new();
+    let mut unhandled = VecDeque::new();
     let mut handled = [0, 0];
-    let mut back = 0;
+    let mut freed_bytes = 0;
     for _ in 0..400 {
-        while !world.pulls.is_empty() {
-            world.pull();
-            for (place, records, _) in std::mem::take(&mut world.delivered) {
-                let partition = 1 - usize::try_from(place).unwrap();
-                held.extend((0..records).map(|_| partition));
-                world.put(Input::Written { link: 1, bytes: records * BYTES[partition] });
+        while !harness.pending_reads.is_empty() {
+            harness.complete_read();
+            for (index, records, _) in std::mem::take(&mut harness.delivered) {
+                let partition = 1 - usize::try_from(index).unwrap();
+                unhandled.extend((0..records).map(|_| partition));
+                harness.submit(Input::Written { stream_id: 1, bytes: records * BYTES[partition] });
             }
         }
 
-        if let Some(partition) = held.pop_front() {
+        if let Some(partition) = unhandled.pop_front() {
             handled[partition] += 1;
-            back += BYTES[partition];
+            freed_bytes += BYTES[partition];
         }
-        if back >= 250_000 || held.is_empty() {
-            world.put(Input::Grant { link: 1, records: 10, bytes: u32::try_from(back).unwrap() });
-            back = 0;
+        if freed_bytes >= 250_000 || unhandled.is_empty() {
+            harness.submit(Input::Grant { stream_id: 1, records: 10, bytes: u32::try_from(freed_bytes).unwrap() });
+            freed_bytes = 0;
         }
     }
 

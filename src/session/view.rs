@@ -9,46 +9,46 @@ use crate::{
 
 /// Snapshot of a partition's watermarks and leadership, as this node's replica has them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(super) struct PartitionSnapshot {
     pub(super) log_start: u64,
     pub(super) high_watermark: u64,
     /// Running total of the bytes of the batches below the high watermark. It starts at an arbitrary value: only
     /// differences matter.
-    pub(super) bytes: u64,
+    pub(super) cumulative_bytes: u64,
     pub(super) epoch: u64,
-    pub(super) leading: bool,
+    pub(super) is_leader: bool,
     /// Whether the replica is ready to serve reads; a leader must first have applied an entry of its own term.
     pub(super) ready: bool,
     pub(super) leader: Option<NodeId>,
 }
 
 /// A source of snapshots of partitions: the broker, or a model in tests.
-pub(super) trait View {
+pub(super) trait PartitionView {
     /// Returns a snapshot of the partition, or the reason why this node cannot serve it at all.
-    fn see(&self, want: &FetchPartition) -> Result<Seen, Refused>;
+    fn snapshot(&self, request: &FetchPartition) -> Result<PartitionSnapshot, Refused>;
 }
 
-pub(super) fn partition_of(want: &FetchPartition) -> TopicPartition {
-    TopicPartition { topic: want.topic, partition: want.partition }
+pub(super) fn partition_of(request: &FetchPartition) -> TopicPartition {
+    TopicPartition { topic: request.topic, partition: request.partition }
 }
 
-impl View for Broker {
-    fn see(&self, want: &FetchPartition) -> Result<Seen, Refused> {
-        let partition = partition_of(want);
-        let marks = self.find(partition)?.marks();
-        let serves = marks.ready && (want.from_follower || marks.role == Role::Leader);
-        if let Some(offline) = (!serves).then(|| self.offline(partition, marks.leader)).flatten() {
+impl PartitionView for Broker {
+    fn snapshot(&self, request: &FetchPartition) -> Result<PartitionSnapshot, Refused> {
+        let partition = partition_of(request);
+        let watermarks = self.find_partition(partition)?.watermarks();
+        let can_serve = watermarks.ready && (request.from_follower || watermarks.role == Role::Leader);
+        if let Some(offline) = (!can_serve).then(|| self.offline_error(partition, watermarks.leader)).flatten() {
             return Err(offline);
         }
 
-        Ok(Seen {
-            log_start: marks.log_start,
-            high_watermark: marks.high_watermark,
-            bytes: marks.bytes_at_hw,
-            epoch: marks.epoch,
-            leading: marks.role == Role::Leader,
-            ready: marks.ready,
-            leader: marks.leader,
+        Ok(PartitionSnapshot {
+            log_start: watermarks.log_start,
+            high_watermark: watermarks.high_watermark,
+            cumulative_bytes: watermarks.bytes_at_hw,
+            epoch: watermarks.epoch,
+            is_leader: watermarks.role == Role::Leader,
+            ready: watermarks.ready,
+            leader: watermarks.leader,
         })
     }
 }

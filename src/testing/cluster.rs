@@ -29,10 +29,10 @@ use tokio::{sync::oneshot, time::Instant};
 const EPOCH_MS: u64 = 1_767_225_600_000;
 /// Virtual time for which the cluster's helpers wait for a condition; after that the test panics and names the
 /// condition.
-const BOUND: Duration = Duration::from_secs(60);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Latency between a client and the nodes, each way.
-const CLIENT_DELAY: Duration = Duration::from_micros(200);
+const CLIENT_LATENCY: Duration = Duration::from_micros(200);
 
 /// A builder of a simulated cluster.
 #[derive(Clone, Debug)]
@@ -81,8 +81,8 @@ impl Builder {
         let runtime = super::runtime(self.seed).expect("failed to build the tokio runtime");
         tokio::task::LocalSet::new().block_on(&runtime, async move {
             eprintln!("{self}");
-            let cluster = TestCluster(Rc::new(Inner::new(self)));
-            let _end = End(Rc::downgrade(&cluster.0));
+            let cluster = TestCluster(Rc::new(ClusterState::new(self)));
+            let _guard = ShutdownGuard(Rc::downgrade(&cluster.0));
             for node in cluster.nodes() {
                 cluster.start(node).await;
             }
@@ -95,14 +95,14 @@ impl Builder {
 /// The description of the cluster that a failed test shows.
 impl fmt::Display for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.says(super::REPLAYS))
+        f.write_str(&self.describe(super::REPLAYS))
     }
 }
 
 impl Builder {
     /// Describes the cluster. Unless `replays` (a seed reproduces a run exactly in this build), adds how to enable
     /// exact replay.
-    pub(super) fn says(&self, replays: bool) -> String {
+    pub(super) fn describe(&self, replays: bool) -> String {
         let cluster = format!("simulated cluster of {} nodes with seed {}", self.nodes, self.seed);
         match replays {
             true => cluster,
@@ -112,19 +112,19 @@ impl Builder {
 }
 
 /// A guard that stops all nodes when dropped, however the test ended.
-struct End(Weak<Inner>);
+struct ShutdownGuard(Weak<ClusterState>);
 
-impl Drop for End {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         if let Some(inner) = self.0.upgrade() {
-            inner.nodes().for_each(|node| inner.end(node, Outage::Killed));
+            inner.nodes().for_each(|node| inner.stop_node(node, Outage::Killed));
         }
     }
 }
 
 /// A simulated cluster; see the [module](super). Clones are the same cluster.
 #[derive(Clone)]
-pub struct TestCluster(Rc<Inner>);
+pub struct TestCluster(Rc<ClusterState>);
 
 impl fmt::Debug for TestCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -132,22 +132,22 @@ impl fmt::Debug for TestCluster {
     }
 }
 
-struct Inner {
+struct ClusterState {
     env: Env,
     hub: Hub,
-    begun: Instant,
+    started: Instant,
     config: Builder,
-    places: RefCell<BTreeMap<NodeId, Place>>,
+    slots: RefCell<BTreeMap<NodeId, NodeSlot>>,
     /// Dialers of the live clients, kept so that a fault can break or delay the connections of all clients.
     dialers: RefCell<Vec<sync::Weak<SimDialer>>>,
 }
 
-struct Place {
+struct NodeSlot {
     server: Server,
     /// Guard of a node's start in progress; dropping it cancels the start.
-    starting: Option<oneshot::Sender<()>>,
+    start_guard: Option<oneshot::Sender<()>>,
     /// The error with which the node stopped by itself, if that is how its last run ended.
-    stopped: Option<String>,
+    stop_reason: Option<String>,
 }
 
 impl TestCluster {
@@ -166,9 +166,9 @@ impl TestCluster {
     /// # Panics
     /// If no node accepts the client within 60 virtual seconds.
     pub async fn client(&self) -> Client {
-        let dialer = self.0.dialer();
-        let host = Arc::new(Outside { env: self.0.env.clone() });
-        within("a node to accept a client", async || {
+        let dialer = self.0.create_dialer();
+        let host = Arc::new(ClientHost { env: self.0.env.clone() });
+        wait_for("a node to accept a client", async || {
             let builder = Client::builder().dialer(dialer.clone()).host(host.clone()).name("test");
             let builder = self.nodes().fold(builder, |builder, node| builder.bootstrap(format!("node-{node}")));
             builder.connect().await.ok()
@@ -178,7 +178,7 @@ impl TestCluster {
 
     /// Returns the node, if it is up.
     pub fn node(&self, node: NodeId) -> Option<Rc<Node>> {
-        self.0.places.borrow().get(&node)?.server.node.clone()
+        self.0.slots.borrow().get(&node)?.server.node.clone()
     }
 
     /// Waits until a partition has a live leader, and returns it.
@@ -187,7 +187,7 @@ impl TestCluster {
     /// If the partition has no live leader within 60 virtual seconds.
     pub async fn leader(&self, topic: &TopicName, partition: u32) -> NodeId {
         let client = self.client().await;
-        let leader = within("a partition to have a leader", async || {
+        let leader = wait_for("a partition to have a leader", async || {
             let topic = client.admin().describe_topic(topic).await.ok()?;
             let leader = topic.partitions.get(usize::try_from(partition).ok()?)?.leader?;
             self.node(leader).map(|_| leader)
@@ -199,12 +199,12 @@ impl TestCluster {
 
     /// Kills a node's process. Its unsynced writes survive, as they would in the operating system's cache.
     pub fn kill(&self, node: NodeId) {
-        self.0.end(node, Outage::Killed);
+        self.0.stop_node(node, Outage::Killed);
     }
 
     /// Cuts the power of a node's machine, which loses the writes that no `fdatasync` has covered.
     pub fn lose_power(&self, node: NodeId) {
-        self.0.end(node, Outage::PowerLost);
+        self.0.stop_node(node, Outage::PowerLost);
     }
 
     /// Starts a node that is down, with what its disk kept. If it is killed or loses power meanwhile, it stays down.
@@ -212,8 +212,8 @@ impl TestCluster {
     /// # Panics
     /// If the node fails to start.
     pub async fn start(&self, node: NodeId) {
-        if let Err(why) = self.0.start(node).await {
-            panic!("failed to start node {node}: {why}");
+        if let Err(reason) = self.0.start(node).await {
+            panic!("failed to start node {node}: {reason}");
         }
     }
 
@@ -228,20 +228,20 @@ impl TestCluster {
     }
 
     /// Cuts all clients off from all nodes for `duration`.
-    pub fn deafen_clients(&self, time: Duration) {
-        self.0.dialers().iter().for_each(|dialer| dialer.deafen(time));
+    pub fn isolate_clients(&self, duration: Duration) {
+        self.0.live_dialers().iter().for_each(|dialer| dialer.isolate(duration));
     }
 
     /// Delays a node's frames to clients until `duration` has passed.
     #[cfg(test)]
-    pub(crate) fn lag_clients(&self, node: NodeId, time: Duration) {
-        self.0.dialers().iter().for_each(|dialer| dialer.lag(node.0, time));
+    pub(crate) fn delay_frames_to_clients(&self, node: NodeId, duration: Duration) {
+        self.0.live_dialers().iter().for_each(|dialer| dialer.lag(node.0, duration));
     }
 
     /// Cuts all clients off from a node: their dials get no response.
     #[cfg(test)]
-    pub(crate) fn part_clients(&self, node: NodeId) {
-        self.0.dialers().iter().for_each(|dialer| dialer.part(node.0));
+    pub(crate) fn partition_clients_from(&self, node: NodeId) {
+        self.0.live_dialers().iter().for_each(|dialer| dialer.partition(node.0));
     }
 
     /// Restores all links between nodes.
@@ -257,26 +257,27 @@ impl TestCluster {
 
     /// Returns a node's disk, which a test can fill up, stall, fail or corrupt.
     pub fn disk(&self, node: NodeId) -> Arc<SimDisk> {
-        self.0.places.borrow()[&node].server.disk.clone()
+        self.0.slots.borrow()[&node].server.disk.clone()
     }
 
     /// Returns the reason, such as a storage error, if a node stopped by itself and was not started again.
     pub fn stopped(&self, node: NodeId) -> Option<String> {
-        self.0.places.borrow()[&node].stopped.clone()
+        self.0.slots.borrow()[&node].stop_reason.clone()
     }
 }
 
-impl Inner {
+impl ClusterState {
     fn new(config: Builder) -> Self {
         let env = Env::simulated(config.seed, EPOCH_MS, TaskSet::default());
         let hub = Hub::new(env.random_u64(), Timing::default());
-        let place = |node| {
-            let own = Env::simulated(env.random_u64(), EPOCH_MS, TaskSet::default());
-            let server = Server::new(config.of(NodeId(node)), own, SimLimits::default(), Some(hub.clone()));
-            (NodeId(node), Place { server, starting: None, stopped: None })
+        let new_slot = |node| {
+            let node_env = Env::simulated(env.random_u64(), EPOCH_MS, TaskSet::default());
+            let server =
+                Server::new(config.node_config(NodeId(node)), node_env, SimLimits::default(), Some(hub.clone()));
+            (NodeId(node), NodeSlot { server, start_guard: None, stop_reason: None })
         };
-        let places = RefCell::new((1..=u32::from(config.nodes)).map(place).collect());
-        Self { env, hub, begun: Instant::now(), config, places, dialers: RefCell::default() }
+        let slots = RefCell::new((1..=u32::from(config.nodes)).map(new_slot).collect());
+        Self { env, hub, started: Instant::now(), config, slots, dialers: RefCell::default() }
     }
 
     fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
@@ -285,40 +286,40 @@ impl Inner {
 
     async fn start(self: &Rc<Self>, id: NodeId) -> Result<(), String> {
         let tasks = TaskSet::default();
-        let now_ms = EPOCH_MS + u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(0);
+        let now_ms = EPOCH_MS + u64::try_from(self.started.elapsed().as_millis()).unwrap_or(0);
         let env = Env::simulated(self.env.random_u64(), now_ms, tasks.clone());
-        let (goes_on, ended) = oneshot::channel();
+        let (start_guard, cancelled) = oneshot::channel();
 
         let builder = {
-            let mut places = self.places.borrow_mut();
-            let place = places.get_mut(&id).ok_or("node not found")?;
-            if place.server.node.is_some() {
+            let mut slots = self.slots.borrow_mut();
+            let slot = slots.get_mut(&id).ok_or("node not found")?;
+            if slot.server.node.is_some() {
                 return Ok(());
             }
-            if place.starting.is_some() {
+            if slot.start_guard.is_some() {
                 return Err("node is already starting".into());
             }
-            (place.starting, place.stopped) = (Some(goes_on), None);
-            place.server.boot(env, tasks.clone())
+            (slot.start_guard, slot.stop_reason) = (Some(start_guard), None);
+            slot.server.boot(env, tasks.clone())
         };
 
         let started = tokio::select! {
             biased;
-            _ = ended => return Ok(()),
+            _ = cancelled => return Ok(()),
             started = tasks.tag(builder.start()) => started,
         };
-        let node = started.inspect_err(|_| self.end(id, Outage::Killed)).map_err(|error| error.to_string())?;
+        let node = started.inspect_err(|_| self.stop_node(id, Outage::Killed)).map_err(|error| error.to_string())?;
 
-        let mut places = self.places.borrow_mut();
-        let place = places.get_mut(&id).ok_or("node not found")?;
-        place.starting = None;
-        let runs = place.server.serve(node);
+        let mut slots = self.slots.borrow_mut();
+        let slot = slots.get_mut(&id).ok_or("node not found")?;
+        slot.start_guard = None;
+        let running = slot.server.serve(node);
         let cluster = Rc::downgrade(self);
         tasks.spawn_local(async move {
-            if let (Err(error), Some(cluster)) = (runs.run().await, cluster.upgrade()) {
+            if let (Err(error), Some(cluster)) = (running.run().await, cluster.upgrade()) {
                 // A separate task stops the node: this one belongs to the node, and cannot abort itself.
-                let life = Rc::downgrade(&runs);
-                tokio::task::spawn_local(async move { cluster.gave_up(id, &life, error.to_string()) });
+                let instance = Rc::downgrade(&running);
+                tokio::task::spawn_local(async move { cluster.record_stop(id, &instance, error.to_string()) });
             }
         });
         Ok(())
@@ -326,43 +327,43 @@ impl Inner {
 
     /// Records that a node stopped by itself. Does nothing if `instance` was already taken down: a
     /// newer one may be running.
-    fn gave_up(&self, id: NodeId, life: &Weak<Node>, why: String) {
-        let is_it = |known: &Rc<Node>| std::ptr::eq(Rc::as_ptr(known), life.as_ptr());
-        if !self.places.borrow()[&id].server.node.as_ref().is_some_and(is_it) {
+    fn record_stop(&self, id: NodeId, instance: &Weak<Node>, reason: String) {
+        let is_same_instance = |current: &Rc<Node>| std::ptr::eq(Rc::as_ptr(current), instance.as_ptr());
+        if !self.slots.borrow()[&id].server.node.as_ref().is_some_and(is_same_instance) {
             return;
         }
-        self.end(id, Outage::Killed);
-        if let Some(place) = self.places.borrow_mut().get_mut(&id) {
-            place.stopped = Some(why);
+        self.stop_node(id, Outage::Killed);
+        if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
+            slot.stop_reason = Some(reason);
         }
     }
 
     /// Stops a node that is running or starting, and cuts its client connections.
-    fn end(&self, id: NodeId, outage: Outage) {
-        if let Some(place) = self.places.borrow_mut().get_mut(&id)
-            && (place.starting.take().is_some() || place.server.node.is_some())
+    fn stop_node(&self, id: NodeId, outage: Outage) {
+        if let Some(slot) = self.slots.borrow_mut().get_mut(&id)
+            && (slot.start_guard.take().is_some() || slot.server.node.is_some())
         {
-            place.server.end(outage);
-            self.dialers().iter().for_each(|dialer| dialer.cut(id.0));
+            slot.server.crash(outage);
+            self.live_dialers().iter().for_each(|dialer| dialer.cut(id.0));
         }
     }
 
     /// Creates a dialer for a new client, and forgets those of dropped clients.
-    fn dialer(&self) -> Arc<SimDialer> {
-        let dialer = Arc::new(SimDialer::new(CLIENT_DELAY));
+    fn create_dialer(&self) -> Arc<SimDialer> {
+        let dialer = Arc::new(SimDialer::new(CLIENT_LATENCY));
         let mut dialers = self.dialers.borrow_mut();
-        dialers.retain(|known| known.strong_count() > 0);
+        dialers.retain(|existing| existing.strong_count() > 0);
         dialers.push(Arc::downgrade(&dialer));
         dialer
     }
 
-    fn dialers(&self) -> Vec<Arc<SimDialer>> {
+    fn live_dialers(&self) -> Vec<Arc<SimDialer>> {
         self.dialers.borrow().iter().filter_map(sync::Weak::upgrade).collect()
     }
 }
 
 impl Builder {
-    fn of(&self, id: NodeId) -> Config {
+    fn node_config(&self, id: NodeId) -> Config {
         let mut config = Config::local(u16::try_from(id.0).expect("node id should fit in u16"), self.nodes);
         config.cluster.name = "test".into();
         config.cluster.home_groups = self.coordinators;
@@ -377,25 +378,27 @@ impl Builder {
 }
 
 /// Calls `poll` until it returns a value; panics after `WAIT_TIMEOUT`.
-async fn within<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let looking = async {
+async fn wait_for<T>(condition: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+    let polling = async {
         loop {
-            if let Some(found) = look().await {
+            if let Some(found) = poll().await {
                 return found;
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let found = tokio::time::timeout(BOUND, looking).await;
-    found.unwrap_or_else(|_| panic!("timed out after {} s of virtual time waiting for {what}", BOUND.as_secs()))
+    let found = tokio::time::timeout(WAIT_TIMEOUT, polling).await;
+    found.unwrap_or_else(|_| {
+        panic!("timed out after {} s of virtual time waiting for {condition}", WAIT_TIMEOUT.as_secs())
+    })
 }
 
 /// The clock, randomness and task spawner of a client. They belong to no node, so a node's outage does not affect them.
-struct Outside {
+struct ClientHost {
     env: Env,
 }
 
-impl Host for Outside {
+impl Host for ClientHost {
     fn now_ms(&self) -> i64 {
         i64::try_from(self.env.now_ms()).unwrap_or(i64::MAX)
     }
@@ -414,17 +417,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_is_gone_is_forgotten() {
+    fn dialers_of_dropped_clients_are_removed() {
         TestCluster::builder().nodes(1).run(|cluster| async move {
             let kept = cluster.client().await;
             for _ in 0..5 {
                 cluster.client().await.close();
             }
             // The closed clients' pending work ends.
-            tokio::time::sleep(BOUND).await;
+            tokio::time::sleep(WAIT_TIMEOUT).await;
             let newest = cluster.client().await;
             assert_eq!(cluster.0.dialers.borrow().len(), 2, "only the first and the last dialer should remain");
-            assert_eq!(cluster.0.dialers().len(), 2);
+            assert_eq!(cluster.0.live_dialers().len(), 2);
             drop((kept, newest));
         });
     }

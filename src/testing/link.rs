@@ -4,7 +4,9 @@
 use crate::{
     client::Dialer,
     types::NodeId,
-    wire::{Connection, Frame, Gate, Link, LinkClosed, LinkReceiver, LinkSender, MemoryConnection},
+    wire::{
+        AdmissionCheck, Connection, Frame, FrameReceiver, FrameSender, FrameStream, MemoryConnection, StreamClosed,
+    },
 };
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -22,21 +24,21 @@ use std::{
 use tokio::time::Instant;
 
 /// Maximum frames in flight to a client per stream; further ones wait at the node.
-const UNDER_WAY_MAX: usize = 1_024;
+const IN_FLIGHT_FRAMES_MAX: usize = 1_024;
 
 /// A function that connects to a simulated node, or fails if the node is down.
-pub type Door = Box<dyn Fn() -> Result<MemoryConnection, LinkClosed>>;
+pub type Connector = Box<dyn Fn() -> Result<MemoryConnection, StreamClosed>>;
 
 thread_local! {
     /// Connect functions of the simulated nodes on this thread, by node id: dialers must be `Send`, nodes are not.
-    static DOORS: RefCell<BTreeMap<u32, Door>> = const { RefCell::new(BTreeMap::new()) };
+    static CONNECTORS: RefCell<BTreeMap<u32, Connector>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// Registers or removes the function that connects to a node.
-pub fn set_door(node: u32, door: Option<Door>) {
-    DOORS.with_borrow_mut(|doors| match door {
-        Some(door) => drop(doors.insert(node, door)),
-        None => drop(doors.remove(&node)),
+pub fn set_connector(node: u32, connector: Option<Connector>) {
+    CONNECTORS.with_borrow_mut(|connectors| match connector {
+        Some(connector) => drop(connectors.insert(node, connector)),
+        None => drop(connectors.remove(&node)),
     });
 }
 
@@ -61,44 +63,46 @@ impl Line {
 #[derive(Clone, Default)]
 struct Direction {
     rate: Option<NonZeroU64>,
-    free_at: Arc<Mutex<Option<Instant>>>,
+    busy_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Direction {
     /// Reserves bandwidth for frames sent now, and returns when they are transmitted.
-    fn pass(&self, frames: &[Frame]) -> Instant {
+    fn reserve(&self, frames: &[Frame]) -> Instant {
         let now = Instant::now();
         let Some(rate) = self.rate else { return now };
-        let bytes: usize =
-            frames.iter().map(|frame| HEAD + frame.body.iter().map(bytes::Bytes::len).sum::<usize>()).sum();
-        let mut free_at = self.free_at.lock();
-        let time = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
-        let at = free_at.map_or(now, |free| free.max(now)) + time;
-        *free_at = Some(at);
-        if bytes <= SMALL { now + time } else { at }
+        let bytes: usize = frames
+            .iter()
+            .map(|frame| FRAME_OVERHEAD_BYTES + frame.body.iter().map(bytes::Bytes::len).sum::<usize>())
+            .sum();
+        let mut busy_until = self.busy_until.lock();
+        let transmit_time = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
+        let done_at = busy_until.map_or(now, |until| until.max(now)) + transmit_time;
+        *busy_until = Some(done_at);
+        if bytes <= SMALL_SEND_BYTES_MAX { now + transmit_time } else { done_at }
     }
 }
 
 /// Size in bytes up to which a send does not queue behind others on the line.
-const SMALL: usize = 4 << 10;
+const SMALL_SEND_BYTES_MAX: usize = 4 << 10;
 
 /// Bytes of overhead per frame, besides its body.
-const HEAD: usize = 64;
+const FRAME_OVERHEAD_BYTES: usize = 64;
 
 /// A node's id and the connection to it.
-type Dialled = (u32, Arc<SimConnection>);
+type NodeConnection = (u32, Arc<SimConnection>);
 
 /// A simulated client's dialer.
 #[derive(Clone, Default)]
 pub struct SimDialer {
-    open: Arc<Mutex<Vec<Dialled>>>,
+    connections: Arc<Mutex<Vec<NodeConnection>>>,
     line: Arc<Line>,
     /// The line's two directions: to the nodes, and from them.
     directions: [Direction; 2],
     /// Nodes that are unreachable until [`heal`](Self::heal) is called for them.
-    parted: Arc<Mutex<BTreeSet<u32>>>,
+    partitioned: Arc<Mutex<BTreeSet<u32>>>,
     /// Time until which no node can be reached.
-    deaf_until: Arc<Mutex<Option<Instant>>>,
+    isolated_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl SimDialer {
@@ -114,119 +118,123 @@ impl SimDialer {
     }
 
     /// Breaks all connections to a node, and makes no new ones until [`heal`](Self::heal) is called for it.
-    pub fn part(&self, node: u32) {
-        self.parted.lock().insert(node);
+    pub fn partition(&self, node: u32) {
+        self.partitioned.lock().insert(node);
         self.cut(node);
     }
 
     /// Makes the node reachable again.
-    pub fn join(&self, node: u32) {
-        self.parted.lock().remove(&node);
+    pub fn heal(&self, node: u32) {
+        self.partitioned.lock().remove(&node);
     }
 
     /// Cuts the client off from all nodes for `duration`. Frames in flight to the client are lost.
-    pub fn deafen(&self, time: Duration) {
-        *self.deaf_until.lock() = Some(Instant::now() + time);
-        let open = std::mem::take(&mut *self.open.lock());
-        open.iter().for_each(|(_, connection)| connection.cut("network unreachable"));
+    pub fn isolate(&self, duration: Duration) {
+        *self.isolated_until.lock() = Some(Instant::now() + duration);
+        let connections = std::mem::take(&mut *self.connections.lock());
+        connections.iter().for_each(|(_, connection)| connection.cut("network unreachable"));
     }
 
     /// Delays a node's frames on the open connections until `duration` has passed; none is lost.
-    pub fn lag(&self, node: u32, time: Duration) {
-        let open = self.open.lock();
-        for (_, connection) in open.iter().filter(|(to, _)| *to == node) {
-            *connection.lags_until.lock() = Some(Instant::now() + time);
+    pub fn lag(&self, node: u32, duration: Duration) {
+        let connections = self.connections.lock();
+        for (_, connection) in connections.iter().filter(|(target, _)| *target == node) {
+            *connection.delayed_until.lock() = Some(Instant::now() + duration);
         }
     }
 
     /// Breaks all connections to a node. Frames in flight from the node are lost.
     pub fn cut(&self, node: u32) {
-        let mut open = self.open.lock();
-        open.retain(|(to, connection)| {
-            if *to == node {
+        let mut connections = self.connections.lock();
+        connections.retain(|(target, connection)| {
+            if *target == node {
                 connection.cut("connection reset");
             }
-            *to != node
+            *target != node
         });
     }
 }
 
 impl Dialer for SimDialer {
-    fn dial(&self, node: Option<NodeId>, address: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, LinkClosed>> {
-        let to = node.map(|node| node.0).or_else(|| address.strip_prefix("node-").and_then(|n| n.parse().ok()));
+    fn dial(
+        &self,
+        node: Option<NodeId>,
+        address: &str,
+    ) -> BoxFuture<'static, Result<Arc<dyn Connection>, StreamClosed>> {
+        let target = node.map(|node| node.0).or_else(|| address.strip_prefix("node-").and_then(|n| n.parse().ok()));
         let this = self.clone();
         Box::pin(async move {
-            let to = to.ok_or_else(|| LinkClosed("node not found".into()))?;
-            let delay = this.line.delay_to(to);
+            let target = target.ok_or_else(|| StreamClosed("node not found".into()))?;
+            let delay = this.line.delay_to(target);
             tokio::time::sleep(delay).await;
 
-            let deaf_until = *this.deaf_until.lock();
-            if deaf_until.is_some_and(|until| Instant::now() < until) {
-                return Err(LinkClosed("network unreachable".into()));
+            let isolated_until = *this.isolated_until.lock();
+            if isolated_until.is_some_and(|until| Instant::now() < until) {
+                return Err(StreamClosed("network unreachable".into()));
             }
-            if this.parted.lock().contains(&to) {
+            if this.partitioned.lock().contains(&target) {
                 // The dial gets no response and times out.
-                tokio::time::sleep(SILENCE).await;
-                return Err(LinkClosed("connection timed out".into()));
+                tokio::time::sleep(DIAL_TIMEOUT).await;
+                return Err(StreamClosed("connection timed out".into()));
             }
 
-            let inner = DOORS.with_borrow(|doors| match doors.get(&to) {
-                Some(door) => door(),
-                None => Err(LinkClosed(format!("node {to} is down"))),
+            let inner = CONNECTORS.with_borrow(|connectors| match connectors.get(&target) {
+                Some(connector) => connector(),
+                None => Err(StreamClosed(format!("node {target} is down"))),
             })?;
             let connection = Arc::new(SimConnection {
                 inner,
                 delay,
                 directions: this.directions.clone(),
-                cut: Arc::default(),
-                lags_until: Arc::default(),
+                is_cut: Arc::default(),
+                delayed_until: Arc::default(),
             });
-            this.open.lock().push((to, connection.clone()));
+            this.connections.lock().push((target, connection.clone()));
             Ok(connection as Arc<dyn Connection>)
         })
     }
 }
 
 /// Timeout of an unanswered dial.
-const SILENCE: Duration = Duration::from_secs(10);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct SimConnection {
     inner: MemoryConnection,
     delay: Duration,
     directions: [Direction; 2],
-    cut: Arc<AtomicBool>,
-    lags_until: Arc<Mutex<Option<Instant>>>,
+    is_cut: Arc<AtomicBool>,
+    delayed_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl SimConnection {
     /// Closes the connection and drops the frames in flight to the client.
-    fn cut(&self, why: &str) {
-        self.cut.store(true, Relaxed);
-        self.inner.close(why);
+    fn cut(&self, reason: &str) {
+        self.is_cut.store(true, Relaxed);
+        self.inner.close(reason);
     }
 }
 
 impl Connection for SimConnection {
-    fn open(&self) -> BoxFuture<'_, Result<Link, LinkClosed>> {
+    fn open(&self) -> BoxFuture<'_, Result<FrameStream, StreamClosed>> {
         Box::pin(async move {
-            let Link { sender, receiver } = self.inner.open().await?;
+            let FrameStream { sender, receiver } = self.inner.open().await?;
             let [outbound, inbound] = self.directions.clone();
-            Ok(Link {
-                sender: Box::new(LateSender { inner: sender, delay: self.delay, direction: outbound }),
-                receiver: Box::new(LateReceiver {
+            Ok(FrameStream {
+                sender: Box::new(DelayedSender { inner: sender, delay: self.delay, direction: outbound }),
+                receiver: Box::new(DelayedReceiver {
                     inner: receiver,
                     delay: self.delay,
                     direction: inbound,
-                    cut: self.cut.clone(),
-                    lags_until: self.lags_until.clone(),
-                    under_way: VecDeque::new(),
-                    ended: None,
+                    is_cut: self.is_cut.clone(),
+                    delayed_until: self.delayed_until.clone(),
+                    in_flight: VecDeque::new(),
+                    closed: None,
                 }),
             })
         })
     }
 
-    fn accept(&self) -> BoxFuture<'_, Result<Link, LinkClosed>> {
+    fn accept(&self) -> BoxFuture<'_, Result<FrameStream, StreamClosed>> {
         self.inner.accept()
     }
 
@@ -235,16 +243,16 @@ impl Connection for SimConnection {
     }
 }
 
-struct LateSender {
-    inner: Box<dyn LinkSender>,
+struct DelayedSender {
+    inner: Box<dyn FrameSender>,
     delay: Duration,
     direction: Direction,
 }
 
-impl LinkSender for LateSender {
-    fn send(&mut self, frames: Vec<Frame>) -> BoxFuture<'_, Result<(), LinkClosed>> {
+impl FrameSender for DelayedSender {
+    fn send(&mut self, frames: Vec<Frame>) -> BoxFuture<'_, Result<(), StreamClosed>> {
         Box::pin(async move {
-            tokio::time::sleep_until(self.direction.pass(&frames) + self.delay).await;
+            tokio::time::sleep_until(self.direction.reserve(&frames) + self.delay).await;
             self.inner.send(frames).await
         })
     }
@@ -252,44 +260,44 @@ impl LinkSender for LateSender {
 
 /// A receiver that delivers a frame `delay` after taking it from the node's end of the stream. If the client is
 /// waiting, that is `delay` after the node sent the frame. Frames that are sent together arrive together.
-struct LateReceiver {
-    inner: Box<dyn LinkReceiver>,
+struct DelayedReceiver {
+    inner: Box<dyn FrameReceiver>,
     delay: Duration,
     direction: Direction,
-    cut: Arc<AtomicBool>,
-    lags_until: Arc<Mutex<Option<Instant>>>,
+    is_cut: Arc<AtomicBool>,
+    delayed_until: Arc<Mutex<Option<Instant>>>,
     /// Frames in flight, in order, with the arrival times of their first and last bytes.
-    under_way: VecDeque<(Range<Instant>, Frame)>,
+    in_flight: VecDeque<(Range<Instant>, Frame)>,
     /// The reason why the stream closed, reported after the frames in flight.
-    ended: Option<LinkClosed>,
+    closed: Option<StreamClosed>,
 }
 
-impl LateReceiver {
-    async fn next(&mut self) -> Result<Frame, LinkClosed> {
+impl DelayedReceiver {
+    async fn next(&mut self) -> Result<Frame, StreamClosed> {
         loop {
-            if self.cut.load(Relaxed) {
-                self.under_way.clear();
+            if self.is_cut.load(Relaxed) {
+                self.in_flight.clear();
             }
-            let arrives = self.under_way.front().map(|(comes, _)| comes.end);
-            if let (None, Some(ended)) = (arrives, &self.ended) {
-                return Err(ended.clone());
+            let arrives_at = self.in_flight.front().map(|(arrival, _)| arrival.end);
+            if let (None, Some(closed)) = (arrives_at, &self.closed) {
+                return Err(closed.clone());
             }
 
-            let takes_more = self.ended.is_none() && self.under_way.len() < UNDER_WAY_MAX;
+            let has_capacity = self.closed.is_none() && self.in_flight.len() < IN_FLIGHT_FRAMES_MAX;
             // Cancel-safe: a frame taken from the inner stream stays in `in_flight` until it is returned.
             tokio::select! {
                 biased;
-                taken = self.inner.receive(), if takes_more => match taken {
+                received = self.inner.receive(), if has_capacity => match received {
                     Ok(frame) => {
-                        let begins = Instant::now() + self.delay;
-                        let ends = self.direction.pass(std::slice::from_ref(&frame)) + self.delay;
-                        let lags_until = self.lags_until.lock().unwrap_or(begins);
-                        self.under_way.push_back((begins.max(lags_until)..ends.max(lags_until), frame));
+                        let first_byte_at = Instant::now() + self.delay;
+                        let last_byte_at = self.direction.reserve(std::slice::from_ref(&frame)) + self.delay;
+                        let delayed_until = self.delayed_until.lock().unwrap_or(first_byte_at);
+                        self.in_flight.push_back((first_byte_at.max(delayed_until)..last_byte_at.max(delayed_until), frame));
                     }
-                    Err(ended) => self.ended = Some(ended),
+                    Err(closed) => self.closed = Some(closed),
                 },
-                () = tokio::time::sleep_until(arrives.unwrap_or_else(Instant::now)), if arrives.is_some() => {
-                    if let Some((_, frame)) = self.under_way.pop_front() {
+                () = tokio::time::sleep_until(arrives_at.unwrap_or_else(Instant::now)), if arrives_at.is_some() => {
+                    if let Some((_, frame)) = self.in_flight.pop_front() {
                         return Ok(frame);
                     }
                 }
@@ -298,20 +306,20 @@ impl LateReceiver {
     }
 }
 
-impl LinkReceiver for LateReceiver {
-    fn receive(&mut self) -> BoxFuture<'_, Result<Frame, LinkClosed>> {
+impl FrameReceiver for DelayedReceiver {
+    fn receive(&mut self) -> BoxFuture<'_, Result<Frame, StreamClosed>> {
         Box::pin(self.next())
     }
 
     /// Whether the next frame has begun to arrive. Frames share the line, so a frame can begin before another has fully
     /// arrived.
     fn is_arriving(&self) -> bool {
-        self.under_way.front().is_some_and(|(comes, _)| comes.start <= Instant::now())
+        self.in_flight.front().is_some_and(|(arrival, _)| arrival.start <= Instant::now())
     }
 
     /// Sets the gate (the admission check of incoming frames) on the inner stream; it does not apply to frames already
     /// in flight.
-    fn set_gate(&mut self, gate: Gate) {
+    fn set_gate(&mut self, gate: AdmissionCheck) {
         self.inner.set_gate(gate);
     }
 }
@@ -323,78 +331,79 @@ mod tests {
     use tokio::time::timeout;
 
     const DELAY: Duration = Duration::from_millis(10);
-    const SHORT: Duration = Duration::from_millis(3);
+    const SHORT_WAIT: Duration = Duration::from_millis(3);
 
     fn frame(n: u32) -> Frame {
         Frame::new(n, Done {})
     }
 
     /// Opens a stream, and returns the client's connection, the node's connection, the client's end and the node's end.
-    async fn linked() -> (SimConnection, MemoryConnection, Link, Link) {
+    async fn open_stream() -> (SimConnection, MemoryConnection, FrameStream, FrameStream) {
         let (inner, node) = memory_connection();
         let client = SimConnection {
             inner,
             delay: DELAY,
             directions: Default::default(),
-            cut: Arc::default(),
-            lags_until: Arc::default(),
+            is_cut: Arc::default(),
+            delayed_until: Arc::default(),
         };
-        let link = client.open().await.unwrap();
-        let at_node = node.accept().await.unwrap();
-        (client, node, link, at_node)
+        let stream = client.open().await.unwrap();
+        let node_stream = node.accept().await.unwrap();
+        (client, node, stream, node_stream)
     }
 
-    fn took_one_delay(begun: Instant) -> bool {
-        (DELAY..2 * DELAY).contains(&begun.elapsed())
+    fn took_one_delay(started: Instant) -> bool {
+        (DELAY..2 * DELAY).contains(&started.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn frames_take_their_time_each_way_and_do_not_wait_for_each_other() {
-        let (_client, _node, mut link, mut at_node) = linked().await;
-        let begun = Instant::now();
-        link.sender.send(vec![frame(1)]).await.unwrap();
-        assert_eq!(at_node.receiver.receive().await.unwrap(), frame(1));
-        assert!(took_one_delay(begun), "to the node: {:?}", begun.elapsed());
+    async fn frames_are_delayed_once_in_each_direction_and_pipelined() {
+        let (_client, _node, mut stream, mut node_stream) = open_stream().await;
+        let started = Instant::now();
+        stream.sender.send(vec![frame(1)]).await.unwrap();
+        assert_eq!(node_stream.receiver.receive().await.unwrap(), frame(1));
+        assert!(took_one_delay(started), "to the node: {:?}", started.elapsed());
 
-        let begun = Instant::now();
-        at_node.sender.send((0..40).map(frame).collect()).await.unwrap();
+        let started = Instant::now();
+        node_stream.sender.send((0..40).map(frame).collect()).await.unwrap();
         for n in 0..40 {
-            assert_eq!(link.receiver.receive().await.unwrap(), frame(n));
-            assert!(took_one_delay(begun), "frame {n} to the client: {:?}", begun.elapsed());
+            assert_eq!(stream.receiver.receive().await.unwrap(), frame(n));
+            assert!(took_one_delay(started), "frame {n} to the client: {:?}", started.elapsed());
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_receive_that_is_dropped_loses_nothing_and_delays_nothing() {
-        let (_client, _node, mut link, mut at_node) = linked().await;
-        let begun = Instant::now();
-        at_node.sender.send(vec![frame(1)]).await.unwrap();
+    async fn cancelled_receive_does_not_lose_or_delay_frames() {
+        let (_client, _node, mut stream, mut node_stream) = open_stream().await;
+        let started = Instant::now();
+        node_stream.sender.send(vec![frame(1)]).await.unwrap();
         for _ in 0..3 {
-            timeout(SHORT, link.receiver.receive()).await.expect_err("the frame should still be in flight");
+            timeout(SHORT_WAIT, stream.receiver.receive()).await.expect_err("the frame should still be in flight");
         }
 
         let second = Instant::now();
-        at_node.sender.send(vec![frame(2)]).await.unwrap();
-        drop(at_node);
+        node_stream.sender.send(vec![frame(2)]).await.unwrap();
+        drop(node_stream);
 
-        assert_eq!(link.receiver.receive().await.unwrap(), frame(1));
-        assert!(took_one_delay(begun), "{:?}", begun.elapsed());
-        assert_eq!(link.receiver.receive().await.unwrap(), frame(2));
+        assert_eq!(stream.receiver.receive().await.unwrap(), frame(1));
+        assert!(took_one_delay(started), "{:?}", started.elapsed());
+        assert_eq!(stream.receiver.receive().await.unwrap(), frame(2));
         assert!(took_one_delay(second), "{:?}", second.elapsed());
-        link.receiver.receive().await.expect_err("the stream should close after the last frame");
+        stream.receiver.receive().await.expect_err("the stream should close after the last frame");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_line_has_a_rate_that_all_links_share() {
+    async fn streams_share_connection_bandwidth() {
         let (inner, node) = memory_connection();
         let directions = [(); 2].map(|()| Direction { rate: NonZeroU64::new(1_000_000), ..Direction::default() });
-        let client = SimConnection { inner, delay: DELAY, directions, cut: Arc::default(), lags_until: Arc::default() };
+        let client =
+            SimConnection { inner, delay: DELAY, directions, is_cut: Arc::default(), delayed_until: Arc::default() };
         let mut one = client.open().await.unwrap();
         let mut other = client.open().await.unwrap();
         let mut node_one = node.accept().await.unwrap();
         let mut node_other = node.accept().await.unwrap();
 
-        let begun = Instant::now();
+        let started = Instant::now();
         let large = || vec![frame(1).with_body(vec![vec![0; 500_000].into()])];
         node_one.sender.send(large()).await.unwrap();
         node_other.sender.send(large()).await.unwrap();
@@ -402,51 +411,52 @@ mod tests {
 
         assert!(a.is_ok() && b.is_ok());
         assert!(
-            (Duration::from_secs(1)..Duration::from_millis(1_020)).contains(&begun.elapsed()),
+            (Duration::from_secs(1)..Duration::from_millis(1_020)).contains(&started.elapsed()),
             "{:?}",
-            begun.elapsed()
+            started.elapsed()
         );
     }
 
     /// A large frame must count as arriving, or a client that waits for it gives up, asks again, and never gets it.
     #[tokio::test(start_paused = true)]
-    async fn a_frame_that_a_slow_line_brings_is_arriving_from_its_first_bytes_on() {
+    async fn slow_frame_counts_as_arriving_from_its_first_byte() {
         let (inner, node) = memory_connection();
         let directions = [(); 2].map(|()| Direction { rate: NonZeroU64::new(1_000), ..Direction::default() });
-        let client = SimConnection { inner, delay: DELAY, directions, cut: Arc::default(), lags_until: Arc::default() };
-        let mut link = client.open().await.unwrap();
-        let mut at_node = node.accept().await.unwrap();
+        let client =
+            SimConnection { inner, delay: DELAY, directions, is_cut: Arc::default(), delayed_until: Arc::default() };
+        let mut stream = client.open().await.unwrap();
+        let mut node_stream = node.accept().await.unwrap();
 
-        timeout(SHORT, link.receiver.receive()).await.expect_err("nothing was sent");
-        assert!(!link.receiver.is_arriving());
+        timeout(SHORT_WAIT, stream.receiver.receive()).await.expect_err("nothing was sent");
+        assert!(!stream.receiver.is_arriving());
 
-        at_node.sender.send(vec![frame(1).with_body(vec![vec![0; 5_000].into()])]).await.unwrap();
-        timeout(SHORT, link.receiver.receive()).await.expect_err("the frame should still be in flight");
-        assert!(!link.receiver.is_arriving(), "the first byte should not have arrived yet");
-        timeout(DELAY, link.receiver.receive()).await.expect_err("the frame should take 5 s to arrive");
-        assert!(link.receiver.is_arriving());
-        assert!(link.receiver.receive().await.is_ok());
-        assert!(!link.receiver.is_arriving());
+        node_stream.sender.send(vec![frame(1).with_body(vec![vec![0; 5_000].into()])]).await.unwrap();
+        timeout(SHORT_WAIT, stream.receiver.receive()).await.expect_err("the frame should still be in flight");
+        assert!(!stream.receiver.is_arriving(), "the first byte should not have arrived yet");
+        timeout(DELAY, stream.receiver.receive()).await.expect_err("the frame should take 5 s to arrive");
+        assert!(stream.receiver.is_arriving());
+        assert!(stream.receiver.receive().await.is_ok());
+        assert!(!stream.receiver.is_arriving());
     }
 
     /// Small frames must not queue behind large ones, or a consumer that fetches a backlog would miss heartbeats and
     /// lose its group session.
     #[tokio::test(start_paused = true)]
-    async fn a_small_frame_does_not_wait_for_the_large_one_of_another_link() {
+    async fn small_frame_does_not_queue_after_large_frame() {
         let direction = Direction { rate: NonZeroU64::new(1_000), ..Direction::default() };
         let large = frame(1).with_body(vec![vec![0; 100_000].into()]);
-        let begun = Instant::now();
-        assert!(direction.pass(std::slice::from_ref(&large)) - begun >= Duration::from_secs(100));
-        assert!(direction.pass(&[frame(2)]) - begun < Duration::from_secs(1));
-        assert!(direction.pass(&[large]) - begun >= Duration::from_secs(200));
+        let started = Instant::now();
+        assert!(direction.reserve(std::slice::from_ref(&large)) - started >= Duration::from_secs(100));
+        assert!(direction.reserve(&[frame(2)]) - started < Duration::from_secs(1));
+        assert!(direction.reserve(&[large]) - started >= Duration::from_secs(200));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_cut_takes_what_is_under_way() {
-        let (client, _node, mut link, mut at_node) = linked().await;
-        at_node.sender.send(vec![frame(1)]).await.unwrap();
-        timeout(SHORT, link.receiver.receive()).await.expect_err("the frame should still be in flight");
+    async fn cut_connection_drops_frames_in_flight() {
+        let (client, _node, mut stream, mut node_stream) = open_stream().await;
+        node_stream.sender.send(vec![frame(1)]).await.unwrap();
+        timeout(SHORT_WAIT, stream.receiver.receive()).await.expect_err("the frame should still be in flight");
         client.cut("network unreachable");
-        assert_eq!(link.receiver.receive().await.unwrap_err().0, "network unreachable");
+        assert_eq!(stream.receiver.receive().await.unwrap_err().0, "network unreachable");
     }
 }

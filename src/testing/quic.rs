@@ -5,7 +5,7 @@ use crate::{
     client::QuicDialer,
     tls::{self, Authority, Pem, Roots},
     types::NodeId,
-    wire::quic::take_large_packets,
+    wire::quic::allow_large_packets,
 };
 use highwater_raft::env::{Datagrams, Env};
 use quinn::EndpointConfig;
@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Validity of the certificates in days: long enough that no simulated clock jump expires them.
-const FOR_DAYS: u32 = 100 * 365;
+const VALIDITY_DAYS: u32 = 100 * 365;
 
 /// The certificates of a simulated cluster.
 pub struct Certificates {
@@ -30,11 +30,11 @@ impl Certificates {
     /// # Panics
     /// When `cluster` is not a valid cluster name.
     pub fn new(cluster: &str, seed: u64, nodes: impl IntoIterator<Item = (NodeId, IpAddr)>) -> Self {
-        let authority = Authority::seeded(cluster, FOR_DAYS, seed).expect("invalid cluster name");
+        let authority = Authority::seeded(cluster, VALIDITY_DAYS, seed).expect("invalid cluster name");
         let ca = authority.certificate_pem().to_owned();
         let issue = |(node, address): (NodeId, IpAddr)| {
             let issued = authority
-                .issue_node(node, &[address.to_string()], FOR_DAYS)
+                .issue_node(node, &[address.to_string()], VALIDITY_DAYS)
                 .expect("an IP address should be a valid host");
             (node, Pem { ca: ca.clone(), certificate: issued.certificate_pem, key: issued.key_pem })
         };
@@ -47,7 +47,7 @@ impl Certificates {
     /// # Panics
     /// If no certificate was issued for the node.
     pub fn of(&self, node: NodeId) -> Pem {
-        let found = self.nodes.iter().find(|(of, _)| *of == node);
+        let found = self.nodes.iter().find(|(id, _)| *id == node);
         found.map(|(_, pem)| pem.clone()).unwrap_or_else(|| panic!("no certificate was issued for node {node}"))
     }
 
@@ -65,11 +65,11 @@ impl Certificates {
         let socket =
             host.bind(SocketAddr::new(address, 0)).expect("failed to bind to the address on the simulated host");
         let mut config = EndpointConfig::default();
-        take_large_packets(&mut config);
+        allow_large_packets(&mut config);
         let socket = highwater_raft::env::Socket::Simulated(socket);
         let endpoint = env.endpoint(config, None, socket).expect("any runtime should accept a simulated socket");
         let tls = tls::client_config(&self.roots, None).expect("the generated CA should be valid");
-        let prepared = QuicDialer::over(endpoint, tls, |config| env.seed_dialling(config));
-        Arc::new(prepared.expect("the crypto provider should support QUIC"))
+        let dialer = QuicDialer::over(endpoint, tls, |config| env.seed_connection_ids(config));
+        Arc::new(dialer.expect("the crypto provider should support QUIC"))
     }
 }

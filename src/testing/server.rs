@@ -5,7 +5,7 @@ use super::link;
 use crate::{
     config::Config,
     node::{self, Node},
-    wire::LinkClosed,
+    wire::StreamClosed,
 };
 use highwater_raft::{
     BootId,
@@ -71,20 +71,20 @@ impl Server {
     pub fn serve(&mut self, node: Node) -> Rc<Node> {
         let id = self.config.node.id;
         let node = Rc::new(node);
-        let door = Rc::downgrade(&node);
-        let closed = move || LinkClosed(format!("node {id} is down"));
-        link::set_door(id.0, Some(Box::new(move || Ok(door.upgrade().ok_or_else(closed)?.local()))));
+        let weak_node = Rc::downgrade(&node);
+        let closed = move || StreamClosed(format!("node {id} is down"));
+        link::set_connector(id.0, Some(Box::new(move || Ok(weak_node.upgrade().ok_or_else(closed)?.local()))));
         self.node.insert(node).clone()
     }
 
     /// Takes the node down: first its network connections, then its disk, then its tasks, so that its last actions have
     /// no effect.
-    pub fn end(&mut self, outage: Outage) {
+    pub fn crash(&mut self, outage: Outage) {
         let id = self.config.node.id;
         if let Some(hub) = &self.hub {
             hub.cut(id.into());
         }
-        link::set_door(id.0, None);
+        link::set_connector(id.0, None);
         self.disk.crash();
         self.tasks.crash();
         (self.node, self.last_outage) = (None, outage);

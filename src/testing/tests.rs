@@ -14,14 +14,14 @@ use highwater_raft::observe::digest;
 use std::{cell::RefCell, collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, timeout};
 
-const BOUND: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn orders() -> TopicName {
     "orders".parse().unwrap()
 }
 
 /// Creates the topic `orders`, and returns a client, its producer, and the leader of the only partition.
-async fn begin(cluster: &TestCluster) -> (Client, Producer, NodeId) {
+async fn setup(cluster: &TestCluster) -> (Client, Producer, NodeId) {
     let client = cluster.client().await;
     client.admin().create_topic(NewTopic::new(orders())).await.unwrap();
     let producer = client.producer().build();
@@ -32,54 +32,55 @@ async fn send(producer: &Producer, value: &'static str) -> Option<u64> {
     producer.send(Record::new(orders(), value)).await.unwrap().await.unwrap().offset
 }
 
-async fn read(client: &Client, records: usize) -> Vec<String> {
+async fn read_values(client: &Client, records: usize) -> Vec<String> {
     let mut consumer = client.consumer().assign([(orders(), 0, Position::Earliest)]).await.unwrap();
-    let mut read = Vec::new();
-    while read.len() < records {
-        let polled = timeout(BOUND, consumer.poll(Duration::from_secs(1)))
+    let mut values = Vec::new();
+    while values.len() < records {
+        let polled = timeout(TIMEOUT, consumer.poll(Duration::from_secs(1)))
             .await
             .expect("acknowledged records should be readable")
             .unwrap();
-        read.extend(polled.iter().map(|record| String::from_utf8_lossy(record.value.as_deref().unwrap()).into_owned()));
+        values
+            .extend(polled.iter().map(|record| String::from_utf8_lossy(record.value.as_deref().unwrap()).into_owned()));
     }
-    read
+    values
 }
 
 #[test]
-fn a_leader_that_is_cut_off_gives_way_and_comes_back() {
+fn isolated_leader_is_replaced_and_rejoins_after_heal() {
     TestCluster::builder().seed(3).run(|cluster| async move {
-        let (client, producer, leader) = begin(&cluster).await;
+        let (client, producer, leader) = setup(&cluster).await;
         assert_eq!(send(&producer, "one").await, Some(0));
 
         cluster.isolate(leader);
-        assert_eq!(timeout(BOUND, send(&producer, "two")).await, Ok(Some(1)));
-        let another = async {
+        assert_eq!(timeout(TIMEOUT, send(&producer, "two")).await, Ok(Some(1)));
+        let leader_changed = async {
             while cluster.leader(&orders(), 0).await == leader {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        timeout(BOUND, another).await.expect("the other nodes should elect a new leader");
+        timeout(TIMEOUT, leader_changed).await.expect("the other nodes should elect a new leader");
 
         cluster.heal();
         for node in cluster.nodes().filter(|node| *node != leader) {
             cluster.kill(node);
             cluster.start(node).await;
         }
-        assert_eq!(timeout(BOUND, send(&producer, "three")).await, Ok(Some(2)));
-        assert_eq!(read(&client, 3).await, ["one", "two", "three"]);
+        assert_eq!(timeout(TIMEOUT, send(&producer, "three")).await, Ok(Some(2)));
+        assert_eq!(read_values(&client, 3).await, ["one", "two", "three"]);
     });
 }
 
 #[test]
-fn a_node_that_is_killed_while_it_starts_stays_down() {
+fn node_killed_during_startup_stays_down() {
     TestCluster::builder().seed(5).run(|cluster| async move {
-        let (client, producer, leader) = begin(&cluster).await;
+        let (client, producer, leader) = setup(&cluster).await;
         assert_eq!(send(&producer, "one").await, Some(0));
 
         for outage in [TestCluster::kill, TestCluster::lose_power] {
             cluster.kill(leader);
             tokio::join!(cluster.start(leader), async { outage(&cluster, leader) });
-            tokio::time::sleep(BOUND).await;
+            tokio::time::sleep(TIMEOUT).await;
             assert!(cluster.node(leader).is_none());
             cluster.start(leader).await;
         }
@@ -87,15 +88,15 @@ fn a_node_that_is_killed_while_it_starts_stays_down() {
         // With another node down, the restarted one is needed for a majority.
         let other = cluster.nodes().find(|node| *node != leader).unwrap();
         cluster.kill(other);
-        assert_eq!(timeout(BOUND, send(&producer, "two")).await, Ok(Some(1)));
-        assert_eq!(read(&client, 2).await, ["one", "two"]);
+        assert_eq!(timeout(TIMEOUT, send(&producer, "two")).await, Ok(Some(1)));
+        assert_eq!(read_values(&client, 2).await, ["one", "two"]);
     });
 }
 
 #[test]
-fn a_node_that_is_cut_off_hears_nobody_who_starts_later() {
+fn isolated_node_cannot_reach_nodes_started_later() {
     TestCluster::builder().seed(6).run(|cluster| async move {
-        let (_client, producer, _) = begin(&cluster).await;
+        let (_client, producer, _) = setup(&cluster).await;
         send(&producer, "one").await;
         let [one, two, three] = cluster.nodes().collect::<Vec<_>>()[..] else { panic!("expected three nodes") };
 
@@ -107,86 +108,86 @@ fn a_node_that_is_cut_off_hears_nobody_who_starts_later() {
 
         // Nodes 1 and 2 would be a majority.
         let mut receipt = producer.send(Record::new(orders(), "two")).await.unwrap();
-        let early = timeout(BOUND, &mut receipt).await;
+        let early = timeout(TIMEOUT, &mut receipt).await;
         assert!(early.is_err(), "the record was acknowledged without a majority: {early:?}");
 
         cluster.heal();
-        let acked = timeout(BOUND, receipt).await.expect("the healed nodes should form a majority").unwrap();
+        let acked = timeout(TIMEOUT, receipt).await.expect("the healed nodes should form a majority").unwrap();
         assert_eq!(acked.offset, Some(1));
     });
 }
 
 #[test]
-fn all_lose_power_and_clients_are_cut_off_and_nothing_is_lost() {
+fn client_isolation_and_cluster_power_loss_lose_no_records() {
     TestCluster::builder().seed(4).run(|cluster| async move {
-        let (client, producer, _) = begin(&cluster).await;
+        let (client, producer, _) = setup(&cluster).await;
         send(&producer, "one").await;
 
-        let begun = Instant::now();
-        let began_ms = cluster.now_ms();
-        cluster.deafen_clients(Duration::from_secs(2));
-        assert_eq!(timeout(BOUND, send(&producer, "two")).await, Ok(Some(1)));
-        assert!(begun.elapsed() >= Duration::from_secs(2), "the send should wait until the isolation ends");
-        assert_eq!(u128::from(cluster.now_ms() - began_ms), begun.elapsed().as_millis());
+        let started = Instant::now();
+        let started_ms = cluster.now_ms();
+        cluster.isolate_clients(Duration::from_secs(2));
+        assert_eq!(timeout(TIMEOUT, send(&producer, "two")).await, Ok(Some(1)));
+        assert!(started.elapsed() >= Duration::from_secs(2), "the send should wait until the isolation ends");
+        assert_eq!(u128::from(cluster.now_ms() - started_ms), started.elapsed().as_millis());
 
         cluster.nodes().for_each(|node| cluster.lose_power(node));
         assert!(cluster.nodes().all(|node| cluster.node(node).is_none()));
         for node in cluster.nodes() {
             cluster.start(node).await;
         }
-        assert_eq!(read(&client, 2).await, ["one", "two"]);
+        assert_eq!(read_values(&client, 2).await, ["one", "two"]);
     });
 }
 
 #[test]
-fn a_node_whose_disk_fails_stops_and_says_why() {
+fn node_stops_and_reports_reason_after_sync_failure() {
     TestCluster::builder().seed(5).run(|cluster| async move {
-        let (client, producer, leader) = begin(&cluster).await;
+        let (client, producer, leader) = setup(&cluster).await;
 
         cluster.disk(leader).fail_next_sync();
-        assert_eq!(timeout(BOUND, send(&producer, "one")).await, Ok(Some(0)));
+        assert_eq!(timeout(TIMEOUT, send(&producer, "one")).await, Ok(Some(0)));
         let stopped = async {
             while cluster.node(leader).is_some() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        timeout(BOUND, stopped).await.expect("the node should stop");
+        timeout(TIMEOUT, stopped).await.expect("the node should stop");
 
-        let why = cluster.stopped(leader).unwrap_or_default();
-        assert!(why.contains("simulated sync failure"), "{why}");
+        let reason = cluster.stopped(leader).unwrap_or_default();
+        assert!(reason.contains("simulated sync failure"), "{reason}");
 
         cluster.start(leader).await;
         assert_eq!(cluster.stopped(leader), None, "a restart should clear the stop reason");
-        assert_eq!(read(&client, 1).await, ["one"]);
+        assert_eq!(read_values(&client, 1).await, ["one"]);
     });
 }
 
 /// Runs a scenario and returns a timed trace of all that a service sees. While a group member consumes, a leader loses
 /// power, a leader is cut off, the clients are cut off, a disk fails, and a leader is killed.
-async fn course(cluster: TestCluster) -> Vec<String> {
-    let begun = Instant::now();
-    let seen = RefCell::new(Vec::new());
-    let note = |what: String| seen.borrow_mut().push(format!("{} µs: {what}", begun.elapsed().as_micros()));
+async fn trace_scenario(cluster: TestCluster) -> Vec<String> {
+    let started = Instant::now();
+    let trace = RefCell::new(Vec::new());
+    let log = |event: String| trace.borrow_mut().push(format!("{} µs: {event}", started.elapsed().as_micros()));
 
-    let (client, producer, leader) = begin(&cluster).await;
-    note(format!("leader is node {leader}"));
+    let (client, producer, leader) = setup(&cluster).await;
+    log(format!("leader is node {leader}"));
     let builder = client.consumer().start(Position::Earliest).session(Duration::from_secs(2));
     let mut member = builder.subscribe("invoicing".parse().unwrap(), [orders()]).await.unwrap();
 
     let consume = async {
-        let mut given = BTreeSet::new();
-        while given.len() < 24 {
+        let mut delivered = BTreeSet::new();
+        while delivered.len() < 24 {
             match member.poll(Duration::from_millis(300)).await {
                 Ok(records) => {
                     for record in &records {
-                        given.insert(record.offset);
+                        delivered.insert(record.offset);
                         let Delivery { offset, leader_epoch, timestamp, redelivered, .. } = record;
-                        note(format!(
+                        log(format!(
                             "received {offset}, epoch {leader_epoch}, {timestamp} ms, redelivered: {redelivered}"
                         ));
                     }
                 }
-                Err(error) => note(error.to_string()),
+                Err(error) => log(error.to_string()),
             }
         }
     };
@@ -197,61 +198,61 @@ async fn course(cluster: TestCluster) -> Vec<String> {
             match n {
                 4 => cluster.lose_power(leader),
                 8 => cluster.isolate(leader),
-                12 => cluster.deafen_clients(Duration::from_secs(1)),
+                12 => cluster.isolate_clients(Duration::from_secs(1)),
                 16 => cluster.disk(leader).fail_next_sync(),
                 20 => cluster.kill(leader),
                 _ => {}
             }
 
             let acked = producer.send(Record::new(orders(), "an order")).await.unwrap().await.unwrap();
-            note(format!("{n} acked at {:?} in epoch {}, leader was {leader}", acked.offset, acked.leader_epoch));
+            log(format!("{n} acked at {:?} in epoch {}, leader was {leader}", acked.offset, acked.leader_epoch));
             cluster.heal();
             for node in cluster.nodes() {
-                note(format!("{node}: {:?}", cluster.stopped(node)));
+                log(format!("{node}: {:?}", cluster.stopped(node)));
                 cluster.start(node).await;
             }
         }
     };
 
-    timeout(2 * BOUND, async { tokio::join!(produce, consume) }).await.expect("every record should be delivered");
-    seen.into_inner()
+    timeout(2 * TIMEOUT, async { tokio::join!(produce, consume) }).await.expect("every record should be delivered");
+    trace.into_inner()
 }
 
 #[test]
-fn a_seed_is_a_course_to_the_microsecond_with_all_that_goes_wrong() {
-    let run = |seed| TestCluster::builder().seed(seed).run(course);
-    let hash = |course: &[String]| digest(course.iter().map(String::as_bytes));
+fn seed_determines_trace_to_the_microsecond_under_faults() {
+    let run = |seed| TestCluster::builder().seed(seed).run(trace_scenario);
+    let hash = |trace: &[String]| digest(trace.iter().map(String::as_bytes));
     let first = run(1);
     assert!(first.iter().any(|line| line.contains("simulated sync failure")), "{first:#?}");
     assert_ne!(hash(&first), hash(&run(2)), "different seeds should give different traces");
     if REPLAYS {
         let again = run(1);
-        let parts = first.iter().zip(&again).find(|(one, other)| one != other);
-        assert_eq!(hash(&first), hash(&again), "traces diverge at {parts:?}");
+        let first_difference = first.iter().zip(&again).find(|(one, other)| one != other);
+        assert_eq!(hash(&first), hash(&again), "traces diverge at {first_difference:?}");
     }
 }
 
 #[test]
-fn each_cluster_says_which_it_is_and_what_the_build_lacks() {
+fn description_includes_nodes_seed_and_replay_advice() {
     let builder = TestCluster::builder().nodes(5).seed(9);
-    let which = "simulated cluster of 5 nodes with seed 9";
-    assert_eq!(builder.says(true), which);
-    let lacking = builder.says(false);
-    assert!(lacking.starts_with(which) && lacking.ends_with(HOW_TO_REPLAY), "{lacking}");
+    let description = "simulated cluster of 5 nodes with seed 9";
+    assert_eq!(builder.describe(true), description);
+    let with_advice = builder.describe(false);
+    assert!(with_advice.starts_with(description) && with_advice.ends_with(HOW_TO_REPLAY), "{with_advice}");
     // The recommended setting is the one in this repository's `.cargo/config.toml`.
-    let ours = include_str!("../../.cargo/config.toml");
+    let cargo_config = include_str!("../../.cargo/config.toml");
     let line = "rustflags = [\"--cfg\", \"tokio_unstable\"]";
-    assert!(HOW_TO_REPLAY.contains(line) && ours.contains(line), "{HOW_TO_REPLAY}");
-    assert_eq!(builder.to_string() == which, REPLAYS);
+    assert!(HOW_TO_REPLAY.contains(line) && cargo_config.contains(line), "{HOW_TO_REPLAY}");
+    assert_eq!(builder.to_string() == description, REPLAYS);
 }
 
 /// Flips a bit of a record in a node's write-ahead log.
-fn damage(cluster: &TestCluster, node: NodeId, value: &[u8]) {
+fn corrupt_record(cluster: &TestCluster, node: NodeId, value: &[u8]) {
     let disk = cluster.disk(node);
     for (path, _) in disk.files().into_iter().filter(|(path, _)| path.ends_with(".wal")) {
         let content = disk.content(&path).unwrap_or_default();
-        if let Some(at) = content.windows(value.len()).rposition(|window| window == value) {
-            return disk.flip_bit(&path, at as u64, 2);
+        if let Some(position) = content.windows(value.len()).rposition(|window| window == value) {
+            return disk.flip_bit(&path, position as u64, 2);
         }
     }
     panic!("record not found in any WAL file of node {node}");
@@ -259,9 +260,9 @@ fn damage(cluster: &TestCluster, node: NodeId, value: &[u8]) {
 
 /// Checks that clients get an error when a partition is offline. Two of its three replicas are damaged: both followers
 /// if `leader_survives`, else the leader and a follower.
-fn offline(seed: u64, leader_survives: bool) {
+fn assert_offline_partition_is_reported(seed: u64, leader_survives: bool) {
     TestCluster::builder().seed(seed).run(|cluster| async move {
-        let (client, producer, leader) = begin(&cluster).await;
+        let (client, producer, leader) = setup(&cluster).await;
         for value in ["value 0", "value 1", "value 2", "value 3"] {
             send(&producer, value).await;
         }
@@ -276,30 +277,31 @@ fn offline(seed: u64, leader_survives: bool) {
         for node in &damaged {
             cluster.kill(*node);
         }
-        let under_way = producer.send(Record::new(orders(), "in flight")).await.unwrap();
+        let in_flight = producer.send(Record::new(orders(), "in flight")).await.unwrap();
         for node in &damaged {
-            damage(&cluster, *node, b"value 1");
+            corrupt_record(&cluster, *node, b"value 1");
             cluster.start(*node).await;
         }
 
-        let said = async {
+        let offline_partition = async {
             loop {
                 let topic = client.admin().describe_topic(&orders()).await.unwrap();
                 match topic.partitions.into_iter().next().unwrap() {
-                    said if said.offline => return said,
+                    offline_partition if offline_partition.offline => return offline_partition,
                     _ => tokio::time::sleep(Duration::from_millis(100)).await,
                 }
             }
         };
-        let mut said = timeout(BOUND, said).await.expect("the partition should be reported offline");
+        let mut offline_partition =
+            timeout(TIMEOUT, offline_partition).await.expect("the partition should be reported offline");
 
-        said.damaged.sort_unstable();
+        offline_partition.damaged.sort_unstable();
         let mut expected = damaged.clone();
         expected.sort_unstable();
-        assert_eq!(said.damaged, expected);
+        assert_eq!(offline_partition.damaged, expected);
 
         let soon = Duration::from_secs(5);
-        let outcome = timeout(soon, under_way).await.expect("the send should fail before its delivery timeout");
+        let outcome = timeout(soon, in_flight).await.expect("the send should fail before its delivery timeout");
         assert!(matches!(outcome, Err(ProduceError::Offline { .. })), "{outcome:?}");
 
         let receipt = producer.send(Record::new(orders(), "later")).await.unwrap();
@@ -339,42 +341,46 @@ fn offline(seed: u64, leader_survives: bool) {
 }
 
 #[test]
-fn an_offline_partition_whose_leader_survives_says_so() {
-    offline(11, true);
+fn offline_partition_is_reported_when_leader_survives() {
+    assert_offline_partition_is_reported(11, true);
 }
 
 #[test]
-fn an_offline_partition_whose_leader_is_damaged_says_so() {
-    offline(12, false);
+fn offline_partition_is_reported_when_leader_is_damaged() {
+    assert_offline_partition_is_reported(12, false);
 }
 
 /// Cuts clients off as soon as a node's metadata satisfies `condition`, which is before the client gets its response.
-async fn cut_off_when(cluster: &TestCluster, seen: impl Fn(&Metadata) -> bool) {
+async fn isolate_clients_when(cluster: &TestCluster, condition: impl Fn(&Metadata) -> bool) {
     let changed = async {
-        while !cluster.nodes().filter_map(|node| cluster.node(node)).any(|node| seen(&node.controller().metadata())) {
+        while !cluster
+            .nodes()
+            .filter_map(|node| cluster.node(node))
+            .any(|node| condition(&node.controller().metadata()))
+        {
             tokio::time::sleep(Duration::from_micros(50)).await;
         }
     };
-    timeout(BOUND, changed).await.expect("the metadata should change");
-    cluster.deafen_clients(Duration::from_millis(300));
+    timeout(TIMEOUT, changed).await.expect("the metadata should change");
+    cluster.isolate_clients(Duration::from_millis(300));
 }
 
 #[test]
-fn what_is_repeated_over_a_broken_connection_is_answered_as_the_first_time() {
+fn admin_request_retried_after_disconnect_is_idempotent() {
     TestCluster::builder().seed(13).run(|cluster| async move {
         let client = cluster.client().await;
         let admin = client.admin();
-        let is_there = |metadata: &Metadata| metadata.topics.contains_key(&orders());
+        let exists = |metadata: &Metadata| metadata.topics.contains_key(&orders());
         let create = || admin.create_topic(NewTopic::new(orders()).partitions(3));
 
-        let (made, ()) = tokio::join!(create(), cut_off_when(&cluster, is_there));
-        assert_eq!(made.unwrap().partitions, 3);
+        let (created, ()) = tokio::join!(create(), isolate_clients_when(&cluster, exists));
+        assert_eq!(created.unwrap().partitions, 3);
         let error = create().await.unwrap_err();
         assert_eq!(error.code(), Some(Code::TopicExists), "a new request should not count as a retry");
 
         let name = orders();
-        let is_gone = |metadata: &Metadata| !is_there(metadata);
-        let (deleted, ()) = tokio::join!(admin.delete_topic(&name), cut_off_when(&cluster, is_gone));
+        let is_deleted = |metadata: &Metadata| !exists(metadata);
+        let (deleted, ()) = tokio::join!(admin.delete_topic(&name), isolate_clients_when(&cluster, is_deleted));
         deleted.unwrap();
     });
 }

@@ -1,6 +1,6 @@
 //! Verification of client certificates, and reading their names and expiry.
 
-use super::{Identity, Roots, TlsError, provider, read, server_config_with};
+use super::{Identity, Roots, TlsError, provider, read_file, server_config_with};
 use rustls::{
     CertificateError, DistinguishedName, Error, OtherError, ServerConfig,
     pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime, pem::PemObject},
@@ -22,12 +22,13 @@ pub struct Revoked(Vec<CertificateRevocationListDer<'static>>);
 impl Revoked {
     /// Reads a PEM file of revocation lists.
     pub fn read(file: &Path) -> Result<Self, TlsError> {
-        let refused = |why: String| TlsError::Pem { file: file.display().to_string(), what: "revocation list", why };
-        let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&read(file)?).collect();
+        let invalid =
+            |reason: String| TlsError::Pem { file: file.display().to_string(), what: "revocation list", why: reason };
+        let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&read_file(file)?).collect();
         match lists {
-            Ok(lists) if lists.is_empty() => Err(refused("none found".into())),
+            Ok(lists) if lists.is_empty() => Err(invalid("none found".into())),
             Ok(lists) => Ok(Self(lists)),
-            Err(error) => Err(refused(error.to_string())),
+            Err(error) => Err(invalid(error.to_string())),
         }
     }
 }
@@ -55,7 +56,8 @@ pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result
             // A revocation list covers only its own CA, so certificates of a CA without a list are accepted.
             .allow_unknown_revocation_status();
         let inner = builder.build().map_err(|error| TlsError::Refused { why: error.to_string() })?;
-        Ok(Arc::new(Named { inner, cluster: clients.cluster.clone(), unnamed: clients.unnamed }) as Arc<_>)
+        Ok(Arc::new(ClusterNameVerifier { inner, cluster: clients.cluster.clone(), allows_unnamed: clients.unnamed })
+            as Arc<_>)
     });
     server_config_with(identity, verifier.transpose()?)
 }
@@ -64,25 +66,26 @@ pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result
 /// certificate without such a name, returns its serial number.
 pub fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
-    let ours = certificate.valid_uri_names().find_map(|uri| uri.strip_prefix(SCHEME));
+    let name = certificate.valid_uri_names().find_map(|uri| uri.strip_prefix(SCHEME));
     let serial = || certificate.serial().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    Some(ours.map_or_else(|| format!("serial {}", serial()), str::to_owned))
+    Some(name.map_or_else(|| format!("serial {}", serial()), str::to_owned))
 }
 
 impl Identity {
     /// Returns the earliest expiry in the certificate chain, in seconds since 1970.
-    pub fn ends_s(&self) -> Option<u64> {
-        self.chain.iter().filter_map(ends_s).min()
+    pub fn expires_at_s(&self) -> Option<u64> {
+        self.chain.iter().filter_map(certificate_expiry_s).min()
     }
 }
 
 /// Returns a certificate's expiry in seconds since 1970, taken from the error of verifying it at the latest possible
 /// time.
-fn ends_s(certificate: &CertificateDer<'_>) -> Option<u64> {
-    let at_the_end = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
+fn certificate_expiry_s(certificate: &CertificateDer<'_>) -> Option<u64> {
+    let latest_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     let usage = webpki::KeyUsage::client_auth();
     let certificate = EndEntityCert::try_from(certificate).ok()?;
-    let verified = certificate.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &[], &[], at_the_end, usage, None, None);
+    let verified =
+        certificate.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &[], &[], latest_time, usage, None, None);
     match verified.err()? {
         webpki::Error::CertExpired { not_after, .. } => Some(not_after.as_secs()),
         _ => None,
@@ -91,32 +94,32 @@ fn ends_s(certificate: &CertificateDer<'_>) -> Option<u64> {
 
 /// A verifier that requires this cluster's name in addition to the TLS checks.
 #[derive(Debug)]
-struct Named {
+struct ClusterNameVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     cluster: String,
-    unnamed: bool,
+    allows_unnamed: bool,
 }
 
 /// Error that says why a client's certificate was rejected, for reasons that rustls has no error variant for.
 #[derive(thiserror::Error)]
 #[error("{0}")]
-struct NotLetIn(String);
+struct CertificateRejected(String);
 
 /// Prints the plain message, because rustls formats foreign errors with `Debug`.
-impl std::fmt::Debug for NotLetIn {
+impl std::fmt::Debug for CertificateRejected {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl Named {
-    fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), String> {
+impl ClusterNameVerifier {
+    fn check_cluster(&self, certificate: &CertificateDer<'_>) -> Result<(), String> {
         let parsed = EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
         let mut clusters =
             parsed.valid_uri_names().filter_map(|uri| Some(uri.strip_prefix(SCHEME)?.split_once('/')?.0));
         let cluster = &self.cluster;
         match clusters.next() {
-            None if self.unnamed => Ok(()),
+            None if self.allows_unnamed => Ok(()),
             None => Err(format!(
                 "the certificate has no client identity for cluster {cluster:?}: create one with \
                  `highwater cert client`, or set the listener's client_ca to a CA that signs only client certificates"
@@ -127,7 +130,7 @@ impl Named {
     }
 }
 
-impl ClientCertVerifier for Named {
+impl ClientCertVerifier for ClusterNameVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.inner.root_hint_subjects()
     }
@@ -140,8 +143,10 @@ impl ClientCertVerifier for Named {
     ) -> Result<ClientCertVerified, Error> {
         // The chain is verified before the names: names signed by an untrusted CA mean nothing.
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        let refused = |why| Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(NotLetIn(why)))));
-        self.check(end_entity).map_err(refused)?;
+        let rejected = |reason| {
+            Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(CertificateRejected(reason)))))
+        };
+        self.check_cluster(end_entity).map_err(rejected)?;
         Ok(verified)
     }
 

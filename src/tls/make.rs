@@ -26,7 +26,7 @@ pub const CLIENT_FOR_DAYS_DEFAULT: u32 = 365;
 const DAY_S: u64 = 24 * 3_600;
 
 /// Clock skew between two machines that a new certificate allows for, in seconds.
-const SKEW_S: u64 = 3_600;
+const CLOCK_SKEW_S: u64 = 3_600;
 
 /// A certificate and its private key, as PEM.
 #[derive(Clone)]
@@ -41,10 +41,10 @@ impl Issued {
     /// Writes `<stem>.pem` and `<stem>.key` into `directory`, replacing existing files. Only the owner can read the
     /// key.
     pub fn write(&self, directory: &Path, stem: &str) -> Result<(PathBuf, PathBuf), TlsError> {
-        let (certificate, key) = files(directory, stem);
-        make_directory(directory)?;
-        write(&key, &self.key_pem, 0o600, Over::Replace)?;
-        write(&certificate, &self.certificate_pem, 0o644, Over::Replace)?;
+        let (certificate, key) = pem_and_key_paths(directory, stem);
+        create_directory(directory)?;
+        write_atomically(&key, &self.key_pem, 0o600, IfExists::Replace)?;
+        write_atomically(&certificate, &self.certificate_pem, 0o644, IfExists::Replace)?;
         Ok((certificate, key))
     }
 
@@ -86,11 +86,11 @@ pub struct Authority {
     certificate_pem: String,
     key: KeyPair,
     now_s: u64,
-    keys: Keys,
+    keys: KeySource,
 }
 
 /// The source of private keys.
-enum Keys {
+enum KeySource {
     /// The system's entropy.
     Random,
     /// Keys derived from a seed and a count of the keys generated so far, so that each run of a simulation gets the
@@ -99,68 +99,68 @@ enum Keys {
     Seeded(u64, std::sync::atomic::AtomicU64),
 }
 
-impl Keys {
-    fn next(&self) -> Result<KeyPair, TlsError> {
+impl KeySource {
+    fn generate(&self) -> Result<KeyPair, TlsError> {
         // RFC 8410: an Ed25519 key in PKCS#8 version 1 is this prefix followed by any 32 bytes.
         let mut der = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20".to_vec();
         match self {
-            Keys::Random => {
+            KeySource::Random => {
                 // ring writes PKCS#8 version 2, which OpenSSL 3.0 and so most Kafka clients cannot read. The secret has
                 // the same offset.
-                let generated = KeyPair::generate_for(&PKCS_ED25519).map_err(refused)?.serialize_der();
+                let generated = KeyPair::generate_for(&PKCS_ED25519).map_err(rcgen_error)?.serialize_der();
                 assert_eq!(generated[5..16], der[5..], "unexpected PKCS#8 header before the secret");
                 der.extend_from_slice(&generated[16..48]);
             }
             #[cfg(any(test, feature = "testing"))]
-            Keys::Seeded(seed, count) => {
+            KeySource::Seeded(seed, count) => {
                 let count = count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                 [*seed, count, 0, 0].iter().for_each(|part| der.extend_from_slice(&part.to_be_bytes()));
             }
         }
-        KeyPair::try_from(der).map_err(refused)
+        KeyPair::try_from(der).map_err(rcgen_error)
     }
 }
 
 impl Authority {
     /// Creates a CA in memory. `now_ms` is the wall clock's time, in milliseconds since 1970.
     pub fn create(cluster: &str, for_days: u32, now_ms: u64) -> Result<Self, TlsError> {
-        Self::create_with(cluster, for_days, now_ms, Keys::Random)
+        Self::create_with(cluster, for_days, now_ms, KeySource::Random)
     }
 
     /// Creates a CA whose keys and certificates are derived from the seed. The keys are predictable, so use it only in
     /// simulations.
     #[cfg(any(test, feature = "testing"))]
     pub fn seeded(cluster: &str, for_days: u32, seed: u64) -> Result<Self, TlsError> {
-        Self::create_with(cluster, for_days, 0, Keys::Seeded(seed, Default::default()))
+        Self::create_with(cluster, for_days, 0, KeySource::Seeded(seed, Default::default()))
     }
 
-    fn create_with(cluster: &str, for_days: u32, now_ms: u64, keys: Keys) -> Result<Self, TlsError> {
+    fn create_with(cluster: &str, for_days: u32, now_ms: u64, keys: KeySource) -> Result<Self, TlsError> {
         if !is_cluster_name(cluster) {
             return Err(TlsError::Name { what: "cluster", name: cluster.into() });
         }
-        let key = keys.next()?;
+        let key = keys.generate()?;
         let now_s = now_ms / 1_000;
-        let certificate = params(cluster, now_s, for_days).self_signed(&key).map_err(refused)?;
+        let certificate = ca_params(cluster, now_s, for_days).self_signed(&key).map_err(rcgen_error)?;
         Ok(Self { cluster: cluster.into(), certificate_pem: certificate.pem(), key, now_s, keys })
     }
 
     /// Reads `ca.pem` and `ca.key` of `directory` and checks that they are this cluster's.
     pub fn read(directory: &Path, cluster: &str, now_ms: u64) -> Result<Self, TlsError> {
-        let (certificate, key) = files(directory, "ca");
-        let text = |path: &Path| {
+        let (certificate, key) = pem_and_key_paths(directory, "ca");
+        let read_text = |path: &Path| {
             fs::read_to_string(path)
                 .map_err(|error| TlsError::Read { file: path.display().to_string(), why: error.to_string() })
         };
-        let certificate_pem = text(&certificate)?;
-        let key = KeyPair::from_pem(&text(&key)?).map_err(|error| TlsError::Pem {
+        let certificate_pem = read_text(&certificate)?;
+        let key = KeyPair::from_pem(&read_text(&key)?).map_err(|error| TlsError::Pem {
             file: key.display().to_string(),
             what: "private key",
             why: error.to_string(),
         })?;
 
         let now_s = now_ms / 1_000;
-        let authority = Self { cluster: cluster.into(), certificate_pem, key, now_s, keys: Keys::Random };
-        match authority.signs_what_it_believes()? {
+        let authority = Self { cluster: cluster.into(), certificate_pem, key, now_s, keys: KeySource::Random };
+        match authority.matches_key_and_cluster()? {
             true => Ok(authority),
             false => Err(TlsError::OtherAuthority { file: certificate.display().to_string(), cluster: cluster.into() }),
         }
@@ -168,13 +168,13 @@ impl Authority {
 
     /// Writes `ca.pem` and `ca.key` into `directory`; fails if either exists. Only the owner can read the key.
     pub fn write(&self, directory: &Path) -> Result<(PathBuf, PathBuf), TlsError> {
-        let (certificate, key) = files(directory, "ca");
-        make_directory(directory)?;
+        let (certificate, key) = pem_and_key_paths(directory, "ca");
+        create_directory(directory)?;
         if certificate.exists() {
             return Err(TlsError::AuthorityExists { file: certificate.display().to_string() });
         }
-        write(&key, &self.key.serialize_pem(), 0o600, Over::Refuse)?;
-        write(&certificate, &self.certificate_pem, 0o644, Over::Refuse)?;
+        write_atomically(&key, &self.key.serialize_pem(), 0o600, IfExists::Fail)?;
+        write_atomically(&certificate, &self.certificate_pem, 0o644, IfExists::Fail)?;
         Ok((certificate, key))
     }
 
@@ -192,8 +192,8 @@ impl Authority {
     pub fn issue_node(&self, node: NodeId, hosts: &[String], for_days: u32) -> Result<Issued, TlsError> {
         let mut names = vec![Names::node_dns(&self.cluster, node)];
         for host in ["localhost", "127.0.0.1", "::1"].into_iter().chain(hosts.iter().map(String::as_str)) {
-            let good = host.parse::<std::net::IpAddr>().is_ok() || ServerName::try_from(host).is_ok();
-            if !good {
+            let is_valid = host.parse::<std::net::IpAddr>().is_ok() || ServerName::try_from(host).is_ok();
+            if !is_valid {
                 return Err(TlsError::Host { host: host.into() });
             }
             if !names.iter().any(|name| name == host) {
@@ -216,66 +216,66 @@ impl Authority {
 
     /// Builds a revocation list, as PEM. It replaces the previous list, so pass all revoked certificates.
     pub fn revoke(&self, certificates_pem: &[&str]) -> Result<String, TlsError> {
-        let at = |seconds: u64| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
-        let revoked = |pem: &&str| {
+        let to_datetime = |seconds: u64| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
+        let revocation_entry = |pem: &&str| {
             let certificate = CertificateDer::from_pem_slice(pem.as_bytes())
                 .map_err(|error| TlsError::Refused { why: error.to_string() })?;
             let parsed = webpki::EndEntityCert::try_from(&certificate)
                 .map_err(|error| TlsError::Refused { why: error.to_string() })?;
             Ok(RevokedCertParams {
                 serial_number: SerialNumber::from_slice(parsed.serial()),
-                revocation_time: at(self.now_s.saturating_sub(SKEW_S)),
+                revocation_time: to_datetime(self.now_s.saturating_sub(CLOCK_SKEW_S)),
                 reason_code: None,
                 invalidity_date: None,
             })
         };
 
         let list = CertificateRevocationListParams {
-            this_update: at(self.now_s.saturating_sub(SKEW_S)),
+            this_update: to_datetime(self.now_s.saturating_sub(CLOCK_SKEW_S)),
             // Nodes do not enforce this date: they use a list for as long as its file exists.
-            next_update: at(self.now_s + u64::from(FOR_DAYS_DEFAULT) * DAY_S),
+            next_update: to_datetime(self.now_s + u64::from(FOR_DAYS_DEFAULT) * DAY_S),
             crl_number: SerialNumber::from(self.now_s),
             issuing_distribution_point: None,
-            revoked_certs: certificates_pem.iter().map(revoked).collect::<Result<_, TlsError>>()?,
+            revoked_certs: certificates_pem.iter().map(revocation_entry).collect::<Result<_, TlsError>>()?,
             key_identifier_method: KeyIdMethod::Sha256,
         };
 
-        let ca = params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
-        list.signed_by(&Issuer::from_params(&ca, &self.key)).and_then(|list| list.pem()).map_err(refused)
+        let ca = ca_params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
+        list.signed_by(&Issuer::from_params(&ca, &self.key)).and_then(|list| list.pem()).map_err(rcgen_error)
     }
 
     /// Writes `revoked.pem` into `directory`, listing these certificates and all that were revoked before. Copies of
     /// revoked certificates are kept in the subdirectory `revoked`.
     pub fn write_revoked(&self, directory: &Path, certificates: &[PathBuf]) -> Result<PathBuf, TlsError> {
-        let kept = directory.join("revoked");
-        make_directory(&kept)?;
-        let cannot_read = |file: &Path, error: &io::Error| TlsError::Read {
+        let revoked_directory = directory.join("revoked");
+        create_directory(&revoked_directory)?;
+        let read_error = |file: &Path, error: &io::Error| TlsError::Read {
             file: file.display().to_string(),
             why: error.to_string(),
         };
 
         for file in certificates {
-            let text = fs::read_to_string(file).map_err(|error| cannot_read(file, &error))?;
+            let text = fs::read_to_string(file).map_err(|error| read_error(file, &error))?;
             // Validates the certificate before a copy is stored.
             self.revoke(&[&text])?;
             let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
             let name: String = digest.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
-            write(&kept.join(name + ".pem"), &text, 0o644, Over::Replace)?;
+            write_atomically(&revoked_directory.join(name + ".pem"), &text, 0o644, IfExists::Replace)?;
         }
 
-        let files = fs::read_dir(&kept).map_err(|error| cannot_read(&kept, &error))?;
+        let files = fs::read_dir(&revoked_directory).map_err(|error| read_error(&revoked_directory, &error))?;
         let mut texts = Vec::new();
         for file in files {
-            let file = file.map_err(|error| cannot_read(&kept, &error))?.path();
+            let file = file.map_err(|error| read_error(&revoked_directory, &error))?.path();
             // A crash may leave a half-written temporary file, which has another extension.
             if file.extension().is_some_and(|extension| extension == "pem") {
-                texts.push(fs::read_to_string(&file).map_err(|error| cannot_read(&file, &error))?);
+                texts.push(fs::read_to_string(&file).map_err(|error| read_error(&file, &error))?);
             }
         }
 
         let list = self.revoke(&texts.iter().map(String::as_str).collect::<Vec<_>>())?;
         let path = directory.join("revoked.pem");
-        write(&path, &list, 0o644, Over::Replace)?;
+        write_atomically(&path, &list, 0o644, IfExists::Replace)?;
         Ok(path)
     }
 
@@ -288,9 +288,9 @@ impl Authority {
         leaf.subject_alt_names = uris.iter().map(uri).collect();
         leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         set_validity(&mut leaf, self.now_s, 5);
-        let key = self.keys.next()?;
-        let ca = params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
-        let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(refused)?;
+        let key = self.keys.generate()?;
+        let ca = ca_params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
+        let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(rcgen_error)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
@@ -302,8 +302,8 @@ impl Authority {
         usages: &[ExtendedKeyUsagePurpose],
         for_days: u32,
     ) -> Result<Issued, TlsError> {
-        let mut leaf = CertificateParams::new(names).map_err(refused)?;
-        leaf.subject_alt_names.push(SanType::URI(uri.try_into().map_err(refused)?));
+        let mut leaf = CertificateParams::new(names).map_err(rcgen_error)?;
+        leaf.subject_alt_names.push(SanType::URI(uri.try_into().map_err(rcgen_error)?));
         leaf.distinguished_name.remove(DnType::CommonName);
         leaf.distinguished_name.push(DnType::CommonName, common_name);
         leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -311,15 +311,15 @@ impl Authority {
         leaf.use_authority_key_identifier_extension = true;
         set_validity(&mut leaf, self.now_s, for_days);
 
-        let key = self.keys.next()?;
-        let ca = params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
-        let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(refused)?;
+        let key = self.keys.generate()?;
+        let ca = ca_params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
+        let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(rcgen_error)?;
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
     /// Checks that a certificate signed with this CA's key and cluster name verifies against the CA's certificate.
     /// Returns false if that certificate is for another key or cluster.
-    fn signs_what_it_believes(&self) -> Result<bool, TlsError> {
+    fn matches_key_and_cluster(&self) -> Result<bool, TlsError> {
         let issued = self.issue_node(NodeId(1), &[], 1)?;
         let leaf = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes())
             .map_err(|error| TlsError::Refused { why: error.to_string() })?;
@@ -336,7 +336,7 @@ impl Authority {
 
 /// Builds the parameters of the CA's certificate. Its name derives from the cluster's, so signing needs only `ca.pem`
 /// and `ca.key`.
-fn params(cluster: &str, now_s: u64, for_days: u32) -> CertificateParams {
+fn ca_params(cluster: &str, now_s: u64, for_days: u32) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::OrganizationName, "Highwater");
@@ -352,42 +352,42 @@ fn params(cluster: &str, now_s: u64, for_days: u32) -> CertificateParams {
 fn set_validity(params: &mut CertificateParams, now_s: u64, for_days: u32) {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let last = rcgen::date_time_ymd(9999, 12, 31);
-    let left = u64::try_from((last - epoch).whole_days()).unwrap_or(0).saturating_sub(now_s / DAY_S);
-    let days = u64::from(for_days).min(left);
-    params.not_before = epoch + Duration::from_secs(now_s.saturating_sub(SKEW_S));
+    let days_left = u64::try_from((last - epoch).whole_days()).unwrap_or(0).saturating_sub(now_s / DAY_S);
+    let days = u64::from(for_days).min(days_left);
+    params.not_before = epoch + Duration::from_secs(now_s.saturating_sub(CLOCK_SKEW_S));
     params.not_after = (epoch + Duration::from_secs(now_s + days * DAY_S)).min(last);
 }
 
-fn refused(error: rcgen::Error) -> TlsError {
+fn rcgen_error(error: rcgen::Error) -> TlsError {
     TlsError::Refused { why: error.to_string() }
 }
 
-fn files(directory: &Path, stem: &str) -> (PathBuf, PathBuf) {
+fn pem_and_key_paths(directory: &Path, stem: &str) -> (PathBuf, PathBuf) {
     (directory.join(format!("{stem}.pem")), directory.join(format!("{stem}.key")))
 }
 
-fn make_directory(directory: &Path) -> Result<(), TlsError> {
-    fs::create_dir_all(directory).map_err(|error| cannot_write(directory, &error))
+fn create_directory(directory: &Path) -> Result<(), TlsError> {
+    fs::create_dir_all(directory).map_err(|error| write_error(directory, &error))
 }
 
-fn cannot_write(path: &Path, error: &io::Error) -> TlsError {
+fn write_error(path: &Path, error: &io::Error) -> TlsError {
     TlsError::Write { file: path.display().to_string(), why: error.to_string() }
 }
 
-enum Over {
+enum IfExists {
     Replace,
-    Refuse,
+    Fail,
 }
 
 /// Writes a file atomically through a temporary file. That file is renamed for `IfExists::Replace`, and hard-linked for
 /// `IfExists::Fail`, since a link never replaces an existing file.
-fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError> {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".new");
-    let beside = PathBuf::from(beside);
+fn write_atomically(path: &Path, text: &str, mode: u32, if_exists: IfExists) -> Result<(), TlsError> {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
+    let temporary = PathBuf::from(temporary);
 
     let written: io::Result<()> = (|| {
-        let _ = fs::remove_file(&beside);
+        let _ = fs::remove_file(&temporary);
         let mut options = fs::OpenOptions::new();
         options.write(true).create_new(true);
         #[cfg(unix)]
@@ -395,13 +395,13 @@ fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError>
         #[cfg(not(unix))]
         let _ = mode;
 
-        let mut file = options.open(&beside)?;
+        let mut file = options.open(&temporary)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
 
-        match over {
-            Over::Replace => fs::rename(&beside, path)?,
-            Over::Refuse => fs::hard_link(&beside, path).and_then(|()| fs::remove_file(&beside))?,
+        match if_exists {
+            IfExists::Replace => fs::rename(&temporary, path)?,
+            IfExists::Fail => fs::hard_link(&temporary, path).and_then(|()| fs::remove_file(&temporary))?,
         }
 
         // Makes the name durable. Some shared file systems cannot sync a directory, and the file is there all the same.
@@ -413,10 +413,10 @@ fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError>
     })();
 
     written.map_err(|error| {
-        let _ = fs::remove_file(&beside);
+        let _ = fs::remove_file(&temporary);
         match error.kind() {
             io::ErrorKind::AlreadyExists => TlsError::AuthorityExists { file: path.display().to_string() },
-            _ => cannot_write(path, &error),
+            _ => write_error(path, &error),
         }
     })
 }

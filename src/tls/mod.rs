@@ -21,19 +21,19 @@
 mod clients;
 mod error;
 #[cfg(feature = "node")]
+mod file_watcher;
+#[cfg(feature = "node")]
 mod make;
 #[cfg(all(test, feature = "node"))]
 mod tests;
-#[cfg(feature = "node")]
-mod watch;
 
 #[cfg(feature = "node")]
 pub use clients::{Clients, Revoked, listener_config, name_in};
 pub use error::TlsError;
 #[cfg(feature = "node")]
-pub use make::{Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, Issued, Names};
+pub(crate) use file_watcher::FileWatcher;
 #[cfg(feature = "node")]
-pub(crate) use watch::Watch;
+pub use make::{Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, Issued, Names};
 
 use crate::limits;
 use ring::hmac;
@@ -83,7 +83,12 @@ pub struct Identity {
 impl Identity {
     /// Reads a certificate chain and its private key from PEM files.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        Self::parse(&read(certificate)?, &certificate.display().to_string(), &read(key)?, &key.display().to_string())
+        Self::parse(
+            &read_file(certificate)?,
+            &certificate.display().to_string(),
+            &read_file(key)?,
+            &key.display().to_string(),
+        )
     }
 
     /// Parses a certificate chain and its private key from PEM texts.
@@ -97,14 +102,14 @@ impl Identity {
             what: "private key",
             why: error.to_string(),
         })?;
-        Ok(Self { chain: certificates(certificate, certificate_name)?, key })
+        Ok(Self { chain: parse_certificates(certificate, certificate_name)?, key })
     }
 
     /// Derives a key for a purpose other than TLS: the same after each restart, and known to nobody without the private
     /// key.
     pub fn derived_key(&self, purpose: &str) -> hmac::Key {
-        let of = hmac::Key::new(hmac::HMAC_SHA256, self.key.secret_der());
-        hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&of, purpose.as_bytes()).as_ref())
+        let root_key = hmac::Key::new(hmac::HMAC_SHA256, self.key.secret_der());
+        hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&root_key, purpose.as_bytes()).as_ref())
     }
 }
 
@@ -127,7 +132,7 @@ pub struct Roots(Arc<RootCertStore>);
 impl Roots {
     /// Reads a PEM file of one or more CA certificates.
     pub fn read(ca: &Path) -> Result<Self, TlsError> {
-        Self::parse(&read(ca)?, &ca.display().to_string())
+        Self::parse(&read_file(ca)?, &ca.display().to_string())
     }
 
     /// Parses a PEM text of one or more CA certificates.
@@ -137,7 +142,7 @@ impl Roots {
 
     fn parse(ca: &[u8], name: &str) -> Result<Self, TlsError> {
         let mut roots = RootCertStore::empty();
-        for certificate in certificates(ca, name)? {
+        for certificate in parse_certificates(ca, name)? {
             roots.add(certificate).map_err(|error| TlsError::Pem {
                 file: name.into(),
                 what: "CA certificate",
@@ -158,8 +163,9 @@ pub fn server_config(
         ClientCertificates::Ignored => None,
         ClientCertificates::Required => {
             let verifier = WebPkiClientVerifier::builder_with_provider(roots.0.clone(), provider()).build();
-            let why = |error: rustls::client::VerifierBuilderError| TlsError::Refused { why: error.to_string() };
-            Some(verifier.map_err(why)?)
+            let to_tls_error =
+                |error: rustls::client::VerifierBuilderError| TlsError::Refused { why: error.to_string() };
+            Some(verifier.map_err(to_tls_error)?)
         }
     };
     server_config_with(identity, verifier)
@@ -171,13 +177,13 @@ fn server_config_with(
 ) -> Result<ServerConfig, TlsError> {
     let builder = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(TlsError::refused)?;
+        .map_err(TlsError::from_rustls)?;
     let builder = match clients {
         None => builder.with_no_client_auth(),
         Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
     let mut config =
-        builder.with_single_cert(identity.chain.clone(), identity.key.clone_key()).map_err(TlsError::refused)?;
+        builder.with_single_cert(identity.chain.clone(), identity.key.clone_key()).map_err(TlsError::from_rustls)?;
     config.alpn_protocols = vec![ALPN_NATIVE.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -188,12 +194,12 @@ fn server_config_with(
 pub fn client_config(roots: &Roots, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(TlsError::refused)?
+        .map_err(TlsError::from_rustls)?
         .with_root_certificates(roots.0.clone());
     let mut config = match identity {
         Some(identity) => builder
             .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())
-            .map_err(TlsError::refused)?,
+            .map_err(TlsError::from_rustls)?,
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![ALPN_NATIVE.to_vec()];
@@ -203,8 +209,8 @@ pub fn client_config(roots: &Roots, identity: Option<&Identity>) -> Result<Clien
 
 /// Whether `name` is valid as a cluster's or client's name in a certificate: a lower-case DNS label of limited length.
 pub fn is_cluster_name(name: &str) -> bool {
-    let letters = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
-    letters
+    let has_valid_chars = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+    has_valid_chars
         && (1..=limits::CERTIFIED_NAME_BYTES_MAX).contains(&name.len())
         && !name.starts_with('-')
         && !name.ends_with('-')
@@ -214,16 +220,16 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::Read { file: path.display().to_string(), why: error.to_string() })
 }
 
-fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let refuse = |why: String| TlsError::Pem { file: file.into(), what: "certificate", why };
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(found) if found.is_empty() => Err(refuse("none found".into())),
-        Ok(found) => Ok(found),
-        Err(error) => Err(refuse(error.to_string())),
+fn parse_certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let invalid = |reason: String| TlsError::Pem { file: file.into(), what: "certificate", why: reason };
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    match certificates {
+        Ok(certificates) if certificates.is_empty() => Err(invalid("none found".into())),
+        Ok(certificates) => Ok(certificates),
+        Err(error) => Err(invalid(error.to_string())),
     }
 }

@@ -8,8 +8,8 @@ use std::time::SystemTime;
 
 #[allow(clippy::disallowed_methods, reason = "rustls compares certificates with the real clock")]
 fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
-    u64::try_from(since.as_millis()).unwrap()
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
+    u64::try_from(since_epoch.as_millis()).unwrap()
 }
 
 fn authority(cluster: &str) -> Authority {
@@ -47,42 +47,43 @@ fn handshake_kind(server: ServerConfig, client: ClientConfig, dialled: &str) -> 
     Ok(client.handshake_kind().unwrap())
 }
 
-fn server(ca: &Authority, clients: ClientCertificates) -> ServerConfig {
+fn node_server_config(ca: &Authority, clients: ClientCertificates) -> ServerConfig {
     let issued = ca.issue_node(NodeId(2), &["broker.example.org".into(), "10.1.2.3".into()], 5).unwrap();
     server_config(&issued.identity().unwrap(), &ca.roots().unwrap(), clients).unwrap()
 }
 
 #[test]
-fn a_node_is_believed_under_its_names() {
+fn node_certificate_is_valid_for_all_its_names() {
     let ca = authority("orders");
     for name in ["node-2.orders.highwater", "localhost", "127.0.0.1", "::1", "broker.example.org", "10.1.2.3"] {
         let client = client_config(&ca.roots().unwrap(), None).unwrap();
-        assert_eq!(handshake(server(&ca, ClientCertificates::Ignored), client, name), Ok(()), "{name}");
+        assert_eq!(handshake(node_server_config(&ca, ClientCertificates::Ignored), client, name), Ok(()), "{name}");
     }
 }
 
 #[test]
-fn refusals_say_which() {
+fn handshake_errors_name_the_cause() {
     let ca = authority("orders");
     let client = || client_config(&ca.roots().unwrap(), None).unwrap();
-    let open = |ca: &Authority| server(ca, ClientCertificates::Ignored);
+    let open_server = |ca: &Authority| node_server_config(ca, ClientCertificates::Ignored);
     let expired = Authority::create("orders", 20, now_ms() - 15 * 86_400_000).unwrap();
-    let closed = server(&ca, ClientCertificates::Required);
-    let stranger = authority("orders").issue_client("shop", 5).unwrap().identity().unwrap();
+    let mutual_tls_server = node_server_config(&ca, ClientCertificates::Required);
+    let untrusted = authority("orders").issue_client("shop", 5).unwrap().identity().unwrap();
 
-    let said = [
-        handshake(open(&authority("orders")), client(), "localhost").unwrap_err(),
-        handshake(open(&ca), client(), "node-3.orders.highwater").unwrap_err(),
-        handshake(open(&expired), client_config(&expired.roots().unwrap(), None).unwrap(), "localhost")
+    let errors = [
+        handshake(open_server(&authority("orders")), client(), "localhost").unwrap_err(),
+        handshake(open_server(&ca), client(), "node-3.orders.highwater").unwrap_err(),
+        handshake(open_server(&expired), client_config(&expired.roots().unwrap(), None).unwrap(), "localhost")
             .unwrap_err()
             .split(':')
             .take(3)
             .collect(),
-        handshake(closed.clone(), client(), "localhost").unwrap_err(),
-        handshake(closed, client_config(&ca.roots().unwrap(), Some(&stranger)).unwrap(), "localhost").unwrap_err(),
+        handshake(mutual_tls_server.clone(), client(), "localhost").unwrap_err(),
+        handshake(mutual_tls_server, client_config(&ca.roots().unwrap(), Some(&untrusted)).unwrap(), "localhost")
+            .unwrap_err(),
     ];
 
-    insta::assert_snapshot!(said.join("\n"), @r#"
+    insta::assert_snapshot!(errors.join("\n"), @r#"
     client: invalid peer certificate: BadSignature
     client: invalid peer certificate: certificate not valid for name "node-3.orders.highwater"; certificate is only valid for DnsName("node-2.orders.highwater"), DnsName("localhost"), IpAddress(127.0.0.1), IpAddress(0::1), DnsName("broker.example.org"), IpAddress(10.1.2.3) or UniformResourceIdentifier("highwater://orders/node/2")
     client invalid peer certificate certificate expired
@@ -92,42 +93,42 @@ fn refusals_say_which() {
 }
 
 #[test]
-fn clients_and_nodes_may_show_certificates() {
+fn client_and_node_certificates_pass_client_authentication() {
     let ca = authority("orders");
     for issued in [ca.issue_client("shop", 5).unwrap(), ca.issue_node(NodeId(1), &[], 5).unwrap()] {
         let client = client_config(&ca.roots().unwrap(), Some(&issued.identity().unwrap())).unwrap();
-        assert_eq!(handshake(server(&ca, ClientCertificates::Required), client, "localhost"), Ok(()));
+        assert_eq!(handshake(node_server_config(&ca, ClientCertificates::Required), client, "localhost"), Ok(()));
     }
 }
 
 /// Client and server each reject resumption on their own, since the other side may be a different implementation.
 #[test]
-fn no_session_is_resumed_and_nothing_is_said_early() {
+fn session_resumption_and_early_data_are_disabled() {
     let ca = authority("orders");
     let shop = ca.issue_client("shop", 5).unwrap().identity().unwrap();
     for (clients, identity) in [(ClientCertificates::Ignored, None), (ClientCertificates::Required, Some(&shop))] {
         let client = client_config(&ca.roots().unwrap(), identity).unwrap();
-        let server = server(&ca, clients);
+        let server = node_server_config(&ca, clients);
         let mut resuming_client = client.clone();
         let mut resuming_server = server.clone();
         resuming_client.resumption = Resumption::in_memory_sessions(8);
         resuming_server.session_storage = ServerSessionMemoryCache::new(8);
         resuming_server.send_tls13_tickets = 2;
 
-        let twice = |server: &ServerConfig, client: &ClientConfig| {
+        let handshake_twice = |server: &ServerConfig, client: &ClientConfig| {
             [(), ()].map(|()| handshake_kind(server.clone(), client.clone(), "localhost").unwrap())
         };
         let both_full = [HandshakeKind::Full, HandshakeKind::Full];
-        assert_eq!(twice(&server, &client), both_full);
-        assert_eq!(twice(&server, &resuming_client), both_full);
-        assert_eq!(twice(&resuming_server, &client), both_full);
-        assert_eq!(twice(&resuming_server, &resuming_client), [HandshakeKind::Full, HandshakeKind::Resumed]);
+        assert_eq!(handshake_twice(&server, &client), both_full);
+        assert_eq!(handshake_twice(&server, &resuming_client), both_full);
+        assert_eq!(handshake_twice(&resuming_server, &client), both_full);
+        assert_eq!(handshake_twice(&resuming_server, &resuming_client), [HandshakeKind::Full, HandshakeKind::Resumed]);
         assert!(!client.enable_early_data && server.max_early_data_size == 0);
     }
 }
 
 #[test]
-fn a_clients_certificate_is_no_servers() {
+fn client_certificate_is_rejected_as_server_certificate() {
     let ca = authority("orders");
     let identity = ca.issue_client("shop", 5).unwrap().identity().unwrap();
     let server = server_config(&identity, &ca.roots().unwrap(), ClientCertificates::Ignored).unwrap();
@@ -135,27 +136,27 @@ fn a_clients_certificate_is_no_servers() {
 }
 
 #[test]
-fn files_are_private_and_a_ca_is_never_overwritten() {
+fn key_files_are_private_and_ca_is_never_overwritten() {
     let directory = tempfile::tempdir().unwrap();
-    let at = directory.path().join("certs");
+    let certs = directory.path().join("certs");
     let ca = authority("orders");
-    let (certificate, key) = ca.write(&at).unwrap();
+    let (certificate, key) = ca.write(&certs).unwrap();
     let before = std::fs::read(&key).unwrap();
 
     let other = authority("orders");
-    assert_eq!(other.write(&at), Err(TlsError::AuthorityExists { file: certificate.display().to_string() }));
+    assert_eq!(other.write(&certs), Err(TlsError::AuthorityExists { file: certificate.display().to_string() }));
     std::fs::remove_file(&certificate).unwrap();
-    assert_eq!(other.write(&at), Err(TlsError::AuthorityExists { file: key.display().to_string() }));
+    assert_eq!(other.write(&certs), Err(TlsError::AuthorityExists { file: key.display().to_string() }));
     assert_eq!(std::fs::read(&key).unwrap(), before);
     std::fs::write(&certificate, ca.certificate_pem()).unwrap();
 
-    let read = Authority::read(&at, "orders", now_ms()).unwrap();
-    let issued = read.issue_node(NodeId(1), &[], 5).unwrap();
-    let (certificate, node_key) = issued.write(&at, "node-1").unwrap();
-    issued.write(&at, "node-1").unwrap();
+    let loaded = Authority::read(&certs, "orders", now_ms()).unwrap();
+    let issued = loaded.issue_node(NodeId(1), &[], 5).unwrap();
+    let (certificate, node_key) = issued.write(&certs, "node-1").unwrap();
+    issued.write(&certs, "node-1").unwrap();
     let identity = Identity::read(&certificate, &node_key).unwrap();
-    let server = server_config(&identity, &read.roots().unwrap(), ClientCertificates::Ignored).unwrap();
-    let client = client_config(&Roots::read(&at.join("ca.pem")).unwrap(), None).unwrap();
+    let server = server_config(&identity, &loaded.roots().unwrap(), ClientCertificates::Ignored).unwrap();
+    let client = client_config(&Roots::read(&certs.join("ca.pem")).unwrap(), None).unwrap();
     assert_eq!(handshake(server, client, "localhost"), Ok(()));
 
     #[cfg(unix)]
@@ -165,27 +166,27 @@ fn files_are_private_and_a_ca_is_never_overwritten() {
     }
 
     let mut names: Vec<_> =
-        std::fs::read_dir(&at).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap()).collect();
+        std::fs::read_dir(&certs).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
     assert_eq!(names, ["ca.key", "ca.pem", "node-1.key", "node-1.pem"]);
 }
 
 #[test]
-fn another_clusters_authority_is_refused() {
+fn ca_with_wrong_cluster_or_key_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let (certificate, key) = authority("orders").write(directory.path()).unwrap();
-    let refused = |cluster| Authority::read(directory.path(), cluster, now_ms()).err().unwrap();
-    let other =
+    let read_error = |cluster| Authority::read(directory.path(), cluster, now_ms()).err().unwrap();
+    let expected_error =
         |cluster: &str| TlsError::OtherAuthority { file: certificate.display().to_string(), cluster: cluster.into() };
-    assert_eq!(refused("payments"), other("payments"));
+    assert_eq!(read_error("payments"), expected_error("payments"));
     let elsewhere = tempfile::tempdir().unwrap();
-    let (_, strange) = authority("orders").write(elsewhere.path()).unwrap();
-    std::fs::copy(strange, key).unwrap();
-    assert_eq!(refused("orders"), other("orders"));
+    let (_, other_key) = authority("orders").write(elsewhere.path()).unwrap();
+    std::fs::copy(other_key, key).unwrap();
+    assert_eq!(read_error("orders"), expected_error("orders"));
 }
 
 #[test]
-fn bad_names_files_and_pairs_are_refused() {
+fn invalid_names_files_and_key_pairs_are_rejected() {
     for name in ["", "A", "a.b", "-a", "a-", &"x".repeat(41), "ä"] {
         assert!(Authority::create(name, 1, 0).is_err(), "{name:?}");
     }
@@ -201,18 +202,18 @@ fn bad_names_files_and_pairs_are_refused() {
     let b = ca.issue_node(NodeId(1), &[], 1).unwrap();
     assert!(matches!(Identity::from_pem(&a.certificate_pem, &a.certificate_pem), Err(TlsError::Pem { .. })));
     let mixed = Identity::from_pem(&a.certificate_pem, &b.key_pem).unwrap();
-    let refused = server_config(&mixed, &ca.roots().unwrap(), ClientCertificates::Ignored).unwrap_err();
-    assert!(matches!(refused, TlsError::Refused { .. }), "{refused}");
+    let error = server_config(&mixed, &ca.roots().unwrap(), ClientCertificates::Ignored).unwrap_err();
+    assert!(matches!(error, TlsError::Refused { .. }), "{error}");
 
     let missing = Identity::read("no/such.pem".as_ref(), "no/such.key".as_ref()).unwrap_err();
     assert!(matches!(missing, TlsError::Read { .. }));
 }
 
 #[test]
-fn a_certificate_says_when_it_ends_and_whose_it_is() {
+fn expiry_and_client_name_are_read_from_certificate() {
     let ca = authority("orders");
     let identity = ca.issue_client("shop", 5).unwrap().identity().unwrap();
-    let days = (identity.ends_s().unwrap() - now_ms() / 1_000 + 60) / 86_400;
+    let days = (identity.expires_at_s().unwrap() - now_ms() / 1_000 + 60) / 86_400;
     assert_eq!(days, 5);
     assert_eq!(name_in(&identity.chain[0]).unwrap(), "orders/client/shop");
 }
@@ -220,71 +221,74 @@ fn a_certificate_says_when_it_ends_and_whose_it_is() {
 /// When two clusters share a CA, as is common in companies, a listener rejects certificates that name the other
 /// cluster.
 #[test]
-fn a_listener_lets_in_the_clients_of_its_own_cluster() {
+fn listener_rejects_certificates_of_other_clusters() {
     let ca = authority("a");
     let server = ca.issue_node(NodeId(1), &[], 5).unwrap().identity().unwrap();
     let roots = ca.roots().unwrap();
     let clients = Clients { cluster: "a".into(), roots: roots.clone(), revoked: Revoked::default(), unnamed: false };
-    let tried = |clients: &Clients, identity: &Identity| {
+    let try_handshake = |clients: &Clients, identity: &Identity| {
         let server = listener_config(&server, Some(clients)).unwrap();
         handshake(server, client_config(&roots, Some(identity)).unwrap(), "localhost")
     };
     let identity = |issued: Issued| issued.identity().unwrap();
 
-    assert_eq!(tried(&clients, &identity(ca.issue_client("shop", 5).unwrap())), Ok(()));
+    assert_eq!(try_handshake(&clients, &identity(ca.issue_client("shop", 5).unwrap())), Ok(()));
     assert_eq!(
-        tried(&clients, &identity(ca.issue_node(NodeId(2), &[], 5).unwrap())),
+        try_handshake(&clients, &identity(ca.issue_node(NodeId(2), &[], 5).unwrap())),
         Ok(()),
         "a node certificate works for clients too"
     );
 
     let other = identity(ca.issue_foreign(&["highwater://b/client/shop"]).unwrap());
-    let refused = tried(&clients, &other).unwrap_err();
-    assert!(refused.contains(r#"the certificate is for cluster "b", expected "a""#), "{refused}");
+    let error = try_handshake(&clients, &other).unwrap_err();
+    assert!(error.contains(r#"the certificate is for cluster "b", expected "a""#), "{error}");
 
-    let laptop = identity(ca.issue_foreign(&[]).unwrap());
-    let refused = tried(&clients, &laptop).unwrap_err();
-    assert!(refused.contains(r#"has no client identity for cluster "a""#), "{refused}");
+    let unnamed = identity(ca.issue_foreign(&[]).unwrap());
+    let error = try_handshake(&clients, &unnamed).unwrap_err();
+    assert!(error.contains(r#"has no client identity for cluster "a""#), "{error}");
 
-    let of_clients_alone = Clients { unnamed: true, ..clients };
-    assert_eq!(tried(&of_clients_alone, &laptop), Ok(()));
+    let allowing_unnamed = Clients { unnamed: true, ..clients };
+    assert_eq!(try_handshake(&allowing_unnamed, &unnamed), Ok(()));
     assert!(
-        tried(&of_clients_alone, &other).is_err(),
+        try_handshake(&allowing_unnamed, &other).is_err(),
         "a certificate that names another cluster must still be rejected"
     );
 }
 
 #[test]
-fn a_file_that_a_crash_left_does_not_stop_revocations() {
+fn leftover_temporary_file_does_not_block_revocation() {
     let ca = authority("a");
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("sold.pem");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("sold.pem");
     std::fs::write(&file, ca.issue_node(NodeId(1), &[], 5).unwrap().certificate_pem).unwrap();
-    std::fs::create_dir(folder.path().join("revoked")).unwrap();
-    std::fs::write(folder.path().join("revoked/0123.pem.new"), "-----BEGIN CERT").unwrap();
-    Revoked::read(&ca.write_revoked(folder.path(), &[file]).unwrap()).unwrap();
+    std::fs::create_dir(directory.path().join("revoked")).unwrap();
+    std::fs::write(directory.path().join("revoked/0123.pem.new"), "-----BEGIN CERT").unwrap();
+    Revoked::read(&ca.write_revoked(directory.path(), &[file]).unwrap()).unwrap();
 }
 
 #[test]
-fn who_is_revoked_is_shut_out() {
-    let folder = tempfile::tempdir().unwrap();
+fn revoked_client_certificate_is_rejected() {
+    let directory = tempfile::tempdir().unwrap();
     let ca = authority("a");
     let other_ca = authority("b");
-    let [sold, kept] = ["sold", "kept"].map(|name| ca.issue_client(name, 5).unwrap());
+    let [revoked_client, valid_client] = ["sold", "kept"].map(|name| ca.issue_client(name, 5).unwrap());
     let server = ca.issue_node(NodeId(1), &[], 5).unwrap().identity().unwrap();
 
-    let file = folder.path().join("revoked.pem");
-    let lists = [ca.revoke(&[&sold.certificate_pem]).unwrap(), other_ca.revoke(&[&kept.certificate_pem]).unwrap()];
+    let file = directory.path().join("revoked.pem");
+    let lists = [
+        ca.revoke(&[&revoked_client.certificate_pem]).unwrap(),
+        other_ca.revoke(&[&valid_client.certificate_pem]).unwrap(),
+    ];
     std::fs::write(&file, lists.concat()).unwrap();
 
     let roots = ca.roots().unwrap();
     let revoked = Revoked::read(&file).unwrap();
     let clients = Clients { cluster: "a".into(), roots: roots.clone(), revoked, unnamed: false };
-    let tried = |issued: &Issued| {
+    let try_handshake = |issued: &Issued| {
         let client = client_config(&roots, Some(&issued.identity().unwrap())).unwrap();
         handshake(listener_config(&server, Some(&clients)).unwrap(), client, "localhost")
     };
 
-    assert!(tried(&sold).is_err());
-    assert_eq!(tried(&kept), Ok(()), "a revocation list applies only to its own CA");
+    assert!(try_handshake(&revoked_client).is_err());
+    assert_eq!(try_handshake(&valid_client), Ok(()), "a revocation list applies only to its own CA");
 }

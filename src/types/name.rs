@@ -48,34 +48,34 @@ pub enum NameError {
     },
 }
 
-const fn is_allowed(c: char) -> bool {
+const fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')
 }
 
 /// Validates a name like [`check_name`], but returns only a `bool`: a `const fn` cannot build a [`NameError`].
 const fn is_name(name: &str) -> bool {
     let mut rest = name.as_bytes();
-    while let [first, others @ ..] = rest {
-        if !is_allowed(*first as char) {
+    while let [first, tail @ ..] = rest {
+        if !is_name_char(*first as char) {
             return false;
         }
-        rest = others;
+        rest = tail;
     }
     name.len() <= NAME_BYTES_MAX && !matches!(name.as_bytes(), b"" | b"." | b"..")
 }
 
-fn check_name(what: &'static str, name: &str) -> Result<(), NameError> {
+fn check_name(kind: &'static str, name: &str) -> Result<(), NameError> {
     if name.is_empty() {
-        return Err(NameError::Empty { what });
+        return Err(NameError::Empty { what: kind });
     }
     if name.len() > NAME_BYTES_MAX {
-        return Err(NameError::TooLong { what, len: name.len() });
+        return Err(NameError::TooLong { what: kind, len: name.len() });
     }
-    if let Some(found) = name.chars().find(|c| !is_allowed(*c)) {
-        return Err(NameError::Character { what, found });
+    if let Some(found) = name.chars().find(|c| !is_name_char(*c)) {
+        return Err(NameError::Character { what: kind, found });
     }
     if name == "." || name == ".." {
-        return Err(NameError::Reserved { what, name: name.into() });
+        return Err(NameError::Reserved { what: kind, name: name.into() });
     }
     Ok(())
 }
@@ -200,7 +200,7 @@ mod tests {
     use std::collections::{BTreeSet, HashSet};
 
     #[test]
-    fn names_are_checked_at_the_edge() {
+    fn parse_rejects_invalid_names() {
         assert!("orders.eu-1_x".parse::<TopicName>().is_ok());
         for bad in ["", ".", "..", "a/b", "ä", "a b", &"x".repeat(250)] {
             assert!(bad.parse::<TopicName>().is_err() && !is_name(bad), "{bad:?}");
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_constant_name_is_the_same_as_a_parsed_one() {
+    fn static_name_behaves_like_parsed_name() {
         const B: TopicName = TopicName::from_static("b");
         let names = ["c".parse().unwrap(), B, "b".parse().unwrap(), "a".parse().unwrap()];
         assert_eq!(format!("{:?}", BTreeSet::from(names.clone())), r#"{"a", "b", "c"}"#);

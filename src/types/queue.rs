@@ -98,7 +98,7 @@ pub struct QueueSpec {
 impl TopicName {
     /// Returns the name of the topic in which records that are scheduled for this topic wait until they are due:
     /// `TOPIC.later`.
-    pub(crate) fn schedule(&self) -> Result<Self, NameError> {
+    pub(crate) fn schedule_topic(&self) -> Result<Self, NameError> {
         format!("{self}.later").parse()
     }
 }
@@ -132,30 +132,37 @@ impl FromStr for QueueSpec {
     /// Parses the settings. The error is a noun phrase that describes what was expected.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut spec = Self::default();
-        for word in text.split(|c: char| c.is_whitespace() || c == ',').filter(|word| !word.is_empty()) {
-            let (name, value) = word.split_once('=').ok_or_else(|| format!("NAME=VALUE, not {word:?}"))?;
-            let within = |number: Option<u64>, least: u64, most: u64, what: &str| {
-                let good = number.filter(|number| (least..=most).contains(number));
-                good.ok_or_else(|| format!("{name} {what}, not {value:?}"))
+        for setting in text.split(|c: char| c.is_whitespace() || c == ',').filter(|setting| !setting.is_empty()) {
+            let (name, value) = setting.split_once('=').ok_or_else(|| format!("NAME=VALUE, not {setting:?}"))?;
+            let check_range = |number: Option<u64>, min: u64, max: u64, expected: &str| {
+                let valid = number.filter(|number| (min..=max).contains(number));
+                valid.ok_or_else(|| format!("{name} {expected}, not {value:?}"))
             };
 
             match name {
-                "id" => spec.id = within(value.parse().ok(), 0, u64::MAX, "as a number")?,
+                "id" => spec.id = check_range(value.parse().ok(), 0, u64::MAX, "as a number")?,
                 "mode" => {
                     spec.mode =
                         value.parse().map_err(|_| format!("mode any, keyed, exclusive or failover, not {value:?}"))?;
                 }
                 "attempts" => {
-                    let most = QUEUE_ATTEMPTS_MAX.into();
-                    let said = format!("between 1 and {QUEUE_ATTEMPTS_MAX}");
-                    let attempts = within(value.parse().ok(), 1, most, &said)?;
+                    let max = QUEUE_ATTEMPTS_MAX.into();
+                    let range = format!("between 1 and {QUEUE_ATTEMPTS_MAX}");
+                    let attempts = check_range(value.parse().ok(), 1, max, &range)?;
                     spec.attempts_max = u32::try_from(attempts).unwrap_or(QUEUE_ATTEMPTS_MAX);
                 }
-                "backoff" => spec.backoff_ms = within(ms(value), 0, QUEUE_BACKOFF_MS_MAX, "of at most 1h")?,
-                "lease" => {
-                    spec.lease_ms = within(ms(value), QUEUE_LEASE_MS_MIN, QUEUE_LEASE_MS_MAX, "between 1s and 12h")?;
+                "backoff" => {
+                    spec.backoff_ms = check_range(parse_duration_ms(value), 0, QUEUE_BACKOFF_MS_MAX, "of at most 1h")?
                 }
-                "ttl" => spec.ttl_ms = Some(within(ms(value), 1_000, u64::MAX, "of at least 1s")?),
+                "lease" => {
+                    spec.lease_ms = check_range(
+                        parse_duration_ms(value),
+                        QUEUE_LEASE_MS_MIN,
+                        QUEUE_LEASE_MS_MAX,
+                        "between 1s and 12h",
+                    )?;
+                }
+                "ttl" => spec.ttl_ms = Some(check_range(parse_duration_ms(value), 1_000, u64::MAX, "of at least 1s")?),
                 "start" => match value.parse() {
                     Ok(Position::Time(_)) | Err(_) => {
                         return Err(format!("start at earliest, latest or an offset, not {value:?}"));
@@ -177,11 +184,11 @@ impl FromStr for QueueSpec {
 impl fmt::Display for QueueSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { id, mode, attempts_max, backoff_ms, lease_ms, ttl_ms, start, dead_letter } = self;
-        let backoff = length(*backoff_ms);
-        let lease = length(*lease_ms);
+        let backoff = format_duration(*backoff_ms);
+        let lease = format_duration(*lease_ms);
         write!(f, "mode={mode} attempts={attempts_max} backoff={backoff} lease={lease} start={start}")?;
         if let Some(ttl) = ttl_ms {
-            write!(f, " ttl={}", length(*ttl))?;
+            write!(f, " ttl={}", format_duration(*ttl))?;
         }
         if let Some(topic) = dead_letter {
             write!(f, " dead={topic}")?;
@@ -190,18 +197,22 @@ impl fmt::Display for QueueSpec {
     }
 }
 
-const UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
+const DURATION_UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 /// Parses a duration such as `30s`, or a bare number of milliseconds, into milliseconds.
-fn ms(text: &str) -> Option<u64> {
+fn parse_duration_ms(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let unit = if unit.is_empty() { 1 } else { UNITS.iter().find(|(name, _)| *name == unit)?.1 };
+    let unit = if unit.is_empty() { 1 } else { DURATION_UNITS.iter().find(|(name, _)| *name == unit)?.1 };
     number.parse::<u64>().ok()?.checked_mul(unit)
 }
 
 /// Formats a duration in the largest unit that keeps it exact.
-fn length(ms: u64) -> String {
-    let (name, unit) = UNITS.into_iter().rev().find(|(_, unit)| ms > 0 && ms.is_multiple_of(*unit)).unwrap_or(UNITS[0]);
+fn format_duration(ms: u64) -> String {
+    let (name, unit) = DURATION_UNITS
+        .into_iter()
+        .rev()
+        .find(|(_, unit)| ms > 0 && ms.is_multiple_of(*unit))
+        .unwrap_or(DURATION_UNITS[0]);
     format!("{}{name}", ms / unit)
 }
 
@@ -210,23 +221,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queues_are_read_as_they_are_said() {
-        let said = |text: &str| text.parse::<QueueSpec>().map(|spec| spec.to_string());
-        for (text, meant) in [
+    fn queue_spec_parses_to_canonical_form_and_rejects_invalid_values() {
+        let normalize = |text: &str| text.parse::<QueueSpec>().map(|spec| spec.to_string());
+        for (text, expected) in [
             ("", "mode=any attempts=5 backoff=1s lease=30s start=earliest"),
             ("attempts=3, lease=90s", "mode=any attempts=3 backoff=1s lease=90s start=earliest"),
             ("mode=keyed backoff=0 lease=60000", "mode=keyed attempts=5 backoff=0ms lease=1m start=earliest"),
             ("ttl=2h", "mode=any attempts=5 backoff=1s lease=30s start=earliest ttl=2h"),
             ("start=latest dead=bad id=7", "mode=any attempts=5 backoff=1s lease=30s start=latest dead=bad id=7"),
         ] {
-            assert_eq!(said(text).as_deref(), Ok(meant), "{text}");
-            assert_eq!(said(meant).as_deref(), Ok(meant));
+            assert_eq!(normalize(text).as_deref(), Ok(expected), "{text}");
+            assert_eq!(normalize(expected).as_deref(), Ok(expected));
         }
 
         for text in
             ["attempts=0", "attempts=65536", "lease=10ms", "lease=1y", "start=@5", "x=1", "five", "dead=a/b", "mode=x"]
         {
-            assert!(said(text).is_err(), "{text}");
+            assert!(normalize(text).is_err(), "{text}");
         }
     }
 }

@@ -14,13 +14,16 @@
 //! [`Delivery`] frames on that stream within the credit (records and bytes) that the client granted.
 
 mod frame;
-mod link;
 #[cfg(feature = "client")]
 pub mod quic;
+mod stream;
 #[cfg(test)]
 pub(crate) mod tests;
 
 #[doc(hidden)]
 pub use crate::released::wire::*;
-pub use frame::{BODY_BYTES_MAX, Frame, FrameError, HEAD_BYTES_MAX, HEADER_LEN, Header, VERSION};
-pub use link::{Connection, Gate, Link, LinkClosed, LinkReceiver, LinkSender, MemoryConnection, memory_connection};
+pub use frame::{BODY_BYTES_MAX, Frame, FrameError, HEADER_LEN, Header, MESSAGE_BYTES_MAX, VERSION};
+pub use stream::{
+    AdmissionCheck, Connection, FrameReceiver, FrameSender, FrameStream, MemoryConnection, StreamClosed,
+    memory_connection,
+};

@@ -10,24 +10,24 @@ use highwater_raft::testing::{golden, golden_text};
 
 const TOPIC: TopicId = TopicId(*b"0123456789abcdef");
 
-fn refused() -> Refused {
+fn not_leader_error() -> Refused {
     Refused { leader: Some(NodeId(3)), leader_epoch: 9, ..Refused::new(Code::NotLeader, "ask node 3") }
 }
 
-fn wanted() -> FetchPartition {
+fn fetch_partition() -> FetchPartition {
     FetchPartition { topic: TOPIC, partition: 2, offset: 1 << 40, bytes_max: 1 << 20, from_follower: true }
 }
 
-fn fetched() -> FetchedPartition {
-    FetchedPartition { topic: TOPIC, partition: 2, refused: None, log_start: 5, high_watermark: 900, bytes: 70 }
+fn fetched_partition() -> FetchedPartition {
+    FetchedPartition { topic: TOPIC, partition: 2, error: None, log_start: 5, high_watermark: 900, bytes: 70 }
 }
 
-fn committed() -> CommitOffset {
+fn commit_offset() -> CommitOffset {
     CommitOffset { topic: TOPIC, partition: 1, offset: 77, leader_epoch: 4, metadata: "by hand".into() }
 }
 
 fn lease() -> Lease {
-    Lease { first: 5, end: 8, lease: 1 << 40, attempt: 2 }
+    Lease { first: 5, end: 8, id: 1 << 40, attempt: 2 }
 }
 
 /// Returns one message of each kind with every field set.
@@ -35,15 +35,15 @@ pub(crate) fn samples() -> Vec<Message> {
     let name = || "orders".parse::<crate::types::TopicName>().unwrap();
     let group = || "billing".parse::<crate::types::GroupName>().unwrap();
     let member = || "m-1".parse::<crate::types::MemberId>().unwrap();
-    let owned = OwnedPartition { topic: TOPIC, partition: 1, delivered: 80 };
+    let owned = OwnedPartition { topic: TOPIC, partition: 1, delivered_offset: 80 };
     let assigned = AssignedPartition {
         topic: TOPIC,
         name: name(),
         partition: 1,
         committed: Some(77),
-        delivered: 80,
+        delivered_offset: 80,
         attempts: 2,
-        granted: Generation(4),
+        assigned_generation: Generation(4),
     };
     let start = StartOffset { topic: TOPIC, partition: 1, offset: 70 };
     let topic = TopicMetadata {
@@ -63,15 +63,15 @@ pub(crate) fn samples() -> Vec<Message> {
         NodeStatus { node: NodeId(1), address: "host:7420".into(), alive: true, leaders: 4, replicas: 12, full: false };
 
     vec![
-        refused().into(),
-        Hello { version_min: 1, version_max: 2, client: "test".into() }.into(),
+        not_leader_error().into(),
+        Hello { version_min: 1, version_max: 2, client_name: "test".into() }.into(),
         Welcome { version: 1, node: NodeId(2), cluster_id: 1 << 60, batch_bytes_max: 1 << 20 }.into(),
-        Metadata { topics: Some(vec![name()]), wait_ms: 750, after: 12 }.into(),
+        Metadata { topics: Some(vec![name()]), wait_ms: 750, last_change_count: 12 }.into(),
         MetadataAnswer {
             version: 12,
             nodes: vec![NodeAddress { node: NodeId(1), address: "host:7420".into() }],
             topics: vec![topic],
-            news: 40,
+            change_count: 40,
         }
         .into(),
         Produce { topic: TOPIC, partition: 3, ack: AckLevel::Leader, timeout_ms: 500 }.into(),
@@ -84,16 +84,31 @@ pub(crate) fn samples() -> Vec<Message> {
             duplicate: true,
         }
         .into(),
-        Fetch { wait_ms_max: 500, bytes_min: 1, records_min: 2, bytes_max: 1 << 20, partitions: vec![wanted()] }.into(),
-        Fetched { partitions: vec![fetched(), FetchedPartition { refused: Some(refused()), bytes: 0, ..fetched() }] }
+        Fetch {
+            wait_ms_max: 500,
+            bytes_min: 1,
+            records_min: 2,
+            bytes_max: 1 << 20,
+            partitions: vec![fetch_partition()],
+        }
+        .into(),
+        Fetched {
+            partitions: vec![
+                fetched_partition(),
+                FetchedPartition { error: Some(not_leader_error()), bytes: 0, ..fetched_partition() },
+            ],
+        }
+        .into(),
+        ListOffsets { partitions: vec![OffsetQuery { topic: TOPIC, partition: 1, position: Position::Time(-5) }] }
             .into(),
-        ListOffsets { partitions: vec![OffsetQuery { topic: TOPIC, partition: 1, at: Position::Time(-5) }] }.into(),
-        ListedOffsets { partitions: vec![OffsetAnswer { refused: Some(refused()), offset: 7, leader_epoch: 4 }] }
-            .into(),
+        ListedOffsets {
+            partitions: vec![OffsetResult { error: Some(not_leader_error()), offset: 7, leader_epoch: 4 }],
+        }
+        .into(),
         InitProducer {}.into(),
         ProducerReady { producer: ProducerId(1 << 50), epoch: 3 }.into(),
-        Subscribe { partitions: vec![wanted()], records: 100, bytes: 1 << 20 }.into(),
-        Delivery { partition: fetched(), records: 7 }.into(),
+        Subscribe { partitions: vec![fetch_partition()], records: 100, bytes: 1 << 20 }.into(),
+        Delivery { partition: fetched_partition(), records: 7 }.into(),
         Grant { records: 10, bytes: 1000 }.into(),
         Unsubscribe { partitions: vec![(TOPIC, 2)] }.into(),
         Done {}.into(),
@@ -114,19 +129,25 @@ pub(crate) fn samples() -> Vec<Message> {
             group: group(),
             member: Some(member()),
             topics: vec![name()],
-            session_ms: 10_000,
+            session_timeout_ms: 10_000,
             kind: GroupKind::Lease,
             start: Some(Position::Earliest),
         }
         .into(),
-        Joined { member: member(), session_ms: 9000, created: true, start: Position::Offset(5) }.into(),
+        Joined { member: member(), session_timeout_ms: 9000, created: true, start: Position::Offset(5) }.into(),
         Heartbeat { group: group(), member: member(), generation: Generation(4), owned: vec![owned], wait_ms: 3000 }
             .into(),
         HeartbeatAnswer { generation: Generation(5), assigned: vec![assigned] }.into(),
         Leave { group: group(), member: member() }.into(),
-        Commit { group: group(), member: Some(member()), generation: Generation(5), n: 6, offsets: vec![committed()] }
-            .into(),
-        Committed { refused: vec![(0, refused())] }.into(),
+        Commit {
+            group: group(),
+            member: Some(member()),
+            generation: Generation(5),
+            sequence: 6,
+            offsets: vec![commit_offset()],
+        }
+        .into(),
+        Committed { errors: vec![(0, not_leader_error())] }.into(),
         ListGroups {}.into(),
         GroupList {
             groups: vec![GroupSummary {
@@ -135,7 +156,7 @@ pub(crate) fn samples() -> Vec<Message> {
                 members: 2,
                 generation: Generation(5),
             }],
-            missing: vec![3],
+            unavailable_coordinators: vec![3],
         }
         .into(),
         DescribeGroup { group: group() }.into(),
@@ -153,7 +174,7 @@ pub(crate) fn samples() -> Vec<Message> {
             }],
         }
         .into(),
-        ResetGroup { group: group(), offsets: vec![committed()] }.into(),
+        ResetGroup { group: group(), offsets: vec![commit_offset()] }.into(),
         DeleteGroup { group: group() }.into(),
         ClusterStatus {}.into(),
         ClusterStatusAnswer {
@@ -175,7 +196,7 @@ pub(crate) fn samples() -> Vec<Message> {
             }],
         }
         .into(),
-        TransferLeader { topic: TOPIC, partition: 1, to: NodeId(2) }.into(),
+        TransferLeader { topic: TOPIC, partition: 1, target: NodeId(2) }.into(),
         Start { group: group(), member: member(), generation: Generation(4), offsets: vec![start] }.into(),
         Started { offsets: vec![start] }.into(),
         Acquire { group: group(), partitions: vec![(TOPIC, 2)], records_max: 10, bytes_max: 1 << 20, wait_ms: 500 }
@@ -185,9 +206,9 @@ pub(crate) fn samples() -> Vec<Message> {
                 is_ordered: false,
                 topic: TOPIC,
                 partition: 2,
-                refused: Some(refused()),
+                error: Some(not_leader_error()),
                 lease_ms: 30_000,
-                leased: vec![lease()],
+                leases: vec![lease()],
                 bytes: 70,
             }],
         }
@@ -197,7 +218,7 @@ pub(crate) fn samples() -> Vec<Message> {
             partitions: vec![SettlePartition {
                 topic: TOPIC,
                 partition: 2,
-                settled: [
+                verdicts: [
                     Verdict::Accept,
                     Verdict::Release { delay_ms: Some(500), reason: "exit code 1".into() },
                     Verdict::Reject { reason: "no JSON".into() },
@@ -210,8 +231,8 @@ pub(crate) fn samples() -> Vec<Message> {
         .into(),
         Settled {
             partitions: vec![SettledPartition {
-                refused: Some(refused()),
-                standing: vec![Standing::Done, Standing::Before, Standing::Lost],
+                error: Some(not_leader_error()),
+                results: vec![SettleResult::Applied, SettleResult::AlreadySettled, SettleResult::LeaseLost],
             }],
         }
         .into(),
@@ -220,10 +241,11 @@ pub(crate) fn samples() -> Vec<Message> {
             partitions: vec![RenewPartition { topic: TOPIC, partition: 2, leases: vec![lease()] }],
         }
         .into(),
-        DescribeQueue { group: group(), partitions: vec![(TOPIC, 2)], record: Some(7), with_settled: true }.into(),
+        DescribeQueue { group: group(), partitions: vec![(TOPIC, 2)], record_offset: Some(7), with_settled: true }
+            .into(),
         QueueDescription {
             partitions: vec![QueuePartition {
-                refused: Some(refused()),
+                refused: Some(not_leader_error()),
                 start: 7,
                 end: 900,
                 unsettled: 800,
@@ -250,7 +272,14 @@ pub(crate) fn samples() -> Vec<Message> {
             }],
         }
         .into(),
-        PurgeQueue { group: group(), topic: TOPIC, partition: 2, records: vec![(5, 8)], cancel: true }.into(),
+        PurgeQueue {
+            group: group(),
+            topic: TOPIC,
+            partition: 2,
+            ranges: vec![(5, 8)],
+            keep_pending_dead_letters: true,
+        }
+        .into(),
         Purged { records: 3 }.into(),
         DeleteRecords { topic: TOPIC, partition: 1, offset: 70 }.into(),
         DeleteOffsets { group: group(), partitions: vec![(TOPIC, 1)] }.into(),
@@ -258,7 +287,7 @@ pub(crate) fn samples() -> Vec<Message> {
 }
 
 fn encode(message: Message) -> Vec<u8> {
-    Frame::new(0x0102_0304, message).encode_head().to_vec()
+    Frame::new(0x0102_0304, message).encode_without_body().to_vec()
 }
 
 fn decode(bytes: &[u8]) -> Result<Frame, FrameError> {
@@ -267,13 +296,13 @@ fn decode(bytes: &[u8]) -> Result<Frame, FrameError> {
 }
 
 #[test]
-fn there_is_a_sample_of_every_kind() {
+fn samples_cover_every_message_kind() {
     let kinds: Vec<_> = samples().iter().map(Message::kind).collect();
     assert_eq!(kinds, Kind::ALL);
 }
 
 #[test]
-fn frames_are_what_they_were() {
+fn frames_match_golden_files() {
     for message in samples() {
         let bytes = encode(message.clone());
         golden(&format!("wire/{:02}-{:?}.hex", message.kind() as u8, message.kind()), &bytes);
@@ -284,57 +313,57 @@ fn frames_are_what_they_were() {
 
 /// Error codes must stay stable: their numbers are sent in error responses, and their names are labels of metrics.
 #[test]
-fn codes_are_what_they_were() {
+fn error_codes_match_golden_file() {
     let lines = Code::ALL.iter().map(|code| format!("{} {}\n", *code as u16, code.name()));
     golden_text("codes.txt", &lines.collect::<String>());
     // A code left out of the list would be read as another.
-    let read = (0..=u16::MAX).filter(|n| u16::from(Code::from(*n)) == *n);
-    assert_eq!(read.collect::<Vec<_>>(), (1..=Code::OutcomeUnknown as u16).collect::<Vec<_>>());
+    let decodable = (0..=u16::MAX).filter(|n| u16::from(Code::from(*n)) == *n);
+    assert_eq!(decodable.collect::<Vec<_>>(), (1..=Code::OutcomeUnknown as u16).collect::<Vec<_>>());
 }
 
 #[test]
-fn an_unknown_field_is_skipped() {
+fn decode_skips_unknown_fields() {
     for message in samples() {
-        let mut head = encode(message.clone()).split_off(HEADER_LEN);
-        assert_eq!(head[0] & 0xf0, 0x80, "messages must be maps of fewer than 15 fields");
-        head[0] += 1;
+        let mut encoded = encode(message.clone()).split_off(HEADER_LEN);
+        assert_eq!(encoded[0] & 0xf0, 0x80, "messages must be maps of fewer than 15 fields");
+        encoded[0] += 1;
         // "zz": [1, {"a": nil}], which no version knows.
-        head.extend([0xa2, b'z', b'z', 0x92, 0x01, 0x81, 0xa1, b'a', 0xc0]);
-        assert_eq!(Message::decode(message.kind(), &head), Ok(message));
+        encoded.extend([0xa2, b'z', b'z', 0x92, 0x01, 0x81, 0xa1, b'a', 0xc0]);
+        assert_eq!(Message::decode(message.kind(), &encoded), Ok(message));
     }
 }
 
 #[test]
-fn a_frame_cut_anywhere_is_refused() {
+fn truncated_frame_is_rejected_at_every_length() {
     for message in samples() {
         let kind = message.kind();
-        let whole = encode(message);
-        let expected = whole.len() - HEADER_LEN;
-        for len in 0..whole.len() {
-            let said = decode(&whole[..len]).unwrap_err().to_string();
-            let missing = match len.checked_sub(HEADER_LEN) {
+        let bytes = encode(message);
+        let expected = bytes.len() - HEADER_LEN;
+        for len in 0..bytes.len() {
+            let error = decode(&bytes[..len]).unwrap_err().to_string();
+            let expected_error = match len.checked_sub(HEADER_LEN) {
                 None => format!("frame is truncated: got {len} of {HEADER_LEN} bytes"),
                 Some(found) => format!("frame is truncated: got {found} of {expected} bytes"),
             };
-            assert_eq!(said, missing, "{kind:?} truncated to {len} bytes");
+            assert_eq!(error, expected_error, "{kind:?} truncated to {len} bytes");
         }
 
         // A truncated message whose header has the matching length: the map ends too early.
-        for len in 0..whole.len() - HEADER_LEN {
-            let said = Message::decode(kind, &whole[HEADER_LEN..HEADER_LEN + len]).unwrap_err();
-            assert_eq!(said, format!("unexpected end of message after {len} bytes"), "{kind:?}");
+        for len in 0..bytes.len() - HEADER_LEN {
+            let error = Message::decode(kind, &bytes[HEADER_LEN..HEADER_LEN + len]).unwrap_err();
+            assert_eq!(error, format!("unexpected end of message after {len} bytes"), "{kind:?}");
         }
     }
 }
 
 #[test]
-fn any_byte_changed_is_another_frame_or_refused_but_never_a_panic() {
+fn decode_never_panics_on_corrupted_byte() {
     for message in samples() {
-        let whole = encode(message);
-        for at in 0..whole.len() {
+        let bytes = encode(message);
+        for position in 0..bytes.len() {
             for flip in [0x01, 0x80, 0xff] {
-                let mut changed = whole.clone();
-                changed[at] ^= flip;
+                let mut changed = bytes.clone();
+                changed[position] ^= flip;
                 let _ = decode(&changed);
             }
         }
@@ -342,22 +371,22 @@ fn any_byte_changed_is_another_frame_or_refused_but_never_a_panic() {
 }
 
 #[test]
-fn a_list_is_not_believed_its_length() {
+fn declared_list_length_is_not_preallocated() {
     // {"p": array of 2^32-1 elements}: the declared length must not be allocated.
-    let mut head = vec![0x81, 0xa1, b'p', 0xdd, 0xff, 0xff, 0xff, 0xff];
-    head.extend([0xc0; 4]);
+    let mut encoded = vec![0x81, 0xa1, b'p', 0xdd, 0xff, 0xff, 0xff, 0xff];
+    encoded.extend([0xc0; 4]);
     for kind in [Kind::Fetch, Kind::Fetched, Kind::ListOffsets, Kind::Unsubscribe] {
-        assert!(Message::decode(kind, &head).is_err());
+        assert!(Message::decode(kind, &encoded).is_err());
     }
 }
 
 #[test]
-fn names_are_checked_in_heads_too() {
+fn decode_rejects_invalid_names() {
     for bad in ["", "..", "a/b", &"x".repeat(300)] {
-        let mut head = vec![0x81, 0xa1, b'n', 0xda];
-        head.extend(u16::try_from(bad.len()).unwrap().to_be_bytes());
-        head.extend(bad.as_bytes());
-        let error = Message::decode(Kind::DeleteTopic, &head).unwrap_err();
+        let mut encoded = vec![0x81, 0xa1, b'n', 0xda];
+        encoded.extend(u16::try_from(bad.len()).unwrap().to_be_bytes());
+        encoded.extend(bad.as_bytes());
+        let error = Message::decode(Kind::DeleteTopic, &encoded).unwrap_err();
         assert!(error.to_string().contains("name"), "{error}");
     }
 }

@@ -4,30 +4,30 @@ use crate::support::{self, Cluster};
 use std::fs;
 
 #[test]
-fn a_client_shows_its_certificate_where_one_is_asked_for() {
-    let _turn = support::turn();
-    let mut cluster = Cluster::prepared(1, "");
-    let path = cluster.config_of(1);
+fn cli_presents_client_certificate_when_listener_requires_one() {
+    let _guard = support::run_exclusively();
+    let mut cluster = Cluster::prepare(1, "");
+    let path = cluster.config_path(1);
     let text = fs::read_to_string(&path).unwrap();
-    let asks = text.replacen("kind = \"native\"\n", "kind = \"native\"\nclient_certificates = true\n", 1);
-    assert_ne!(asks, text);
-    fs::write(&path, asks).unwrap();
+    let with_client_auth = text.replacen("kind = \"native\"\n", "kind = \"native\"\nclient_certificates = true\n", 1);
+    assert_ne!(with_client_auth, text);
+    fs::write(&path, with_client_auth).unwrap();
     cluster.run(&["cert", "client", "--name", "billing"]);
     cluster.start(1);
-    cluster.ready();
+    cluster.wait_until_ready();
 
-    let refused = |words: &[&str]| {
-        let output = cluster.try_run(words);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(1), "{said}");
-        eprintln!("{words:?}: {}", said.trim());
-        said
+    let run_rejected = |args: &[&str]| {
+        let output = cluster.try_run(args);
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{stderr}");
+        eprintln!("{args:?}: {}", stderr.trim());
+        stderr
     };
-    let said = refused(&["topic", "list"]);
-    assert!(said.contains("--certificate FILE --key FILE") && said.contains("cert client"), "{said}");
+    let stderr = run_rejected(&["topic", "list"]);
+    assert!(stderr.contains("--certificate FILE --key FILE") && stderr.contains("cert client"), "{stderr}");
     let (certificate, key) = ("highwater-certs/client-billing.pem", "highwater-certs/client-billing.key");
-    assert!(refused(&["topic", "list", "--certificate", certificate]).contains("add --key"));
-    assert!(refused(&["topic", "list", "--key", key]).contains("add --certificate"));
+    assert!(run_rejected(&["topic", "list", "--certificate", certificate]).contains("add --key"));
+    assert!(run_rejected(&["topic", "list", "--key", key]).contains("add --certificate"));
 
     cluster.run(&["--certificate", certificate, "--key", key, "topic", "create", "orders"]);
     let by_environment = cluster

@@ -1,6 +1,6 @@
 //! The command line: rejected input, exit behaviour, and reports of partial progress.
 
-use crate::support::{self, BINARY, Cluster, Program, topic};
+use crate::support::{self, BINARY, ChildGuard, Cluster, topic};
 use highwater::types::Position;
 use rustix::process::Signal;
 use std::{
@@ -13,59 +13,59 @@ use std::{
 };
 
 /// A command whose output goes to files.
-struct Run {
-    program: Program,
-    out: std::path::PathBuf,
-    error: std::path::PathBuf,
+struct CliRun {
+    program: ChildGuard,
+    stdout_path: std::path::PathBuf,
+    stderr_path: std::path::PathBuf,
 }
 
-impl Run {
-    fn begin(cluster: &Cluster, words: &[&str], input: &[u8]) -> Self {
-        let (run, mut stdin) = Self::open(cluster, words);
+impl CliRun {
+    fn start_with_input(cluster: &Cluster, args: &[&str], input: &[u8]) -> Self {
+        let (run, mut stdin) = Self::start(cluster, args);
         // A process that has exited reads no more.
         let _ = stdin.write_all(input);
         run
     }
 
     /// Starts the command; its stdin stays open until the returned pipe is dropped.
-    fn open(cluster: &Cluster, words: &[&str]) -> (Self, ChildStdin) {
+    fn start(cluster: &Cluster, args: &[&str]) -> (Self, ChildStdin) {
         let path = |name: &str| cluster.dir.path().join(name);
         let out = path("out");
         let error = path("error");
-        let mut command = cluster.command(words);
+        let mut command = cluster.command(args);
         command.stdout(fs::File::create(&out).unwrap()).stderr(fs::File::create(&error).unwrap()).stdin(Stdio::piped());
-        let mut program = Program(command.spawn().unwrap());
+        let mut program = ChildGuard(command.spawn().unwrap());
         let stdin = program.0.stdin.take().unwrap();
-        (Self { program, out, error }, stdin)
+        (Self { program, stdout_path: out, stderr_path: error }, stdin)
     }
 
     /// Returns the output so far.
-    fn out(&self) -> String {
-        fs::read_to_string(&self.out).unwrap()
+    fn stdout(&self) -> String {
+        fs::read_to_string(&self.stdout_path).unwrap()
     }
 
     /// Waits for the command to exit; returns its exit code and stderr.
-    fn ended(&mut self, what: &str) -> (Option<i32>, String) {
-        let status = self.program.ended(what);
-        let said = fs::read_to_string(&self.error).unwrap();
-        eprintln!("{what}: {}", said.trim());
-        (status.code(), said)
+    fn wait_for_exit(&mut self, description: &str) -> (Option<i32>, String) {
+        let status = self.program.wait_for_exit(description);
+        let stderr = fs::read_to_string(&self.stderr_path).unwrap();
+        eprintln!("{description}: {}", stderr.trim());
+        (status.code(), stderr)
     }
 }
 
 #[test]
-fn consume_does_not_wait_for_a_topic_that_is_not_there() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
-    for words in
+fn consume_of_missing_topic_fails_immediately() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
+    for args in
         [&["-g", "billing", "--follow"][..], &["-g", "billing", "--count", "3"], &["-g", "billing"], &["--follow"]]
     {
-        let words = [&["consume", "nowhere"], words].concat();
-        let (code, said) = Run::begin(&cluster, &words, b"").ended("consume of a missing topic");
-        assert_eq!(code, Some(1), "{words:?}: {said}");
+        let args = [&["consume", "nowhere"], args].concat();
+        let (code, stderr) = CliRun::start_with_input(&cluster, &args, b"").wait_for_exit("consume of a missing topic");
+        assert_eq!(code, Some(1), "{args:?}: {stderr}");
         assert!(
-            said.contains("there is no topic nowhere") && said.contains("topic create nowhere"),
-            "{words:?}: {said}"
+            stderr.contains("there is no topic nowhere") && stderr.contains("topic create nowhere"),
+            "{args:?}: {stderr}"
         );
     }
 
@@ -73,9 +73,9 @@ fn consume_does_not_wait_for_a_topic_that_is_not_there() {
 }
 
 #[test]
-fn a_line_that_can_be_no_record_fails_alone_and_by_its_number() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn produce_reports_invalid_line_by_number_and_sends_the_rest() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
     cluster.run(&["topic", "create", "small", "--set", "max.batch.bytes=2048"]);
 
@@ -83,41 +83,41 @@ fn a_line_that_can_be_no_record_fails_alone_and_by_its_number() {
     for (topic, long) in [("orders", 2 << 20), ("small", 4_000)] {
         let long = "x".repeat(long);
         // A lingering batch is still sent.
-        let words = ["produce", topic, "--linger-ms", "60000"];
-        let (code, said) = Run::begin(&cluster, &words, format!("one\ntwo\n{long}\nfour\n").as_bytes())
-            .ended("produce of an oversized line");
-        assert_eq!(code, Some(1), "{said}");
-        assert!(said.contains("3 records acknowledged"), "{said}");
-        let last = said.lines().last().unwrap();
-        assert!(last.starts_with("error: 1 record failed, the first with: line 3: "), "{said}");
+        let args = ["produce", topic, "--linger-ms", "60000"];
+        let (code, stderr) = CliRun::start_with_input(&cluster, &args, format!("one\ntwo\n{long}\nfour\n").as_bytes())
+            .wait_for_exit("produce of an oversized line");
+        assert_eq!(code, Some(1), "{stderr}");
+        assert!(stderr.contains("3 records acknowledged"), "{stderr}");
+        let last = stderr.lines().last().unwrap();
+        assert!(last.starts_with("error: 1 record failed, the first with: line 3: "), "{stderr}");
         assert_eq!(cluster.run(&["consume", topic]), "one\ntwo\nfour\n");
     }
 
-    let (code, said) = Run::begin(&cluster, &["produce", "orders", "--partition", "7"], b"one\n")
-        .ended("produce to a missing partition");
-    assert_eq!(code, Some(1), "{said}");
-    assert!(said.contains("0 records acknowledged") && said.contains("partitions 0 to 0, not 7"), "{said}");
+    let (code, stderr) = CliRun::start_with_input(&cluster, &["produce", "orders", "--partition", "7"], b"one\n")
+        .wait_for_exit("produce to a missing partition");
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains("0 records acknowledged") && stderr.contains("partitions 0 to 0, not 7"), "{stderr}");
 }
 
 #[test]
-fn what_consume_prints_as_json_produce_takes() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
-    let sent = |words: &[&str], input: &[u8]| {
-        let (code, said) = Run::begin(&cluster, words, input).ended("produce");
-        assert_eq!(code, Some(0), "{words:?}: {said}");
-        said
+fn json_output_of_consume_round_trips_through_produce() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
+    let produce = |args: &[&str], input: &[u8]| {
+        let (code, stderr) = CliRun::start_with_input(&cluster, args, input).wait_for_exit("produce");
+        assert_eq!(code, Some(0), "{args:?}: {stderr}");
+        stderr
     };
 
     cluster.run(&["topic", "create", "orders"]);
     cluster.run(&["topic", "create", "copy"]);
     // Covers an escaped tab, a header, a null value, invalid UTF-8, and a Windows file with a BOM and CRLF.
-    let words = ["produce", "orders", "--key-separator", "\\t", "-H", "from=crm", "--null-marker", "NULL"];
-    let said = sent(&words, b"\xef\xbb\xbfanna\tcaf\xe9\r\nbert\tNULL\r\nnobody\r\n");
-    assert!(said.contains("3 records acknowledged") && said.contains("1 of 3 lines had no separator"), "{said}");
+    let args = ["produce", "orders", "--key-separator", "\\t", "-H", "from=crm", "--null-marker", "NULL"];
+    let stderr = produce(&args, b"\xef\xbb\xbfanna\tcaf\xe9\r\nbert\tNULL\r\nnobody\r\n");
+    assert!(stderr.contains("3 records acknowledged") && stderr.contains("1 of 3 lines had no separator"), "{stderr}");
 
     let printed = cluster.run(&["-o", "json", "consume", "orders"]);
-    sent(&["produce", "copy", "--json"], printed.as_bytes());
+    produce(&["produce", "copy", "--json"], printed.as_bytes());
     let records = |topic: &str| {
         let lines = cluster.run(&["-o", "json", "consume", topic]);
         let records = lines.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
@@ -131,21 +131,21 @@ fn what_consume_prints_as_json_produce_takes() {
     let orders = records("orders");
     let copy = records("copy");
     assert_eq!(orders, copy);
-    let of = |n: usize| (orders[n][0].as_str(), orders[n][1].as_str(), orders[n][2].as_str());
-    assert_eq!(of(0), (Some("anna"), Some("caf\u{fffd}"), Some("Y2Fm6Q==")));
-    assert_eq!((of(1), of(2)), ((Some("bert"), None, None), (None, Some("nobody"), None)));
+    let fields_of = |n: usize| (orders[n][0].as_str(), orders[n][1].as_str(), orders[n][2].as_str());
+    assert_eq!(fields_of(0), (Some("anna"), Some("caf\u{fffd}"), Some("Y2Fm6Q==")));
+    assert_eq!((fields_of(1), fields_of(2)), ((Some("bert"), None, None), (None, Some("nobody"), None)));
     assert_eq!(orders[2][3], serde_json::json!([{ "name": "from", "value": "crm" }]));
 }
 
 #[test]
-fn what_stands_still_says_why_and_ends_when_it_is_told_to() {
-    let _turn = support::turn();
-    let mut cluster = Cluster::one("");
+fn stalled_command_reports_reason_and_exits_on_sigint() {
+    let _guard = support::run_exclusively();
+    let mut cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
     cluster.stop(1, Signal::INT);
 
     // More than any disk has free.
-    let config = cluster.config_of(1);
+    let config = cluster.config_path(1);
     let text = fs::read_to_string(&config).unwrap();
     let full = "[log]\nfree_bytes_min = 9000000000000000\n";
     fs::write(&config, if text.contains("\n[log]\n") { text.replace("[log]\n", full) } else { text + "\n" + full })
@@ -153,27 +153,27 @@ fn what_stands_still_says_why_and_ends_when_it_is_told_to() {
     cluster.start(1);
 
     // The node is not ready, but it responds.
-    support::wait("the node responds", || {
+    support::wait_until("the node responds", || {
         cluster.try_run(&["topic", "describe", "orders"]).status.success().then_some(())
     });
-    let mut run = Run::begin(&cluster, &["produce", "orders"], b"one\ntwo\n");
-    let said = |run: &Run| fs::read_to_string(&run.error).unwrap();
-    support::wait("produce reports the reason", || said(&run).contains("free space").then_some(()));
+    let mut run = CliRun::start_with_input(&cluster, &["produce", "orders"], b"one\ntwo\n");
+    let stderr = |run: &CliRun| fs::read_to_string(&run.stderr_path).unwrap();
+    support::wait_until("produce reports the reason", || stderr(&run).contains("free space").then_some(()));
     run.program.signal(Signal::INT);
-    let (code, said) = run.ended("produce to a full disk");
-    assert_eq!(code, Some(130), "{said}");
-    assert!(said.contains("0 records acknowledged") && said.contains("2 records not waited for"), "{said}");
+    let (code, stderr) = run.wait_for_exit("produce to a full disk");
+    assert_eq!(code, Some(130), "{stderr}");
+    assert!(stderr.contains("0 records acknowledged") && stderr.contains("2 records not waited for"), "{stderr}");
 
     // One command waits for its next line; the other has more lines than it may have in flight.
     fs::write(cluster.dir.path().join("many"), "x\n".repeat(200_000)).unwrap();
-    for words in [&["produce", "orders"][..], &["produce", "orders", "--file", "many"]] {
-        let (mut run, mut stdin) = Run::open(&cluster, words);
+    for args in [&["produce", "orders"][..], &["produce", "orders", "--file", "many"]] {
+        let (mut run, mut stdin) = CliRun::start(&cluster, args);
         stdin.write_all(b"three\n").unwrap();
-        support::wait("produce reports the reason", || {
-            fs::read_to_string(&run.error).unwrap().contains("free space").then_some(())
+        support::wait_until("produce reports the reason", || {
+            fs::read_to_string(&run.stderr_path).unwrap().contains("free space").then_some(())
         });
         run.program.signal(Signal::INT);
-        assert_eq!(run.ended("produce with pending input").0, Some(130), "{words:?}");
+        assert_eq!(run.wait_for_exit("produce with pending input").0, Some(130), "{args:?}");
     }
 
     let status = cluster.try_run(&["cluster", "status"]);
@@ -181,91 +181,99 @@ fn what_stands_still_says_why_and_ends_when_it_is_told_to() {
 
     // No node responds.
     cluster.node(1).signal(Signal::STOP);
-    for words in [&["consume", "orders"][..], &["consume", "orders", "-g", "billing"], &["produce", "orders"]] {
-        let (mut run, _stdin) = Run::open(&cluster, words);
-        support::wait("the command reports that it is waiting", || {
-            fs::read_to_string(&run.error).unwrap().contains("waits for").then_some(())
+    for args in [&["consume", "orders"][..], &["consume", "orders", "-g", "billing"], &["produce", "orders"]] {
+        let (mut run, _stdin) = CliRun::start(&cluster, args);
+        support::wait_until("the command reports that it is waiting", || {
+            fs::read_to_string(&run.stderr_path).unwrap().contains("waits for").then_some(())
         });
         run.program.signal(Signal::INT);
-        let (code, said) = run.ended("a command without a response");
+        let (code, stderr) = run.wait_for_exit("a command without a response");
         // On a busy machine it may have timed out already.
-        assert!(matches!(code, None | Some(130)) || said.contains("no node answers"), "{words:?}: {said}");
+        assert!(matches!(code, None | Some(130)) || stderr.contains("no node answers"), "{args:?}: {stderr}");
     }
     cluster.node(1).signal(Signal::CONT);
 }
 
 #[test]
-fn a_member_that_is_stopped_does_not_wait_for_a_silent_group() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn interrupted_consume_does_not_wait_for_unresponsive_coordinator() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\n").ended("produce").0, Some(0));
-    let mut run = Run::begin(&cluster, &["consume", "orders", "-g", "billing", "--count", "3"], b"");
-    support::wait("two records are printed", || (run.out() == "a\nb\n").then_some(()));
+    assert_eq!(
+        CliRun::start_with_input(&cluster, &["produce", "orders"], b"a\nb\n").wait_for_exit("produce").0,
+        Some(0)
+    );
+    let mut run = CliRun::start_with_input(&cluster, &["consume", "orders", "-g", "billing", "--count", "3"], b"");
+    support::wait_until("two records are printed", || (run.stdout() == "a\nb\n").then_some(()));
     cluster.node(1).signal(Signal::STOP);
     run.program.signal(Signal::INT);
-    let (_, said) = run.ended("consume with an unresponsive coordinator");
+    let (_, stderr) = run.wait_for_exit("consume with an unresponsive coordinator");
     cluster.node(1).signal(Signal::CONT);
-    assert!(said.contains("the group does not answer: what was read last"), "{said}");
+    assert!(stderr.contains("the group does not answer: what was read last"), "{stderr}");
 }
 
 #[test]
-fn a_node_goes_on_when_nobody_reads_its_log() {
-    let _turn = support::turn();
-    let cluster = Cluster::prepared(1, "");
+fn node_keeps_serving_after_its_log_pipe_is_closed() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::prepare(1, "");
     let mut command = Command::new(BINARY);
     command.args(["serve", "--config", "node-1.toml"]).current_dir(cluster.dir.path()).stdin(Stdio::null());
     let (reader, log) = std::io::pipe().unwrap();
-    let _node = Program(command.stderr(log).spawn().unwrap());
+    let _node = ChildGuard(command.stderr(log).spawn().unwrap());
     drop(reader);
 
     let http = cluster.node(1).http;
-    support::wait("the node is ready", || support::http(http, "/health/ready").filter(|answer| answer.0 == 200));
+    support::wait_until("the node is ready", || {
+        support::http_get(http, "/health/ready").filter(|response| response.0 == 200)
+    });
     for name in ["a", "b"] {
         cluster.run(&["topic", "create", name]);
         // This is logged.
         cluster.run(&["topic", "delete", name]);
     }
     cluster.run(&["topic", "create", "orders"]);
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"one\n").ended("produce").0, Some(0));
+    assert_eq!(
+        CliRun::start_with_input(&cluster, &["produce", "orders"], b"one\n").wait_for_exit("produce").0,
+        Some(0)
+    );
 }
 
 #[test]
-fn a_line_is_sent_before_the_next_one_is_typed() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn produce_sends_each_line_without_waiting_for_more_input() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
 
     let mut command = cluster.command(&["produce", "orders"]);
-    let mut producer = Program(command.stdin(Stdio::piped()).spawn().unwrap());
-    let mut typed = producer.0.stdin.take().unwrap();
+    let mut producer = ChildGuard(command.stdin(Stdio::piped()).spawn().unwrap());
+    let mut stdin = producer.0.stdin.take().unwrap();
     let mut sent = String::new();
     for line in ["one\n", "two\n"] {
-        typed.write_all(line.as_bytes()).unwrap();
+        stdin.write_all(line.as_bytes()).unwrap();
         sent += line;
-        support::wait("the line is readable", || (cluster.run(&["consume", "orders"]) == sent).then_some(()));
+        support::wait_until("the line is readable", || (cluster.run(&["consume", "orders"]) == sent).then_some(()));
     }
 
-    drop(typed);
-    assert!(producer.ended("produce exits at the end of its input").success());
+    drop(stdin);
+    assert!(producer.wait_for_exit("produce exits at the end of its input").success());
 }
 
 #[test]
-fn produce_and_consume_show_on_a_terminal_how_far_they_are() {
+fn produce_and_consume_show_progress_on_a_terminal() {
     if Command::new("script").arg("--version").output().is_err() {
         // Written to stderr directly, since the test harness captures the output of the print macros.
         let line = "SKIPPED: produce and consume on a terminal; `script` of util-linux is not installed\n";
         return std::io::stderr().write_all(line.as_bytes()).unwrap();
     }
 
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
     fs::write(cluster.dir.path().join("lines"), "x\n".repeat(1_000)).unwrap();
 
-    let on_terminal = |words: &str| {
+    let on_terminal = |args: &str| {
         let mut command = Command::new("script");
-        command.args(["-qec", &format!("'{BINARY}' {words}"), "/dev/null"]);
+        command.args(["-qec", &format!("'{BINARY}' {args}"), "/dev/null"]);
         command.current_dir(cluster.dir.path()).env("HIGHWATER_CLUSTER", "node-1.toml").env("TERM", "xterm");
         let output = command.stdin(Stdio::null()).output().unwrap();
         let shown = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -277,24 +285,24 @@ fn produce_and_consume_show_on_a_terminal_how_far_they_are() {
     assert!(shown.contains("/1.95 KiB") && shown.contains("1,000 records acknowledged"), "{shown:?}");
 
     // A bar between the records would garble them.
-    for (words, has_bar) in [("consume orders --count 3 > out", true), ("consume orders --count 3", false)] {
-        let shown = on_terminal(words);
+    for (args, has_bar) in [("consume orders --count 3 > out", true), ("consume orders --count 3", false)] {
+        let shown = on_terminal(args);
         assert_eq!(shown.contains("/3 records"), has_bar, "{shown:?}");
     }
 
     // Output that is not for a terminal has no progress bar.
-    let said = String::from_utf8(cluster.try_run(&["produce", "orders", "--file", "lines"]).stderr).unwrap();
-    assert!(!said.contains("KiB") && said.contains("1,000 records acknowledged"), "{said:?}");
+    let stderr = String::from_utf8(cluster.try_run(&["produce", "orders", "--file", "lines"]).stderr).unwrap();
+    assert!(!stderr.contains("KiB") && stderr.contains("1,000 records acknowledged"), "{stderr:?}");
 }
 
 #[test]
-fn bench_leaves_no_topic_behind_however_it_ends() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn bench_deletes_its_topic_on_success_failure_and_signal() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     let topics = || cluster.run(&["-o", "json", "topic", "list"]);
-    let none_is_left = || support::wait("no topic is left", || (topics().trim() == "[]").then_some(()));
+    let wait_until_no_topics = || support::wait_until("no topic is left", || (topics().trim() == "[]").then_some(()));
 
-    for (words, why) in [
+    for (args, expected) in [
         // These fail when the topic is created, when it is filled, and on every record.
         (&["latency", "--replicas", "3"][..], "error: "),
         (&["consume", "--megabytes", "1", "--cold"][..], "--cold is for a cluster of `highwater dev`"),
@@ -303,30 +311,31 @@ fn bench_leaves_no_topic_behind_however_it_ends() {
             "records failed, the first with: ",
         ),
     ] {
-        let (code, said) = Run::begin(&cluster, &[&["bench"], words].concat(), b"").ended("a failing bench");
-        assert_eq!(code, Some(1), "{words:?}: {said}");
-        assert!(said.contains(why), "{words:?}: {said}");
-        none_is_left();
+        let (code, stderr) =
+            CliRun::start_with_input(&cluster, &[&["bench"], args].concat(), b"").wait_for_exit("a failing bench");
+        assert_eq!(code, Some(1), "{args:?}: {stderr}");
+        assert!(stderr.contains(expected), "{args:?}: {stderr}");
+        wait_until_no_topics();
     }
 
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
-        let words = ["bench", "produce", "--inflight", "8", "--seconds", "600"];
-        let mut bench = Run::begin(&cluster, &words, b"");
-        support::wait("the bench has created its topic", || topics().contains("bench-").then_some(()));
+        let args = ["bench", "produce", "--inflight", "8", "--seconds", "600"];
+        let mut bench = CliRun::start_with_input(&cluster, &args, b"");
+        support::wait_until("the bench has created its topic", || topics().contains("bench-").then_some(()));
         bench.program.signal(signal);
-        let (ended, said) = bench.ended("an interrupted bench");
-        assert_eq!(ended, Some(code), "{said}");
-        none_is_left();
+        let (exit_code, stderr) = bench.wait_for_exit("an interrupted bench");
+        assert_eq!(exit_code, Some(code), "{stderr}");
+        wait_until_no_topics();
     }
 
-    let words = ["bench", "produce", "--inflight", "8", "--warm", "0", "--seconds", "1"];
-    let (code, said) = Run::begin(&cluster, &words, b"").ended("a bench");
-    assert_eq!(code, Some(0), "{said}");
-    none_is_left();
+    let args = ["bench", "produce", "--inflight", "8", "--warm", "0", "--seconds", "1"];
+    let (code, stderr) = CliRun::start_with_input(&cluster, &args, b"").wait_for_exit("a bench");
+    assert_eq!(code, Some(0), "{stderr}");
+    wait_until_no_topics();
 }
 
 #[test]
-fn a_cluster_is_looked_for_in_an_order() {
+fn cluster_file_precedence_is_flag_then_env_then_dev() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("highwater-dev")).unwrap();
     for file in ["option.toml", "variable.toml", "highwater-dev/dev.toml"] {
@@ -343,14 +352,14 @@ fn a_cluster_is_looked_for_in_an_order() {
         command.current_dir(dir.path()).env_remove("HIGHWATER_CLUSTER").stdin(Stdio::null());
         command.envs(variable.map(|file| ("HIGHWATER_CLUSTER", file)));
         command.args(["cluster", "status"]).args(option.into_iter().flat_map(|file| ["--cluster", file]));
-        let said = String::from_utf8(command.output().unwrap().stderr).unwrap();
-        assert!(said.starts_with(&format!("error: {found} is not TOML")), "{option:?} {variable:?}: {said}");
+        let stderr = String::from_utf8(command.output().unwrap().stderr).unwrap();
+        assert!(stderr.starts_with(&format!("error: {found} is not TOML")), "{option:?} {variable:?}: {stderr}");
     }
 }
 
 #[test]
-fn dev_leaves_a_node_dead_when_it_is_told_to() {
-    let _turn = support::turn();
+fn dev_with_no_restart_does_not_restart_killed_node() {
+    let _guard = support::run_exclusively();
     let dir = tempfile::tempdir().unwrap();
     let port = support::free_ports(1)[0].to_string();
     let out = dir.path().join("out");
@@ -358,56 +367,61 @@ fn dev_leaves_a_node_dead_when_it_is_told_to() {
     let mut command = Command::new(BINARY);
     command.args(["dev", "--nodes", "1", "--no-restart", "--port", &port]).current_dir(dir.path());
     command.stdout(fs::File::create(&out).unwrap()).stderr(fs::File::create(&error).unwrap()).stdin(Stdio::null());
-    let mut dev = Program(command.spawn().unwrap());
+    let mut dev = ChildGuard(command.spawn().unwrap());
 
-    let said = |path: &Path| fs::read_to_string(path).unwrap();
-    support::wait("dev is ready", || said(&out).contains("Ctrl-C stops it").then_some(()));
+    let read_file = |path: &Path| fs::read_to_string(path).unwrap();
+    support::wait_until("dev is ready", || read_file(&out).contains("Ctrl-C stops it").then_some(()));
     let file = dir.path().join("highwater-dev/dev.toml");
-    assert!(said(&out).contains("the CA highwater-dev/certs/ca.pem"), "{}", said(&out));
+    assert!(read_file(&out).contains("the CA highwater-dev/certs/ca.pem"), "{}", read_file(&out));
     assert_eq!(fs::metadata(file.with_file_name("node-1.log")).unwrap().permissions().mode() & 0o077, 0);
 
     let second = Command::new(BINARY).args(["dev", "--nodes", "1"]).current_dir(dir.path()).output().unwrap();
     let advice = String::from_utf8(second.stderr).unwrap();
-    assert!(advice.contains(&format!("or kill {};", support::pids(&file)[0])), "{advice}");
+    assert!(advice.contains(&format!("or kill {};", support::dev_pids(&file)[0])), "{advice}");
 
-    support::kill(support::pids(&file)[0]);
-    support::wait("dev reports the node's death", || {
-        said(&error).contains("node 1 died (signal: 9 (SIGKILL))").then_some(())
+    support::kill(support::dev_pids(&file)[0]);
+    support::wait_until("dev reports the node's death", || {
+        read_file(&error).contains("node 1 died (signal: 9 (SIGKILL))").then_some(())
     });
-    support::wait("dev.toml names no process", || support::pids(&file).is_empty().then_some(()));
+    support::wait_until("dev.toml names no process", || support::dev_pids(&file).is_empty().then_some(()));
     // Longer than it takes `dev` to restart a node.
     std::thread::sleep(Duration::from_secs(2));
-    assert!(!said(&error).contains("started again") && support::pids(&file).is_empty(), "{}", said(&error));
+    assert!(
+        !read_file(&error).contains("started again") && support::dev_pids(&file).is_empty(),
+        "{}",
+        read_file(&error)
+    );
 
     dev.signal(Signal::INT);
-    assert!(dev.ended("dev stops").success());
+    assert!(dev.wait_for_exit("dev stops").success());
 }
 
 #[test]
-fn what_is_no_position_is_answered_with_what_is() {
-    for words in [&["consume", "orders", "--from"][..], &["group", "reset", "billing", "--to"]] {
+fn invalid_position_error_lists_valid_forms() {
+    for args in [&["consume", "orders", "--from"][..], &["group", "reset", "billing", "--to"]] {
         for text in ["-1", "@-1", "@x", ""] {
-            let output = Command::new(BINARY).args(words).arg(text).stdin(Stdio::null()).output().unwrap();
-            let said = String::from_utf8(output.stderr).unwrap();
-            assert_eq!(output.status.code(), Some(2), "{words:?} {text:?}: {said}");
-            let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
+            let output = Command::new(BINARY).args(args).arg(text).stdin(Stdio::null()).output().unwrap();
+            let stderr = String::from_utf8(output.stderr).unwrap();
+            assert_eq!(output.status.code(), Some(2), "{args:?} {text:?}: {stderr}");
+            let stderr = stderr.split_whitespace().collect::<Vec<_>>().join(" ");
             assert!(
-                said.contains("use earliest, latest, an offset from 0 on, a time such as"),
-                "{words:?} {text:?}: {said}"
+                stderr.contains("use earliest, latest, an offset from 0 on, a time such as"),
+                "{args:?} {text:?}: {stderr}"
             );
         }
     }
 }
 
 #[test]
-fn a_member_ends_where_the_topic_ended_whoever_read_the_rest() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn group_consume_exits_once_other_members_have_read_the_rest() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders", "--partitions", "2"]);
     for partition in ["0", "1"] {
-        let (code, said) =
-            Run::begin(&cluster, &["produce", "orders", "--partition", partition], b"a\nb\nc\n").ended("produce");
-        assert_eq!(code, Some(0), "{said}");
+        let (code, stderr) =
+            CliRun::start_with_input(&cluster, &["produce", "orders", "--partition", partition], b"a\nb\nc\n")
+                .wait_for_exit("produce");
+        assert_eq!(code, Some(0), "{stderr}");
     }
 
     support::runtime().block_on(async {
@@ -415,33 +429,36 @@ fn a_member_ends_where_the_topic_ended_whoever_read_the_rest() {
         let name = topic("orders");
         let group = "billing".parse().unwrap();
         let mut other = client.consumer().start(Position::Earliest).subscribe(group, [name]).await.unwrap();
-        let mut command = Run::begin(&cluster, &["consume", "orders", "-g", "billing"], b"");
-        support::wait("the command reads its partition", || (command.out() == "a\nb\nc\n").then_some(()));
+        let mut command = CliRun::start_with_input(&cluster, &["consume", "orders", "-g", "billing"], b"");
+        support::wait_until("the command reads its partition", || (command.stdout() == "a\nb\nc\n").then_some(()));
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert!(command.program.0.try_wait().unwrap().is_none(), "three records are still to be read");
 
-        let mut given = 0;
-        while given < 3 {
-            given += other.poll(Duration::from_secs(1)).await.unwrap().len();
+        let mut received = 0;
+        while received < 3 {
+            received += other.poll(Duration::from_secs(1)).await.unwrap().len();
         }
         other.commit().await.unwrap();
 
-        let (code, said) = command.ended("consume after the group has reached the end");
-        assert_eq!(code, Some(0), "{said}");
-        assert!(said.contains("3 records"), "{said}");
+        let (code, stderr) = command.wait_for_exit("consume after the group has reached the end");
+        assert_eq!(code, Some(0), "{stderr}");
+        assert!(stderr.contains("3 records"), "{stderr}");
         other.close().await.unwrap();
         client.close();
     });
 }
 
 #[test]
-fn an_offset_that_is_not_there_is_answered_with_where_the_topic_ends() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn consume_past_the_end_reports_the_end_offset() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\n").ended("produce").0, Some(0));
+    assert_eq!(
+        CliRun::start_with_input(&cluster, &["produce", "orders"], b"a\nb\n").wait_for_exit("produce").0,
+        Some(0)
+    );
 
-    for words in [
+    for args in [
         &[][..],
         &["--count", "1"],
         &["--follow"],
@@ -449,11 +466,12 @@ fn an_offset_that_is_not_there_is_answered_with_where_the_topic_ends() {
         &["-g", "billing"],
         &["-g", "billing", "--follow"],
     ] {
-        let words = [&["consume", "orders", "--from", "999999"], words].concat();
-        let (code, said) = Run::begin(&cluster, &words, b"").ended("consume from an offset past the end");
-        assert_eq!(code, Some(1), "{words:?}: {said}");
-        assert!(said.contains("orders/0 ends at offset 2, offset 999999 is not there yet"), "{words:?}: {said}");
-        assert!(said.contains("earliest, latest or an offset"), "{words:?}: {said}");
+        let args = [&["consume", "orders", "--from", "999999"], args].concat();
+        let (code, stderr) =
+            CliRun::start_with_input(&cluster, &args, b"").wait_for_exit("consume from an offset past the end");
+        assert_eq!(code, Some(1), "{args:?}: {stderr}");
+        assert!(stderr.contains("orders/0 ends at offset 2, offset 999999 is not there yet"), "{args:?}: {stderr}");
+        assert!(stderr.contains("earliest, latest or an offset"), "{args:?}: {stderr}");
     }
 
     assert_eq!(cluster.run(&["-o", "json", "group", "list"]).trim(), "[]", "no consumer group was created");
@@ -463,78 +481,85 @@ fn an_offset_that_is_not_there_is_answered_with_where_the_topic_ends() {
 }
 
 /// Returns the ids of the processes whose working directory is `dir`.
-fn processes_in(folder: &Path) -> Vec<String> {
-    let is_there = |name: &String| fs::read_link(format!("/proc/{name}/cwd")).is_ok_and(|cwd| cwd == folder);
+fn processes_in(dir: &Path) -> Vec<String> {
+    let runs_in_dir = |name: &String| fs::read_link(format!("/proc/{name}/cwd")).is_ok_and(|cwd| cwd == dir);
     let all = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    all.filter(|name| name.parse::<u32>().is_ok()).filter(is_there).collect()
+    all.filter(|name| name.parse::<u32>().is_ok()).filter(runs_in_dir).collect()
 }
 
 #[test]
-fn dev_leaves_no_node_behind_when_another_cannot_start() {
-    let _turn = support::turn();
-    let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().canonicalize().unwrap().join("dev");
+fn dev_stops_all_nodes_if_one_fails_to_start() {
+    let _guard = support::run_exclusively();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().canonicalize().unwrap().join("dev");
     // A directory in place of the second node's log file makes its start fail.
-    fs::create_dir_all(folder.join("node-2.log")).unwrap();
+    fs::create_dir_all(dir.join("node-2.log")).unwrap();
     let port = support::free_ports(2).into_iter().min().unwrap().to_string();
     let mut command = Command::new(BINARY);
-    command.args(["dev", "--nodes", "2", "--port", &port, "--data-dir"]).arg(&folder);
+    command.args(["dev", "--nodes", "2", "--port", &port, "--data-dir"]).arg(&dir);
     let output = command.stdin(Stdio::null()).output().unwrap();
 
-    let said = String::from_utf8(output.stderr).unwrap();
-    eprintln!("unwritable log: {}", said.trim());
-    assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("could not write") && said.contains("node-2.log"), "{said}");
-    assert_eq!(processes_in(&folder), Vec::<String>::new());
-    assert!(!fs::read_to_string(folder.join("dev.toml")).unwrap().contains("pid"), "dev.toml lists no process");
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    eprintln!("unwritable log: {}", stderr.trim());
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("could not write") && stderr.contains("node-2.log"), "{stderr}");
+    assert_eq!(processes_in(&dir), Vec::<String>::new());
+    assert!(!fs::read_to_string(dir.join("dev.toml")).unwrap().contains("pid"), "dev.toml lists no process");
 }
 
 #[test]
-fn a_reader_that_is_stopped_says_that_it_did_not_end() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn interrupted_consume_exits_with_signal_code_unless_following() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\n").ended("produce").0, Some(0));
+    assert_eq!(
+        CliRun::start_with_input(&cluster, &["produce", "orders"], b"a\nb\n").wait_for_exit("produce").0,
+        Some(0)
+    );
 
-    for (words, signal, code) in [
+    for (args, signal, code) in [
         (&["--count", "3"][..], Signal::INT, 130),
         (&["--count", "3"], Signal::TERM, 143),
         // A signal is the normal way to end `--follow`.
         (&["--follow"], Signal::INT, 0),
     ] {
-        let mut run = Run::begin(&cluster, &[&["consume", "orders"], words].concat(), b"");
-        support::wait("two records are printed", || (run.out() == "a\nb\n").then_some(()));
+        let mut run = CliRun::start_with_input(&cluster, &[&["consume", "orders"], args].concat(), b"");
+        support::wait_until("two records are printed", || (run.stdout() == "a\nb\n").then_some(()));
         run.program.signal(signal);
-        let (ended, said) = run.ended("an interrupted consume");
-        assert_eq!(ended, Some(code), "{words:?}: {said}");
-        assert!(said.contains("2 records"), "{words:?}: {said}");
+        let (exit_code, stderr) = run.wait_for_exit("an interrupted consume");
+        assert_eq!(exit_code, Some(code), "{args:?}: {stderr}");
+        assert!(stderr.contains("2 records"), "{args:?}: {stderr}");
     }
 }
 
 /// The output blocks, as it does when piped into `less`.
 #[test]
-fn a_member_whose_output_stands_still_for_a_while_stays_one() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("\n[groups]\nsession_grace_ms = 1000\n");
+fn consume_keeps_group_membership_while_stdout_is_blocked() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("\n[groups]\nsession_grace_ms = 1000\n");
     cluster.run(&["topic", "create", "orders"]);
     // Much more than a pipe holds.
     let lines: String = (0..20_000).map(|n| format!("{n:0100}\n")).collect();
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], lines.as_bytes()).ended("produce").0, Some(0));
+    assert_eq!(
+        CliRun::start_with_input(&cluster, &["produce", "orders"], lines.as_bytes()).wait_for_exit("produce").0,
+        Some(0)
+    );
 
     let mut command = cluster.command(&["consume", "orders", "-g", "billing"]);
-    let mut member = Program(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut member = ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
     let members = || {
-        let said = String::from_utf8(cluster.try_run(&["-o", "json", "group", "describe", "billing"]).stdout).unwrap();
-        serde_json::from_str::<serde_json::Value>(&said)
+        let stdout =
+            String::from_utf8(cluster.try_run(&["-o", "json", "group", "describe", "billing"]).stdout).unwrap();
+        serde_json::from_str::<serde_json::Value>(&stdout)
             .map_or(Vec::new(), |group| group["members"].as_array().unwrap().iter().map(ToString::to_string).collect())
     };
 
     let mut out = member.0.stdout.take().unwrap();
-    let held = || rustix::io::ioctl_fionread(&out).unwrap();
-    support::wait("the pipe is full", || {
-        let before = held();
+    let buffered_bytes = || rustix::io::ioctl_fionread(&out).unwrap();
+    support::wait_until("the pipe is full", || {
+        let before = buffered_bytes();
         std::thread::sleep(Duration::from_millis(300));
-        (before > 0 && held() == before).then_some(())
+        (before > 0 && buffered_bytes() == before).then_some(())
     });
 
     // Several session timeouts.
@@ -544,93 +569,99 @@ fn a_member_whose_output_stands_still_for_a_while_stays_one() {
     let mut read = String::new();
     out.read_to_string(&mut read).unwrap();
     assert!(read == lines, "expected each line once, got {} of {} bytes", read.len(), lines.len());
-    assert!(member.ended("consume exits at the end of the topic").success());
+    assert!(member.wait_for_exit("consume exits at the end of the topic").success());
 }
 
 #[test]
-fn a_reader_that_waits_gets_what_comes_to_partitions_that_are_added() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn waiting_consume_reads_newly_added_partitions() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
     let send = |line: &[u8], partition| {
-        let words = ["produce", "orders", "--partition", partition];
-        assert_eq!(Run::begin(&cluster, &words, line).ended("produce").0, Some(0));
+        let args = ["produce", "orders", "--partition", partition];
+        assert_eq!(CliRun::start_with_input(&cluster, &args, line).wait_for_exit("produce").0, Some(0));
     };
 
     send(b"a\n", "0");
     // A separate output file, since each `CliRun` overwrites the previous one's.
     let out = cluster.dir.path().join("followed");
     let mut command = cluster.command(&["consume", "orders", "--count", "2"]);
-    let mut follower = Program(command.stdout(fs::File::create(&out).unwrap()).spawn().unwrap());
+    let mut follower = ChildGuard(command.stdout(fs::File::create(&out).unwrap()).spawn().unwrap());
     let printed = || fs::read_to_string(&out).unwrap();
-    support::wait("the first record is printed", || (printed() == "a\n").then_some(()));
+    support::wait_until("the first record is printed", || (printed() == "a\n").then_some(()));
 
     cluster.run(&["topic", "alter", "orders", "--partitions", "2"]);
     send(b"b\n", "1");
-    assert!(follower.ended("consume reaches its count").success());
+    assert!(follower.wait_for_exit("consume reaches its count").success());
     assert_eq!(printed(), "a\nb\n");
 }
 
 #[test]
-fn a_group_gives_again_what_lay_in_the_pipe_of_a_reader_that_ended() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn records_unread_in_closed_pipe_are_redelivered() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
     let lines: String = (0..50_000).map(|n| format!("{n}\n")).collect();
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], lines.as_bytes()).ended("produce").0, Some(0));
+    assert_eq!(
+        CliRun::start_with_input(&cluster, &["produce", "orders"], lines.as_bytes()).wait_for_exit("produce").0,
+        Some(0)
+    );
     let mut command = cluster.command(&["consume", "orders", "-g", "billing"]);
-    let mut consume = Program(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut consume = ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
     let mut first = [0; 2];
     consume.0.stdout.take().unwrap().read_exact(&mut first).unwrap();
     assert_eq!(&first, b"0\n");
-    assert!(consume.ended("consume into a closed pipe").success());
+    assert!(consume.wait_for_exit("consume into a closed pipe").success());
     let rest = cluster.run(&["consume", "orders", "-g", "billing"]);
     assert!(rest.ends_with("\n49999\n") && ["0", "1"].contains(&rest.lines().next().unwrap()), "{:.40}", rest);
 }
 
 #[test]
-fn a_group_gives_again_the_last_lines_of_an_output_that_fitted_the_pipe() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn unread_records_are_redelivered_when_all_output_fits_in_pipe() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
-    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\nc\n").ended("produce").0, Some(0));
+    assert_eq!(
+        CliRun::start_with_input(&cluster, &["produce", "orders"], b"a\nb\nc\n").wait_for_exit("produce").0,
+        Some(0)
+    );
     let mut command = cluster.command(&["consume", "orders", "-g", "billing"]);
-    let mut consume = Program(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut consume = ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
     consume.0.stdout.take().unwrap().read_exact(&mut [0; 2]).unwrap();
-    assert!(consume.ended("consume into a closed pipe").success());
+    assert!(consume.wait_for_exit("consume into a closed pipe").success());
 
     // A program may also read only when the command has ended.
-    let mut consume = Program(command.spawn().unwrap());
-    assert!(consume.ended("consume into an unread pipe").success());
+    let mut consume = ChildGuard(command.spawn().unwrap());
+    assert!(consume.wait_for_exit("consume into an unread pipe").success());
     assert_eq!(std::io::read_to_string(consume.0.stdout.take().unwrap()).unwrap(), "b\nc\n");
     assert_eq!(cluster.run(&["consume", "orders", "-g", "billing"]), "");
 }
 
 #[test]
-fn a_writer_that_is_stopped_waits_for_what_it_took() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
-    let taken = |said: &str| said.split_once(" record").and_then(|(count, _)| count.parse::<usize>().ok());
+fn interrupted_produce_flushes_accepted_records() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
+    let acked_count = |stderr: &str| stderr.split_once(" record").and_then(|(count, _)| count.parse::<usize>().ok());
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
         let topic = format!("orders-{code}");
         cluster.run(&["topic", "create", &topic]);
         // With this linger, nothing is sent before the signal.
-        let (mut run, mut stdin) = Run::open(&cluster, &["produce", &topic, "--linger-ms", "600000"]);
+        let (mut run, mut stdin) = CliRun::start(&cluster, &["produce", &topic, "--linger-ms", "600000"]);
         stdin.write_all(b"one\ntwo\n").unwrap();
-        support::wait("both lines are read", || (rustix::io::ioctl_fionread(&stdin).unwrap() == 0).then_some(()));
+        support::wait_until("both lines are read", || (rustix::io::ioctl_fionread(&stdin).unwrap() == 0).then_some(()));
 
         run.program.signal(signal);
-        let (ended, said) = run.ended("an interrupted produce");
-        assert_eq!(ended, Some(code), "{said}");
+        let (exit_code, stderr) = run.wait_for_exit("an interrupted produce");
+        assert_eq!(exit_code, Some(code), "{stderr}");
         let found = cluster.run(&["consume", &topic]).lines().count();
-        assert_eq!(taken(&said), Some(found), "{said}");
+        assert_eq!(acked_count(&stderr), Some(found), "{stderr}");
     }
 }
 
 #[test]
-fn chaos_is_the_program_beside_it_and_ends_with_it() {
+fn chaos_execs_sibling_program_and_returns_its_exit_code() {
     // No other test may fork while the script is open for writing.
-    let _turn = support::turn();
+    let _guard = support::run_exclusively();
     let dir = tempfile::tempdir_in(Path::new(BINARY).parent().unwrap()).unwrap();
     let program = dir.path().join("highwater");
     let chaos = dir.path().join("highwater-chaos");
@@ -638,13 +669,13 @@ fn chaos_is_the_program_beside_it_and_ends_with_it() {
     fs::write(&chaos, "#!/bin/sh\necho \"$$ $*\"\nexit 3\n").unwrap();
     fs::set_permissions(&chaos, fs::Permissions::from_mode(0o755)).unwrap();
 
-    for (words, passed) in [
+    for (args, passed) in [
         (&["chaos", "--kill", "any"][..], "run --kill any"),
         (&["-o", "json", "chaos", "--kill", "any"], "run --kill any --json"),
         (&["-o", "json", "chaos", "--json"], "run --json"),
     ] {
         let mut command = Command::new(&program);
-        command.args(["--cluster", "dev.toml"]).args(words).stdout(Stdio::piped());
+        command.args(["--cluster", "dev.toml"]).args(args).stdout(Stdio::piped());
         let run = command.spawn().unwrap();
         let id = run.id();
         let output = run.wait_with_output().unwrap();

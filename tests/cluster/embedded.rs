@@ -1,6 +1,6 @@
 //! Nodes in one process: a node's failure does not affect the host or the other nodes, and a panic affects one replica.
 
-use crate::support::{self, Cluster, seconds, topic};
+use crate::support::{self, Cluster, format_seconds, topic};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use highwater::{
@@ -23,21 +23,21 @@ use std::{
 };
 
 /// A real disk whose syncs can be made to fail.
-struct Failing {
+struct FailingDisk {
     disk: RealDisk,
-    fails: Arc<AtomicBool>,
+    fail_syncs: Arc<AtomicBool>,
 }
 
 struct FailingFile {
     file: Arc<dyn File>,
-    fails: Arc<AtomicBool>,
+    fail_syncs: Arc<AtomicBool>,
 }
 
-impl Disk for Failing {
+impl Disk for FailingDisk {
     fn open<'a>(&'a self, path: &'a str, create: bool) -> BoxFuture<'a, io::Result<Arc<dyn File>>> {
         Box::pin(async move {
             let file = self.disk.open(path, create).await?;
-            Ok(Arc::new(FailingFile { file, fails: self.fails.clone() }) as Arc<dyn File>)
+            Ok(Arc::new(FailingFile { file, fail_syncs: self.fail_syncs.clone() }) as Arc<dyn File>)
         })
     }
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
@@ -68,7 +68,7 @@ impl File for FailingFile {
         self.file.read_at(position, len)
     }
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
-        match self.fails.load(Relaxed) {
+        match self.fail_syncs.load(Relaxed) {
             true => Box::pin(async { Err(io::Error::other("injected sync failure")) }),
             false => self.file.sync(),
         }
@@ -82,8 +82,8 @@ impl File for FailingFile {
 }
 
 /// Starts a node of the cluster in this process; returns it and the flag that makes its syncs fail.
-async fn start(cluster: &Cluster, id: u32) -> (Node, Arc<AtomicBool>) {
-    let mut config = Config::load(&cluster.config_of(id)).unwrap();
+async fn start_node(cluster: &Cluster, id: u32) -> (Node, Arc<AtomicBool>) {
+    let mut config = Config::load(&cluster.config_path(id)).unwrap();
     let dir = cluster.dir.path();
     config.listeners.0.clear();
     config.node.data_dir = dir.join(&config.node.data_dir);
@@ -91,40 +91,42 @@ async fn start(cluster: &Cluster, id: u32) -> (Node, Arc<AtomicBool>) {
         *path = dir.join(&*path);
     }
 
-    let fails = Arc::<AtomicBool>::default();
-    let disk = Failing { disk: RealDisk::new(&config.node.data_dir).unwrap(), fails: fails.clone() };
+    let fail_syncs = Arc::<AtomicBool>::default();
+    let disk = FailingDisk { disk: RealDisk::new(&config.node.data_dir).unwrap(), fail_syncs: fail_syncs.clone() };
     let node = Node::builder(config).disk(Arc::new(disk)).start().await.unwrap();
-    (node, fails)
+    (node, fail_syncs)
 }
 
 async fn produce(client: &Client, partition: u32, count: u64, expected: &mut u64) {
     let producer = client.producer().build();
     for _ in 0..count {
         let record = Record::new(topic("ledger"), expected.to_string()).partition(partition);
-        let at = producer.send(record).await.unwrap().await.unwrap();
-        assert_eq!(at.offset, Some(*expected), "offsets are consecutive, without duplicates");
+        let ack = producer.send(record).await.unwrap().await.unwrap();
+        assert_eq!(ack.offset, Some(*expected), "offsets are consecutive, without duplicates");
         *expected += 1;
     }
     producer.close().await.unwrap();
 }
 
 #[test]
-fn embedded_nodes_survive_the_failure_of_one_and_a_panic_of_a_replica() {
-    let _turn = support::turn();
-    let cluster = Cluster::prepared(3, "\n[log]\nwal_file_bytes = 8_388_608\nfree_bytes_min = 134_217_728\n");
+fn embedded_cluster_survives_replica_panic_and_disk_failure() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::prepare(3, "\n[log]\nwal_file_bytes = 8_388_608\nfree_bytes_min = 134_217_728\n");
     let runtime = support::runtime();
     runtime.block_on(async {
         let mut nodes = Vec::new();
         for id in 1..=3 {
-            nodes.push(start(&cluster, id).await);
+            nodes.push(start_node(&cluster, id).await);
         }
         for (node, _) in &nodes {
-            tokio::time::timeout(support::SOON, node.serving()).await.expect("timed out waiting for the node to serve");
+            tokio::time::timeout(support::WAIT_TIMEOUT, node.serving())
+                .await
+                .expect("timed out waiting for the node to serve");
         }
 
         let client = Client::in_process(nodes.iter().map(|(node, _)| node)).await.unwrap();
         let name = topic("ledger");
-        support::create(&client, &name, 2).await;
+        support::create_topic(&client, &name, 2).await;
         let id = client.topic(&name).await.unwrap().id;
         let mut counts = [0, 0];
         for partition in [0, 1] {
@@ -133,12 +135,12 @@ fn embedded_nodes_survive_the_failure_of_one_and_a_panic_of_a_replica() {
 
         // A partition's leader panics: another replica takes over, and the rest of the node keeps running.
         let first = TopicPartition { topic: id, partition: 0 };
-        let leads = |at: TopicPartition| {
+        let find_leader = |at: TopicPartition| {
             nodes.iter().position(|(node, _)| {
-                node.partitions().find(at).is_some_and(|handle| handle.marks().role == Role::Leader)
+                node.partitions().find(at).is_some_and(|handle| handle.watermarks().role == Role::Leader)
             })
         };
-        let victim = support::wait_for("a leader", || async { leads(first) }).await;
+        let victim = support::wait_until_async("a leader", || async { find_leader(first) }).await;
         let at = Instant::now();
         #[cfg(feature = "testing")]
         nodes[victim].0.partitions().find(first).unwrap().panic();
@@ -146,27 +148,27 @@ fn embedded_nodes_survive_the_failure_of_one_and_a_panic_of_a_replica() {
             produce(&client, partition, 20, &mut counts[partition as usize]).await;
         }
         let end = counts[0];
-        support::wait_for("the replica is reopened", || async {
+        support::wait_until_async("the replica is reopened", || async {
             let handle = nodes[victim].0.partitions().find(first)?;
-            (handle.marks().role != Role::Gone && handle.marks().high_watermark >= end).then_some(())
+            (handle.watermarks().role != Role::Gone && handle.watermarks().high_watermark >= end).then_some(())
         })
         .await;
-        eprintln!("a replica panicked: caught up again after {}", seconds(at.elapsed()));
+        eprintln!("a replica panicked: caught up again after {}", format_seconds(at.elapsed()));
 
         // A disk fails: its node stops with an error, while the host and the other nodes keep running.
-        let victim = support::wait_for("a leader", || async { leads(first) }).await;
+        let victim = support::wait_until_async("a leader", || async { find_leader(first) }).await;
         nodes[victim].1.store(true, Relaxed);
         let at = Instant::now();
         for partition in [0, 1] {
             produce(&client, partition, 20, &mut counts[partition as usize]).await;
         }
-        let ended = tokio::time::timeout(support::SOON, nodes[victim].0.run())
+        let result = tokio::time::timeout(support::WAIT_TIMEOUT, nodes[victim].0.run())
             .await
             .expect("timed out waiting for the node to stop");
-        assert!(matches!(ended, Err(NodeError::Storage(_))), "{ended:?}");
+        assert!(matches!(result, Err(NodeError::Storage(_))), "{result:?}");
         eprintln!(
             "a disk failed: writes resumed on the other nodes and its node stopped after {}",
-            seconds(at.elapsed())
+            format_seconds(at.elapsed())
         );
 
         client.close();
@@ -180,7 +182,7 @@ fn embedded_nodes_survive_the_failure_of_one_and_a_panic_of_a_replica() {
 }
 
 /// Returns the inodes of this process's TCP and UDP sockets.
-fn ports() -> BTreeSet<String> {
+fn open_sockets() -> BTreeSet<String> {
     let listed = ["tcp", "tcp6", "udp", "udp6"].map(|kind| fs::read_to_string(format!("/proc/self/net/{kind}")));
     let listed: BTreeSet<String> = listed
         .into_iter()
@@ -196,12 +198,12 @@ fn ports() -> BTreeSet<String> {
 }
 
 #[test]
-fn a_node_that_is_told_nothing_opens_no_port() {
-    let _turn = support::turn();
+fn node_with_default_config_opens_no_port() {
+    let _guard = support::run_exclusively();
     let files = tempfile::tempdir().unwrap();
-    let before = ports();
+    let before = open_sockets();
     let probe = UdpSocket::bind("127.0.0.1:0").unwrap();
-    assert_eq!(ports().len(), before.len() + 1, "an open socket is detected");
+    assert_eq!(open_sockets().len(), before.len() + 1, "an open socket is detected");
     drop(probe);
 
     support::runtime().block_on(async {
@@ -209,11 +211,13 @@ fn a_node_that_is_told_nothing_opens_no_port() {
         config.node.data_dir = files.path().join("data");
         config.log.free_bytes_min = 1 << 20;
         let node = Node::builder(config).start().await.unwrap();
-        tokio::time::timeout(support::SOON, node.serving()).await.expect("timed out waiting for the node to serve");
+        tokio::time::timeout(support::WAIT_TIMEOUT, node.serving())
+            .await
+            .expect("timed out waiting for the node to serve");
         let client = Client::in_process([&node]).await.unwrap();
-        support::create(&client, &topic("ledger"), 1).await;
+        support::create_topic(&client, &topic("ledger"), 1).await;
         produce(&client, 0, 3, &mut 0).await;
-        assert_eq!(ports(), before);
+        assert_eq!(open_sockets(), before);
         assert!(node.listeners().is_empty());
         client.close();
         node.stop().await.unwrap();

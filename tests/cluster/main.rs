@@ -15,24 +15,24 @@
 #![allow(clippy::disallowed_methods, reason = "tests of real processes use wall-clock time and threads")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod behind;
 mod certificates;
 mod commands;
-mod drain;
+mod disk_failure;
 mod embedded;
-mod failing;
+mod end_to_end;
 mod gap;
-mod headline;
 mod idle;
-mod input;
+mod invalid_input;
+mod lagging_replica;
 mod misconfigured;
 mod notices;
-mod operating;
+mod operator_errors;
 mod overload;
 mod parked;
 mod queues;
 mod quick_start;
 mod repair;
-mod restoring;
+mod restore;
 mod retention;
+mod shutdown;
 mod support;

@@ -1,7 +1,7 @@
 //! A node that cannot start reports the reason and the line to change; a peer with a false node id is rejected with a
 //! reason.
 
-use crate::support::{self, BINARY, Cluster, Program, topic};
+use crate::support::{self, BINARY, ChildGuard, Cluster, topic};
 use highwater::client::Record;
 use highwater_raft::{
     NodeId,
@@ -18,31 +18,31 @@ use std::{
 };
 
 /// Runs `serve`, which must exit with code 1; returns its stderr.
-fn serve(cluster: &Cluster, name: &str, text: &str) -> String {
+fn serve_expecting_failure(cluster: &Cluster, name: &str, text: &str) -> String {
     let path = cluster.dir.path().join(format!("{name}.toml"));
     fs::write(&path, text).unwrap();
     let mut command = Command::new(BINARY);
     command.arg("serve").arg("--config").arg(&path).current_dir(cluster.dir.path());
     let mut program =
-        Program(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap());
+        ChildGuard(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap());
 
-    let status = program.ended(name);
-    let mut said = String::new();
-    program.0.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-    assert_eq!(status.code(), Some(1), "{name}: {said}");
-    assert!(!said.contains("panicked"), "{name}: {said}");
-    said
+    let status = program.wait_for_exit(name);
+    let mut stderr = String::new();
+    program.0.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
+    assert_eq!(status.code(), Some(1), "{name}: {stderr}");
+    assert!(!stderr.contains("panicked"), "{name}: {stderr}");
+    stderr
 }
 
 #[test]
-fn a_node_that_cannot_start_says_why() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
-    let good = fs::read_to_string(cluster.config_of(1)).unwrap();
+fn failed_start_reports_the_cause() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
+    let good = fs::read_to_string(cluster.config_path(1)).unwrap();
     cluster.run(&["cert", "node", "--node", "2"]);
     let ports = support::free_ports(1);
     // Other ports and another directory, so that each case has only the intended error.
-    let other = support::config(1, &ports, 1).replace("highwater-data/node-1", "other-data");
+    let other = support::node_config(1, &ports, 1).replace("highwater-data/node-1", "other-data");
     let port = |offset: u16| format!("127.0.0.1:{}", ports[0] + offset);
 
     let cases = [
@@ -59,39 +59,40 @@ fn a_node_that_cannot_start_says_why() {
         ),
     ];
     for (name, text, expected) in &cases {
-        let said = serve(&cluster, name, text);
-        eprintln!("{name}: {}", said.trim());
-        for word in *expected {
-            assert!(said.contains(word), "{name}: {word:?} is not in {said}");
+        let stderr = serve_expecting_failure(&cluster, name, text);
+        eprintln!("{name}: {}", stderr.trim());
+        for phrase in *expected {
+            assert!(stderr.contains(phrase), "{name}: {phrase:?} is not in {stderr}");
         }
     }
 
     // Each of the four addresses is in use by another socket.
     for (name, offset) in [("native-in-use", 0), ("peer-in-use", 1), ("control-in-use", 2)] {
         let _taken = UdpSocket::bind(port(offset)).unwrap();
-        let said = serve(&cluster, name, &other);
-        eprintln!("{name}: {}", said.trim());
-        assert!(said.contains(&port(offset)) && said.contains("in use"), "{name}: {said}");
+        let stderr = serve_expecting_failure(&cluster, name, &other);
+        eprintln!("{name}: {}", stderr.trim());
+        assert!(stderr.contains(&port(offset)) && stderr.contains("in use"), "{name}: {stderr}");
     }
     let taken = TcpListener::bind(port(3)).unwrap();
-    let said = serve(&cluster, "http-in-use", &other);
-    assert!(said.contains(&port(3)) && said.contains("in use"), "{said}");
+    let stderr = serve_expecting_failure(&cluster, "http-in-use", &other);
+    assert!(stderr.contains(&port(3)) && stderr.contains("in use"), "{stderr}");
     drop(taken);
 
     // Data directories: below a file, in use by another node, and not writable.
     fs::write(cluster.dir.path().join("file"), "").unwrap();
-    let said = serve(&cluster, "no-directory", &other.replace("other-data", "file/data"));
-    eprintln!("no-directory: {}", said.trim());
-    assert!(said.contains("file/data"), "{said}");
-    let said = serve(&cluster, "directory-in-use", &other.replace("other-data", "highwater-data/node-1"));
-    eprintln!("directory-in-use: {}", said.trim());
-    assert!(said.contains("highwater-data/node-1"), "{said}");
-    let said = serve(&cluster, "no-right", &other.replace("other-data", "/proc/other-data"));
-    eprintln!("no-right: {}", said.trim());
-    assert!(said.contains("/proc/other-data"), "{said}");
+    let stderr = serve_expecting_failure(&cluster, "no-directory", &other.replace("other-data", "file/data"));
+    eprintln!("no-directory: {}", stderr.trim());
+    assert!(stderr.contains("file/data"), "{stderr}");
+    let stderr =
+        serve_expecting_failure(&cluster, "directory-in-use", &other.replace("other-data", "highwater-data/node-1"));
+    eprintln!("directory-in-use: {}", stderr.trim());
+    assert!(stderr.contains("highwater-data/node-1"), "{stderr}");
+    let stderr = serve_expecting_failure(&cluster, "no-right", &other.replace("other-data", "/proc/other-data"));
+    eprintln!("no-right: {}", stderr.trim());
+    assert!(stderr.contains("/proc/other-data"), "{stderr}");
 
     // The running node, whose directory was contended, is unaffected.
-    assert_eq!(support::http(cluster.node(1).http, "/health/ready").map(|answer| answer.0), Some(200));
+    assert_eq!(support::http_get(cluster.node(1).http, "/health/ready").map(|response| response.0), Some(200));
     assert!(good.contains("127.0.0.1"));
 }
 
@@ -107,12 +108,12 @@ struct Hello {
     k: &'static str,
 }
 
-const CONTROL: (u16, u8) = (2, 0);
-const DATA: (u16, u8) = (1, 1);
+const CONTROL_LANE: (u16, u8) = (2, 0);
+const DATA_LANE: (u16, u8) = (1, 1);
 
 /// Dials a peer port of node 1 with the certificate of node 2, claiming to be `node`. `Err` holds node 1's reason for
 /// closing the connection.
-async fn hello(cluster: &Cluster, (port, lane): (u16, u8), node: u32) -> Result<(), String> {
+async fn send_hello(cluster: &Cluster, (port, lane): (u16, u8), node: u32) -> Result<(), String> {
     let read = |name: &str| fs::read(cluster.dir.path().join("highwater-certs").join(name)).unwrap();
     let ca_pem = read("ca.pem");
     let cert_pem = read("node-2.pem");
@@ -128,15 +129,16 @@ async fn hello(cluster: &Cluster, (port, lane): (u16, u8), node: u32) -> Result<
     let dialled = endpoint.connect_with(config, address, &dns_name(cluster_name, NodeId(1))).unwrap();
     let connection = dialled.await.expect("the certificate is valid");
 
-    let said = Hello { v: 1, c: cluster_name, n: node, b: 7, l: lane, a: "", k: "" };
-    let said = rmp_serde::to_vec_named(&said).unwrap();
-    let length = u32::try_from(said.len()).unwrap().to_le_bytes();
+    let hello = Hello { v: 1, c: cluster_name, n: node, b: 7, l: lane, a: "", k: "" };
+    let hello = rmp_serde::to_vec_named(&hello).unwrap();
+    let length = u32::try_from(hello.len()).unwrap().to_le_bytes();
     let (mut send, mut receive) = connection.open_bi().await.unwrap();
-    send.write_all(&[&length[..], &said].concat()).await.unwrap();
+    send.write_all(&[&length[..], &hello].concat()).await.unwrap();
 
-    let answer =
-        tokio::time::timeout(support::SOON, receive.read_exact(&mut [0; 4])).await.expect("no response in time");
-    if answer.is_ok() {
+    let response = tokio::time::timeout(support::WAIT_TIMEOUT, receive.read_exact(&mut [0; 4]))
+        .await
+        .expect("no response in time");
+    if response.is_ok() {
         return Ok(());
     }
     match connection.closed().await {
@@ -146,24 +148,24 @@ async fn hello(cluster: &Cluster, (port, lane): (u16, u8), node: u32) -> Result<
 }
 
 #[test]
-fn a_peer_that_claims_another_id_than_its_certificate_is_told_so() {
-    let _turn = support::turn();
-    let cluster = Cluster::one("");
+fn peer_whose_id_differs_from_its_certificate_is_rejected() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
     cluster.run(&["cert", "node", "--node", "2"]);
     let runtime = support::runtime();
     let name = topic("orders");
     runtime.block_on(async {
         let client = cluster.client().await;
-        support::create(&client, &name, 1).await;
+        support::create_topic(&client, &name, 1).await;
 
-        for port in [DATA, CONTROL] {
+        for port in [DATA_LANE, CONTROL_LANE] {
             for claimed in [1, 3, 9] {
-                let why = hello(&cluster, port, claimed).await.expect_err("a false node id must be rejected");
-                eprintln!("node 2 as node {claimed}: {why}");
+                let reason = send_hello(&cluster, port, claimed).await.expect_err("a false node id must be rejected");
+                eprintln!("node 2 as node {claimed}: {reason}");
                 let expected = format!("HELLO says node {claimed}, the certificate node 2");
-                assert!(why.contains(&expected) && why.contains("compare node.id"), "{why}");
+                assert!(reason.contains(&expected) && reason.contains("compare node.id"), "{reason}");
             }
-            assert_eq!(hello(&cluster, port, 2).await, Ok(()), "the same HELLO with the true node id is accepted");
+            assert_eq!(send_hello(&cluster, port, 2).await, Ok(()), "the same HELLO with the true node id is accepted");
         }
 
         // The node keeps serving.
@@ -171,6 +173,6 @@ fn a_peer_that_claims_another_id_than_its_certificate_is_told_so() {
         client.producer().build().send(record).await.unwrap().await.unwrap();
     });
 
-    assert_eq!(support::http(cluster.node(1).http, "/health/ready").map(|answer| answer.0), Some(200));
-    assert!(!cluster.log_of(1).contains("panicked"), "{}", cluster.log_of(1));
+    assert_eq!(support::http_get(cluster.node(1).http, "/health/ready").map(|response| response.0), Some(200));
+    assert!(!cluster.read_log(1).contains("panicked"), "{}", cluster.read_log(1));
 }

@@ -10,7 +10,7 @@ use highwater::{
 use std::{fs, path::Path};
 
 /// Small files, so that a little load makes many.
-const FILES: &str = "
+const SMALL_FILES_CONFIG: &str = "
 [log]
 wal_file_bytes = 4_194_304
 segment_bytes = 2_097_152
@@ -19,22 +19,22 @@ segment_bytes = 2_097_152
 check_ms = 1_000
 ";
 const SEGMENT_BYTES: u64 = 2 << 20;
-const KEPT: u64 = 6 << 20;
+const RETENTION_BYTES: u64 = 6 << 20;
 const RECORD_BYTES: usize = 16 << 10;
 const RECORDS: u64 = 2_048;
 
 /// Bytes in the segments of a node's partitions.
-fn segments(data: &Path) -> u64 {
+fn segment_bytes(data: &Path) -> u64 {
     let groups = fs::read_dir(data.join("groups")).into_iter().flatten();
     // Raft groups with lower ids are internal to the cluster.
-    let of_partition = |name: &str| u64::from_str_radix(name.get(..16).unwrap_or(""), 16).is_ok_and(|id| id >= 1_024);
-    let partitions = groups.filter_map(Result::ok).filter(|entry| of_partition(&entry.file_name().to_string_lossy()));
+    let is_partition = |name: &str| u64::from_str_radix(name.get(..16).unwrap_or(""), 16).is_ok_and(|id| id >= 1_024);
+    let partitions = groups.filter_map(Result::ok).filter(|entry| is_partition(&entry.file_name().to_string_lossy()));
     let files = partitions.flat_map(|entry| fs::read_dir(entry.path()).into_iter().flatten()).filter_map(Result::ok);
     let segments = files.filter(|file| file.file_name().to_string_lossy().ends_with(".seg"));
     segments.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
 }
 
-async fn fill(client: &Client, name: &TopicName) {
+async fn produce_records(client: &Client, name: &TopicName) {
     let producer = client.producer().build();
     for n in 0..RECORDS {
         let value = Bytes::from(format!("{n:08}").repeat(RECORD_BYTES / 8));
@@ -43,17 +43,17 @@ async fn fill(client: &Client, name: &TopicName) {
     producer.close().await.unwrap();
 }
 
-async fn start_of(client: &Client, name: &TopicName) -> Option<u64> {
+async fn log_start(client: &Client, name: &TopicName) -> Option<u64> {
     client.admin().list_offsets(name, Position::Earliest).await.ok()?.get(&0).copied()
 }
 
 /// Reads and verifies all remaining records; returns the first one's offset.
-async fn read(client: &Client, name: &TopicName) -> u64 {
+async fn verify_remaining(client: &Client, name: &TopicName) -> u64 {
     let mut consumer = client.consumer().assign([(name.clone(), 0, Position::Earliest)]).await.unwrap();
     let mut first = None;
     let mut next = 0;
     while next < RECORDS {
-        for record in consumer.poll(support::SOON).await.unwrap() {
+        for record in consumer.poll(support::WAIT_TIMEOUT).await.unwrap() {
             let start = *first.get_or_insert(record.offset);
             assert!(record.offset == start || record.offset == next, "got offset {}, expected {next}", record.offset);
             assert_eq!(record.value.unwrap()[..8], *format!("{:08}", record.offset).as_bytes());
@@ -65,48 +65,58 @@ async fn read(client: &Client, name: &TopicName) -> u64 {
 }
 
 #[test]
-fn what_is_too_much_or_too_old_leaves_every_disk() {
-    let _turn = support::turn();
-    let mut cluster = Cluster::three(FILES);
+fn retention_by_size_and_age_deletes_segments_on_every_node() {
+    let _guard = support::run_exclusively();
+    let mut cluster = Cluster::start_three_nodes(SMALL_FILES_CONFIG);
     let runtime = support::runtime();
-    let data: Vec<_> = (1..=3).map(|id| cluster.data_of(id)).collect();
-    let bytes = || data.iter().map(|data| segments(data)).collect::<Vec<_>>();
+    let data: Vec<_> = (1..=3).map(|id| cluster.data_dir(id)).collect();
+    let bytes = || data.iter().map(|data| segment_bytes(data)).collect::<Vec<_>>();
 
     // By size: the segments exceed the limit by at most two segments; the newest records are not in segments yet.
-    cluster.run(&["topic", "create", "many", "--set", &format!("retention.bytes={KEPT}"), "--set", "retention.ms=-1"]);
+    cluster.run(&[
+        "topic",
+        "create",
+        "many",
+        "--set",
+        &format!("retention.bytes={RETENTION_BYTES}"),
+        "--set",
+        "retention.ms=-1",
+    ]);
     let client = runtime.block_on(cluster.client());
     let name = topic("many");
-    runtime.block_on(fill(&client, &name));
-    let small = || bytes().iter().all(|bytes| (1..=KEPT + 2 * SEGMENT_BYTES).contains(bytes));
-    let start = || async { start_of(&client, &name).await.filter(|start| *start > 0) };
-    runtime.block_on(support::wait_for("the oldest records are deleted", start));
-    support::wait("old segments are deleted on all nodes", || small().then_some(()));
+    runtime.block_on(produce_records(&client, &name));
+    let is_within_limit = || bytes().iter().all(|bytes| (1..=RETENTION_BYTES + 2 * SEGMENT_BYTES).contains(bytes));
+    let start = || async { log_start(&client, &name).await.filter(|start| *start > 0) };
+    runtime.block_on(support::wait_until_async("the oldest records are deleted", start));
+    support::wait_until("old segments are deleted on all nodes", || is_within_limit().then_some(()));
 
     cluster.kill_all();
     (1..=3).for_each(|id| cluster.start(id));
-    cluster.ready();
-    let first = runtime.block_on(read(&client, &name));
+    cluster.wait_until_ready();
+    let first = runtime.block_on(verify_remaining(&client, &name));
     eprintln!("{} of {RECORDS} records remain, {:?} bytes of segments", RECORDS - first, bytes());
-    assert!(first > 0 && (RECORDS - first) * RECORD_BYTES as u64 >= KEPT, "the log starts at {first}");
-    support::wait("the segments stay deleted", || small().then_some(()));
+    assert!(first > 0 && (RECORDS - first) * RECORD_BYTES as u64 >= RETENTION_BYTES, "the log starts at {first}");
+    support::wait_until("the segments stay deleted", || is_within_limit().then_some(()));
 
     cluster.run(&["topic", "delete", "many"]);
-    support::wait("a deleted topic leaves no segment", || bytes().iter().all(|bytes| *bytes == 0).then_some(()));
+    support::wait_until("a deleted topic leaves no segment", || bytes().iter().all(|bytes| *bytes == 0).then_some(()));
 
     // By age: everything is deleted except the open segment.
     cluster.run(&["topic", "create", "old", "--set", "retention.ms=-1"]);
     let name = topic("old");
-    runtime.block_on(fill(&client, &name));
+    runtime.block_on(produce_records(&client, &name));
     // A follower may lag, since the other two nodes form a majority.
     let all = || Some(bytes()).filter(|bytes| bytes.iter().all(|bytes| *bytes > 4 * SEGMENT_BYTES));
-    let before = support::wait("every node has written segments", all);
-    assert_eq!(runtime.block_on(start_of(&client, &name)), Some(0), "nothing is deleted without a limit");
+    let before = support::wait_until("every node has written segments", all);
+    assert_eq!(runtime.block_on(log_start(&client, &name)), Some(0), "nothing is deleted without a limit");
 
     cluster.run(&["topic", "alter", "old", "--set", "retention.ms=2000"]);
-    runtime.block_on(support::wait_for("all records have expired", || async {
-        (start_of(&client, &name).await == Some(RECORDS)).then_some(())
+    runtime.block_on(support::wait_until_async("all records have expired", || async {
+        (log_start(&client, &name).await == Some(RECORDS)).then_some(())
     }));
-    support::wait("their segments are deleted", || bytes().iter().all(|bytes| *bytes <= SEGMENT_BYTES).then_some(()));
+    support::wait_until("their segments are deleted", || {
+        bytes().iter().all(|bytes| *bytes <= SEGMENT_BYTES).then_some(())
+    });
     eprintln!("bytes of segments: {before:?} before, {:?} after", bytes());
 
     // Offsets continue after the removed records.

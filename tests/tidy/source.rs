@@ -21,27 +21,27 @@ impl Source {
 
     fn collect(&mut self, tokens: TokenStream, prefix: &[String]) {
         let tokens: Vec<_> = tokens.into_iter().collect();
-        let is = |token: &TokenTree, mark| matches!(token, TokenTree::Punct(it) if it.as_char() == mark);
+        let is_punct = |token: &TokenTree, punct| matches!(token, TokenTree::Punct(it) if it.as_char() == punct);
         let mut path = prefix.to_vec();
         let mut is_test = false;
 
-        for (at, token) in tokens.iter().enumerate() {
-            let goes_on = matches!(&tokens[at + 1..], [a, b, next, ..] if is(a, ':') && is(b, ':')
+        for (index, token) in tokens.iter().enumerate() {
+            let path_continues = matches!(&tokens[index + 1..], [a, b, next, ..] if is_punct(a, ':') && is_punct(b, ':')
                 && !matches!(next, TokenTree::Punct(_)));
             match token {
                 TokenTree::Group(group) if is_test => is_test = group.delimiter() != Delimiter::Brace,
-                _ if is_test => is_test = !is(token, ';'),
-                TokenTree::Group(group) if at > 0 && is(&tokens[at - 1], '#') => {
+                _ if is_test => is_test = !is_punct(token, ';'),
+                TokenTree::Group(group) if index > 0 && is_punct(&tokens[index - 1], '#') => {
                     let attribute = group.stream().to_string().replace(' ', "");
                     is_test = attribute == "cfg(test)" || attribute.starts_with("cfg(all(test");
                 }
                 TokenTree::Group(group) => self.collect(group.stream(), &std::mem::replace(&mut path, prefix.to_vec())),
                 // An import alias (`as Raw`) is not a path.
                 TokenTree::Ident(_)
-                    if !prefix.is_empty() && at > 0 && matches!(tokens[at - 1], TokenTree::Ident(_)) => {}
+                    if !prefix.is_empty() && index > 0 && matches!(tokens[index - 1], TokenTree::Ident(_)) => {}
                 TokenTree::Ident(name) if name != "use" => {
                     path.push(name.to_string());
-                    if !goes_on {
+                    if !path_continues {
                         self.paths.push((name.span().start().line, std::mem::replace(&mut path, prefix.to_vec())));
                     }
                 }
@@ -52,12 +52,12 @@ impl Source {
 }
 
 /// Reads all Rust files below a directory of the repository.
-pub(crate) fn sources(folder: &str) -> Vec<Source> {
+pub(crate) fn read_sources(directory: &str) -> Vec<Source> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).unwrap().map(Result::unwrap) {
-        let file = format!("{folder}/{}", entry.file_name().display());
+    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(directory)).unwrap().map(Result::unwrap) {
+        let file = format!("{directory}/{}", entry.file_name().display());
         if entry.path().is_dir() {
-            found.extend(sources(&file));
+            found.extend(read_sources(&file));
         } else if file.ends_with(".rs") {
             found.push(Source::new(&file, &fs::read_to_string(entry.path()).unwrap()));
         }

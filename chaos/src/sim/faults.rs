@@ -5,32 +5,34 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A node, by its number or by its role at the last [`Fault::Choose`].
+/// A node, by its number or by its role at the last [`Fault::AssignRoles`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Who {
+pub enum NodeRef {
     /// The node with this number.
     Node(u32),
     /// The node that had this role.
     Role(Role),
 }
 
-/// A node's role in a partition at the last `Fault::Choose`, by which later faults can name the node.
+/// A node's role in a partition at the last `Fault::AssignRoles`, by which later faults can name the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
     /// The leader.
     Leader,
-    /// The first of the followers, in the order that `Fault::Choose` drew.
-    First,
-    /// The second of the followers, in the order that `Fault::Choose` drew.
-    Second,
+    /// The first of the followers, in the order that `Fault::AssignRoles` drew.
+    #[serde(rename = "first")]
+    FirstFollower,
+    /// The second of the followers, in the order that `Fault::AssignRoles` drew.
+    #[serde(rename = "second")]
+    SecondFollower,
 }
 
 /// The way in which a node goes down, and thus the data that it loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Loss {
+pub enum OutageKind {
     /// The node's process dies: nothing that it wrote is lost.
     Process,
     /// A power loss: unsynced writes are lost.
@@ -72,7 +74,8 @@ pub enum Fault {
         down_ms: u64,
     },
     /// A node is cut off from all other nodes for a while, and optionally from clients too.
-    Alone {
+    #[serde(rename = "alone")]
+    Isolate {
         /// The target node.
         node: u32,
         /// Whether the node is cut off from clients too.
@@ -97,14 +100,16 @@ pub enum Fault {
         ms: u64,
     },
     /// The connections from one node to another break, and so do the connections of clients to node `from`.
-    Break {
+    #[serde(rename = "break")]
+    BreakConnections {
         /// The dialling node.
         from: u32,
         /// The dialled node.
         to: u32,
     },
     /// Messages on all links are delayed at random, and connections break now and then.
-    Slow {
+    #[serde(rename = "slow")]
+    SlowNetwork {
         /// Maximum random extra delay per message, milliseconds.
         jitter_ms: u64,
         /// A message breaks its connection with a chance of 1 in this number; 0: never.
@@ -123,9 +128,11 @@ pub enum Fault {
         /// Datagrams lost, per thousand.
         lost: u16,
         /// Datagrams duplicated, per thousand.
-        twice: u16,
+        #[serde(rename = "twice")]
+        duplicated: u16,
         /// Datagrams delayed by up to 300 ms, per thousand.
-        late: u16,
+        #[serde(rename = "late")]
+        delayed: u16,
         /// Duration of the fault in milliseconds.
         ms: u64,
     },
@@ -137,26 +144,30 @@ pub enum Fault {
         ms: u64,
     },
     /// Several faults at once.
-    Together {
+    #[serde(rename = "together")]
+    Concurrent {
         /// The faults, which begin at the same time; the next fault waits for the last of them to end.
         faults: Vec<Fault>,
     },
     /// A disk completes no I/O for a while.
-    Stall {
+    #[serde(rename = "stall")]
+    DiskStall {
         /// The target node.
         node: u32,
         /// Duration of the fault in milliseconds.
         ms: u64,
     },
     /// A disk is full for a while.
-    Full {
+    #[serde(rename = "full")]
+    DiskFull {
         /// The target node.
         node: u32,
         /// Duration in milliseconds.
         ms: u64,
     },
     /// A node has no file descriptor left for a while (`EMFILE`).
-    NoFiles {
+    #[serde(rename = "no_files")]
+    FdExhaustion {
         /// Id of the node.
         node: u32,
         /// Duration of the shortage in milliseconds.
@@ -178,20 +189,24 @@ pub enum Fault {
         node: u32,
     },
     /// A node's wall clock jumps.
-    Jump {
+    #[serde(rename = "jump")]
+    ClockJump {
         /// The target node.
         node: u32,
         /// Size of the jump in milliseconds; negative: backwards.
         by_ms: i64,
     },
     /// A bit of a file flips; then the node loses power, so that it reads its files again.
-    Flip {
+    #[serde(rename = "flip")]
+    BitFlip {
         /// The target node.
         node: u32,
         /// Text that the path of the damaged file must contain.
-        within: String,
+        #[serde(rename = "within")]
+        path_contains: String,
         /// Random number that selects the file, byte and bit.
-        draw: u64,
+        #[serde(rename = "draw")]
+        random: u64,
         /// Milliseconds until the node restarts.
         down_ms: u64,
     },
@@ -206,119 +221,138 @@ pub enum Fault {
     /// lost disk, even if the cluster's metadata does not show that yet.
     WipeNext {
         /// Random number that selects the node.
-        draw: u64,
+        #[serde(rename = "draw")]
+        random: u64,
         /// Longest wait for the replacement of the voters, in milliseconds; after it the fault is skipped.
-        within_ms: u64,
+        #[serde(rename = "within_ms")]
+        timeout_ms: u64,
         /// Milliseconds until the node restarts.
         down_ms: u64,
     },
     /// A client is cut off from all nodes for a while.
-    Deaf {
+    #[serde(rename = "deaf")]
+    IsolateClient {
         /// The client's id in the history.
         process: u32,
         /// Duration of the fault in milliseconds.
         ms: u64,
     },
     /// A partition's leadership is transferred to the next node, which is cut off from the leader if `unreachable`.
-    Transfer {
+    #[serde(rename = "transfer")]
+    TransferLeader {
         /// The partition.
         partition: u32,
         /// Whether the target is cut off from the leader right before the transfer.
         unreachable: bool,
     },
     /// A node is paused for part of every 100 ms, as if its CPU quota were used up.
-    Stutter {
+    #[serde(rename = "stutter")]
+    CpuThrottle {
         /// The target node.
         node: u32,
         /// Length of each pause in milliseconds.
-        stand_ms: u64,
+        #[serde(rename = "stand_ms")]
+        paused_ms: u64,
         /// Total duration in milliseconds.
         ms: u64,
     },
     /// All replicas on a node fail in quick succession, as if each had panicked; after a pause, those that are back
     /// fail again.
-    Fail {
+    #[serde(rename = "fail")]
+    FailReplicas {
         /// The target node.
         node: u32,
         /// Milliseconds between the failures of two replicas.
-        apart_ms: u64,
+        #[serde(rename = "apart_ms")]
+        interval_ms: u64,
         /// Milliseconds between the two rounds of failures.
         ms: u64,
     },
     /// A node's shutdown is cancelled midway, then requested again.
-    Close {
+    #[serde(rename = "close")]
+    CancelShutdown {
         /// The target node.
         node: u32,
         /// Milliseconds after which the first shutdown is cancelled.
-        patience_ms: u64,
+        #[serde(rename = "patience_ms")]
+        cancel_after_ms: u64,
         /// Milliseconds until the node restarts.
         down_ms: u64,
     },
-    /// Assigns a `Role` to each node with a voter of a partition, for later faults to refer to. The variants from `Cut`
-    /// on do not delay the next fault: their effect lasts until it is undone or the fault phase ends.
-    Choose {
+    /// Assigns a `Role` to each node with a voter of a partition, for later faults to refer to. The variants from
+    /// `Disconnect` on do not delay the next fault: their effect lasts until it is undone or the fault phase ends.
+    #[serde(rename = "choose")]
+    AssignRoles {
         /// The partition.
         partition: u32,
         /// Random number; an odd one swaps the followers' roles.
-        draw: u64,
+        #[serde(rename = "draw")]
+        random: u64,
     },
-    /// Waits until the partition of the last `Choose` has a new leader, or the same node leads again after a restart.
-    /// The new leader and the old one swap roles.
-    ChooseAgain {
+    /// Waits until the partition of the last `AssignRoles` has a new leader, or the same node leads again after a
+    /// restart. The new leader and the old one swap roles.
+    #[serde(rename = "choose_again")]
+    AwaitNewLeader {
         /// Longest wait for the new leader, in milliseconds.
         ms: u64,
     },
-    /// A node is cut off from all other nodes, and optionally from clients too, until a `Join`.
-    Cut {
+    /// A node is cut off from all other nodes, and optionally from clients too, until a `Reconnect`.
+    #[serde(rename = "cut")]
+    Disconnect {
         /// The target node.
-        node: Who,
+        node: NodeRef,
         /// Whether the node is cut off from clients too.
         clients: bool,
     },
     /// A node that was cut off is reconnected.
-    Join {
+    #[serde(rename = "join")]
+    Reconnect {
         /// The target node.
-        node: Who,
+        node: NodeRef,
     },
     /// A node goes down, and stays down until an `Up` or the end of the fault phase.
     Down {
         /// The target node.
-        node: Who,
+        node: NodeRef,
         /// The kind of outage.
-        loses: Loss,
+        loses: OutageKind,
     },
     /// Syncs of some of a node's files take longer, also after restarts.
-    Drag {
+    #[serde(rename = "drag")]
+    SlowSync {
         /// The target node.
-        node: Who,
+        node: NodeRef,
         /// Text that the paths of the slowed files must contain.
-        within: String,
+        #[serde(rename = "within")]
+        path_contains: String,
         /// Slowdown factor; 1 restores normal speed.
-        times: u32,
+        #[serde(rename = "times")]
+        factor: u32,
     },
     /// Messages that a node sends to clients are held back for a while. Has no effect in full mode.
-    Lag {
+    #[serde(rename = "lag")]
+    DelayResponses {
         /// The sender.
-        node: Who,
+        node: NodeRef,
         /// Duration of the lag in milliseconds; the next fault does not wait for its end.
         ms: u64,
     },
     /// A backup of a node's disk is taken.
     BackUp {
         /// The node whose disk is copied.
-        node: Who,
+        node: NodeRef,
     },
     /// A node that is down starts.
     Up {
         /// The target node.
-        node: Who,
+        node: NodeRef,
     },
 }
 
 impl Fault {
     /// Names of the kinds of fault that must each have an effect at least once in a set of runs, if coverage is
     /// required.
-    pub const KINDS: [&str; 23] = [
+    pub const REQUIRED_KINDS: [&str; 23] = [
         "crash",
         "kill",
         "crash_leader",
@@ -350,37 +384,37 @@ impl Fault {
             Fault::Kill { .. } => "kill",
             Fault::CrashLeader { .. } => "crash_leader",
             Fault::Blackout { .. } => "blackout",
-            Fault::Alone { .. } => "alone",
+            Fault::Isolate { .. } => "alone",
             Fault::OneWay { .. } => "one_way",
             Fault::Bridge { .. } => "bridge",
-            Fault::Break { .. } => "break",
-            Fault::Slow { .. } => "slow",
+            Fault::BreakConnections { .. } => "break",
+            Fault::SlowNetwork { .. } => "slow",
             Fault::LinkQuality { .. } => "link_quality",
             Fault::Pause { .. } => "pause",
-            Fault::Together { .. } => "together",
-            Fault::Stall { .. } => "stall",
-            Fault::Full { .. } => "full",
+            Fault::Concurrent { .. } => "together",
+            Fault::DiskStall { .. } => "stall",
+            Fault::DiskFull { .. } => "full",
             Fault::SyncError { .. } => "sync_error",
             Fault::WriteError { .. } => "write_error",
             Fault::ReadError { .. } => "read_error",
-            Fault::Jump { .. } => "jump",
-            Fault::Flip { .. } => "flip",
+            Fault::ClockJump { .. } => "jump",
+            Fault::BitFlip { .. } => "flip",
             Fault::Wipe { .. } => "wipe",
             Fault::WipeNext { .. } => "wipe_next",
-            Fault::Deaf { .. } => "deaf",
-            Fault::Transfer { .. } => "transfer",
-            Fault::Stutter { .. } => "stutter",
-            Fault::Fail { .. } => "fail",
-            Fault::Close { .. } => "close",
-            Fault::Choose { .. } => "choose",
-            Fault::ChooseAgain { .. } => "choose_again",
-            Fault::Cut { .. } => "cut",
-            Fault::Join { .. } => "join",
+            Fault::IsolateClient { .. } => "deaf",
+            Fault::TransferLeader { .. } => "transfer",
+            Fault::CpuThrottle { .. } => "stutter",
+            Fault::FailReplicas { .. } => "fail",
+            Fault::CancelShutdown { .. } => "close",
+            Fault::AssignRoles { .. } => "choose",
+            Fault::AwaitNewLeader { .. } => "choose_again",
+            Fault::Disconnect { .. } => "cut",
+            Fault::Reconnect { .. } => "join",
             Fault::Down { .. } => "down",
-            Fault::Drag { .. } => "drag",
+            Fault::SlowSync { .. } => "drag",
             Fault::Up { .. } => "up",
-            Fault::Lag { .. } => "lag",
-            Fault::NoFiles { .. } => "no_files",
+            Fault::DelayResponses { .. } => "lag",
+            Fault::FdExhaustion { .. } => "no_files",
             Fault::BackUp { .. } => "back_up",
         }
     }

@@ -1,402 +1,407 @@
 //! Injection of faults into a simulated world.
 
 use super::{
-    faults::{Fault, Loss, Who},
-    net::{ClientPath, Rough},
+    faults::{Fault, NodeRef, OutageKind},
+    net::{ClientTransport, NetworkQuality},
     world::World,
 };
 use std::{rc::Rc, time::Duration};
 
 /// Duration in milliseconds of the network partition that stands in for a broken connection when the simulation runs
 /// QUIC.
-const GAP_MS: u64 = 700;
-/// Period of `Fault::Stutter` in milliseconds: the node is paused once per period, as under a CPU quota.
-const BEAT_MS: u64 = 100;
+const QUIC_BREAK_MS: u64 = 700;
+/// Period of `Fault::CpuThrottle` in milliseconds: the node is paused once per period, as under a CPU quota.
+const THROTTLE_PERIOD_MS: u64 = 100;
 /// Time allowed for a replica that failed twice to wait out its restart back-off and return.
-const STAYS_OUT: Duration = Duration::from_secs(12);
+const REPLICA_RESTART_TIME: Duration = Duration::from_secs(12);
 /// Time for which a node counts as impaired after a read error or a flipped bit, so that a damaged replica can be
 /// replaced.
-const RECOVERS: Duration = Duration::from_secs(20);
+const RECOVERY_TIME: Duration = Duration::from_secs(20);
 
-/// The nodes that `Fault::Choose` gave the roles in a partition: leader, first and second follower.
+/// The nodes that `Fault::AssignRoles` gave the roles in a partition: leader, first and second follower.
 #[derive(Default)]
-pub(super) struct Chosen {
+pub(super) struct RoleAssignment {
     partition: u32,
     /// Incarnation of the leader, which distinguishes a restarted leader from the one that was chosen.
-    life: Option<u64>,
+    incarnation: Option<u64>,
     nodes: Vec<u32>,
 }
 
-impl Chosen {
-    fn node(&self, who: Who) -> Option<u32> {
-        match who {
-            Who::Node(node) => Some(node),
-            Who::Role(role) => self.nodes.get(role as usize).copied(),
+impl RoleAssignment {
+    fn resolve(&self, node_ref: NodeRef) -> Option<u32> {
+        match node_ref {
+            NodeRef::Node(node) => Some(node),
+            NodeRef::Role(role) => self.nodes.get(role as usize).copied(),
         }
     }
 
     /// Assigns the roles to the partition's voters, leader first. If there is no leader, chooses no node and returns
     /// false.
-    fn choose(&mut self, world: &World, partition: u32, draw: u64) -> bool {
-        *self = Chosen { partition, ..Chosen::default() };
-        let Some((life, leader)) = world.leading(partition) else { return false };
+    fn assign(&mut self, world: &World, partition: u32, random: u64) -> bool {
+        *self = RoleAssignment { partition, ..RoleAssignment::default() };
+        let Some((incarnation, leader)) = world.leader_incarnation(partition) else { return false };
 
         let mut nodes: Vec<u32> = world.voters_of(partition).into_iter().filter(|node| *node != leader).collect();
-        if !draw.is_multiple_of(2) {
+        if !random.is_multiple_of(2) {
             nodes.reverse();
         }
         nodes.insert(0, leader);
 
-        world.fault(format!("roles in partition {partition}: {nodes:?}"));
-        (self.life, self.nodes) = (Some(life), nodes);
+        world.record_fault(format!("roles in partition {partition}: {nodes:?}"));
+        (self.incarnation, self.nodes) = (Some(incarnation), nodes);
         true
     }
 
-    async fn change(&mut self, world: &World, ms: u64) -> bool {
+    async fn await_new_leader(&mut self, world: &World, ms: u64) -> bool {
         for _ in 0..ms {
-            if let Some((life, leader)) = world.leading(self.partition)
-                && Some(life) != self.life
-                && let Some(place) = self.nodes.iter().position(|node| *node == leader)
+            if let Some((incarnation, leader)) = world.leader_incarnation(self.partition)
+                && Some(incarnation) != self.incarnation
+                && let Some(index) = self.nodes.iter().position(|node| *node == leader)
             {
-                self.life = Some(life);
-                self.nodes.swap(0, place);
-                world.fault(format!("roles now: {:?}", self.nodes));
+                self.incarnation = Some(incarnation);
+                self.nodes.swap(0, index);
+                world.record_fault(format!("roles now: {:?}", self.nodes));
                 return true;
             }
-            wait(1).await;
+            sleep_ms(1).await;
         }
         false
     }
 }
 
-pub(super) async fn wait(ms: u64) {
+pub(super) async fn sleep_ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
 /// Injects a fault and waits until it is over. If the fault had an effect, adds it to the run's counters and returns
 /// true.
-pub(super) async fn make(world: &Rc<World>, chosen: &mut Chosen, fault: &Fault) -> bool {
-    world.fault(serde_json::to_string(fault).unwrap_or_default());
-    let bit = bite(world, chosen, fault.clone()).await;
-    if bit {
-        world.sums.borrow_mut().make(fault.name());
+pub(super) async fn inject_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: &Fault) -> bool {
+    world.record_fault(serde_json::to_string(fault).unwrap_or_default());
+    let had_effect = apply_fault(world, roles, fault.clone()).await;
+    if had_effect {
+        world.coverage.borrow_mut().count_fault(fault.name());
     }
-    bit
+    had_effect
 }
 
-async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
+async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault) -> bool {
     match fault {
-        Fault::Crash { node, down_ms } => crash(world, node, down_ms).await,
+        Fault::Crash { node, down_ms } => crash_and_restart(world, node, down_ms).await,
         Fault::CrashLeader { partition, down_ms } => match world.leader_of(partition) {
-            Some(node) => crash(world, node, down_ms).await,
+            Some(node) => crash_and_restart(world, node, down_ms).await,
             None => {
-                wait(down_ms).await;
+                sleep_ms(down_ms).await;
                 false
             }
         },
         Fault::Kill { node, down_ms } => {
-            let bit = world.kill(node);
-            wait(down_ms).await;
+            let had_effect = world.kill(node);
+            sleep_ms(down_ms).await;
             world.start(node).await;
-            bit
+            had_effect
         }
         Fault::Blackout { down_ms } => {
-            until_unsynced(world, 1).await;
-            let down = world.everybody().filter(|node| world.crash(*node)).count();
-            world.sums.borrow_mut().blackouts += u64::from(down > 1);
-            wait(down_ms).await;
-            for node in world.everybody() {
+            wait_for_unsynced_writes(world, 1).await;
+            let down = world.node_ids().filter(|node| world.crash(*node)).count();
+            world.coverage.borrow_mut().blackouts += u64::from(down > 1);
+            sleep_ms(down_ms).await;
+            for node in world.node_ids() {
                 world.start(node).await;
             }
             down > 1
         }
-        Fault::Alone { node, clients, ms } => {
+        Fault::Isolate { node, clients, ms } => {
             world.isolate(node);
             if clients {
-                world.part_clients(node, true);
+                world.set_clients_blocked(node, true);
             }
-            let pairs = others(world, &[node]).into_iter().map(|other| (node, other)).collect();
-            let bit = parted(world, pairs, ms).await;
-            world.part_clients(node, false);
-            bit
+            let pairs = other_nodes(world, &[node]).into_iter().map(|other| (node, other)).collect();
+            let had_effect = heal_partition_after(world, pairs, ms).await;
+            world.set_clients_blocked(node, false);
+            had_effect
         }
         Fault::OneWay { from, to, ms } => {
             world.block(from, to);
-            parted(world, vec![(from, to)], ms).await
+            heal_partition_after(world, vec![(from, to)], ms).await
         }
         Fault::Bridge { node, ms } => {
-            let others = others(world, &[node]);
+            let others = other_nodes(world, &[node]);
             let (left, right) = others.split_at(others.len() / 2);
             let pairs: Vec<_> = left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b))).collect();
             pairs.iter().for_each(|(a, b)| world.partition(*a, *b));
-            parted(world, pairs, ms).await
+            heal_partition_after(world, pairs, ms).await
         }
-        Fault::Break { from, to } => {
-            if world.options.full {
+        Fault::BreakConnections { from, to } => {
+            if world.options.full_mode {
                 // QUIC connections survive a shorter gap.
                 world.partition(from, to);
-                world.part_clients(from, true);
-                let bit = parted(world, vec![(from, to)], GAP_MS).await;
-                world.part_clients(from, false);
-                return bit;
+                world.set_clients_blocked(from, true);
+                let had_effect = heal_partition_after(world, vec![(from, to)], QUIC_BREAK_MS).await;
+                world.set_clients_blocked(from, false);
+                return had_effect;
             }
             world.net.break_connection(from, to);
-            world.cut_clients(from);
-            world.lives(from) && world.lives(to)
+            world.break_client_connections(from);
+            world.is_running(from) && world.is_running(to)
         }
-        Fault::Slow { jitter_ms, break_one_in, ms } => {
-            let usual = world.options.storm.usual();
-            world.net.be(Rough { jitter_ms: usual.jitter_ms.max(jitter_ms), break_one_in, ..usual });
-            world.is_rough(0, 0, true);
-            wait(ms).await;
-            world.net.be(usual);
-            world.is_rough(0, 0, false);
-            jitter_ms > usual.jitter_ms || break_one_in > 0
+        Fault::SlowNetwork { jitter_ms, break_one_in, ms } => {
+            let baseline = world.options.schedule.baseline_network();
+            world.net.set_quality(NetworkQuality {
+                jitter_ms: baseline.jitter_ms.max(jitter_ms),
+                break_one_in,
+                ..baseline
+            });
+            world.set_link_degraded(0, 0, true);
+            sleep_ms(ms).await;
+            world.net.set_quality(baseline);
+            world.set_link_degraded(0, 0, false);
+            jitter_ms > baseline.jitter_ms || break_one_in > 0
         }
-        Fault::LinkQuality { from, to, jitter_ms, lost, twice, late, ms } => {
-            let rough = Rough { jitter_ms, lost, twice, late, ..Rough::default() };
-            world.net.be_between(from, to, rough);
+        Fault::LinkQuality { from, to, jitter_ms, lost, duplicated, delayed, ms } => {
+            let quality = NetworkQuality { jitter_ms, lost, duplicated, delayed, ..NetworkQuality::default() };
+            world.net.set_link_quality(from, to, quality);
             // In frames mode all links share one quality.
-            let (from, to) = if world.options.full { (from, to) } else { (0, 0) };
-            world.is_rough(from, to, true);
-            wait(ms).await;
-            world.net.be_between(from, to, world.options.storm.usual());
-            world.is_rough(from, to, false);
+            let (from, to) = if world.options.full_mode { (from, to) } else { (0, 0) };
+            world.set_link_degraded(from, to, true);
+            sleep_ms(ms).await;
+            world.net.set_link_quality(from, to, world.options.schedule.baseline_network());
+            world.set_link_degraded(from, to, false);
             // In frames mode only the jitter has an effect.
-            jitter_ms > 0 || world.options.full && lost + twice + late > 0
+            jitter_ms > 0 || world.options.full_mode && lost + duplicated + delayed > 0
         }
         Fault::Pause { node, ms } => {
             let Some(tasks) = world.tasks_of(node) else { return false };
             tasks.pause();
-            world.is_ill(node, true);
-            wait(ms).await;
+            world.set_impaired(node, true);
+            sleep_ms(ms).await;
             tasks.resume();
-            world.is_ill(node, false);
+            world.set_impaired(node, false);
             true
         }
-        Fault::Together { faults } => {
+        Fault::Concurrent { faults } => {
             // Each fault gets its own role assignment.
-            let alone = async |fault: &Fault| Box::pin(make(world, &mut Chosen::default(), fault)).await;
-            let bit = futures_util::future::join_all(faults.iter().map(alone)).await;
-            bit.into_iter().filter(|bit| *bit).count() > 1
+            let inject_one =
+                async |fault: &Fault| Box::pin(inject_fault(world, &mut RoleAssignment::default(), fault)).await;
+            let had_effect = futures_util::future::join_all(faults.iter().map(inject_one)).await;
+            had_effect.into_iter().filter(|had_effect| *had_effect).count() > 1
         }
-        Fault::Stall { node, ms } => {
-            world.on_disk(node, |disk| disk.stall(Duration::from_millis(ms)));
-            world.is_ill_for(node, Duration::from_millis(ms));
-            world.lives(node)
+        Fault::DiskStall { node, ms } => {
+            world.with_disk(node, |disk| disk.stall(Duration::from_millis(ms)));
+            world.impair_for(node, Duration::from_millis(ms));
+            world.is_running(node)
         }
-        Fault::Full { node, ms } => {
-            let refused = || world.failures_of(node).full;
-            let before = refused();
-            world.on_disk(node, |disk| disk.fill_up(true));
-            world.is_ill(node, true);
-            wait(ms).await;
-            world.on_disk(node, |disk| disk.fill_up(false));
-            world.is_ill(node, false);
-            refused() > before
+        Fault::DiskFull { node, ms } => {
+            let rejected_writes = || world.disk_failures(node).full;
+            let before = rejected_writes();
+            world.with_disk(node, |disk| disk.fill_up(true));
+            world.set_impaired(node, true);
+            sleep_ms(ms).await;
+            world.with_disk(node, |disk| disk.fill_up(false));
+            world.set_impaired(node, false);
+            rejected_writes() > before
         }
-        Fault::NoFiles { node, ms } => {
-            world.on_disk(node, |disk| disk.run_out_of_files(Duration::from_millis(ms)));
-            world.is_ill_for(node, Duration::from_millis(ms));
-            wait(ms).await;
-            world.lives(node)
+        Fault::FdExhaustion { node, ms } => {
+            world.with_disk(node, |disk| disk.run_out_of_files(Duration::from_millis(ms)));
+            world.impair_for(node, Duration::from_millis(ms));
+            sleep_ms(ms).await;
+            world.is_running(node)
         }
-        // These faults are counted only when the disk really fails, by `World::count_failures`.
+        // These faults are counted only when the disk really fails, by `World::count_disk_failures`.
         Fault::SyncError { node } => {
-            world.on_disk(node, |disk| disk.fail_next_sync());
+            world.with_disk(node, |disk| disk.fail_next_sync());
             false
         }
         Fault::WriteError { node } => {
-            world.on_disk(node, |disk| disk.fail_next_write());
+            world.with_disk(node, |disk| disk.fail_next_write());
             false
         }
         Fault::ReadError { node } => {
-            world.on_disk(node, |disk| disk.fail_next_read());
-            world.is_ill_for(node, RECOVERS);
+            world.with_disk(node, |disk| disk.fail_next_read());
+            world.impair_for(node, RECOVERY_TIME);
             // The next read may come much later, as when a replica is opened again.
             let world = world.clone();
-            let before = world.failures_of(node).reads;
+            let before = world.disk_failures(node).reads;
             tokio::task::spawn_local(async move {
-                while world.failures_of(node).reads <= before {
-                    wait(100).await;
+                while world.disk_failures(node).reads <= before {
+                    sleep_ms(100).await;
                 }
-                world.is_ill_for(node, RECOVERS);
+                world.impair_for(node, RECOVERY_TIME);
             });
             false
         }
-        Fault::Jump { node, by_ms } => world.jump(node, by_ms),
-        Fault::Flip { node, within, draw, down_ms } => {
-            let bit = world.flip(node, &within, draw);
-            world.is_ill_for(node, RECOVERS);
+        Fault::ClockJump { node, by_ms } => world.jump_clock(node, by_ms),
+        Fault::BitFlip { node, path_contains, random, down_ms } => {
+            let had_effect = world.flip_bit(node, &path_contains, random);
+            world.impair_for(node, RECOVERY_TIME);
             world.crash(node);
-            wait(down_ms).await;
+            sleep_ms(down_ms).await;
             world.start(node).await;
-            bit
+            had_effect
         }
         Fault::Wipe { node, down_ms } => {
-            let bit = world.crash(node);
+            let had_effect = world.crash(node);
             world.wipe(node);
-            wait(down_ms).await;
+            sleep_ms(down_ms).await;
             world.start(node).await;
-            bit
+            had_effect
         }
-        Fault::WipeNext { draw, within_ms, down_ms } => {
-            for _ in 0..within_ms {
-                if let Some(node) = world.next_to_lose(draw) {
-                    world.fault(format!("node {node} is next to lose its disk"));
-                    return Box::pin(bite(world, chosen, Fault::Wipe { node, down_ms })).await;
+        Fault::WipeNext { random, timeout_ms, down_ms } => {
+            for _ in 0..timeout_ms {
+                if let Some(node) = world.next_node_to_wipe(random) {
+                    world.record_fault(format!("node {node} is next to lose its disk"));
+                    return Box::pin(apply_fault(world, roles, Fault::Wipe { node, down_ms })).await;
                 }
-                wait(1).await;
+                sleep_ms(1).await;
             }
             false
         }
-        Fault::Deaf { process, ms } => world.deafen(process, Duration::from_millis(ms)).await,
-        Fault::Transfer { partition, unreachable } => transfer(world, partition, unreachable).await,
-        Fault::Stutter { node, stand_ms, ms } => {
-            let mut bit = false;
-            for _ in 0..ms / BEAT_MS {
+        Fault::IsolateClient { process, ms } => world.isolate_client(process, Duration::from_millis(ms)).await,
+        Fault::TransferLeader { partition, unreachable } => transfer_leader(world, partition, unreachable).await,
+        Fault::CpuThrottle { node, paused_ms, ms } => {
+            let mut had_effect = false;
+            for _ in 0..ms / THROTTLE_PERIOD_MS {
                 if let Some(tasks) = world.tasks_of(node) {
                     tasks.pause();
-                    wait(stand_ms.min(BEAT_MS)).await;
+                    sleep_ms(paused_ms.min(THROTTLE_PERIOD_MS)).await;
                     tasks.resume();
-                    bit = true;
+                    had_effect = true;
                 }
-                wait(BEAT_MS.saturating_sub(stand_ms)).await;
+                sleep_ms(THROTTLE_PERIOD_MS.saturating_sub(paused_ms)).await;
             }
-            bit
+            had_effect
         }
-        Fault::Fail { node, apart_ms, ms } => {
-            world.is_ill_for(node, STAYS_OUT + Duration::from_millis(ms));
-            let first = fail(world, node, apart_ms).await;
-            wait(ms).await;
-            first && fail(world, node, apart_ms).await
+        Fault::FailReplicas { node, interval_ms, ms } => {
+            world.impair_for(node, REPLICA_RESTART_TIME + Duration::from_millis(ms));
+            let first = fail_replicas(world, node, interval_ms).await;
+            sleep_ms(ms).await;
+            first && fail_replicas(world, node, interval_ms).await
         }
-        Fault::Close { node, patience_ms, down_ms } => {
-            let bit = world.close(node, Duration::from_millis(patience_ms)).await;
-            wait(down_ms).await;
+        Fault::CancelShutdown { node, cancel_after_ms, down_ms } => {
+            let had_effect = world.shut_down_with_cancel(node, Duration::from_millis(cancel_after_ms)).await;
+            sleep_ms(down_ms).await;
             world.start(node).await;
-            bit
+            had_effect
         }
-        Fault::Choose { partition, draw } => chosen.choose(world, partition, draw),
-        Fault::ChooseAgain { ms } => chosen.change(world, ms).await,
-        Fault::Cut { node, .. }
-        | Fault::Join { node }
+        Fault::AssignRoles { partition, random } => roles.assign(world, partition, random),
+        Fault::AwaitNewLeader { ms } => roles.await_new_leader(world, ms).await,
+        Fault::Disconnect { node, .. }
+        | Fault::Reconnect { node }
         | Fault::Down { node, .. }
-        | Fault::Drag { node, .. }
-        | Fault::BackUp { node } => match chosen.node(node) {
-            Some(node) => lasting(world, node, &fault),
+        | Fault::SlowSync { node, .. }
+        | Fault::BackUp { node } => match roles.resolve(node) {
+            Some(node) => apply_lasting_fault(world, node, &fault),
             None => false,
         },
-        Fault::Lag { node, ms } => {
-            let Some(node) = chosen.node(node) else { return false };
-            for (_, way) in &*world.ways.borrow() {
-                if let ClientPath::Frames(dialer) = way {
+        Fault::DelayResponses { node, ms } => {
+            let Some(node) = roles.resolve(node) else { return false };
+            for (_, path) in &*world.client_transports.borrow() {
+                if let ClientTransport::Frames(dialer) = path {
                     dialer.lag(node, Duration::from_millis(ms));
                 }
             }
-            world.is_ill_for(node, Duration::from_millis(ms));
-            !world.options.full
+            world.impair_for(node, Duration::from_millis(ms));
+            !world.options.full_mode
         }
         Fault::Up { node } => {
-            let Some(node) = chosen.node(node) else { return false };
-            let bit = !world.lives(node);
+            let Some(node) = roles.resolve(node) else { return false };
+            let had_effect = !world.is_running(node);
             world.start(node).await;
-            bit
+            had_effect
         }
     }
 }
 
 /// Injects a fault that lasts until another undoes it; returns whether the node was up.
-fn lasting(world: &World, node: u32, fault: &Fault) -> bool {
-    let lives = world.lives(node);
+fn apply_lasting_fault(world: &World, node: u32, fault: &Fault) -> bool {
+    let was_up = world.is_running(node);
     match fault {
-        Fault::Cut { clients, .. } => {
-            world.sums.borrow_mut().partitions += u64::from(lives);
+        Fault::Disconnect { clients, .. } => {
+            world.coverage.borrow_mut().partitions += u64::from(was_up);
             world.isolate(node);
             if *clients {
-                world.part_clients(node, true);
+                world.set_clients_blocked(node, true);
             }
         }
-        Fault::Join { .. } => {
-            others(world, &[node]).into_iter().for_each(|other| world.heal_between(node, other));
-            world.part_clients(node, false);
+        Fault::Reconnect { .. } => {
+            other_nodes(world, &[node]).into_iter().for_each(|other| world.heal_between(node, other));
+            world.set_clients_blocked(node, false);
         }
-        Fault::Down { loses: Loss::Process, .. } => drop(world.kill(node)),
+        Fault::Down { loses: OutageKind::Process, .. } => drop(world.kill(node)),
         Fault::Down { loses, .. } => {
             world.crash(node);
             match loses {
-                Loss::Disk => world.wipe(node),
-                Loss::SinceBackup => world.go_back(node),
-                Loss::Process | Loss::Power => {}
+                OutageKind::Disk => world.wipe(node),
+                OutageKind::SinceBackup => world.restore_backup(node),
+                OutageKind::Process | OutageKind::Power => {}
             }
         }
         Fault::BackUp { .. } => world.back_up(node),
-        Fault::Drag { within, times, .. } => {
-            world.on_disk(node, |disk| disk.drag(within, *times));
-            world.is_dragged(node, *times > 1);
+        Fault::SlowSync { path_contains, factor, .. } => {
+            world.with_disk(node, |disk| disk.slow_down_syncs(path_contains, *factor));
+            world.set_slow_disk(node, *factor > 1);
         }
         _ => unreachable!("not a lasting fault"),
     }
 
-    lives
+    was_up
 }
 
 /// Fails all replicas of a node; returns whether there were any.
-async fn fail(world: &World, node: u32, apart_ms: u64) -> bool {
-    let Some(lives) = world.node(node) else { return false };
-    let groups: Vec<_> = lives.controller().metadata().groups.keys().copied().collect();
-    let mut bit = false;
+async fn fail_replicas(world: &World, node: u32, interval_ms: u64) -> bool {
+    let Some(running) = world.node(node) else { return false };
+    let groups: Vec<_> = running.controller().metadata().groups.keys().copied().collect();
+    let mut had_effect = false;
     for group in groups {
-        if lives.fail_replica(group) {
-            bit = true;
-            wait(apart_ms).await;
+        if running.fail_replica(group) {
+            had_effect = true;
+            sleep_ms(interval_ms).await;
         }
     }
-    bit
+    had_effect
 }
 
-async fn crash(world: &World, node: u32, down_ms: u64) -> bool {
-    until_unsynced(world, node).await;
-    let bit = world.crash(node);
-    wait(down_ms).await;
+async fn crash_and_restart(world: &World, node: u32, down_ms: u64) -> bool {
+    wait_for_unsynced_writes(world, node).await;
+    let had_effect = world.crash(node);
+    sleep_ms(down_ms).await;
     world.start(node).await;
-    bit
+    had_effect
 }
 
 /// Waits up to 100 ms until a node has unsynced writes, so that a crash loses data.
-async fn until_unsynced(world: &World, node: u32) {
+async fn wait_for_unsynced_writes(world: &World, node: u32) {
     for _ in 0..100 {
         if world.unsynced_bytes(node) > 0 {
             return;
         }
-        wait(1).await;
+        sleep_ms(1).await;
     }
 }
 
-fn others(world: &World, than: &[u32]) -> Vec<u32> {
-    world.everybody().filter(|node| !than.contains(node)).collect()
+fn other_nodes(world: &World, excluded: &[u32]) -> Vec<u32> {
+    world.node_ids().filter(|node| !excluded.contains(node)).collect()
 }
 
 /// Waits `ms`, then reconnects these pairs of nodes and no others. If both nodes of some pair were up, counts a network
 /// partition and returns true.
-async fn parted(world: &World, pairs: Vec<(u32, u32)>, ms: u64) -> bool {
-    let bit = pairs.iter().any(|(a, b)| world.lives(*a) && world.lives(*b));
-    world.sums.borrow_mut().partitions += u64::from(bit);
-    wait(ms).await;
+async fn heal_partition_after(world: &World, pairs: Vec<(u32, u32)>, ms: u64) -> bool {
+    let had_effect = pairs.iter().any(|(a, b)| world.is_running(*a) && world.is_running(*b));
+    world.coverage.borrow_mut().partitions += u64::from(had_effect);
+    sleep_ms(ms).await;
     pairs.iter().for_each(|(a, b)| world.heal_between(*a, *b));
-    bit
+    had_effect
 }
 
-async fn transfer(world: &Rc<World>, partition: u32, unreachable: bool) -> bool {
+async fn transfer_leader(world: &Rc<World>, partition: u32, unreachable: bool) -> bool {
     let Some(from) = world.leader_of(partition) else { return false };
     let to = from % world.options.nodes + 1;
     if unreachable {
-        world.sums.borrow_mut().partitions += u64::from(world.lives(to));
+        world.coverage.borrow_mut().partitions += u64::from(world.is_running(to));
         world.partition(from, to);
     }
 
-    let asked = super::clients::transfer(world, partition, to);
-    let done = tokio::time::timeout(Duration::from_secs(3), asked).await.unwrap_or(false);
+    let request = super::clients::transfer_leader(world, partition, to);
+    let done = tokio::time::timeout(Duration::from_secs(3), request).await.unwrap_or(false);
     if unreachable {
         world.heal_between(from, to);
     }

@@ -2,21 +2,21 @@
 
 use super::{clients, world::World};
 use crate::{
-    history::What,
-    jobs::{self, Run},
+    history::EventKind,
+    jobs::{self, QueueHarness},
 };
 use highwater::client::Client;
 use highwater_raft::env::Env;
 
-pub(super) use jobs::{PRODUCER, WORKERS, is_of_queue, produce, work};
+pub(super) use jobs::{PRODUCER, WORKERS, is_queue_topic, produce, run_worker};
 
-impl Run for World {
-    fn note(&self, process: u32, what: What) {
-        World::note(self, process, what);
+impl QueueHarness for World {
+    fn record(&self, process: u32, event: EventKind) {
+        World::record(self, process, event);
     }
 
-    fn waits(&self, what: String) {
-        World::waits(self, what);
+    fn set_wait_reason(&self, reason: String) {
+        World::set_wait_reason(self, reason);
     }
 
     fn env(&self) -> &Env {
@@ -27,8 +27,8 @@ impl Run for World {
         clients::connect(self, process).await
     }
 
-    fn is_calm(&self) -> bool {
-        World::is_calm(self)
+    fn faults_stopped(&self) -> bool {
+        World::faults_stopped(self)
     }
 
     fn is_drained(&self) -> bool {
@@ -37,9 +37,9 @@ impl Run for World {
 }
 
 /// Creates the work queue, if the run's options specify one.
-pub(super) async fn create(world: &World, client: &Client) {
+pub(super) async fn create_queue(world: &World, client: &Client) {
     if let Some(mode) = world.options.queue {
-        jobs::create(world, client, mode).await;
+        jobs::create_queue(world, client, mode).await;
     }
 }
 

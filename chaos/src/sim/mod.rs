@@ -17,29 +17,29 @@
 
 mod admins;
 mod clients;
+mod coverage;
 mod faults;
-mod finish;
+mod final_checks;
 mod inject;
 mod jobs;
-mod many;
 mod nemesis;
 mod net;
 mod nodes;
+mod perturbations;
 mod pipeline;
 mod quorum_guard;
-mod reach;
+mod reachability;
+mod schedule;
 mod script;
-mod sometimes;
-mod storm;
-mod uneven;
+mod seed_set;
 mod world;
 
-pub use faults::{Fault, Loss, Role, Step, Who};
-pub use many::{Length, Many, Tally, run_many};
+pub use coverage::{Coverage, format_coverage};
+pub use faults::{Fault, NodeRef, OutageKind, Role, Step};
+pub use perturbations::Perturbations;
+pub use schedule::{FaultKind, FaultSchedule};
 pub use script::Script;
-pub use sometimes::{Sums, table};
-pub use storm::{Card, Storm};
-pub use uneven::Uneven;
+pub use seed_set::{SeedBudget, SeedSet, Totals, run_seeds};
 
 use crate::{
     checker::{self, Verdict},
@@ -67,34 +67,34 @@ pub struct Options {
     /// The topic's retention time in milliseconds; unlimited if absent.
     pub retention_ms: Option<u64>,
     /// The mix of faults, and the settings of disks, network and clients.
-    pub storm: Arc<Storm>,
+    pub schedule: Arc<FaultSchedule>,
     /// Scripted faults, used instead of those that the seed would draw.
     pub script: Option<Rc<Vec<Step>>>,
     /// Whether to run in full mode: QUIC and TLS over simulated UDP, between nodes and to clients. Otherwise frames are
     /// passed in memory.
-    pub full: bool,
+    pub full_mode: bool,
     /// The pattern in which faults are drawn.
-    pub course: Course,
+    pub pattern: FaultPattern,
     /// Mode of the run's work queue, if it has one.
     pub queue: Option<highwater::types::QueueMode>,
 }
 
 /// The pattern in which faults are drawn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Course {
+pub enum FaultPattern {
     /// Faults are drawn by the schedule's weights, one after the other.
     #[default]
-    Deck,
+    Standard,
     /// Like `Standard`, plus pauses, bad links, failing reads and writes, simultaneous faults, and successive
     /// disk losses.
-    Wide,
+    Extended,
     /// In three of four runs a healthy cluster loses a disk; then come just one to three faults of any kind, close
     /// together. Hitting the cluster before it has recovered reveals stalls that a long run misses.
     Brief,
 }
 
 /// Seeds that are multiples of this run in full mode.
-pub const FULL_EVERY: u64 = 7;
+pub const FULL_MODE_EVERY: u64 = 7;
 
 impl Options {
     /// Returns the options for a run of 60 virtual seconds. Every fourth seed has five nodes, every third a retention
@@ -107,10 +107,14 @@ impl Options {
             partitions: 2,
             seconds: 60,
             retention_ms: seed.is_multiple_of(3).then_some(8_000),
-            storm: Arc::default(),
+            schedule: Arc::default(),
             script: None,
-            full: seed.is_multiple_of(FULL_EVERY),
-            course: if seed.is_multiple_of(7) || seed.is_multiple_of(5) { Course::Wide } else { Course::Deck },
+            full_mode: seed.is_multiple_of(FULL_MODE_EVERY),
+            pattern: if seed.is_multiple_of(7) || seed.is_multiple_of(5) {
+                FaultPattern::Extended
+            } else {
+                FaultPattern::Standard
+            },
             queue: None,
         }
     }
@@ -118,13 +122,21 @@ impl Options {
     /// Like [`Self::new`], but for 12 virtual seconds of the [brief](FaultPattern::Brief) pattern, with settings varied
     /// by the seed.
     pub fn brief(seed: u64) -> Self {
-        Self { seconds: 12, course: Course::Brief, storm: Arc::new(Storm::varied(seed)), ..Self::new(seed) }
+        Self {
+            seconds: 12,
+            pattern: FaultPattern::Brief,
+            schedule: Arc::new(FaultSchedule::from_seed(seed)),
+            ..Self::new(seed)
+        }
     }
 
     /// Returns these options with [`Perturbations`] drawn from the seed.
-    pub fn uneven(self) -> Self {
-        let storm = Storm { uneven: Uneven::drawn(self.seed), ..Storm::clone(&self.storm) };
-        Self { storm: Arc::new(storm), ..self }
+    pub fn with_perturbations(self) -> Self {
+        let schedule = FaultSchedule {
+            perturbations: Perturbations::from_seed(self.seed),
+            ..FaultSchedule::clone(&self.schedule)
+        };
+        Self { schedule: Arc::new(schedule), ..self }
     }
 }
 
@@ -138,7 +150,7 @@ pub struct Outcome {
     /// Panics, each with its source location, and nodes that did not start.
     pub failures: Vec<String>,
     /// Counters of the faults and rare states that the run covered.
-    pub sums: Sums,
+    pub coverage: Coverage,
     /// The faults that were drawn.
     pub faults: Vec<Step>,
     /// The history of clients' operations and nodes' internal events.
@@ -147,7 +159,7 @@ pub struct Outcome {
 
 impl Outcome {
     /// Whether the run had no anomaly or failure and did not get stuck.
-    pub fn is_good(&self) -> bool {
+    pub fn passed(&self) -> bool {
         self.verdict.is_clean() && self.stuck.is_none() && self.failures.is_empty()
     }
 
@@ -160,7 +172,7 @@ impl Outcome {
 }
 
 thread_local! {
-    static BEGUN: Cell<Option<tokio::time::Instant>> = const { Cell::new(None) };
+    static STARTED_AT: Cell<Option<tokio::time::Instant>> = const { Cell::new(None) };
     static FAILURES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -168,33 +180,33 @@ thread_local! {
 pub(crate) const LIVELOCK: &str = "livelock";
 
 /// Records a failure of the current run.
-fn note_failure(what: String) {
-    FAILURES.with_borrow_mut(|failures| failures.push(what));
+fn record_failure(message: String) {
+    FAILURES.with_borrow_mut(|failures| failures.push(message));
 }
 
 /// Installs a hook that records panics as failures, since tasks would swallow them.
-fn watch_panics() {
+fn install_panic_hook() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {
-        let before = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            if BEGUN.get().is_some() {
-                note_failure(panic.to_string());
+            if STARTED_AT.get().is_some() {
+                record_failure(panic.to_string());
             }
-            if BEGUN.get().is_none() || tracing::enabled!(tracing::Level::DEBUG) {
-                before(panic);
+            if STARTED_AT.get().is_none() || tracing::enabled!(tracing::Level::DEBUG) {
+                previous_hook(panic);
             }
         }));
     });
 }
 
-fn set_begun(at: Option<tokio::time::Instant>) {
-    BEGUN.set(at);
+fn set_started_at(at: Option<tokio::time::Instant>) {
+    STARTED_AT.set(at);
 }
 
 /// Returns the virtual time since this thread's simulation began, if one is running. Used for logs.
 pub fn virtual_time() -> Option<std::time::Duration> {
-    BEGUN.get().map(|begun| begun.elapsed())
+    STARTED_AT.get().map(|started| started.elapsed())
 }
 
 /// Runs the simulation of one seed and checks its history.
@@ -203,24 +215,24 @@ pub fn virtual_time() -> Option<std::time::Duration> {
 /// When the build cannot run a seed deterministically: tokio must be built with `--cfg tokio_unstable`.
 pub fn run(options: &Options) -> Result<Outcome, String> {
     crate::observe::install();
-    watch_panics();
+    install_panic_hook();
     let runtime = seeded_runtime(options.seed)?;
-    Uneven::begin(options);
+    Perturbations::configure_clock(options);
 
     let history = Rc::new(RefCell::new(History::default()));
     let local = tokio::task::LocalSet::new();
     let running = AssertUnwindSafe(|| local.block_on(&runtime, world::run(options.clone(), history.clone())));
-    let panicked = |_| (Some("the run panicked".into()), Sums::default(), Vec::new());
-    let (stuck, sums, faults) = catch_unwind(running).unwrap_or_else(panicked);
+    let panicked = |_| (Some("the run panicked".into()), Coverage::default(), Vec::new());
+    let (stuck, coverage, faults) = catch_unwind(running).unwrap_or_else(panicked);
 
     drop(local);
     drop(runtime);
-    crate::observe::listen(None);
-    set_begun(None);
+    crate::observe::set_sink(None);
+    set_started_at(None);
 
     let failures = FAILURES.take();
     let history = history.take();
-    Ok(Outcome { verdict: checker::check(&history), stuck, failures, sums, faults, history })
+    Ok(Outcome { verdict: checker::check(&history), stuck, failures, coverage, faults, history })
 }
 
 fn seeded_runtime(seed: u64) -> Result<tokio::runtime::Runtime, String> {
@@ -233,17 +245,17 @@ fn seeded_runtime(seed: u64) -> Result<tokio::runtime::Runtime, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::What;
+    use crate::history::EventKind;
 
     #[test]
-    fn a_history_or_a_livelock_gives_a_bug_away_and_a_panic_does_not() {
-        let sums = Sums::default();
+    fn anomaly_or_livelock_counts_as_evidence_but_panic_does_not() {
+        let coverage = Coverage::default();
         let faults = Vec::new();
         let history = History::default();
         let failures = vec!["panicked at log.rs: a frame went back".into()];
         let stuck = Some("the run panicked".into());
-        let mut outcome = Outcome { verdict: checker::check(&history), stuck, failures, sums, faults, history };
-        assert!(outcome.verdict.is_clean() && !outcome.is_good());
+        let mut outcome = Outcome { verdict: checker::check(&history), stuck, failures, coverage, faults, history };
+        assert!(outcome.verdict.is_clean() && !outcome.passed());
         assert_eq!(outcome.evidence(), [""; 0]);
 
         outcome.stuck = Some("timed out after 90 virtual s waiting for fault injection to end".into());
@@ -251,8 +263,8 @@ mod tests {
         outcome.stuck = Some(format!("{LIVELOCK}: task poll budget exceeded"));
         assert_eq!(outcome.evidence(), ["livelock: task poll budget exceeded"]);
 
-        outcome.history.push(0, 1, What::SendOk { partition: 0, value: 10, offset: 0, epoch: 2 });
-        outcome.history.push(1, 99, What::Final { partition: 0, start: 0, records: Vec::new() });
+        outcome.history.push(0, 1, EventKind::SendOk { partition: 0, value: 10, offset: 0, epoch: 2 });
+        outcome.history.push(1, 99, EventKind::FinalRead { partition: 0, start: 0, records: Vec::new() });
         outcome.verdict = checker::check(&outcome.history);
         assert!(outcome.evidence().len() > 1, "{:?}", outcome.evidence());
     }

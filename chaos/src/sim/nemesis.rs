@@ -4,173 +4,196 @@
 //! A step is a fault with the delay before it. A role names a node as a partition's leader or follower.
 
 use super::{
-    Course,
-    faults::{Fault, Loss, Role, Step, Who},
-    inject::{self, Chosen},
-    net::Rough,
-    sometimes::{LOSSY_CRASHES_MIN, PARTITIONS_MIN},
-    storm::{Card, Storm},
+    FaultPattern,
+    coverage::{LOSSY_CRASHES_MIN, PARTITIONS_MIN},
+    faults::{Fault, NodeRef, OutageKind, Role, Step},
+    inject::{self, RoleAssignment},
+    net::NetworkQuality,
+    schedule::{FaultKind, FaultSchedule},
     world::World,
 };
 use std::rc::Rc;
 
 /// Weight of `FaultKind::Extended` in the extended and brief patterns.
-const WIDE: usize = 8;
+const EXTENDED_WEIGHT: usize = 8;
 
 /// Injects faults until the fault phase ends, then heals the cluster.
-pub(super) async fn storm(world: Rc<World>) {
-    let mut chosen = Chosen::default();
-    world.net.be(world.options.storm.usual());
+pub(super) async fn run(world: Rc<World>) {
+    let mut roles = RoleAssignment::default();
+    world.net.set_quality(world.options.schedule.baseline_network());
     match world.options.script.clone() {
-        Some(script) => play(&world, &mut chosen, &script).await,
-        None if world.options.course == Course::Brief => brief(&world, &mut chosen).await,
-        None => draw_on(&world, &mut chosen).await,
+        Some(script) => run_steps(&world, &mut roles, &script).await,
+        None if world.options.pattern == FaultPattern::Brief => inject_brief_pattern(&world, &mut roles).await,
+        None => inject_random_faults(&world, &mut roles).await,
     }
 
     world.heal();
-    world.net.be(Rough::default());
-    for node in world.everybody() {
-        world.is_dragged(node, false);
-        world.on_disk(node, |disk| {
+    world.net.set_quality(NetworkQuality::default());
+    for node in world.node_ids() {
+        world.set_slow_disk(node, false);
+        world.with_disk(node, |disk| {
             disk.fill_up(false);
-            disk.fail_nothing();
-            disk.drag("", 1);
+            disk.clear_pending_failures();
+            disk.slow_down_syncs("", 1);
         });
     }
 
-    for node in world.everybody() {
+    for node in world.node_ids() {
         world.start(node).await;
     }
 }
 
-async fn play(world: &Rc<World>, chosen: &mut Chosen, steps: &[Step]) {
+async fn run_steps(world: &Rc<World>, roles: &mut RoleAssignment, steps: &[Step]) {
     for Step { pause_ms, fault } in steps {
-        inject::wait(*pause_ms).await;
-        inject::make(world, chosen, fault).await;
+        inject::sleep_ms(*pause_ms).await;
+        inject::inject_fault(world, roles, fault).await;
     }
 }
 
-async fn draw_on(world: &Rc<World>, chosen: &mut Chosen) {
-    let storm = world.options.storm.clone();
-    let mut deck = Vec::new();
-    while !world.is_calm() {
-        if deck.is_empty() {
-            deck = storm.cards();
-            if world.options.course == Course::Wide {
-                deck.extend([Card::Wide; WIDE]);
+async fn inject_random_faults(world: &Rc<World>, roles: &mut RoleAssignment) {
+    let schedule = world.options.schedule.clone();
+    let mut pool = Vec::new();
+    while !world.faults_stopped() {
+        if pool.is_empty() {
+            pool = schedule.pool();
+            if world.options.pattern == FaultPattern::Extended {
+                pool.extend([FaultKind::Extended; EXTENDED_WEIGHT]);
             }
-            deck.extend(uneven(&storm));
+            pool.extend(perturbation_kinds(&schedule));
         }
 
-        let card = usize::try_from(world.env.random_below(deck.len() as u64)).unwrap_or(0);
-        let card = lacking(world).unwrap_or_else(|| deck.swap_remove(card));
-        let mut steps = match card {
-            Card::Group => group(world, &storm),
+        let kind = usize::try_from(world.env.random_below(pool.len() as u64)).unwrap_or(0);
+        let kind = kind_below_minimum(world).unwrap_or_else(|| pool.swap_remove(kind));
+        let mut steps = match kind {
+            FaultKind::Sequence => draw_sequence(world, &schedule),
             // Peers detect a restored backup in the handshake, which frames mode does not have.
-            Card::OldDisk if world.options.full && world.is_sound() => old_disk(world),
-            card => one_or_more(world, draw(world, card)),
+            FaultKind::RestoreBackup if world.options.full_mode && world.can_lose_any_disk() => {
+                draw_backup_restore(world)
+            }
+            kind => expand_to_steps(world, draw_fault(world, kind)),
         };
 
         if let Some(first) = steps.first_mut() {
-            first.pause_ms += between(world, storm.pause_ms.0, storm.pause_ms.1);
+            first.pause_ms += random_between(world, schedule.pause_ms.0, schedule.pause_ms.1);
         }
-        make(world, chosen, steps).await;
+        record_and_run_steps(world, roles, steps).await;
     }
 }
 
 /// Returns the extra kinds of fault for a simulation with perturbations; none if the schedule has fault sequences,
 /// since it then targets a single weakness.
-fn uneven(storm: &Storm) -> &'static [Card] {
-    let has_more = !storm.uneven.is_even() && storm.groups.is_empty();
-    if has_more { &[Card::Stutter, Card::Stutter, Card::Close, Card::Fail, Card::NoFiles, Card::OldDisk] } else { &[] }
+fn perturbation_kinds(schedule: &FaultSchedule) -> &'static [FaultKind] {
+    let has_more = !schedule.perturbations.is_disabled() && schedule.sequences.is_empty();
+    if has_more {
+        &[
+            FaultKind::CpuThrottle,
+            FaultKind::CpuThrottle,
+            FaultKind::CancelShutdown,
+            FaultKind::FailReplicas,
+            FaultKind::FdExhaustion,
+            FaultKind::RestoreBackup,
+        ]
+    } else {
+        &[]
+    }
 }
 
 /// Injects the faults of `steps`, and records them so that the run can be saved as a script.
-async fn make(world: &Rc<World>, chosen: &mut Chosen, steps: Vec<Step>) {
-    world.drawn.borrow_mut().extend(steps.iter().cloned());
-    play(world, chosen, &steps).await;
+async fn record_and_run_steps(world: &Rc<World>, roles: &mut RoleAssignment, steps: Vec<Step>) {
+    world.drawn_faults.borrow_mut().extend(steps.iter().cloned());
+    run_steps(world, roles, &steps).await;
 }
 
 /// Runs the brief pattern: a disk loss in three of four runs, then a few faults close together.
-async fn brief(world: &Rc<World>, chosen: &mut Chosen) {
-    let pause_ms = between(world, 300, 3_000);
-    let roles = Fault::Choose { partition: partition(world), draw: world.env.random_below(2) };
-    let mut steps = vec![Step { pause_ms, fault: roles }];
+async fn inject_brief_pattern(world: &Rc<World>, roles: &mut RoleAssignment) {
+    let pause_ms = random_between(world, 300, 3_000);
+    let assign_roles = Fault::AssignRoles { partition: random_partition(world), random: world.env.random_below(2) };
+    let mut steps = vec![Step { pause_ms, fault: assign_roles }];
     if world.env.random_below(4) > 0 {
-        let node = Who::Role(one_of(world, &[Role::Leader, Role::First, Role::Second]));
-        steps.push(Step { pause_ms: 10, fault: Fault::Down { node, loses: Loss::Disk } });
-        steps.push(Step { pause_ms: one_of(world, &[20, 300, 1_500]), fault: Fault::Up { node } });
+        let node = NodeRef::Role(random_choice(world, &[Role::Leader, Role::FirstFollower, Role::SecondFollower]));
+        steps.push(Step { pause_ms: 10, fault: Fault::Down { node, loses: OutageKind::Disk } });
+        steps.push(Step { pause_ms: random_choice(world, &[20, 300, 1_500]), fault: Fault::Up { node } });
     }
-    make(world, chosen, steps).await;
+    record_and_run_steps(world, roles, steps).await;
 
-    let mut deck = world.options.storm.cards();
-    deck.extend([Card::Wide; WIDE]);
-    deck.extend(uneven(&world.options.storm));
+    let mut pool = world.options.schedule.pool();
+    pool.extend([FaultKind::Extended; EXTENDED_WEIGHT]);
+    pool.extend(perturbation_kinds(&world.options.schedule));
 
     for _ in 0..=world.env.random_below(3) {
-        let any = || draw(world, one_of(world, &deck));
+        let draw_any = || draw_fault(world, random_choice(world, &pool));
         let fault = match world.env.random_below(4) {
             0 => {
                 // Three replicas cannot survive damage to two disks at once.
-                let harms = |fault: &Fault| matches!(fault, Fault::Wipe { .. } | Fault::Flip { .. });
-                let first = any();
-                let second = std::iter::repeat_with(any).find(|second| !(harms(&first) && harms(second)));
-                Fault::Together { faults: [Some(first), second].into_iter().flatten().collect() }
+                let damages_disk = |fault: &Fault| matches!(fault, Fault::Wipe { .. } | Fault::BitFlip { .. });
+                let first = draw_any();
+                let second =
+                    std::iter::repeat_with(draw_any).find(|second| !(damages_disk(&first) && damages_disk(second)));
+                Fault::Concurrent { faults: [Some(first), second].into_iter().flatten().collect() }
             }
-            _ => any(),
+            _ => draw_any(),
         };
-        make(world, chosen, vec![Step { pause_ms: one_of(world, &[0, 30, 150, 500, 1_500]), fault }]).await;
+        record_and_run_steps(
+            world,
+            roles,
+            vec![Step { pause_ms: random_choice(world, &[0, 30, 150, 500, 1_500]), fault }],
+        )
+        .await;
     }
 }
 
 /// Turns a fault into steps. In the extended pattern a disk loss is usually followed by more, each as soon as the lost
 /// voters are replaced.
-fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
-    let more = if world.options.course == Course::Wide && matches!(fault, Fault::Wipe { .. }) {
+fn expand_to_steps(world: &World, fault: Fault) -> Vec<Step> {
+    let extra_wipes = if world.options.pattern == FaultPattern::Extended && matches!(fault, Fault::Wipe { .. }) {
         world.env.random_below(4)
     } else {
         0
     };
     let next = |_| {
         let fault = Fault::WipeNext {
-            draw: world.env.random_below(1_000),
-            within_ms: 15_000,
-            down_ms: between(world, 20, 1_000),
+            random: world.env.random_below(1_000),
+            timeout_ms: 15_000,
+            down_ms: random_between(world, 20, 1_000),
         };
-        Step { pause_ms: between(world, 0, 300), fault }
+        Step { pause_ms: random_between(world, 0, 300), fault }
     };
-    let follow: Vec<_> = (0..more).map(next).collect();
-    [Step { pause_ms: 0, fault }].into_iter().chain(follow).collect()
+    let follow_ups: Vec<_> = (0..extra_wipes).map(next).collect();
+    [Step { pause_ms: 0, fault }].into_iter().chain(follow_ups).collect()
 }
 
 /// Draws steps that back up a node's disk, restart the node, and restore the backup. Peers then reject the node, so the
 /// last steps wipe its disk, as their error message advises.
-fn old_disk(world: &World) -> Vec<Step> {
-    let node = Who::Node(any(world));
+fn draw_backup_restore(world: &World) -> Vec<Step> {
+    let node = NodeRef::Node(random_node(world));
     let restart = |(pause_ms, loses)| {
         [Step { pause_ms, fault: Fault::Down { node, loses } }, Step { pause_ms: 100, fault: Fault::Up { node } }]
     };
-    let lives = [(0, Loss::Process), (3_000, Loss::SinceBackup), (between(world, 500, 3_000), Loss::Disk)];
+    let outages = [
+        (0, OutageKind::Process),
+        (3_000, OutageKind::SinceBackup),
+        (random_between(world, 500, 3_000), OutageKind::Disk),
+    ];
     [Step { pause_ms: 0, fault: Fault::BackUp { node } }]
         .into_iter()
-        .chain(lives.into_iter().flat_map(restart))
+        .chain(outages.into_iter().flat_map(restart))
         .collect()
 }
 
 /// Draws one of the schedule's fault sequences, and randomises its partition, follower order and delays.
-fn group(world: &World, storm: &Storm) -> Vec<Step> {
-    let which = usize::try_from(world.env.random_below(storm.groups.len() as u64)).unwrap_or(0);
-    let mut steps = storm.groups.get(which).cloned().unwrap_or_default();
-    let takes_a_disk = |step: &Step| matches!(step.fault, Fault::Down { loses: Loss::Disk, .. });
-    if steps.iter().any(takes_a_disk) && !world.is_sound() {
-        return vec![Step { pause_ms: 0, fault: draw(world, Card::Break) }];
+fn draw_sequence(world: &World, schedule: &FaultSchedule) -> Vec<Step> {
+    let index = usize::try_from(world.env.random_below(schedule.sequences.len() as u64)).unwrap_or(0);
+    let mut steps = schedule.sequences.get(index).cloned().unwrap_or_default();
+    let loses_disk = |step: &Step| matches!(step.fault, Fault::Down { loses: OutageKind::Disk, .. });
+    if steps.iter().any(loses_disk) && !world.can_lose_any_disk() {
+        return vec![Step { pause_ms: 0, fault: draw_fault(world, FaultKind::BreakConnections) }];
     }
 
     for step in &mut steps {
-        let most = step.pause_ms * storm.wobble / 100;
-        step.pause_ms = between(world, step.pause_ms - most, step.pause_ms + most + 1);
-        if let Fault::Choose { partition: of, draw } = &mut step.fault {
-            (*of, *draw) = (partition(world), world.env.random_below(2));
+        let spread = step.pause_ms * schedule.delay_jitter_percent / 100;
+        step.pause_ms = random_between(world, step.pause_ms - spread, step.pause_ms + spread + 1);
+        if let Fault::AssignRoles { partition, random } = &mut step.fault {
+            (*partition, *random) = (random_partition(world), world.env.random_below(2));
         }
     }
     steps
@@ -178,162 +201,181 @@ fn group(world: &World, storm: &Storm) -> Vec<Step> {
 
 /// Returns a leader crash or a network partition if the run has had too few so far to reach its required
 /// minimum of them. Aims a little higher, so that the minimum is reached well before the end.
-fn lacking(world: &World) -> Option<Card> {
+fn kind_below_minimum(world: &World) -> Option<FaultKind> {
     let total = world.options.seconds.max(1) * 1_000_000;
-    let due = |least: u64| least * world.now() / total;
-    let sums = world.sums.borrow();
+    let due = |min: u64| min * world.now_us() / total;
+    let coverage = world.coverage.borrow();
     match () {
         () if world.options.seconds < 60 => None,
-        () if sums.lossy_crashes < due(LOSSY_CRASHES_MIN + 2) => Some(Card::CrashLeader),
-        () if sums.partitions < due(PARTITIONS_MIN + 1) => Some(Card::Alone),
+        () if coverage.lossy_crashes < due(LOSSY_CRASHES_MIN + 2) => Some(FaultKind::CrashLeader),
+        () if coverage.partitions < due(PARTITIONS_MIN + 1) => Some(FaultKind::Isolate),
         () => None,
     }
 }
 
-fn draw(world: &World, card: Card) -> Fault {
-    match card {
-        Card::Crash => Fault::Crash { node: any(world), down_ms: down(world) },
-        Card::CrashLeader => Fault::CrashLeader { partition: partition(world), down_ms: down(world) },
-        Card::Blackout => Fault::Blackout { down_ms: between(world, 100, 1_000) },
-        Card::Alone => {
-            Fault::Alone { node: any(world), clients: world.env.random_below(2) == 0, ms: between(world, 300, 4_000) }
+fn draw_fault(world: &World, kind: FaultKind) -> Fault {
+    match kind {
+        FaultKind::Crash => Fault::Crash { node: random_node(world), down_ms: random_downtime_ms(world) },
+        FaultKind::CrashLeader => {
+            Fault::CrashLeader { partition: random_partition(world), down_ms: random_downtime_ms(world) }
         }
-        Card::OneWay => {
-            let (from, to) = pair(world);
-            Fault::OneWay { from, to, ms: between(world, 300, 3_000) }
-        }
-        Card::Break => {
-            let (from, to) = pair(world);
-            Fault::Break { from, to }
-        }
-        Card::Stall => Fault::Stall { node: any(world), ms: between(world, 50, 1_500) },
-        Card::Jump => {
-            let by = i64::try_from(world.env.random_below(20_000)).unwrap_or(0) - 10_000;
-            Fault::Jump { node: any(world), by_ms: by }
-        }
-        Card::Deaf => {
-            let process = 21 + u32::try_from(world.env.random_below(world.options.storm.members.into())).unwrap_or(0);
-            Fault::Deaf { process, ms: between(world, 1_000, 6_000) }
-        }
-        Card::Flip if world.env.random_below(2) == 0 => flip(world, ".seg"),
-        Card::Flip => flip(world, "wal/"),
-        Card::Wipe => match world.fragile() {
-            Some(node) => Fault::Wipe { node, down_ms: between(world, 100, 2_000) },
-            None => Fault::Break { from: 2, to: 1 },
+        FaultKind::Blackout => Fault::Blackout { down_ms: random_between(world, 100, 1_000) },
+        FaultKind::Isolate => Fault::Isolate {
+            node: random_node(world),
+            clients: world.env.random_below(2) == 0,
+            ms: random_between(world, 300, 4_000),
         },
-        Card::Stutter => {
-            Fault::Stutter { node: any(world), stand_ms: between(world, 30, 81), ms: between(world, 1_000, 5_000) }
+        FaultKind::OneWay => {
+            let (from, to) = random_node_pair(world);
+            Fault::OneWay { from, to, ms: random_between(world, 300, 3_000) }
         }
-        Card::Fail => Fault::Fail { node: any(world), apart_ms: between(world, 0, 10), ms: between(world, 500, 2_000) },
-        Card::Close => {
-            Fault::Close { node: any(world), patience_ms: between(world, 0, 1_000), down_ms: between(world, 20, 1_000) }
+        FaultKind::BreakConnections => {
+            let (from, to) = random_node_pair(world);
+            Fault::BreakConnections { from, to }
         }
-        Card::NoFiles => Fault::NoFiles { node: any(world), ms: between(world, 100, 3_000) },
-        Card::Rare | Card::Group | Card::OldDisk => rare(world),
-        Card::Wide => wide(world),
+        FaultKind::DiskStall => Fault::DiskStall { node: random_node(world), ms: random_between(world, 50, 1_500) },
+        FaultKind::ClockJump => {
+            let by_ms = i64::try_from(world.env.random_below(20_000)).unwrap_or(0) - 10_000;
+            Fault::ClockJump { node: random_node(world), by_ms }
+        }
+        FaultKind::IsolateClient => {
+            let process =
+                21 + u32::try_from(world.env.random_below(world.options.schedule.members.into())).unwrap_or(0);
+            Fault::IsolateClient { process, ms: random_between(world, 1_000, 6_000) }
+        }
+        FaultKind::BitFlip if world.env.random_below(2) == 0 => draw_bit_flip(world, ".seg"),
+        FaultKind::BitFlip => draw_bit_flip(world, "wal/"),
+        FaultKind::Wipe => match world.pick_node_to_damage() {
+            Some(node) => Fault::Wipe { node, down_ms: random_between(world, 100, 2_000) },
+            None => Fault::BreakConnections { from: 2, to: 1 },
+        },
+        FaultKind::CpuThrottle => Fault::CpuThrottle {
+            node: random_node(world),
+            paused_ms: random_between(world, 30, 81),
+            ms: random_between(world, 1_000, 5_000),
+        },
+        FaultKind::FailReplicas => Fault::FailReplicas {
+            node: random_node(world),
+            interval_ms: random_between(world, 0, 10),
+            ms: random_between(world, 500, 2_000),
+        },
+        FaultKind::CancelShutdown => Fault::CancelShutdown {
+            node: random_node(world),
+            cancel_after_ms: random_between(world, 0, 1_000),
+            down_ms: random_between(world, 20, 1_000),
+        },
+        FaultKind::FdExhaustion => {
+            Fault::FdExhaustion { node: random_node(world), ms: random_between(world, 100, 3_000) }
+        }
+        FaultKind::Rare | FaultKind::Sequence | FaultKind::RestoreBackup => draw_rare_fault(world),
+        FaultKind::Extended => draw_extended_fault(world),
     }
 }
 
 /// Draws one of the faults that only `FaultKind::Extended` adds.
-fn wide(world: &World) -> Fault {
+fn draw_extended_fault(world: &World) -> Fault {
     match world.env.random_below(12) {
-        0..3 => Fault::Pause { node: any(world), ms: between(world, 100, 4_000) },
-        3 | 4 => link_quality(world),
-        5 => Fault::WriteError { node: any(world) },
-        6 => Fault::ReadError { node: any(world) },
+        0..3 => Fault::Pause { node: random_node(world), ms: random_between(world, 100, 4_000) },
+        3 | 4 => draw_link_quality(world),
+        5 => Fault::WriteError { node: random_node(world) },
+        6 => Fault::ReadError { node: random_node(world) },
         7 => {
-            let by = i64::try_from(world.env.random_below(1_200_000)).unwrap_or(0) - 600_000;
-            Fault::Jump { node: any(world), by_ms: by }
+            let by_ms = i64::try_from(world.env.random_below(1_200_000)).unwrap_or(0) - 600_000;
+            Fault::ClockJump { node: random_node(world), by_ms }
         }
-        8 | 9 => draw(world, Card::Wipe),
-        _ => Fault::Together { faults: vec![companion(world), companion(world)] },
+        8 | 9 => draw_fault(world, FaultKind::Wipe),
+        _ => Fault::Concurrent { faults: vec![draw_combinable_fault(world), draw_combinable_fault(world)] },
     }
 }
 
-fn link_quality(world: &World) -> Fault {
+fn draw_link_quality(world: &World) -> Fault {
     // One direction of one link, everything that one node sends, or all links.
     let (from, to) = match world.env.random_below(3) {
-        0 => pair(world),
-        1 => (any(world), 0),
+        0 => random_node_pair(world),
+        1 => (random_node(world), 0),
         _ => (0, 0),
     };
-    let of_thousand = |most: u64| u16::try_from(world.env.random_below(most)).unwrap_or(0);
-    let lost = of_thousand(300);
-    let twice = of_thousand(200);
-    let late = of_thousand(200);
+    let per_thousand = |max: u64| u16::try_from(world.env.random_below(max)).unwrap_or(0);
+    let lost = per_thousand(300);
+    let duplicated = per_thousand(200);
+    let delayed = per_thousand(200);
     Fault::LinkQuality {
         from,
         to,
-        jitter_ms: between(world, 0, 80),
+        jitter_ms: random_between(world, 0, 80),
         lost,
-        twice,
-        late,
-        ms: between(world, 1_000, 6_000),
+        duplicated,
+        delayed,
+        ms: random_between(world, 1_000, 6_000),
     }
 }
 
 /// Draws a fault that can be combined with any other.
-fn companion(world: &World) -> Fault {
+fn draw_combinable_fault(world: &World) -> Fault {
     match world.env.random_below(6) {
-        0 => Fault::Pause { node: any(world), ms: between(world, 300, 3_000) },
-        1 => Fault::Kill { node: any(world), down_ms: down(world) },
-        2 => draw(world, Card::Crash),
-        3 => draw(world, Card::CrashLeader),
-        4 => draw(world, Card::Alone),
-        _ => draw(world, Card::Stall),
+        0 => Fault::Pause { node: random_node(world), ms: random_between(world, 300, 3_000) },
+        1 => Fault::Kill { node: random_node(world), down_ms: random_downtime_ms(world) },
+        2 => draw_fault(world, FaultKind::Crash),
+        3 => draw_fault(world, FaultKind::CrashLeader),
+        4 => draw_fault(world, FaultKind::Isolate),
+        _ => draw_fault(world, FaultKind::DiskStall),
     }
 }
 
-fn flip(world: &World, within: &str) -> Fault {
-    match world.fragile() {
+fn draw_bit_flip(world: &World, path_contains: &str) -> Fault {
+    match world.pick_node_to_damage() {
         Some(node) => {
-            let draw = world.env.random_u64() >> 1;
-            Fault::Flip { node, within: within.to_owned(), draw, down_ms: down(world) }
+            let random = world.env.random_u64() >> 1;
+            Fault::BitFlip { node, path_contains: path_contains.to_owned(), random, down_ms: random_downtime_ms(world) }
         }
-        None => Fault::Break { from: 1, to: 2 },
+        None => Fault::BreakConnections { from: 1, to: 2 },
     }
 }
 
-fn rare(world: &World) -> Fault {
+fn draw_rare_fault(world: &World) -> Fault {
     match world.env.random_below(12) {
-        0 => Fault::Kill { node: any(world), down_ms: down(world) },
-        1 => Fault::Bridge { node: any(world), ms: between(world, 300, 3_000) },
-        2 => Fault::Slow { jitter_ms: between(world, 10, 60), break_one_in: 200, ms: between(world, 500, 3_000) },
-        3 => Fault::Full { node: any(world), ms: between(world, 500, 3_000) },
-        4 => Fault::SyncError { node: any(world) },
-        5 => Fault::Transfer { partition: partition(world), unreachable: false },
-        6 | 7 => Fault::Transfer { partition: partition(world), unreachable: true },
-        8 | 9 => draw(world, Card::Deaf),
-        10 => flip(world, "wal/"),
-        _ => draw(world, Card::Wipe),
+        0 => Fault::Kill { node: random_node(world), down_ms: random_downtime_ms(world) },
+        1 => Fault::Bridge { node: random_node(world), ms: random_between(world, 300, 3_000) },
+        2 => Fault::SlowNetwork {
+            jitter_ms: random_between(world, 10, 60),
+            break_one_in: 200,
+            ms: random_between(world, 500, 3_000),
+        },
+        3 => Fault::DiskFull { node: random_node(world), ms: random_between(world, 500, 3_000) },
+        4 => Fault::SyncError { node: random_node(world) },
+        5 => Fault::TransferLeader { partition: random_partition(world), unreachable: false },
+        6 | 7 => Fault::TransferLeader { partition: random_partition(world), unreachable: true },
+        8 | 9 => draw_fault(world, FaultKind::IsolateClient),
+        10 => draw_bit_flip(world, "wal/"),
+        _ => draw_fault(world, FaultKind::Wipe),
     }
 }
 
-fn one_of<T: Copy>(world: &World, of: &[T]) -> T {
-    of[usize::try_from(world.env.random_below(of.len() as u64)).unwrap_or(0)]
+fn random_choice<T: Copy>(world: &World, choices: &[T]) -> T {
+    choices[usize::try_from(world.env.random_below(choices.len() as u64)).unwrap_or(0)]
 }
 
-fn between(world: &World, least: u64, most: u64) -> u64 {
-    least + world.env.random_below(most - least)
+fn random_between(world: &World, min: u64, max: u64) -> u64 {
+    min + world.env.random_below(max - min)
 }
 
 /// Draws a node's downtime in milliseconds, now and then too short for its peers to suspect a failure.
-fn down(world: &World) -> u64 {
-    let most = if world.env.random_below(3) == 0 { 300 } else { 2_500 };
-    between(world, 20, most)
+fn random_downtime_ms(world: &World) -> u64 {
+    let max = if world.env.random_below(3) == 0 { 300 } else { 2_500 };
+    random_between(world, 20, max)
 }
 
-fn any(world: &World) -> u32 {
+fn random_node(world: &World) -> u32 {
     1 + u32::try_from(world.env.random_below(world.options.nodes.into())).unwrap_or(0)
 }
 
-fn partition(world: &World) -> u32 {
+fn random_partition(world: &World) -> u32 {
     u32::try_from(world.env.random_below(world.options.partitions.into())).unwrap_or(0)
 }
 
 /// Draws two different nodes.
-fn pair(world: &World) -> (u32, u32) {
-    let from = any(world);
+fn random_node_pair(world: &World) -> (u32, u32) {
+    let from = random_node(world);
     let others = world.options.nodes.saturating_sub(1).max(1);
     let step = 1 + u32::try_from(world.env.random_below(others.into())).unwrap_or(0);
     (from, (from - 1 + step) % world.options.nodes + 1)

@@ -5,9 +5,8 @@
 //! suffer those, and QUIC hides them from the frames above.
 
 use super::{
-    Options,
+    Options, coverage,
     link::{Line, SimDialer},
-    sometimes,
 };
 use highwater::{
     client::{Dialer, QuicDialer},
@@ -32,9 +31,9 @@ use std::{
 };
 
 /// Each node's port for native clients; `PEER_PORT` and `CONTROL_PORT` are its ports for other nodes.
-pub(super) const NATIVE: u16 = 7420;
-pub(super) const PEER: u16 = 7421;
-pub(super) const CONTROL: u16 = 7422;
+pub(super) const NATIVE_PORT: u16 = 7420;
+pub(super) const PEER_PORT: u16 = 7421;
+pub(super) const CONTROL_PORT: u16 = 7422;
 
 /// The network of one simulation, in one of the two modes.
 pub(super) enum Net {
@@ -51,12 +50,12 @@ pub(super) struct Lan {
     nodes: u32,
     /// First byte of all IP addresses: 127 (loopback) makes QUIC send large packets without MTU discovery, 10 small
     /// ones with it.
-    net: u8,
+    first_octet: u8,
 }
 
 /// A client's transport to the nodes. Clones share it.
 #[derive(Clone)]
-pub(super) enum ClientPath {
+pub(super) enum ClientTransport {
     /// Frames mode: connections in memory.
     Frames(SimDialer),
     /// Full mode: QUIC from the client's own simulated host, which has this address.
@@ -65,75 +64,75 @@ pub(super) enum ClientPath {
 
 /// Network quality: jitter, breaks and loss.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Rough {
+pub(super) struct NetworkQuality {
     pub(super) jitter_ms: u64,
     /// In frames mode: maximum delay in milliseconds between the two ends noticing a broken connection.
-    pub(super) apart_ms: u64,
+    pub(super) detection_skew_ms: u64,
     /// In frames mode: a message breaks its connection with a chance of 1 in this number; 0: never.
     pub(super) break_one_in: u64,
     /// Datagrams lost, per thousand; `duplicated` and `delayed` are the rates of duplicated and of long delayed ones.
     pub(super) lost: u16,
-    pub(super) twice: u16,
-    pub(super) late: u16,
+    pub(super) duplicated: u16,
+    pub(super) delayed: u16,
 }
 
-impl Rough {
+impl NetworkQuality {
     fn link_quality(self) -> LinkQuality {
-        let calm = LinkQuality::CALM;
+        let baseline = LinkQuality::HEALTHY;
         LinkQuality {
-            delay: calm.delay,
-            jitter: calm.jitter + Duration::from_millis(self.jitter_ms),
-            lost: calm.lost + self.lost,
-            twice: calm.twice + self.twice,
-            late: calm.late + self.late,
+            delay: baseline.delay,
+            jitter: baseline.jitter + Duration::from_millis(self.jitter_ms),
+            lost: baseline.lost + self.lost,
+            twice: baseline.twice + self.duplicated,
+            late: baseline.late + self.delayed,
         }
     }
 }
 
 impl Net {
     pub(super) fn new(options: &Options, seed: u64) -> Net {
-        if !options.full {
+        if !options.full_mode {
             return Net::Frames(Hub::new(seed, Timing::default()));
         }
-        let net = if options.seed.is_multiple_of(2) { 127 } else { 10 };
-        let nodes = (1..=options.nodes).map(|node| (types::NodeId(node), address(net, 0, node)));
+        let first_octet = if options.seed.is_multiple_of(2) { 127 } else { 10 };
+        let nodes = (1..=options.nodes).map(|node| (types::NodeId(node), host_address(first_octet, 0, node)));
         let certificates = Certificates::new("sim", seed, nodes);
-        Net::Full(Lan { wire: Wire::new(seed, LinkQuality::CALM), certificates, nodes: options.nodes, net })
+        Net::Full(Lan { wire: Wire::new(seed, LinkQuality::HEALTHY), certificates, nodes: options.nodes, first_octet })
     }
 
     /// Creates the transport of the client with id `process`. Its tasks belong to no node, so no node's crash ends
     /// them.
-    pub(super) fn way(&self, env: &Env, process: u32, line: Line) -> ClientPath {
+    pub(super) fn new_client_transport(&self, env: &Env, process: u32, link: Line) -> ClientTransport {
         match self {
-            Net::Frames(_) => ClientPath::Frames(SimDialer::over(line)),
+            Net::Frames(_) => ClientTransport::Frames(SimDialer::over(link)),
             Net::Full(lan) => {
-                let address = address(lan.net, 1, process);
+                let address = host_address(lan.first_octet, 1, process);
                 let host = lan.wire.join(address);
-                for (node, farther) in line.farther {
-                    let calm = LinkQuality::CALM;
-                    let quality = LinkQuality { delay: calm.delay + farther, ..calm };
-                    lan.wire.set_quality_of(address, lan.of(node), quality);
-                    lan.wire.set_quality_of(lan.of(node), address, quality);
+                for (node, extra_delay) in link.farther {
+                    let baseline = LinkQuality::HEALTHY;
+                    let quality = LinkQuality { delay: baseline.delay + extra_delay, ..baseline };
+                    lan.wire.set_quality_of(address, lan.node_address(node), quality);
+                    lan.wire.set_quality_of(lan.node_address(node), address, quality);
                 }
-                let own = Env::simulated(env.random_u64(), env.now_ms(), TaskSet::default());
-                ClientPath::Full(lan.certificates.dialer(&own, &*host, address), address)
+                let client_env = Env::simulated(env.random_u64(), env.now_ms(), TaskSet::default());
+                ClientTransport::Full(lan.certificates.dialer(&client_env, &*host, address), address)
             }
         }
     }
 
     /// Returns a node's bootstrap address for clients.
-    pub(super) fn bootstrap(&self, node: u32) -> String {
+    pub(super) fn bootstrap_address(&self, node: u32) -> String {
         match self {
             Net::Frames(_) => format!("node-{node}"),
-            Net::Full(lan) => format!("{}:{NATIVE}", lan.of(node)),
+            Net::Full(lan) => format!("{}:{NATIVE_PORT}", lan.node_address(node)),
         }
     }
 
     /// Detaches a node that is down: nothing that it sends from now on arrives.
-    pub(super) fn cut(&self, node: u32) {
+    pub(super) fn detach(&self, node: u32) {
         match self {
             Net::Frames(hub) => hub.cut(NodeId(node)),
-            Net::Full(lan) => lan.wire.cut(lan.of(node)),
+            Net::Full(lan) => lan.wire.cut(lan.node_address(node)),
         }
     }
 
@@ -141,7 +140,7 @@ impl Net {
     pub(super) fn block(&self, from: u32, to: u32) {
         match self {
             Net::Frames(hub) => hub.block(NodeId(from), NodeId(to)),
-            Net::Full(lan) => lan.wire.block(lan.of(from), lan.of(to)),
+            Net::Full(lan) => lan.wire.block(lan.node_address(from), lan.node_address(to)),
         }
     }
 
@@ -150,8 +149,8 @@ impl Net {
         match self {
             Net::Frames(hub) => hub.heal_between(NodeId(a), NodeId(b)),
             Net::Full(lan) => {
-                lan.wire.unblock(lan.of(a), lan.of(b));
-                lan.wire.unblock(lan.of(b), lan.of(a));
+                lan.wire.unblock(lan.node_address(a), lan.node_address(b));
+                lan.wire.unblock(lan.node_address(b), lan.node_address(a));
             }
         }
     }
@@ -178,77 +177,94 @@ impl Net {
     }
 
     /// Sets the quality of all links.
-    pub(super) fn be(&self, rough: Rough) {
+    pub(super) fn set_quality(&self, quality: NetworkQuality) {
         match self {
             Net::Frames(hub) => {
-                let jitter = Timing::default().jitter + Duration::from_millis(rough.jitter_ms);
-                hub.set_timing(Timing { jitter, apart: Duration::from_millis(rough.apart_ms), ..Timing::default() });
-                hub.break_one_in(rough.break_one_in);
+                let jitter = Timing::default().jitter + Duration::from_millis(quality.jitter_ms);
+                hub.set_timing(Timing {
+                    jitter,
+                    apart: Duration::from_millis(quality.detection_skew_ms),
+                    ..Timing::default()
+                });
+                hub.break_one_in(quality.break_one_in);
             }
-            Net::Full(lan) => lan.wire.set_quality(rough.link_quality()),
+            Net::Full(lan) => lan.wire.set_quality(quality.link_quality()),
         }
     }
 
     /// Sets the quality of the link from one node to another; 0: any node. In frames mode, sets that of all links.
-    pub(super) fn be_between(&self, from: u32, to: u32, rough: Rough) {
-        let Net::Full(lan) = self else { return self.be(rough) };
+    pub(super) fn set_link_quality(&self, from: u32, to: u32, quality: NetworkQuality) {
+        let Net::Full(lan) = self else { return self.set_quality(quality) };
         if (from, to) == (0, 0) {
-            return self.be(rough);
+            return self.set_quality(quality);
         }
-        let some = |one: u32| if one == 0 { 1..=lan.nodes } else { one..=one };
-        for (from, to) in some(from).flat_map(|from| some(to).map(move |to| (from, to))) {
-            lan.wire.set_quality_of(lan.of(from), lan.of(to), rough.link_quality());
+        let matching_nodes = |node: u32| if node == 0 { 1..=lan.nodes } else { node..=node };
+        for (from, to) in matching_nodes(from).flat_map(|from| matching_nodes(to).map(move |to| (from, to))) {
+            lan.wire.set_quality_of(lan.node_address(from), lan.node_address(to), quality.link_quality());
         }
     }
 
     /// In full mode: returns how many datagrams were lost, duplicated, delayed and blocked, each under the name of its
     /// coverage counter.
-    pub(super) fn reached(&self) -> Vec<(&'static str, u64)> {
+    pub(super) fn coverage_counts(&self) -> Vec<(&'static str, u64)> {
         let Net::Full(lan) = self else { return Vec::new() };
         let counts = lan.wire.counts();
         vec![
-            (sometimes::LOST, counts.lost),
-            (sometimes::TWICE, counts.twice),
-            (sometimes::LATE, counts.late),
-            (sometimes::BLOCKED, counts.blocked),
+            (coverage::DATAGRAM_LOST, counts.lost),
+            (coverage::DATAGRAM_DUPLICATED, counts.twice),
+            (coverage::DATAGRAM_DELAYED, counts.late),
+            (coverage::DATAGRAM_BLOCKED, counts.blocked),
         ]
     }
 
     /// In frames mode: breaks clients' connections to a node.
-    pub(super) fn cut_clients<'a>(&self, node: u32, ways: impl Iterator<Item = &'a ClientPath>) {
-        for way in ways {
-            if let ClientPath::Frames(dialer) = way {
+    pub(super) fn break_client_connections<'a>(
+        &self,
+        node: u32,
+        transports: impl Iterator<Item = &'a ClientTransport>,
+    ) {
+        for transport in transports {
+            if let ClientTransport::Frames(dialer) = transport {
                 dialer.cut(node);
             }
         }
     }
 
     /// Partitions a node from all clients, or reconnects it.
-    pub(super) fn part_clients<'a>(&self, node: u32, part: bool, ways: impl Iterator<Item = &'a ClientPath>) {
-        for way in ways {
-            match (way, self) {
-                (ClientPath::Frames(dialer), _) if part => dialer.part(node),
-                (ClientPath::Frames(dialer), _) => dialer.join(node),
-                (ClientPath::Full(_, client), Net::Full(lan)) if part => lan.part(*client, node),
-                (ClientPath::Full(_, client), Net::Full(lan)) => lan.join(*client, node),
-                (ClientPath::Full(..), Net::Frames(_)) => {}
+    pub(super) fn set_clients_blocked<'a>(
+        &self,
+        node: u32,
+        blocked: bool,
+        transports: impl Iterator<Item = &'a ClientTransport>,
+    ) {
+        for transport in transports {
+            match (transport, self) {
+                (ClientTransport::Frames(dialer), _) if blocked => dialer.partition(node),
+                (ClientTransport::Frames(dialer), _) => dialer.heal(node),
+                (ClientTransport::Full(_, client), Net::Full(lan)) if blocked => lan.block_client(*client, node),
+                (ClientTransport::Full(_, client), Net::Full(lan)) => lan.unblock_client(*client, node),
+                (ClientTransport::Full(..), Net::Frames(_)) => {}
             }
         }
     }
 
     /// Cuts a client off from all nodes until it is [reconnected](Net::reconnect_client).
-    pub(super) fn deafen(&self, way: &ClientPath, time: Duration) {
-        match (way, self) {
-            (ClientPath::Frames(dialer), _) => dialer.deafen(time),
-            (ClientPath::Full(_, client), Net::Full(lan)) => (1..=lan.nodes).for_each(|node| lan.part(*client, node)),
-            (ClientPath::Full(..), Net::Frames(_)) => {}
+    pub(super) fn isolate_client(&self, transport: &ClientTransport, duration: Duration) {
+        match (transport, self) {
+            (ClientTransport::Frames(dialer), _) => dialer.isolate(duration),
+            (ClientTransport::Full(_, client), Net::Full(lan)) => {
+                (1..=lan.nodes).for_each(|node| lan.block_client(*client, node))
+            }
+            (ClientTransport::Full(..), Net::Frames(_)) => {}
         }
     }
 
     /// Reconnects a client to all nodes except those in `unreachable_nodes`.
-    pub(super) fn hear(&self, way: &ClientPath, parted: &BTreeSet<u32>) {
-        if let (ClientPath::Full(_, client), Net::Full(lan)) = (way, self) {
-            (1..=lan.nodes).filter(|node| !parted.contains(node)).for_each(|node| lan.join(*client, node));
+    pub(super) fn reconnect_client(&self, transport: &ClientTransport, unreachable_nodes: &BTreeSet<u32>) {
+        if let (ClientTransport::Full(_, client), Net::Full(lan)) = (transport, self) {
+            (1..=lan.nodes)
+                .filter(|node| !unreachable_nodes.contains(node))
+                .for_each(|node| lan.unblock_client(*client, node));
         }
     }
 
@@ -259,9 +275,9 @@ impl Net {
     }
 
     /// In full mode: attaches a booting node to the simulated LAN, and returns its certificates.
-    pub(super) fn plug_in(&self, node: u32, env: &Env) -> Option<Pem> {
+    pub(super) fn attach(&self, node: u32, env: &Env) -> Option<Pem> {
         let Net::Full(lan) = self else { return None };
-        env.take_sockets_from(lan.wire.join(lan.of(node)));
+        env.take_sockets_from(lan.wire.join(lan.node_address(node)));
         Some(lan.certificates.of(types::NodeId(node)))
     }
 
@@ -269,37 +285,37 @@ impl Net {
     pub(super) fn address_of(&self, node: u32) -> Option<IpAddr> {
         match self {
             Net::Frames(_) => None,
-            Net::Full(lan) => Some(lan.of(node)),
+            Net::Full(lan) => Some(lan.node_address(node)),
         }
     }
 }
 
 impl Lan {
-    fn of(&self, node: u32) -> IpAddr {
-        address(self.net, 0, node)
+    fn node_address(&self, node: u32) -> IpAddr {
+        host_address(self.first_octet, 0, node)
     }
 
-    fn part(&self, client: IpAddr, node: u32) {
-        self.wire.block(client, self.of(node));
-        self.wire.block(self.of(node), client);
+    fn block_client(&self, client: IpAddr, node: u32) {
+        self.wire.block(client, self.node_address(node));
+        self.wire.block(self.node_address(node), client);
     }
 
-    fn join(&self, client: IpAddr, node: u32) {
-        self.wire.unblock(client, self.of(node));
-        self.wire.unblock(self.of(node), client);
+    fn unblock_client(&self, client: IpAddr, node: u32) {
+        self.wire.unblock(client, self.node_address(node));
+        self.wire.unblock(self.node_address(node), client);
     }
 }
 
-fn address(net: u8, kind: u8, number: u32) -> IpAddr {
+fn host_address(first_octet: u8, kind: u8, number: u32) -> IpAddr {
     let [.., high, low] = number.to_be_bytes();
-    Ipv4Addr::new(net, kind, high, low).into()
+    Ipv4Addr::new(first_octet, kind, high, low).into()
 }
 
-impl ClientPath {
+impl ClientTransport {
     pub(super) fn dialer(&self) -> Arc<dyn Dialer> {
         match self {
-            ClientPath::Frames(dialer) => Arc::new(dialer.clone()),
-            ClientPath::Full(dialer, _) => dialer.clone(),
+            ClientTransport::Frames(dialer) => Arc::new(dialer.clone()),
+            ClientTransport::Full(dialer, _) => dialer.clone(),
         }
     }
 }

@@ -6,7 +6,7 @@ use super::{
     quorum_guard::Damage,
     world::World,
 };
-use crate::history::What;
+use crate::history::EventKind;
 use highwater::{
     config::{Config, Listener, ListenerKind},
     node::Node,
@@ -15,7 +15,7 @@ use highwater::{
 };
 use highwater_raft::{
     env::{Env, TaskSet},
-    testing::disk::{Failures, OldCopy, SimDisk, SimLimits},
+    testing::disk::{DiskSnapshot, Failures, SimDisk, SimLimits},
 };
 use std::{cell::Cell, rc::Rc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
@@ -23,73 +23,80 @@ use tokio::{sync::mpsc, time::Instant};
 /// Wall-clock time at which every simulation begins, in Unix milliseconds: 2026-01-01.
 pub(super) const EPOCH_MS: u64 = 1_767_225_600_000;
 /// Number of failed starts in a row after which a node counts as a failure of the run.
-const STARTS_MAX: u32 = 12;
+const START_ATTEMPTS_MAX: u32 = 12;
 
 /// Deadline for a node's shutdown, allowing for leadership transfers and a slow disk.
-const CLOSES: Duration = Duration::from_secs(60);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until the node starts closing, and 2 ms longer.
-async fn closes(node: &Node) {
-    node.phases().reached(Phase::Closing).await;
+async fn wait_until_closing(node: &Node) {
+    node.phases().wait_for(Phase::Closing).await;
     tokio::time::sleep(Duration::from_millis(2)).await;
 }
 
 /// A node's slot, which keeps its disk across restarts.
-pub(super) struct Place {
+pub(super) struct NodeSlot {
     server: Server,
     /// A backup of the disk, which a fault may restore.
-    backup: Option<OldCopy>,
+    backup: Option<DiskSnapshot>,
     /// Whether the disk was restored from the backup: peers reject the node until it has an empty disk.
-    went_back: bool,
+    restored_from_backup: bool,
     starting: bool,
-    life: Option<Boot>,
+    incarnation: Option<Incarnation>,
 }
 
-impl Place {
+impl NodeSlot {
     /// Creates a slot with an empty disk and no running node.
     pub(super) fn new(world: &World, id: u32) -> Self {
-        let config = config(&world.options, &world.net, id);
-        let env = world.env_of(TaskSet::default());
-        let server = Server::new(config, env, limits(&world.options), world.net.hub());
-        Self { server, backup: None, went_back: false, starting: false, life: None }
+        let config = node_config(&world.options, &world.net, id);
+        let env = world.new_env(TaskSet::default());
+        let server = Server::new(config, env, disk_limits(&world.options), world.net.hub());
+        Self { server, backup: None, restored_from_backup: false, starting: false, incarnation: None }
     }
 }
 
-struct Boot {
+struct Incarnation {
     number: u64,
     /// Whether the node is being shut down on request, so that it is not restarted automatically.
-    closes: Cell<bool>,
+    shutdown_requested: Cell<bool>,
 }
 
 /// Restarts nodes that stopped by themselves, as an operator would.
-pub(super) async fn start_again(world: std::rc::Weak<World>, mut stops: mpsc::UnboundedReceiver<(u32, u64, String)>) {
-    while let Some((id, number, why)) = stops.recv().await {
+pub(super) async fn restart_stopped_nodes(
+    world: std::rc::Weak<World>,
+    mut stops: mpsc::UnboundedReceiver<(u32, u64, String)>,
+) {
+    while let Some((id, number, reason)) = stops.recv().await {
         let Some(world) = world.upgrade() else { return };
-        if !world.is_life(id, number) || world.closes(id) {
+        if !world.is_current_incarnation(id, number) || world.is_shutdown_requested(id) {
             continue;
         }
 
-        world.fault(format!("node {id} stopped: {why}"));
-        if world.is_refused_copy(id, &why) {
-            world.end(id, Outage::Killed);
+        world.record_fault(format!("node {id} stopped: {reason}"));
+        if world.is_rejected_backup(id, &reason) {
+            world.take_down(id, Outage::Killed);
             continue;
         }
 
-        let disk_failed = Failures { files: 0, ..world.failures_of(id) } != Failures::default();
-        world.note(id, What::Stopped { why, disk_failed });
-        world.end(id, Outage::PowerLost);
+        let disk_failed = Failures { files: 0, ..world.disk_failures(id) } != Failures::default();
+        world.record(id, EventKind::Stopped { reason, disk_failed });
+        world.take_down(id, Outage::PowerLost);
         tokio::time::sleep(Duration::from_millis(500 + world.env.random_below(1_000))).await;
         world.start(id).await;
     }
 }
 
 impl World {
-    pub(super) fn env_of(&self, tasks: TaskSet) -> Env {
-        Env::simulated(self.env.random_u64(), EPOCH_MS + self.now() / 1000, tasks)
+    pub(super) fn new_env(&self, tasks: TaskSet) -> Env {
+        Env::simulated(self.env.random_u64(), EPOCH_MS + self.now_us() / 1000, tasks)
     }
 
-    pub(super) fn is_life(&self, node: u32, number: u64) -> bool {
-        self.nodes.borrow().get(&node).and_then(|place| place.life.as_ref()).is_some_and(|life| life.number == number)
+    pub(super) fn is_current_incarnation(&self, node: u32, number: u64) -> bool {
+        self.nodes
+            .borrow()
+            .get(&node)
+            .and_then(|slot| slot.incarnation.as_ref())
+            .is_some_and(|incarnation| incarnation.number == number)
     }
 
     /// Returns the node, if it is up.
@@ -99,22 +106,26 @@ impl World {
 
     /// Whether the error `reason` says that peers reject the node because its disk was restored from a backup. Such a
     /// node stays down until it gets an empty disk.
-    fn is_refused_copy(&self, id: u32, why: &str) -> bool {
-        why.contains("is an older copy") && self.on_place(id, |place| place.went_back)
+    fn is_rejected_backup(&self, id: u32, reason: &str) -> bool {
+        reason.contains("is an older copy") && self.with_slot(id, |slot| slot.restored_from_backup)
     }
 
     /// Whether the node is being shut down on request.
-    fn closes(&self, node: u32) -> bool {
-        self.nodes.borrow().get(&node).and_then(|place| place.life.as_ref()).is_some_and(|life| life.closes.get())
+    fn is_shutdown_requested(&self, node: u32) -> bool {
+        self.nodes
+            .borrow()
+            .get(&node)
+            .and_then(|slot| slot.incarnation.as_ref())
+            .is_some_and(|incarnation| incarnation.shutdown_requested.get())
     }
 
-    pub(super) fn lives(&self, node: u32) -> bool {
+    pub(super) fn is_running(&self, node: u32) -> bool {
         self.node(node).is_some()
     }
 
     /// Returns the tasks of a node's current incarnation, if it is up.
     pub(super) fn tasks_of(&self, node: u32) -> Option<TaskSet> {
-        self.nodes.borrow().get(&node).filter(|place| place.life.is_some()).map(|place| place.server.tasks.clone())
+        self.nodes.borrow().get(&node).filter(|slot| slot.incarnation.is_some()).map(|slot| slot.server.tasks.clone())
     }
 
     /// Starts a node that is down; tries again when its disk is full or fails.
@@ -122,283 +133,293 @@ impl World {
         for attempt in 1.. {
             {
                 let mut nodes = self.nodes.borrow_mut();
-                let place = nodes.get_mut(&id).expect("every node has a slot");
-                if place.life.is_some() || place.starting {
+                let slot = nodes.get_mut(&id).expect("every node has a slot");
+                if slot.incarnation.is_some() || slot.starting {
                     return;
                 }
-                place.starting = true;
+                slot.starting = true;
             }
 
             let started = self.try_start(id).await;
-            if let Some(place) = self.nodes.borrow_mut().get_mut(&id) {
-                place.starting = false;
+            if let Some(slot) = self.nodes.borrow_mut().get_mut(&id) {
+                slot.starting = false;
             }
-            let Err(why) = started else { return };
+            let Err(reason) = started else { return };
 
-            self.net.cut(id);
-            self.fault(format!("node {id} does not start: {why}"));
-            if self.is_refused_copy(id, &why) {
+            self.net.detach(id);
+            self.record_fault(format!("node {id} does not start: {reason}"));
+            if self.is_rejected_backup(id, &reason) {
                 return;
             }
 
-            if self.damaged.get().is_some_and(|damage| damage.node == id) && attempt > 1 {
+            if self.last_damage.get().is_some_and(|damage| damage.node == id) && attempt > 1 {
                 // A damaged disk may be unusable: then the node gets an empty one.
                 self.wipe(id);
-            } else if attempt == STARTS_MAX {
-                return super::note_failure(format!("failed to start node {id}: {why}"));
+            } else if attempt == START_ATTEMPTS_MAX {
+                return super::record_failure(format!("failed to start node {id}: {reason}"));
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
 
     async fn try_start(&self, id: u32) -> Result<(), String> {
-        self.note_failures(id);
-        let number = self.lives.get() + 1;
-        self.lives.set(number);
+        self.record_disk_failures(id);
+        let number = self.last_incarnation.get() + 1;
+        self.last_incarnation.set(number);
         let tasks = TaskSet::labelled((number << 8) | u64::from(id));
-        let env = self.env_of(tasks.clone());
-        env.let_dawdle();
-        self.let_be_late(&tasks);
-        if self.wrong_by(id) != 0 {
-            env.jump_clock(self.wrong_by(id));
-            self.note(id, What::Clock { ahead_ms: self.wrong_by(id) });
+        let env = self.new_env(tasks.clone());
+        env.enable_injected_delays();
+        self.enable_poll_delays(&tasks);
+        if self.clock_skew_ms(id) != 0 {
+            env.jump_clock(self.clock_skew_ms(id));
+            self.record(id, EventKind::ClockSkew { ahead_ms: self.clock_skew_ms(id) });
         }
 
-        let builder = self.on_place(id, |Place { server, .. }| {
+        let builder = self.with_slot(id, |NodeSlot { server, .. }| {
             let lost = server.disk.lost_bytes();
             let torn = server.disk.torn_writes();
             let builder = server.boot(env.clone(), tasks.clone());
             let lost = server.disk.lost_bytes() - lost;
-            let mut sums = self.sums.borrow_mut();
-            sums.lossy_crashes += u64::from(lost > 0);
-            sums.bytes_lost += lost;
-            sums.reach(super::sometimes::TORN, server.disk.torn_writes() - torn);
+            let mut coverage = self.coverage.borrow_mut();
+            coverage.lossy_crashes += u64::from(lost > 0);
+            coverage.bytes_lost += lost;
+            coverage.count_point(super::coverage::TORN_WRITE, server.disk.torn_writes() - torn);
             builder
         });
-        let builder = match self.net.plug_in(id, &env) {
+        let builder = match self.net.attach(id, &env) {
             Some(pem) => builder.certificates(pem),
             None => builder,
         };
 
         let node =
             tasks.tag(builder.start()).await.inspect_err(|_| tasks.crash()).map_err(|error| error.to_string())?;
-        let runs = self.on_place(id, |place| {
-            place.life = Some(Boot { number, closes: Cell::default() });
-            place.server.serve(node)
+        let running = self.with_slot(id, |slot| {
+            slot.incarnation = Some(Incarnation { number, shutdown_requested: Cell::default() });
+            slot.server.serve(node)
         });
 
-        let stopped = self.stopped.clone();
-        let gives_up = self.gives_up(number);
+        let stopped = self.stop_sender.clone();
+        let cancels_run = self.cancels_run(number);
         tasks.spawn_local(async move {
-            let ran = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                ran = runs.run() => ran,
+                result = running.run() => result,
                 // Drops `run` and calls `shutdown`, like a host program that gets a signal while its node closes.
-                () = closes(&runs), if gives_up => runs.shutdown().await,
+                () = wait_until_closing(&running), if cancels_run => running.shutdown().await,
             };
-            let why = ran.err().map_or_else(|| "it was closed".into(), |error| error.to_string());
-            let _ = stopped.send((id, number, why));
+            let reason = result.err().map_or_else(|| "it was closed".into(), |error| error.to_string());
+            let _ = stopped.send((id, number, reason));
         });
 
-        self.fault(format!("node {id} is up"));
-        self.is_up(id, true);
+        self.record_fault(format!("node {id} is up"));
+        self.set_running(id, true);
         Ok(())
     }
 
     /// Cuts a node's power: ends its network links first, then its disk, then its tasks. Returns whether the node was
     /// up.
     pub(super) fn crash(&self, id: u32) -> bool {
-        let lived = self.end(id, Outage::PowerLost);
-        if lived {
-            self.sums.borrow_mut().crashes += 1;
-            self.fault(format!("node {id} loses power"));
+        let was_up = self.take_down(id, Outage::PowerLost);
+        if was_up {
+            self.coverage.borrow_mut().crashes += 1;
+            self.record_fault(format!("node {id} loses power"));
         }
-        lived
+        was_up
     }
 
     /// Kills a node's process; unsynced writes survive. Returns whether the node was up.
     pub(super) fn kill(&self, id: u32) -> bool {
-        let lived = self.end(id, Outage::Killed);
-        if lived {
-            self.fault(format!("node {id} is killed"));
+        let was_up = self.take_down(id, Outage::Killed);
+        if was_up {
+            self.record_fault(format!("node {id} is killed"));
         }
-        lived
+        was_up
     }
 
     /// Starts a node's shutdown and cancels it after `cancel_after`; a second shutdown must then finish. Returns
     /// whether the node was up.
-    pub(super) async fn close(&self, id: u32, patience: Duration) -> bool {
+    pub(super) async fn shut_down_with_cancel(&self, id: u32, cancel_after: Duration) -> bool {
         let (Some(node), Some(tasks)) = (self.node(id), self.tasks_of(id)) else { return false };
-        if let Some(life) = self.nodes.borrow().get(&id).and_then(|place| place.life.as_ref()) {
-            life.closes.set(true);
+        if let Some(incarnation) = self.nodes.borrow().get(&id).and_then(|slot| slot.incarnation.as_ref()) {
+            incarnation.shutdown_requested.set(true);
         }
-        self.fault(format!("node {id} closes"));
-        self.is_up(id, false);
+        self.record_fault(format!("node {id} closes"));
+        self.set_running(id, false);
 
-        let given_up = tokio::time::timeout(patience, tasks.tag(node.shutdown())).await.is_err();
-        if given_up && tokio::time::timeout(CLOSES, tasks.tag(node.shutdown())).await.is_err() && self.lives(id) {
-            super::note_failure(format!("shutdown of node {id} timed out after an earlier shutdown was cancelled"));
+        let cancelled = tokio::time::timeout(cancel_after, tasks.tag(node.shutdown())).await.is_err();
+        if cancelled
+            && tokio::time::timeout(SHUTDOWN_TIMEOUT, tasks.tag(node.shutdown())).await.is_err()
+            && self.is_running(id)
+        {
+            super::record_failure(format!("shutdown of node {id} timed out after an earlier shutdown was cancelled"));
         }
         self.kill(id)
     }
 
-    fn on_place<T>(&self, id: u32, act: impl FnOnce(&mut Place) -> T) -> T {
+    fn with_slot<T>(&self, id: u32, act: impl FnOnce(&mut NodeSlot) -> T) -> T {
         act(self.nodes.borrow_mut().get_mut(&id).expect("every node has a slot"))
     }
 
-    fn end(&self, id: u32, outage: Outage) -> bool {
-        self.note_known(id);
-        if self.nodes.borrow_mut().get_mut(&id).and_then(|place| place.life.take()).is_none() {
+    fn take_down(&self, id: u32, outage: Outage) -> bool {
+        self.remember_metadata_version(id);
+        if self.nodes.borrow_mut().get_mut(&id).and_then(|slot| slot.incarnation.take()).is_none() {
             return false;
         }
-        self.net.cut(id);
-        self.on_place(id, |place| place.server.end(outage));
-        self.is_up(id, false);
-        if !self.options.full {
+        self.net.detach(id);
+        self.with_slot(id, |slot| slot.server.crash(outage));
+        self.set_running(id, false);
+        if !self.options.full_mode {
             // In full mode (QUIC) clients must notice the outage themselves.
-            self.cut_clients(id);
+            self.break_client_connections(id);
         }
         true
     }
 
     /// Gives a node that is down an empty disk.
     pub(super) fn wipe(&self, id: u32) {
-        self.damaged.set(Some(Damage { node: id, at: Instant::now(), disk: true }));
-        self.note(id, What::Wiped);
-        self.votes.borrow_mut().lose(id);
-        self.failed.borrow_mut().remove(&id);
-        self.count_failures(id);
+        self.last_damage.set(Some(Damage { node: id, at: Instant::now(), whole_disk: true }));
+        self.record(id, EventKind::DiskWiped);
+        self.voters.borrow_mut().on_disk_lost(id);
+        self.disk_error_counts.borrow_mut().remove(&id);
+        self.count_disk_failures(id);
 
-        let disk = SimDisk::new(self.env_of(TaskSet::default()), limits(&self.options));
-        let went_back = self.on_place(id, |place| {
-            (place.server.disk, place.backup) = (disk, None);
-            std::mem::take(&mut place.went_back)
+        let disk = SimDisk::new(self.new_env(TaskSet::default()), disk_limits(&self.options));
+        let was_restored = self.with_slot(id, |slot| {
+            (slot.server.disk, slot.backup) = (disk, None);
+            std::mem::take(&mut slot.restored_from_backup)
         });
-        if went_back {
-            self.is_ill(id, false);
+        if was_restored {
+            self.set_impaired(id, false);
         }
     }
 
     /// Takes a backup of a node's disk.
     pub(super) fn back_up(&self, id: u32) {
-        self.on_place(id, |place| place.backup = Some(place.server.disk.copy()));
+        self.with_slot(id, |slot| slot.backup = Some(slot.server.disk.snapshot()));
     }
 
     /// Replaces the disk of a node that is down with its backup, if there is one.
-    pub(super) fn go_back(&self, id: u32) {
-        let Some(backup) = self.on_place(id, |place| place.backup.take()) else { return };
-        let env = self.env_of(TaskSet::default());
-        self.on_place(id, |place| {
-            (place.server.disk, place.went_back) = (place.server.disk.restart_from(&backup, env), true)
+    pub(super) fn restore_backup(&self, id: u32) {
+        let Some(backup) = self.with_slot(id, |slot| slot.backup.take()) else { return };
+        let env = self.new_env(TaskSet::default());
+        self.with_slot(id, |slot| {
+            (slot.server.disk, slot.restored_from_backup) = (slot.server.disk.restart_from(&backup, env), true)
         });
-        self.note(id, What::Tampered);
-        self.is_ill(id, true);
+        self.record(id, EventKind::Tampered);
+        self.set_impaired(id, true);
     }
 
     /// Flips a bit, chosen by the random number `random`, in one of the node's files whose path contains
     /// `path_contains`. Returns whether there was such a file.
-    pub(super) fn flip(&self, id: u32, within: &str, draw: u64) -> bool {
-        let mut bit = false;
-        self.on_disk(id, |disk| {
+    pub(super) fn flip_bit(&self, id: u32, path_contains: &str, random: u64) -> bool {
+        let mut flipped = false;
+        self.with_disk(id, |disk| {
             let files: Vec<_> =
-                disk.files().into_iter().filter(|(path, len)| *len > 0 && path.contains(within)).collect();
-            let Some((path, len)) = usize::try_from(draw).ok().and_then(|draw| files.get(draw % files.len().max(1)))
+                disk.files().into_iter().filter(|(path, len)| *len > 0 && path.contains(path_contains)).collect();
+            let Some((path, len)) =
+                usize::try_from(random).ok().and_then(|random| files.get(random % files.len().max(1)))
             else {
                 return;
             };
 
-            let byte = (draw >> 8) % len;
-            disk.flip_bit(path, byte, u8::try_from(draw >> 40 & 7).unwrap_or(0));
-            self.note(id, What::Tampered);
-            self.fault(format!("a bit of {path} turns at byte {byte}"));
-            bit = true;
+            let byte = (random >> 8) % len;
+            disk.flip_bit(path, byte, u8::try_from(random >> 40 & 7).unwrap_or(0));
+            self.record(id, EventKind::Tampered);
+            self.record_fault(format!("a bit of {path} turns at byte {byte}"));
+            flipped = true;
         });
 
-        if bit {
+        if flipped {
             // Damage in a segment stays unnoticed until it is read, so no other node's files may be damaged for the
             // rest of the run.
-            let hidden = if within.contains("wal") { Duration::ZERO } else { Duration::from_secs(86_400) };
-            let now = Instant::now() + hidden;
-            let at = self.damaged.get().filter(|damage| damage.node == id).map_or(now, |damage| damage.at.max(now));
-            self.damaged.set(Some(Damage { node: id, at, disk: false }));
+            let undetected_for =
+                if path_contains.contains("wal") { Duration::ZERO } else { Duration::from_secs(86_400) };
+            let now = Instant::now() + undetected_for;
+            let at = self.last_damage.get().filter(|damage| damage.node == id).map_or(now, |damage| damage.at.max(now));
+            self.last_damage.set(Some(Damage { node: id, at, whole_disk: false }));
         }
-        bit
+        flipped
     }
 
     pub(super) fn unsynced_bytes(&self, node: u32) -> u64 {
         let nodes = self.nodes.borrow();
-        let life = nodes.get(&node).filter(|place| place.life.is_some());
-        life.map_or(0, |place| place.server.disk.unsynced_bytes())
+        let running = nodes.get(&node).filter(|slot| slot.incarnation.is_some());
+        running.map_or(0, |slot| slot.server.disk.unsynced_bytes())
     }
 
     /// Calls `act` with a node's disk.
-    pub(super) fn on_disk(&self, node: u32, act: impl FnOnce(&SimDisk)) {
-        let disk = self.nodes.borrow().get(&node).map(|place| place.server.disk.clone());
+    pub(super) fn with_disk(&self, node: u32, act: impl FnOnce(&SimDisk)) {
+        let disk = self.nodes.borrow().get(&node).map(|slot| slot.server.disk.clone());
         if let Some(disk) = disk {
             act(&disk);
         }
     }
 
     /// Returns the injected failures of a node's disk so far.
-    pub(super) fn failures_of(&self, node: u32) -> Failures {
-        self.nodes.borrow().get(&node).map(|place| place.server.disk.failures()).unwrap_or_default()
+    pub(super) fn disk_failures(&self, node: u32) -> Failures {
+        self.nodes.borrow().get(&node).map(|slot| slot.server.disk.failures()).unwrap_or_default()
     }
 
     /// Adds a `Tampered` event to the history if the node's disk has failed since the last call, so that the checker
     /// accepts damaged files.
-    pub(super) fn note_failures(&self, node: u32) {
-        let Failures { syncs, writes, reads, .. } = self.failures_of(node);
-        let before = self.failed.borrow_mut().insert(node, syncs + writes + reads).unwrap_or(0);
+    pub(super) fn record_disk_failures(&self, node: u32) {
+        let Failures { syncs, writes, reads, .. } = self.disk_failures(node);
+        let before = self.disk_error_counts.borrow_mut().insert(node, syncs + writes + reads).unwrap_or(0);
         if syncs + writes + reads > before {
-            self.note(node, What::Tampered);
+            self.record(node, EventKind::Tampered);
         }
     }
 
     /// Adds the injected failures of a node's disk to the run's totals. Called once per disk, when it is no longer
     /// used.
-    pub(super) fn count_failures(&self, node: u32) {
-        let Failures { syncs, writes, reads, .. } = self.failures_of(node);
-        let mut sums = self.sums.borrow_mut();
-        for (kind, times) in [("sync_error", syncs), ("write_error", writes), ("read_error", reads)] {
-            (0..times).for_each(|_| sums.make(kind));
+    pub(super) fn count_disk_failures(&self, node: u32) {
+        let Failures { syncs, writes, reads, .. } = self.disk_failures(node);
+        let mut coverage = self.coverage.borrow_mut();
+        for (kind, count) in [("sync_error", syncs), ("write_error", writes), ("read_error", reads)] {
+            (0..count).for_each(|_| coverage.count_fault(kind));
         }
     }
 
-    pub(super) fn jump(&self, node: u32, ms: i64) -> bool {
+    pub(super) fn jump_clock(&self, node: u32, ms: i64) -> bool {
         let nodes = self.nodes.borrow();
-        let Some(Place { server, .. }) = nodes.get(&node).filter(|place| place.life.is_some()) else { return false };
+        let Some(NodeSlot { server, .. }) = nodes.get(&node).filter(|slot| slot.incarnation.is_some()) else {
+            return false;
+        };
         server.env.jump_clock(ms);
-        self.note(node, What::Clock { ahead_ms: server.env.now_ms().wrapping_sub(self.env.now_ms()).cast_signed() });
+        self.record(
+            node,
+            EventKind::ClockSkew { ahead_ms: server.env.now_ms().wrapping_sub(self.env.now_ms()).cast_signed() },
+        );
         ms != 0
     }
 }
 
-fn limits(options: &Options) -> SimLimits {
-    SimLimits { sync_max: Duration::from_micros(options.storm.sync_us), ..SimLimits::default() }
+fn disk_limits(options: &Options) -> SimLimits {
+    SimLimits { sync_max: Duration::from_micros(options.schedule.sync_us), ..SimLimits::default() }
 }
 
 /// Builds a node's config, with log files and segments small enough to be recycled and sealed within a run.
-fn config(options: &Options, net: &Net, id: u32) -> Config {
-    let small = |n: u32| u16::try_from(n).expect("node count fits in u16");
-    let mut config = Config::local(small(id), small(options.nodes));
+fn node_config(options: &Options, net: &Net, id: u32) -> Config {
+    let to_u16 = |n: u32| u16::try_from(n).expect("node count fits in u16");
+    let mut config = Config::local(to_u16(id), to_u16(options.nodes));
     config.cluster.name = "sim".into();
     config.cluster.home_groups = 2;
-    config.log.wal_file_bytes = options.storm.wal_file_bytes;
-    config.log.segment_bytes = options.storm.segment_bytes;
+    config.log.wal_file_bytes = options.schedule.wal_file_bytes;
+    config.log.segment_bytes = options.schedule.segment_bytes;
     config.log.free_bytes_min = 1 << 20;
     config.retention.check_ms = 1_000;
     config.listeners.0.clear();
 
     if let Some(address) = net.address_of(id) {
         (config.node.peer_bind, config.node.control_bind) =
-            ((address, net::PEER).into(), (address, net::CONTROL).into());
+            ((address, net::PEER_PORT).into(), (address, net::CONTROL_PORT).into());
         for seed in &mut config.cluster.seeds {
             if let Some(address) = net.address_of(seed.id.0) {
-                seed.peer = std::net::SocketAddr::new(address, net::PEER).into();
-                seed.control = std::net::SocketAddr::new(address, net::CONTROL).into();
+                seed.peer = std::net::SocketAddr::new(address, net::PEER_PORT).into();
+                seed.control = std::net::SocketAddr::new(address, net::CONTROL_PORT).into();
             }
         }
-        let bind = (address, net::NATIVE).into();
+        let bind = (address, net::NATIVE_PORT).into();
         let native = Listener { anonymous: true, ..Listener::new(ListenerKind::Native, bind) };
         config.listeners.0.push(native);
     }

@@ -2,7 +2,7 @@
 //! its disks.
 
 use super::world::World;
-use crate::history::Fact;
+use crate::history::NodeEvent;
 use highwater::controller::machine::{Metadata, ReplicaState};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +12,7 @@ use std::{
 use tokio::time::Instant;
 
 /// Time after a bit flip during which no other node's files are damaged.
-const HEALS: Duration = Duration::from_secs(20);
+const BIT_FLIP_RECOVERY_TIME: Duration = Duration::from_secs(20);
 
 /// The most recent damage to any node's files.
 #[derive(Clone, Copy)]
@@ -21,128 +21,130 @@ pub(super) struct Damage {
     /// Time at which the damage is assumed to have begun.
     pub(super) at: Instant,
     /// Whether the whole disk was lost, which shows at the next start; a flipped bit may be found late.
-    pub(super) disk: bool,
+    pub(super) whole_disk: bool,
 }
 
 /// The voters of each Raft group, and the disks that they are on.
 #[derive(Default)]
-pub(super) struct Votes {
+pub(super) struct VoterTracker {
     /// Per Raft group, the index and voters of the newest membership entry: two sets during a change.
-    newest: BTreeMap<u64, (u64, Vec<BTreeSet<u64>>)>,
+    memberships: BTreeMap<u64, (u64, Vec<BTreeSet<u64>>)>,
     /// Per Raft group and replica: the node that first opened it, and how many disks that node had lost by then, which
     /// identifies its disk.
-    began: BTreeMap<(u64, u64), (u32, u32)>,
+    replica_disks: BTreeMap<(u64, u64), (u32, u32)>,
     /// How many disks each node has lost.
-    lost: BTreeMap<u32, u32>,
+    disks_lost: BTreeMap<u32, u32>,
 }
 
-impl Votes {
+impl VoterTracker {
     /// Updates voters and replica locations from an internal event that `node` reported.
-    pub(super) fn hear(&mut self, node: u32, fact: &Fact) {
-        match fact {
-            Fact::Voters { group, index, sets } if self.newest.get(group).is_none_or(|(newest, _)| newest < index) => {
+    pub(super) fn on_event(&mut self, node: u32, event: &NodeEvent) {
+        match event {
+            NodeEvent::Voters { group, index, sets }
+                if self.memberships.get(group).is_none_or(|(newest, _)| newest < index) =>
+            {
                 let set = |set: &str| set.split(',').filter_map(|replica| replica.parse().ok()).collect();
-                self.newest.insert(*group, (*index, sets.split(' ').map(set).collect()));
+                self.memberships.insert(*group, (*index, sets.split(' ').map(set).collect()));
             }
-            Fact::Opened { group, replica, .. } => {
-                let disk = self.lost.get(&node).copied().unwrap_or(0);
-                self.began.entry((*group, *replica)).or_insert((node, disk));
+            NodeEvent::Opened { group, replica, .. } => {
+                let disk = self.disks_lost.get(&node).copied().unwrap_or(0);
+                self.replica_disks.entry((*group, *replica)).or_insert((node, disk));
             }
             _ => {}
         }
     }
 
     /// Records that a node lost its disk, with the voters on it.
-    pub(super) fn lose(&mut self, node: u32) {
-        *self.lost.entry(node).or_default() += 1;
+    pub(super) fn on_disk_lost(&mut self, node: u32) {
+        *self.disks_lost.entry(node).or_default() += 1;
     }
 
     /// Whether a Raft group has a single voter set, all on disks that still exist.
-    fn is_whole(&self, group: u64) -> bool {
-        let stands = |replica: &u64| {
-            let began = self.began.get(&(group, *replica));
-            began.is_some_and(|(node, disk)| self.lost.get(node).copied().unwrap_or(0) == *disk)
+    fn is_intact(&self, group: u64) -> bool {
+        let has_disk = |replica: &u64| {
+            let origin = self.replica_disks.get(&(group, *replica));
+            origin.is_some_and(|(node, disk)| self.disks_lost.get(node).copied().unwrap_or(0) == *disk)
         };
-        let Some((_, sets)) = self.newest.get(&group) else { return false };
-        matches!(&sets[..], [voters] if voters.iter().all(stands))
+        let Some((_, sets)) = self.memberships.get(&group) else { return false };
+        matches!(&sets[..], [voters] if voters.iter().all(has_disk))
     }
 }
 
 impl World {
     /// Picks a node whose files may be damaged: only one at a time, to protect the majority.
-    pub(super) fn fragile(&self) -> Option<u32> {
-        let may_others = match self.damaged.get() {
+    pub(super) fn pick_node_to_damage(&self) -> Option<u32> {
+        let others_allowed = match self.last_damage.get() {
             // The lost voters must have been replaced, but the nodes need not know that yet.
-            Some(Damage { disk: true, .. }) => self.is_replaced(),
+            Some(Damage { whole_disk: true, .. }) => self.lost_voters_replaced(),
             // A flipped bit takes a while to be noticed.
-            Some(Damage { at, .. }) => at.elapsed() >= HEALS && self.is_whole(),
-            None => self.is_whole(),
+            Some(Damage { at, .. }) => at.elapsed() >= BIT_FLIP_RECOVERY_TIME && self.is_fully_replicated(),
+            None => self.is_fully_replicated(),
         };
-        match self.damaged.get() {
-            Some(Damage { node, .. }) if !may_others => Some(node),
-            _ if !may_others => None,
+        match self.last_damage.get() {
+            Some(Damage { node, .. }) if !others_allowed => Some(node),
+            _ if !others_allowed => None,
             _ => self
-                .all_live()
+                .all_running()
                 .then(|| 1 + u32::try_from(self.env.random_below(self.options.nodes.into())).unwrap_or(0)),
         }
     }
 
     /// Picks the next node to lose its disk: any but the last that did. Returns `None` until all nodes are up and Raft
     /// has replaced the lost voters.
-    pub(super) fn next_to_lose(&self, draw: u64) -> Option<u32> {
-        let Damage { node: last, disk: true, .. } = self.damaged.get()? else { return None };
-        let others: Vec<u32> = self.everybody().filter(|node| *node != last).collect();
+    pub(super) fn next_node_to_wipe(&self, random: u64) -> Option<u32> {
+        let Damage { node: last, whole_disk: true, .. } = self.last_damage.get()? else { return None };
+        let others: Vec<u32> = self.node_ids().filter(|node| *node != last).collect();
         let next =
-            usize::try_from(draw % (others.len() as u64).max(1)).ok().and_then(|which| others.get(which).copied());
-        next.filter(|_| self.all_live() && self.is_replaced())
+            usize::try_from(random % (others.len() as u64).max(1)).ok().and_then(|index| others.get(index).copied());
+        next.filter(|_| self.all_running() && self.lost_voters_replaced())
     }
 
     /// Whether any node may lose its disk: all are up, no replica is being replaced, and there is no recent damage.
-    pub(super) fn is_sound(&self) -> bool {
-        let healed = self.damaged.get().is_none_or(|damage| damage.at.elapsed() >= HEALS);
-        healed && self.all_live() && self.is_whole()
+    pub(super) fn can_lose_any_disk(&self) -> bool {
+        let healed = self.last_damage.get().is_none_or(|damage| damage.at.elapsed() >= BIT_FLIP_RECOVERY_TIME);
+        healed && self.all_running() && self.is_fully_replicated()
     }
 
-    fn all_live(&self) -> bool {
-        self.everybody().all(|node| self.lives(node))
+    fn all_running(&self) -> bool {
+        self.node_ids().all(|node| self.is_running(node))
     }
 
-    fn metadata(&self) -> impl Iterator<Item = (u32, Arc<Metadata>)> {
-        self.everybody().filter_map(|node| Some((node, self.node(node)?.controller().metadata())))
+    fn metadata_by_node(&self) -> impl Iterator<Item = (u32, Arc<Metadata>)> {
+        self.node_ids().filter_map(|node| Some((node, self.node(node)?.controller().metadata())))
     }
 
     /// Whether all voters of every Raft group are on existing disks, whether or not the nodes know it yet.
-    fn is_replaced(&self) -> bool {
-        let votes = self.votes.borrow();
-        self.newest().is_some_and(|metadata| metadata.groups.keys().all(|group| votes.is_whole(group.0)))
+    fn lost_voters_replaced(&self) -> bool {
+        let tracker = self.voters.borrow();
+        self.newest_metadata().is_some_and(|metadata| metadata.groups.keys().all(|group| tracker.is_intact(group.0)))
     }
 
     /// Whether a live node has the newest metadata, and no node's metadata shows a replica that is being replaced.
-    fn is_whole(&self) -> bool {
-        self.newest().is_some() && self.unsettled().is_none()
+    fn is_fully_replicated(&self) -> bool {
+        self.newest_metadata().is_some() && self.pending_replacement().is_none()
     }
 
     /// Returns the newest metadata that any node ever had, if a live node has it. A node that has just started knows
     /// nothing until there is a leader.
-    fn newest(&self) -> Option<Arc<Metadata>> {
-        let newest = self.metadata().map(|(_, metadata)| metadata).max_by_key(|metadata| metadata.version);
-        newest.filter(|metadata| metadata.version >= self.known.get())
+    fn newest_metadata(&self) -> Option<Arc<Metadata>> {
+        let newest = self.metadata_by_node().map(|(_, metadata)| metadata).max_by_key(|metadata| metadata.version);
+        newest.filter(|metadata| metadata.version >= self.metadata_version_max.get())
     }
 
     /// Records the metadata version of a node that is about to stop, so that `newest_metadata` does not take an older
     /// version for the newest.
-    pub(super) fn note_known(&self, id: u32) {
+    pub(super) fn remember_metadata_version(&self, id: u32) {
         let version = self.node(id).map_or(0, |node| node.controller().metadata().version);
-        self.known.set(self.known.get().max(version));
+        self.metadata_version_max.set(self.metadata_version_max.get().max(version));
     }
 
     /// Describes a replica that is being replaced, and a node that knows of it.
-    pub(super) fn unsettled(&self) -> Option<String> {
-        let settled = |state| matches!(state, ReplicaState::Voter | ReplicaState::Observer);
-        self.metadata().find_map(|(id, metadata)| {
+    pub(super) fn pending_replacement(&self) -> Option<String> {
+        let is_stable = |state| matches!(state, ReplicaState::Voter | ReplicaState::Observer);
+        self.metadata_by_node().find_map(|(id, metadata)| {
             let mut replicas =
                 metadata.groups.iter().flat_map(|(group, it)| it.replicas.iter().map(move |r| (group, r)));
-            let (group, replica) = replicas.find(|(_, replica)| !settled(replica.state))?;
+            let (group, replica) = replicas.find(|(_, replica)| !is_stable(replica.state))?;
             Some(format!(
                 "node {id} (metadata version {}) shows a replica of Raft group {} being replaced: {replica:?}",
                 metadata.version, group.0
@@ -156,30 +158,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_whole_when_its_voters_are_on_disks_that_are_there() {
-        let mut votes = Votes::default();
-        let voters = |index, sets: &str| Fact::Voters { group: 7, index, sets: sets.into() };
-        let opened = |replica| Fact::Opened { group: 7, replica, end: 0, state: 0 };
-        assert!(!votes.is_whole(7), "no membership has been reported yet");
+    fn raft_group_is_intact_only_if_all_voters_are_on_existing_disks() {
+        let mut tracker = VoterTracker::default();
+        let voters = |index, sets: &str| NodeEvent::Voters { group: 7, index, sets: sets.into() };
+        let opened = |replica| NodeEvent::Opened { group: 7, replica, end: 0, applied_end: 0 };
+        assert!(!tracker.is_intact(7), "no membership has been reported yet");
 
         for (node, replica) in [(1, 10), (2, 20), (3, 30)] {
-            votes.hear(node, &opened(replica));
+            tracker.on_event(node, &opened(replica));
         }
-        votes.hear(1, &voters(1, "10,20,30"));
-        assert!(votes.is_whole(7));
+        tracker.on_event(1, &voters(1, "10,20,30"));
+        assert!(tracker.is_intact(7));
 
-        votes.lose(3);
-        assert!(!votes.is_whole(7));
+        tracker.on_disk_lost(3);
+        assert!(!tracker.is_intact(7));
 
-        votes.hear(3, &opened(31));
-        votes.hear(1, &voters(8, "10,20,30 10,20,31"));
-        assert!(!votes.is_whole(7), "the old voters still count during a joint configuration");
-        votes.hear(1, &voters(9, "10,20,31"));
-        votes.hear(2, &voters(8, "10,20,30 10,20,31"));
-        assert!(votes.is_whole(7), "a late report of an older membership is ignored");
+        tracker.on_event(3, &opened(31));
+        tracker.on_event(1, &voters(8, "10,20,30 10,20,31"));
+        assert!(!tracker.is_intact(7), "the old voters still count during a joint configuration");
+        tracker.on_event(1, &voters(9, "10,20,31"));
+        tracker.on_event(2, &voters(8, "10,20,30 10,20,31"));
+        assert!(tracker.is_intact(7), "a late report of an older membership is ignored");
 
-        votes.lose(3);
-        votes.hear(3, &opened(31));
-        assert!(!votes.is_whole(7), "a replica that reopens on an empty disk has lost its data");
+        tracker.on_disk_lost(3);
+        tracker.on_event(3, &opened(31));
+        assert!(!tracker.is_intact(7), "a replica that reopens on an empty disk has lost its data");
     }
 }

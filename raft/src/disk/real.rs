@@ -1,7 +1,7 @@
 //! The operating system's files. Every call completes at once on its caller's thread: so only threads that may wait for
 //! a disk call it (the WAL thread, the WAL recycler, readers).
 
-use super::{BLOCK, Disk, File, is_whole};
+use super::{BLOCK, Disk, File, is_block_aligned};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::{
@@ -13,13 +13,13 @@ use std::{
 };
 
 /// Maximum number of buffers in one vectored write; this is the limit on Linux.
-const PARTS_MAX: usize = 1024;
+const IOVECS_MAX: usize = 1024;
 /// Maximum bytes that are copied together for one direct write, which bypasses the page cache.
-const GATHER_BYTES: usize = 1 << 20;
+const GATHER_BUFFER_BYTES: usize = 1 << 20;
 
 thread_local! {
     /// Buffer for direct writes, with room to align to [`BLOCK`]. It is reused, so it stays in the processor's caches.
-    static GATHER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    static GATHER_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 /// A [`Disk`] backed by a directory of the operating system's file system.
@@ -35,19 +35,19 @@ impl RealDisk {
     /// has it locked.
     pub fn new(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
-        make_root(&root, sync_folder).map_err(|e| named(e, "create", &root))?;
+        create_root(&root, fsync_directory).map_err(|e| with_path(e, "create", &root))?;
 
         let path = root.join("lock");
         let lock = fs::File::options().create(true).truncate(false).write(true).open(&path);
-        let lock = lock.map_err(|e| named(e, "open", &path))?;
+        let lock = lock.map_err(|e| with_path(e, "open", &path))?;
 
         match lock.try_lock() {
             Ok(()) => Ok(Self { root, _lock: lock }),
             Err(fs::TryLockError::WouldBlock) => {
-                let why = io::Error::new(io::ErrorKind::ResourceBusy, "in use by another node");
-                Err(named(why, "lock", &root))
+                let error = io::Error::new(io::ErrorKind::ResourceBusy, "in use by another node");
+                Err(with_path(error, "lock", &root))
             }
-            Err(fs::TryLockError::Error(e)) => Err(named(e, "lock", &path)),
+            Err(fs::TryLockError::Error(e)) => Err(with_path(e, "lock", &path)),
         }
     }
 
@@ -59,14 +59,14 @@ impl RealDisk {
         self.root.join(path)
     }
 
-    fn list_now(&self, path: &str) -> io::Result<Vec<String>> {
+    fn list_blocking(&self, path: &str) -> io::Result<Vec<String>> {
         let path = self.path(path);
-        let read = match fs::read_dir(&path) {
+        let entries = match fs::read_dir(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            other => other.map_err(|e| named(e, "list", &path))?,
+            other => other.map_err(|e| with_path(e, "list", &path))?,
         };
         let mut names = Vec::new();
-        for entry in read {
+        for entry in entries {
             // Names that are not UTF-8 are not ours.
             names.extend(entry?.file_name().into_string());
         }
@@ -74,11 +74,11 @@ impl RealDisk {
         Ok(names)
     }
 
-    fn remove_now(&self, path: &str) -> io::Result<()> {
+    fn remove_blocking(&self, path: &str) -> io::Result<()> {
         let path = self.path(path);
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         match removed {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(named(e, "remove", &path)),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(with_path(e, "remove", &path)),
             _ => Ok(()),
         }
     }
@@ -86,7 +86,7 @@ impl RealDisk {
 
 /// Creates the data directory and its parents, durably: if its name were lost, all data synced in it would be too.
 /// Other users of the machine get no access.
-fn make_root(root: &Path, sync: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+fn create_root(root: &Path, sync: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
     let missing = root.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists());
     let missing: Vec<&Path> = missing.collect();
     if missing.is_empty() {
@@ -94,19 +94,19 @@ fn make_root(root: &Path, sync: impl Fn(&Path) -> io::Result<()>) -> io::Result<
         return Ok(());
     }
 
-    if let Some(above) = root.parent() {
-        fs::create_dir_all(above)?;
+    if let Some(parent) = root.parent() {
+        fs::create_dir_all(parent)?;
     }
     private_dir_builder().create(root)?;
 
-    for made in missing {
-        let above = made.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        match sync(above) {
+    for created in missing {
+        let parent = created.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        match sync(parent) {
             // The parent is writable but not readable, so it cannot be synced: its file system decides when the name is
             // durable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 tracing::warn!(
-                    path = %above.display(),
+                    path = %parent.display(),
                     %error,
                     "failed to sync parent directory: the new data directory may not survive a power loss right now"
                 );
@@ -148,9 +148,9 @@ fn warn_if_accessible_to_others(_: &Path) {}
 
 /// Makes the names in a directory durable. Some file systems (shared folders of virtual machines) reject the call as
 /// invalid; that is not treated as an error.
-fn sync_folder(path: &Path) -> io::Result<()> {
+fn fsync_directory(path: &Path) -> io::Result<()> {
     match fs::File::open(path)?.sync_all() {
-        Err(error) if is_no_such_sync(&error) => {
+        Err(error) if is_sync_unsupported(&error) => {
             tracing::debug!(path = %path.display(), %error, "file system does not support directory sync");
             Ok(())
         }
@@ -158,7 +158,7 @@ fn sync_folder(path: &Path) -> io::Result<()> {
     }
 }
 
-fn is_no_such_sync(error: &io::Error) -> bool {
+fn is_sync_unsupported(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
 }
 
@@ -185,23 +185,23 @@ pub fn raise_files_limit() -> Option<u64> {
 
 /// An I/O error with the operation and path that caused it.
 #[derive(Debug, thiserror::Error)]
-#[error("failed to {what} {}: {error}", .path.display())]
-struct Named {
-    what: &'static str,
+#[error("failed to {operation} {}: {error}", .path.display())]
+struct PathError {
+    operation: &'static str,
     path: PathBuf,
     error: io::Error,
 }
 
-fn named(error: io::Error, what: &'static str, path: &Path) -> io::Error {
-    io::Error::new(error.kind(), Named { what, path: path.into(), error })
+fn with_path(error: io::Error, operation: &'static str, path: &Path) -> io::Error {
+    io::Error::new(error.kind(), PathError { operation, path: path.into(), error })
 }
 
-/// Returns the OS error code of an error wrapped in `Named`.
-pub(super) fn code_of(error: &io::Error) -> Option<i32> {
-    error.get_ref()?.downcast_ref::<Named>()?.error.raw_os_error()
+/// Returns the OS error code of an error wrapped in `PathError`.
+pub(super) fn os_error_code(error: &io::Error) -> Option<i32> {
+    error.get_ref()?.downcast_ref::<PathError>()?.error.raw_os_error()
 }
 
-fn now<'a, T: Send + 'a>(result: io::Result<T>) -> BoxFuture<'a, io::Result<T>> {
+fn ready<'a, T: Send + 'a>(result: io::Result<T>) -> BoxFuture<'a, io::Result<T>> {
     Box::pin(std::future::ready(result))
 }
 
@@ -209,29 +209,29 @@ impl Disk for RealDisk {
     fn open<'a>(&'a self, path: &'a str, create: bool) -> BoxFuture<'a, io::Result<Arc<dyn File>>> {
         let path = self.path(path);
         let opened = fs::OpenOptions::new().read(true).write(true).create(create).truncate(false).open(&path);
-        now(opened.map_err(|e| named(e, "open", &path)).map(|file| RealFile::of(file, path)))
+        ready(opened.map_err(|e| with_path(e, "open", &path)).map(|file| RealFile::new_shared(file, path)))
     }
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
-        now(self.list_now(path))
+        ready(self.list_blocking(path))
     }
     fn create_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         let path = self.path(path);
-        now(fs::create_dir_all(&path).map_err(|e| named(e, "create", &path)))
+        ready(fs::create_dir_all(&path).map_err(|e| with_path(e, "create", &path)))
     }
     fn sync_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         let path = self.path(path);
-        now(sync_folder(&path).map_err(|e| named(e, "sync", &path)))
+        ready(fsync_directory(&path).map_err(|e| with_path(e, "sync", &path)))
     }
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>> {
         let from = self.path(from);
         let to = self.path(to);
-        now(fs::rename(&from, &to).map_err(|e| named(e, "rename", &from)))
+        ready(fs::rename(&from, &to).map_err(|e| with_path(e, "rename", &from)))
     }
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
-        now(self.remove_now(path))
+        ready(self.remove_blocking(path))
     }
     fn free_bytes(&self) -> io::Result<u64> {
-        let fs = rustix::fs::statvfs(&self.root).map_err(|e| named(e.into(), "get free space of", &self.root))?;
+        let fs = rustix::fs::statvfs(&self.root).map_err(|e| with_path(e.into(), "get free space of", &self.root))?;
         Ok(fs.f_bavail.saturating_mul(fs.f_frsize))
     }
 }
@@ -244,24 +244,24 @@ struct RealFile {
 }
 
 impl RealFile {
-    fn of(file: fs::File, path: PathBuf) -> Arc<dyn File> {
+    fn new_shared(file: fs::File, path: PathBuf) -> Arc<dyn File> {
         Arc::new(Self { file, path, direct: OnceLock::new() })
     }
 
-    fn write_now(&self, mut position: u64, parts: &[Bytes]) -> io::Result<()> {
-        for group in parts.chunks(PARTS_MAX) {
-            let mut slices: Vec<_> = group.iter().filter(|p| !p.is_empty()).map(|p| IoSlice::new(p)).collect();
+    fn write_blocking(&self, mut position: u64, parts: &[Bytes]) -> io::Result<()> {
+        for chunk in parts.chunks(IOVECS_MAX) {
+            let mut slices: Vec<_> = chunk.iter().filter(|p| !p.is_empty()).map(|p| IoSlice::new(p)).collect();
             write_all(&self.file, position, &mut slices)?;
-            position += group.iter().map(|part| part.len() as u64).sum::<u64>();
+            position += chunk.iter().map(|part| part.len() as u64).sum::<u64>();
         }
         Ok(())
     }
 
-    fn write_blocks_now(&self, position: u64, parts: &[Bytes]) -> io::Result<()> {
-        debug_assert!(is_whole(position, parts), "write must be block-aligned");
+    fn write_blocks_blocking(&self, position: u64, parts: &[Bytes]) -> io::Result<()> {
+        debug_assert!(is_block_aligned(position, parts), "write must be block-aligned");
         match self.write_direct(position, parts) {
             // The file system does not support direct writes: write everything again through the page cache.
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => self.write_now(position, parts),
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => self.write_blocking(position, parts),
             other => other,
         }
     }
@@ -269,10 +269,10 @@ impl RealFile {
     fn write_direct(&self, position: u64, parts: &[Bytes]) -> io::Result<()> {
         let direct = self.direct.get_or_init(|| reopen_direct(&self.file).ok());
         let file = direct.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
-        GATHER.with_borrow_mut(|gather| write_gathered(file, gather, position, parts))
+        GATHER_BUFFER.with_borrow_mut(|gather| write_gathered(file, gather, position, parts))
     }
 
-    fn read_now(&self, mut position: u64, len: usize) -> io::Result<Bytes> {
+    fn read_blocking(&self, mut position: u64, len: usize) -> io::Result<Bytes> {
         let mut buffer = Vec::with_capacity(len);
         while buffer.len() < len {
             match rustix::io::pread(&self.file, rustix::buffer::spare_capacity(&mut buffer), position) {
@@ -318,9 +318,9 @@ fn evict_page_cache(_: &fs::File) -> io::Result<()> {
 
 fn write_gathered(file: &fs::File, gather: &mut Vec<u8>, mut position: u64, parts: &[Bytes]) -> io::Result<()> {
     let block = usize::try_from(BLOCK).expect("block size fits in usize");
-    gather.resize(GATHER_BYTES + block, 0);
+    gather.resize(GATHER_BUFFER_BYTES + block, 0);
     let skip = gather.as_ptr().align_offset(block);
-    let room = &mut gather[skip..skip + GATHER_BYTES];
+    let aligned = &mut gather[skip..skip + GATHER_BUFFER_BYTES];
 
     let mut filled = 0;
     let mut parts = parts.iter().map(|part| &part[..]).filter(|part| !part.is_empty());
@@ -330,17 +330,17 @@ fn write_gathered(file: &fs::File, gather: &mut Vec<u8>, mut position: u64, part
             rest = parts.next().unwrap_or_default();
         }
 
-        let take = rest.len().min(room.len() - filled);
-        room[filled..filled + take].copy_from_slice(&rest[..take]);
-        filled += take;
-        rest = &rest[take..];
+        let copy_len = rest.len().min(aligned.len() - filled);
+        aligned[filled..filled + copy_len].copy_from_slice(&rest[..copy_len]);
+        filled += copy_len;
+        rest = &rest[copy_len..];
 
-        if filled == room.len() || (take == 0 && filled > 0) {
-            write_all(file, position, &mut [IoSlice::new(&room[..filled])])?;
+        if filled == aligned.len() || (copy_len == 0 && filled > 0) {
+            write_all(file, position, &mut [IoSlice::new(&aligned[..filled])])?;
             position += filled as u64;
             filled = 0;
         }
-        if take == 0 {
+        if copy_len == 0 {
             return Ok(());
         }
     }
@@ -362,25 +362,25 @@ fn write_all(file: &fs::File, mut position: u64, mut parts: &mut [IoSlice<'_>]) 
 
 impl File for RealFile {
     fn write_at<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
-        now(self.write_now(position, parts).map_err(|e| named(e, "write", &self.path)))
+        ready(self.write_blocking(position, parts).map_err(|e| with_path(e, "write", &self.path)))
     }
     fn read_at<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>> {
-        now(self.read_now(position, len).map_err(|e| named(e, "read", &self.path)))
+        ready(self.read_blocking(position, len).map_err(|e| with_path(e, "read", &self.path)))
     }
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
-        now(self.file.sync_data().map_err(|e| named(e, "sync", &self.path)))
+        ready(self.file.sync_data().map_err(|e| with_path(e, "sync", &self.path)))
     }
     fn len<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>> {
-        now(self.file.metadata().map(|m| m.len()).map_err(|e| named(e, "get length of", &self.path)))
+        ready(self.file.metadata().map(|m| m.len()).map_err(|e| with_path(e, "get length of", &self.path)))
     }
     fn set_len<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>> {
-        now(self.file.set_len(len).map_err(|e| named(e, "set length of", &self.path)))
+        ready(self.file.set_len(len).map_err(|e| with_path(e, "set length of", &self.path)))
     }
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
-        now(evict_page_cache(&self.file).map_err(|e| named(e, "evict cached pages of", &self.path)))
+        ready(evict_page_cache(&self.file).map_err(|e| with_path(e, "evict cached pages of", &self.path)))
     }
     fn write_blocks<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
-        now(self.write_blocks_now(position, parts).map_err(|e| named(e, "write", &self.path)))
+        ready(self.write_blocks_blocking(position, parts).map_err(|e| with_path(e, "write", &self.path)))
     }
 }
 
@@ -390,10 +390,10 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_new_data_directory_is_its_owners_alone() {
+    fn new_data_directory_is_accessible_only_to_owner() {
         use std::os::unix::fs::PermissionsExt;
-        let folder = tempfile::tempdir().unwrap();
-        let root = folder.path().join("above/data");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let root = temp_dir.path().join("above/data");
         drop(RealDisk::new(&root).unwrap());
         assert_eq!(fs::metadata(&root).unwrap().permissions().mode() & 0o777, 0o700);
 
@@ -404,45 +404,49 @@ mod tests {
     }
 
     #[test]
-    fn a_named_error_keeps_its_number() {
-        let error = named(io::Error::from_raw_os_error(24), "open", Path::new("wal/1"));
-        assert_eq!((code_of(&error), error.to_string().starts_with("failed to open wal/1: ")), (Some(24), true));
+    fn path_error_preserves_os_error_code() {
+        let error = with_path(io::Error::from_raw_os_error(24), "open", Path::new("wal/1"));
+        assert_eq!((os_error_code(&error), error.to_string().starts_with("failed to open wal/1: ")), (Some(24), true));
     }
 
     #[test]
-    fn a_parent_that_cannot_be_read_stops_no_start() {
-        let folder = tempfile::tempdir().unwrap();
+    fn unreadable_parent_does_not_prevent_creating_data_directory() {
+        let temp_dir = tempfile::tempdir().unwrap();
         // File modes do not restrict root, so the test injects the error.
-        let make = |name: &str, kind: io::ErrorKind| make_root(&folder.path().join(name), |_| Err(kind.into()));
-        make("unreadable", io::ErrorKind::PermissionDenied).unwrap();
-        assert!(folder.path().join("unreadable").is_dir());
-        assert_eq!(make("full", io::ErrorKind::StorageFull).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        let create_with_sync_error =
+            |name: &str, kind: io::ErrorKind| create_root(&temp_dir.path().join(name), |_| Err(kind.into()));
+        create_with_sync_error("unreadable", io::ErrorKind::PermissionDenied).unwrap();
+        assert!(temp_dir.path().join("unreadable").is_dir());
+        assert_eq!(
+            create_with_sync_error("full", io::ErrorKind::StorageFull).unwrap_err().kind(),
+            io::ErrorKind::StorageFull
+        );
     }
 
     #[test]
-    fn a_file_system_that_syncs_no_folders_is_taken_as_it_is() {
-        for (code, taken) in [(22, true), (95, true), (5, false), (28, false)] {
-            assert_eq!(is_no_such_sync(&io::Error::from_raw_os_error(code)), taken, "{code}");
+    fn only_unsupported_directory_sync_errors_are_ignored() {
+        for (code, ignored) in [(22, true), (95, true), (5, false), (28, false)] {
+            assert_eq!(is_sync_unsupported(&io::Error::from_raw_os_error(code)), ignored, "{code}");
         }
     }
 
     #[test]
-    fn blocks_are_the_same_where_the_file_system_writes_none_past_its_cache() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
+    fn block_writes_fall_back_to_buffered_io_without_direct_io() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("file");
         let open = || fs::OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path).unwrap();
         let parts = [Bytes::from(vec![1; 5_000]), Bytes::from(vec![2; 3_192])];
 
-        let plain = RealFile { file: open(), path: path.clone(), direct: OnceLock::from(None) };
-        plain.write_blocks_now(4_096, &parts).unwrap();
-        assert_eq!(plain.read_now(4_096, 9_999).unwrap(), parts.concat());
+        let buffered = RealFile { file: open(), path: path.clone(), direct: OnceLock::from(None) };
+        buffered.write_blocks_blocking(4_096, &parts).unwrap();
+        assert_eq!(buffered.read_blocking(4_096, 9_999).unwrap(), parts.concat());
 
         // Some file systems accept `O_DIRECT` but reject the write. An unaligned position provokes that, if alignment
         // is enforced.
         let Ok(direct) = reopen_direct(&open()) else { return };
-        let refuses = RealFile { file: open(), path, direct: OnceLock::from(Some(direct)) };
-        if let Err(refused) = refuses.write_direct(1, &parts) {
-            assert_eq!(refused.kind(), io::ErrorKind::InvalidInput, "this error kind triggers the buffered fallback");
+        let direct_file = RealFile { file: open(), path, direct: OnceLock::from(Some(direct)) };
+        if let Err(error) = direct_file.write_direct(1, &parts) {
+            assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "this error kind triggers the buffered fallback");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! to [`Env::take_sockets_from`], and quinn's random numbers come from the seed. The exception is random bytes inside
 //! TLS (keys, nonces, the order of extensions): they change the content of packets, never their number, length or time.
 
-use super::{Env, Kind};
+use super::{Env, EnvKind};
 use quinn::{
     AsyncUdpSocket, ClientConfig, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, ServerConfig,
 };
@@ -54,8 +54,8 @@ impl Socket {
 impl Env {
     /// Simulation: sets the source of UDP sockets; called once per node.
     pub fn take_sockets_from(&self, datagrams: Arc<dyn Datagrams>) {
-        if let Kind::Simulated { datagrams: place, .. } = &*self.0 {
-            let _ = place.set(datagrams);
+        if let EnvKind::Simulated { datagrams: slot, .. } = &*self.0 {
+            let _ = slot.set(datagrams);
         }
     }
 
@@ -67,14 +67,14 @@ impl Env {
     pub fn bind_udp(
         &self,
         address: SocketAddr,
-        real: impl FnOnce(SocketAddr) -> io::Result<(UdpSocket, usize)>,
+        bind_real: impl FnOnce(SocketAddr) -> io::Result<(UdpSocket, usize)>,
     ) -> io::Result<(Socket, usize)> {
-        if let Kind::Simulated { datagrams, .. } = &*self.0
+        if let EnvKind::Simulated { datagrams, .. } = &*self.0
             && let Some(datagrams) = datagrams.get()
         {
             return Ok((Socket::Simulated(datagrams.bind(address)?), usize::MAX));
         }
-        real(address).map(|(socket, granted)| (Socket::Real(socket), granted))
+        bind_real(address).map(|(socket, granted)| (Socket::Real(socket), granted))
     }
 
     /// Resolves `host:port` to its socket addresses.
@@ -82,10 +82,10 @@ impl Env {
     /// # Errors
     /// When the name cannot be resolved.
     pub async fn look_up(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
-        if let Kind::Simulated { datagrams, .. } = &*self.0
-            && let Some(found) = datagrams.get().and_then(|datagrams| datagrams.look_up(address))
+        if let EnvKind::Simulated { datagrams, .. } = &*self.0
+            && let Some(addresses) = datagrams.get().and_then(|datagrams| datagrams.look_up(address))
         {
-            return Ok(found);
+            return Ok(addresses);
         }
         Ok(tokio::net::lookup_host(address).await?.collect())
     }
@@ -105,7 +105,7 @@ impl Env {
             let mut seed = [0; 32];
             seed.chunks_mut(16).for_each(|half| half.copy_from_slice(&self.random_bytes()));
             let env = self.clone();
-            config.rng_seed(Some(seed)).cid_generator(move || Box::new(AnyId(env.clone())));
+            config.rng_seed(Some(seed)).cid_generator(move || Box::new(RandomConnectionIdGenerator(env.clone())));
         }
 
         match socket {
@@ -115,18 +115,18 @@ impl Env {
     }
 
     /// Simulation: derives the initial connection ids of outgoing connections from the seed.
-    pub fn seed_dialling(&self, config: &mut ClientConfig) {
+    pub fn seed_connection_ids(&self, config: &mut ClientConfig) {
         if self.is_simulated() {
             let env = self.clone();
-            config.initial_dst_cid_provider(Arc::new(move || AnyId(env.clone()).generate_cid()));
+            config.initial_dst_cid_provider(Arc::new(move || RandomConnectionIdGenerator(env.clone()).generate_cid()));
         }
     }
 }
 
 /// A generator of random QUIC connection ids of eight bytes, drawn from an `Env`.
-pub struct AnyId(pub Env);
+pub struct RandomConnectionIdGenerator(pub Env);
 
-impl ConnectionIdGenerator for AnyId {
+impl ConnectionIdGenerator for RandomConnectionIdGenerator {
     fn generate_cid(&mut self) -> ConnectionId {
         ConnectionId::new(&self.0.random_u64().to_be_bytes())
     }

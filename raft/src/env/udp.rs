@@ -4,7 +4,7 @@
 //! do, so each packet that a peer on the same host reads causes a needless wake-up of its sender.
 //! **Invariant:** only persistent receive errors reach QUIC, which treats any error as the end of the socket.
 
-use super::Seldom;
+use super::LogLimiter;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::{
     AsyncUdpSocket, UdpPoller,
@@ -29,41 +29,41 @@ use tokio::{
 
 /// A UDP socket for quinn. Must be created and used on the runtime that drives it.
 #[derive(Debug)]
-struct Socket {
+struct AsyncSocket {
     io: AsyncFd<std::net::UdpSocket>,
     state: UdpSocketState,
     /// Whether the last send found the buffer full.
-    full: AtomicBool,
+    send_buffer_full: AtomicBool,
     /// Number of consecutive receives that have failed.
-    failed: AtomicU32,
+    consecutive_failures: AtomicU32,
     /// Back-off before the next receive.
-    pause: Mutex<Option<Pin<Box<Sleep>>>>,
-    failures: Seldom,
+    retry_delay: Mutex<Option<Pin<Box<Sleep>>>>,
+    failure_log: LogLimiter,
 }
 
 /// Number of failed receives that are retried without a delay: each attempt clears one pending error of the socket.
-const TRIES_AT_ONCE: u32 = 8;
+const IMMEDIATE_RETRIES: u32 = 8;
 /// Delay between retries after the first `IMMEDIATE_RETRIES`, since the system may be short of memory.
-const TRY_AGAIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Number of consecutive failed receives after which the error is passed to QUIC: about five seconds of retries, after
 /// which the connections are gone anyway.
-const TRIES_MAX: u32 = 500;
+const RETRIES_MAX: u32 = 500;
 
 pub(super) fn wrap(socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-    Ok(new(socket)?)
+    Ok(new_socket(socket)?)
 }
 
-fn new(socket: std::net::UdpSocket) -> io::Result<Arc<Socket>> {
+fn new_socket(socket: std::net::UdpSocket) -> io::Result<Arc<AsyncSocket>> {
     socket.set_nonblocking(true)?;
     let state = UdpSocketState::new((&socket).into())?;
-    let io = registered(socket, Interest::READABLE)?;
-    Ok(Arc::new(Socket {
+    let io = register(socket, Interest::READABLE)?;
+    Ok(Arc::new(AsyncSocket {
         io,
         state,
-        full: AtomicBool::new(false),
-        failed: AtomicU32::new(0),
-        pause: Mutex::default(),
-        failures: Seldom::default(),
+        send_buffer_full: AtomicBool::new(false),
+        consecutive_failures: AtomicU32::new(0),
+        retry_delay: Mutex::default(),
+        failure_log: LogLimiter::default(),
     }))
 }
 
@@ -71,58 +71,58 @@ fn new(socket: std::net::UdpSocket) -> io::Result<Arc<Socket>> {
     deprecated,
     reason = "the replacement is unsafe only because some types change their descriptor; a std socket does not"
 )]
-fn registered(socket: std::net::UdpSocket, interest: Interest) -> io::Result<AsyncFd<std::net::UdpSocket>> {
+fn register(socket: std::net::UdpSocket, interest: Interest) -> io::Result<AsyncFd<std::net::UdpSocket>> {
     AsyncFd::with_interest(socket, interest)
 }
 
-impl Socket {
+impl AsyncSocket {
     /// Waits for space in the send buffer. A `duplicate` of the descriptor is registered, so that the main one never
     /// reports writability.
-    async fn room(self: Arc<Self>, duplicate: io::Result<std::net::UdpSocket>) -> io::Result<()> {
-        match duplicate.and_then(|socket| registered(socket, Interest::WRITABLE)) {
+    async fn wait_writable(self: Arc<Self>, duplicate: io::Result<std::net::UdpSocket>) -> io::Result<()> {
+        match duplicate.and_then(|socket| register(socket, Interest::WRITABLE)) {
             Ok(socket) => drop(socket.writable().await?),
             // Out of file descriptors. On an error quinn would stop driving the connection without closing it.
-            Err(_) => tokio::time::sleep(TRY_AGAIN).await,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
-        self.full.store(false, Relaxed);
+        self.send_buffer_full.store(false, Relaxed);
         Ok(())
     }
 
     /// Counts a failed receive, sets the back-off, and returns whether to retry.
-    fn outlasts(&self, error: &io::Error) -> bool {
-        let failed = self.failed.fetch_add(1, Relaxed);
-        if let Some(count) = self.failures.note() {
+    fn should_retry(&self, error: &io::Error) -> bool {
+        let failures = self.consecutive_failures.fetch_add(1, Relaxed);
+        if let Some(count) = self.failure_log.record() {
             tracing::warn!(%error, count, "failed to receive from UDP socket; retrying");
         }
-        if failed >= TRIES_AT_ONCE {
-            *self.pause() = Some(Box::pin(tokio::time::sleep(TRY_AGAIN)));
+        if failures >= IMMEDIATE_RETRIES {
+            *self.retry_delay() = Some(Box::pin(tokio::time::sleep(RETRY_DELAY)));
         }
-        failed < TRIES_MAX
+        failures < RETRIES_MAX
     }
 
-    fn pause(&self) -> MutexGuard<'_, Option<Pin<Box<Sleep>>>> {
-        self.pause.lock()
+    fn retry_delay(&self) -> MutexGuard<'_, Option<Pin<Box<Sleep>>>> {
+        self.retry_delay.lock()
     }
 
-    fn poll_pause(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut pause = self.pause();
-        if let Some(sleep) = &mut *pause {
+    fn poll_retry_delay(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut delay = self.retry_delay();
+        if let Some(sleep) = &mut *delay {
             ready!(sleep.as_mut().poll(cx));
         }
-        *pause = None;
+        *delay = None;
         Poll::Ready(())
     }
 }
 
-impl AsyncUdpSocket for Socket {
+impl AsyncUdpSocket for AsyncSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Room { socket: self, wait: None })
+        Box::pin(WritablePoller { socket: self, wait: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let sent = self.state.send(self.io.get_ref().into(), transmit);
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-            self.full.store(true, Relaxed);
+            self.send_buffer_full.store(true, Relaxed);
         }
         sent
     }
@@ -134,8 +134,8 @@ impl AsyncUdpSocket for Socket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         loop {
-            if self.failed.load(Relaxed) > 0 {
-                ready!(self.poll_pause(cx));
+            if self.consecutive_failures.load(Relaxed) > 0 {
+                ready!(self.poll_retry_delay(cx));
             }
 
             let mut ready = ready!(self.io.poll_read_ready(cx))?;
@@ -143,14 +143,14 @@ impl AsyncUdpSocket for Socket {
             if let Err(error) = &received
                 && error.kind() != io::ErrorKind::WouldBlock
             {
-                if self.outlasts(error) {
+                if self.should_retry(error) {
                     continue;
                 }
                 return Poll::Ready(received);
             }
 
-            if self.failed.load(Relaxed) > 0 {
-                self.failed.store(0, Relaxed);
+            if self.consecutive_failures.load(Relaxed) > 0 {
+                self.consecutive_failures.store(0, Relaxed);
             }
             match received {
                 Ok(count) => {
@@ -184,30 +184,30 @@ impl AsyncUdpSocket for Socket {
 }
 
 /// A connection's poller for space in the send buffer.
-struct Room {
-    socket: Arc<Socket>,
+struct WritablePoller {
+    socket: Arc<AsyncSocket>,
     wait: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,
 }
 
-impl fmt::Debug for Room {
+impl fmt::Debug for WritablePoller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("WritablePoller")
     }
 }
 
-impl UdpPoller for Room {
+impl UdpPoller for WritablePoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.wait.is_none() {
-            if !self.socket.full.load(Relaxed) {
+            if !self.socket.send_buffer_full.load(Relaxed) {
                 return Poll::Ready(Ok(()));
             }
-            self.wait = Some(Box::pin(self.socket.clone().room(self.socket.io.get_ref().try_clone())));
+            self.wait = Some(Box::pin(self.socket.clone().wait_writable(self.socket.io.get_ref().try_clone())));
         }
-        let room = self.wait.as_mut().map_or(Poll::Ready(Ok(())), |wait| wait.as_mut().poll(cx));
-        if room.is_ready() {
+        let writable = self.wait.as_mut().map_or(Poll::Ready(Ok(())), |wait| wait.as_mut().poll(cx));
+        if writable.is_ready() {
             self.wait = None;
         }
-        room
+        writable
     }
 }
 
@@ -217,14 +217,14 @@ mod tests {
     use std::{future::poll_fn, net::UdpSocket};
 
     /// Time-out for a test's waits, far above the expected time so that a slow machine does not fail the test.
-    const SOON: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn socket() -> Arc<Socket> {
-        new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap()
+    fn socket() -> Arc<AsyncSocket> {
+        new_socket(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap()
     }
 
     #[tokio::test]
-    async fn nothing_that_came_stays_unread_however_much_comes_at_once() {
+    async fn receives_all_datagrams_of_a_burst() {
         let from = socket();
         let to = socket();
         let destination = to.local_addr().unwrap();
@@ -233,24 +233,25 @@ mod tests {
 
         for round in 0..200 {
             let sent = 1 + round % 9;
-            let mut came = 0;
+            let mut received = 0;
             for _ in 0..sent {
                 from.try_send(&transmit).unwrap();
             }
 
-            while came < sent {
+            while received < sent {
                 let mut metas = [RecvMeta::default(); 4];
                 let mut slices: Vec<IoSliceMut<'_>> = buffers.iter_mut().map(|b| IoSliceMut::new(b)).collect();
                 let read = poll_fn(|cx| to.poll_recv(cx, &mut slices, &mut metas));
-                let count = tokio::time::timeout(SOON, read).await.expect("timed out waiting for a datagram").unwrap();
-                came += metas[..count].iter().map(|meta| meta.len / meta.stride).sum::<usize>();
+                let count =
+                    tokio::time::timeout(TIMEOUT, read).await.expect("timed out waiting for a datagram").unwrap();
+                received += metas[..count].iter().map(|meta| meta.len / meta.stride).sum::<usize>();
             }
         }
     }
 
     /// A socket connected to another peer refuses the datagram; the sender gets that as an error of its next receive.
     #[tokio::test]
-    async fn an_error_is_taken_off_the_socket_and_what_comes_next_is_received() {
+    async fn receive_error_is_cleared_and_next_datagram_is_received() {
         let other = UdpSocket::bind("127.0.0.1:0").unwrap();
         let peer = UdpSocket::bind("127.0.0.1:0").unwrap();
         peer.connect(other.local_addr().unwrap()).unwrap();
@@ -260,38 +261,38 @@ mod tests {
         peer.connect(socket.local_addr().unwrap()).unwrap();
         peer.send(b"taken").unwrap();
 
-        let socket = new(socket).unwrap();
+        let socket = new_socket(socket).unwrap();
         let mut buffer = vec![0; 65_536];
         let mut slices = [IoSliceMut::new(&mut buffer)];
         let mut metas = [RecvMeta::default()];
         let read = poll_fn(|cx| socket.poll_recv(cx, &mut slices, &mut metas));
-        assert_eq!(tokio::time::timeout(SOON, read).await.expect("timed out waiting for a datagram").unwrap(), 1);
-        assert_eq!((metas[0].len, socket.failures.count()), (5, 1));
+        assert_eq!(tokio::time::timeout(TIMEOUT, read).await.expect("timed out waiting for a datagram").unwrap(), 1);
+        assert_eq!((metas[0].len, socket.failure_log.count()), (5, 1));
     }
 
     #[tokio::test]
-    async fn a_lack_of_descriptors_does_not_end_a_connection_that_waits_for_room() {
+    async fn wait_for_writability_survives_descriptor_exhaustion() {
         let socket = socket();
-        socket.full.store(true, Relaxed);
-        socket.clone().room(Err(rustix::io::Errno::MFILE.into())).await.unwrap();
-        assert!(!socket.full.load(Relaxed), "the next send must be attempted");
+        socket.send_buffer_full.store(true, Relaxed);
+        socket.clone().wait_writable(Err(rustix::io::Errno::MFILE.into())).await.unwrap();
+        assert!(!socket.send_buffer_full.load(Relaxed), "the next send must be attempted");
     }
 
     /// A loopback interface never fills the send buffer, so the test fakes a full one.
     #[tokio::test]
-    async fn who_found_no_room_waits_until_it_is_told_of_some() {
+    async fn pollers_wait_for_writability_after_full_send_buffer() {
         let socket = socket();
-        let mut rooms = [(); 2].map(|()| socket.clone().create_io_poller());
-        poll_fn(|cx| rooms[0].as_mut().poll_writable(cx)).await.unwrap();
+        let mut pollers = [(); 2].map(|()| socket.clone().create_io_poller());
+        poll_fn(|cx| pollers[0].as_mut().poll_writable(cx)).await.unwrap();
 
         for _ in 0..3 {
-            socket.full.store(true, Relaxed);
-            for room in &mut rooms {
-                assert!(poll_fn(|cx| Poll::Ready(room.as_mut().poll_writable(cx))).await.is_pending());
+            socket.send_buffer_full.store(true, Relaxed);
+            for poller in &mut pollers {
+                assert!(poll_fn(|cx| Poll::Ready(poller.as_mut().poll_writable(cx))).await.is_pending());
             }
-            for room in &mut rooms {
-                let told = tokio::time::timeout(SOON, poll_fn(|cx| room.as_mut().poll_writable(cx)));
-                told.await.expect("timed out waiting for writability").unwrap();
+            for poller in &mut pollers {
+                let writable = tokio::time::timeout(TIMEOUT, poll_fn(|cx| poller.as_mut().poll_writable(cx)));
+                writable.await.expect("timed out waiting for writability").unwrap();
             }
         }
     }

@@ -4,7 +4,7 @@ use super::{BarrierError, ChangeError, Role, TransferError};
 use crate::{
     GroupId, NodeId, Payload, ReplicaId,
     log::{self, LogId},
-    openraft::{Node, Proposed, Replica},
+    openraft::{QueuedProposal, RaftNode, Replica},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 #[derive(Clone)]
 pub struct Group {
     pub(super) replica: Arc<Replica>,
-    pub(super) node: Arc<Node>,
+    pub(super) node: Arc<RaftNode>,
 }
 
 impl Group {
@@ -35,7 +35,7 @@ impl Group {
     /// [`Event`](super::Event)s to the [`Owner`](super::Owner) that opened this replica; they repeat `proposal`, a
     /// number of the caller's choice, to be matched to this call.
     pub fn propose(&self, proposal: u64, term: u64, payload: Payload) {
-        self.replica.propose(Proposed { proposal, term, payload });
+        self.replica.propose(QueuedProposal { id: proposal, term, payload });
     }
 
     /// Subscribes to this replica's view of the group: term, leader and members.
@@ -51,8 +51,8 @@ impl Group {
 
     /// Makes this replica campaign at once, while the other voters wait for the length of a leader lease. Meant for a
     /// group that was just [bootstrapped](super::RaftHost::bootstrap), where no lease can exist.
-    pub fn stand_first(&self) {
-        self.replica.stand_first();
+    pub fn campaign_first(&self) {
+        self.replica.campaign_first();
     }
 
     /// Adds a replica that gets the log but does not vote.

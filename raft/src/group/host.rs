@@ -9,10 +9,10 @@ use crate::{
     BootId, GroupId, NodeId, Payload, ReplicaId,
     env::Env,
     log,
-    openraft::Node,
+    openraft::RaftNode,
     transport::{
         Lane, Network, Peer,
-        detector::Life,
+        detector::PeerLiveness,
         rpc::{BROKER, CallError, ReplySender, Service},
     },
 };
@@ -135,7 +135,7 @@ pub trait Server: Send + Sync + 'static {
 /// same host.
 #[derive(Clone)]
 pub struct RaftHost {
-    node: Arc<Node>,
+    node: Arc<RaftNode>,
     server: Arc<Mutex<Option<Arc<dyn Server>>>>,
 }
 
@@ -148,19 +148,19 @@ impl RaftHost {
         network: Arc<dyn Network>,
         env: Env,
     ) -> io::Result<RaftHost> {
-        Ok(RaftHost { node: Node::start(options, directory, network, env)?, server: Arc::default() })
+        Ok(RaftHost { node: RaftNode::start(options, directory, network, env)?, server: Arc::default() })
     }
 
     /// Durably writes a group's initial membership into the empty log of a replica that is not open; returns whether it
     /// was written. Each voter writes the same membership before it opens, so the group needs only a majority of them
     /// from the start.
-    pub async fn found(
+    pub async fn bootstrap(
         &self,
         group: GroupId,
         replica: ReplicaId,
         voters: &BTreeMap<ReplicaId, NodeId>,
     ) -> Result<bool, OpenError> {
-        self.node.found(group, replica, voters).await
+        self.node.bootstrap(group, replica, voters).await
     }
 
     /// Opens a group on the current runtime, where all its tasks then live. Creates the group's log if it is not there.
@@ -196,47 +196,47 @@ impl RaftHost {
 
     /// Returns the bytes sent so far to followers that were far behind.
     #[cfg(test)]
-    pub(super) fn caught_up_bytes(&self) -> u64 {
-        self.node.net.pace.taken()
+    pub(super) fn catch_up_bytes_sent(&self) -> u64 {
+        self.node.net.catch_up_limiter.reserved_bytes()
     }
 
     /// Returns the instant from which all groups count heartbeat periods, so that their heartbeats leave together.
     #[cfg(test)]
-    pub(super) fn beats_from(&self) -> tokio::time::Instant {
-        self.node.net.epoch
+    pub(super) fn heartbeat_epoch(&self) -> tokio::time::Instant {
+        self.node.net.heartbeat_epoch
     }
 
     /// Subscribes to this node's view of which nodes are alive.
-    pub fn liveness(&self) -> watch::Receiver<BTreeMap<NodeId, Life>> {
+    pub fn liveness(&self) -> watch::Receiver<BTreeMap<NodeId, PeerLiveness>> {
         self.node.liveness()
     }
 
     /// Registers the handler of [`RaftHost::request`]s from other nodes and from this one; called once.
     pub fn serve(&self, server: Arc<dyn Server>) {
         self.server.lock().get_or_insert_with(|| server.clone());
-        self.node.net.rpc.serve(BROKER, Arc::new(Requests { server, env: self.node.env.clone() }));
+        self.node.net.rpc.serve(BROKER, Arc::new(BrokerService { server, env: self.node.env.clone() }));
     }
 
     /// Drops the registered `Server` and stops serving. The server may hold this host, so a node that stopped without a
     /// shutdown would otherwise leak both.
-    pub fn let_go(&self) {
+    pub fn stop_serving(&self) {
         self.server.lock().take();
         self.node.net.rpc.close();
     }
 
     /// Sends a request to a node's [`Server`] and waits for the response; a request to this node bypasses the network.
-    pub async fn request(&self, to: NodeId, body: Payload, deadline: Duration) -> Result<Payload, RequestError> {
+    pub async fn request(&self, to: NodeId, body: Payload, timeout: Duration) -> Result<Payload, RequestError> {
         if to == self.node.net.node {
             let server = self.server.lock().clone();
             let Some(server) = server else {
                 return Err(RequestError::Lost { node: to, why: "no request handler is registered".into() });
             };
-            let answer = tokio::time::timeout(deadline, server.request(to, body));
-            return answer.await.map_err(|_| RequestError::TimedOut { node: to, after: deadline });
+            let response = tokio::time::timeout(timeout, server.request(to, body));
+            return response.await.map_err(|_| RequestError::TimedOut { node: to, after: timeout });
         }
 
-        let answer = self.node.net.rpc.call(to, Lane::Data, REQUESTS, BROKER, body, deadline);
-        answer.await.map_err(|error| match error {
+        let response = self.node.net.rpc.call(to, Lane::Data, BROKER_STREAM_KEY, BROKER, body, timeout);
+        response.await.map_err(|error| match error {
             CallError::NotSent(_) => RequestError::Unreachable { node: to },
             CallError::TimedOut { after, .. } => RequestError::TimedOut { node: to, after },
             error => RequestError::Lost { node: to, why: error.to_string() },
@@ -251,16 +251,16 @@ impl RaftHost {
 
 /// The key that selects the stream for broker requests on the data lane. Groups use their id as key, and no group has
 /// this id.
-const REQUESTS: u64 = u64::MAX;
+const BROKER_STREAM_KEY: u64 = u64::MAX;
 
-struct Requests {
+struct BrokerService {
     server: Arc<dyn Server>,
     env: Env,
 }
 
-impl Service for Requests {
-    fn call(&self, from: NodeId, body: Payload, answer: ReplySender) {
+impl Service for BrokerService {
+    fn call(&self, from: NodeId, body: Payload, reply: ReplySender) {
         let response = self.server.request(from, body);
-        self.env.spawn(async move { answer.send(response.await) });
+        self.env.spawn(async move { reply.send(response.await) });
     }
 }

@@ -5,61 +5,64 @@
 
 use super::{
     Applied, Checkpoint, Entry, Group, ReadError, Stamp, checkpoint,
-    common::Common,
-    entry::{EntryHead, Owner},
+    context::DirectoryContext,
+    entry::{EntryHeader, ReplicaKey},
     index::SparseIndex,
-    io::write_whole,
-    reader::{Cold, For},
-    segment::{self, ASIDE, Cursor, Segment},
-    state::{Place, Shared, State},
+    io::write_atomically,
+    reader::{ReadPurpose, WalEntryRef},
+    segment::{self, DAMAGED_SUFFIX, Segment, SegmentCursor},
+    state::{EntryLocation, GroupState, SharedGroupState},
 };
 use crate::observe;
 use std::{io, sync::Arc};
 
 /// A segment with the index range of its entries.
 #[derive(Clone)]
-struct Found {
+struct SegmentRange {
     segment: Segment,
-    open: bool,
+    is_open: bool,
     /// Index after the last entry (exclusive end).
     end: u64,
 }
 
 /// Result of planning a read of applied entries: the entries themselves if they are cached, else where on disk to find
 /// them.
-enum Plan {
+enum ReadPlan {
     Ready(Vec<Applied>),
     /// Entries to read from WAL files, each with its stamp.
-    Wal(Vec<(Cold, Stamp)>),
-    Segments(Vec<Found>),
+    Wal(Vec<(WalEntryRef, Stamp)>),
+    Segments(Vec<SegmentRange>),
 }
 
-fn found(state: &State, at: usize) -> Found {
-    let open = at + 1 == state.segments.len();
-    let end = state.segments.get(at + 1).map_or_else(|| state.moved.map_or(0, |m| m.index + 1), |next| next.first);
-    Found { segment: state.segments[at].clone(), open, end }
+fn segment_range(state: &GroupState, segment_index: usize) -> SegmentRange {
+    let open = segment_index + 1 == state.segments.len();
+    let end =
+        state.segments.get(segment_index + 1).map_or_else(|| state.moved.map_or(0, |m| m.index + 1), |next| next.first);
+    SegmentRange { segment: state.segments[segment_index].clone(), is_open: open, end }
 }
 
 impl Group {
     /// Reads applied entries that have records, beginning with the one that holds `offset`: up to `bytes_max` of
     /// payload, but at least one entry. Empty when `offset` is at or past the end of the applied records.
     pub async fn read_applied(&self, offset: u64, bytes_max: usize) -> Result<Vec<Applied>, ReadError> {
-        for _ in 0..super::group::TRIES {
-            let planned = plan(&self.shared.state(), offset, bytes_max)?;
+        for _ in 0..super::group::READ_ATTEMPTS_MAX {
+            let planned = plan_read(&self.shared.state(), offset, bytes_max)?;
             match planned {
-                Plan::Ready(entries) => return Ok(entries),
-                Plan::Wal(colds) => match self.read_stamped(colds).await {
+                ReadPlan::Ready(entries) => return Ok(entries),
+                ReadPlan::Wal(wal_entries) => match self.read_applied_from_wal(wal_entries).await {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     other => return Ok(other?),
                 },
-                Plan::Segments(segments) => {
-                    for found in segments {
+                ReadPlan::Segments(segments) => {
+                    for range in segments {
                         let entries = self
-                            .in_segment(
-                                For::Consumers,
-                                found,
+                            .scan_segment(
+                                ReadPurpose::Fetch,
+                                range,
                                 move |index| index.position_of_offset(offset),
-                                move |a| a.stamp.offset_end > offset && a.stamp.offset_end > a.stamp.offset,
+                                move |applied| {
+                                    applied.stamp.offset_end > offset && applied.stamp.offset_end > applied.stamp.offset
+                                },
                                 bytes_max,
                             )
                             .await?;
@@ -73,46 +76,46 @@ impl Group {
         Err(ReadError::Io(io::Error::other("read retries exhausted: entries were relocated concurrently")))
     }
 
-    async fn read_stamped(&self, colds: Vec<(Cold, Stamp)>) -> io::Result<Vec<Applied>> {
-        let (places, stamps): (Vec<_>, Vec<_>) = colds.into_iter().unzip();
-        let entries = self.read_wal(For::Consumers, places).await?;
+    async fn read_applied_from_wal(&self, wal_entries: Vec<(WalEntryRef, Stamp)>) -> io::Result<Vec<Applied>> {
+        let (locations, stamps): (Vec<_>, Vec<_>) = wal_entries.into_iter().unzip();
+        let entries = self.read_wal(ReadPurpose::Fetch, locations).await?;
         Ok(entries.into_iter().zip(stamps).map(|(entry, stamp)| Applied { entry, stamp }).collect())
     }
 
     /// Reads the entries of one segment for which `filter` is true, from the position that `start` finds in its index.
-    async fn in_segment(
+    async fn scan_segment(
         &self,
-        who: For,
-        found: Found,
+        purpose: ReadPurpose,
+        range: SegmentRange,
         start: impl Fn(&SparseIndex) -> u64 + Send + Sync + 'static,
-        wanted: impl Fn(&Applied) -> bool + Send + Sync + 'static,
+        filter: impl Fn(&Applied) -> bool + Send + Sync + 'static,
         bytes_max: usize,
     ) -> Result<Vec<Applied>, ReadError> {
-        let first = found.segment.first;
-        let end = found.end;
-        if found.segment.damaged {
+        let first = range.segment.first;
+        let end = range.end;
+        if range.segment.damaged {
             return Err(ReadError::Damaged { first, end });
         }
         if first >= end {
             return Ok(Vec::new());
         }
 
-        let common = self.core.common.clone();
+        let context = self.core.context.clone();
         let shared = self.shared.clone();
         let work = move || async move {
-            match read_found(&common, &shared, &found, &start, &wanted, bytes_max).await {
+            match read_segment_range(&context, &shared, &range, &start, &filter, bytes_max).await {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     // The page cache may hold wrong bytes: read again from the disk itself.
-                    if let Ok(file) = common.disk.open(&found.segment.path(shared.owner), false).await {
+                    if let Ok(file) = context.disk.open(&range.segment.path(shared.owner), false).await {
                         file.forget().await?;
                     }
-                    read_found(&common, &shared, &found, &start, &wanted, bytes_max).await
+                    read_segment_range(&context, &shared, &range, &start, &filter, bytes_max).await
                 }
                 other => other,
             }
         };
 
-        match self.core.readers.run(who, work).await? {
+        match self.core.readers.run(purpose, work).await? {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => self.quarantine(first, end, &error).await,
             other => Ok(other?),
         }
@@ -139,11 +142,11 @@ impl Group {
         };
 
         tracing::error!(%group, first, end, %error, "quarantining damaged segment for repair from a peer");
-        let common = self.core.common.clone();
-        let aside = format!("{path}{ASIDE}");
+        let context = self.core.context.clone();
+        let quarantine_path = format!("{path}{DAMAGED_SUFFIX}");
         self.core
             .readers
-            .run(For::Consumers, move || async move { common.disk.rename(&path, &aside).await })
+            .run(ReadPurpose::Fetch, move || async move { context.disk.rename(&path, &quarantine_path).await })
             .await?
             .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
         Err(ReadError::Damaged { first, end })
@@ -152,77 +155,79 @@ impl Group {
     /// Index ranges (half-open) of damaged segments that are to be fetched from a peer.
     pub fn damaged(&self) -> Vec<(u64, u64)> {
         let state = self.shared.state();
-        let all = (0..state.segments.len()).map(|at| found(&state, at));
+        let all = (0..state.segments.len()).map(|segment_index| segment_range(&state, segment_index));
         all.filter(|f| f.segment.damaged).map(|f| (f.segment.first, f.end)).collect()
     }
 
     /// Reads applied entries `from..to` with their stamps, for a peer whose segment is damaged: up to `bytes_max` of
     /// payload, but at least one entry.
     pub async fn read_range(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Applied>, ReadError> {
-        for _ in 0..super::group::TRIES {
-            let (in_slots, segment) = {
+        for _ in 0..super::group::READ_ATTEMPTS_MAX {
+            let (slot_entries, segment) = {
                 let state = self.shared.state();
                 let to = to.min(state.applied.map_or(0, |applied| applied.index + 1));
                 let slots = (from..to).map_while(|index| Some((state.slot(index)?, state.slot(index)?.stamp.clone()?)));
-                let slots: Vec<_> =
-                    slots.map(|(slot, stamp)| (slot.head, slot.place, slot.cached(), stamp)).take(1_024).collect();
-                let at = state.segments.partition_point(|s| s.first <= from).checked_sub(1);
-                (slots, at.map(|at| found(&state, at)))
+                let slots: Vec<_> = slots
+                    .map(|(slot, stamp)| (slot.header, slot.location, slot.cached_entry(), stamp))
+                    .take(1_024)
+                    .collect();
+                let segment_index = state.segments.partition_point(|s| s.first <= from).checked_sub(1);
+                (slots, segment_index.map(|segment_index| segment_range(&state, segment_index)))
             };
 
-            if let Some((head, place, cached, stamp)) = in_slots.first().cloned() {
-                match (cached, place) {
-                    (Some(_), _) => return Ok(whole(in_slots, bytes_max)),
-                    (None, Place::Wal { file, position }) => {
-                        match self.read_stamped(vec![(Cold { head, file, position }, stamp)]).await {
+            if let Some((header, location, cached, stamp)) = slot_entries.first().cloned() {
+                match (cached, location) {
+                    (Some(_), _) => return Ok(take_cached(slot_entries, bytes_max)),
+                    (None, EntryLocation::Wal { file, position }) => {
+                        match self.read_applied_from_wal(vec![(WalEntryRef { header, file, position }, stamp)]).await {
                             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                             other => return Ok(other?),
                         }
                     }
-                    (None, Place::Segment | Place::Queued) => {}
+                    (None, EntryLocation::Segment | EntryLocation::Queued) => {}
                 }
             }
 
-            let Some(found) = segment.filter(|found| from < found.end) else {
+            let Some(range) = segment.filter(|range| from < range.end) else {
                 return Ok(Vec::new());
             };
-            let wanted = move |a: &Applied| (from..to).contains(&a.entry.index);
+            let filter = move |a: &Applied| (from..to).contains(&a.entry.index);
             let start = move |index: &SparseIndex| index.position_of_index(from);
-            return self.in_segment(For::Consumers, found, start, wanted, bytes_max).await;
+            return self.scan_segment(ReadPurpose::Fetch, range, start, filter, bytes_max).await;
         }
         Err(ReadError::Io(io::Error::other("read retries exhausted: entries were relocated concurrently")))
     }
 
     /// Replaces a damaged segment by entries from a peer, which must cover exactly its index range.
     pub async fn replace_segment(&self, entries: Vec<Applied>) -> io::Result<()> {
-        let first = entries.first().map_or(0, |a| a.entry.index);
-        let found = {
+        let first = entries.first().map_or(0, |applied| applied.entry.index);
+        let neighbors = {
             let state = self.shared.state();
             let mut sealed = state.segments.iter().zip(state.segments.iter().skip(1));
-            let found = sealed.find(|(segment, _)| segment.damaged && segment.first == first);
-            found.map(|(segment, next)| (segment.clone(), next.clone()))
+            let neighbors = sealed.find(|(segment, _)| segment.damaged && segment.first == first);
+            neighbors.map(|(segment, next)| (segment.clone(), next.clone()))
         };
 
-        let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
+        let invalid_input = |message: String| io::Error::new(io::ErrorKind::InvalidInput, message);
         let (segment, next) =
-            found.ok_or_else(|| wrong(format!("no quarantined sealed segment starts at entry {first}")))?;
-        if !segment.is_whole(&next, &entries) {
-            return Err(wrong(format!(
+            neighbors.ok_or_else(|| invalid_input(format!("no quarantined sealed segment starts at entry {first}")))?;
+        if !segment.is_covered_by(&next, &entries) {
+            return Err(invalid_input(format!(
                 "invalid replacement segment: expected entries {first}..{} with offsets {}..{}",
                 next.first, segment.offset, next.offset
             )));
         }
 
-        let common = self.core.common.clone();
+        let context = self.core.context.clone();
         let owner = self.shared.owner;
         self.core
             .readers
-            .run(For::Consumers, move || async move { replace(&common, owner, &segment, &entries).await })
+            .run(ReadPurpose::Fetch, move || async move { rewrite_segment(&context, owner, &segment, &entries).await })
             .await??;
 
-        if let Some(known) = self.shared.state().segments.iter_mut().find(|s| s.first == first) {
-            known.damaged = false;
-            known.index = None;
+        if let Some(replaced) = self.shared.state().segments.iter_mut().find(|s| s.first == first) {
+            replaced.damaged = false;
+            replaced.index = None;
             observe::reached("damaged segment replaced");
         }
         Ok(())
@@ -232,25 +237,25 @@ impl Group {
     pub(super) async fn read_segment(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let found = {
             let state = self.shared.state();
-            let at = state.segments.partition_point(|s| s.first <= from).checked_sub(1);
-            let at =
-                at.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("entry {from} was trimmed")))?;
-            found(&state, at)
+            let segment_index = state.segments.partition_point(|s| s.first <= from).checked_sub(1);
+            let segment_index = segment_index
+                .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, format!("entry {from} was trimmed")))?;
+            segment_range(&state, segment_index)
         };
-        let wanted = move |a: &Applied| (from..to).contains(&a.entry.index);
+        let filter = move |a: &Applied| (from..to).contains(&a.entry.index);
         let start = move |index: &SparseIndex| index.position_of_index(from);
-        match self.in_segment(For::Replicas, found, start, wanted, bytes_max).await {
+        match self.scan_segment(ReadPurpose::Replication, found, start, filter, bytes_max).await {
             Ok(applied) => Ok(applied.into_iter().map(|a| a.entry).collect()),
             Err(ReadError::Io(error)) => Err(error),
-            Err(other) => Err(super::io::damaged(other.to_string())),
+            Err(other) => Err(super::io::corruption_error(other.to_string())),
         }
     }
 
     /// Returns the offset of the first entry with `max_timestamp >= timestamp_ms`; entries wholly below the log start
     /// are skipped.
     pub async fn find_time(&self, timestamp_ms: i64) -> io::Result<Option<u64>> {
-        for _ in 0..super::group::TRIES {
-            if let Some(found) = self.search_time(timestamp_ms).await? {
+        for _ in 0..super::group::READ_ATTEMPTS_MAX {
+            if let Some(found) = self.try_find_time(timestamp_ms).await? {
                 return Ok(found);
             }
         }
@@ -259,23 +264,26 @@ impl Group {
 
     /// Makes one attempt of `find_time`. The outer `None` asks for another attempt, since entries were moved or trimmed
     /// meanwhile.
-    async fn search_time(&self, timestamp_ms: i64) -> io::Result<Option<Option<u64>>> {
-        let (segments, log_start): (Vec<Found>, u64) = {
+    async fn try_find_time(&self, timestamp_ms: i64) -> io::Result<Option<Option<u64>>> {
+        let (segments, log_start): (Vec<SegmentRange>, u64) = {
             let state = self.shared.state();
             let first = state.segments.partition_point(|s| s.offset <= state.start_offset).saturating_sub(1);
-            ((first..state.segments.len()).map(|at| found(&state, at)).collect(), state.start_offset)
+            (
+                (first..state.segments.len()).map(|segment_index| segment_range(&state, segment_index)).collect(),
+                state.start_offset,
+            )
         };
 
-        let searched = segments.last().map_or(0, |open| open.end);
-        let hit = move |stamp: &Stamp| {
-            let serves = stamp.offset_end > stamp.offset.max(log_start);
-            serves && stamp.max_timestamp >= timestamp_ms
+        let searched_end = segments.last().map_or(0, |open| open.end);
+        let is_match = move |stamp: &Stamp| {
+            let has_retained_records = stamp.offset_end > stamp.offset.max(log_start);
+            has_retained_records && stamp.max_timestamp >= timestamp_ms
         };
-        let wanted = move |a: &Applied| hit(&a.stamp);
+        let filter = move |applied: &Applied| is_match(&applied.stamp);
 
         for segment in segments {
             let start = move |index: &SparseIndex| index.position_of_time(timestamp_ms).unwrap_or(u64::MAX);
-            match self.in_segment(For::Consumers, segment, start, wanted, 0).await {
+            match self.scan_segment(ReadPurpose::Fetch, segment, start, filter, 0).await {
                 Ok(entries) => {
                     if let Some(entry) = entries.first() {
                         return Ok(Some(Some(entry.stamp.offset)));
@@ -283,43 +291,43 @@ impl Group {
                 }
                 Err(ReadError::BelowStart { .. }) => return Ok(None),
                 Err(ReadError::Io(error)) => return Err(error),
-                Err(other) => return Err(super::io::damaged(other.to_string())),
+                Err(other) => return Err(super::io::corruption_error(other.to_string())),
             }
         }
 
         let state = self.shared.state();
-        if state.first > searched {
+        if state.first > searched_end {
             return Ok(None);
         }
         let mut stamps = state.slots.iter().filter_map(|slot| slot.stamp.as_ref());
-        Ok(Some(stamps.find(|stamp| hit(stamp)).map(|stamp| stamp.offset)))
+        Ok(Some(stamps.find(|stamp| is_match(stamp)).map(|stamp| stamp.offset)))
     }
 
     /// Reads the checkpoint at the start of the first retained segment. A follower that lags behind the log start is
     /// initialised from that checkpoint.
     pub async fn base_checkpoint(&self) -> io::Result<Option<Checkpoint>> {
-        let mut missing = None;
+        let mut missing_path = None;
         loop {
             let path = {
                 let state = self.shared.state();
                 if let Some(installed) = state.installed.clone() {
                     return Ok(Some(installed));
                 }
-                let Some(segment) = state.first_kept().filter(|s| s.first > 0) else { return Ok(None) };
+                let Some(segment) = state.first_retained_segment().filter(|s| s.first > 0) else { return Ok(None) };
                 segment.base_path(self.shared.owner)
             };
-            if missing.as_ref() == Some(&path) {
+            if missing_path.as_ref() == Some(&path) {
                 return Ok(None);
             }
 
-            let common = self.core.common.clone();
+            let context = self.core.context.clone();
             let owner = self.shared.owner;
             let file = path.clone();
-            let read = move || async move { checkpoint::read(&*common.disk, owner, &file).await };
-            match self.core.readers.run(For::Replicas, read).await? {
+            let read = move || async move { checkpoint::read(&*context.disk, owner, &file).await };
+            match self.core.readers.run(ReadPurpose::Replication, read).await? {
                 // The file may be gone with its segment: look up again which segment is first. A second miss means that
                 // there is no checkpoint.
-                Ok(None) => missing = Some(path),
+                Ok(None) => missing_path = Some(path),
                 other => return other.inspect_err(|error| self.mark_faulty_if_damaged(error)),
             }
         }
@@ -327,7 +335,7 @@ impl Group {
 }
 
 /// Returns the leading entries of `slots` that are cached, up to `bytes_max` of payload but at least one.
-fn whole(slots: Vec<(EntryHead, Place, Option<Entry>, Stamp)>, bytes_max: usize) -> Vec<Applied> {
+fn take_cached(slots: Vec<(EntryHeader, EntryLocation, Option<Entry>, Stamp)>, bytes_max: usize) -> Vec<Applied> {
     let mut bytes = 0;
     let cached = slots.into_iter().map_while(|(_, _, entry, stamp)| Some(Applied { entry: entry?, stamp }));
     let fits = |applied: &Applied| {
@@ -338,90 +346,103 @@ fn whole(slots: Vec<(EntryHead, Place, Option<Entry>, Stamp)>, bytes_max: usize)
     cached.take_while(fits).collect()
 }
 
-fn plan(state: &State, offset: u64, bytes_max: usize) -> Result<Plan, ReadError> {
+fn plan_read(state: &GroupState, offset: u64, bytes_max: usize) -> Result<ReadPlan, ReadError> {
     if offset < state.start_offset {
         return Err(ReadError::BelowStart { start: state.start_offset });
     }
-    if offset >= state.offset {
-        return Ok(Plan::Ready(Vec::new()));
+    if offset >= state.next_offset {
+        return Ok(ReadPlan::Ready(Vec::new()));
     }
 
     let in_slots = state.slots.front().and_then(|slot| slot.stamp.as_ref()).is_some_and(|stamp| stamp.offset <= offset);
     if !in_slots {
         let last = state.segments.partition_point(|s| s.offset <= offset).saturating_sub(1);
-        return Ok(Plan::Segments((last..state.segments.len()).map(|at| found(state, at)).collect()));
+        return Ok(ReadPlan::Segments(
+            (last..state.segments.len()).map(|segment_index| segment_range(state, segment_index)).collect(),
+        ));
     }
 
-    let stamped = state.slots.partition_point(|slot| slot.stamp.as_ref().is_some_and(|s| s.offset_end <= offset));
-    let serving = state.slots.range(stamped..).map_while(|slot| Some((slot, slot.stamp.clone()?)));
-    let mut serving = serving.filter(|(_, stamp)| stamp.offset_end > stamp.offset).peekable();
+    let first_slot = state.slots.partition_point(|slot| slot.stamp.as_ref().is_some_and(|s| s.offset_end <= offset));
+    let with_records = state.slots.range(first_slot..).map_while(|slot| Some((slot, slot.stamp.clone()?)));
+    let mut with_records = with_records.filter(|(_, stamp)| stamp.offset_end > stamp.offset).peekable();
 
     let mut ready = Vec::new();
-    let mut colds = Vec::new();
+    let mut wal_entries = Vec::new();
     let mut bytes = 0usize;
-    let cached = serving.peek().is_some_and(|(slot, _)| slot.payload.is_some());
-    for (slot, stamp) in serving {
-        if bytes > 0 && bytes + slot.head.len as usize > bytes_max {
+    let cached = with_records.peek().is_some_and(|(slot, _)| slot.payload.is_some());
+    for (slot, stamp) in with_records {
+        if bytes > 0 && bytes + slot.header.len as usize > bytes_max {
             break;
         }
-        bytes += (slot.head.len as usize).max(1);
-        match (slot.cached(), slot.place) {
+        bytes += (slot.header.len as usize).max(1);
+        match (slot.cached_entry(), slot.location) {
             (Some(entry), _) if cached => ready.push(Applied { entry, stamp }),
-            (None, Place::Wal { file, position }) if !cached => {
-                colds.push((Cold { head: slot.head, file, position }, stamp))
+            (None, EntryLocation::Wal { file, position }) if !cached => {
+                wal_entries.push((WalEntryRef { header: slot.header, file, position }, stamp))
             }
-            (None, Place::Segment) if colds.is_empty() && ready.is_empty() => {
+            (None, EntryLocation::Segment) if wal_entries.is_empty() && ready.is_empty() => {
                 let last = state.segments.partition_point(|s| s.offset <= offset).saturating_sub(1);
-                return Ok(Plan::Segments((last..state.segments.len()).map(|at| found(state, at)).collect()));
+                return Ok(ReadPlan::Segments(
+                    (last..state.segments.len()).map(|segment_index| segment_range(state, segment_index)).collect(),
+                ));
             }
             _ => break,
         }
     }
 
-    Ok(if colds.is_empty() { Plan::Ready(ready) } else { Plan::Wal(colds) })
+    Ok(if wal_entries.is_empty() { ReadPlan::Ready(ready) } else { ReadPlan::Wal(wal_entries) })
 }
 
-async fn replace(common: &Common, owner: Owner, segment: &Segment, entries: &[Applied]) -> io::Result<()> {
-    let mut parts = vec![segment::header(owner, segment)];
+async fn rewrite_segment(
+    context: &DirectoryContext,
+    owner: ReplicaKey,
+    segment: &Segment,
+    entries: &[Applied],
+) -> io::Result<()> {
+    let mut parts = vec![segment::encode_header(owner, segment)];
     for applied in entries {
-        segment::encode(owner, applied, &mut parts);
+        segment::encode_entry(owner, applied, &mut parts);
     }
     let path = segment.path(owner);
-    write_whole(&*common.disk, &segment::folder(owner), &path, parts.concat().into()).await?;
-    common.disk.remove(&segment.index_path(owner)).await?;
-    common.disk.remove(&format!("{path}{ASIDE}")).await
+    write_atomically(&*context.disk, &segment::replica_dir(owner), &path, parts.concat().into()).await?;
+    context.disk.remove(&segment.index_path(owner)).await?;
+    context.disk.remove(&format!("{path}{DAMAGED_SUFFIX}")).await
 }
 
 /// Loads the sparse index of a segment and keeps it in memory.
-async fn index_of(common: &Common, shared: &Shared, found: &Found) -> io::Result<Arc<SparseIndex>> {
-    let index = segment::load_index(&*common.disk, shared.owner, &found.segment, found.open).await?;
+async fn load_and_cache_index(
+    context: &DirectoryContext,
+    shared: &SharedGroupState,
+    range: &SegmentRange,
+) -> io::Result<Arc<SparseIndex>> {
+    let index = segment::load_index(&*context.disk, shared.owner, &range.segment, range.is_open).await?;
     let mut state = shared.state();
-    if let Some(known) =
-        state.segments.iter_mut().find(|s| s.first == found.segment.first && s.len == found.segment.len)
+    if let Some(segment) =
+        state.segments.iter_mut().find(|s| s.first == range.segment.first && s.len == range.segment.len)
     {
-        known.index.get_or_insert_with(|| index.clone());
+        segment.index.get_or_insert_with(|| index.clone());
     }
     Ok(index)
 }
 
-async fn read_found(
-    common: &Common,
-    shared: &Shared,
-    found: &Found,
+async fn read_segment_range(
+    context: &DirectoryContext,
+    shared: &SharedGroupState,
+    range: &SegmentRange,
     start: impl Fn(&SparseIndex) -> u64,
-    wanted: impl Fn(&Applied) -> bool,
+    filter: impl Fn(&Applied) -> bool,
     bytes_max: usize,
 ) -> io::Result<Vec<Applied>> {
-    let index = index_of(common, shared, found).await?;
-    collect(common, shared.owner, found, start(&index), wanted, bytes_max).await
+    let index = load_and_cache_index(context, shared, range).await?;
+    collect_entries(context, shared.owner, range, start(&index), filter, bytes_max).await
 }
 
-async fn collect(
-    common: &Common,
-    owner: Owner,
-    found: &Found,
+async fn collect_entries(
+    context: &DirectoryContext,
+    owner: ReplicaKey,
+    range: &SegmentRange,
     start: u64,
-    wanted: impl Fn(&Applied) -> bool,
+    filter: impl Fn(&Applied) -> bool,
     bytes_max: usize,
 ) -> io::Result<Vec<Applied>> {
     let mut entries: Vec<Applied> = Vec::new();
@@ -429,17 +450,17 @@ async fn collect(
         return Ok(entries);
     }
 
-    let mut cursor = Cursor::open(&*common.disk, owner, &found.segment, found.open, start).await?;
+    let mut cursor = SegmentCursor::open(&*context.disk, owner, &range.segment, range.is_open, start).await?;
     let mut bytes = 0;
     let mut next = None;
     while let Some((applied, _)) = cursor.next().await? {
         let index = applied.entry.index;
-        if next.is_some_and(|next| next != index) || index >= found.end {
-            return Err(super::io::damaged(format!("unexpected entry {index} in segment, expected {next:?}")));
+        if next.is_some_and(|next| next != index) || index >= range.end {
+            return Err(super::io::corruption_error(format!("unexpected entry {index} in segment, expected {next:?}")));
         }
         next = Some(index + 1);
 
-        if !wanted(&applied) {
+        if !filter(&applied) {
             continue;
         }
 
@@ -455,9 +476,9 @@ async fn collect(
         }
     }
 
-    let next = next.unwrap_or(found.segment.first);
-    if next < found.end && !found.open {
-        Err(super::io::damaged(format!("segment is truncated: ends at entry {next}, expected {}", found.end)))
+    let next = next.unwrap_or(range.segment.first);
+    if next < range.end && !range.is_open {
+        Err(super::io::corruption_error(format!("segment is truncated: ends at entry {next}, expected {}", range.end)))
     } else {
         Ok(entries)
     }

@@ -8,11 +8,11 @@
 
 use super::{
     Checkpoint,
-    entry::Owner,
-    frame::same_crc,
-    io::{damaged, write_whole},
-    record::{Take, put_checkpoint, take_checkpoint},
-    segment::folder,
+    entry::ReplicaKey,
+    frame::crc_matches,
+    io::{corruption_error, write_atomically},
+    record::{FieldReader, put_checkpoint, read_checkpoint},
+    segment::replica_dir,
 };
 use crate::disk::Disk;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -21,11 +21,11 @@ use std::io;
 const MAGIC: u32 = 0x4843_5748;
 pub(super) const VERSION: u16 = 1;
 
-pub(super) fn restart_path(owner: Owner) -> String {
-    format!("{}/restart", folder(owner))
+pub(super) fn restart_path(owner: ReplicaKey) -> String {
+    format!("{}/restart", replica_dir(owner))
 }
 
-pub(super) fn encode(owner: Owner, checkpoint: &Checkpoint) -> Bytes {
+pub(super) fn encode(owner: ReplicaKey, checkpoint: &Checkpoint) -> Bytes {
     let mut out = BytesMut::with_capacity(checkpoint.machine.len() + checkpoint.membership.len() + 80);
     out.put_u32_le(MAGIC);
     out.put_u16_le(VERSION);
@@ -38,24 +38,24 @@ pub(super) fn encode(owner: Owner, checkpoint: &Checkpoint) -> Bytes {
     out.freeze()
 }
 
-pub(super) fn decode(owner: Owner, bytes: &Bytes) -> Option<Checkpoint> {
-    let body = bytes.len().checked_sub(4)?;
-    if !same_crc((&bytes[body..]).get_u32_le(), crc32c::crc32c(&bytes[..body])) {
+pub(super) fn decode(owner: ReplicaKey, bytes: &Bytes) -> Option<Checkpoint> {
+    let body_len = bytes.len().checked_sub(4)?;
+    if !crc_matches((&bytes[body_len..]).get_u32_le(), crc32c::crc32c(&bytes[..body_len])) {
         return None;
     }
-    let mut from = Take(bytes.slice(..body));
-    let known = from.u32()? == MAGIC && from.u32()? == u32::from(VERSION);
-    let ours = from.u64()? == owner.group.0 && from.u64()? == owner.replica.0;
-    let checkpoint = take_checkpoint(&mut from)?;
-    (known && ours && from.0.is_empty()).then_some(checkpoint)
+    let mut reader = FieldReader(bytes.slice(..body_len));
+    let is_supported = reader.u32()? == MAGIC && reader.u32()? == u32::from(VERSION);
+    let is_same_owner = reader.u64()? == owner.group.0 && reader.u64()? == owner.replica.0;
+    let checkpoint = read_checkpoint(&mut reader)?;
+    (is_supported && is_same_owner && reader.0.is_empty()).then_some(checkpoint)
 }
 
-pub(super) async fn write(disk: &dyn Disk, owner: Owner, path: &str, checkpoint: &Checkpoint) -> io::Result<()> {
-    write_whole(disk, &folder(owner), path, encode(owner, checkpoint)).await
+pub(super) async fn write(disk: &dyn Disk, owner: ReplicaKey, path: &str, checkpoint: &Checkpoint) -> io::Result<()> {
+    write_atomically(disk, &replica_dir(owner), path, encode(owner, checkpoint)).await
 }
 
 /// Reads and verifies the checkpoint file at `path`; `None` when there is no such file.
-pub(super) async fn read(disk: &dyn Disk, owner: Owner, path: &str) -> io::Result<Option<Checkpoint>> {
+pub(super) async fn read(disk: &dyn Disk, owner: ReplicaKey, path: &str) -> io::Result<Option<Checkpoint>> {
     let file = match disk.open(path, false).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other?,
@@ -66,6 +66,6 @@ pub(super) async fn read(disk: &dyn Disk, owner: Owner, path: &str) -> io::Resul
     }
     // The page cache may hold wrong bytes: read again from the disk itself.
     file.forget().await?;
-    let again = decode(owner, &file.read_at(0, len).await?);
-    again.map(Some).ok_or_else(|| damaged(format!("checkpoint file {path} is corrupt")))
+    let reread = decode(owner, &file.read_at(0, len).await?);
+    reread.map(Some).ok_or_else(|| corruption_error(format!("checkpoint file {path} is corrupt")))
 }

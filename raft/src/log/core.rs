@@ -5,12 +5,12 @@
 
 use super::{
     Done, LogId,
-    common::Common,
-    entry::Owner,
-    io::{closed, waiter},
-    reader::Readers,
+    context::DirectoryContext,
+    entry::ReplicaKey,
+    io::{closed_error, completion_channel},
+    reader::ReaderPool,
     record::Record,
-    state::Shared,
+    state::SharedGroupState,
 };
 use crate::GroupId;
 use bytes::Bytes;
@@ -18,23 +18,23 @@ use std::{io, sync::Arc};
 use tokio::sync::{mpsc, oneshot};
 
 /// Senders to the threads of a data directory, shared by its handles. The threads exit when the last handle is dropped.
-pub(super) struct Core {
-    pub(super) common: Arc<Common>,
+pub(super) struct DirectoryCore {
+    pub(super) context: Arc<DirectoryContext>,
     /// Queue of the WAL thread. It needs no bound of its own, because proposers hold permits from a byte budget for all
     /// that is in it.
-    pub(super) ops: mpsc::UnboundedSender<Op>,
-    pub(super) readers: Readers,
-    pub(super) jobs: mpsc::UnboundedSender<Job>,
+    pub(super) wal_ops: mpsc::UnboundedSender<WalOp>,
+    pub(super) readers: ReaderPool,
+    pub(super) recycler_jobs: mpsc::UnboundedSender<RecyclerJob>,
 }
 
 /// Operation for the WAL thread, with the callback that gets its result.
-pub(super) struct Op {
-    pub(super) body: Body,
+pub(super) struct WalOp {
+    pub(super) body: WalOpBody,
     pub(super) done: Done,
 }
 
-pub(super) enum Body {
-    Append(Append),
+pub(super) enum WalOpBody {
+    Append(AppendOp),
     /// WAL record that belongs to a group or, with `None`, to the data directory as a whole.
     Record(Option<GroupId>, Record),
     Close,
@@ -42,8 +42,8 @@ pub(super) enum Body {
 }
 
 /// Entries of one append, encoded as one record.
-pub(super) struct Append {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct AppendOp {
+    pub(super) shared: Arc<SharedGroupState>,
     pub(super) first: u64,
     pub(super) end: u64,
     pub(super) epoch: u32,
@@ -52,60 +52,64 @@ pub(super) struct Append {
     pub(super) parts: Vec<Bytes>,
     pub(super) len: u64,
     /// Position of each entry within the record, in bytes.
-    pub(super) at: Vec<u64>,
+    pub(super) entry_positions: Vec<u64>,
 }
 
 /// Job of the recycler thread.
-pub(super) enum Job {
+pub(super) enum RecyclerJob {
     /// Retires WAL files up to and including this sequence.
     Retire(u64),
     /// Writes the checkpoint (snapshot) that was installed at this entry to checkpoint files. The WAL record of that
     /// install is durable; a later install may already be queued.
-    Installed(Arc<Shared>, LogId),
+    PersistInstall(Arc<SharedGroupState>, LogId),
     /// Deletes segments below both the log start and this purge point (the last entry that Raft has dropped). The purge
     /// is durable.
-    Purged(Arc<Shared>, LogId),
+    DeletePurgedSegments(Arc<SharedGroupState>, LogId),
     /// Deletes the files of a replica whose removal or replacement is durable.
-    Forgotten(Owner),
+    DeleteReplicaFiles(ReplicaKey),
     /// Creates a zero-filled spare file for the WAL to continue in, unless a spare is ready.
-    Spare,
+    CreateSpare,
     /// Signals when all earlier jobs are done.
     Barrier(oneshot::Sender<()>),
 }
 
-impl Core {
+impl DirectoryCore {
     /// Queues an operation. If the WAL thread has exited, `done` is called with an error at once: the caller must hold
     /// no lock.
-    pub(super) fn submit(&self, body: Body, done: Done) {
-        if let Err(refused) = self.queue(body, done) {
-            refused.answer();
+    pub(super) fn submit(&self, body: WalOpBody, done: Done) {
+        if let Err(rejected) = self.try_submit(body, done) {
+            rejected.fail();
         }
     }
 
     /// Queues an operation, or returns it, to be failed once the caller has released its locks.
-    pub(super) fn queue(&self, body: Body, done: Done) -> Result<(), Refused> {
-        self.ops.send(Op { body, done }).map_err(|mpsc::error::SendError(op)| Refused {
+    pub(super) fn try_submit(&self, body: WalOpBody, done: Done) -> Result<(), RejectedOp> {
+        self.wal_ops.send(WalOp { body, done }).map_err(|mpsc::error::SendError(op)| RejectedOp {
             done: op.done,
-            error: self.common.failure().unwrap_or_else(closed),
+            error: self.context.failure().unwrap_or_else(closed_error),
         })
     }
 
     /// Queues a record at once, and returns a future that resolves when it is durable. The caller may hold a lock.
-    pub(super) fn write(&self, group: Option<GroupId>, record: Record) -> impl Future<Output = io::Result<()>> + use<> {
-        let (done, wait) = waiter();
-        self.submit(Body::Record(group, record), done);
-        async { wait.await.unwrap_or_else(|_| Err(closed())) }
+    pub(super) fn write_record(
+        &self,
+        group: Option<GroupId>,
+        record: Record,
+    ) -> impl Future<Output = io::Result<()>> + use<> {
+        let (done, wait) = completion_channel();
+        self.submit(WalOpBody::Record(group, record), done);
+        async { wait.await.unwrap_or_else(|_| Err(closed_error())) }
     }
 }
 
 /// Operation that could not be queued, since the WAL thread has exited.
-pub(super) struct Refused {
+pub(super) struct RejectedOp {
     done: Done,
     error: io::Error,
 }
 
-impl Refused {
-    pub(super) fn answer(self) {
+impl RejectedOp {
+    pub(super) fn fail(self) {
         (self.done)(Err(self.error));
     }
 }

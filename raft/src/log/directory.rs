@@ -2,13 +2,13 @@
 
 use super::{
     CreateError, Group, OpenError, Options, Stats,
-    core::{Body, Core, Job},
-    entry::Owner,
-    io::waiter,
-    open::{self, Opened},
+    core::{DirectoryCore, RecyclerJob, WalOpBody},
+    entry::ReplicaKey,
+    io::completion_channel,
+    open::{self, OpenedDirectory},
     record::Record,
-    replay::{DAMAGED, LIFE},
-    state::{Shared, State},
+    replay::{DAMAGE_REASON_KEY, REASSIGNED_ID_KEY},
+    state::{GroupState, SharedGroupState},
 };
 use crate::{DirectoryId, GroupId, ReplicaId, disk::Disk, env::Env};
 use bytes::Bytes;
@@ -30,25 +30,25 @@ pub enum Health {
 /// dropped.
 #[derive(Clone)]
 pub struct Directory {
-    pub(super) inner: Arc<Inner>,
+    pub(super) inner: Arc<DirectoryInner>,
 }
 
-pub(super) struct Inner {
-    pub(super) core: Arc<Core>,
+pub(super) struct DirectoryInner {
+    pub(super) core: Arc<DirectoryCore>,
     pub(super) faulty: Mutex<BTreeMap<GroupId, (ReplicaId, String)>>,
-    pub(super) notes: Mutex<BTreeMap<String, Bytes>>,
+    pub(super) metadata: Mutex<BTreeMap<String, Bytes>>,
     /// Locks that serialise the creation and removal of a group. Other groups are created or removed concurrently and
     /// share flushes.
-    pub(super) changes: Changes,
+    pub(super) group_locks: GroupLocks,
 }
 
 /// Striped locks: a group's number modulo 64 selects its lock.
-pub(super) type Changes = [tokio::sync::Mutex<()>; 64];
+pub(super) type GroupLocks = [tokio::sync::Mutex<()>; 64];
 
-impl Inner {
-    async fn change(&self, group: GroupId) -> tokio::sync::MutexGuard<'_, ()> {
-        let at = group.0 % self.changes.len() as u64;
-        self.changes[usize::try_from(at).unwrap_or(0)].lock().await
+impl DirectoryInner {
+    async fn lock_group(&self, group: GroupId) -> tokio::sync::MutexGuard<'_, ()> {
+        let stripe = group.0 % self.group_locks.len() as u64;
+        self.group_locks[usize::try_from(stripe).unwrap_or(0)].lock().await
     }
 }
 
@@ -58,9 +58,10 @@ impl Directory {
     pub fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> BoxFuture<'static, Result<Directory, OpenError>> {
         // Boxed, so that the log is compiled once, here.
         Box::pin(async move {
-            let Opened { core, faulty, notes } = open::open(disk, options, env).await?;
-            let changes = std::array::from_fn(|_| tokio::sync::Mutex::new(()));
-            let inner = Inner { core, faulty: Mutex::new(faulty), notes: Mutex::new(notes), changes };
+            let OpenedDirectory { core, faulty, metadata } = open::open(disk, options, env).await?;
+            let group_locks = std::array::from_fn(|_| tokio::sync::Mutex::new(()));
+            let inner =
+                DirectoryInner { core, faulty: Mutex::new(faulty), metadata: Mutex::new(metadata), group_locks };
             Ok(Directory { inner: Arc::new(inner) })
         })
     }
@@ -68,24 +69,25 @@ impl Directory {
     /// Returns the directory's random id, stored at the first start. It changes when the directory as a whole is found
     /// damaged.
     pub fn id(&self) -> DirectoryId {
-        let since = self.noted(LIFE).and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
-        since.map_or(self.inner.core.common.id, DirectoryId)
+        let reassigned_id =
+            self.metadata(REASSIGNED_ID_KEY).and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
+        reassigned_id.map_or(self.inner.core.context.id, DirectoryId)
     }
 
     /// Returns how often the directory was opened, this time included; the count is durable before `open` returns. A
     /// lower count than before shows that the disk was replaced by an older copy of itself.
     pub fn starts(&self) -> u64 {
-        open::starts(&self.notes())
+        open::start_count(&self.lock_metadata())
     }
 
     /// All groups by ascending id, faulty ones included.
     pub fn groups(&self) -> Vec<(GroupId, ReplicaId, Health)> {
         let mut all: BTreeMap<GroupId, (ReplicaId, Health)> = BTreeMap::new();
-        for (group, shared) in self.inner.core.common.groups().iter() {
+        for (group, shared) in self.inner.core.context.groups().iter() {
             all.insert(*group, (shared.owner.replica, Health::Good));
         }
-        for (group, (replica, why)) in self.faulty().iter() {
-            all.insert(*group, (*replica, Health::Faulty(why.clone())));
+        for (group, (replica, reason)) in self.lock_faulty().iter() {
+            all.insert(*group, (*replica, Health::Faulty(reason.clone())));
         }
         all.into_iter().map(|(group, (replica, health))| (group, replica, health)).collect()
     }
@@ -93,99 +95,102 @@ impl Directory {
     /// Creates a group's replica, durable on return. If that replica exists already, returns its handle. The files of a
     /// faulty earlier replica of the group are deleted.
     pub async fn create(&self, group: GroupId, replica: ReplicaId) -> Result<Group, CreateError> {
-        let _one = self.inner.change(group).await;
-        if let Some(known) = self.group(group) {
-            let existing = known.replica();
+        let _guard = self.inner.lock_group(group).await;
+        if let Some(handle) = self.group(group) {
+            let existing = handle.replica();
             return if existing == replica {
-                Ok(known)
+                Ok(handle)
             } else {
                 Err(CreateError::Exists { group, existing, wanted: replica })
             };
         }
 
-        let predecessor = self.faulty().get(&group).map(|(replica, _)| *replica);
+        let predecessor = self.lock_faulty().get(&group).map(|(replica, _)| *replica);
         if predecessor == Some(replica) {
             return Err(CreateError::Dead { group, replica });
         }
 
-        self.inner.core.write(Some(group), Record::Create(replica)).await?;
-        self.faulty().remove(&group);
+        self.inner.core.write_record(Some(group), Record::Create(replica)).await?;
+        self.lock_faulty().remove(&group);
         if let Some(replica) = predecessor {
-            self.job(Job::Forgotten(Owner { group, replica }));
+            self.submit_job(RecyclerJob::DeleteReplicaFiles(ReplicaKey { group, replica }));
         }
 
-        let shared = Shared::new(Owner { group, replica }, State::empty());
-        self.inner.core.common.groups().insert(group, shared.clone());
+        let shared = SharedGroupState::new(ReplicaKey { group, replica }, GroupState::empty());
+        self.inner.core.context.groups().insert(group, shared.clone());
         Ok(Group::new(shared, self.inner.core.clone()))
     }
 
     /// Returns the handle of a group; `None` when the group is unknown or was found faulty when the directory was
     /// opened.
     pub fn group(&self, group: GroupId) -> Option<Group> {
-        let shared = self.inner.core.common.groups().get(&group).cloned()?;
+        let shared = self.inner.core.context.groups().get(&group).cloned()?;
         Some(Group::new(shared, self.inner.core.clone()))
     }
 
     /// Removes a group, durable on return. Its files are then deleted in the background.
     pub async fn remove(&self, group: GroupId) -> io::Result<()> {
-        let _one = self.inner.change(group).await;
-        let living = self.inner.core.common.groups().get(&group).cloned();
-        let faulty = self.faulty().get(&group).map(|(replica, _)| *replica);
-        let Some(replica) = living.as_ref().map(|shared| shared.owner.replica).or(faulty) else { return Ok(()) };
-        if let Some(shared) = living {
-            shared.state().gone = true;
+        let _guard = self.inner.lock_group(group).await;
+        let live = self.inner.core.context.groups().get(&group).cloned();
+        let faulty = self.lock_faulty().get(&group).map(|(replica, _)| *replica);
+        let Some(replica) = live.as_ref().map(|shared| shared.owner.replica).or(faulty) else { return Ok(()) };
+        if let Some(shared) = live {
+            shared.state().removed = true;
         }
-        self.inner.core.write(Some(group), Record::Remove).await?;
-        self.inner.core.common.groups().remove(&group);
-        self.faulty().remove(&group);
-        self.job(Job::Forgotten(Owner { group, replica }));
+        self.inner.core.write_record(Some(group), Record::Remove).await?;
+        self.inner.core.context.groups().remove(&group);
+        self.lock_faulty().remove(&group);
+        self.submit_job(RecyclerJob::DeleteReplicaFiles(ReplicaKey { group, replica }));
         Ok(())
     }
 
     /// Stores a small value that belongs to the node rather than to a group under `key`, durable on return.
-    pub async fn note(&self, key: &str, value: Bytes) -> io::Result<()> {
-        self.inner.core.write(None, Record::Note { key: key.into(), value: value.clone() }).await?;
-        self.notes().insert(key.into(), value);
+    pub async fn set_metadata(&self, key: &str, value: Bytes) -> io::Result<()> {
+        self.inner.core.write_record(None, Record::Metadata { key: key.into(), value: value.clone() }).await?;
+        self.lock_metadata().insert(key.into(), value);
         Ok(())
     }
 
     /// Returns the value that `set_metadata` last stored under `key`.
-    pub fn noted(&self, key: &str) -> Option<Bytes> {
-        self.notes().get(key).cloned()
+    pub fn metadata(&self, key: &str) -> Option<Bytes> {
+        self.lock_metadata().get(key).cloned()
     }
 
     /// Returns why groups may be missing from [`Directory::groups`]: the write-ahead log as a whole was found damaged,
     /// now or at an earlier start. No replica id that was assigned to this directory before the damage may be used
     /// again.
     pub fn damaged(&self) -> Option<String> {
-        self.noted(DAMAGED).map(|why| String::from_utf8_lossy(&why).into_owned())
+        self.metadata(DAMAGE_REASON_KEY).map(|reason| String::from_utf8_lossy(&reason).into_owned())
     }
 
     /// Resolves when a storage error has stopped the directory.
     pub async fn failed(&self) -> io::Error {
-        self.inner.core.common.failed().await
+        self.inner.core.context.wait_for_failure().await
     }
 
     /// Returns the directory's current statistics.
     pub fn stats(&self) -> Stats {
-        self.inner.core.common.gauges.stats(&self.inner.core.common.files)
+        self.inner.core.context.gauges.stats(&self.inner.core.context.files)
     }
 
     /// Measures the free space now; the WAL thread does so from time to time.
-    pub fn measure(&self) {
-        self.inner.core.common.measure();
+    pub fn refresh_free_space(&self) {
+        self.inner.core.context.update_free_bytes();
     }
 
     /// Sets the callback that is given the duration of each flush, `fdatasync` included. It runs on the WAL thread. A
     /// second call panics.
-    pub fn observe_flushes(&self, see: impl Fn(Duration) + Send + Sync + 'static) {
-        assert!(self.inner.core.common.gauges.observer.set(Box::new(see)).is_ok(), "flush observer is already set");
+    pub fn observe_flushes(&self, observer: impl Fn(Duration) + Send + Sync + 'static) {
+        assert!(
+            self.inner.core.context.gauges.flush_observer.set(Box::new(observer)).is_ok(),
+            "flush observer is already set"
+        );
     }
 
     /// Whether free space is below [`Options::free_bytes_min`]. Reads one atomic, so it is cheap enough for every
     /// produce request.
-    pub fn is_low(&self) -> bool {
-        self.inner.core.common.gauges.is_low(self.inner.core.common.options.free_bytes_min)
+    pub fn is_low_on_space(&self) -> bool {
+        self.inner.core.context.gauges.is_low_on_space(self.inner.core.context.options.free_bytes_min)
     }
 
     /// Flushes, stops the WAL thread and waits for the background jobs of the recycler thread. Returns the storage
@@ -194,27 +199,27 @@ impl Directory {
         // If storage fails during a `Close`, that `Close` never completes. The second one completes once the failure is
         // recorded.
         for _ in 0..2 {
-            let (done, wait) = waiter();
-            self.inner.core.submit(Body::Close, done);
+            let (done, wait) = completion_channel();
+            self.inner.core.submit(WalOpBody::Close, done);
             if wait.await.is_ok() {
                 break;
             }
         }
         let (tx, rx) = oneshot::channel();
-        self.job(Job::Barrier(tx));
+        self.submit_job(RecyclerJob::Barrier(tx));
         let _ = rx.await;
-        self.inner.core.common.failure()
+        self.inner.core.context.failure()
     }
 
-    fn job(&self, job: Job) {
-        let _ = self.inner.core.jobs.send(job);
+    fn submit_job(&self, job: RecyclerJob) {
+        let _ = self.inner.core.recycler_jobs.send(job);
     }
 
-    fn faulty(&self) -> parking_lot::MutexGuard<'_, BTreeMap<GroupId, (ReplicaId, String)>> {
+    fn lock_faulty(&self) -> parking_lot::MutexGuard<'_, BTreeMap<GroupId, (ReplicaId, String)>> {
         self.inner.faulty.lock()
     }
 
-    fn notes(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Bytes>> {
-        self.inner.notes.lock()
+    fn lock_metadata(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Bytes>> {
+        self.inner.metadata.lock()
     }
 }

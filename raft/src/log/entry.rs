@@ -6,45 +6,45 @@
 //! The header's CRC is seeded with group and replica: the bytes of another group's entry at a recycled position never
 //! verify. All numbers of all files are little-endian, all CRCs are CRC-32C.
 
-use super::frame::same_crc;
+use super::frame::crc_matches;
 use super::{Entry, LogId};
 use crate::{GroupId, Payload, ReplicaId};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Size in bytes of an entry's header: the fixed fields before its payload.
-pub(super) const HEAD: usize = 32;
+pub(super) const ENTRY_HEADER_LEN: usize = 32;
 /// Exclusive upper bound of indexes. No log reaches it, so a higher index means damage, and adding one to a valid index
 /// cannot overflow.
 pub(super) const INDEX_END: u64 = 1 << 62;
 /// Average part size in bytes at or above which a payload's parts are shared instead of copied. Smaller parts are
 /// copied once, so that they pin no receive buffer and so that replication and apply find one part instead of a
 /// thousand.
-pub(super) const SHARE_FROM: usize = 16 << 10;
+pub(super) const ZERO_COPY_PART_BYTES_MIN: usize = 16 << 10;
 
 /// Replica that an entry belongs to; seeds the CRC of the entry's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Owner {
+pub(super) struct ReplicaKey {
     pub(super) group: GroupId,
     pub(super) replica: ReplicaId,
 }
 
-impl Owner {
-    pub(super) fn seed(self) -> u32 {
+impl ReplicaKey {
+    pub(super) fn crc_seed(self) -> u32 {
         crc32c::crc32c_append(crc32c::crc32c(&self.group.0.to_le_bytes()), &self.replica.0.to_le_bytes())
     }
 }
 
 /// Decoded header of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct EntryHead {
+pub(super) struct EntryHeader {
     pub(super) len: u32,
     pub(super) kind: u8,
     pub(super) id: LogId,
     pub(super) payload_crc: u32,
 }
 
-impl EntryHead {
-    pub(super) fn of(entry: &Entry) -> Self {
+impl EntryHeader {
+    pub(super) fn from_entry(entry: &Entry) -> Self {
         Self {
             len: u32::try_from(entry.payload.len()).expect("entry length fits in u32"),
             kind: entry.kind,
@@ -53,39 +53,39 @@ impl EntryHead {
         }
     }
 
-    pub(super) fn put(&self, owner: Owner, into: &mut BytesMut) {
-        let start = into.len();
-        into.put_u32_le(self.len);
-        into.put_u8(self.kind);
-        into.put_bytes(0, 3);
-        into.put_u64_le(self.id.term);
-        into.put_u64_le(self.id.index);
-        into.put_u32_le(self.payload_crc);
-        let crc = crc32c::crc32c_append(owner.seed(), &into[start..]);
-        into.put_u32_le(crc);
+    pub(super) fn encode(&self, owner: ReplicaKey, out: &mut BytesMut) {
+        let start = out.len();
+        out.put_u32_le(self.len);
+        out.put_u8(self.kind);
+        out.put_bytes(0, 3);
+        out.put_u64_le(self.id.term);
+        out.put_u64_le(self.id.index);
+        out.put_u32_le(self.payload_crc);
+        let crc = crc32c::crc32c_append(owner.crc_seed(), &out[start..]);
+        out.put_u32_le(crc);
     }
 
     /// Reads and verifies a header; `None` when it is damaged or does not belong to `owner`.
-    pub(super) fn parse(bytes: &[u8], owner: Owner) -> Option<Self> {
-        let mut head = bytes.get(..HEAD)?;
-        let crc = crc32c::crc32c_append(owner.seed(), &head[..HEAD - 4]);
-        let len = head.get_u32_le();
-        let kind = head.get_u8();
-        head.advance(3);
-        let id = LogId { term: head.get_u64_le(), index: head.get_u64_le() };
-        let payload_crc = head.get_u32_le();
-        (head.get_u32_le() == crc && id.index < INDEX_END).then_some(Self { len, kind, id, payload_crc })
+    pub(super) fn parse(bytes: &[u8], owner: ReplicaKey) -> Option<Self> {
+        let mut header = bytes.get(..ENTRY_HEADER_LEN)?;
+        let crc = crc32c::crc32c_append(owner.crc_seed(), &header[..ENTRY_HEADER_LEN - 4]);
+        let len = header.get_u32_le();
+        let kind = header.get_u8();
+        header.advance(3);
+        let id = LogId { term: header.get_u64_le(), index: header.get_u64_le() };
+        let payload_crc = header.get_u32_le();
+        (header.get_u32_le() == crc && id.index < INDEX_END).then_some(Self { len, kind, id, payload_crc })
     }
 
     /// Returns the encoded size of the entry in bytes: header plus payload.
     pub(super) fn size(&self) -> u64 {
-        HEAD as u64 + u64::from(self.len)
+        ENTRY_HEADER_LEN as u64 + u64::from(self.len)
     }
 
     /// Builds the entry from this header and its payload; `None` when the payload's length or CRC does not match.
-    pub(super) fn entry(&self, payload: Payload) -> Option<Entry> {
-        let good = payload.len() == self.len as usize && same_crc(payload_crc(&payload), self.payload_crc);
-        good.then_some(Entry { index: self.id.index, term: self.id.term, kind: self.kind, payload })
+    pub(super) fn to_entry(&self, payload: Payload) -> Option<Entry> {
+        let is_valid = payload.len() == self.len as usize && crc_matches(payload_crc(&payload), self.payload_crc);
+        is_valid.then_some(Entry { index: self.id.index, term: self.id.term, kind: self.kind, payload })
     }
 }
 
@@ -94,7 +94,7 @@ pub(super) fn payload_crc(payload: &Payload) -> u32 {
 }
 
 /// An encoded WAL record of appended entries: its bytes in parts, and each entry as it is kept in memory.
-pub(super) struct Encoded {
+pub(super) struct EncodedEntries {
     pub(super) parts: Vec<Bytes>,
     pub(super) entries: Vec<EncodedEntry>,
     pub(super) len: u64,
@@ -102,70 +102,70 @@ pub(super) struct Encoded {
 
 /// An entry of a record that is being written.
 pub(super) struct EncodedEntry {
-    pub(super) head: EntryHead,
+    pub(super) header: EntryHeader,
     /// The entry's payload, which shares memory with the record.
     pub(super) payload: Payload,
     /// Byte position of the entry's header in the record.
-    pub(super) at: u64,
+    pub(super) position: u64,
 }
 
-/// Encodes entries into one record. Payloads that consist of small parts (see `SHARE_FROM`) are copied into the
-/// record's own buffer; other payloads are shared.
-pub(super) fn encode(owner: Owner, entries: Vec<Entry>) -> Encoded {
-    let small = |e: &Entry| if is_small(&e.payload) { e.payload.len() } else { 0 };
-    let mut buffer = BytesMut::with_capacity(entries.iter().map(|e| HEAD + small(e)).sum());
-    let mut out = Encoded { parts: Vec::new(), entries: Vec::with_capacity(entries.len()), len: 0 };
+/// Encodes entries into one record. Payloads that consist of small parts (see `ZERO_COPY_PART_BYTES_MIN`) are copied
+/// into the record's own buffer; other payloads are shared.
+pub(super) fn encode(owner: ReplicaKey, entries: Vec<Entry>) -> EncodedEntries {
+    let copied_len = |e: &Entry| if is_small(&e.payload) { e.payload.len() } else { 0 };
+    let mut buffer = BytesMut::with_capacity(entries.iter().map(|e| ENTRY_HEADER_LEN + copied_len(e)).sum());
+    let mut out = EncodedEntries { parts: Vec::new(), entries: Vec::with_capacity(entries.len()), len: 0 };
 
     // Small payloads in the current part (entry, start, length); they become slices of it when it is finished.
-    let mut open: Vec<(usize, usize, usize)> = Vec::new();
+    let mut pending: Vec<(usize, usize, usize)> = Vec::new();
     for entry in entries {
-        let head = EntryHead::of(&entry);
-        let at = out.len;
-        out.len += head.size();
-        head.put(owner, &mut buffer);
+        let header = EntryHeader::from_entry(&entry);
+        let position = out.len;
+        out.len += header.size();
+        header.encode(owner, &mut buffer);
         if is_small(&entry.payload) {
-            open.push((out.entries.len(), buffer.len(), entry.payload.len()));
+            pending.push((out.entries.len(), buffer.len(), entry.payload.len()));
             entry.payload.parts().iter().for_each(|part| buffer.extend_from_slice(part));
-            out.entries.push(EncodedEntry { head, payload: Payload::default(), at });
+            out.entries.push(EncodedEntry { header, payload: Payload::default(), position });
         } else {
-            close(&mut buffer, &mut open, &mut out);
+            finish_part(&mut buffer, &mut pending, &mut out);
             out.parts.extend(entry.payload.parts().iter().cloned());
-            out.entries.push(EncodedEntry { head, payload: entry.payload, at });
+            out.entries.push(EncodedEntry { header, payload: entry.payload, position });
         }
     }
 
-    close(&mut buffer, &mut open, &mut out);
+    finish_part(&mut buffer, &mut pending, &mut out);
     out
 }
 
 fn is_small(payload: &Payload) -> bool {
-    payload.len() < SHARE_FROM * payload.parts().len().max(1)
+    payload.len() < ZERO_COPY_PART_BYTES_MIN * payload.parts().len().max(1)
 }
 
-fn close(buffer: &mut BytesMut, open: &mut Vec<(usize, usize, usize)>, out: &mut Encoded) {
+fn finish_part(buffer: &mut BytesMut, pending: &mut Vec<(usize, usize, usize)>, out: &mut EncodedEntries) {
     if buffer.is_empty() {
         return;
     }
     let part = buffer.split().freeze();
-    for (entry, start, len) in open.drain(..) {
+    for (entry, start, len) in pending.drain(..) {
         out.entries[entry].payload = part.slice(start..start + len).into();
     }
     out.parts.push(part);
 }
 
 /// Decodes a record into entry headers and their positions in it; `None` when anything does not verify.
-pub(super) fn decode(owner: Owner, record: &Bytes) -> Option<Vec<(EntryHead, u64)>> {
-    let mut at = 0usize;
-    let mut heads = Vec::new();
-    while at < record.len() {
-        let head = EntryHead::parse(&record[at..], owner)?;
-        let end = at.checked_add(HEAD + head.len as usize)?;
-        let payload = record.get(at + HEAD..end)?;
-        if !same_crc(crc32c::crc32c(payload), head.payload_crc) {
+pub(super) fn decode(owner: ReplicaKey, record: &Bytes) -> Option<Vec<(EntryHeader, u64)>> {
+    let mut position = 0usize;
+    let mut headers = Vec::new();
+    while position < record.len() {
+        let header = EntryHeader::parse(&record[position..], owner)?;
+        let end = position.checked_add(ENTRY_HEADER_LEN + header.len as usize)?;
+        let payload = record.get(position + ENTRY_HEADER_LEN..end)?;
+        if !crc_matches(crc32c::crc32c(payload), header.payload_crc) {
             return None;
         }
-        heads.push((head, at as u64));
-        at = end;
+        headers.push((header, position as u64));
+        position = end;
     }
-    Some(heads)
+    Some(headers)
 }

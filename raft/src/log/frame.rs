@@ -16,24 +16,24 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use highwater_util::Bug;
 
 /// Boundary in bytes on which frames start and end, so that no page of a synced frame is written again.
-pub(super) const ALIGN: u64 = BLOCK;
-pub(super) const HEADER: usize = 32;
-pub(super) const ITEM: usize = 40;
-const FOOTER: usize = 20;
+pub(super) const FRAME_ALIGN: u64 = BLOCK;
+pub(super) const FRAME_HEADER_LEN: usize = 32;
+pub(super) const DESCRIPTOR_LEN: usize = 40;
+const FOOTER_LEN: usize = 20;
 const MAGIC: u32 = 0x4657_5748;
 /// Version of the frame format. Version 2 added the records `FAULTY` and `APPLIED`; version 1 is read too.
 pub(super) const VERSION: u16 = 2;
 /// Flag of a seal: an empty frame, which only proves that the frame before it was synced.
-const SEAL: u16 = 1;
+const FLAG_SEAL: u16 = 1;
 /// Exclusive upper bound of a frame's body length in bytes and of `sync_seq` (the flush's number). No real log reaches
 /// it, and sums of values below it cannot overflow.
-const END: u64 = 1 << 48;
+const FIELD_VALUE_END: u64 = 1 << 48;
 
 /// Seed of the CRCs in one WAL file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Seed(u32);
+pub(super) struct CrcSeed(u32);
 
-impl Seed {
+impl CrcSeed {
     pub(super) fn new(directory: DirectoryId, file: u64) -> Self {
         let crc = crc32c::crc32c_append(0x4857_4157, &directory.0.to_le_bytes());
         Self(crc32c::crc32c_append(crc, &file.to_le_bytes()))
@@ -45,7 +45,7 @@ impl Seed {
 
 /// Item of a frame's directory, which describes one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Item {
+pub(super) struct RecordDescriptor {
     pub(super) group: u64,
     pub(super) kind: u8,
     /// Start of the half-open range `first..end` of entry indexes that the record concerns; the range is empty if it
@@ -57,7 +57,7 @@ pub(super) struct Item {
 }
 
 /// Record to be written into a frame.
-pub(super) struct Piece<'a> {
+pub(super) struct FrameRecord<'a> {
     pub(super) group: u64,
     pub(super) kind: u8,
     pub(super) first: u64,
@@ -67,74 +67,81 @@ pub(super) struct Piece<'a> {
 }
 
 /// An encoded frame.
-pub(super) struct Encoded {
+pub(super) struct EncodedFrame {
     pub(super) parts: Vec<Bytes>,
     /// Byte position of each record in the frame.
-    pub(super) starts: Vec<u64>,
-    /// Length of the frame in bytes, a multiple of [`ALIGN`].
+    pub(super) record_positions: Vec<u64>,
+    /// Length of the frame in bytes, a multiple of [`FRAME_ALIGN`].
     pub(super) len: u64,
     pub(super) digest: u32,
 }
 
 /// Returns the padded size in bytes of a frame with `count` records of `body` bytes in total.
-pub(super) fn size(count: usize, body: u64) -> u64 {
-    ((HEADER + count * ITEM + 4 + FOOTER) as u64 + body).next_multiple_of(ALIGN)
+pub(super) fn padded_size(count: usize, body_len: u64) -> u64 {
+    ((FRAME_HEADER_LEN + count * DESCRIPTOR_LEN + 4 + FOOTER_LEN) as u64 + body_len).next_multiple_of(FRAME_ALIGN)
 }
 
 /// Encodes a frame with the records `records`; `prev_digest` is the previous frame's digest. A frame without records
-/// gets the flag `SEAL`.
-pub(super) fn encode(seed: Seed, sync_seq: u64, before: u32, pieces: &[Piece<'_>]) -> Encoded {
-    let body: u64 = pieces.iter().map(|p| p.len).sum();
-    let front = HEADER + pieces.len() * ITEM + 4;
+/// gets the flag `FLAG_SEAL`.
+pub(super) fn encode(seed: CrcSeed, sync_seq: u64, prev_digest: u32, records: &[FrameRecord<'_>]) -> EncodedFrame {
+    let body_len: u64 = records.iter().map(|p| p.len).sum();
+    let header_len = FRAME_HEADER_LEN + records.len() * DESCRIPTOR_LEN + 4;
 
-    let mut head = BytesMut::with_capacity(front);
-    head.put_u32_le(MAGIC);
-    head.put_u16_le(VERSION);
-    head.put_u16_le(if pieces.is_empty() { SEAL } else { 0 });
-    head.put_u64_le(sync_seq);
-    head.put_u32_le(before);
-    head.put_u32_le(u32::try_from(pieces.len()).expect("record count fits in u32"));
-    head.put_u64_le(body);
+    let mut header = BytesMut::with_capacity(header_len);
+    header.put_u32_le(MAGIC);
+    header.put_u16_le(VERSION);
+    header.put_u16_le(if records.is_empty() { FLAG_SEAL } else { 0 });
+    header.put_u64_le(sync_seq);
+    header.put_u32_le(prev_digest);
+    header.put_u32_le(u32::try_from(records.len()).expect("record count fits in u32"));
+    header.put_u64_le(body_len);
 
-    let mut starts = Vec::with_capacity(pieces.len());
-    let mut at = front as u64;
-    for piece in pieces {
-        starts.push(at);
-        at += piece.len;
-        let crc = piece.parts.iter().fold(seed.0, |crc, part| crc32c::crc32c_append(crc, part));
-        put_item(
-            &mut head,
-            &Item { group: piece.group, kind: piece.kind, first: piece.first, end: piece.end, len: piece.len, crc },
+    let mut record_positions = Vec::with_capacity(records.len());
+    let mut position = header_len as u64;
+    for record in records {
+        record_positions.push(position);
+        position += record.len;
+        let crc = record.parts.iter().fold(seed.0, |crc, part| crc32c::crc32c_append(crc, part));
+        put_descriptor(
+            &mut header,
+            &RecordDescriptor {
+                group: record.group,
+                kind: record.kind,
+                first: record.first,
+                end: record.end,
+                len: record.len,
+                crc,
+            },
         );
     }
-    let header_crc = seed.crc(&head);
-    head.put_u32_le(header_crc);
+    let header_crc = seed.crc(&header);
+    header.put_u32_le(header_crc);
 
-    let (mut end, digest) = footer(seed, sync_seq, before, header_crc);
-    let len = size(pieces.len(), body);
+    let (mut trailer, digest) = encode_footer(seed, sync_seq, prev_digest, header_crc);
+    let len = padded_size(records.len(), body_len);
     // The footer, and the padding after it.
-    end.resize(usize::try_from(len - at).expect("footer and padding length fits in usize"), 0);
+    trailer.resize(usize::try_from(len - position).expect("footer and padding length fits in usize"), 0);
 
-    let mut parts = vec![head.freeze()];
-    parts.extend(pieces.iter().flat_map(|piece| piece.parts).cloned());
-    parts.push(end.into());
-    Encoded { parts, starts, len, digest }
+    let mut parts = vec![header.freeze()];
+    parts.extend(records.iter().flat_map(|record| record.parts).cloned());
+    parts.push(trailer.into());
+    EncodedFrame { parts, record_positions, len, digest }
 }
 
-fn put_item(into: &mut BytesMut, item: &Item) {
-    into.put_u64_le(item.group);
-    into.put_u64_le(item.first);
-    into.put_u64_le(item.end);
-    into.put_u64_le(item.len);
-    into.put_u32_le(item.crc);
-    into.put_u8(item.kind);
-    into.put_bytes(0, 3);
+fn put_descriptor(out: &mut BytesMut, item: &RecordDescriptor) {
+    out.put_u64_le(item.group);
+    out.put_u64_le(item.first);
+    out.put_u64_le(item.end);
+    out.put_u64_le(item.len);
+    out.put_u32_le(item.crc);
+    out.put_u8(item.kind);
+    out.put_bytes(0, 3);
 }
 
-pub(super) fn footer(seed: Seed, sync_seq: u64, before: u32, header_crc: u32) -> (Vec<u8>, u32) {
-    let mut footer = Vec::with_capacity(FOOTER);
+pub(super) fn encode_footer(seed: CrcSeed, sync_seq: u64, prev_digest: u32, header_crc: u32) -> (Vec<u8>, u32) {
+    let mut footer = Vec::with_capacity(FOOTER_LEN);
     footer.put_u64_le(sync_seq);
-    footer.put_u32_le(before);
+    footer.put_u32_le(prev_digest);
     footer.put_u32_le(header_crc);
     let crc = seed.crc(&footer);
     footer.put_u32_le(crc);
@@ -143,111 +150,122 @@ pub(super) fn footer(seed: Seed, sync_seq: u64, before: u32, header_crc: u32) ->
 
 /// Header and directory of a frame, verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Header {
+pub(super) struct FrameHeader {
     pub(super) sync_seq: u64,
-    pub(super) before: u32,
-    pub(super) items: Vec<Item>,
+    pub(super) prev_digest: u32,
+    pub(super) descriptors: Vec<RecordDescriptor>,
     /// Size in bytes of all that precedes the body: header, directory and their CRC.
-    pub(super) front: usize,
-    body: u64,
+    pub(super) body_start: usize,
+    body_len: u64,
     crc: u32,
     digest: u32,
 }
 
 /// Whether `bytes` look like the start of a frame, whichever data directory and file wrote it.
-pub(super) fn looks_like_one(mut bytes: &[u8]) -> bool {
-    bytes.len() >= HEADER && bytes.get_u32_le() == MAGIC
+pub(super) fn has_frame_magic(mut bytes: &[u8]) -> bool {
+    bytes.len() >= FRAME_HEADER_LEN && bytes.get_u32_le() == MAGIC
 }
 
 /// Result of looking for a frame at a position of a file.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Front {
+pub(super) enum ParsedHeader {
     /// A frame's header and directory, verified.
-    Good(Header),
+    Valid(FrameHeader),
     /// Bytes that do not verify as a frame.
-    Bad,
+    Invalid,
     /// A frame of a later release, with its format version. Recognised only if that release keeps the directory's CRC
     /// in the same place.
-    Version(u16),
+    UnsupportedVersion(u16),
 }
 
 /// Parses and verifies a frame's header and directory at the start of `bytes`.
-pub(super) fn parse(seed: Seed, bytes: &[u8]) -> Front {
-    let Some(mut head) = bytes.get(..HEADER) else { return Front::Bad };
-    if head.get_u32_le() != MAGIC {
-        return Front::Bad;
+pub(super) fn parse(seed: CrcSeed, bytes: &[u8]) -> ParsedHeader {
+    let Some(mut header) = bytes.get(..FRAME_HEADER_LEN) else { return ParsedHeader::Invalid };
+    if header.get_u32_le() != MAGIC {
+        return ParsedHeader::Invalid;
     }
 
-    let version = head.get_u16_le();
-    let _flags = head.get_u16_le();
-    let sync_seq = head.get_u64_le();
-    let before = head.get_u32_le();
-    let count = head.get_u32_le() as usize;
-    let body = head.get_u64_le();
+    let version = header.get_u16_le();
+    let _flags = header.get_u16_le();
+    let sync_seq = header.get_u64_le();
+    let prev_digest = header.get_u32_le();
+    let count = header.get_u32_le() as usize;
+    let body_len = header.get_u64_le();
 
-    let covered = count.saturating_mul(ITEM).saturating_add(HEADER);
-    let Some(mut crc) = bytes.get(covered..covered.saturating_add(4)) else { return Front::Bad };
+    let checksummed_len = count.saturating_mul(DESCRIPTOR_LEN).saturating_add(FRAME_HEADER_LEN);
+    let Some(mut crc) = bytes.get(checksummed_len..checksummed_len.saturating_add(4)) else {
+        return ParsedHeader::Invalid;
+    };
     let crc = crc.get_u32_le();
-    if crc != seed.crc(&bytes[..covered]) {
-        return Front::Bad;
+    if crc != seed.crc(&bytes[..checksummed_len]) {
+        return ParsedHeader::Invalid;
     }
     if !(1..=VERSION).contains(&version) {
-        return Front::Version(version);
+        return ParsedHeader::UnsupportedVersion(version);
     }
 
-    let items: Vec<Item> = bytes[HEADER..covered].chunks_exact(ITEM).map(item).collect();
-    let sum = items.iter().try_fold(0u64, |sum, i| sum.checked_add(i.len));
-    if sum != Some(body) || body >= END || sync_seq >= END {
-        return Front::Bad;
+    let descriptors: Vec<RecordDescriptor> =
+        bytes[FRAME_HEADER_LEN..checksummed_len].chunks_exact(DESCRIPTOR_LEN).map(decode_descriptor).collect();
+    let sum = descriptors.iter().try_fold(0u64, |sum, i| sum.checked_add(i.len));
+    if sum != Some(body_len) || body_len >= FIELD_VALUE_END || sync_seq >= FIELD_VALUE_END {
+        return ParsedHeader::Invalid;
     }
 
-    let (_, digest) = footer(seed, sync_seq, before, crc);
-    Front::Good(Header { sync_seq, before, items, front: covered + 4, body, crc, digest })
+    let (_, digest) = encode_footer(seed, sync_seq, prev_digest, crc);
+    ParsedHeader::Valid(FrameHeader {
+        sync_seq,
+        prev_digest,
+        descriptors,
+        body_start: checksummed_len + 4,
+        body_len,
+        crc,
+        digest,
+    })
 }
 
-fn item(mut bytes: &[u8]) -> Item {
+fn decode_descriptor(mut bytes: &[u8]) -> RecordDescriptor {
     let group = bytes.get_u64_le();
     let first = bytes.get_u64_le();
     let end = bytes.get_u64_le();
     let len = bytes.get_u64_le();
-    Item { group, first, end, len, crc: bytes.get_u32_le(), kind: bytes.get_u8() }
+    RecordDescriptor { group, first, end, len, crc: bytes.get_u32_le(), kind: bytes.get_u8() }
 }
 
-impl Header {
+impl FrameHeader {
     /// Returns the size of the whole frame in bytes, padding included.
     pub(super) fn size(&self) -> u64 {
-        size(self.items.len(), self.body)
+        padded_size(self.descriptors.len(), self.body_len)
     }
     /// Returns the frame's digest, which the next frame must carry in its `prev_digest` field.
     pub(super) fn digest(&self) -> u32 {
         self.digest
     }
     /// Iterates over the frame's directory items, each with the byte position of its record in the frame.
-    pub(super) fn records(&self) -> impl Iterator<Item = (Item, u64)> {
-        let mut at = self.front as u64;
-        self.items.iter().map(move |item| {
-            let start = at;
-            at += item.len;
+    pub(super) fn records(&self) -> impl Iterator<Item = (RecordDescriptor, u64)> {
+        let mut position = self.body_start as u64;
+        self.descriptors.iter().map(move |item| {
+            let start = position;
+            position += item.len;
             (*item, start)
         })
     }
     /// Whether the footer verifies; `frame` has all bytes of the frame.
-    pub(super) fn footer_verifies(&self, seed: Seed, frame: &[u8]) -> bool {
-        let Ok(body) = usize::try_from(self.body) else { return false };
-        let start = self.front + body;
-        let (expected, _) = footer(seed, self.sync_seq, self.before, self.crc);
-        frame.get(start..start + FOOTER) == Some(&expected[..])
+    pub(super) fn is_footer_valid(&self, seed: CrcSeed, frame: &[u8]) -> bool {
+        let Ok(body_len) = usize::try_from(self.body_len) else { return false };
+        let start = self.body_start + body_len;
+        let (expected, _) = encode_footer(seed, self.sync_seq, self.prev_digest, self.crc);
+        frame.get(start..start + FOOTER_LEN) == Some(&expected[..])
     }
 }
 
 /// Whether the bytes of a record match its directory item.
-pub(super) fn record_verifies(seed: Seed, item: &Item, bytes: &[u8]) -> bool {
-    bytes.len() as u64 == item.len && same_crc(seed.crc(bytes), item.crc)
+pub(super) fn is_record_valid(seed: CrcSeed, item: &RecordDescriptor, bytes: &[u8]) -> bool {
+    bytes.len() as u64 == item.len && crc_matches(seed.crc(bytes), item.crc)
 }
 
 /// Whether a computed checksum matches the stored one; always true while the bug `CrcIgnored` is injected.
-pub(super) fn same_crc(found: u32, written: u32) -> bool {
-    found == written || Bug::CrcIgnored.is_injected()
+pub(super) fn crc_matches(computed: u32, stored: u32) -> bool {
+    computed == stored || Bug::CrcIgnored.is_injected()
 }
 
 #[cfg(test)]
@@ -256,16 +274,16 @@ mod tests {
 
     const SEED: (DirectoryId, u64) = (DirectoryId(7), 3);
 
-    fn bytes_of(encoded: &Encoded) -> Vec<u8> {
+    fn concat_parts(encoded: &EncodedFrame) -> Vec<u8> {
         encoded.parts.concat()
     }
 
-    fn sample() -> (Encoded, Vec<Bytes>) {
+    fn sample_frame() -> (EncodedFrame, Vec<Bytes>) {
         let bodies = [Bytes::from_static(b"small"), Bytes::from(vec![9; 40_000]), Bytes::from_static(b"tail")];
-        let pieces: Vec<_> = bodies
+        let records: Vec<_> = bodies
             .iter()
             .enumerate()
-            .map(|(i, b)| Piece {
+            .map(|(i, b)| FrameRecord {
                 group: i as u64,
                 kind: 1,
                 first: 10,
@@ -274,48 +292,48 @@ mod tests {
                 len: b.len() as u64,
             })
             .collect();
-        (encode(Seed::new(SEED.0, SEED.1), 5, 77, &pieces), bodies.to_vec())
+        (encode(CrcSeed::new(SEED.0, SEED.1), 5, 77, &records), bodies.to_vec())
     }
 
     #[test]
-    fn a_frame_reads_back_and_copies_no_record() {
-        let (encoded, bodies) = sample();
-        let bytes = bytes_of(&encoded);
+    fn frame_round_trips_without_copying_records() {
+        let (encoded, bodies) = sample_frame();
+        let bytes = concat_parts(&encoded);
         assert_eq!(bytes.len() as u64, encoded.len);
-        assert_eq!(encoded.len % ALIGN, 0);
+        assert_eq!(encoded.len % FRAME_ALIGN, 0);
 
-        let shared = |body: &Bytes| encoded.parts.iter().any(|part| part.as_ptr() == body.as_ptr());
-        assert!(bodies.iter().all(shared), "encoding must not copy records");
+        let is_shared = |body: &Bytes| encoded.parts.iter().any(|part| part.as_ptr() == body.as_ptr());
+        assert!(bodies.iter().all(is_shared), "encoding must not copy records");
 
-        let seed = Seed::new(SEED.0, SEED.1);
-        let Front::Good(header) = parse(seed, &bytes) else { panic!("expected a valid header") };
-        assert_eq!((header.sync_seq, header.before, header.digest()), (5, 77, encoded.digest));
-        assert!(header.footer_verifies(seed, &bytes));
+        let seed = CrcSeed::new(SEED.0, SEED.1);
+        let ParsedHeader::Valid(header) = parse(seed, &bytes) else { panic!("expected a valid header") };
+        assert_eq!((header.sync_seq, header.prev_digest, header.digest()), (5, 77, encoded.digest));
+        assert!(header.is_footer_valid(seed, &bytes));
         for ((item, start), body) in header.records().zip(&bodies) {
             let start = usize::try_from(start).unwrap();
             let record = &bytes[start..start + body.len()];
-            assert!(record_verifies(seed, &item, record));
+            assert!(is_record_valid(seed, &item, record));
             assert_eq!(record, &body[..]);
         }
     }
 
     #[test]
-    fn another_file_name_or_directory_never_verifies() {
-        let bytes = bytes_of(&sample().0);
-        assert_eq!(parse(Seed::new(SEED.0, SEED.1 + 1), &bytes), Front::Bad);
-        assert_eq!(parse(Seed::new(DirectoryId(8), SEED.1), &bytes), Front::Bad);
-        assert_eq!(parse(Seed::new(SEED.0, SEED.1), &[0; 4096]), Front::Bad);
+    fn frame_from_another_file_or_directory_is_invalid() {
+        let bytes = concat_parts(&sample_frame().0);
+        assert_eq!(parse(CrcSeed::new(SEED.0, SEED.1 + 1), &bytes), ParsedHeader::Invalid);
+        assert_eq!(parse(CrcSeed::new(DirectoryId(8), SEED.1), &bytes), ParsedHeader::Invalid);
+        assert_eq!(parse(CrcSeed::new(SEED.0, SEED.1), &[0; 4096]), ParsedHeader::Invalid);
     }
 
     #[test]
-    fn each_flipped_bit_of_the_front_shows() {
-        let bytes = bytes_of(&sample().0);
-        let seed = Seed::new(SEED.0, SEED.1);
-        let Front::Good(header) = parse(seed, &bytes) else { panic!("expected a valid header") };
-        for bit in 0..header.front * 8 {
+    fn every_header_bit_flip_is_detected() {
+        let bytes = concat_parts(&sample_frame().0);
+        let seed = CrcSeed::new(SEED.0, SEED.1);
+        let ParsedHeader::Valid(header) = parse(seed, &bytes) else { panic!("expected a valid header") };
+        for bit in 0..header.body_start * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(parse(seed, &flipped), Front::Bad, "bit {bit}");
+            assert_eq!(parse(seed, &flipped), ParsedHeader::Invalid, "bit {bit}");
         }
     }
 }

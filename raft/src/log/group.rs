@@ -7,12 +7,12 @@
 
 use super::{
     Checkpoint, Checkpointer, Done, Entry, LogId, Stamp,
-    core::{Append, Body, Core, Job},
-    entry::{self, Owner},
-    io::closed,
-    reader::{self, Cold, For},
+    core::{AppendOp, DirectoryCore, RecyclerJob, WalOpBody},
+    entry::{self, ReplicaKey},
+    io::closed_error,
+    reader::{self, ReadPurpose, WalEntryRef},
     record::Record,
-    state::{Place, Shared, State},
+    state::{EntryLocation, GroupState, SharedGroupState},
 };
 use crate::{GroupId, ReplicaId};
 use bytes::Bytes;
@@ -21,15 +21,15 @@ use std::{io, sync::Arc};
 /// Handle of one group's log; clones share it. Methods that are not async return at once and never touch the disk.
 #[derive(Clone)]
 pub struct Group {
-    pub(super) shared: Arc<Shared>,
-    pub(super) core: Arc<Core>,
+    pub(super) shared: Arc<SharedGroupState>,
+    pub(super) core: Arc<DirectoryCore>,
 }
 
 /// Maximum number of attempts of a read. A read looks up its entries again when their WAL file was recycled meanwhile.
-pub(super) const TRIES: usize = 8;
+pub(super) const READ_ATTEMPTS_MAX: usize = 8;
 
 impl Group {
-    pub(super) fn new(shared: Arc<Shared>, core: Arc<Core>) -> Self {
+    pub(super) fn new(shared: Arc<SharedGroupState>, core: Arc<DirectoryCore>) -> Self {
         Self { shared, core }
     }
 
@@ -50,7 +50,7 @@ impl Group {
 
     /// Saves the Raft vote; `done` is called once the vote and all earlier writes are durable.
     pub fn save_vote(&self, vote: Bytes, done: Done) {
-        self.change(done, |state| {
+        self.update_state(done, |state| {
             state.vote = Some(vote.clone());
             Record::Vote(vote)
         });
@@ -76,22 +76,22 @@ impl Group {
     /// are durable.
     pub fn append(&self, entries: Vec<Entry>, done: Done) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
-            return self.change(done, |_| Record::Truncate { next: u64::MAX });
+            return self.update_state(done, |_| Record::Truncate { next: u64::MAX });
         };
 
         let first = first.index;
         let end = last.index + 1;
         let encoded = entry::encode(self.shared.owner, entries);
-        let at = encoded.entries.iter().map(|e| e.at).collect();
+        let entry_positions = encoded.entries.iter().map(|e| e.position).collect();
 
         let mut state = self.shared.state();
-        if state.gone {
+        if state.removed {
             drop(state);
-            return done(Err(closed()));
+            return done(Err(closed_error()));
         }
         state.push(encoded.entries);
 
-        let append = Append {
+        let append = AppendOp {
             shared: self.shared.clone(),
             first,
             end,
@@ -99,22 +99,22 @@ impl Group {
             carried_from: None,
             parts: encoded.parts,
             len: encoded.len,
-            at,
+            entry_positions,
         };
 
         // Queued under the lock, so that records reach the WAL in the order in which the state changed.
-        let queued = self.core.queue(Body::Append(append), done);
+        let queued = self.core.try_submit(WalOpBody::Append(append), done);
         drop(state);
-        if let Err(refused) = queued {
-            refused.answer();
+        if let Err(rejected) = queued {
+            rejected.fail();
         }
     }
 
     /// Checks that entries from index `next` on may be truncated. Applied entries may not: they were committed, so a
     /// peer that wants them truncated has lost them, and this log may have the last copy.
-    pub fn may_cut(&self, next: u64) -> io::Result<()> {
+    pub fn check_truncation(&self, next: u64) -> io::Result<()> {
         let Some(applied) = self.shared.state().applied_from(next) else { return Ok(()) };
-        let Owner { group, replica } = self.shared.owner;
+        let ReplicaKey { group, replica } = self.shared.owner;
         Err(io::Error::other(format!(
             "replica {replica} of Raft group {group} stopped to preserve its log: it was asked to truncate from entry \
              {next} but has applied up to entry {}, so its peers have lost acknowledged records (for example after a \
@@ -135,7 +135,7 @@ impl Group {
     }
 
     fn truncate(&self, next: u64, done: Done) {
-        self.change(done, |state| {
+        self.update_state(done, |state| {
             state.truncate(next);
             Record::Truncate { next }
         });
@@ -143,7 +143,7 @@ impl Group {
 
     /// Moves the purge point to `upto`; `done` is called when that is durable.
     pub fn purge(&self, upto: LogId, done: Done) {
-        self.change(self.and_then(Job::Purged, upto, done), |state| {
+        self.update_state(self.with_job_on_success(RecyclerJob::DeletePurgedSegments, upto, done), |state| {
             let skip = state.purge(upto);
             Record::Purge { upto, skip }
         });
@@ -152,10 +152,10 @@ impl Group {
     /// Installs `checkpoint` as the new start of the log, with one durable record. Entries and segments that it covers
     /// are removed; later entries stay only if the log's entry at `checkpoint.last` has the same term.
     pub fn install(&self, checkpoint: Checkpoint, done: Done) {
-        if self.shared.state().contradicts(checkpoint.last) {
+        if self.shared.state().conflicts_with(checkpoint.last) {
             self.truncate(checkpoint.last.index + 1, Box::new(|_| ()));
         }
-        self.change(self.and_then(Job::Installed, checkpoint.last, done), |state| {
+        self.update_state(self.with_job_on_success(RecyclerJob::PersistInstall, checkpoint.last, done), |state| {
             state.install(&checkpoint);
             Record::Install(checkpoint)
         });
@@ -163,30 +163,30 @@ impl Group {
 
     /// Wraps `done`, so that a success also queues `job` for the recycler thread, which does the log's background file
     /// work.
-    fn and_then(&self, job: fn(Arc<Shared>, LogId) -> Job, id: LogId, done: Done) -> Done {
-        let jobs = self.core.jobs.clone();
+    fn with_job_on_success(&self, job: fn(Arc<SharedGroupState>, LogId) -> RecyclerJob, id: LogId, done: Done) -> Done {
+        let jobs = self.core.recycler_jobs.clone();
         let shared = self.shared.clone();
         Box::new(move |result| {
-            let good = result.is_ok();
+            let succeeded = result.is_ok();
             done(result);
-            if good {
+            if succeeded {
                 let _ = jobs.send(job(shared, id));
             }
         })
     }
 
     /// Applies `change` to the group's state in memory and queues the WAL record that it returns, both under one lock.
-    fn change(&self, done: Done, change: impl FnOnce(&mut State) -> Record) {
+    fn update_state(&self, done: Done, change: impl FnOnce(&mut GroupState) -> Record) {
         let mut state = self.shared.state();
-        if state.gone {
+        if state.removed {
             drop(state);
-            return done(Err(closed()));
+            return done(Err(closed_error()));
         }
         let record = change(&mut state);
-        let queued = self.core.queue(Body::Record(Some(self.id()), record), done);
+        let queued = self.core.try_submit(WalOpBody::Record(Some(self.id()), record), done);
         drop(state);
-        if let Err(refused) = queued {
-            refused.answer();
+        if let Err(rejected) = queued {
+            rejected.fail();
         }
     }
 
@@ -201,7 +201,7 @@ impl Group {
                 return Ok(entries);
             }
 
-            let more = self.read_some(next, to, bytes_max - bytes).await?;
+            let more = self.read_run(next, to, bytes_max - bytes).await?;
             if more.is_empty() {
                 return Ok(entries);
             }
@@ -218,16 +218,16 @@ impl Group {
 
     /// Reads the entry at `from` and the following ones that are in the same kind of storage (memory, WAL file or
     /// segment).
-    async fn read_some(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        for _ in 0..TRIES {
-            let planned = plan(&self.shared.state(), from, to, bytes_max)?;
+    async fn read_run(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
+        for _ in 0..READ_ATTEMPTS_MAX {
+            let planned = plan_read(&self.shared.state(), from, to, bytes_max)?;
             match planned {
-                Plan::Ready(entries) => return Ok(entries),
-                Plan::Wal(colds) => match self.read_wal(For::Replicas, colds).await {
+                ReadPlan::Ready(entries) => return Ok(entries),
+                ReadPlan::Wal(wal_entries) => match self.read_wal(ReadPurpose::Replication, wal_entries).await {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     other => return other,
                 },
-                Plan::Segment => return self.read_segment(from, to, bytes_max).await,
+                ReadPlan::Segment => return self.read_segment(from, to, bytes_max).await,
             }
         }
         Err(io::Error::other(format!(
@@ -236,11 +236,11 @@ impl Group {
         )))
     }
 
-    pub(super) async fn read_wal(&self, who: For, colds: Vec<Cold>) -> io::Result<Vec<Entry>> {
+    pub(super) async fn read_wal(&self, purpose: ReadPurpose, wal_entries: Vec<WalEntryRef>) -> io::Result<Vec<Entry>> {
         let shared = self.shared.clone();
-        let common = self.core.common.clone();
-        let work = move || async move { reader::read_wal(&common, &shared, &colds).await };
-        let read = self.core.readers.run(who, work).await?;
+        let context = self.core.context.clone();
+        let work = move || async move { reader::read_wal(&context, &shared, &wal_entries).await };
+        let read = self.core.readers.run(purpose, work).await?;
         read.inspect_err(|error| self.mark_faulty_if_damaged(error))
     }
 
@@ -252,8 +252,8 @@ impl Group {
 
     /// Marks the replica as faulty, since data that it needs are damaged. If it is faulty already, the earlier reason
     /// is kept.
-    pub fn mark_faulty(&self, why: impl Into<String>) {
-        self.shared.mark_faulty(why.into());
+    pub fn mark_faulty(&self, reason: impl Into<String>) {
+        self.shared.mark_faulty(reason.into());
     }
 
     pub(super) fn mark_faulty_if_damaged(&self, error: &io::Error) {
@@ -265,7 +265,7 @@ impl Group {
     /// Entries `from..to`, if all of them are in memory.
     pub fn cached(&self, from: u64, to: u64) -> Option<Vec<Entry>> {
         let state = self.shared.state();
-        (from..to.min(state.next())).map(|index| state.slot(index)?.cached()).collect()
+        (from..to.min(state.next_index())).map(|index| state.slot(index)?.cached_entry()).collect()
     }
 
     /// Whether the entry is in memory.
@@ -275,8 +275,8 @@ impl Group {
 
     /// Stores the stamps of applied entries. Indexes ascend without gaps; stamps that are known already are skipped.
     pub fn note_applied(&self, stamps: Vec<Stamp>) {
-        self.shared.state().stamp(stamps);
-        self.shared.applied_moved.notify_waiters();
+        self.shared.state().record_stamps(stamps);
+        self.shared.applied_advanced.notify_waiters();
     }
 
     /// Returns the id of the last applied entry; right after a start, that of the last entry stored in segments.
@@ -287,28 +287,28 @@ impl Group {
     /// Sets a segment boundary after the entry `base.last`; `base` becomes the base checkpoint of the next segment.
     pub fn seal(&self, base: Checkpoint) {
         let mut state = self.shared.state();
-        let open = state.segments.last().map_or(0, |segment| segment.first);
+        let open_first = state.segments.last().map_or(0, |segment| segment.first);
         // After a restart the apply loop reports boundaries again that are already set.
-        let passed = base.last.index < open || state.moved.is_some_and(|moved| base.last.index < moved.index);
-        let known = state.seals.back().is_some_and(|last| base.last.index <= last.last.index);
-        if !passed && !known {
-            state.seals.push_back(base);
+        let is_passed = base.last.index < open_first || state.moved.is_some_and(|moved| base.last.index < moved.index);
+        let is_known = state.pending_boundaries.back().is_some_and(|last| base.last.index <= last.last.index);
+        if !is_passed && !is_known {
+            state.pending_boundaries.push_back(base);
         }
     }
 
     /// Payload bytes after which the apply loop sets a segment boundary.
     pub fn boundary_bytes(&self) -> u64 {
-        self.core.common.options.segment_bytes
+        self.core.context.options.segment_bytes
     }
 
     /// Sets the callback that is asked for a restart checkpoint before a WAL file is recycled.
-    pub fn set_checkpointer(&self, ask: Checkpointer) {
-        self.shared.state().checkpointer = Some(Arc::new(ask));
+    pub fn set_checkpointer(&self, checkpointer: Checkpointer) {
+        self.shared.state().checkpointer = Some(Arc::new(checkpointer));
     }
 
     /// Returns the newest restart checkpoint; `None` if the state machine has to start empty, at index 0.
     pub fn restart_checkpoint(&self) -> Option<Checkpoint> {
-        self.shared.state().restart.clone()
+        self.shared.state().restart_checkpoint.clone()
     }
 
     /// Moves the log start to `offset`. Returns the entry up to which Raft may purge, if any; whole segments below it
@@ -316,7 +316,7 @@ impl Group {
     pub fn trim(&self, offset: u64) -> Option<LogId> {
         let mut state = self.shared.state();
         state.start_offset = state.start_offset.max(offset);
-        state.first_kept().and_then(|segment| segment.base).filter(|base| state.purged < Some(*base))
+        state.first_retained_segment().and_then(|segment| segment.base).filter(|base| state.purged < Some(*base))
     }
 
     /// Returns the log start: the first offset that retention has kept.
@@ -326,21 +326,21 @@ impl Group {
 }
 
 /// Result of planning a read by index: the entries themselves if they are cached, else where on disk to find them.
-enum Plan {
+enum ReadPlan {
     Ready(Vec<Entry>),
-    Wal(Vec<Cold>),
+    Wal(Vec<WalEntryRef>),
     Segment,
 }
 
-fn plan(state: &State, from: u64, to: u64, bytes_max: usize) -> io::Result<Plan> {
+fn plan_read(state: &GroupState, from: u64, to: u64, bytes_max: usize) -> io::Result<ReadPlan> {
     if state.purged.is_some_and(|p| from <= p.index) {
-        let why = format!("entry {from} was purged: the log starts after {:?}", state.purged);
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+        let reason = format!("entry {from} was purged: the log starts after {:?}", state.purged);
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
     }
 
-    let to = to.min(state.next());
+    let to = to.min(state.next_index());
     if from >= to {
-        return Ok(Plan::Ready(Vec::new()));
+        return Ok(ReadPlan::Ready(Vec::new()));
     }
 
     let mut bytes = 0;
@@ -352,19 +352,19 @@ fn plan(state: &State, from: u64, to: u64, bytes_max: usize) -> io::Result<Plan>
 
     let slots = (from..to).map_while(|index| state.slot(index));
     match state.slot(from) {
-        None => Ok(Plan::Segment),
-        Some(slot) if slot.payload.is_some() => Ok(Plan::Ready(
-            slots.take_while(|s| s.payload.is_some() && fits(s.head.len)).filter_map(|s| s.cached()).collect(),
+        None => Ok(ReadPlan::Segment),
+        Some(slot) if slot.payload.is_some() => Ok(ReadPlan::Ready(
+            slots.take_while(|s| s.payload.is_some() && fits(s.header.len)).filter_map(|s| s.cached_entry()).collect(),
         )),
-        Some(slot) if slot.place == Place::Segment => Ok(Plan::Segment),
+        Some(slot) if slot.location == EntryLocation::Segment => Ok(ReadPlan::Segment),
         Some(_) => {
-            let colds = slots.map_while(|slot| match slot.place {
-                Place::Wal { file, position } if slot.payload.is_none() && fits(slot.head.len) => {
-                    Some(Cold { head: slot.head, file, position })
+            let wal_entries = slots.map_while(|slot| match slot.location {
+                EntryLocation::Wal { file, position } if slot.payload.is_none() && fits(slot.header.len) => {
+                    Some(WalEntryRef { header: slot.header, file, position })
                 }
                 _ => None,
             });
-            Ok(Plan::Wal(colds.collect()))
+            Ok(ReadPlan::Wal(wal_entries.collect()))
         }
     }
 }

@@ -5,75 +5,81 @@
 
 use super::{
     LogId, checkpoint,
-    common::Common,
-    entry::Owner,
-    record::Moved,
-    replay::Replayed,
+    context::DirectoryContext,
+    entry::ReplicaKey,
+    record::SegmentProgress,
+    replay::ReplayedGroup,
     segment::{self, Segment},
-    state::{Place, Shared, Slot, State},
+    state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
     wal_recycler,
 };
 use highwater_util::Bug;
 use std::{io, sync::Arc};
 
 /// Loads a group; the inner error says why it is faulty.
-pub(super) async fn load(common: &Common, owner: Owner, known: Replayed) -> io::Result<Result<Arc<Shared>, String>> {
+pub(super) async fn load_group(
+    context: &DirectoryContext,
+    owner: ReplicaKey,
+    replayed: ReplayedGroup,
+) -> io::Result<Result<Arc<SharedGroupState>, String>> {
     // Files from before an install may still be there.
-    let from = known.installed.as_ref().map_or(0, |checkpoint| checkpoint.last.index + 1);
-    let mut segments = match segments(common, owner, known.hard.moved.as_ref(), from).await? {
+    let from = replayed.installed.as_ref().map_or(0, |checkpoint| checkpoint.last.index + 1);
+    let mut segments = match load_segments(context, owner, replayed.hard_state.moved.as_ref(), from).await? {
         Ok(segments) => segments,
-        Err(why) => return Ok(Err(why)),
+        Err(reason) => return Ok(Err(reason)),
     };
 
     // Deletions of segments below the purge point are not synced, so the files may be there again.
-    let kept = segments.iter().rposition(|segment| segment.base <= known.hard.purged);
-    let Some(kept) = kept.or_else(|| segments.first().filter(|segment| segment.first <= from).map(|_| 0)) else {
-        let due = known.hard.purged.map_or(0, |purged| purged.index + 1);
-        return Ok(Err(format!("the segment with entry {due} is missing")));
+    let first_retained = segments.iter().rposition(|segment| segment.base <= replayed.hard_state.purged);
+    let Some(first_retained) =
+        first_retained.or_else(|| segments.first().filter(|segment| segment.first <= from).map(|_| 0))
+    else {
+        let expected_index = replayed.hard_state.purged.map_or(0, |purged| purged.index + 1);
+        return Ok(Err(format!("the segment with entry {expected_index} is missing")));
     };
-    wal_recycler::remove_segments(common, owner, segments.drain(..kept)).await?;
+    wal_recycler::remove_segments(context, owner, segments.drain(..first_retained)).await?;
 
-    let mut state = state(known, segments);
-    if let Err(why) = restart(common, owner, &mut state).await? {
-        return Ok(Err(why));
+    let mut state = build_state(replayed, segments);
+    if let Err(reason) = load_restart_checkpoint(context, owner, &mut state).await? {
+        return Ok(Err(reason));
     }
 
-    let pending = state.installed.as_ref().map(|checkpoint| checkpoint.last);
-    let shared = Shared::new(owner, state);
-    if let Some(last) = pending {
-        wal_recycler::installed(common, &shared, last).await?;
+    let pending_install = state.installed.as_ref().map(|checkpoint| checkpoint.last);
+    let shared = SharedGroupState::new(owner, state);
+    if let Some(last) = pending_install {
+        wal_recycler::persist_install(context, &shared, last).await?;
     }
     Ok(Ok(shared))
 }
 
 /// Lists the segments that the WAL has recorded, the open one last. Deletes segment files that are unrecorded, replaced
 /// or below `from`.
-async fn segments(
-    common: &Common,
-    owner: Owner,
-    moved: Option<&Moved>,
+async fn load_segments(
+    context: &DirectoryContext,
+    owner: ReplicaKey,
+    moved: Option<&SegmentProgress>,
     from: u64,
 ) -> io::Result<Result<Vec<Segment>, String>> {
-    let folder = segment::folder(owner);
-    let names = common.disk.list(&folder).await?;
-    let none = Moved::default();
-    let moved_some = moved.is_some();
-    let moved = moved.unwrap_or(&none);
+    let directory = segment::replica_dir(owner);
+    let names = context.disk.list(&directory).await?;
+    let no_progress = SegmentProgress::default();
+    let has_moved = moved.is_some();
+    let moved = moved.unwrap_or(&no_progress);
 
     let mut segments = Vec::new();
     let mut open = None;
-    for (name, found) in names.iter().filter_map(|name| Some((name, Segment::parse(name)?))) {
-        if found.damaged && names.iter().any(|n| Some(n.as_str()) == name.strip_suffix(segment::ASIDE)) {
+    for (name, parsed) in names.iter().filter_map(|name| Some((name, Segment::parse(name)?))) {
+        if parsed.damaged && names.iter().any(|n| Some(n.as_str()) == name.strip_suffix(segment::DAMAGED_SUFFIX)) {
             // The damaged segment has been replaced by entries from a peer.
-            common.disk.remove(&format!("{folder}/{name}")).await?;
-        } else if found.first < from {
-            common.disk.remove(&format!("{folder}/{name}")).await?;
-        } else if found.first < moved.segment {
-            segments.push(found);
-        } else if found.first == moved.segment && moved.segment_len > 0 {
-            open = Some(Segment { len: moved.segment_len, ..found });
+            context.disk.remove(&format!("{directory}/{name}")).await?;
+        } else if parsed.first < from {
+            context.disk.remove(&format!("{directory}/{name}")).await?;
+        } else if parsed.first < moved.segment_first {
+            segments.push(parsed);
+        } else if parsed.first == moved.segment_first && moved.segment_len > 0 {
+            open = Some(Segment { len: moved.segment_len, ..parsed });
         } else {
-            common.disk.remove(&format!("{folder}/{name}")).await?;
+            context.disk.remove(&format!("{directory}/{name}")).await?;
         }
     }
 
@@ -83,29 +89,32 @@ async fn segments(
             return Ok(Err(format!("open segment starting at entry {} is damaged", open.first)));
         }
         Some(open) => {
-            let len = common.disk.open(&open.path(owner), false).await?.len().await?;
+            let len = context.disk.open(&open.path(owner), false).await?.len().await?;
             if len < open.len {
                 return Ok(Err(format!("{} is truncated: {len} bytes, expected {}", open.path(owner), open.len)));
             }
             open
         }
         None if moved.segment_len > 0 => {
-            return Ok(Err(format!("open segment starting at entry {} is missing", moved.segment)));
+            return Ok(Err(format!("open segment starting at entry {} is missing", moved.segment_first)));
         }
-        None => Segment::behind(moved_some.then_some(moved.upto).filter(|_| moved.segment > 0), moved.segment_offset),
+        None => Segment::starting_after(
+            has_moved.then_some(moved.upto).filter(|_| moved.segment_first > 0),
+            moved.segment_offset,
+        ),
     };
 
     segments.push(open);
     Ok(Ok(segments))
 }
 
-fn state(known: Replayed, segments: Vec<Segment>) -> State {
-    let Replayed { hard, entries, installed } = known;
-    let mut state = State { segments, installed, ..State::default() };
-    let reaches = state.segments.iter().find(|segment| segment.base >= hard.purged);
-    state.start_offset = reaches.unwrap_or(&state.segments[0]).offset;
+fn build_state(replayed: ReplayedGroup, segments: Vec<Segment>) -> GroupState {
+    let ReplayedGroup { hard_state: hard, entries, installed } = replayed;
+    let mut state = GroupState { segments, installed, ..GroupState::default() };
+    let first_retained = state.segments.iter().find(|segment| segment.base >= hard.purged);
+    state.start_offset = first_retained.unwrap_or(&state.segments[0]).offset;
     state.vote = hard.vote;
-    state.applied_before = hard.applied;
+    state.applied_before_restart = hard.applied;
     state.purged = hard.purged;
     state.terms.extend(hard.purged);
 
@@ -115,27 +124,28 @@ fn state(known: Replayed, segments: Vec<Segment>) -> State {
         state.applied = Some(moved.upto);
         state.last = Some(moved.upto);
         state.first = moved.upto.index + 1;
-        state.offset = moved.offset;
+        state.next_offset = moved.offset;
         state.moved_offset = moved.offset;
         state.recorded = Some(moved.upto);
     }
 
-    let heads = entries.values().map(|known| known.head.id);
-    for id in hard.moved.iter().flat_map(|m| m.terms.iter().copied()).chain(heads).filter(|id| id.index >= visible_from)
+    let entry_ids = entries.values().map(|replayed| replayed.header.id);
+    for id in
+        hard.moved.iter().flat_map(|m| m.terms.iter().copied()).chain(entry_ids).filter(|id| id.index >= visible_from)
     {
-        note_term(&mut state.terms, id);
+        push_term_if_new(&mut state.terms, id);
     }
 
-    for known in entries.into_values() {
-        state.last = Some(known.head.id);
-        let place = Place::Wal { file: known.file, position: known.position };
-        state.slots.push_back(Slot { head: known.head, epoch: 0, place, payload: None, stamp: None });
+    for replayed in entries.into_values() {
+        state.last = Some(replayed.header.id);
+        let location = EntryLocation::Wal { file: replayed.file, position: replayed.position };
+        state.slots.push_back(EntrySlot { header: replayed.header, epoch: 0, location, payload: None, stamp: None });
     }
     state.last = state.last.max(hard.purged);
     state
 }
 
-fn note_term(terms: &mut Vec<LogId>, id: LogId) {
+fn push_term_if_new(terms: &mut Vec<LogId>, id: LogId) {
     if terms.last().is_none_or(|t| t.term < id.term) {
         terms.push(id);
     }
@@ -143,25 +153,30 @@ fn note_term(terms: &mut Vec<LogId>, id: LogId) {
 
 /// Loads the newest checkpoint from which the state machine can restart into `state`. It must lie between the purge
 /// point and the last entry; the inner error says why the group is faulty otherwise.
-async fn restart(common: &Common, owner: Owner, state: &mut State) -> io::Result<Result<(), String>> {
-    let found = match read(common, owner, &checkpoint::restart_path(owner)).await? {
-        Ok(found) => found,
-        Err(why) => return Ok(Err(why)),
+async fn load_restart_checkpoint(
+    context: &DirectoryContext,
+    owner: ReplicaKey,
+    state: &mut GroupState,
+) -> io::Result<Result<(), String>> {
+    let stored = match read_checkpoint(context, owner, &checkpoint::restart_path(owner)).await? {
+        Ok(stored) => stored,
+        Err(reason) => return Ok(Err(reason)),
     };
-    state.restart = found.into_iter().chain(state.installed.clone()).max_by_key(|checkpoint| checkpoint.last);
+    state.restart_checkpoint =
+        stored.into_iter().chain(state.installed.clone()).max_by_key(|checkpoint| checkpoint.last);
 
-    let reaches = state.segments.iter().find(|segment| segment.base >= state.purged);
-    if state.restart.as_ref().map(|c| c.last) < state.purged
-        && let Some(segment) = reaches
+    let first_retained = state.segments.iter().find(|segment| segment.base >= state.purged);
+    if state.restart_checkpoint.as_ref().map(|c| c.last) < state.purged
+        && let Some(segment) = first_retained
     {
-        let base = match read(common, owner, &segment.base_path(owner)).await? {
+        let base = match read_checkpoint(context, owner, &segment.base_path(owner)).await? {
             Ok(base) => base,
-            Err(why) => return Ok(Err(why)),
+            Err(reason) => return Ok(Err(reason)),
         };
-        state.restart = base.or(state.restart.take());
+        state.restart_checkpoint = base.or(state.restart_checkpoint.take());
     }
 
-    let restart = state.restart.as_ref().map(|c| c.last);
+    let restart = state.restart_checkpoint.as_ref().map(|c| c.last);
     if restart < state.purged {
         return Ok(Err(format!("no checkpoint at or after the purge point {:?}", state.purged)));
     }
@@ -171,8 +186,12 @@ async fn restart(common: &Common, owner: Owner, state: &mut State) -> io::Result
     Ok(Ok(()))
 }
 
-async fn read(common: &Common, owner: Owner, path: &str) -> io::Result<Result<Option<super::Checkpoint>, String>> {
-    match checkpoint::read(&*common.disk, owner, path).await {
+async fn read_checkpoint(
+    context: &DirectoryContext,
+    owner: ReplicaKey,
+    path: &str,
+) -> io::Result<Result<Option<super::Checkpoint>, String>> {
+    match checkpoint::read(&*context.disk, owner, path).await {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(Err(error.to_string())),
         other => other.map(Ok),
     }

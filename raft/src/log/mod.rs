@@ -26,7 +26,7 @@
 mod applied;
 mod cache;
 mod checkpoint;
-mod common;
+mod context;
 mod core;
 mod directory;
 mod entry;
@@ -49,13 +49,13 @@ mod segment;
 mod segment_writer;
 mod state;
 mod wal;
+mod wal_files;
 mod wal_recycler;
-mod walfiles;
 
 #[cfg(test)]
 mod tests;
 
-pub use common::{Options, Stats};
+pub use context::{Options, Stats};
 pub use directory::{Directory, Health};
 pub use error::{CreateError, OpenError, ReadError};
 pub use group::Group;

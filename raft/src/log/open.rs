@@ -5,24 +5,24 @@
 
 use super::{
     OpenError, Options,
-    cache::Cache,
-    common::Common,
-    core::{Core, Job},
-    entry::Owner,
+    cache::PayloadCache,
+    context::DirectoryContext,
+    core::{DirectoryCore, RecyclerJob},
+    entry::ReplicaKey,
     frame,
-    io::{GROUPS, write_whole},
-    load::load,
-    reader::Readers,
-    recovery::{Recovered, recover},
-    replay::Replayed,
+    io::{GROUPS_DIR, write_atomically},
+    load::load_group,
+    reader::ReaderPool,
+    recovery::{RecoveredWal, recover},
+    replay::ReplayedGroup,
     segment,
-    wal::Wal,
+    wal::WalWriter,
+    wal_files,
     wal_recycler::WalRecycler,
-    walfiles,
 };
 use crate::{
     DirectoryId, GroupId, ReplicaId,
-    disk::{BLOCK, Disk, Waiting},
+    disk::{BLOCK, Disk, FdRetryDisk},
     env::{Env, LocalFuture},
     observe,
 };
@@ -32,99 +32,99 @@ use tokio::sync::mpsc;
 
 /// Name of the file with the directory's id: `magic u64 | version u16 | id u64 | crc u32`. A first start writes it as
 /// its last file.
-const IDENTITY: &str = "directory";
+const IDENTITY_FILE: &str = "directory";
 const MAGIC: u64 = 0x5249_445f_5257_4748;
 const VERSION: u16 = 1;
 
 /// Opened data directory with its faulty groups and metadata.
-pub(super) struct Opened {
-    pub(super) core: Arc<Core>,
-    pub(super) faulty: Faulty,
-    pub(super) notes: BTreeMap<String, Bytes>,
+pub(super) struct OpenedDirectory {
+    pub(super) core: Arc<DirectoryCore>,
+    pub(super) faulty: FaultyGroups,
+    pub(super) metadata: BTreeMap<String, Bytes>,
 }
 
-pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Result<Opened, OpenError> {
-    let disk: Arc<dyn Disk> = Arc::new(Waiting(disk));
-    disk.create_directory(walfiles::FOLDER).await?;
-    disk.create_directory(GROUPS).await?;
+pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Result<OpenedDirectory, OpenError> {
+    let disk: Arc<dyn Disk> = Arc::new(FdRetryDisk(disk));
+    disk.create_directory(wal_files::WAL_DIR).await?;
+    disk.create_directory(GROUPS_DIR).await?;
     disk.sync_directory("").await?;
 
-    let stored = identity(&*disk).await?;
-    let known = match stored {
+    let stored_id = read_identity(&*disk).await?;
+    let existing_id = match stored_id {
         Some(id) => Some(id),
-        None => nameless(&*disk).await?,
+        None => recover_identity(&*disk).await?,
     };
-    let id = known.unwrap_or_else(|| DirectoryId(env.random_u64()));
+    let id = existing_id.unwrap_or_else(|| DirectoryId(env.random_u64()));
 
-    let recovered = recover(&*disk, id, known.is_none(), &env).await?;
-    let common = Arc::new(Common::new(id, disk, options, env));
-    let (wal, recovered, jobs_rx) = first_file(&common, recovered).await?;
-    if stored.is_none() {
-        store_identity(&*common.disk, id).await?;
+    let recovered = recover(&*disk, id, existing_id.is_none(), &env).await?;
+    let context = Arc::new(DirectoryContext::new(id, disk, options, env));
+    let (wal, recovered, jobs_rx) = create_first_wal_file(&context, recovered).await?;
+    if stored_id.is_none() {
+        store_identity(&*context.disk, id).await?;
     }
 
-    for path in &recovered.junk {
-        common.disk.remove(path).await?;
+    for path in &recovered.obsolete_files {
+        context.disk.remove(path).await?;
     }
-    if known.is_some() {
-        remove_forgotten(&*common.disk, &recovered.replay.groups).await?;
+    if existing_id.is_some() {
+        remove_orphaned_replicas(&*context.disk, &recovered.replay.groups).await?;
     }
 
-    let jobs = wal.jobs.clone();
-    let (wal, faulty) = groups(&common, wal, recovered.replay.groups).await?;
-    let notes = wal.notes.clone();
-    common.measure();
-    let core = start(&common, wal, jobs, jobs_rx)?;
-    Ok(Opened { core, faulty, notes })
+    let jobs = wal.recycler_jobs.clone();
+    let (wal, faulty) = load_groups(&context, wal, recovered.replay.groups).await?;
+    let metadata = wal.metadata.clone();
+    context.update_free_bytes();
+    let core = spawn_threads(&context, wal, jobs, jobs_rx)?;
+    Ok(OpenedDirectory { core, faulty, metadata })
 }
 
-async fn identity(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenError> {
-    if !disk.list("").await?.iter().any(|name| name == IDENTITY) {
+async fn read_identity(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenError> {
+    if !disk.list("").await?.iter().any(|name| name == IDENTITY_FILE) {
         return Ok(None);
     }
-    decode_identity(&disk.open(IDENTITY, false).await?.read_at(0, 64).await?).map(Some)
+    decode_identity(&disk.open(IDENTITY_FILE, false).await?.read_at(0, 64).await?).map(Some)
 }
 
 /// Finds the id of a directory whose identity file is missing. Returns `None` after an interrupted first start, which
 /// leaves no more than the first frame of a WAL file. A directory with more data was in use and has lost the identity
 /// file since (an incomplete restore, a careless deletion).
-async fn nameless(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenError> {
-    let mut used = !disk.list(GROUPS).await?.is_empty();
-    for name in disk.list(walfiles::FOLDER).await? {
-        if let Some(sequence) = walfiles::sequence(&name).filter(|_| !used) {
-            let file = disk.open(&walfiles::path(sequence), false).await?;
+async fn recover_identity(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenError> {
+    let mut used = !disk.list(GROUPS_DIR).await?.is_empty();
+    for name in disk.list(wal_files::WAL_DIR).await? {
+        if let Some(sequence) = wal_files::parse_sequence(&name).filter(|_| !used) {
+            let file = disk.open(&wal_files::path(sequence), false).await?;
             let bytes = file.read_at(0, usize::try_from(file.len().await?).unwrap_or(usize::MAX)).await?;
             let blocks = bytes.chunks(usize::try_from(BLOCK).expect("block size fits in usize")).skip(1);
-            used = blocks.into_iter().any(frame::looks_like_one);
+            used = blocks.into_iter().any(frame::has_frame_magic);
         }
     }
     if !used {
         return Ok(None);
     }
 
-    let Some((id, _)) = walfiles::noted(disk).await? else {
-        let why = "the file is missing but the directory contains records: restore the file, or move the directory \
+    let Some((id, _)) = wal_files::read_newest(disk).await? else {
+        let reason = "the file is missing but the directory contains records: restore the file, or move the directory \
                    away to start empty";
-        return Err(OpenError::Damaged { file: IDENTITY.into(), why: why.into() });
+        return Err(OpenError::Damaged { file: IDENTITY_FILE.into(), why: reason.into() });
     };
-    tracing::warn!(directory = %id, file = IDENTITY, "identity file is missing, recreating it from the WAL");
+    tracing::warn!(directory = %id, file = IDENTITY_FILE, "identity file is missing, recreating it from the WAL");
     Ok(Some(id))
 }
 
 pub(super) fn decode_identity(bytes: &Bytes) -> Result<DirectoryId, OpenError> {
-    let damaged = |why: &str| OpenError::Damaged { file: IDENTITY.into(), why: why.into() };
+    let damaged = |reason: &str| OpenError::Damaged { file: IDENTITY_FILE.into(), why: reason.into() };
     if bytes.len() != 22 {
         return Err(damaged("invalid length"));
     }
-    let mut from = bytes.clone();
-    let magic = from.get_u64_le();
-    let version = from.get_u16_le();
-    let id = from.get_u64_le();
-    if from.get_u32_le() != crc32c::crc32c(&bytes[..18]) || magic != MAGIC {
+    let mut reader = bytes.clone();
+    let magic = reader.get_u64_le();
+    let version = reader.get_u16_le();
+    let id = reader.get_u64_le();
+    if reader.get_u32_le() != crc32c::crc32c(&bytes[..18]) || magic != MAGIC {
         return Err(damaged("checksum mismatch"));
     }
     if version != VERSION {
-        return Err(OpenError::Version { file: IDENTITY.into(), found: version, known: VERSION });
+        return Err(OpenError::Version { file: IDENTITY_FILE.into(), found: version, known: VERSION });
     }
     Ok(DirectoryId(id))
 }
@@ -140,70 +140,73 @@ pub(super) fn encode_identity(id: DirectoryId) -> Bytes {
 }
 
 async fn store_identity(disk: &dyn Disk, id: DirectoryId) -> io::Result<()> {
-    write_whole(disk, "", IDENTITY, encode_identity(id)).await
+    write_atomically(disk, "", IDENTITY_FILE, encode_identity(id)).await
 }
 
 /// Metadata key that counts the starts of the directory. The count is in each WAL file's first frame, so it is durable
 /// before the node serves any request. A peer that remembers a higher count, or the same count from another process,
 /// has seen data that this disk lost.
-const STARTS: &str = "log.starts";
+const START_COUNT_KEY: &str = "log.starts";
 
 /// Returns how often the directory was opened, according to its metadata; 0 if no count is stored.
-pub(super) fn starts(notes: &BTreeMap<String, Bytes>) -> u64 {
-    notes.get(STARTS).and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?))).unwrap_or(0)
+pub(super) fn start_count(metadata: &BTreeMap<String, Bytes>) -> u64 {
+    metadata.get(START_COUNT_KEY).and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?))).unwrap_or(0)
 }
 
-type Jobs = mpsc::UnboundedReceiver<Job>;
+type JobReceiver = mpsc::UnboundedReceiver<RecyclerJob>;
 
 /// Creates this process's first WAL file, durably. Its first frame has the hard state of all groups, and a copy of the
 /// previous process's last frame (the tail), which may never have been synced.
-async fn first_file(common: &Arc<Common>, mut recovered: Recovered) -> io::Result<(Wal, Recovered, Jobs)> {
-    recovered.spares.drain(..).for_each(|spare| common.spares.add(spare));
+async fn create_first_wal_file(
+    context: &Arc<DirectoryContext>,
+    mut recovered: RecoveredWal,
+) -> io::Result<(WalWriter, RecoveredWal, JobReceiver)> {
+    recovered.spares.drain(..).for_each(|spare| context.spares.add(spare));
     for (sequence, file, end) in std::mem::take(&mut recovered.files) {
-        common.files.insert(sequence, file, end);
+        context.files.insert(sequence, file, end);
     }
     let sequence = recovered.next_sequence;
-    if common.spares.count() == 0 {
-        walfiles::make_spare(&*common.disk, &common.spares, sequence, common.options.wal_file_bytes).await?;
+    if context.spares.count() == 0 {
+        wal_files::create_spare(&*context.disk, &context.spares, sequence, context.options.wal_file_bytes).await?;
     }
-    let file = walfiles::create(&*common.disk, common.id, &common.spares, sequence).await?;
-    common.files.insert(sequence, file.clone(), 0);
+    let file = wal_files::create(&*context.disk, context.id, &context.spares, sequence).await?;
+    context.files.insert(sequence, file.clone(), 0);
 
     let (jobs, jobs_rx) = mpsc::unbounded_channel();
     let replay = &recovered.replay;
-    let mut wal = Wal {
-        common: common.clone(),
-        jobs,
+    let mut wal = WalWriter {
+        context: context.clone(),
+        recycler_jobs: jobs,
         sequence,
         file,
         position: 0,
         sync_seq: recovered.sync_seq,
         digest: recovered.digest,
-        groups: replay.groups.iter().map(|(group, known)| (*group, known.hard.clone())).collect(),
-        notes: replay.notes.clone(),
-        damages: replay.known_damages.iter().chain(&replay.damages).copied().collect(),
-        retired: 0,
-        cache: Cache::new(common.options.cache_bytes),
-        fresh: common.options.wal_file_bytes,
+        groups: replay.groups.iter().map(|(group, replayed)| (*group, replayed.hard_state.clone())).collect(),
+        metadata: replay.metadata.clone(),
+        damage_locations: replay.known_damage.iter().chain(&replay.new_damage).copied().collect(),
+        retired_below: 0,
+        cache: PayloadCache::new(context.options.cache_bytes),
+        bytes_since_retire: context.options.wal_file_bytes,
         applying: BTreeMap::new(),
     };
 
-    let starts = starts(&wal.notes) + 1;
-    wal.notes.insert(STARTS.into(), Bytes::copy_from_slice(&starts.to_be_bytes()));
+    let starts = start_count(&wal.metadata) + 1;
+    wal.metadata.insert(START_COUNT_KEY.into(), Bytes::copy_from_slice(&starts.to_be_bytes()));
 
-    let from = recovered.tail_file;
-    let (was, raw) = recovered.take_tail();
-    let positions = wal.write_first(&raw).await?;
-    recovered.relocate(&was, from, sequence, &positions);
+    let tail_file = recovered.tail_file;
+    let (old_locations, records) = recovered.take_tail();
+    let positions = wal.write_first_frame(&records).await?;
+    recovered.relocate(&old_locations, tail_file, sequence, &positions);
     Ok((wal, recovered, jobs_rx))
 }
 
 /// Deletes the directories of replicas that were removed or replaced before a crash; those of faulty replicas stay.
-async fn remove_forgotten(disk: &dyn Disk, replayed: &BTreeMap<GroupId, Replayed>) -> io::Result<()> {
-    for name in disk.list(GROUPS).await? {
-        let path = format!("{GROUPS}/{name}");
-        let Some(Owner { group, replica }) = segment::owner(&path) else { continue };
-        if replayed.get(&group).is_none_or(|known| known.hard.replica != replica) {
+async fn remove_orphaned_replicas(disk: &dyn Disk, replayed: &BTreeMap<GroupId, ReplayedGroup>) -> io::Result<()> {
+    for name in disk.list(GROUPS_DIR).await? {
+        let path = format!("{GROUPS_DIR}/{name}");
+        let Some(ReplicaKey { group, replica }) = segment::parse_replica_dir(&path) else { continue };
+        if replayed.get(&group).is_none_or(|current| current.hard_state.replica != replica) {
             tracing::info!(%group, %replica, "deleting files of removed replica");
             disk.remove(&path).await?;
         }
@@ -211,40 +214,49 @@ async fn remove_forgotten(disk: &dyn Disk, replayed: &BTreeMap<GroupId, Replayed
     Ok(())
 }
 
-type Faulty = BTreeMap<GroupId, (ReplicaId, String)>;
+type FaultyGroups = BTreeMap<GroupId, (ReplicaId, String)>;
 
 /// Opens the groups. A group with damaged files is marked faulty in its hard state, which is written at the start of
 /// the next WAL file.
-async fn groups(common: &Common, mut wal: Wal, replayed: BTreeMap<GroupId, Replayed>) -> io::Result<(Wal, Faulty)> {
-    let mut faulty = Faulty::new();
-    for (group, known) in replayed {
-        let owner = Owner { group, replica: known.hard.replica };
-        let loaded = match known.hard.faulty.clone() {
-            Some(why) => Err(why),
-            None => load(common, owner, known).await?,
+async fn load_groups(
+    context: &DirectoryContext,
+    mut wal: WalWriter,
+    replayed: BTreeMap<GroupId, ReplayedGroup>,
+) -> io::Result<(WalWriter, FaultyGroups)> {
+    let mut faulty = FaultyGroups::new();
+    for (group, replayed_group) in replayed {
+        let owner = ReplicaKey { group, replica: replayed_group.hard_state.replica };
+        let loaded = match replayed_group.hard_state.faulty.clone() {
+            Some(reason) => Err(reason),
+            None => load_group(context, owner, replayed_group).await?,
         };
 
         match loaded {
-            Ok(shared) => drop(common.groups().insert(group, shared)),
-            Err(why) => {
-                tracing::error!(%group, replica = %owner.replica, why, "Raft group is faulty");
-                observe::faulty(group, owner.replica, &why);
-                if let Some(hard) = wal.groups.get_mut(&group) {
-                    hard.faulty = Some(why.clone());
+            Ok(shared) => drop(context.groups().insert(group, shared)),
+            Err(reason) => {
+                tracing::error!(%group, replica = %owner.replica, reason, "Raft group is faulty");
+                observe::replica_faulty(group, owner.replica, &reason);
+                if let Some(hard_state) = wal.groups.get_mut(&group) {
+                    hard_state.faulty = Some(reason.clone());
                 }
-                faulty.insert(group, (owner.replica, why));
+                faulty.insert(group, (owner.replica, reason));
             }
         }
     }
     Ok((wal, faulty))
 }
 
-fn start(common: &Arc<Common>, wal: Wal, jobs: mpsc::UnboundedSender<Job>, jobs_rx: Jobs) -> io::Result<Arc<Core>> {
+fn spawn_threads(
+    context: &Arc<DirectoryContext>,
+    wal: WalWriter,
+    jobs: mpsc::UnboundedSender<RecyclerJob>,
+    jobs_rx: JobReceiver,
+) -> io::Result<Arc<DirectoryCore>> {
     let (ops, ops_rx) = mpsc::unbounded_channel();
-    let readers = Readers::start(common)?;
-    let core = Arc::new(Core { common: common.clone(), ops, readers, jobs });
-    common.env.spawn_thread("log-wal", move || -> LocalFuture { Box::pin(wal.run(ops_rx)) })?;
-    let recycler = WalRecycler::new(common.clone(), Arc::downgrade(&core));
-    common.env.spawn_thread("log-recycler", move || -> LocalFuture { Box::pin(recycler.run(jobs_rx)) })?;
+    let readers = ReaderPool::start(context)?;
+    let core = Arc::new(DirectoryCore { context: context.clone(), wal_ops: ops, readers, recycler_jobs: jobs });
+    context.env.spawn_thread("log-wal", move || -> LocalFuture { Box::pin(wal.run(ops_rx)) })?;
+    let recycler = WalRecycler::new(context.clone(), Arc::downgrade(&core));
+    context.env.spawn_thread("log-recycler", move || -> LocalFuture { Box::pin(recycler.run(jobs_rx)) })?;
     Ok(core)
 }

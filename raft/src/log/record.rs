@@ -27,7 +27,7 @@ pub(super) mod kind {
     pub(crate) const INSTALL: u8 = 6;
     pub(crate) const CREATE: u8 = 7;
     pub(crate) const REMOVE: u8 = 8;
-    pub(crate) const NOTE: u8 = 9;
+    pub(crate) const METADATA: u8 = 9;
     pub(crate) const MOVED: u8 = 10;
     pub(crate) const RETIRED: u8 = 11;
     pub(crate) const TABLE: u8 = 12;
@@ -52,16 +52,16 @@ pub(super) enum Record {
     Install(Checkpoint),
     Create(ReplicaId),
     Remove,
-    Note {
+    Metadata {
         key: String,
         value: Bytes,
     },
-    Moved(Moved),
+    MovedToSegments(SegmentProgress),
     /// Marks the WAL files with a sequence number below `next` as not needed any more.
     Retired {
         next: u64,
     },
-    Table(Table),
+    Table(StateTable),
     /// Marks the group as faulty, with the reason, so that later starts know it without the damaged file.
     Faulty(String),
     /// Records that the group has applied its entries up to this one, so they are committed.
@@ -70,13 +70,13 @@ pub(super) enum Record {
 
 /// Progress of moving applied entries into synced segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Moved {
+pub(super) struct SegmentProgress {
     /// Last entry that was moved into a segment.
     pub(super) upto: LogId,
     /// Next record offset after the entry `upto`.
     pub(super) offset: u64,
     /// First index of the open segment.
-    pub(super) segment: u64,
+    pub(super) segment_first: u64,
     /// Synced length of the open segment in bytes.
     pub(super) segment_len: u64,
     /// Offset at which the open segment begins.
@@ -87,12 +87,12 @@ pub(super) struct Moved {
 
 /// Hard state of a group, which must outlast the WAL files that are recycled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Hard {
+pub(super) struct HardState {
     pub(super) replica: ReplicaId,
     pub(super) vote: Option<Bytes>,
     pub(super) faulty: Option<String>,
     pub(super) purged: Option<LogId>,
-    pub(super) moved: Option<Moved>,
+    pub(super) moved: Option<SegmentProgress>,
     /// Last entry known to be applied. Not encoded in the table: each WAL file repeats it in an `Applied` record after
     /// the table.
     pub(super) applied: Option<LogId>,
@@ -100,18 +100,18 @@ pub(super) struct Hard {
 
 /// Table with the hard state of all groups: the first record of each WAL file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Table {
+pub(super) struct StateTable {
     /// Older WAL files that are still needed (sequence number, end in bytes); bytes past the end are not part of the
     /// log.
     pub(super) files: Vec<(u64, u64)>,
     /// Locations of known damage, as WAL file and byte position of the record (or of the frame, when the frame's list
     /// of records is damaged). The groups concerned are marked as faulty in `groups`.
-    pub(super) damages: Vec<(u64, u64)>,
-    pub(super) groups: BTreeMap<GroupId, Hard>,
-    pub(super) notes: BTreeMap<String, Bytes>,
+    pub(super) damage_locations: Vec<(u64, u64)>,
+    pub(super) groups: BTreeMap<GroupId, HardState>,
+    pub(super) metadata: BTreeMap<String, Bytes>,
 }
 
-impl Hard {
+impl HardState {
     /// Last entry that the group is known to have applied.
     pub(super) fn known_applied(&self) -> Option<LogId> {
         self.applied.max(self.moved.as_ref().map(|moved| moved.upto))
@@ -125,31 +125,31 @@ impl Hard {
                 self.purged = self.purged.max(Some(*upto));
                 if *skip {
                     let offset = self.moved.as_ref().map_or(0, |m| m.offset);
-                    self.moved = Some(Moved::restart(*upto, offset));
+                    self.moved = Some(SegmentProgress::reset_after(*upto, offset));
                 }
             }
             Record::Install(checkpoint) => {
                 self.purged = Some(checkpoint.last);
-                self.moved = Some(Moved::restart(checkpoint.last, checkpoint.offset));
+                self.moved = Some(SegmentProgress::reset_after(checkpoint.last, checkpoint.offset));
             }
-            Record::Moved(moved) => self.moved = Some(moved.clone()),
-            Record::Faulty(why) => drop(self.faulty.get_or_insert_with(|| why.clone())),
+            Record::MovedToSegments(moved) => self.moved = Some(moved.clone()),
+            Record::Faulty(reason) => drop(self.faulty.get_or_insert_with(|| reason.clone())),
             Record::Applied(upto) => self.applied = self.applied.max(Some(*upto)),
-            Record::Create(replica) => *self = Hard { replica: *replica, ..Hard::default() },
+            Record::Create(replica) => *self = HardState { replica: *replica, ..HardState::default() },
             Record::Truncate { .. }
             | Record::Remove
-            | Record::Note { .. }
+            | Record::Metadata { .. }
             | Record::Retired { .. }
             | Record::Table(_) => {}
         }
     }
 }
 
-impl Moved {
+impl SegmentProgress {
     /// Returns the progress of a log whose segments start afresh after `upto`, as after the install of a
     /// checkpoint.
-    pub(super) fn restart(upto: LogId, offset: u64) -> Self {
-        Self { upto, offset, segment: upto.index + 1, segment_len: 0, segment_offset: offset, terms: vec![upto] }
+    pub(super) fn reset_after(upto: LogId, offset: u64) -> Self {
+        Self { upto, offset, segment_first: upto.index + 1, segment_len: 0, segment_offset: offset, terms: vec![upto] }
     }
 }
 
@@ -162,8 +162,8 @@ impl Record {
             Record::Install(_) => kind::INSTALL,
             Record::Create(_) => kind::CREATE,
             Record::Remove => kind::REMOVE,
-            Record::Note { .. } => kind::NOTE,
-            Record::Moved(_) => kind::MOVED,
+            Record::Metadata { .. } => kind::METADATA,
+            Record::MovedToSegments(_) => kind::MOVED,
             Record::Retired { .. } => kind::RETIRED,
             Record::Table(_) => kind::TABLE,
             Record::Faulty(_) => kind::FAULTY,
@@ -183,13 +183,13 @@ impl Record {
             Record::Install(checkpoint) => put_checkpoint(&mut out, checkpoint),
             Record::Create(replica) => out.put_u64_le(replica.0),
             Record::Remove => {}
-            Record::Note { key, value } => {
+            Record::Metadata { key, value } => {
                 put_bytes(&mut out, key.as_bytes());
                 put_bytes(&mut out, value);
             }
-            Record::Moved(moved) => put_moved(&mut out, moved),
+            Record::MovedToSegments(moved) => put_segment_progress(&mut out, moved),
             Record::Table(table) => put_table(&mut out, table),
-            Record::Faulty(why) => put_bytes(&mut out, why.as_bytes()),
+            Record::Faulty(reason) => put_bytes(&mut out, reason.as_bytes()),
             Record::Applied(upto) => put_id(&mut out, *upto),
         }
         out.freeze()
@@ -200,23 +200,23 @@ impl Record {
         if kind == kind::VOTE {
             return Some(Record::Vote(bytes));
         }
-        let mut from = Take(bytes);
+        let mut reader = FieldReader(bytes);
 
         let record = match kind {
-            kind::TRUNCATE => Record::Truncate { next: from.u64()? },
-            kind::PURGE => Record::Purge { upto: from.id()?, skip: from.u8()? != 0 },
-            kind::INSTALL => Record::Install(take_checkpoint(&mut from)?),
-            kind::CREATE => Record::Create(ReplicaId(from.u64()?)),
+            kind::TRUNCATE => Record::Truncate { next: reader.u64()? },
+            kind::PURGE => Record::Purge { upto: reader.id()?, skip: reader.u8()? != 0 },
+            kind::INSTALL => Record::Install(read_checkpoint(&mut reader)?),
+            kind::CREATE => Record::Create(ReplicaId(reader.u64()?)),
             kind::REMOVE => Record::Remove,
-            kind::NOTE => Record::Note { key: from.text()?, value: from.bytes()? },
-            kind::MOVED => Record::Moved(take_moved(&mut from)?),
-            kind::RETIRED => Record::Retired { next: from.u64()? },
-            kind::TABLE => Record::Table(take_table(&mut from)?),
-            kind::FAULTY => Record::Faulty(from.text()?),
-            kind::APPLIED => Record::Applied(from.id()?),
+            kind::METADATA => Record::Metadata { key: reader.string()?, value: reader.bytes()? },
+            kind::MOVED => Record::MovedToSegments(read_segment_progress(&mut reader)?),
+            kind::RETIRED => Record::Retired { next: reader.u64()? },
+            kind::TABLE => Record::Table(read_table(&mut reader)?),
+            kind::FAULTY => Record::Faulty(reader.string()?),
+            kind::APPLIED => Record::Applied(reader.id()?),
             _ => return None,
         };
-        from.0.is_empty().then_some(record)
+        reader.0.is_empty().then_some(record)
     }
 }
 
@@ -241,25 +241,25 @@ fn put_count(out: &mut BytesMut, count: usize) {
     out.put_u32_le(u32::try_from(count).expect("count fits in u32"));
 }
 
-fn put_moved(out: &mut BytesMut, moved: &Moved) {
+fn put_segment_progress(out: &mut BytesMut, moved: &SegmentProgress) {
     put_id(out, moved.upto);
     out.put_u64_le(moved.offset);
-    out.put_u64_le(moved.segment);
+    out.put_u64_le(moved.segment_first);
     out.put_u64_le(moved.segment_len);
     out.put_u64_le(moved.segment_offset);
     put_count(out, moved.terms.len());
     moved.terms.iter().for_each(|id| put_id(out, *id));
 }
 
-fn take_moved(from: &mut Take) -> Option<Moved> {
-    let upto = from.id()?;
-    let offset = from.u64()?;
-    let segment = from.u64()?;
-    let segment_len = from.u64()?;
-    let segment_offset = from.u64()?;
-    let count = from.u32()?;
-    let terms = (0..count).map(|_| from.id()).collect::<Option<_>>()?;
-    Some(Moved { upto, offset, segment, segment_len, segment_offset, terms })
+fn read_segment_progress(reader: &mut FieldReader) -> Option<SegmentProgress> {
+    let upto = reader.id()?;
+    let offset = reader.u64()?;
+    let segment = reader.u64()?;
+    let segment_len = reader.u64()?;
+    let segment_offset = reader.u64()?;
+    let count = reader.u32()?;
+    let terms = (0..count).map(|_| reader.id()).collect::<Option<_>>()?;
+    Some(SegmentProgress { upto, offset, segment_first: segment, segment_len, segment_offset, terms })
 }
 
 /// Encodes a checkpoint for install records and checkpoint files.
@@ -270,12 +270,17 @@ pub(super) fn put_checkpoint(out: &mut BytesMut, checkpoint: &Checkpoint) {
     put_bytes(out, &checkpoint.machine);
 }
 
-pub(super) fn take_checkpoint(from: &mut Take) -> Option<Checkpoint> {
-    Some(Checkpoint { last: from.id()?, offset: from.u64()?, membership: from.bytes()?, machine: from.bytes()? })
+pub(super) fn read_checkpoint(reader: &mut FieldReader) -> Option<Checkpoint> {
+    Some(Checkpoint {
+        last: reader.id()?,
+        offset: reader.u64()?,
+        membership: reader.bytes()?,
+        machine: reader.bytes()?,
+    })
 }
 
-fn put_table(out: &mut BytesMut, table: &Table) {
-    for pairs in [&table.files, &table.damages] {
+fn put_table(out: &mut BytesMut, table: &StateTable) {
+    for pairs in [&table.files, &table.damage_locations] {
         put_count(out, pairs.len());
         for (file, position) in pairs {
             out.put_u64_le(*file);
@@ -284,48 +289,48 @@ fn put_table(out: &mut BytesMut, table: &Table) {
     }
 
     put_count(out, table.groups.len());
-    for (group, hard) in &table.groups {
+    for (group, hard_state) in &table.groups {
         out.put_u64_le(group.0);
-        out.put_u64_le(hard.replica.0);
-        put_option(out, hard.vote.as_ref(), |out, vote| put_bytes(out, vote));
-        put_option(out, hard.faulty.as_ref(), |out, why| put_bytes(out, why.as_bytes()));
-        put_option(out, hard.purged.as_ref(), |out, id| put_id(out, *id));
-        put_option(out, hard.moved.as_ref(), put_moved);
+        out.put_u64_le(hard_state.replica.0);
+        put_option(out, hard_state.vote.as_ref(), |out, vote| put_bytes(out, vote));
+        put_option(out, hard_state.faulty.as_ref(), |out, reason| put_bytes(out, reason.as_bytes()));
+        put_option(out, hard_state.purged.as_ref(), |out, id| put_id(out, *id));
+        put_option(out, hard_state.moved.as_ref(), put_segment_progress);
     }
 
-    put_count(out, table.notes.len());
-    for (key, value) in &table.notes {
+    put_count(out, table.metadata.len());
+    for (key, value) in &table.metadata {
         put_bytes(out, key.as_bytes());
         put_bytes(out, value);
     }
 }
 
-fn take_table(from: &mut Take) -> Option<Table> {
-    let files = from.pairs()?;
-    let damages = from.pairs()?;
+fn read_table(reader: &mut FieldReader) -> Option<StateTable> {
+    let files = reader.pairs()?;
+    let damage_locations = reader.pairs()?;
 
     let mut groups = BTreeMap::new();
-    for _ in 0..from.u32()? {
-        let group = GroupId(from.u64()?);
-        let replica = ReplicaId(from.u64()?);
-        let vote = from.option(Take::bytes)?;
-        let faulty = from.option(Take::text)?;
-        let purged = from.option(Take::id)?;
-        let moved = from.option(take_moved)?;
-        groups.insert(group, Hard { replica, vote, faulty, purged, moved, applied: None });
+    for _ in 0..reader.u32()? {
+        let group = GroupId(reader.u64()?);
+        let replica = ReplicaId(reader.u64()?);
+        let vote = reader.option(FieldReader::bytes)?;
+        let faulty = reader.option(FieldReader::string)?;
+        let purged = reader.option(FieldReader::id)?;
+        let moved = reader.option(read_segment_progress)?;
+        groups.insert(group, HardState { replica, vote, faulty, purged, moved, applied: None });
     }
 
-    let mut notes = BTreeMap::new();
-    for _ in 0..from.u32()? {
-        notes.insert(from.text()?, from.bytes()?);
+    let mut metadata = BTreeMap::new();
+    for _ in 0..reader.u32()? {
+        metadata.insert(reader.string()?, reader.bytes()?);
     }
-    Some(Table { files, damages, groups, notes })
+    Some(StateTable { files, damage_locations, groups, metadata })
 }
 
 /// Reader of encoded fields; its methods return `None` when the bytes end too early.
-pub(super) struct Take(pub(super) Bytes);
+pub(super) struct FieldReader(pub(super) Bytes);
 
-impl Take {
+impl FieldReader {
     pub(super) fn u8(&mut self) -> Option<u8> {
         self.0.try_get_u8().ok()
     }
@@ -343,34 +348,34 @@ impl Take {
         let len = self.u32()? as usize;
         (len <= self.0.len()).then(|| self.0.split_to(len))
     }
-    fn text(&mut self) -> Option<String> {
+    fn string(&mut self) -> Option<String> {
         String::from_utf8(self.bytes()?.into()).ok()
     }
     fn pairs(&mut self) -> Option<Vec<(u64, u64)>> {
         (0..self.u32()?).map(|_| Some((self.u64()?, self.u64()?))).collect()
     }
-    fn option<T>(&mut self, take: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
-        Some(if self.u8()? == 0 { None } else { Some(take(self)?) })
+    fn option<T>(&mut self, read_value: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
+        Some(if self.u8()? == 0 { None } else { Some(read_value(self)?) })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{super::fuzz::samples, *};
+    use super::{super::fuzz::sample_records, *};
 
     #[test]
-    fn records_read_back_and_refuse_every_cut() {
-        for record in samples() {
+    fn records_round_trip_and_reject_truncated_input() {
+        for record in sample_records() {
             let bytes = record.encode();
             assert_eq!(Record::decode(record.kind(), bytes.clone()), Some(record.clone()));
             if matches!(record, Record::Vote(_)) {
                 continue;
             }
-            for cut in 0..bytes.len() {
+            for len in 0..bytes.len() {
                 assert_eq!(
-                    Record::decode(record.kind(), bytes.slice(..cut)),
+                    Record::decode(record.kind(), bytes.slice(..len)),
                     None,
-                    "{record:?} truncated to {cut} bytes"
+                    "{record:?} truncated to {len} bytes"
                 );
             }
         }

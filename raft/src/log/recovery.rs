@@ -18,12 +18,12 @@
 
 use super::{
     OpenError,
-    frame::{self, Seed},
-    record::{NO_GROUP, Record, Table, kind},
-    replay::{Known, Replay},
-    scan::{Element, Frame, Scan, scan},
-    wal::Raw,
-    walfiles,
+    frame::{self, CrcSeed},
+    record::{NO_GROUP, Record, StateTable, kind},
+    replay::{Replay, ReplayedEntry},
+    scan::{FileScan, ScanElement, ScannedFrame, scan_frames},
+    wal::EncodedRecord,
+    wal_files,
 };
 use crate::{
     DirectoryId, GroupId,
@@ -37,63 +37,68 @@ use std::{
 };
 
 /// Result of reading the write-ahead log.
-pub(super) struct Recovered {
+pub(super) struct RecoveredWal {
     pub(super) replay: Replay,
     /// WAL files that are still needed: sequence, handle, end in bytes.
     pub(super) files: Vec<(u64, Arc<dyn File>, u64)>,
     /// Records of the last frame, which is not proven synced, each as (group, byte position in the file, length in
     /// bytes, record).
-    pub(super) tail: Vec<(u64, u64, u64, Raw)>,
+    pub(super) tail: Vec<(u64, u64, u64, EncodedRecord)>,
     /// Sequence of the file with the tail.
     pub(super) tail_file: u64,
     pub(super) next_sequence: u64,
     pub(super) sync_seq: u64,
     pub(super) digest: u32,
     /// Paths of WAL files that are no longer needed and are to be deleted.
-    pub(super) junk: Vec<String>,
+    pub(super) obsolete_files: Vec<String>,
     pub(super) spares: Vec<String>,
 }
 
 /// Listing of the WAL directory: the sequences of its WAL files, and the paths of spare files that wait for reuse.
-struct Names {
+struct WalListing {
     sequences: Vec<u64>,
     spares: Vec<String>,
 }
 
-async fn names(disk: &dyn Disk) -> io::Result<Names> {
-    let mut names = Names { sequences: Vec::new(), spares: Vec::new() };
-    for name in disk.list(walfiles::FOLDER).await? {
-        match walfiles::sequence(&name) {
-            Some(sequence) => names.sequences.push(sequence),
-            None if name.starts_with("spare-") => names.spares.push(format!("{}/{name}", walfiles::FOLDER)),
+async fn list_wal_files(disk: &dyn Disk) -> io::Result<WalListing> {
+    let mut listing = WalListing { sequences: Vec::new(), spares: Vec::new() };
+    for name in disk.list(wal_files::WAL_DIR).await? {
+        match wal_files::parse_sequence(&name) {
+            Some(sequence) => listing.sequences.push(sequence),
+            None if name.starts_with("spare-") => listing.spares.push(format!("{}/{name}", wal_files::WAL_DIR)),
             None => {}
         }
     }
-    names.sequences.sort_unstable();
-    Ok(names)
+    listing.sequences.sort_unstable();
+    Ok(listing)
 }
 
 /// Reads a whole WAL file and scans it for frames; returns the scan and the open file.
-async fn load(disk: &dyn Disk, id: DirectoryId, sequence: u64) -> Result<(Scan, Arc<dyn File>), OpenError> {
-    let file = disk.open(&walfiles::path(sequence), false).await?;
-    let seed = Seed::new(id, sequence);
+async fn scan_file(disk: &dyn Disk, id: DirectoryId, sequence: u64) -> Result<(FileScan, Arc<dyn File>), OpenError> {
+    let file = disk.open(&wal_files::path(sequence), false).await?;
+    let seed = CrcSeed::new(id, sequence);
     let len = usize::try_from(file.len().await?).unwrap_or(usize::MAX);
-    let mut scanned = scan(seed, sequence, &file.read_at(0, len).await?);
-    if !scanned.is_good() {
+    let mut scanned = scan_frames(seed, sequence, &file.read_at(0, len).await?);
+    if !scanned.is_intact() {
         // Torn or damaged, or only wrong in the page cache: read again from the disk itself.
         file.forget().await?;
-        scanned = scan(seed, sequence, &file.read_at(0, len).await?);
+        scanned = scan_frames(seed, sequence, &file.read_at(0, len).await?);
     }
-    match scanned.version {
-        Some(found) => Err(OpenError::Version { file: walfiles::path(sequence), found, known: frame::VERSION }),
+    match scanned.unsupported_version {
+        Some(found) => Err(OpenError::Version { file: wal_files::path(sequence), found, known: frame::VERSION }),
         None => Ok((scanned, file)),
     }
 }
 
 /// Replays the files in the WAL directory. `is_new`: the data directory was never used, so there is nothing to replay.
-pub(super) async fn recover(disk: &dyn Disk, id: DirectoryId, fresh: bool, env: &Env) -> Result<Recovered, OpenError> {
-    let Names { sequences, spares } = names(disk).await?;
-    let mut out = Recovered {
+pub(super) async fn recover(
+    disk: &dyn Disk,
+    id: DirectoryId,
+    is_new: bool,
+    env: &Env,
+) -> Result<RecoveredWal, OpenError> {
+    let WalListing { sequences, spares } = list_wal_files(disk).await?;
+    let mut recovered = RecoveredWal {
         replay: Replay::default(),
         files: Vec::new(),
         tail: Vec::new(),
@@ -101,111 +106,114 @@ pub(super) async fn recover(disk: &dyn Disk, id: DirectoryId, fresh: bool, env: 
         next_sequence: sequences.last().map_or(1, |s| s + 1),
         sync_seq: 0,
         digest: 0,
-        junk: Vec::new(),
+        obsolete_files: Vec::new(),
         spares,
     };
 
-    if fresh {
-        out.junk = sequences.into_iter().map(walfiles::path).collect();
-        return Ok(out);
+    if is_new {
+        recovered.obsolete_files = sequences.into_iter().map(wal_files::path).collect();
+        return Ok(recovered);
     }
 
-    let Some((mut scan, file, table)) = newest(disk, id, &sequences, &mut out.replay).await? else {
+    let Some((mut scan, file, table)) = find_newest_file(disk, id, &sequences, &mut recovered.replay).await? else {
         let why = format!("none of its {} files starts with a valid state table", sequences.len());
         return Err(OpenError::Damaged { file: "the write-ahead log".into(), why });
     };
-    out.older_files(disk, id, &sequences, &scan, &table).await?;
-    out.newest_file(&mut scan, file);
+    recovered.replay_older_files(disk, id, &sequences, &scan, &table).await?;
+    recovered.replay_newest_file(&mut scan, file);
 
     // Each file's name was durable before the next file was created, so none may be missing up to the newest name.
-    let noted = walfiles::newest(disk, id).await?;
-    let top = noted.into_iter().chain(sequences.last().copied()).max().unwrap_or(0);
-    if let Some(missing) = (scan.sequence + 1..=top).find(|sequence| sequences.binary_search(sequence).is_err()) {
-        out.replay.damaged_directory(missing, 0, "the newest file is missing");
+    let recorded_newest = wal_files::newest_sequence(disk, id).await?;
+    let highest_sequence = recorded_newest.into_iter().chain(sequences.last().copied()).max().unwrap_or(0);
+    if let Some(missing) =
+        (scan.sequence + 1..=highest_sequence).find(|sequence| sequences.binary_search(sequence).is_err())
+    {
+        recovered.replay.report_directory_damage(missing, 0, "the newest file is missing");
     }
-    out.next_sequence = top + 1;
+    recovered.next_sequence = highest_sequence + 1;
 
-    let live: Vec<u64> = out.files.iter().map(|(sequence, ..)| *sequence).collect();
-    out.junk = sequences.iter().filter(|s| !live.contains(s)).map(|s| walfiles::path(*s)).collect();
-    out.replay.finish(|| DirectoryId(env.random_u64()));
-    Ok(out)
+    let live: Vec<u64> = recovered.files.iter().map(|(sequence, ..)| *sequence).collect();
+    recovered.obsolete_files = sequences.iter().filter(|s| !live.contains(s)).map(|s| wal_files::path(*s)).collect();
+    recovered.replay.finish(|| DirectoryId(env.random_u64()));
+    Ok(recovered)
 }
 
 /// Finds the newest file that starts with a table. Later files are empty, or their first frame is damaged.
-async fn newest(
+async fn find_newest_file(
     disk: &dyn Disk,
     id: DirectoryId,
     sequences: &[u64],
     replay: &mut Replay,
-) -> Result<Option<(Scan, Arc<dyn File>, Table)>, OpenError> {
+) -> Result<Option<(FileScan, Arc<dyn File>, StateTable)>, OpenError> {
     for sequence in sequences.iter().rev() {
-        let (scan, file) = load(disk, id, *sequence).await?;
+        let (scan, file) = scan_file(disk, id, *sequence).await?;
         let first = match scan.elements.first() {
-            Some(Element::Frame(frame)) if frame.at == 0 => frame.table(),
+            Some(ScanElement::Frame(frame)) if frame.position == 0 => frame.table(),
             _ => None,
         };
 
         match first {
             Some(Record::Table(table)) => {
                 // A first frame that is torn was never part of the log, table or not.
-                let torn = scan.elements.len() == 1 && matches!(&scan.elements[0], Element::Frame(f) if !f.is_good());
+                let torn =
+                    scan.elements.len() == 1 && matches!(&scan.elements[0], ScanElement::Frame(f) if !f.is_intact());
                 if !torn {
-                    replay.known_damages.extend(&table.damages);
+                    replay.known_damage.extend(&table.damage_locations);
                     return Ok(Some((scan, file, table)));
                 }
             }
-            _ if scan.elements.len() > 1 => replay.damaged_directory(*sequence, 0, "first frame is corrupt"),
+            _ if scan.elements.len() > 1 => replay.report_directory_damage(*sequence, 0, "first frame is corrupt"),
             _ => {}
         }
     }
     Ok(None)
 }
 
-impl Recovered {
-    async fn older_files(
+impl RecoveredWal {
+    async fn replay_older_files(
         &mut self,
         disk: &dyn Disk,
         id: DirectoryId,
         sequences: &[u64],
-        newest: &Scan,
-        table: &Table,
+        newest: &FileScan,
+        table: &StateTable,
     ) -> Result<(), OpenError> {
-        let needed_from = retired(newest);
+        let needed_from = first_needed_sequence(newest);
         for (sequence, end) in table.files.iter().filter(|(s, _)| *s >= needed_from) {
             if !sequences.contains(sequence) {
-                self.replay.damaged_directory(*sequence, 0, "the file is missing");
+                self.replay.report_directory_damage(*sequence, 0, "the file is missing");
                 continue;
             }
-            let (scan, file) = load(disk, id, *sequence).await?;
-            self.replay.file(&scan, Some(*end));
+            let (scan, file) = scan_file(disk, id, *sequence).await?;
+            self.replay.replay_file(&scan, Some(*end));
             self.files.push((*sequence, file, *end));
         }
         Ok(())
     }
 
-    fn newest_file(&mut self, scan: &mut Scan, file: Arc<dyn File>) {
-        let mut proven = None;
-        if let Some(Element::Frame(frame)) = scan.elements.last()
-            && !frame.is_good()
+    fn replay_newest_file(&mut self, scan: &mut FileScan, file: Arc<dyn File>) {
+        let mut synced_end = None;
+        if let Some(ScanElement::Frame(frame)) = scan.elements.last()
+            && !frame.is_intact()
         {
             tracing::info!(
                 file = scan.sequence,
-                position = frame.at,
+                position = frame.position,
                 "discarding torn WAL frame, which was never acknowledged"
             );
             self.sync_seq = frame.sync_seq;
-            proven = Some(frame.at);
+            synced_end = Some(frame.position);
             scan.elements.pop();
         }
 
-        self.replay.file(scan, None);
-        let Some(Element::Frame(last)) = scan.elements.last() else { return };
+        self.replay.replay_file(scan, None);
+        let Some(ScanElement::Frame(last)) = scan.elements.last() else { return };
         self.sync_seq = self.sync_seq.max(last.sync_seq);
         self.digest = last.digest;
 
-        let end = proven.unwrap_or(if last.items.is_empty() { last.end } else { last.at });
-        if end == last.at {
-            self.tail = tail(last);
+        let end = synced_end.unwrap_or(if last.descriptors.is_empty() { last.end } else { last.position });
+        if end == last.position {
+            self.tail = tail_records(last);
             self.tail_file = scan.sequence;
         }
         if end > 0 {
@@ -216,44 +224,51 @@ impl Recovered {
     /// Takes the tail, rewritten as records for the first frame of the next file. The records restate only those
     /// effects of the tail that the table lacks, and replaying them twice changes nothing. Returns the old location
     /// (group, position, length) of each record, and the records.
-    pub(super) fn take_tail(&mut self) -> (Vec<(u64, u64, u64)>, Vec<Raw>) {
+    pub(super) fn take_tail(&mut self) -> (Vec<(u64, u64, u64)>, Vec<EncodedRecord>) {
         let tail = std::mem::take(&mut self.tail);
-        let Some(tail_at) = tail.iter().map(|(_, start, ..)| *start).min() else { return Default::default() };
-        let in_tail = |entry: &Known| entry.file == self.tail_file && entry.position >= tail_at;
-        let good = |group| {
-            let known = self.replay.groups.get(&GroupId(group)).filter(|known| known.hard.faulty.is_none());
-            known.filter(|_| group != NO_GROUP)
+        let Some(tail_start) = tail.iter().map(|(_, start, ..)| *start).min() else { return Default::default() };
+        let in_tail = |entry: &ReplayedEntry| entry.file == self.tail_file && entry.position >= tail_start;
+        let healthy_group = |group| {
+            let replayed =
+                self.replay.groups.get(&GroupId(group)).filter(|replayed| replayed.hard_state.faulty.is_none());
+            replayed.filter(|_| group != NO_GROUP)
         };
 
-        let mut carried: Vec<((u64, u64, u64), Raw)> = Vec::new();
+        let mut carried: Vec<((u64, u64, u64), EncodedRecord)> = Vec::new();
         for group in tail.iter().map(|(group, ..)| *group).collect::<BTreeSet<_>>() {
-            let Some(known) = good(group) else { continue };
-            let older = known.entries.iter().rev().find(|(_, entry)| !in_tail(entry)).map(|(index, _)| index + 1);
-            let next = older.unwrap_or_else(|| known.hard.moved.as_ref().map_or(0, |moved| moved.upto.index + 1));
+            let Some(replayed) = healthy_group(group) else { continue };
+            let after_older_entries =
+                replayed.entries.iter().rev().find(|(_, entry)| !in_tail(entry)).map(|(index, _)| index + 1);
+            let next = after_older_entries
+                .unwrap_or_else(|| replayed.hard_state.moved.as_ref().map_or(0, |moved| moved.upto.index + 1));
             let mut records = vec![Record::Truncate { next }];
-            let installs = tail.iter().any(|(of, .., raw)| *of == group && raw.kind == kind::INSTALL);
-            if let Some(checkpoint) = known.installed.clone().filter(|_| installs) {
+            let has_install =
+                tail.iter().any(|(record_group, .., encoded)| *record_group == group && encoded.kind == kind::INSTALL);
+            if let Some(checkpoint) = replayed.installed.clone().filter(|_| has_install) {
                 records.push(Record::Install(checkpoint));
-                records.extend(known.hard.purged.map(|upto| Record::Purge { upto, skip: false }));
-                records.extend(known.hard.moved.clone().map(Record::Moved));
+                records.extend(replayed.hard_state.purged.map(|upto| Record::Purge { upto, skip: false }));
+                records.extend(replayed.hard_state.moved.clone().map(Record::MovedToSegments));
             }
-            carried.extend(records.iter().map(|record| ((group, 0, 0), Raw::of(Some(GroupId(group)), record))));
+            carried.extend(
+                records.iter().map(|record| ((group, 0, 0), EncodedRecord::from_record(Some(GroupId(group)), record))),
+            );
         }
 
-        for (group, start, len, raw) in &tail {
-            let (Some(known), kind::APPEND | kind::CARRY) = (good(*group), raw.kind) else { continue };
-            let here = |entry: &&Known| in_tail(entry) && (*start..start + len).contains(&entry.position);
-            for run in runs(known.entries.values().filter(here)) {
+        for (group, start, len, encoded) in &tail {
+            let (Some(replayed), kind::APPEND | kind::CARRY) = (healthy_group(*group), encoded.kind) else { continue };
+            let in_record = |entry: &&ReplayedEntry| in_tail(entry) && (*start..start + len).contains(&entry.position);
+            for run in split_into_runs(replayed.entries.values().filter(in_record)) {
                 let first = run[0];
                 let last = run[run.len() - 1];
-                let range = first.position..last.position + last.head.size();
-                let at =
+                let range = first.position..last.position + last.header.size();
+                let position_in_record =
                     |position: u64| usize::try_from(position - start).expect("position within a record fits in usize");
-                let parts = vec![raw.parts[0].slice(at(range.start)..at(range.end))];
-                let first = first.head.id.index;
-                let end = last.head.id.index + 1;
-                let raw = Raw { group: *group, kind: kind::CARRY, first, end, parts };
-                carried.push(((*group, range.start, range.end - range.start), raw));
+                let parts =
+                    vec![encoded.parts[0].slice(position_in_record(range.start)..position_in_record(range.end))];
+                let first = first.header.id.index;
+                let end = last.header.id.index + 1;
+                let encoded = EncodedRecord { group: *group, kind: kind::CARRY, first, end, parts };
+                carried.push(((*group, range.start, range.end - range.start), encoded));
             }
         }
 
@@ -262,31 +277,38 @@ impl Recovered {
 
     /// Updates entry locations after the tail was copied: the record at `old_locations[i]` in `old_file` is now at
     /// `new_positions[i]` in `new_file`.
-    pub(super) fn relocate(&mut self, was: &[(u64, u64, u64)], from: u64, now: u64, starts: &[u64]) {
-        for ((group, start, len), to) in was.iter().zip(starts) {
-            self.replay.relocate(GroupId(*group), (from, *start, *len), (now, *to));
+    pub(super) fn relocate(
+        &mut self,
+        old_locations: &[(u64, u64, u64)],
+        old_file: u64,
+        new_file: u64,
+        new_positions: &[u64],
+    ) {
+        for ((group, start, len), to) in old_locations.iter().zip(new_positions) {
+            self.replay.relocate(GroupId(*group), (old_file, *start, *len), (new_file, *to));
         }
     }
 }
 
 /// Splits entries into runs that are consecutive both by index and by position in their file.
-fn runs<'k>(entries: impl Iterator<Item = &'k Known>) -> Vec<Vec<&'k Known>> {
-    let mut runs: Vec<Vec<&Known>> = Vec::new();
+fn split_into_runs<'k>(entries: impl Iterator<Item = &'k ReplayedEntry>) -> Vec<Vec<&'k ReplayedEntry>> {
+    let mut runs: Vec<Vec<&ReplayedEntry>> = Vec::new();
     for entry in entries {
         match runs.last_mut() {
-            Some(run) if run.last().is_some_and(|last| last.is_before(entry)) => run.push(entry),
+            Some(run) if run.last().is_some_and(|last| last.directly_precedes(entry)) => run.push(entry),
             _ => runs.push(vec![entry]),
         }
     }
     runs
 }
 
-fn retired(newest: &Scan) -> u64 {
-    let frames = newest.elements.iter().filter_map(|e| if let Element::Frame(frame) = e { Some(frame) } else { None });
-    let records = frames.flat_map(|f| f.items.iter().enumerate().map(move |(i, (item, _))| (f, i, item.kind)));
+fn first_needed_sequence(newest: &FileScan) -> u64 {
+    let frames =
+        newest.elements.iter().filter_map(|e| if let ScanElement::Frame(frame) = e { Some(frame) } else { None });
+    let records = frames.flat_map(|f| f.descriptors.iter().enumerate().map(move |(i, (item, _))| (f, i, item.kind)));
     let retired =
         records.filter(|(_, _, kind)| *kind == kind::RETIRED).filter_map(|(frame, i, _)| {
-            match Record::decode(kind::RETIRED, frame.bytes.get(&i)?.clone())? {
+            match Record::decode(kind::RETIRED, frame.control_records.get(&i)?.clone())? {
                 Record::Retired { next } => Some(next),
                 _ => None,
             }
@@ -294,14 +316,15 @@ fn retired(newest: &Scan) -> u64 {
     retired.max().unwrap_or(0)
 }
 
-fn tail(frame: &Frame) -> Vec<(u64, u64, u64, Raw)> {
-    let bytes: BTreeMap<usize, _> = frame.bytes.iter().chain(&frame.entries).map(|(i, b)| (*i, b.clone())).collect();
-    let records = frame.items.iter().enumerate().filter(|(_, (item, _))| item.kind != kind::TABLE);
+fn tail_records(frame: &ScannedFrame) -> Vec<(u64, u64, u64, EncodedRecord)> {
+    let bytes: BTreeMap<usize, _> =
+        frame.control_records.iter().chain(&frame.entry_records).map(|(i, b)| (*i, b.clone())).collect();
+    let records = frame.descriptors.iter().enumerate().filter(|(_, (item, _))| item.kind != kind::TABLE);
     records
         .filter_map(|(i, (item, start))| {
             let parts = vec![bytes.get(&i)?.clone()];
-            let raw = Raw { group: item.group, kind: item.kind, first: item.first, end: item.end, parts };
-            Some((item.group, frame.at + start, item.len, raw))
+            let encoded = EncodedRecord { group: item.group, kind: item.kind, first: item.first, end: item.end, parts };
+            Some((item.group, frame.position + start, item.len, encoded))
         })
         .collect()
 }

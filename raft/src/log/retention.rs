@@ -1,7 +1,9 @@
 //! Queries on the size and age of a log's data, from which retention decides. Only whole files are deleted: see
 //! [`Group::trim`].
 
-use super::{Applied, Entry, Group, ReadError, io::damaged, reader::For, segment::Segment, state::Place};
+use super::{
+    Applied, Entry, Group, ReadError, io::corruption_error, reader::ReadPurpose, segment::Segment, state::EntryLocation,
+};
 use std::io;
 
 impl Group {
@@ -9,7 +11,7 @@ impl Group {
     /// are skipped. `keeps` must accept all entries after an accepted one, because the search reads only a few entries:
     /// in steps that double, then by bisection.
     pub async fn first_kept(&self, keeps: impl Fn(&Entry) -> bool) -> io::Result<Option<u64>> {
-        let first = self.read_applied(self.start_offset(), 1).await.map_err(unreadable)?.into_iter().next();
+        let first = self.read_applied(self.start_offset(), 1).await.map_err(into_io_error)?.into_iter().next();
         let Some(first) = first else { return Ok(None) };
         if keeps(&first.entry) {
             return Ok(Some(first.stamp.offset));
@@ -17,35 +19,37 @@ impl Group {
 
         let end = self.applied().map_or(0, |applied| applied.index + 1);
         // `keeps` rejects entries up to `low`. Entries from `high` on are accepted or have no records.
-        let mut old = first.entry.index;
-        let mut found = end;
-        let mut kept = None;
+        let mut low = first.entry.index;
+        let mut high = end;
+        let mut first_kept_offset = None;
         let mut step = 1;
-        while old + 1 < found {
-            let probe = if kept.is_none() && found == end { old + step } else { old + (found - old) / 2 };
-            let probe = probe.min(found - 1);
-            match self.serving(probe, found).await? {
+        while low + 1 < high {
+            let probe = if first_kept_offset.is_none() && high == end { low + step } else { low + (high - low) / 2 };
+            let probe = probe.min(high - 1);
+            match self.first_with_records(probe, high).await? {
                 Some(applied) if !keeps(&applied.entry) => {
-                    old = applied.entry.index;
+                    low = applied.entry.index;
                     step *= 2;
                 }
                 applied => {
-                    kept = applied.map(|applied| applied.stamp.offset).or(kept);
-                    found = probe;
+                    first_kept_offset = applied.map(|applied| applied.stamp.offset).or(first_kept_offset);
+                    high = probe;
                 }
             }
         }
-        Ok(kept)
+        Ok(first_kept_offset)
     }
 
     /// Finds the first entry of `from..to` that has records.
-    async fn serving(&self, mut from: u64, to: u64) -> io::Result<Option<Applied>> {
+    async fn first_with_records(&self, mut from: u64, to: u64) -> io::Result<Option<Applied>> {
         while from < to {
-            let applied = self.read_range(from, to, 1).await.map_err(unreadable)?;
+            let applied = self.read_range(from, to, 1).await.map_err(into_io_error)?;
             let Some(last) = applied.last() else { return Ok(None) };
             from = last.entry.index + 1;
-            if let Some(serves) = applied.into_iter().find(|applied| applied.stamp.offset < applied.stamp.offset_end) {
-                return Ok(Some(serves));
+            if let Some(with_records) =
+                applied.into_iter().find(|applied| applied.stamp.offset < applied.stamp.offset_end)
+            {
+                return Ok(Some(with_records));
             }
         }
         Ok(None)
@@ -54,18 +58,18 @@ impl Group {
     /// Returns the log start offset that keeps at least the newest `bytes` bytes. It is always the start of a segment,
     /// so that trimming to it frees whole files.
     pub async fn offset_within(&self, bytes: u64) -> io::Result<u64> {
-        let (mut segments, mut kept) = {
+        let (mut segments, mut retained_bytes) = {
             let state = self.shared.state();
-            let ahead = state.slots.iter().filter(|slot| slot.place != Place::Segment);
-            (state.segments.clone(), ahead.map(|slot| u64::from(slot.head.len)).sum::<u64>())
+            let unmoved = state.slots.iter().filter(|slot| slot.location != EntryLocation::Segment);
+            (state.segments.clone(), unmoved.map(|slot| u64::from(slot.header.len)).sum::<u64>())
         };
         let Some(open) = segments.pop() else { return Ok(0) };
-        kept += open.len;
+        retained_bytes += open.len;
         let mut start = open.offset;
-        while kept < bytes
+        while retained_bytes < bytes
             && let Some(segment) = segments.pop()
         {
-            kept += self.weigh(&segment).await?;
+            retained_bytes += self.sealed_segment_len(&segment).await?;
             start = segment.offset;
         }
         Ok(start)
@@ -75,41 +79,41 @@ impl Group {
     pub async fn bytes(&self) -> io::Result<u64> {
         let (mut segments, mut bytes) = {
             let state = self.shared.state();
-            let ahead = state.slots.iter().filter(|slot| slot.place != Place::Segment);
-            (state.segments.clone(), ahead.map(|slot| u64::from(slot.head.len)).sum::<u64>())
+            let unmoved = state.slots.iter().filter(|slot| slot.location != EntryLocation::Segment);
+            (state.segments.clone(), unmoved.map(|slot| u64::from(slot.header.len)).sum::<u64>())
         };
         bytes += segments.pop().map_or(0, |open| open.len);
         for segment in &segments {
-            bytes += self.weigh(segment).await?;
+            bytes += self.sealed_segment_len(segment).await?;
         }
         Ok(bytes)
     }
 
     /// Returns the size in bytes of a segment that is no longer written. The size is read from the disk once after a
     /// start.
-    async fn weigh(&self, segment: &Segment) -> io::Result<u64> {
+    async fn sealed_segment_len(&self, segment: &Segment) -> io::Result<u64> {
         if segment.len > 0 || segment.damaged {
             return Ok(segment.len);
         }
-        let common = self.core.common.clone();
+        let context = self.core.context.clone();
         let path = segment.path(self.shared.owner);
-        let read = move || async move { common.disk.open(&path, false).await?.len().await };
-        let len = match self.core.readers.run(For::Consumers, read).await? {
+        let read = move || async move { context.disk.open(&path, false).await?.len().await };
+        let len = match self.core.readers.run(ReadPurpose::Fetch, read).await? {
             // The file was deleted, or renamed as damaged, meanwhile.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
             other => other?,
         };
-        if let Some(known) = self.shared.state().segments.iter_mut().find(|known| known.first == segment.first) {
-            known.len = len;
+        if let Some(cached) = self.shared.state().segments.iter_mut().find(|cached| cached.first == segment.first) {
+            cached.len = len;
         }
         Ok(len)
     }
 }
 
-fn unreadable(error: ReadError) -> io::Error {
+fn into_io_error(error: ReadError) -> io::Error {
     match error {
         ReadError::Io(error) => error,
-        ReadError::Damaged { .. } => damaged(error.to_string()),
+        ReadError::Damaged { .. } => corruption_error(error.to_string()),
         ReadError::BelowStart { .. } => io::Error::other(error),
     }
 }

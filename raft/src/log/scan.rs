@@ -5,8 +5,8 @@
 
 use super::{
     LogId,
-    entry::{self, EntryHead, Owner},
-    frame::{self, ALIGN, Front, Header, Item, Seed},
+    entry::{self, EntryHeader, ReplicaKey},
+    frame::{self, CrcSeed, FRAME_ALIGN, FrameHeader, ParsedHeader, RecordDescriptor},
     record::{NO_GROUP, Record, kind},
 };
 use crate::{GroupId, ReplicaId};
@@ -15,129 +15,130 @@ use std::collections::BTreeMap;
 
 /// Result of scanning a WAL file: its frames and gaps, in file order.
 #[derive(Debug, Default)]
-pub(super) struct Scan {
+pub(super) struct FileScan {
     pub(super) sequence: u64,
-    pub(super) elements: Vec<Element>,
+    pub(super) elements: Vec<ScanElement>,
     /// Format version of a frame from a later release, which stopped the scan.
-    pub(super) version: Option<u16>,
+    pub(super) unsupported_version: Option<u16>,
 }
 
 #[derive(Debug)]
-pub(super) enum Element {
-    Frame(Frame),
+pub(super) enum ScanElement {
+    Frame(ScannedFrame),
     /// A position without a valid frame, although later frames follow: the frame's directory is damaged.
     Gap {
-        at: u64,
+        position: u64,
     },
 }
 
 #[derive(Debug)]
-pub(super) struct Frame {
-    pub(super) at: u64,
+pub(super) struct ScannedFrame {
+    pub(super) position: u64,
     pub(super) end: u64,
     pub(super) sync_seq: u64,
     pub(super) digest: u32,
-    pub(super) items: Vec<(Item, u64)>,
+    pub(super) descriptors: Vec<(RecordDescriptor, u64)>,
     /// Indexes into `descriptors` of the records that do not verify.
-    pub(super) bad: Vec<usize>,
-    pub(super) footer: bool,
+    pub(super) invalid_records: Vec<usize>,
+    pub(super) is_footer_valid: bool,
     /// Bytes of the records that hold no entries (votes, truncations and so on), by their index in `descriptors`.
-    pub(super) bytes: BTreeMap<usize, Bytes>,
+    pub(super) control_records: BTreeMap<usize, Bytes>,
     /// Bytes of the records that hold entries, by their index in `descriptors`.
-    pub(super) entries: BTreeMap<usize, Bytes>,
+    pub(super) entry_records: BTreeMap<usize, Bytes>,
 }
 
-impl Scan {
+impl FileScan {
     /// Whether the file has frames and all of them verify.
-    pub(super) fn is_good(&self) -> bool {
-        let good = |element: &Element| matches!(element, Element::Frame(frame) if frame.is_good());
-        !self.elements.is_empty() && self.elements.iter().all(good)
+    pub(super) fn is_intact(&self) -> bool {
+        let is_intact = |element: &ScanElement| matches!(element, ScanElement::Frame(frame) if frame.is_intact());
+        !self.elements.is_empty() && self.elements.iter().all(is_intact)
     }
 }
 
-impl Element {
-    pub(super) fn at(&self) -> u64 {
+impl ScanElement {
+    pub(super) fn position(&self) -> u64 {
         match self {
-            Element::Frame(frame) => frame.at,
-            Element::Gap { at } => *at,
+            ScanElement::Frame(frame) => frame.position,
+            ScanElement::Gap { position } => *position,
         }
     }
 }
 
 /// Finds and verifies the frames in `bytes`, the content of the WAL file with the number `sequence`.
-pub(super) fn scan(seed: Seed, sequence: u64, bytes: &Bytes) -> Scan {
-    let mut scan = Scan { sequence, ..Scan::default() };
-    let mut at = 0usize;
-    let mut before: Option<(u64, u32)> = None;
+pub(super) fn scan_frames(seed: CrcSeed, sequence: u64, bytes: &Bytes) -> FileScan {
+    let mut scan = FileScan { sequence, ..FileScan::default() };
+    let mut position = 0usize;
+    let mut previous: Option<(u64, u32)> = None;
 
-    while at < bytes.len() {
-        match frame::parse(seed, &bytes[at..]) {
-            Front::Good(header) if continues(before, &header) => {
-                before = Some((header.sync_seq, header.digest()));
+    while position < bytes.len() {
+        match frame::parse(seed, &bytes[position..]) {
+            ParsedHeader::Valid(header) if follows_previous(previous, &header) => {
+                previous = Some((header.sync_seq, header.digest()));
                 let size = usize::try_from(header.size()).unwrap_or(usize::MAX);
-                let whole = bytes.slice(at..at.saturating_add(size).min(bytes.len()));
-                scan.elements.push(Element::Frame(read(seed, at as u64, &header, &whole)));
-                at = at.saturating_add(size);
+                let frame_bytes = bytes.slice(position..position.saturating_add(size).min(bytes.len()));
+                scan.elements.push(ScanElement::Frame(read_frame(seed, position as u64, &header, &frame_bytes)));
+                position = position.saturating_add(size);
             }
-            Front::Version(version) => {
-                scan.version = Some(version);
+            ParsedHeader::UnsupportedVersion(version) => {
+                scan.unsupported_version = Some(version);
                 return scan;
             }
-            Front::Good(_) | Front::Bad => {
-                let after = before.map_or(0, |(sync_seq, _)| sync_seq);
-                let Some(later) = later_frame(seed, bytes, at, after) else { return scan };
-                scan.elements.push(Element::Gap { at: at as u64 });
-                before = None;
-                at = later;
+            ParsedHeader::Valid(_) | ParsedHeader::Invalid => {
+                let last_sync_seq = previous.map_or(0, |(sync_seq, _)| sync_seq);
+                let Some(later) = find_later_frame(seed, bytes, position, last_sync_seq) else { return scan };
+                scan.elements.push(ScanElement::Gap { position: position as u64 });
+                previous = None;
+                position = later;
             }
         }
     }
     scan
 }
 
-fn continues(before: Option<(u64, u32)>, header: &Header) -> bool {
-    before.is_none_or(|(sync_seq, digest)| header.sync_seq == sync_seq + 1 && header.before == digest)
+fn follows_previous(previous: Option<(u64, u32)>, header: &FrameHeader) -> bool {
+    previous.is_none_or(|(sync_seq, digest)| header.sync_seq == sync_seq + 1 && header.prev_digest == digest)
 }
 
 /// Finds the next frame past `position` whose flush number (`sync_seq`) is above `last_sync_seq`.
-fn later_frame(seed: Seed, bytes: &Bytes, at: usize, after: u64) -> Option<usize> {
-    let step = usize::try_from(ALIGN).expect("frame alignment fits in usize");
-    let mut probe = at + step;
+fn find_later_frame(seed: CrcSeed, bytes: &Bytes, position: usize, last_sync_seq: u64) -> Option<usize> {
+    let step = usize::try_from(FRAME_ALIGN).expect("frame alignment fits in usize");
+    let mut probe = position + step;
     while probe < bytes.len() {
         match frame::parse(seed, &bytes[probe..]) {
-            Front::Good(header) if header.sync_seq > after => return Some(probe),
+            ParsedHeader::Valid(header) if header.sync_seq > last_sync_seq => return Some(probe),
             _ => probe += step,
         }
     }
     None
 }
 
-fn read(seed: Seed, at: u64, header: &Header, whole: &Bytes) -> Frame {
-    let mut frame = Frame {
-        at,
-        end: at + header.size(),
+fn read_frame(seed: CrcSeed, position: u64, header: &FrameHeader, frame_bytes: &Bytes) -> ScannedFrame {
+    let mut frame = ScannedFrame {
+        position,
+        end: position + header.size(),
         sync_seq: header.sync_seq,
         digest: header.digest(),
-        items: header.records().collect(),
-        bad: Vec::new(),
-        footer: header.footer_verifies(seed, whole),
-        bytes: BTreeMap::new(),
-        entries: BTreeMap::new(),
+        descriptors: header.records().collect(),
+        invalid_records: Vec::new(),
+        is_footer_valid: header.is_footer_valid(seed, frame_bytes),
+        control_records: BTreeMap::new(),
+        entry_records: BTreeMap::new(),
     };
 
-    for (i, (item, start)) in frame.items.iter().enumerate() {
+    for (i, (item, start)) in frame.descriptors.iter().enumerate() {
         let range = usize::try_from(*start).ok().zip(usize::try_from(start + item.len).ok());
-        let record = range.filter(|(_, end)| *end <= whole.len()).map(|(start, end)| whole.slice(start..end));
+        let record =
+            range.filter(|(_, end)| *end <= frame_bytes.len()).map(|(start, end)| frame_bytes.slice(start..end));
         match record {
-            Some(record) if frame::record_verifies(seed, item, &record) => {
+            Some(record) if frame::is_record_valid(seed, item, &record) => {
                 if matches!(item.kind, kind::APPEND | kind::CARRY) {
-                    frame.entries.insert(i, record);
+                    frame.entry_records.insert(i, record);
                 } else {
                     // Copied: votes, metadata and checkpoints stay in memory and must not keep the whole file there.
-                    frame.bytes.insert(i, Bytes::copy_from_slice(&record));
+                    frame.control_records.insert(i, Bytes::copy_from_slice(&record));
                 }
             }
-            _ => frame.bad.push(i),
+            _ => frame.invalid_records.push(i),
         }
     }
     frame
@@ -145,51 +146,52 @@ fn read(seed: Seed, at: u64, header: &Header, whole: &Bytes) -> Frame {
 
 /// Decoded WAL record: either appended entries or any other kind of record.
 #[derive(Debug)]
-pub(super) enum Parsed {
+pub(super) enum ParsedRecord {
     /// Headers of entries, with their positions in the file.
     Entries {
-        carry: bool,
-        entries: Vec<(EntryHead, u64)>,
+        is_carried: bool,
+        entries: Vec<(EntryHeader, u64)>,
     },
     Record(Record),
 }
 
-impl Frame {
+impl ScannedFrame {
     /// Returns the table (the hard state of all groups, which starts each WAL file) if it is this frame's first record.
     pub(super) fn table(&self) -> Option<Record> {
-        let (item, _) = self.items.first()?;
-        Record::decode(item.kind, self.bytes.get(&0)?.clone()).filter(|r| matches!(r, Record::Table(_)))
+        let (item, _) = self.descriptors.first()?;
+        Record::decode(item.kind, self.control_records.get(&0)?.clone()).filter(|r| matches!(r, Record::Table(_)))
     }
 
-    pub(super) fn is_good(&self) -> bool {
-        self.bad.is_empty() && self.footer
+    pub(super) fn is_intact(&self) -> bool {
+        self.invalid_records.is_empty() && self.is_footer_valid
     }
 
     /// Decodes the record at `i`; `None` when it is damaged. `replica` is the group's replica at this point of the log.
-    pub(super) fn parsed(&self, i: usize, replica: Option<ReplicaId>) -> Option<Parsed> {
-        let (item, start) = self.items.get(i)?;
-        if let Some(bytes) = self.entries.get(&i) {
-            let owner = Owner { group: GroupId(item.group), replica: replica? };
-            let heads = entry::decode(owner, bytes)?;
-            let named = item.first.checked_add(heads.len() as u64) == Some(item.end);
-            if !named || !heads.iter().zip(item.first..).all(|((head, _), index)| head.id.index == index) {
+    pub(super) fn parse_record(&self, i: usize, replica: Option<ReplicaId>) -> Option<ParsedRecord> {
+        let (item, start) = self.descriptors.get(i)?;
+        if let Some(bytes) = self.entry_records.get(&i) {
+            let owner = ReplicaKey { group: GroupId(item.group), replica: replica? };
+            let headers = entry::decode(owner, bytes)?;
+            let matches_range = item.first.checked_add(headers.len() as u64) == Some(item.end);
+            if !matches_range || !headers.iter().zip(item.first..).all(|((header, _), index)| header.id.index == index)
+            {
                 return None;
             }
-            let base = self.at + start;
-            let entries = heads.into_iter().map(|(head, at)| (head, base + at)).collect();
-            return Some(Parsed::Entries { carry: item.kind == kind::CARRY, entries });
+            let base = self.position + start;
+            let entries = headers.into_iter().map(|(header, position)| (header, base + position)).collect();
+            return Some(ParsedRecord::Entries { is_carried: item.kind == kind::CARRY, entries });
         }
-        Record::decode(item.kind, self.bytes.get(&i)?.clone()).map(Parsed::Record)
+        Record::decode(item.kind, self.control_records.get(&i)?.clone()).map(ParsedRecord::Record)
     }
 }
 
 /// Returns the group that an item's record belongs to; `None` if the record belongs to the data directory as a whole.
-pub(super) fn group_of(item: &Item) -> Option<GroupId> {
+pub(super) fn group_of(item: &RecordDescriptor) -> Option<GroupId> {
     (item.group != NO_GROUP).then_some(GroupId(item.group))
 }
 
 /// Describes a record for error messages.
-pub(super) fn describe(item: &Item) -> String {
+pub(super) fn describe_record(item: &RecordDescriptor) -> String {
     match item.kind {
         kind::APPEND | kind::CARRY => format!("entries {}..{}", item.first, item.end),
         kind::VOTE => "a vote".into(),

@@ -19,10 +19,10 @@
 
 use super::{
     Applied, Entry, LogId, Stamp,
-    entry::{INDEX_END, Owner, payload_crc},
-    frame::same_crc,
-    index::{HEADER, SparseIndex},
-    io::{GROUPS, damaged},
+    entry::{INDEX_END, ReplicaKey, payload_crc},
+    frame::crc_matches,
+    index::{SEGMENT_HEADER_LEN, SparseIndex},
+    io::{GROUPS_DIR, corruption_error},
 };
 use crate::{
     GroupId, ReplicaId,
@@ -31,15 +31,15 @@ use crate::{
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::{io, sync::Arc};
 
-const ENTRY: usize = 64;
+const SEGMENT_ENTRY_HEADER_LEN: usize = 64;
 const MAGIC: u32 = 0x4753_5748;
 /// Version of the segment format that is written; version 1 is read too.
 pub(super) const VERSION: u16 = 2;
 /// Size of one read from a segment in bytes.
-const CHUNK: usize = 256 << 10;
+const READ_CHUNK_BYTES: usize = 256 << 10;
 
 /// Suffix of the file name of a damaged segment.
-pub(super) const ASIDE: &str = ".damaged";
+pub(super) const DAMAGED_SUFFIX: &str = ".damaged";
 
 /// Metadata of a segment that is known without opening its file.
 #[derive(Clone, Debug)]
@@ -59,42 +59,42 @@ pub(super) struct Segment {
 }
 
 /// Directory of a replica's files.
-pub(super) fn folder(owner: Owner) -> String {
-    format!("{GROUPS}/{:016x}-{:016x}", owner.group.0, owner.replica.0)
+pub(super) fn replica_dir(owner: ReplicaKey) -> String {
+    format!("{GROUPS_DIR}/{:016x}-{:016x}", owner.group.0, owner.replica.0)
 }
 
 /// Parses the path of a replica's directory; `None` for other paths.
-pub(super) fn owner(path: &str) -> Option<Owner> {
-    let (group, replica) = path.strip_prefix(GROUPS)?.strip_prefix('/')?.split_once('-')?;
-    let number = |digits| u64::from_str_radix(digits, 16).ok();
-    let owner = Owner { group: GroupId(number(group)?), replica: ReplicaId(number(replica)?) };
-    (folder(owner) == path).then_some(owner)
+pub(super) fn parse_replica_dir(path: &str) -> Option<ReplicaKey> {
+    let (group, replica) = path.strip_prefix(GROUPS_DIR)?.strip_prefix('/')?.split_once('-')?;
+    let parse_hex = |digits| u64::from_str_radix(digits, 16).ok();
+    let owner = ReplicaKey { group: GroupId(parse_hex(group)?), replica: ReplicaId(parse_hex(replica)?) };
+    (replica_dir(owner) == path).then_some(owner)
 }
 
 impl Segment {
     /// Returns an empty segment that begins after the entry `base`, at `offset`.
-    pub(super) fn behind(base: Option<LogId>, offset: u64) -> Self {
+    pub(super) fn starting_after(base: Option<LogId>, offset: u64) -> Self {
         let index = Some(Arc::new(SparseIndex::default()));
         let first = base.map_or(0, |b| b.index + 1);
         Self { first, base, offset, len: 0, index, damaged: false }
     }
 
-    pub(super) fn path(&self, owner: Owner) -> String {
+    pub(super) fn path(&self, owner: ReplicaKey) -> String {
         let term = self.base.map_or(0, |b| b.term);
-        format!("{}/{:016x}-{:016x}-{term:016x}.seg", folder(owner), self.first, self.offset)
+        format!("{}/{:016x}-{:016x}-{term:016x}.seg", replica_dir(owner), self.first, self.offset)
     }
 
-    pub(super) fn index_path(&self, owner: Owner) -> String {
-        format!("{}/{:016x}.index", folder(owner), self.first)
+    pub(super) fn index_path(&self, owner: ReplicaKey) -> String {
+        format!("{}/{:016x}.index", replica_dir(owner), self.first)
     }
 
-    pub(super) fn base_path(&self, owner: Owner) -> String {
-        format!("{}/{:016x}.base", folder(owner), self.first)
+    pub(super) fn base_path(&self, owner: ReplicaKey) -> String {
+        format!("{}/{:016x}.base", replica_dir(owner), self.first)
     }
 
     /// Parses the name of a segment file; `None` for other files.
     pub(super) fn parse(name: &str) -> Option<Self> {
-        let (name, damaged) = name.strip_suffix(ASIDE).map_or((name, false), |name| (name, true));
+        let (name, damaged) = name.strip_suffix(DAMAGED_SUFFIX).map_or((name, false), |name| (name, true));
         let mut parts = name.strip_suffix(".seg")?.split('-').map(|part| u64::from_str_radix(part, 16).ok());
         let first = parts.next()??;
         let offset = parts.next()??;
@@ -105,7 +105,7 @@ impl Segment {
 
     /// Whether `entries` are exactly the content of this segment, given the segment `next` that follows it: their
     /// indexes, terms and offsets must lead without a gap from the start of this segment to the start of `next`.
-    pub(super) fn is_whole(&self, next: &Segment, entries: &[Applied]) -> bool {
+    pub(super) fn is_covered_by(&self, next: &Segment, entries: &[Applied]) -> bool {
         let mut last = self.base;
         let mut offset = self.offset;
         for Applied { entry, stamp } in entries {
@@ -124,11 +124,11 @@ impl Segment {
 }
 
 /// Encodes the header of a new segment file.
-pub(super) fn header(owner: Owner, segment: &Segment) -> Bytes {
-    header_of(VERSION, owner, segment)
+pub(super) fn encode_header(owner: ReplicaKey, segment: &Segment) -> Bytes {
+    encode_header_with_version(VERSION, owner, segment)
 }
 
-fn header_of(version: u16, owner: Owner, segment: &Segment) -> Bytes {
+fn encode_header_with_version(version: u16, owner: ReplicaKey, segment: &Segment) -> Bytes {
     let mut out = BytesMut::with_capacity(64);
     out.put_u32_le(MAGIC);
     out.put_u16_le(version);
@@ -143,26 +143,31 @@ fn header_of(version: u16, owner: Owner, segment: &Segment) -> Bytes {
     out.freeze()
 }
 
-fn check_header(bytes: &[u8], owner: Owner, segment: &Segment, path: &str) -> io::Result<()> {
-    if (1..=VERSION).any(|version| bytes == header_of(version, owner, segment)) {
+fn check_header(bytes: &[u8], owner: ReplicaKey, segment: &Segment, path: &str) -> io::Result<()> {
+    if (1..=VERSION).any(|version| bytes == encode_header_with_version(version, owner, segment)) {
         return Ok(());
     }
     let version = bytes.get(4..6).map_or(0, |mut b| b.get_u16_le());
-    Err(damaged(format!("{path}: segment header mismatch (version {version}, this release writes {VERSION})")))
+    Err(corruption_error(format!("{path}: segment header mismatch (version {version}, this release writes {VERSION})")))
 }
 
 /// Appends an encoded applied entry to `parts`: its header with the note, then the payload's parts. Returns the encoded
 /// length in bytes.
-pub(super) fn encode(owner: Owner, applied: &Applied, parts: &mut Vec<Bytes>) -> u64 {
-    encode_with(owner, applied, payload_crc(&applied.entry.payload), parts)
+pub(super) fn encode_entry(owner: ReplicaKey, applied: &Applied, parts: &mut Vec<Bytes>) -> u64 {
+    encode_entry_with_crc(owner, applied, payload_crc(&applied.entry.payload), parts)
 }
 
 /// Encodes an applied entry as `encode_entry` does, but with the CRC that its payload had when it was appended, so that
 /// damage in memory since then is detected on reading.
-pub(super) fn encode_with(owner: Owner, applied: &Applied, payload_crc: u32, parts: &mut Vec<Bytes>) -> u64 {
+pub(super) fn encode_entry_with_crc(
+    owner: ReplicaKey,
+    applied: &Applied,
+    payload_crc: u32,
+    parts: &mut Vec<Bytes>,
+) -> u64 {
     let Applied { entry, stamp } = applied;
     let len = |bytes: usize| u32::try_from(bytes).expect("entry length fits in u32");
-    let mut out = BytesMut::with_capacity(ENTRY + stamp.note.len());
+    let mut out = BytesMut::with_capacity(SEGMENT_ENTRY_HEADER_LEN + stamp.note.len());
     out.put_u32_le(len(entry.payload.len()));
     out.put_u32_le(len(stamp.note.len()));
     out.put_u8(entry.kind);
@@ -174,19 +179,19 @@ pub(super) fn encode_with(owner: Owner, applied: &Applied, payload_crc: u32, par
     out.put_i64_le(stamp.max_timestamp);
     out.put_u32_le(payload_crc);
 
-    let crc = crc32c::crc32c_append(crc32c::crc32c_append(owner.seed(), &out), &stamp.note);
+    let crc = crc32c::crc32c_append(crc32c::crc32c_append(owner.crc_seed(), &out), &stamp.note);
     out.put_u32_le(crc);
     out.extend_from_slice(&stamp.note);
 
     parts.push(out.freeze());
     parts.extend(entry.payload.parts().iter().cloned());
-    (ENTRY + stamp.note.len() + entry.payload.len()) as u64
+    (SEGMENT_ENTRY_HEADER_LEN + stamp.note.len() + entry.payload.len()) as u64
 }
 
 /// A reader that iterates over a segment's entries.
-pub(super) struct Cursor {
+pub(super) struct SegmentCursor {
     file: Arc<dyn File>,
-    owner: Owner,
+    owner: ReplicaKey,
     path: String,
     position: u64,
     end: u64,
@@ -194,141 +199,143 @@ pub(super) struct Cursor {
     sealed: bool,
     buffer: Bytes,
     /// Index of the last entry that was read.
-    last: Option<u64>,
+    last_index: Option<u64>,
 }
 
-impl Cursor {
+impl SegmentCursor {
     /// Opens a cursor at the byte `position` of an entry (0: the first entry). If the segment is open, only its
     /// synced length is read.
     pub(super) async fn open(
         disk: &dyn Disk,
-        owner: Owner,
+        owner: ReplicaKey,
         segment: &Segment,
-        open: bool,
+        is_open: bool,
         position: u64,
     ) -> io::Result<Self> {
         let path = segment.path(owner);
         let file = disk.open(&path, false).await.map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => damaged(format!("{path} is missing")),
+            io::ErrorKind::NotFound => corruption_error(format!("{path} is missing")),
             _ => error,
         })?;
 
         let len = file.len().await?;
-        if open && len < segment.len {
-            return Err(damaged(format!("{path} is truncated: {len} bytes, expected {}", segment.len)));
+        if is_open && len < segment.len {
+            return Err(corruption_error(format!("{path} is truncated: {len} bytes, expected {}", segment.len)));
         }
-        let end = if open { segment.len } else { len };
+        let end = if is_open { segment.len } else { len };
 
         check_header(&file.read_at(0, 64).await?, owner, segment, &path)?;
-        let position = position.max(HEADER);
-        Ok(Self { file, owner, path, position, end, sealed: !open, buffer: Bytes::new(), last: None })
+        let position = position.max(SEGMENT_HEADER_LEN);
+        Ok(Self { file, owner, path, position, end, sealed: !is_open, buffer: Bytes::new(), last_index: None })
     }
 
-    async fn fill(&mut self, need: usize) -> io::Result<()> {
-        let left = usize::try_from(self.end - self.position).unwrap_or(usize::MAX);
-        if need > left {
-            return Err(self.bad("is truncated"));
+    async fn fill_buffer(&mut self, needed: usize) -> io::Result<()> {
+        let remaining = usize::try_from(self.end - self.position).unwrap_or(usize::MAX);
+        if needed > remaining {
+            return Err(self.corrupt_entry_error("is truncated"));
         }
-        if self.buffer.len() < need {
-            self.buffer = self.file.read_at(self.position, need.max(CHUNK).min(left)).await?;
+        if self.buffer.len() < needed {
+            self.buffer = self.file.read_at(self.position, needed.max(READ_CHUNK_BYTES).min(remaining)).await?;
         }
-        if self.buffer.len() < need { Err(self.bad("is truncated")) } else { Ok(()) }
+        if self.buffer.len() < needed { Err(self.corrupt_entry_error("is truncated")) } else { Ok(()) }
     }
 
-    fn bad(&self, what: &str) -> io::Error {
-        damaged(format!("{}: entry at byte {} {what}", self.path, self.position))
+    fn corrupt_entry_error(&self, problem: &str) -> io::Error {
+        corruption_error(format!("{}: entry at byte {} {problem}", self.path, self.position))
     }
 
     /// Returns the unverified payload length of the next entry, without reading the payload; 0 at the end.
     pub(super) async fn peek_len(&self) -> io::Result<usize> {
-        let gap = usize::try_from(self.position.next_multiple_of(BLOCK) - self.position)
+        let padding_len = usize::try_from(self.position.next_multiple_of(BLOCK) - self.position)
             .expect("padding is shorter than a block");
-        let need = gap + size_of::<u32>();
-        let mut head = match self.buffer.len() < need && self.position < self.end {
-            true => self.file.read_at(self.position, need).await?,
+        let needed = padding_len + size_of::<u32>();
+        let mut header = match self.buffer.len() < needed && self.position < self.end {
+            true => self.file.read_at(self.position, needed).await?,
             false => self.buffer.clone(),
         };
         // Zeros up to the next block are the padding of a write.
-        if head.get(..gap).is_some_and(|rest| rest.iter().all(|byte| *byte == 0)) {
-            head.advance(gap);
+        if header.get(..padding_len).is_some_and(|rest| rest.iter().all(|byte| *byte == 0)) {
+            header.advance(padding_len);
         }
-        Ok(head.try_get_u32_le().map_or(0, |len| len as usize))
+        Ok(header.try_get_u32_le().map_or(0, |len| len as usize))
     }
 
     /// Reads and verifies the next entry; returns it with its position.
     pub(super) async fn next(&mut self) -> io::Result<Option<(Applied, u64)>> {
-        while let Some(found) = self.here_or_at_the_next_block().await? {
-            let index = found.0.entry.index;
+        while let Some(entry) = self.read_entry_skipping_padding().await? {
+            let index = entry.0.entry.index;
             // The first release appended within the last block. Entries that it wrote there without recording them in
             // the WAL are repeated from the next block on: skip the duplicates.
-            if self.last.is_none_or(|last| index > last) {
-                self.last = Some(index);
-                return Ok(Some(found));
+            if self.last_index.is_none_or(|last| index > last) {
+                self.last_index = Some(index);
+                return Ok(Some(entry));
             }
         }
         Ok(None)
     }
 
-    async fn here_or_at_the_next_block(&mut self) -> io::Result<Option<(Applied, u64)>> {
+    async fn read_entry_skipping_padding(&mut self) -> io::Result<Option<(Applied, u64)>> {
         if self.position >= self.end {
             return Ok(None);
         }
-        let error = match self.entry().await {
+        let error = match self.read_entry().await {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
             other => return other.map(Some),
         };
 
         let next = self.position.next_multiple_of(BLOCK);
-        let Some(last) = self.last.filter(|_| next > self.position) else { return Err(error) };
+        let Some(last) = self.last_index.filter(|_| next > self.position) else { return Err(error) };
         if next >= self.end {
             // A sealed segment may end with padding. The caller checks that no entry is missing.
             return if self.sealed { Ok(None) } else { Err(error) };
         }
 
-        let gap = usize::try_from(next - self.position).expect("padding is shorter than a block");
-        self.buffer.advance(gap.min(self.buffer.len()));
+        let padding_len = usize::try_from(next - self.position).expect("padding is shorter than a block");
+        self.buffer.advance(padding_len.min(self.buffer.len()));
         self.position = next;
-        match self.entry().await {
-            Ok(found) if found.0.entry.index <= last + 1 => Ok(Some(found)),
+        match self.read_entry().await {
+            Ok(entry) if entry.0.entry.index <= last + 1 => Ok(Some(entry)),
             Err(other) if other.kind() != io::ErrorKind::InvalidData => Err(other),
             _ => Err(error),
         }
     }
 
-    async fn entry(&mut self) -> io::Result<(Applied, u64)> {
-        self.fill(ENTRY).await?;
-        let mut head = self.buffer.slice(..ENTRY);
-        let len = head.get_u32_le() as usize;
-        let note = head.get_u32_le() as usize;
-        self.fill(ENTRY.saturating_add(note)).await?;
+    async fn read_entry(&mut self) -> io::Result<(Applied, u64)> {
+        self.fill_buffer(SEGMENT_ENTRY_HEADER_LEN).await?;
+        let mut header = self.buffer.slice(..SEGMENT_ENTRY_HEADER_LEN);
+        let len = header.get_u32_le() as usize;
+        let note_len = header.get_u32_le() as usize;
+        self.fill_buffer(SEGMENT_ENTRY_HEADER_LEN.saturating_add(note_len)).await?;
 
-        let crc = crc32c::crc32c_append(self.owner.seed(), &self.buffer[..ENTRY - 4]);
-        let crc = crc32c::crc32c_append(crc, &self.buffer[ENTRY..ENTRY + note]);
-        if (&self.buffer[ENTRY - 4..ENTRY]).get_u32_le() != crc {
-            return Err(self.bad("has a header checksum mismatch"));
+        let crc = crc32c::crc32c_append(self.owner.crc_seed(), &self.buffer[..SEGMENT_ENTRY_HEADER_LEN - 4]);
+        let crc =
+            crc32c::crc32c_append(crc, &self.buffer[SEGMENT_ENTRY_HEADER_LEN..SEGMENT_ENTRY_HEADER_LEN + note_len]);
+        if (&self.buffer[SEGMENT_ENTRY_HEADER_LEN - 4..SEGMENT_ENTRY_HEADER_LEN]).get_u32_le() != crc {
+            return Err(self.corrupt_entry_error("has a header checksum mismatch"));
         }
 
-        self.fill((ENTRY + note).saturating_add(len)).await?;
-        let kind = head.get_u8();
-        head.advance(7);
-        let term = head.get_u64_le();
-        let index = head.get_u64_le();
-        let offset = head.get_u64_le();
-        let offset_end = head.get_u64_le();
-        let max_timestamp = head.get_i64_le();
+        self.fill_buffer((SEGMENT_ENTRY_HEADER_LEN + note_len).saturating_add(len)).await?;
+        let kind = header.get_u8();
+        header.advance(7);
+        let term = header.get_u64_le();
+        let index = header.get_u64_le();
+        let offset = header.get_u64_le();
+        let offset_end = header.get_u64_le();
+        let max_timestamp = header.get_i64_le();
         if index >= INDEX_END {
-            return Err(self.bad("has an out-of-range index"));
+            return Err(self.corrupt_entry_error("has an out-of-range index"));
         }
 
-        let payload = self.buffer.slice(ENTRY + note..ENTRY + note + len).into();
-        if !same_crc(head.get_u32_le(), payload_crc(&payload)) {
-            return Err(self.bad("has a payload checksum mismatch"));
+        let payload =
+            self.buffer.slice(SEGMENT_ENTRY_HEADER_LEN + note_len..SEGMENT_ENTRY_HEADER_LEN + note_len + len).into();
+        if !crc_matches(header.get_u32_le(), payload_crc(&payload)) {
+            return Err(self.corrupt_entry_error("has a payload checksum mismatch"));
         }
 
-        let note_bytes = self.buffer.slice(ENTRY..ENTRY + note);
+        let note_bytes = self.buffer.slice(SEGMENT_ENTRY_HEADER_LEN..SEGMENT_ENTRY_HEADER_LEN + note_len);
         let start = self.position;
-        self.position += (ENTRY + note + len) as u64;
-        self.buffer.advance(ENTRY + note + len);
+        self.position += (SEGMENT_ENTRY_HEADER_LEN + note_len + len) as u64;
+        self.buffer.advance(SEGMENT_ENTRY_HEADER_LEN + note_len + len);
         let stamp = Stamp { index, offset, offset_end, max_timestamp, note: note_bytes };
         Ok((Applied { entry: Entry { index, term, kind, payload }, stamp }, start))
     }
@@ -337,18 +344,18 @@ impl Cursor {
 /// Loads the sparse index of a segment: from memory, from its file, or built from the segment.
 pub(super) async fn load_index(
     disk: &dyn Disk,
-    owner: Owner,
+    owner: ReplicaKey,
     segment: &Segment,
-    open: bool,
+    is_open: bool,
 ) -> io::Result<Arc<SparseIndex>> {
     if let Some(index) = &segment.index {
         return Ok(index.clone());
     }
-    if !open && let Some(index) = read_index(disk, owner, segment).await {
+    if !is_open && let Some(index) = read_index(disk, owner, segment).await {
         return Ok(Arc::new(index));
     }
     let mut index = SparseIndex::default();
-    let mut cursor = Cursor::open(disk, owner, segment, open, HEADER).await?;
+    let mut cursor = SegmentCursor::open(disk, owner, segment, is_open, SEGMENT_HEADER_LEN).await?;
     while let Some((applied, position)) = cursor.next().await? {
         index.add(&applied.stamp, position);
     }
@@ -356,7 +363,7 @@ pub(super) async fn load_index(
 }
 
 /// Reads the index file of a sealed segment; `None` when it is missing or does not fit the segment.
-pub(super) async fn read_index(disk: &dyn Disk, owner: Owner, segment: &Segment) -> Option<SparseIndex> {
+pub(super) async fn read_index(disk: &dyn Disk, owner: ReplicaKey, segment: &Segment) -> Option<SparseIndex> {
     let segment_bytes = disk.open(&segment.path(owner), false).await.ok()?.len().await.ok()?;
     let file = disk.open(&segment.index_path(owner), false).await.ok()?;
     let bytes = file.read_at(0, usize::try_from(file.len().await.ok()?).ok()?).await.ok()?;

@@ -13,14 +13,14 @@
 
 use super::{
     Applied, Checkpoint, LogId, Stamp, checkpoint,
-    common::Common,
-    core::{Body, Core},
-    index::{HEADER, SparseIndex},
-    io::{GROUPS, waiter, write_whole},
-    reader::{self, Cold},
-    record::{Moved, Record},
+    context::DirectoryContext,
+    core::{DirectoryCore, WalOpBody},
+    index::{SEGMENT_HEADER_LEN, SparseIndex},
+    io::{GROUPS_DIR, completion_channel, write_atomically},
+    reader::{self, WalEntryRef},
+    record::{Record, SegmentProgress},
     segment::{self, Segment},
-    state::{Place, Shared, State},
+    state::{EntryLocation, GroupState, SharedGroupState},
 };
 use crate::clock;
 use crate::disk::BLOCK;
@@ -30,120 +30,133 @@ use std::{io, sync::Arc};
 /// Payload bytes that are written to a segment and synced at once: few enough not to delay the WAL's own syncs. With 64
 /// records in flight the p99 latency is 5 ms at this size with a pause after each write, and 15 ms at 4 MiB without the
 /// pause.
-const BATCH_BYTES: usize = 512 << 10;
+const WRITE_BATCH_BYTES_MAX: usize = 512 << 10;
 
 /// Applied entries for one write to a segment.
-struct Batch {
-    restarts: u32,
+struct WriteBatch {
+    segment_resets: u32,
     segment: Segment,
-    items: Vec<Item>,
+    items: Vec<BatchEntry>,
     /// Base checkpoint of the next segment, when the batch ends at a segment boundary.
-    seal: Option<Checkpoint>,
+    next_base: Option<Checkpoint>,
 }
 
-struct Item {
-    cold: Option<Cold>,
+struct BatchEntry {
+    uncached: Option<WalEntryRef>,
     applied: Applied,
     payload_crc: u32,
 }
 
 /// Moves all applied entries into segments. Durable on return, unless a checkpoint was installed or the group removed
 /// meanwhile.
-pub(super) async fn move_applied(common: &Common, core: &Core, shared: &Shared) -> io::Result<()> {
-    if write_applied(common, shared).await? { record(core, shared).await } else { Ok(()) }
+pub(super) async fn move_applied(
+    context: &DirectoryContext,
+    core: &DirectoryCore,
+    shared: &SharedGroupState,
+) -> io::Result<()> {
+    if write_applied(context, shared).await? { record_progress(core, shared).await } else { Ok(()) }
 }
 
 /// Writes applied entries to segments, without recording that in the WAL. Returns whether there were any.
-pub(super) async fn write_applied(common: &Common, shared: &Shared) -> io::Result<bool> {
-    let mut any = false;
+pub(super) async fn write_applied(context: &DirectoryContext, shared: &SharedGroupState) -> io::Result<bool> {
+    let mut wrote_any = false;
     loop {
         let batch = next_batch(&shared.state());
         let Some(mut batch) = batch else { break };
-        match fill(common, shared, &mut batch).await {
+        match load_payloads(context, shared, &mut batch).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             other => other?,
         }
-        let begun = clock::now();
-        write(common, shared, batch).await?;
+        let started = clock::now();
+        write_batch(context, shared, batch).await?;
         // Leaves the disk to the WAL for as long as the write took, unless WAL files are about to run out.
-        if common.files.totals().0 < common.options.wal_files_max {
-            tokio::time::sleep(begun.elapsed()).await;
+        if context.files.totals().0 < context.options.wal_files_max {
+            tokio::time::sleep(started.elapsed()).await;
         }
-        any = true;
+        wrote_any = true;
     }
-    Ok(any)
+    Ok(wrote_any)
 }
 
-fn next_batch(state: &State) -> Option<Batch> {
-    if state.gone {
+fn next_batch(state: &GroupState) -> Option<WriteBatch> {
+    if state.removed {
         return None;
     }
 
     let from = state.moved.map_or(0, |m| m.index + 1);
     let applied = state.applied.map_or(0, |a| a.index + 1);
-    let boundary = state.seals.front();
+    let boundary = state.pending_boundaries.front();
     let end = boundary.map_or(applied, |b| applied.min(b.last.index + 1));
 
     let mut items = Vec::new();
     let mut bytes = 0;
     let slots = (from..end).map_while(|index| state.slot(index));
     for slot in slots {
-        let (Some(stamp), Place::Wal { file, position }) = (slot.stamp.clone(), slot.place) else { break };
-        bytes += slot.head.len as usize;
-        if bytes > BATCH_BYTES && !items.is_empty() {
+        let (Some(stamp), EntryLocation::Wal { file, position }) = (slot.stamp.clone(), slot.location) else { break };
+        bytes += slot.header.len as usize;
+        if bytes > WRITE_BATCH_BYTES_MAX && !items.is_empty() {
             break;
         }
-        items.push(item(slot, stamp, file, position));
+        items.push(batch_entry(slot, stamp, file, position));
     }
 
     let upto = from + items.len() as u64;
-    let seal = boundary.filter(|b| b.last.index + 1 == upto).cloned();
+    let next_base = boundary.filter(|b| b.last.index + 1 == upto).cloned();
     let segment = state.segments.last().cloned()?;
-    (!items.is_empty() || seal.is_some()).then_some(Batch { restarts: state.restarts, segment, items, seal })
+    (!items.is_empty() || next_base.is_some()).then_some(WriteBatch {
+        segment_resets: state.segment_resets,
+        segment,
+        items,
+        next_base,
+    })
 }
 
-fn item(slot: &super::state::Slot, stamp: Stamp, file: u64, position: u64) -> Item {
-    let LogId { term, index } = slot.head.id;
-    let cold = slot.payload.is_none().then_some(Cold { head: slot.head, file, position });
+fn batch_entry(slot: &super::state::EntrySlot, stamp: Stamp, file: u64, position: u64) -> BatchEntry {
+    let LogId { term, index } = slot.header.id;
+    let uncached = slot.payload.is_none().then_some(WalEntryRef { header: slot.header, file, position });
     let payload = slot.payload.clone().unwrap_or_default();
-    let applied = Applied { entry: super::Entry { index, term, kind: slot.head.kind, payload }, stamp };
-    Item { cold, applied, payload_crc: slot.head.payload_crc }
+    let applied = Applied { entry: super::Entry { index, term, kind: slot.header.kind, payload }, stamp };
+    BatchEntry { uncached, applied, payload_crc: slot.header.payload_crc }
 }
 
 /// Reads the payloads that are not in memory from WAL files.
-async fn fill(common: &Common, shared: &Shared, batch: &mut Batch) -> io::Result<()> {
-    let colds: Vec<Cold> = batch.items.iter().filter_map(|item| item.cold).collect();
-    let mut read = reader::read_wal(common, shared, &colds).await?.into_iter();
-    for item in batch.items.iter_mut().filter(|item| item.cold.is_some()) {
+async fn load_payloads(
+    context: &DirectoryContext,
+    shared: &SharedGroupState,
+    batch: &mut WriteBatch,
+) -> io::Result<()> {
+    let wal_entries: Vec<WalEntryRef> = batch.items.iter().filter_map(|item| item.uncached).collect();
+    let mut read = reader::read_wal(context, shared, &wal_entries).await?.into_iter();
+    for item in batch.items.iter_mut().filter(|item| item.uncached.is_some()) {
         item.applied.entry = read.next().expect("one entry is read per WAL location");
     }
     Ok(())
 }
 
 /// Writes a batch to its segment, syncs it, and updates the group's state so that readers find it there.
-async fn write(common: &Common, shared: &Shared, batch: Batch) -> io::Result<()> {
-    let Batch { restarts, segment, items, seal } = batch;
+async fn write_batch(context: &DirectoryContext, shared: &SharedGroupState, batch: WriteBatch) -> io::Result<()> {
+    let WriteBatch { segment_resets, segment, items, next_base } = batch;
     let path = segment.path(shared.owner);
-    let new = segment.len == 0;
-    if new {
-        let folder = segment::folder(shared.owner);
-        common.disk.create_directory(&folder).await?;
-        common.disk.sync_directory(GROUPS).await?;
+    let is_new = segment.len == 0;
+    if is_new {
+        let directory = segment::replica_dir(shared.owner);
+        context.disk.create_directory(&directory).await?;
+        context.disk.sync_directory(GROUPS_DIR).await?;
     }
-    let file = common.disk.open(&path, true).await?;
+    let file = context.disk.open(&path, true).await?;
 
     // Synced blocks are never written again: a write that fails half-way would damage the entries in them.
     let start = segment.len.next_multiple_of(BLOCK);
     let mut parts = Vec::new();
     let mut position = start;
-    if new {
-        parts.push(segment::header(shared.owner, &segment));
-        position = HEADER;
+    if is_new {
+        parts.push(segment::encode_header(shared.owner, &segment));
+        position = SEGMENT_HEADER_LEN;
     }
     let mut added = Vec::with_capacity(items.len());
     for item in &items {
         added.push((item.applied.stamp.clone(), position));
-        position += segment::encode_with(shared.owner, &item.applied, item.payload_crc, &mut parts);
+        position += segment::encode_entry_with_crc(shared.owner, &item.applied, item.payload_crc, &mut parts);
     }
 
     let len = if parts.is_empty() { segment.len } else { position };
@@ -155,21 +168,21 @@ async fn write(common: &Common, shared: &Shared, batch: Batch) -> io::Result<()>
 
     // An earlier process may have written further without recording it. A sealed segment ends with its file, so
     // whole surplus blocks are truncated.
-    let is_cut = seal.is_some() && file.len().await? > len.next_multiple_of(BLOCK);
-    if is_cut {
+    let needs_truncation = next_base.is_some() && file.len().await? > len.next_multiple_of(BLOCK);
+    if needs_truncation {
         file.set_len(len.next_multiple_of(BLOCK)).await?;
     }
-    if is_cut || !parts.is_empty() {
+    if needs_truncation || !parts.is_empty() {
         file.sync().await?;
     }
 
-    if new {
-        common.disk.sync_directory(&segment::folder(shared.owner)).await?;
+    if is_new {
+        context.disk.sync_directory(&segment::replica_dir(shared.owner)).await?;
     }
 
-    publish(shared, restarts, len, &added);
-    match seal {
-        Some(base) => close(common, shared, restarts, base, file.len().await?).await,
+    publish_write(shared, segment_resets, len, &added);
+    match next_base {
+        Some(base) => seal_open_segment(context, shared, segment_resets, base, file.len().await?).await,
         None => Ok(()),
     }
 }
@@ -180,9 +193,9 @@ fn padding(position: u64) -> Bytes {
     vec![0; usize::try_from(len).expect("padding is shorter than a block")].into()
 }
 
-fn publish(shared: &Shared, restarts: u32, len: u64, added: &[(Stamp, u64)]) {
+fn publish_write(shared: &SharedGroupState, segment_resets: u32, len: u64, added: &[(Stamp, u64)]) {
     let mut state = shared.state();
-    if state.restarts != restarts {
+    if state.segment_resets != segment_resets {
         return;
     }
     let open = state.segments.last_mut().expect("a log always has an open segment");
@@ -194,8 +207,8 @@ fn publish(shared: &Shared, restarts: u32, len: u64, added: &[(Stamp, u64)]) {
 
     for (stamp, _) in added {
         if let Some(slot) = state.slot_mut(stamp.index) {
-            slot.place = Place::Segment;
-            let id = slot.head.id;
+            slot.location = EntryLocation::Segment;
+            let id = slot.header.id;
             state.moved = Some(id);
             state.moved_offset = stamp.offset_end;
         }
@@ -205,35 +218,41 @@ fn publish(shared: &Shared, restarts: u32, len: u64, added: &[(Stamp, u64)]) {
 
 /// Seals the open segment, whose file has `bytes` bytes: writes the next segment's base checkpoint, then the sealed
 /// segment's index.
-async fn close(common: &Common, shared: &Shared, restarts: u32, base: Checkpoint, bytes: u64) -> io::Result<()> {
-    let next = Segment::behind(Some(base.last), base.offset);
-    checkpoint::write(&*common.disk, shared.owner, &next.base_path(shared.owner), &base).await?;
+async fn seal_open_segment(
+    context: &DirectoryContext,
+    shared: &SharedGroupState,
+    segment_resets: u32,
+    base: Checkpoint,
+    bytes: u64,
+) -> io::Result<()> {
+    let next = Segment::starting_after(Some(base.last), base.offset);
+    checkpoint::write(&*context.disk, shared.owner, &next.base_path(shared.owner), &base).await?;
 
-    let closed = {
+    let sealed = {
         let state = shared.state();
-        if state.restarts != restarts {
+        if state.segment_resets != segment_resets {
             return Ok(());
         }
         state.segments.last().cloned().expect("a log always has an open segment")
     };
 
-    let folder = segment::folder(shared.owner);
-    let path = closed.index_path(shared.owner);
-    match &closed.index {
+    let directory = segment::replica_dir(shared.owner);
+    let path = sealed.index_path(shared.owner);
+    match &sealed.index {
         // Derived data: after a crash the file may be missing, but never incomplete.
-        Some(index) => write_whole(&*common.disk, &folder, &path, index.encode(closed.first, bytes)).await?,
+        Some(index) => write_atomically(&*context.disk, &directory, &path, index.encode(sealed.first, bytes)).await?,
         // An index file from an earlier process has wrong positions, since they depend on how entries were batched.
         None => {
-            common.disk.remove(&path).await?;
-            common.disk.sync_directory(&folder).await?;
+            context.disk.remove(&path).await?;
+            context.disk.sync_directory(&directory).await?;
         }
     }
 
     let mut state = shared.state();
-    if state.restarts == restarts {
-        state.seals.pop_front();
-        if let Some(closed) = state.segments.last_mut() {
-            closed.index = None;
+    if state.segment_resets == segment_resets {
+        state.pending_boundaries.pop_front();
+        if let Some(sealed) = state.segments.last_mut() {
+            sealed.index = None;
         }
         state.segments.push(next);
     }
@@ -241,35 +260,35 @@ async fn close(common: &Common, shared: &Shared, restarts: u32, base: Checkpoint
 }
 
 /// Records in the WAL up to which entry the group's log is in segments, and waits until that record is durable.
-async fn record(core: &Core, shared: &Shared) -> io::Result<()> {
-    let (done, wait) = waiter();
+async fn record_progress(core: &DirectoryCore, shared: &SharedGroupState) -> io::Result<()> {
+    let (done, wait) = completion_channel();
     let recorded;
     let queued = {
         let state = shared.state();
-        let (Some(upto), false) = (state.moved, state.gone) else { return Ok(()) };
+        let (Some(upto), false) = (state.moved, state.removed) else { return Ok(()) };
         recorded = upto;
         let open = state.segments.last().expect("a log always has an open segment");
-        let moved = Moved {
+        let moved = SegmentProgress {
             upto,
             offset: state.moved_offset,
-            segment: open.first,
+            segment_first: open.first,
             segment_len: open.len,
             segment_offset: open.offset,
             terms: state.terms_upto(upto.index),
         };
-        core.queue(Body::Record(Some(shared.owner.group), Record::Moved(moved)), done)
+        core.try_submit(WalOpBody::Record(Some(shared.owner.group), Record::MovedToSegments(moved)), done)
     };
 
     match queued {
         Ok(()) => {
-            wait.await.unwrap_or_else(|_| Err(super::io::closed()))?;
+            wait.await.unwrap_or_else(|_| Err(super::io::closed_error()))?;
             let mut state = shared.state();
             state.recorded = state.recorded.max(Some(recorded));
             Ok(())
         }
-        Err(refused) => {
-            refused.answer();
-            Err(super::io::closed())
+        Err(rejected) => {
+            rejected.fail();
+            Err(super::io::closed_error())
         }
     }
 }

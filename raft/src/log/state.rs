@@ -18,7 +18,7 @@
 
 use super::{
     Checkpoint, Checkpointer, Entry, LogId, Stamp,
-    entry::{EncodedEntry, EntryHead, Owner},
+    entry::{EncodedEntry, EntryHeader, ReplicaKey},
     segment::Segment,
 };
 use crate::{Payload, observe};
@@ -28,37 +28,37 @@ use std::{collections::VecDeque, sync::Arc};
 use tokio::{sync::Notify, time::Instant};
 
 /// State of a group that is shared by its handle, the WAL thread, the recycler and the readers.
-pub(super) struct Shared {
-    pub(super) owner: Owner,
-    state: Mutex<State>,
-    /// Notified when `State::applied`, the last applied entry, advances.
-    pub(super) applied_moved: Notify,
+pub(super) struct SharedGroupState {
+    pub(super) owner: ReplicaKey,
+    state: Mutex<GroupState>,
+    /// Notified when `GroupState::applied`, the last applied entry, advances.
+    pub(super) applied_advanced: Notify,
 }
 
-impl Shared {
-    pub(super) fn new(owner: Owner, state: State) -> Arc<Self> {
-        Arc::new(Self { owner, state: Mutex::new(state), applied_moved: Notify::new() })
+impl SharedGroupState {
+    pub(super) fn new(owner: ReplicaKey, state: GroupState) -> Arc<Self> {
+        Arc::new(Self { owner, state: Mutex::new(state), applied_advanced: Notify::new() })
     }
     /// Locks the state. The lock must be held only briefly, and never across an await.
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, GroupState> {
         self.state.lock()
     }
     /// Marks the replica as faulty, since data that it needs are damaged. If it is faulty already, the earlier reason
     /// is kept.
-    pub(super) fn mark_faulty(&self, why: String) {
+    pub(super) fn mark_faulty(&self, reason: String) {
         let mut state = self.state();
         if state.fault.is_none() {
-            let Owner { group, replica } = self.owner;
-            tracing::error!(%group, %replica, why, "replica is faulty");
-            observe::faulty(group, replica, &why);
-            state.fault = Some(why);
+            let ReplicaKey { group, replica } = self.owner;
+            tracing::error!(%group, %replica, reason, "replica is faulty");
+            observe::replica_faulty(group, replica, &reason);
+            state.fault = Some(reason);
         }
     }
 }
 
 /// Location of an entry's bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum EntryLocation {
     /// Only in memory, on its way to the WAL.
     Queued,
     /// In the WAL file with the number `file`; the entry begins at byte `position`.
@@ -68,23 +68,23 @@ pub(super) enum Place {
 }
 
 /// In-memory state of one entry: its header, location, cached payload and stamp.
-pub(super) struct Slot {
-    pub(super) head: EntryHead,
+pub(super) struct EntrySlot {
+    pub(super) header: EntryHeader,
     pub(super) epoch: u32,
-    pub(super) place: Place,
+    pub(super) location: EntryLocation,
     pub(super) payload: Option<Payload>,
     pub(super) stamp: Option<Stamp>,
 }
 
-impl Slot {
-    pub(super) fn cached(&self) -> Option<Entry> {
+impl EntrySlot {
+    pub(super) fn cached_entry(&self) -> Option<Entry> {
         let payload = self.payload.clone()?;
-        Some(Entry { index: self.head.id.index, term: self.head.id.term, kind: self.head.kind, payload })
+        Some(Entry { index: self.header.id.index, term: self.header.id.term, kind: self.header.kind, payload })
     }
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct GroupState {
     pub(super) vote: Option<Bytes>,
     pub(super) purged: Option<LogId>,
     pub(super) last: Option<LogId>,
@@ -92,12 +92,12 @@ pub(super) struct State {
     pub(super) terms: Vec<LogId>,
     pub(super) applied: Option<LogId>,
     /// Last entry that an earlier process had applied, as far as the WAL knows.
-    pub(super) applied_before: Option<LogId>,
+    pub(super) applied_before_restart: Option<LogId>,
     /// The next offset after `applied`.
-    pub(super) offset: u64,
+    pub(super) next_offset: u64,
     /// Index of the entry in the first slot; without slots, the index of the next entry to be appended.
     pub(super) first: u64,
-    pub(super) slots: VecDeque<Slot>,
+    pub(super) slots: VecDeque<EntrySlot>,
     pub(super) moved: Option<LogId>,
     /// The next offset after `moved`.
     pub(super) moved_offset: u64,
@@ -108,8 +108,8 @@ pub(super) struct State {
     pub(super) segments: Vec<Segment>,
     /// Points at which a segment is to end and whose entries are still in the WAL, each as the state machine's
     /// checkpoint at that point.
-    pub(super) seals: VecDeque<Checkpoint>,
-    pub(super) restart: Option<Checkpoint>,
+    pub(super) pending_boundaries: VecDeque<Checkpoint>,
+    pub(super) restart_checkpoint: Option<Checkpoint>,
     /// Installed checkpoint that is not yet written to a checkpoint file.
     pub(super) installed: Option<Checkpoint>,
     pub(super) start_offset: u64,
@@ -117,47 +117,47 @@ pub(super) struct State {
     pub(super) epoch: u32,
     /// Count of the times that an install or purge reset the segments. A segment write begun under an older count is
     /// discarded.
-    pub(super) restarts: u32,
+    pub(super) segment_resets: u32,
     pub(super) checkpointer: Option<Arc<Checkpointer>>,
     /// Whether the replica was removed or replaced.
-    pub(super) gone: bool,
+    pub(super) removed: bool,
     /// Reason why the replica is faulty, if that was found since the start.
     pub(super) fault: Option<String>,
     /// Whether `fault` is durable in the WAL.
-    pub(super) fault_noted: bool,
+    pub(super) fault_recorded: bool,
     /// Time until which the owner is not asked for a checkpoint again, because the last request timed out.
-    pub(super) silent_until: Option<Instant>,
+    pub(super) skip_checkpoint_until: Option<Instant>,
 }
 
-impl State {
+impl GroupState {
     /// Returns the state of a log without entries.
     pub(super) fn empty() -> Self {
-        Self { segments: vec![Segment::behind(None, 0)], ..Self::default() }
+        Self { segments: vec![Segment::starting_after(None, 0)], ..Self::default() }
     }
 
-    pub(super) fn next(&self) -> u64 {
+    pub(super) fn next_index(&self) -> u64 {
         self.first + self.slots.len() as u64
     }
 
-    pub(super) fn slot(&self, index: u64) -> Option<&Slot> {
+    pub(super) fn slot(&self, index: u64) -> Option<&EntrySlot> {
         self.slots.get(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    pub(super) fn slot_mut(&mut self, index: u64) -> Option<&mut Slot> {
+    pub(super) fn slot_mut(&mut self, index: u64) -> Option<&mut EntrySlot> {
         self.slots.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
     /// Returns the first retained segment: the last one that begins at or below the log start and whose preceding entry
     /// is not past `recorded`.
-    pub(super) fn first_kept(&self) -> Option<&Segment> {
-        let known = |segment: &&Segment| segment.offset <= self.start_offset && segment.base <= self.recorded;
-        self.segments.iter().rev().find(known).or(self.segments.first())
+    pub(super) fn first_retained_segment(&self) -> Option<&Segment> {
+        let is_candidate = |segment: &&Segment| segment.offset <= self.start_offset && segment.base <= self.recorded;
+        self.segments.iter().rev().find(is_candidate).or(self.segments.first())
     }
 
     /// Term of an entry, from its slot or else from the list of terms.
     pub(super) fn term_of(&self, index: u64) -> Option<u64> {
         if let Some(slot) = self.slot(index) {
-            return Some(slot.head.id.term);
+            return Some(slot.header.id.term);
         }
         self.terms.iter().rev().find(|id| id.index <= index).map(|id| id.term)
     }
@@ -169,8 +169,8 @@ impl State {
     /// Appends entries that were encoded for the WAL.
     pub(super) fn push(&mut self, entries: Vec<EncodedEntry>) {
         for entry in entries {
-            let id = entry.head.id;
-            assert_eq!(id.index, self.next(), "appended entries must be contiguous");
+            let id = entry.header.id;
+            assert_eq!(id.index, self.next_index(), "appended entries must be contiguous");
             assert!(
                 self.last.is_none_or(|last| last.term <= id.term),
                 "terms must not decrease: {id:?} appended after {:?}",
@@ -182,10 +182,10 @@ impl State {
             }
             self.last = Some(id);
             let payload = Some(entry.payload);
-            self.slots.push_back(Slot {
-                head: entry.head,
+            self.slots.push_back(EntrySlot {
+                header: entry.header,
                 epoch: self.epoch,
-                place: Place::Queued,
+                location: EntryLocation::Queued,
                 payload,
                 stamp: None,
             });
@@ -194,7 +194,7 @@ impl State {
 
     /// Last entry that this or an earlier process has applied, if its index is `next` or higher.
     pub(super) fn applied_from(&self, next: u64) -> Option<LogId> {
-        self.applied.max(self.applied_before).filter(|applied| applied.index >= next)
+        self.applied.max(self.applied_before_restart).filter(|applied| applied.index >= next)
     }
 
     /// Drops entries from `next` on.
@@ -204,7 +204,7 @@ impl State {
             "applied entries must not be truncated: truncating from {next}, applied {:?}",
             self.applied
         );
-        if next >= self.next() {
+        if next >= self.next_index() {
             return;
         }
         self.epoch += 1;
@@ -225,10 +225,10 @@ impl State {
         let skip = self.applied.is_none_or(|a| a.index < upto.index);
         if skip {
             self.epoch += 1;
-            let gone = upto.index + 1 - self.first.min(upto.index + 1);
-            let gone = usize::try_from(gone).unwrap_or(usize::MAX).min(self.slots.len());
-            self.slots.drain(..gone);
-            self.restart_behind(upto, self.offset);
+            let drop_count = upto.index + 1 - self.first.min(upto.index + 1);
+            let drop_count = usize::try_from(drop_count).unwrap_or(usize::MAX).min(self.slots.len());
+            self.slots.drain(..drop_count);
+            self.reset_segments_after(upto, self.next_offset);
             if self.slots.is_empty() {
                 self.last = Some(upto);
             }
@@ -238,57 +238,57 @@ impl State {
 
     /// Whether the log has entries after `last.index` but not the entry `last` itself, so that they conflict with a
     /// checkpoint at `last`.
-    pub(super) fn contradicts(&self, last: LogId) -> bool {
-        self.next() > last.index + 1 && self.slot(last.index).is_none_or(|slot| slot.head.id != last)
+    pub(super) fn conflicts_with(&self, last: LogId) -> bool {
+        self.next_index() > last.index + 1 && self.slot(last.index).is_none_or(|slot| slot.header.id != last)
     }
 
     /// Makes a checkpoint the new start of the log and keeps the entries after it.
     pub(super) fn install(&mut self, checkpoint: &Checkpoint) {
         self.epoch += 1;
-        let gone = usize::try_from((checkpoint.last.index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
-        self.slots.drain(..gone.min(self.slots.len()));
+        let drop_count = usize::try_from((checkpoint.last.index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
+        self.slots.drain(..drop_count.min(self.slots.len()));
         self.purged = Some(checkpoint.last);
-        self.last = self.slots.back().map(|slot| slot.head.id).or(Some(checkpoint.last));
+        self.last = self.slots.back().map(|slot| slot.header.id).or(Some(checkpoint.last));
         self.terms.retain(|id| id.index > checkpoint.last.index && !self.slots.is_empty());
         self.terms.insert(0, checkpoint.last);
-        self.restart_behind(checkpoint.last, checkpoint.offset);
+        self.reset_segments_after(checkpoint.last, checkpoint.offset);
         self.start_offset = checkpoint.offset;
-        self.restart = Some(checkpoint.clone());
+        self.restart_checkpoint = Some(checkpoint.clone());
         self.installed = Some(checkpoint.clone());
     }
 
-    fn restart_behind(&mut self, last: LogId, offset: u64) {
+    fn reset_segments_after(&mut self, last: LogId, offset: u64) {
         self.first = last.index + 1;
         self.applied = Some(last);
         self.moved = Some(last);
         self.moved_offset = offset;
         self.recorded = Some(last);
-        self.restarts += 1;
-        self.offset = offset;
-        self.seals.clear();
-        self.segments = vec![Segment::behind(Some(last), offset)];
+        self.segment_resets += 1;
+        self.next_offset = offset;
+        self.pending_boundaries.clear();
+        self.segments = vec![Segment::starting_after(Some(last), offset)];
     }
 
     /// Stores the WAL locations of flushed entries from index `first` on: `entry_positions` has their positions in
     /// `file`, relative to `base`. `carried_from` is the retiring file from which they were copied; `None` for new
     /// entries.
-    pub(super) fn place(
+    pub(super) fn set_wal_locations(
         &mut self,
         first: u64,
-        at: &[u64],
+        entry_positions: &[u64],
         epoch: u32,
         carried_from: Option<u64>,
         file: u64,
         base: u64,
     ) {
-        for (index, at) in (first..).zip(at) {
+        for (index, entry_positions) in (first..).zip(entry_positions) {
             let Some(slot) = self.slot_mut(index) else { continue };
-            let ours = match carried_from {
-                None => slot.epoch == epoch && slot.place == Place::Queued,
-                Some(from) => matches!(slot.place, Place::Wal { file, .. } if file == from),
+            let is_same_entry = match carried_from {
+                None => slot.epoch == epoch && slot.location == EntryLocation::Queued,
+                Some(from) => matches!(slot.location, EntryLocation::Wal { file, .. } if file == from),
             };
-            if ours {
-                slot.place = Place::Wal { file, position: base + at };
+            if is_same_entry {
+                slot.location = EntryLocation::Wal { file, position: base + entry_positions };
             }
         }
     }
@@ -298,7 +298,7 @@ impl State {
         for index in first..end {
             if let Some(slot) = self.slot_mut(index)
                 && slot.epoch == epoch
-                && slot.place != Place::Queued
+                && slot.location != EntryLocation::Queued
             {
                 slot.payload = None;
             }
@@ -308,14 +308,14 @@ impl State {
 
     /// Drops slots at the front whose entries are in segments and not cached.
     pub(super) fn drop_moved(&mut self) {
-        while self.slots.front().is_some_and(|s| s.place == Place::Segment && s.payload.is_none()) {
+        while self.slots.front().is_some_and(|s| s.location == EntryLocation::Segment && s.payload.is_none()) {
             self.slots.pop_front();
             self.first += 1;
         }
     }
 
     /// Stores the stamps of applied entries.
-    pub(super) fn stamp(&mut self, stamps: Vec<Stamp>) {
+    pub(super) fn record_stamps(&mut self, stamps: Vec<Stamp>) {
         for stamp in stamps {
             if self.applied.is_some_and(|a| stamp.index <= a.index) {
                 continue;
@@ -323,13 +323,13 @@ impl State {
             let expected = self.applied.map_or(0, |a| a.index + 1);
             assert_eq!(stamp.index, expected, "entries must be applied in index order without gaps");
             assert!(
-                stamp.offset <= stamp.offset_end && stamp.offset == self.offset,
+                stamp.offset <= stamp.offset_end && stamp.offset == self.next_offset,
                 "offsets must be contiguous: got {stamp:?}, expected offset {}",
-                self.offset
+                self.next_offset
             );
-            self.offset = stamp.offset_end;
+            self.next_offset = stamp.offset_end;
             let slot = self.slot_mut(stamp.index).expect("applied entry must be in the log");
-            let id = slot.head.id;
+            let id = slot.header.id;
             slot.stamp = Some(stamp);
             self.applied = Some(id);
         }

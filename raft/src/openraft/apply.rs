@@ -10,9 +10,12 @@
 //! applying gave to one entry. A checkpoint is the serialized state at one log index, and serves as Raft's snapshot.
 
 use super::{
-    codec::{Beside, MEMBERSHIP, from_log},
-    replica::Shared,
-    types::{Content, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, log_id, own_id},
+    codec::{CheckpointMetadata, MEMBERSHIP, from_log_entry},
+    replica::SharedReplicaState,
+    types::{
+        EntryContent, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, from_openraft_log_id,
+        to_openraft_log_id,
+    },
 };
 use crate::{
     Payload,
@@ -29,30 +32,30 @@ use tokio::sync::oneshot;
 
 /// The state machine of one replica as openraft sees it.
 pub(crate) struct Applier {
-    shared: Arc<Shared>,
+    shared: Arc<SharedReplicaState>,
     applied: Option<LogId>,
-    beside: Beside,
+    metadata: CheckpointMetadata,
 }
 
 impl Applier {
     /// Creates the applier, and restores the owner's state from the log's newest checkpoint if there is one.
-    pub(super) async fn start(shared: Arc<Shared>) -> io::Result<Self> {
+    pub(super) async fn start(shared: Arc<SharedReplicaState>) -> io::Result<Self> {
         let base = shared.log.base_checkpoint().await?;
         let newest =
             [shared.log.restart_checkpoint(), base].into_iter().flatten().max_by_key(|checkpoint| checkpoint.last);
-        let mut applier = Applier { shared, applied: None, beside: Beside::default() };
+        let mut applier = Applier { shared, applied: None, metadata: CheckpointMetadata::default() };
         if let Some(checkpoint) = newest {
             applier.restore(checkpoint).await?;
         }
         Ok(applier)
     }
 
-    pub(super) fn applied(&self) -> Option<u64> {
+    pub(super) fn applied_index(&self) -> Option<u64> {
         self.applied.as_ref().map(|applied| applied.index)
     }
 
     async fn restore(&mut self, checkpoint: log::Checkpoint) -> io::Result<()> {
-        let beside = Beside::decode(checkpoint.membership).map_err(io::Error::other)?;
+        let metadata = CheckpointMetadata::decode(checkpoint.membership).map_err(io::Error::other)?;
         let (done, restored) = oneshot::channel();
         let log::Checkpoint { last, offset, machine, .. } = checkpoint;
         self.shared.owner.event(Event::Restore { machine, offset, last, done });
@@ -66,24 +69,24 @@ impl Applier {
             Err(_) => return Err(io::Error::other("the state machine dropped the request to restore a checkpoint")),
         }
 
-        self.beside = beside;
-        self.advance(last);
+        self.metadata = metadata;
+        self.set_applied(last);
         Ok(())
     }
 
     /// Takes a checkpoint at the last applied entry; `None` if no entry is applied yet, or if the owner does not
     /// respond.
-    pub(super) async fn checkpoint(&self) -> Option<log::Checkpoint> {
-        let last = own_id(self.applied.as_ref()?);
+    pub(super) async fn take_checkpoint(&self) -> Option<log::Checkpoint> {
+        let last = from_openraft_log_id(self.applied.as_ref()?);
         let (reply, state) = oneshot::channel();
         self.shared.owner.event(Event::Checkpoint { reply });
         let state = state.await.ok()?;
-        Some(log::Checkpoint { last, offset: state.offset, membership: self.beside.encode(), machine: state.machine })
+        Some(log::Checkpoint { last, offset: state.offset, membership: self.metadata.encode(), machine: state.machine })
     }
 
-    fn advance(&mut self, last: log::LogId) {
-        self.applied = Some(log_id(last));
-        self.shared.tail.applied(last.index);
+    fn set_applied(&mut self, last: log::LogId) {
+        self.applied = Some(to_openraft_log_id(last));
+        self.shared.unapplied.remove_applied(last.index);
         self.shared.applied.send_replace(Some(last));
     }
 
@@ -94,9 +97,9 @@ impl Applier {
             if entries.first().is_none_or(|entry| entry.index != from) {
                 return Err(io::Error::other(format!("failed to read committed entry {from}")));
             }
-            let mut rest = entries.into_iter().peekable();
-            while rest.peek().is_some() {
-                let (chunk, boundary) = self.chunk(&mut rest)?;
+            let mut remaining = entries.into_iter().peekable();
+            while remaining.peek().is_some() {
+                let (chunk, boundary) = self.next_chunk(&mut remaining)?;
                 from += u64::try_from(chunk.len()).unwrap_or(u64::MAX);
                 self.apply_chunk(chunk, boundary).await?;
             }
@@ -106,24 +109,24 @@ impl Applier {
 
     /// Takes entries up to and including the next segment boundary, and records their bytes and memberships in
     /// `self.metadata`. Also returns whether a boundary was reached.
-    fn chunk(&mut self, entries: &mut impl Iterator<Item = log::Entry>) -> io::Result<(Vec<Committed>, bool)> {
+    fn next_chunk(&mut self, entries: &mut impl Iterator<Item = log::Entry>) -> io::Result<(Vec<Committed>, bool)> {
         let limit = self.shared.log.boundary_bytes();
         let mut chunk = Vec::new();
         for entry in entries {
             let index = entry.index;
             let term = entry.term;
-            self.beside.since_boundary += u64::try_from(entry.payload.len()).unwrap_or(u64::MAX);
-            let boundary = self.beside.since_boundary >= limit;
+            self.metadata.bytes_since_boundary += u64::try_from(entry.payload.len()).unwrap_or(u64::MAX);
+            let boundary = self.metadata.bytes_since_boundary >= limit;
             if boundary {
-                self.beside.since_boundary = 0;
+                self.metadata.bytes_since_boundary = 0;
             }
 
             if entry.kind == MEMBERSHIP {
-                let entry = from_log(entry).map_err(io::Error::other)?;
-                if let Content::Membership(membership) = entry.payload {
-                    let sets = membership.get_joint_config().iter().map(|set| set.iter().copied());
-                    observe::voters(self.shared.group, index, sets);
-                    self.beside.membership = StoredMembership::new(Some(entry.log_id), membership);
+                let entry = from_log_entry(entry).map_err(io::Error::other)?;
+                if let EntryContent::Membership(membership) = entry.payload {
+                    let voter_sets = membership.get_joint_config().iter().map(|set| set.iter().copied());
+                    observe::voters_committed(self.shared.group, index, voter_sets);
+                    self.metadata.membership = StoredMembership::new(Some(entry.log_id), membership);
                 }
                 chunk.push(Committed { index, term, payload: Payload::default() });
             } else {
@@ -143,14 +146,14 @@ impl Applier {
         };
 
         let count = entries.len();
-        let (done, answer) = oneshot::channel();
+        let (done, response) = oneshot::channel();
         self.shared.owner.event(Event::Committed { entries, checkpoint_after: boundary, done });
-        let AppliedAnswer { stamps, machine } = answer.await.map_err(|_| {
+        let AppliedAnswer { stamps, machine } = response.await.map_err(|_| {
             io::Error::other(format!("the state machine did not apply entries up to index {}", last.index))
         })?;
 
-        let as_expected = stamps.len() == count && stamps.last().is_some_and(|stamp| stamp.index == last.index);
-        if !as_expected {
+        let stamps_match = stamps.len() == count && stamps.last().is_some_and(|stamp| stamp.index == last.index);
+        if !stamps_match {
             return Err(io::Error::other(format!(
                 "the state machine returned {} stamps that do not match the {count} entries up to index {}",
                 stamps.len(),
@@ -166,48 +169,48 @@ impl Applier {
                     last.index
                 )));
             };
-            let membership = self.beside.encode();
+            let membership = self.metadata.encode();
             self.shared.log.seal(log::Checkpoint { last, offset: state.offset, membership, machine: state.machine });
         }
 
-        self.advance(last);
+        self.set_applied(last);
         Ok(())
     }
 }
 
-impl RaftStateMachine<Types> for Applier {
+impl RaftStateMachine<TypeConfig> for Applier {
     type SnapshotData = log::Checkpoint;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        Ok((self.applied, self.beside.membership.clone()))
+        Ok((self.applied, self.metadata.membership.clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
     where
-        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
         // The entries carry no payload: they only give the committed range and the responders that wait for it.
         let mut range: Option<(u64, u64)> = None;
-        let mut waiting = Vec::new();
+        let mut responders = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
             range = Some((range.map_or(index, |(from, _)| from), index + 1));
-            waiting.extend(responder);
+            responders.extend(responder);
         }
 
         let Some((from, end)) = range else { return Ok(()) };
         self.apply_range(from, end).await?;
-        waiting.into_iter().for_each(|responder| responder.send(()));
+        responders.into_iter().for_each(|responder| responder.send(()));
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder(self.shared.clone())
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder(self.shared.clone())
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, checkpoint: log::Checkpoint) -> io::Result<()> {
-        if meta.last_log_id != Some(log_id(checkpoint.last)) {
+        if meta.last_log_id != Some(to_openraft_log_id(checkpoint.last)) {
             return Err(io::Error::other(format!(
                 "checkpoint ends at {:?}, but its snapshot metadata specifies {:?}",
                 checkpoint.last, meta.last_log_id
@@ -224,25 +227,26 @@ impl RaftStateMachine<Types> for Applier {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        self.shared.log.base_checkpoint().await?.map(snapshot).transpose()
+        self.shared.log.base_checkpoint().await?.map(to_snapshot).transpose()
     }
 }
 
 /// A snapshot builder that builds nothing: it returns the checkpoint that the log keeps at the start of its first
 /// retained segment.
-pub(crate) struct Builder(Arc<Shared>);
+pub(crate) struct SnapshotBuilder(Arc<SharedReplicaState>);
 
-impl RaftSnapshotBuilder<Types> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = log::Checkpoint;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let base = self.0.log.base_checkpoint().await?;
-        snapshot(base.ok_or_else(|| io::Error::other("purged log is missing its base checkpoint"))?)
+        to_snapshot(base.ok_or_else(|| io::Error::other("purged log is missing its base checkpoint"))?)
     }
 }
 
-pub(super) fn snapshot(checkpoint: log::Checkpoint) -> io::Result<Snapshot> {
-    let beside = Beside::decode(checkpoint.membership.clone()).map_err(io::Error::other)?;
-    let meta = SnapshotMeta { last_log_id: Some(log_id(checkpoint.last)), last_membership: beside.membership };
+pub(super) fn to_snapshot(checkpoint: log::Checkpoint) -> io::Result<Snapshot> {
+    let metadata = CheckpointMetadata::decode(checkpoint.membership.clone()).map_err(io::Error::other)?;
+    let meta =
+        SnapshotMeta { last_log_id: Some(to_openraft_log_id(checkpoint.last)), last_membership: metadata.membership };
     Ok(Snapshot { meta, snapshot: checkpoint })
 }

@@ -6,7 +6,9 @@
 //! ```
 //! Payloads are never copied: they become parts of an outgoing message, and are slices of an incoming one.
 
-use super::types::{Content, Entry, LogId, Membership, Proposal, StoredMembership, Types, Vote, log_id};
+use super::types::{
+    Entry, EntryContent, LogId, Membership, Proposal, StoredMembership, TypeConfig, Vote, to_openraft_log_id,
+};
 use crate::{GroupId, NodeId, Payload, ReplicaId, log};
 use ::openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -30,16 +32,16 @@ const INDEX_MAX: u64 = 1 << 62;
 /// The error for bytes that do not decode, with a description of the fault.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Malformed(String);
+pub(super) struct DecodeError(String);
 
-impl From<TryGetError> for Malformed {
+impl From<TryGetError> for DecodeError {
     fn from(error: TryGetError) -> Self {
-        Malformed(error.to_string())
+        DecodeError(error.to_string())
     }
 }
 
-fn malformed<T>(what: impl Into<String>) -> Result<T, Malformed> {
-    Err(Malformed(what.into()))
+fn malformed<T>(reason: impl Into<String>) -> Result<T, DecodeError> {
+    Err(DecodeError(reason.into()))
 }
 
 /// The group, sender and recipient of a message.
@@ -59,23 +61,23 @@ pub(super) enum Request {
     /// An append, with the id of its stream (the leader's pipeline to one follower). Each new stream of a sender has a
     /// new id.
     Append {
-        stream: u64,
-        append: AppendEntriesRequest<Types>,
+        stream_id: u64,
+        append: AppendEntriesRequest<TypeConfig>,
     },
-    Heartbeat(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<Types>),
-    PreVote(VoteRequest<Types>),
+    Heartbeat(AppendEntriesRequest<TypeConfig>),
+    Vote(VoteRequest<TypeConfig>),
+    PreVote(VoteRequest<TypeConfig>),
     Snapshot {
         vote: Vote,
         checkpoint: log::Checkpoint,
     },
-    Transfer(TransferLeaderRequest<Types>),
+    Transfer(TransferLeaderRequest<TypeConfig>),
     /// A request to start an election, because the leader of this term cannot continue.
     Elect {
         term: u64,
     },
     /// A request from a replica that has just started, asking the leader to announce itself.
-    Greet,
+    FindLeader,
 }
 
 /// A reply to a `Request`.
@@ -86,9 +88,9 @@ pub(super) enum Reply {
     /// The target replica has failed or stopped.
     Stopped,
     /// The append stream was closed before this request; the sender must start a new one.
-    StreamEnded,
-    Append(StreamAppendResult<Types>),
-    Vote(VoteResponse<Types>),
+    StreamClosed,
+    Append(StreamAppendResult<TypeConfig>),
+    Vote(VoteResponse<TypeConfig>),
     Snapshot(Vote),
     /// The reply to `Transfer` or `Elect`: whether the request was accepted.
     Transfer(bool),
@@ -104,92 +106,92 @@ impl Request {
             Request::Snapshot { .. } => 5,
             Request::Transfer(_) => 6,
             Request::Elect { .. } => 7,
-            Request::Greet => 8,
+            Request::FindLeader => 8,
         }
     }
 
     pub(super) fn encode(&self, route: Route) -> Payload {
-        let mut head = BytesMut::with_capacity(128);
-        head.put_u8(VERSION);
-        head.put_u8(self.kind());
-        head.put_u64_le(route.group.0);
-        head.put_u64_le(route.from.0);
-        head.put_u64_le(route.to.0);
+        let mut header = BytesMut::with_capacity(128);
+        header.put_u8(VERSION);
+        header.put_u8(self.kind());
+        header.put_u64_le(route.group.0);
+        header.put_u64_le(route.from.0);
+        header.put_u64_le(route.to.0);
 
         match self {
-            Request::Append { stream, append } => {
-                head.put_u64_le(*stream);
-                return with_entries(head, append);
+            Request::Append { stream_id: stream, append } => {
+                header.put_u64_le(*stream);
+                return encode_append(header, append);
             }
-            Request::Heartbeat(append) => return with_entries(head, append),
+            Request::Heartbeat(append) => return encode_append(header, append),
             Request::Vote(vote) | Request::PreVote(vote) => {
-                put_vote(&mut head, &vote.vote);
-                put_log_id(&mut head, vote.last_log_id.as_ref());
-                head.put_u8(u8::from(vote.leadership_transfer));
+                put_vote(&mut header, &vote.vote);
+                put_log_id(&mut header, vote.last_log_id.as_ref());
+                header.put_u8(u8::from(vote.leadership_transfer));
             }
             Request::Snapshot { vote, checkpoint } => {
-                put_vote(&mut head, vote);
-                head.put_u64_le(checkpoint.last.term);
-                head.put_u64_le(checkpoint.last.index);
-                head.put_u64_le(checkpoint.offset);
-                head.put_u32_le(len32(checkpoint.membership.len()));
-                return Payload::new([head.freeze(), checkpoint.membership.clone(), checkpoint.machine.clone()]);
+                put_vote(&mut header, vote);
+                header.put_u64_le(checkpoint.last.term);
+                header.put_u64_le(checkpoint.last.index);
+                header.put_u64_le(checkpoint.offset);
+                header.put_u32_le(len_as_u32(checkpoint.membership.len()));
+                return Payload::new([header.freeze(), checkpoint.membership.clone(), checkpoint.machine.clone()]);
             }
             Request::Transfer(request) => {
-                put_vote(&mut head, request.from_leader());
-                head.put_u64_le(request.to_node_id().0);
-                put_log_id(&mut head, request.last_log_id());
+                put_vote(&mut header, request.from_leader());
+                header.put_u64_le(request.to_node_id().0);
+                put_log_id(&mut header, request.last_log_id());
             }
-            Request::Elect { term } => head.put_u64_le(*term),
-            Request::Greet => {}
+            Request::Elect { term } => header.put_u64_le(*term),
+            Request::FindLeader => {}
         }
-        head.freeze().into()
+        header.freeze().into()
     }
 
     /// Decodes only the route, which is enough to find the replica.
-    pub(super) fn route(message: &Payload) -> Result<Route, Malformed> {
-        let Some(mut head) = message.slice(0..ROUTE_BYTES) else {
+    pub(super) fn decode_route(message: &Payload) -> Result<Route, DecodeError> {
+        let Some(mut header) = message.slice(0..ROUTE_BYTES) else {
             return malformed("message is shorter than its routing header");
         };
-        let version = head.try_get_u8()?;
+        let version = header.try_get_u8()?;
         if version != VERSION {
             return malformed(format!("unsupported message version {version}, expected {VERSION}"));
         }
 
-        head.advance(1);
+        header.advance(1);
         Ok(Route {
-            group: GroupId(head.try_get_u64_le()?),
-            from: ReplicaId(head.try_get_u64_le()?),
-            to: ReplicaId(head.try_get_u64_le()?),
+            group: GroupId(header.try_get_u64_le()?),
+            from: ReplicaId(header.try_get_u64_le()?),
+            to: ReplicaId(header.try_get_u64_le()?),
         })
     }
 
-    pub(super) fn decode(message: &Payload) -> Result<(Route, Request), Malformed> {
-        let route = Self::route(message)?;
+    pub(super) fn decode(message: &Payload) -> Result<(Route, Request), DecodeError> {
+        let route = Self::decode_route(message)?;
         let mut body = message.contiguous();
         body.advance(1);
         let kind = body.try_get_u8()?;
         body.advance(ROUTE_BYTES - 2);
 
         let request = match kind {
-            1 => Request::Append { stream: body.try_get_u64_le()?, append: take_append(&mut body)? },
+            1 => Request::Append { stream_id: body.try_get_u64_le()?, append: take_append(&mut body)? },
             2 => Request::Heartbeat(take_append(&mut body)?),
             3 => Request::Vote(take_vote_request(&mut body)?),
             4 => Request::PreVote(take_vote_request(&mut body)?),
             5 => {
                 let vote = take_vote(&mut body)?;
-                let last = take_id(&mut body)?;
+                let last = take_term_and_index(&mut body)?;
                 let offset = body.try_get_u64_le()?;
                 let membership = take_bytes(&mut body)?;
                 Request::Snapshot { vote, checkpoint: log::Checkpoint { last, offset, membership, machine: body } }
             }
             6 => {
                 let vote = take_vote(&mut body)?;
-                let heir = ReplicaId(body.try_get_u64_le()?);
-                Request::Transfer(TransferLeaderRequest::new(vote, heir, take_log_id(&mut body)?))
+                let target = ReplicaId(body.try_get_u64_le()?);
+                Request::Transfer(TransferLeaderRequest::new(vote, target, take_log_id(&mut body)?))
             }
             7 => Request::Elect { term: body.try_get_u64_le()? },
-            8 => Request::Greet,
+            8 => Request::FindLeader,
             _ => return malformed(format!("unknown request kind {kind}")),
         };
         Ok((route, request))
@@ -202,14 +204,14 @@ impl Reply {
         match self {
             Reply::UnknownReplica => out.put_u8(0),
             Reply::Stopped => out.put_u8(1),
-            Reply::StreamEnded => out.put_u8(2),
+            Reply::StreamClosed => out.put_u8(2),
             Reply::Append(Ok(matching)) => {
                 out.put_u8(3);
                 put_log_id(&mut out, matching.as_ref());
             }
-            Reply::Append(Err(StreamAppendError::Conflict(at))) => {
+            Reply::Append(Err(StreamAppendError::Conflict(conflict))) => {
                 out.put_u8(4);
-                put_log_id(&mut out, Some(at));
+                put_log_id(&mut out, Some(conflict));
             }
             Reply::Append(Err(StreamAppendError::HigherVote(vote))) => {
                 out.put_u8(5);
@@ -225,23 +227,23 @@ impl Reply {
                 out.put_u8(7);
                 put_vote(&mut out, vote);
             }
-            Reply::Transfer(taken) => {
+            Reply::Transfer(accepted) => {
                 out.put_u8(8);
-                out.put_u8(u8::from(*taken));
+                out.put_u8(u8::from(*accepted));
             }
         }
         out.freeze().into()
     }
 
-    pub(super) fn decode(message: &Payload) -> Result<Reply, Malformed> {
+    pub(super) fn decode(message: &Payload) -> Result<Reply, DecodeError> {
         let mut body = message.contiguous();
         Ok(match body.try_get_u8()? {
             0 => Reply::UnknownReplica,
             1 => Reply::Stopped,
-            2 => Reply::StreamEnded,
+            2 => Reply::StreamClosed,
             3 => Reply::Append(Ok(take_log_id(&mut body)?)),
             4 => match take_log_id(&mut body)? {
-                Some(at) => Reply::Append(Err(StreamAppendError::Conflict(at))),
+                Some(conflict) => Reply::Append(Err(StreamAppendError::Conflict(conflict))),
                 None => return malformed("conflict reply has no log id"),
             },
             5 => Reply::Append(Err(StreamAppendError::HigherVote(take_vote(&mut body)?))),
@@ -264,51 +266,54 @@ pub(super) fn encode_vote(vote: &Vote) -> Bytes {
     out.freeze()
 }
 
-pub(super) fn decode_vote(mut bytes: Bytes) -> Result<Vote, Malformed> {
+pub(super) fn decode_vote(mut bytes: Bytes) -> Result<Vote, DecodeError> {
     take_vote(&mut bytes)
 }
 
 /// Raft's metadata in a checkpoint (a snapshot of the state machine), stored beside the machine's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Beside {
+pub(super) struct CheckpointMetadata {
     /// Payload bytes applied since the end of the last log segment.
-    pub(super) since_boundary: u64,
+    pub(super) bytes_since_boundary: u64,
     /// The membership in effect at the checkpoint.
     pub(super) membership: StoredMembership,
 }
 
-impl Beside {
+impl CheckpointMetadata {
     pub(super) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
         out.put_u8(VERSION);
-        out.put_u64_le(self.since_boundary);
+        out.put_u64_le(self.bytes_since_boundary);
         put_log_id(&mut out, self.membership.log_id().as_ref());
         put_membership(&mut out, self.membership.membership());
         out.freeze()
     }
 
-    pub(super) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
+    pub(super) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let version = bytes.try_get_u8()?;
         if version != VERSION {
             return malformed(format!("unsupported checkpoint metadata version {version}, expected {VERSION}"));
         }
-        let since_boundary = bytes.try_get_u64_le()?;
-        let at = take_log_id(&mut bytes)?;
-        Ok(Beside { since_boundary, membership: StoredMembership::new(at, take_membership(&mut bytes)?) })
+        let bytes_since_boundary = bytes.try_get_u64_le()?;
+        let membership_log_id = take_log_id(&mut bytes)?;
+        Ok(CheckpointMetadata {
+            bytes_since_boundary,
+            membership: StoredMembership::new(membership_log_id, take_membership(&mut bytes)?),
+        })
     }
 }
 
 /// Converts an openraft entry to a log entry.
-pub(super) fn to_log(entry: Entry) -> log::Entry {
-    let (kind, payload) = to_content(&entry.payload);
+pub(super) fn to_log_entry(entry: Entry) -> log::Entry {
+    let (kind, payload) = encode_content(&entry.payload);
     log::Entry { index: entry.log_id.index, term: entry.log_id.leader_id.term, kind, payload }
 }
 
-fn to_content(content: &Content) -> (u8, Payload) {
+fn encode_content(content: &EntryContent) -> (u8, Payload) {
     match content {
-        Content::Blank => (BLANK, Payload::default()),
-        Content::Normal(proposal) => (COMMAND, proposal.payload.clone()),
-        Content::Membership(membership) => {
+        EntryContent::Blank => (BLANK, Payload::default()),
+        EntryContent::Normal(proposal) => (COMMAND, proposal.payload.clone()),
+        EntryContent::Membership(membership) => {
             let mut out = BytesMut::with_capacity(64);
             put_membership(&mut out, membership);
             (MEMBERSHIP, out.freeze().into())
@@ -317,41 +322,41 @@ fn to_content(content: &Content) -> (u8, Payload) {
 }
 
 /// Converts a log entry to an openraft entry.
-pub(super) fn from_log(entry: log::Entry) -> Result<Entry, Malformed> {
-    let payload = from_content(entry.kind, entry.payload)?;
+pub(super) fn from_log_entry(entry: log::Entry) -> Result<Entry, DecodeError> {
+    let payload = decode_content(entry.kind, entry.payload)?;
     Ok(Entry { log_id: LogId::new_term_index(entry.term, entry.index), payload })
 }
 
-fn from_content(kind: u8, payload: Payload) -> Result<Content, Malformed> {
+fn decode_content(kind: u8, payload: Payload) -> Result<EntryContent, DecodeError> {
     Ok(match kind {
-        BLANK => Content::Blank,
-        COMMAND => Content::Normal(Proposal { payload, id: None }),
-        MEMBERSHIP => Content::Membership(take_membership(&mut payload.contiguous())?),
+        BLANK => EntryContent::Blank,
+        COMMAND => EntryContent::Normal(Proposal { payload, id: None }),
+        MEMBERSHIP => EntryContent::Membership(take_membership(&mut payload.contiguous())?),
         _ => return malformed(format!("unknown entry kind {kind}")),
     })
 }
 
-fn with_entries(mut head: BytesMut, append: &AppendEntriesRequest<Types>) -> Payload {
-    put_vote(&mut head, &append.vote);
-    put_log_id(&mut head, append.prev_log_id.as_ref());
-    put_log_id(&mut head, append.leader_commit.as_ref());
-    head.put_u32_le(len32(append.entries.len()));
-    head.reserve(append.entries.len() * 13);
+fn encode_append(mut header: BytesMut, append: &AppendEntriesRequest<TypeConfig>) -> Payload {
+    put_vote(&mut header, &append.vote);
+    put_log_id(&mut header, append.prev_log_id.as_ref());
+    put_log_id(&mut header, append.leader_commit.as_ref());
+    header.put_u32_le(len_as_u32(append.entries.len()));
+    header.reserve(append.entries.len() * 13);
 
     let mut contents = Vec::with_capacity(append.entries.len());
     for entry in &append.entries {
-        let (kind, payload) = to_content(&entry.payload);
-        head.put_u64_le(entry.log_id.leader_id.term);
-        head.put_u8(kind);
-        head.put_u32_le(len32(payload.len()));
+        let (kind, payload) = encode_content(&entry.payload);
+        header.put_u64_le(entry.log_id.leader_id.term);
+        header.put_u8(kind);
+        header.put_u32_le(len_as_u32(payload.len()));
         contents.push(payload);
     }
 
     let parts = contents.iter().flat_map(|payload| payload.parts().iter().cloned());
-    Payload::new(std::iter::once(head.freeze()).chain(parts))
+    Payload::new(std::iter::once(header.freeze()).chain(parts))
 }
 
-fn take_append(body: &mut Bytes) -> Result<AppendEntriesRequest<Types>, Malformed> {
+fn take_append(body: &mut Bytes) -> Result<AppendEntriesRequest<TypeConfig>, DecodeError> {
     let vote = take_vote(body)?;
     let prev_log_id = take_log_id(body)?;
     let leader_commit = take_log_id(body)?;
@@ -361,24 +366,24 @@ fn take_append(body: &mut Bytes) -> Result<AppendEntriesRequest<Types>, Malforme
         return malformed(format!("entry count {count} is too large for the remaining {} bytes", body.remaining()));
     }
 
-    let first = prev_log_id.as_ref().map_or(0, |prev| prev.index + 1);
-    let mut heads = Vec::with_capacity(count);
+    let first_index = prev_log_id.as_ref().map_or(0, |prev| prev.index + 1);
+    let mut headers = Vec::with_capacity(count);
     for _ in 0..count {
-        heads.push((take_term(body)?, body.try_get_u8()?, body.try_get_u32_le()? as usize));
+        headers.push((take_term(body)?, body.try_get_u8()?, body.try_get_u32_le()? as usize));
     }
 
     let mut entries = Vec::with_capacity(count);
-    for (index, (term, kind, len)) in (first..).zip(heads) {
+    for (index, (term, kind, len)) in (first_index..).zip(headers) {
         if len > body.remaining() {
             return malformed("truncated entry");
         }
-        let payload = from_content(kind, body.split_to(len).into())?;
-        entries.push(Entry { log_id: log_id(log::LogId { term, index }), payload });
+        let payload = decode_content(kind, body.split_to(len).into())?;
+        entries.push(Entry { log_id: to_openraft_log_id(log::LogId { term, index }), payload });
     }
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-fn take_vote_request(body: &mut Bytes) -> Result<VoteRequest<Types>, Malformed> {
+fn take_vote_request(body: &mut Bytes) -> Result<VoteRequest<TypeConfig>, DecodeError> {
     let mut request = VoteRequest::new(take_vote(body)?, take_log_id(body)?);
     request.leadership_transfer = body.try_get_u8()? != 0;
     Ok(request)
@@ -390,7 +395,7 @@ fn put_vote(out: &mut BytesMut, vote: &Vote) {
     out.put_u8(u8::from(vote.committed));
 }
 
-fn take_vote(body: &mut Bytes) -> Result<Vote, Malformed> {
+fn take_vote(body: &mut Bytes) -> Result<Vote, DecodeError> {
     let term = take_term(body)?;
     let voted_for = ReplicaId(body.try_get_u64_le()?);
     Ok(match body.try_get_u8()? {
@@ -410,14 +415,14 @@ fn put_log_id(out: &mut BytesMut, id: Option<&LogId>) {
     }
 }
 
-fn take_log_id(body: &mut Bytes) -> Result<Option<LogId>, Malformed> {
+fn take_log_id(body: &mut Bytes) -> Result<Option<LogId>, DecodeError> {
     Ok(match body.try_get_u8()? {
         0 => None,
-        _ => Some(log_id(take_id(body)?)),
+        _ => Some(to_openraft_log_id(take_term_and_index(body)?)),
     })
 }
 
-fn take_id(body: &mut Bytes) -> Result<log::LogId, Malformed> {
+fn take_term_and_index(body: &mut Bytes) -> Result<log::LogId, DecodeError> {
     let id = log::LogId { term: take_term(body)?, index: body.try_get_u64_le()? };
     if id.index > INDEX_MAX {
         return malformed(format!("index of entry {id:?} exceeds the maximum of {INDEX_MAX}"));
@@ -425,7 +430,7 @@ fn take_id(body: &mut Bytes) -> Result<log::LogId, Malformed> {
     Ok(id)
 }
 
-fn take_term(body: &mut Bytes) -> Result<u64, Malformed> {
+fn take_term(body: &mut Bytes) -> Result<u64, DecodeError> {
     let term = body.try_get_u64_le()?;
     if term > TERM_MAX {
         return malformed(format!("term {term} exceeds the maximum of {TERM_MAX}"));
@@ -435,21 +440,21 @@ fn take_term(body: &mut Bytes) -> Result<u64, Malformed> {
 
 fn put_membership(out: &mut BytesMut, membership: &Membership) {
     let configs = membership.get_joint_config();
-    out.put_u32_le(len32(configs.len()));
+    out.put_u32_le(len_as_u32(configs.len()));
     for config in configs {
-        out.put_u32_le(len32(config.len()));
+        out.put_u32_le(len_as_u32(config.len()));
         config.iter().for_each(|replica| out.put_u64_le(replica.0));
     }
 
     let nodes: Vec<_> = membership.nodes().collect();
-    out.put_u32_le(len32(nodes.len()));
+    out.put_u32_le(len_as_u32(nodes.len()));
     for (replica, node) in nodes {
         out.put_u64_le(replica.0);
         out.put_u32_le(node.0);
     }
 }
 
-fn take_membership(body: &mut Bytes) -> Result<Membership, Malformed> {
+fn take_membership(body: &mut Bytes) -> Result<Membership, DecodeError> {
     let mut configs = Vec::new();
     for _ in 0..body.try_get_u32_le()? {
         let mut config = BTreeSet::new();
@@ -467,10 +472,10 @@ fn take_membership(body: &mut Bytes) -> Result<Membership, Malformed> {
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
-    Membership::new(configs, nodes).map_err(|error| Malformed(error.to_string()))
+    Membership::new(configs, nodes).map_err(|error| DecodeError(error.to_string()))
 }
 
-fn take_bytes(body: &mut Bytes) -> Result<Bytes, Malformed> {
+fn take_bytes(body: &mut Bytes) -> Result<Bytes, DecodeError> {
     let len = body.try_get_u32_le()? as usize;
     if len > body.remaining() {
         return malformed(format!("truncated field: expected {len} bytes, found {}", body.remaining()));
@@ -478,7 +483,7 @@ fn take_bytes(body: &mut Bytes) -> Result<Bytes, Malformed> {
     Ok(body.split_to(len))
 }
 
-fn len32(len: usize) -> u32 {
+fn len_as_u32(len: usize) -> u32 {
     u32::try_from(len).expect("messages and entries are far below 4 GiB")
 }
 
@@ -491,15 +496,15 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn appends_come_back_as_they_were_and_share_their_payload() {
+    fn append_round_trips_without_copying_payload() {
         let Samples { requests, entries, .. } = samples();
         let bytes = requests[0].encode(ROUTE).contiguous();
         let (route, request) = Request::decode(&bytes.clone().into()).unwrap();
         assert_eq!(route, ROUTE);
-        let Request::Append { stream: 6, append } = request else { panic!("{request:?}") };
+        let Request::Append { stream_id: 6, append } = request else { panic!("{request:?}") };
         assert_eq!(append.entries, entries);
         assert_eq!(append.prev_log_id, Some(LogId::new_term_index(2, 4)));
-        let Content::Normal(proposal) = &append.entries[1].payload else { panic!("{append:?}") };
+        let EntryContent::Normal(proposal) = &append.entries[1].payload else { panic!("{append:?}") };
         let shared = proposal.payload.parts().iter().all(|part| bytes.as_ptr_range().contains(&part.as_ptr()));
         assert!(shared && !proposal.payload.is_empty(), "the payload was copied");
     }
@@ -507,36 +512,50 @@ mod tests {
     /// Indexes near `u64::MAX` would overflow when incremented, and terms must fit the 31 bits of the leader epochs
     /// that clients see.
     #[test]
-    fn indexes_and_terms_that_no_log_has_are_refused() {
-        let append = |change: fn(&mut AppendEntriesRequest<Types>)| {
-            let Request::Append { stream, mut append } = samples().requests.swap_remove(0) else { unreachable!() };
-            change(&mut append);
-            let bytes = Request::Append { stream, append }.encode(ROUTE).contiguous();
-            Request::decode(&bytes.into()).map(drop).map_err(|Malformed(why)| why)
+    fn out_of_range_indexes_and_terms_are_rejected() {
+        let decode_modified = |change: fn(&mut AppendEntriesRequest<TypeConfig>)| {
+            let Request::Append { stream_id: stream, append: mut decode_modified } = samples().requests.swap_remove(0)
+            else {
+                unreachable!()
+            };
+            change(&mut decode_modified);
+            let bytes = Request::Append { stream_id: stream, append: decode_modified }.encode(ROUTE).contiguous();
+            Request::decode(&bytes.into()).map(drop).map_err(|DecodeError(reason)| reason)
         };
 
-        append(|append| append.prev_log_id = Some(LogId::new_term_index(2, INDEX_MAX))).unwrap();
-        let why = append(|append| append.prev_log_id = Some(LogId::new_term_index(2, u64::MAX))).unwrap_err();
-        assert!(why.starts_with("index of entry"), "{why}");
-        append(|append| append.leader_commit = Some(LogId::new_term_index(2, INDEX_MAX + 1))).unwrap_err();
+        decode_modified(|decode_modified| decode_modified.prev_log_id = Some(LogId::new_term_index(2, INDEX_MAX)))
+            .unwrap();
+        let reason =
+            decode_modified(|decode_modified| decode_modified.prev_log_id = Some(LogId::new_term_index(2, u64::MAX)))
+                .unwrap_err();
+        assert!(reason.starts_with("index of entry"), "{reason}");
+        decode_modified(|decode_modified| {
+            decode_modified.leader_commit = Some(LogId::new_term_index(2, INDEX_MAX + 1))
+        })
+        .unwrap_err();
 
-        append(|append| append.entries[0].log_id = LogId::new_term_index(TERM_MAX, 5)).unwrap();
-        let why = append(|append| append.entries[0].log_id = LogId::new_term_index(TERM_MAX + 1, 5)).unwrap_err();
-        assert!(why.starts_with("term 2147483648 exceeds the maximum"), "{why}");
-        append(|append| append.vote = Vote::new_committed(TERM_MAX + 1, ReplicaId(7))).unwrap_err();
+        decode_modified(|decode_modified| decode_modified.entries[0].log_id = LogId::new_term_index(TERM_MAX, 5))
+            .unwrap();
+        let reason = decode_modified(|decode_modified| {
+            decode_modified.entries[0].log_id = LogId::new_term_index(TERM_MAX + 1, 5)
+        })
+        .unwrap_err();
+        assert!(reason.starts_with("term 2147483648 exceeds the maximum"), "{reason}");
+        decode_modified(|decode_modified| decode_modified.vote = Vote::new_committed(TERM_MAX + 1, ReplicaId(7)))
+            .unwrap_err();
     }
 
     /// Pins the wire and disk encoding of every kind of request, reply, entry and stored state.
     #[test]
-    fn bytes_are_what_they_were() {
+    fn encoding_matches_golden_files() {
         use crate::testing::golden;
-        let Samples { requests, replies, entries, beside, vote } = samples();
+        let Samples { requests, replies, entries, checkpoint_metadata: metadata, vote } = samples();
 
         for request in &requests {
             let bytes = request.encode(ROUTE).contiguous();
             golden(&format!("peers/raft-request-{}-v{VERSION}.hex", request.kind()), &bytes);
-            let (route, read) = Request::decode(&bytes.clone().into()).unwrap();
-            assert_eq!((route, read.encode(ROUTE).contiguous()), (ROUTE, bytes));
+            let (route, decoded) = Request::decode(&bytes.clone().into()).unwrap();
+            assert_eq!((route, decoded.encode(ROUTE).contiguous()), (ROUTE, bytes));
         }
 
         for reply in &replies {
@@ -546,42 +565,43 @@ mod tests {
         }
 
         for entry in entries {
-            let log::Entry { kind, payload, .. } = to_log(entry);
+            let log::Entry { kind, payload, .. } = to_log_entry(entry);
             golden(&format!("log/entry-{kind}.hex"), &payload.contiguous());
         }
 
         golden("log/vote.hex", &encode_vote(&vote));
-        golden(&format!("log/beside-checkpoint-v{VERSION}.hex"), &beside.encode());
+        golden(&format!("log/beside-checkpoint-v{VERSION}.hex"), &metadata.encode());
     }
 
     /// Every kind of request, reply and entry that decodes needs a sample, or no golden file would pin its encoding.
     #[test]
-    fn there_is_a_sample_of_every_kind() {
-        fn read<T>(decode: impl Fn(u8) -> Result<T, Malformed>) -> Vec<u8> {
-            let unknown = |Malformed(why): Malformed| why.starts_with("unknown ") && why.contains(" kind ");
+    fn samples_cover_every_kind() {
+        fn known_kinds<T>(decode: impl Fn(u8) -> Result<T, DecodeError>) -> Vec<u8> {
+            let unknown =
+                |DecodeError(reason): DecodeError| reason.starts_with("unknown ") && reason.contains(" kind ");
             (0..=u8::MAX).filter(|kind| !decode(*kind).is_err_and(unknown)).collect()
         }
 
         let Samples { requests, replies, entries, .. } = samples();
-        let head = Request::Greet.encode(ROUTE).contiguous();
-        let request = |kind| Request::decode(&Bytes::from([&[VERSION, kind], &head[2..]].concat()).into());
-        assert_eq!(read(request), requests.iter().map(Request::kind).collect::<Vec<_>>());
+        let header = Request::FindLeader.encode(ROUTE).contiguous();
+        let request = |kind| Request::decode(&Bytes::from([&[VERSION, kind], &header[2..]].concat()).into());
+        assert_eq!(known_kinds(request), requests.iter().map(Request::kind).collect::<Vec<_>>());
 
         let reply = |kind| Reply::decode(&Bytes::from(vec![kind]).into());
-        assert_eq!(read(reply), replies.iter().map(|reply| reply.encode().contiguous()[0]).collect::<Vec<_>>());
+        assert_eq!(known_kinds(reply), replies.iter().map(|reply| reply.encode().contiguous()[0]).collect::<Vec<_>>());
 
-        let entry = |kind| from_content(kind, Payload::default());
-        assert_eq!(read(entry), entries.into_iter().map(|entry| to_log(entry).kind).collect::<Vec<_>>());
+        let entry = |kind| decode_content(kind, Payload::default());
+        assert_eq!(known_kinds(entry), entries.into_iter().map(|entry| to_log_entry(entry).kind).collect::<Vec<_>>());
     }
 
     #[test]
-    fn what_a_checkpoint_keeps_comes_back() {
+    fn checkpoint_metadata_round_trips() {
         let nodes = BTreeMap::from([(ReplicaId(1), NodeId(1)), (ReplicaId(2), NodeId(2))]);
         let joint = vec![BTreeSet::from([ReplicaId(1)]), BTreeSet::from([ReplicaId(2)])];
         let membership =
             StoredMembership::new(Some(LogId::new_term_index(1, 0)), Membership::new(joint, nodes).unwrap());
-        for beside in [Beside { since_boundary: 17, membership }, Beside::default()] {
-            assert_eq!(Beside::decode(beside.encode()).unwrap(), beside);
+        for metadata in [CheckpointMetadata { bytes_since_boundary: 17, membership }, CheckpointMetadata::default()] {
+            assert_eq!(CheckpointMetadata::decode(metadata.encode()).unwrap(), metadata);
         }
     }
 
@@ -596,7 +616,7 @@ mod tests {
             message.extend(&bytes);
             let _ = Request::decode(&Bytes::from(message).into());
             let _ = Reply::decode(&Bytes::from(bytes.clone()).into());
-            let _ = Beside::decode(bytes.into());
+            let _ = CheckpointMetadata::decode(bytes.into());
         }
     }
 }

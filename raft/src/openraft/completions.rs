@@ -13,54 +13,54 @@ use std::{
 use tokio::sync::mpsc;
 
 /// Completions handled per wake-up before other tasks get to run.
-const AT_ONCE: usize = 1024;
+const BATCH_SIZE: usize = 1024;
 
-type Completed = (Done, io::Result<()>);
+type Completion = (Done, io::Result<()>);
 
 /// A node's completion channels, one per runtime.
 #[derive(Default)]
-pub(super) struct Completions(Mutex<HashMap<ThreadId, mpsc::WeakUnboundedSender<Completed>>>);
+pub(super) struct Completions(Mutex<HashMap<ThreadId, mpsc::WeakUnboundedSender<Completion>>>);
 
 /// The completion channel to one runtime. Clones share it; it closes with the last one.
 #[derive(Clone)]
-pub(super) struct CompletionSender(mpsc::UnboundedSender<Completed>);
+pub(super) struct CompletionSender(mpsc::UnboundedSender<Completion>);
 
 impl Completions {
     /// Returns the channel to the current runtime, which is single-threaded.
-    pub(super) fn here(&self, env: &Env) -> CompletionSender {
-        let mut ways = self.0.lock();
-        let way = ways.entry(thread::current().id());
-        if let std::collections::hash_map::Entry::Occupied(way) = &way
-            && let Some(sender) = way.get().upgrade()
+    pub(super) fn sender_for_current_runtime(&self, env: &Env) -> CompletionSender {
+        let mut channels = self.0.lock();
+        let entry = channels.entry(thread::current().id());
+        if let std::collections::hash_map::Entry::Occupied(entry) = &entry
+            && let Some(sender) = entry.get().upgrade()
         {
             return CompletionSender(sender);
         }
 
-        let (sender, mut completed) = mpsc::unbounded_channel::<Completed>();
-        let vital = env.clone();
+        let (sender, mut receiver) = mpsc::unbounded_channel::<Completion>();
+        let task_env = env.clone();
         env.spawn_critical("log completion dispatcher", async move {
-            let mut taken = Vec::new();
-            while completed.recv_many(&mut taken, AT_ONCE).await > 0 {
-                for (done, result) in taken.drain(..) {
+            let mut batch = Vec::new();
+            while receiver.recv_many(&mut batch, BATCH_SIZE).await > 0 {
+                for (done, result) in batch.drain(..) {
                     // A panicking callback fails the node, but the remaining callbacks still run.
-                    vital.run_critical_step("log completion callback", || done(result));
+                    task_env.run_critical_step("log completion callback", || done(result));
                 }
             }
             Ok(())
         });
 
-        way.insert_entry(sender.downgrade());
+        entry.insert_entry(sender.downgrade());
         CompletionSender(sender)
     }
 }
 
 impl CompletionSender {
     /// Wraps `done` so that it runs on this channel's runtime.
-    pub(super) fn back(&self, done: impl FnOnce(io::Result<()>) + Send + 'static) -> Done {
-        let way = self.clone();
+    pub(super) fn wrap(&self, done: impl FnOnce(io::Result<()>) + Send + 'static) -> Done {
+        let sender = self.clone();
         Box::new(move |result| {
             // An error means that the runtime is gone, and the waiter with it.
-            let _ = way.0.send((Box::new(done), result));
+            let _ = sender.0.send((Box::new(done), result));
         })
     }
 }
@@ -72,58 +72,60 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn what_another_thread_completes_is_taken_here_and_in_its_order() {
+    async fn completions_from_another_thread_run_in_order_on_the_runtime() {
         let completions = Completions::default();
-        let way = completions.here(&Env::real());
-        let other = completions.here(&Env::real());
-        assert!(way.0.same_channel(&other.0), "expected one channel per runtime");
+        let sender = completions.sender_for_current_runtime(&Env::real());
+        let other = completions.sender_for_current_runtime(&Env::real());
+        assert!(sender.0.same_channel(&other.0), "expected one channel per runtime");
 
-        let here = thread::current().id();
-        let taken = Arc::new(Mutex::new(Vec::new()));
-        let (all, done) = oneshot::channel();
-        let mut waiting: Vec<Done> = Vec::new();
-        for n in 0..3 * AT_ONCE {
-            let taken = taken.clone();
-            let way = if n % 2 == 0 { &way } else { &other };
-            waiting.push(way.back(move |result| taken.lock().push((thread::current().id(), n, result.is_ok()))));
+        let runtime_thread = thread::current().id();
+        let calls = Arc::new(Mutex::new(Vec::new()));
+        let (finished, done) = oneshot::channel();
+        let mut callbacks: Vec<Done> = Vec::new();
+        for n in 0..3 * BATCH_SIZE {
+            let calls = calls.clone();
+            let sender = if n % 2 == 0 { &sender } else { &other };
+            callbacks.push(sender.wrap(move |result| calls.lock().push((thread::current().id(), n, result.is_ok()))));
         }
-        waiting.push(way.back(move |_| all.send(()).unwrap()));
+        callbacks.push(sender.wrap(move |_| finished.send(()).unwrap()));
 
         let complete = move || {
-            for (n, done) in waiting.into_iter().enumerate() {
+            for (n, done) in callbacks.into_iter().enumerate() {
                 done(if n % 5 == 0 { Err(io::ErrorKind::Other.into()) } else { Ok(()) });
             }
         };
         Env::real().spawn_thread("test-log", move || Box::pin(async move { complete() })).unwrap();
         done.await.unwrap();
 
-        let expected: Vec<_> = (0..3 * AT_ONCE).map(|n| (here, n, n % 5 != 0)).collect();
-        assert!(*taken.lock() == expected);
+        let expected: Vec<_> = (0..3 * BATCH_SIZE).map(|n| (runtime_thread, n, n % 5 != 0)).collect();
+        assert!(*calls.lock() == expected);
     }
 
     #[tokio::test]
-    async fn one_that_panics_fails_the_node_and_the_others_are_told() {
+    async fn panicking_callback_fails_node_but_later_callbacks_run() {
         let env = Env::real();
-        let way = Completions::default().here(&env);
-        let (told, heard) = oneshot::channel();
-        way.back(|_| panic!("injected panic"))(Ok(()));
-        way.back(move |_| told.send(()).unwrap())(Ok(()));
-        heard.await.unwrap();
+        let sender = Completions::default().sender_for_current_runtime(&env);
+        let (done, completed) = oneshot::channel();
+        sender.wrap(|_| panic!("injected panic"))(Ok(()));
+        sender.wrap(move |_| done.send(()).unwrap())(Ok(()));
+        completed.await.unwrap();
         assert_eq!(env.failed().await, "log completion callback panicked: injected panic");
     }
 
     #[test]
-    fn a_runtime_that_is_gone_is_told_nothing_and_the_next_one_has_its_own_way() {
+    fn dropped_runtime_discards_completions_and_new_runtime_gets_new_channel() {
         let completions = Completions::default();
         let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let late = runtime().block_on(async {
-            completions.here(&Env::real()).back(|_| panic!("callback ran after its runtime was dropped"))
+        let late_callback = runtime().block_on(async {
+            completions
+                .sender_for_current_runtime(&Env::real())
+                .wrap(|_| panic!("callback ran after its runtime was dropped"))
         });
-        late(Ok(()));
+        late_callback(Ok(()));
         runtime().block_on(async {
-            let (told, heard) = oneshot::channel();
-            completions.here(&Env::real()).back(move |_| told.send(()).unwrap())(Ok(()));
-            heard.await.unwrap();
+            let (done, completed) = oneshot::channel();
+            completions.sender_for_current_runtime(&Env::real()).wrap(move |_| done.send(()).unwrap())(Ok(()));
+            completed.await.unwrap();
         });
     }
 }

@@ -1,8 +1,8 @@
 //! Fuzzing of the decoders of Raft messages and stored Raft state.
 
 use super::{
-    codec::{self, BLANK, Beside, COMMAND, MEMBERSHIP, Reply, Request, Route},
-    types::{Content, Entry, LogId, Membership, Proposal, StoredMembership, Vote},
+    codec::{self, BLANK, COMMAND, CheckpointMetadata, MEMBERSHIP, Reply, Request, Route},
+    types::{Entry, EntryContent, LogId, Membership, Proposal, StoredMembership, Vote},
 };
 use crate::{GroupId, NodeId, Payload, ReplicaId, log};
 use ::openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest, VoteResponse};
@@ -11,26 +11,29 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Decodes `data` with the decoder that `selector` selects, and checks that a decoded value survives another encoding
 /// and decoding.
-pub(crate) fn message(what: u8, data: &[u8]) {
+pub(crate) fn check_round_trip(selector: u8, data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let payload = Payload::from(bytes.clone());
 
-    match what {
+    match selector {
         0 => {
-            let again = |payload: &Payload| Request::decode(payload).map(|(route, request)| request.encode(route));
-            let Ok(first) = again(&payload) else { return };
-            assert_eq!(Request::route(&payload).ok(), Request::route(&first).ok());
+            let reencode = |payload: &Payload| Request::decode(payload).map(|(route, request)| request.encode(route));
+            let Ok(first) = reencode(&payload) else { return };
+            assert_eq!(Request::decode_route(&payload).ok(), Request::decode_route(&first).ok());
             assert!(first.len() <= payload.len(), "re-encoded {} bytes from {}", first.len(), payload.len());
-            assert_eq!(again(&first).expect("an encoded value must decode"), first);
+            assert_eq!(reencode(&first).expect("an encoded value must decode"), first);
         }
         1 => {
-            let again = |payload: &Payload| Reply::decode(payload).map(|reply| reply.encode());
-            let Ok(first) = again(&payload) else { return };
-            assert_eq!(again(&first).expect("an encoded value must decode"), first);
+            let reencode = |payload: &Payload| Reply::decode(payload).map(|reply| reply.encode());
+            let Ok(first) = reencode(&payload) else { return };
+            assert_eq!(reencode(&first).expect("an encoded value must decode"), first);
         }
         2 => {
-            let Ok(beside) = Beside::decode(bytes) else { return };
-            assert_eq!(Beside::decode(beside.encode()).expect("an encoded value must decode"), beside);
+            let Ok(checkpoint_metadata) = CheckpointMetadata::decode(bytes) else { return };
+            assert_eq!(
+                CheckpointMetadata::decode(checkpoint_metadata.encode()).expect("an encoded value must decode"),
+                checkpoint_metadata
+            );
         }
         3 => {
             let Ok(vote) = codec::decode_vote(bytes) else { return };
@@ -39,11 +42,12 @@ pub(crate) fn message(what: u8, data: &[u8]) {
         kind => {
             let kind = if kind == 4 { MEMBERSHIP } else { data.first().copied().unwrap_or(COMMAND) };
             let stored = log::Entry { index: 7, term: 3, kind, payload };
-            let Ok(entry) = codec::from_log(stored) else { return };
-            let decoded = codec::from_log(codec::to_log(entry.clone())).expect("an encoded value must decode");
+            let Ok(entry) = codec::from_log_entry(stored) else { return };
+            let decoded =
+                codec::from_log_entry(codec::to_log_entry(entry.clone())).expect("an encoded value must decode");
             // A blank entry decodes without content, whatever bytes were stored in it.
             assert_eq!(decoded, entry);
-            assert!(kind == BLANK || matches!(entry.payload, Content::Normal(_) | Content::Membership(_)));
+            assert!(kind == BLANK || matches!(entry.payload, EntryContent::Normal(_) | EntryContent::Membership(_)));
         }
     }
 }
@@ -56,7 +60,7 @@ pub(super) struct Samples {
     pub(super) requests: Vec<Request>,
     pub(super) replies: Vec<Reply>,
     pub(super) entries: Vec<Entry>,
-    pub(super) beside: Beside,
+    pub(super) checkpoint_metadata: CheckpointMetadata,
     pub(super) vote: Vote,
 }
 
@@ -65,17 +69,20 @@ pub(super) fn samples() -> Samples {
     let joint = vec![BTreeSet::from([ReplicaId(7)]), BTreeSet::from([ReplicaId(7), ReplicaId(9)])];
     let membership = Membership::new(joint, nodes).expect("every voter has a node");
     let vote = Vote::new_committed(3, ReplicaId(7));
-    let at = LogId::new_term_index(2, 4);
+    let log_id = LogId::new_term_index(2, 4);
 
     let payload = Payload::new(["ab", "cd"].map(|part| Bytes::from_static(part.as_bytes())));
-    let contents =
-        [Content::Blank, Content::Normal(Proposal { payload, id: None }), Content::Membership(membership.clone())];
+    let contents = [
+        EntryContent::Blank,
+        EntryContent::Normal(Proposal { payload, id: None }),
+        EntryContent::Membership(membership.clone()),
+    ];
     let entry = |(index, payload)| Entry { log_id: LogId::new_term_index(3, index), payload };
     let entries: Vec<_> = (5..).zip(contents).map(entry).collect();
 
     let leader_commit = Some(LogId::new_term_index(1, 2));
-    let append = |entries| AppendEntriesRequest { vote, prev_log_id: Some(at), entries, leader_commit };
-    let asked = |leadership_transfer| VoteRequest { vote, last_log_id: Some(at), leadership_transfer };
+    let append = |entries| AppendEntriesRequest { vote, prev_log_id: Some(log_id), entries, leader_commit };
+    let vote_request = |leadership_transfer| VoteRequest { vote, last_log_id: Some(log_id), leadership_transfer };
     let checkpoint = log::Checkpoint {
         last: log::LogId { term: 2, index: 4 },
         offset: 40,
@@ -83,48 +90,49 @@ pub(super) fn samples() -> Samples {
         machine: Bytes::from_static(b"machine"),
     };
     let requests = vec![
-        Request::Append { stream: 6, append: append(entries.clone()) },
+        Request::Append { stream_id: 6, append: append(entries.clone()) },
         Request::Heartbeat(append(Vec::new())),
-        Request::Vote(asked(true)),
-        Request::PreVote(asked(false)),
+        Request::Vote(vote_request(true)),
+        Request::PreVote(vote_request(false)),
         Request::Snapshot { vote, checkpoint },
-        Request::Transfer(TransferLeaderRequest::new(vote, ReplicaId(9), Some(at))),
+        Request::Transfer(TransferLeaderRequest::new(vote, ReplicaId(9), Some(log_id))),
         Request::Elect { term: 3 },
-        Request::Greet,
+        Request::FindLeader,
     ];
 
     let replies = vec![
         Reply::UnknownReplica,
         Reply::Stopped,
-        Reply::StreamEnded,
-        Reply::Append(Ok(Some(at))),
-        Reply::Append(Err(StreamAppendError::Conflict(at))),
+        Reply::StreamClosed,
+        Reply::Append(Ok(Some(log_id))),
+        Reply::Append(Err(StreamAppendError::Conflict(log_id))),
         Reply::Append(Err(StreamAppendError::HigherVote(vote))),
-        Reply::Vote(VoteResponse { vote, vote_granted: true, last_log_id: Some(at) }),
+        Reply::Vote(VoteResponse { vote, vote_granted: true, last_log_id: Some(log_id) }),
         Reply::Snapshot(vote),
         Reply::Transfer(true),
     ];
 
-    let beside = Beside { since_boundary: 17, membership: StoredMembership::new(Some(at), membership) };
-    Samples { requests, replies, entries, beside, vote }
+    let checkpoint_metadata =
+        CheckpointMetadata { bytes_since_boundary: 17, membership: StoredMembership::new(Some(log_id), membership) };
+    Samples { requests, replies, entries, checkpoint_metadata, vote }
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let Samples { requests, replies, entries, beside, vote } = samples();
-    let of = |what: u8, bytes: &[u8]| [&[what], bytes].concat();
+    let Samples { requests, replies, entries, checkpoint_metadata, vote } = samples();
+    let seed = |selector: u8, bytes: &[u8]| [&[selector], bytes].concat();
 
-    let mut seeds: Vec<_> = requests.iter().map(|request| of(0, &request.encode(ROUTE).contiguous())).collect();
-    seeds.extend(replies.iter().map(|reply| of(1, &reply.encode().contiguous())));
-    seeds.push(of(2, &beside.encode()));
-    seeds.push(of(3, &codec::encode_vote(&vote)));
+    let mut seeds: Vec<_> = requests.iter().map(|request| seed(0, &request.encode(ROUTE).contiguous())).collect();
+    seeds.extend(replies.iter().map(|reply| seed(1, &reply.encode().contiguous())));
+    seeds.push(seed(2, &checkpoint_metadata.encode()));
+    seeds.push(seed(3, &codec::encode_vote(&vote)));
     seeds.extend(entries.into_iter().map(|entry| {
-        let stored = codec::to_log(entry);
-        of(if stored.kind == MEMBERSHIP { 4 } else { 5 }, &stored.payload.contiguous())
+        let stored = codec::to_log_entry(entry);
+        seed(if stored.kind == MEMBERSHIP { 4 } else { 5 }, &stored.payload.contiguous())
     }));
 
-    seeds.extend(crate::transport::quic::fuzz_seeds().iter().map(|bytes| of(6, bytes)));
-    seeds.extend(crate::transport::rpc::fuzz_seeds().iter().map(|bytes| of(7, bytes)));
-    let heartbeat = crate::testing::fuzz::HEARTBEAT;
-    seeds.extend(crate::transport::detector::fuzz_seeds().iter().map(|bytes| of(heartbeat, bytes)));
+    seeds.extend(crate::transport::quic::fuzz_seeds().iter().map(|bytes| seed(6, bytes)));
+    seeds.extend(crate::transport::rpc::fuzz_seeds().iter().map(|bytes| seed(7, bytes)));
+    let heartbeat = crate::testing::fuzz::HEARTBEAT_SELECTOR;
+    seeds.extend(crate::transport::detector::fuzz_seeds().iter().map(|bytes| seed(heartbeat, bytes)));
     seeds
 }

@@ -14,17 +14,17 @@
 //! `Timing::backstop`.
 
 mod apply;
-mod change;
 mod codec;
 mod completions;
 mod driver;
+mod election_backoff;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod network;
 mod node;
-mod pace;
-mod patience;
+mod operations;
 mod proposer;
+mod rate_limiter;
 mod replica;
 mod runtime;
 mod serve;
@@ -33,6 +33,6 @@ mod stream;
 mod types;
 mod watch;
 
-pub(crate) use node::Node;
-pub(crate) use proposer::Proposed;
+pub(crate) use node::RaftNode;
+pub(crate) use proposer::QueuedProposal;
 pub(crate) use replica::Replica;

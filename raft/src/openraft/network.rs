@@ -6,10 +6,10 @@
 //! it to.
 
 use super::{
-    codec::{Malformed, Reply, Request, Route},
-    replica::Shared,
-    stream::Pipeline,
-    types::{Snapshot, Types, Vote},
+    codec::{DecodeError, Reply, Request, Route},
+    replica::SharedReplicaState,
+    stream::AppendPipeline,
+    types::{Snapshot, TypeConfig, Vote},
 };
 use crate::{
     NodeId, Payload, ReplicaId, log,
@@ -31,43 +31,43 @@ use futures_util::{Stream, StreamExt};
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
 /// Timeout for sending and installing an empty checkpoint; `checkpoint_timeout` adds time in proportion to the size.
-const CHECKPOINT: Duration = Duration::from_secs(60);
+const CHECKPOINT_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 /// Lowest transfer rate, in bytes per second, that a checkpoint's timeout allows for: a slower transfer would restart
 /// forever.
-const CHECKPOINT_BYTES_PER_S: usize = 64 << 10;
+const CHECKPOINT_BYTES_PER_S_MIN: usize = 64 << 10;
 
 /// Delay before retrying a checkpoint that was too large to send; it may be smaller by then.
-const TOO_LARGE_AGAIN: Duration = Duration::from_secs(30);
+const OVERSIZED_CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Delays before replication to a follower is retried.
 const REPLICATION_BACKOFF: highwater_util::Backoff =
     highwater_util::Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The factory of one replica's RPC clients.
-pub(super) struct Factory(pub(super) Arc<Shared>);
+pub(super) struct ClientFactory(pub(super) Arc<SharedReplicaState>);
 
 /// A replica's RPC client for one other replica.
-pub(super) struct Client {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct ReplicaClient {
+    pub(super) shared: Arc<SharedReplicaState>,
     pub(super) target: ReplicaId,
     pub(super) node: NodeId,
-    heartbeats: bool,
+    heartbeats_only: bool,
 }
 
-impl RaftNetworkFactory<Types> for Factory {
-    type Network = Client;
+impl RaftNetworkFactory<TypeConfig> for ClientFactory {
+    type Network = ReplicaClient;
 
-    async fn new_client(&mut self, target: ReplicaId, node: &NodeId) -> Client {
-        Client { shared: self.0.clone(), target, node: *node, heartbeats: false }
+    async fn new_client(&mut self, target: ReplicaId, node: &NodeId) -> ReplicaClient {
+        ReplicaClient { shared: self.0.clone(), target, node: *node, heartbeats_only: false }
     }
 
-    async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &NodeId) -> Client {
-        Client { shared: self.0.clone(), target, node: *node, heartbeats: true }
+    async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &NodeId) -> ReplicaClient {
+        ReplicaClient { shared: self.0.clone(), target, node: *node, heartbeats_only: true }
     }
 }
 
 /// Why a request to another replica got no usable response.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AskError {
+pub(super) enum ReplicaCallError {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error("node {node} is suspected to be down")]
@@ -77,20 +77,20 @@ pub(super) enum AskError {
     #[error("replica {target} has stopped")]
     Stopped { target: ReplicaId },
     #[error("append stream closed by replica {target}")]
-    StreamEnded { target: ReplicaId },
+    StreamClosed { target: ReplicaId },
     #[error("failed to decode response: {0}")]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] DecodeError),
     #[error("replica {target} lost entries that it had acknowledged")]
-    WentBack { target: ReplicaId },
+    LogRegressed { target: ReplicaId },
     #[error("response type does not match the request")]
-    Mismatch,
+    UnexpectedReply,
 }
 
-impl From<AskError> for RPCError<Types> {
-    fn from(error: AskError) -> Self {
+impl From<ReplicaCallError> for RPCError<TypeConfig> {
+    fn from(error: ReplicaCallError) -> Self {
         // An error that will not clear at once is `Unreachable`: it makes openraft back off.
         match error {
-            AskError::Call(CallError::TimedOut { .. }) | AskError::StreamEnded { .. } => {
+            ReplicaCallError::Call(CallError::TimedOut { .. }) | ReplicaCallError::StreamClosed { .. } => {
                 RPCError::Network(NetworkError::new(&error))
             }
             _ => RPCError::Unreachable(Unreachable::new(&error)),
@@ -98,7 +98,7 @@ impl From<AskError> for RPCError<Types> {
     }
 }
 
-impl Client {
+impl ReplicaClient {
     fn route(&self) -> Route {
         Route { group: self.shared.group, from: self.shared.replica, to: self.target }
     }
@@ -109,36 +109,42 @@ impl Client {
         lane: Lane,
         service: u8,
         request: &Request,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<impl Future<Output = Result<Payload, CallError>> + Send + use<>, SendError> {
         let to = self.node;
         let key = self.shared.group.0;
-        self.shared.net.rpc.try_call(to, lane, key, service, request.encode(self.route()), deadline)
+        self.shared.net.rpc.try_call(to, lane, key, service, request.encode(self.route()), timeout)
     }
 
-    async fn ask(&self, lane: Lane, service: u8, request: Request, deadline: Duration) -> Result<Reply, AskError> {
-        let answer = self.send(lane, service, &request, deadline).map_err(CallError::from)?;
-        self.read(&answer.await?)
+    async fn call(
+        &self,
+        lane: Lane,
+        service: u8,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Reply, ReplicaCallError> {
+        let response = self.send(lane, service, &request, timeout).map_err(CallError::from)?;
+        self.decode_reply(&response.await?)
     }
 
-    pub(super) fn read(&self, answer: &Payload) -> Result<Reply, AskError> {
-        match Reply::decode(answer)? {
-            Reply::UnknownReplica => Err(AskError::UnknownReplica { target: self.target, node: self.node }),
-            Reply::Stopped => Err(AskError::Stopped { target: self.target }),
-            Reply::StreamEnded => Err(AskError::StreamEnded { target: self.target }),
+    pub(super) fn decode_reply(&self, response: &Payload) -> Result<Reply, ReplicaCallError> {
+        match Reply::decode(response)? {
+            Reply::UnknownReplica => Err(ReplicaCallError::UnknownReplica { target: self.target, node: self.node }),
+            Reply::Stopped => Err(ReplicaCallError::Stopped { target: self.target }),
+            Reply::StreamClosed => Err(ReplicaCallError::StreamClosed { target: self.target }),
             reply => Ok(reply),
         }
     }
 
     /// Rejects a response in which a follower lacks entries that it acknowledged before: openraft would resend the same
     /// entries forever, and panic in debug builds.
-    pub(super) fn check(
+    pub(super) fn validate_append_result(
         &self,
         term: u64,
-        answer: StreamAppendResult<Types>,
-    ) -> Result<StreamAppendResult<Types>, AskError> {
-        if self.shared.plausible(self.target, term, &answer) {
-            return Ok(answer);
+        response: StreamAppendResult<TypeConfig>,
+    ) -> Result<StreamAppendResult<TypeConfig>, ReplicaCallError> {
+        if self.shared.record_append_result(self.target, term, &response) {
+            return Ok(response);
         }
         tracing::error!(
             group = %self.shared.group,
@@ -146,77 +152,82 @@ impl Client {
             node = %self.node,
             "follower lost acknowledged entries; it must not continue under this replica id"
         );
-        Err(AskError::WentBack { target: self.target })
+        Err(ReplicaCallError::LogRegressed { target: self.target })
     }
 
-    async fn heartbeat(
+    async fn send_heartbeat(
         &self,
-        append: AppendEntriesRequest<Types>,
-        deadline: Duration,
-    ) -> Result<StreamAppendResult<Types>, AskError> {
+        append: AppendEntriesRequest<TypeConfig>,
+        timeout: Duration,
+    ) -> Result<StreamAppendResult<TypeConfig>, ReplicaCallError> {
         let term = append.vote.leader_id.term;
-        match self.ask(Lane::Control, APPEND, Request::Heartbeat(append), deadline).await? {
-            Reply::Append(result) => self.check(term, result),
-            _ => Err(AskError::Mismatch),
+        match self.call(Lane::Control, APPEND, Request::Heartbeat(append), timeout).await? {
+            Reply::Append(result) => self.validate_append_result(term, result),
+            _ => Err(ReplicaCallError::UnexpectedReply),
         }
     }
 
-    async fn any_vote(&self, request: Request, deadline: Duration) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        match self.ask(Lane::Control, VOTE, request, deadline).await? {
+    async fn request_vote(
+        &self,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        match self.call(Lane::Control, VOTE, request, timeout).await? {
             Reply::Vote(response) => Ok(response),
-            _ => Err(AskError::Mismatch.into()),
+            _ => Err(ReplicaCallError::UnexpectedReply.into()),
         }
     }
 }
 
-type Answers<'s> = Pin<Box<dyn Stream<Item = Result<StreamAppendResult<Types>, RPCError<Types>>> + Send + 's>>;
+type AppendResponses<'s> =
+    Pin<Box<dyn Stream<Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> + Send + 's>>;
 
-impl RaftNetworkV2<Types> for Client {
+impl RaftNetworkV2<TypeConfig> for ReplicaClient {
     type SnapshotData = log::Checkpoint;
 
     async fn append_entries(
         &mut self,
-        append: AppendEntriesRequest<Types>,
+        append: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        Ok(self.heartbeat(append, option.hard_ttl()).await?.into())
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        Ok(self.send_heartbeat(append, option.hard_ttl()).await?.into())
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         mut input: S,
         option: RPCOption,
-    ) -> Pin<Box<dyn Future<Output = Result<Answers<'s>, RPCError<Types>>> + Send + 's>>
+    ) -> Pin<Box<dyn Future<Output = Result<AppendResponses<'s>, RPCError<TypeConfig>>> + Send + 's>>
     where
-        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            if !self.heartbeats {
-                return Ok(Box::pin(Pipeline::new(self, input)) as Answers<'s>);
+            if !self.heartbeats_only {
+                return Ok(Box::pin(AppendPipeline::new(self, input)) as AppendResponses<'s>);
             }
 
             let Some(append) = input.next().await else {
-                return Ok(Box::pin(futures_util::stream::empty()) as Answers<'s>);
+                return Ok(Box::pin(futures_util::stream::empty()) as AppendResponses<'s>);
             };
-            let answer = self.heartbeat(append, option.hard_ttl()).await?;
-            Ok(Box::pin(futures_util::stream::iter([Ok(answer)])) as Answers<'s>)
+            let response = self.send_heartbeat(append, option.hard_ttl()).await?;
+            Ok(Box::pin(futures_util::stream::iter([Ok(response)])) as AppendResponses<'s>)
         })
     }
 
     async fn vote(
         &mut self,
-        vote: VoteRequest<Types>,
+        vote: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.any_vote(Request::Vote(vote), option.hard_ttl()).await
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.request_vote(Request::Vote(vote), option.hard_ttl()).await
     }
 
     async fn pre_vote(
         &mut self,
-        vote: VoteRequest<Types>,
+        vote: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.any_vote(Request::PreVote(vote), option.hard_ttl()).await
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.request_vote(Request::PreVote(vote), option.hard_ttl()).await
     }
 
     async fn full_snapshot(
@@ -225,21 +236,21 @@ impl RaftNetworkV2<Types> for Client {
         snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let net = self.shared.net.clone();
-        let sent = async {
+        let transfer = async {
             if net.is_suspected(self.node) {
-                return Err(AskError::Suspected { node: self.node });
+                return Err(ReplicaCallError::Suspected { node: self.node });
             }
             let checkpoint = snapshot.snapshot;
             let bytes = checkpoint.machine.len() + checkpoint.membership.len();
-            tokio::time::sleep(net.pace.book(bytes)).await;
-            self.ask(Lane::Bulk, SNAPSHOT, Request::Snapshot { vote, checkpoint }, time_for_checkpoint(bytes)).await
+            tokio::time::sleep(net.catch_up_limiter.reserve(bytes)).await;
+            self.call(Lane::Bulk, SNAPSHOT, Request::Snapshot { vote, checkpoint }, checkpoint_timeout(bytes)).await
         };
 
         let reply = async {
-            let reply = sent.await;
-            if let Err(AskError::Call(CallError::NotSent(error @ SendError::TooLarge { .. }))) = &reply {
+            let reply = transfer.await;
+            if let Err(ReplicaCallError::Call(CallError::NotSent(error @ SendError::TooLarge { .. }))) = &reply {
                 tracing::error!(
                     group = %self.shared.group,
                     replica = %self.target,
@@ -247,11 +258,11 @@ impl RaftNetworkV2<Types> for Client {
                     %error,
                     "checkpoint too large to send; the follower cannot catch up"
                 );
-                tokio::time::sleep(TOO_LARGE_AGAIN).await;
+                tokio::time::sleep(OVERSIZED_CHECKPOINT_RETRY_DELAY).await;
             }
             if reply.is_err() {
                 // Wait here rather than in openraft's backoff, which nothing cuts short when the node is back.
-                net.until_trusted(self.node).await;
+                net.wait_until_not_suspected(self.node).await;
             }
             reply
         };
@@ -263,20 +274,20 @@ impl RaftNetworkV2<Types> for Client {
         };
         match reply.map_err(RPCError::from)? {
             Reply::Snapshot(vote) => Ok(SnapshotResponse::new(vote)),
-            _ => Err(RPCError::from(AskError::Mismatch).into()),
+            _ => Err(RPCError::from(ReplicaCallError::UnexpectedReply).into()),
         }
     }
 
     async fn transfer_leader(
         &mut self,
-        request: TransferLeaderRequest<Types>,
+        request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let from = *request.from_leader();
-        match self.ask(Lane::Control, ELECT, Request::Transfer(request), option.hard_ttl()).await? {
+        match self.call(Lane::Control, ELECT, Request::Transfer(request), option.hard_ttl()).await? {
             Reply::Transfer(true) => Ok(Ok(())),
             Reply::Transfer(false) => Ok(Err(TransferLeaderError::VoteChanged { expected: from, actual: from })),
-            _ => Err(AskError::Mismatch.into()),
+            _ => Err(ReplicaCallError::UnexpectedReply.into()),
         }
     }
 
@@ -294,8 +305,8 @@ impl RaftNetworkV2<Types> for Client {
 
 /// Returns the timeout for sending a checkpoint of `bytes` bytes. It can be long, since a call to an unreachable node
 /// fails much earlier.
-fn time_for_checkpoint(bytes: usize) -> Duration {
-    CHECKPOINT + Duration::from_secs(u64::try_from(bytes / CHECKPOINT_BYTES_PER_S).unwrap_or(u64::MAX))
+fn checkpoint_timeout(bytes: usize) -> Duration {
+    CHECKPOINT_TIMEOUT_MIN + Duration::from_secs(u64::try_from(bytes / CHECKPOINT_BYTES_PER_S_MIN).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]
@@ -303,10 +314,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_checkpoint_gets_over_a_slow_line() {
+    fn checkpoint_timeout_allows_for_one_megabit_link() {
         let megabit = 1_000_000 / 8;
         for bytes in [0, 8 << 20, 1 << 30] {
-            assert!(time_for_checkpoint(bytes).as_secs() > (bytes / megabit) as u64, "{bytes} bytes");
+            assert!(checkpoint_timeout(bytes).as_secs() > (bytes / megabit) as u64, "{bytes} bytes");
         }
     }
 }

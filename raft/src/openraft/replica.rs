@@ -8,13 +8,13 @@ use super::{
     apply::Applier,
     completions::CompletionSender,
     driver::{self, Command},
-    network::Factory,
-    node::Net,
-    proposer::{self, Proposed},
+    network::ClientFactory,
+    node::NodeNetwork,
+    proposer::{self, QueuedProposal},
     runtime,
-    serve::{self, Inbound},
-    store::{Store, Tail},
-    types::{Raft, Types},
+    serve::{self, InboundRequest},
+    store::{LogStore, UnappliedEntries},
+    types::{Raft, TypeConfig},
 };
 use crate::{
     BootId, GroupId, NodeId, ReplicaId, clock,
@@ -47,55 +47,62 @@ use tokio::{
 };
 
 /// State shared by the storage, state machine, network and tasks of one replica.
-pub(crate) struct Shared {
+pub(crate) struct SharedReplicaState {
     pub(crate) group: GroupId,
     pub(crate) replica: ReplicaId,
     pub(crate) log: log::Group,
     pub(super) owner: Arc<dyn Owner>,
     pub(super) options: Arc<HostOptions>,
-    pub(super) net: Arc<Net>,
-    pub(super) tail: Tail,
+    pub(super) net: Arc<NodeNetwork>,
+    pub(super) unapplied: UnappliedEntries,
     /// Channel for the log's flush completions.
-    pub(super) way: CompletionSender,
+    pub(super) completions: CompletionSender,
     pub(super) applied: watch::Sender<Option<log::LogId>>,
-    contact: Mutex<Option<Contact>>,
+    leader_contact: Mutex<Option<LeaderContact>>,
     /// Per follower, the term and the highest index that it acknowledged to this replica as leader.
-    acked: Mutex<BTreeMap<ReplicaId, (u64, u64)>>,
+    follower_acks: Mutex<BTreeMap<ReplicaId, (u64, u64)>>,
 }
 
 /// The sender, term and arrival time of the last append or heartbeat from a leader.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Contact {
+pub(super) struct LeaderContact {
     pub(super) term: u64,
     pub(super) replica: ReplicaId,
     pub(super) node: NodeId,
     pub(super) boot: Option<BootId>,
-    pub(super) at: Instant,
+    pub(super) received_at: Instant,
 }
 
-impl Shared {
+impl SharedReplicaState {
     /// Records a message from a leader as the last contact, unless one from a later term is already recorded.
-    pub(super) fn heard(&self, contact: Contact) {
-        let mut last = self.contact.lock();
+    pub(super) fn record_leader_contact(&self, contact: LeaderContact) {
+        let mut last = self.leader_contact.lock();
         if last.is_none_or(|last| last.term <= contact.term) {
             *last = Some(contact);
         }
     }
 
-    pub(super) fn contact(&self) -> Option<Contact> {
-        *self.contact.lock()
+    pub(super) fn leader_contact(&self) -> Option<LeaderContact> {
+        *self.leader_contact.lock()
     }
     /// Records a follower's response to an append that this replica sent in `term`. Returns false if the follower now
     /// lacks entries that it acknowledged before, which never happens to a healthy replica.
-    pub(super) fn plausible(&self, follower: ReplicaId, term: u64, answer: &StreamAppendResult<Types>) -> bool {
-        let mut acked = self.acked.lock();
-        let before = acked.get(&follower).filter(|(of, _)| *of == term).map(|(_, index)| *index);
-        match answer {
+    pub(super) fn record_append_result(
+        &self,
+        follower: ReplicaId,
+        term: u64,
+        result: &StreamAppendResult<TypeConfig>,
+    ) -> bool {
+        let mut acked = self.follower_acks.lock();
+        let acked_index = acked.get(&follower).filter(|(acked_term, _)| *acked_term == term).map(|(_, index)| *index);
+        match result {
             Ok(Some(matching)) => {
-                acked.insert(follower, (term, before.unwrap_or(0).max(matching.index)));
+                acked.insert(follower, (term, acked_index.unwrap_or(0).max(matching.index)));
                 true
             }
-            Err(StreamAppendError::Conflict(at)) => before.is_none_or(|before| at.index > before),
+            Err(StreamAppendError::Conflict(conflict)) => {
+                acked_index.is_none_or(|acked_index| conflict.index > acked_index)
+            }
             Ok(None) | Err(StreamAppendError::HigherVote(_)) => true,
         }
     }
@@ -103,16 +110,16 @@ impl Shared {
 
 /// A replica of a group.
 pub(crate) struct Replica {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedReplicaState>,
     pub(super) raft: Raft,
     pub(crate) role: watch::Sender<Role>,
     pub(super) commands: mpsc::UnboundedSender<Command>,
-    proposals: mpsc::UnboundedSender<Proposed>,
+    proposals: mpsc::UnboundedSender<QueuedProposal>,
     /// Time of the last proposal or membership change. The driver of an idle group waits for this value to change.
-    pub(super) stirred: watch::Sender<Instant>,
+    pub(super) last_activity: watch::Sender<Instant>,
     /// The time until which this replica, a leader without a quorum, sends no heartbeats, so that its followers' leases
     /// expire.
-    pub(super) silent_until: Mutex<Option<Instant>>,
+    pub(super) heartbeats_paused_until: Mutex<Option<Instant>>,
     stop: watch::Sender<bool>,
     /// Whether the owner was notified that this replica failed.
     failed: AtomicBool,
@@ -127,13 +134,13 @@ impl Replica {
         log: log::Group,
         owner: Arc<dyn Owner>,
         options: Arc<HostOptions>,
-        net: Arc<Net>,
+        net: Arc<NodeNetwork>,
         env: Env,
-        messages: mpsc::UnboundedReceiver<Inbound>,
-        way: CompletionSender,
+        messages: mpsc::UnboundedReceiver<InboundRequest>,
+        completions: CompletionSender,
     ) -> io::Result<Arc<Replica>> {
-        runtime::seed(&env);
-        let shared = Arc::new(Shared {
+        runtime::seed_rng(&env);
+        let shared = Arc::new(SharedReplicaState {
             group,
             replica,
             applied: watch::Sender::new(None),
@@ -141,75 +148,76 @@ impl Replica {
             owner,
             options,
             net,
-            tail: Tail::default(),
-            way,
-            contact: Mutex::default(),
-            acked: Mutex::default(),
+            unapplied: UnappliedEntries::default(),
+            completions,
+            leader_contact: Mutex::default(),
+            follower_acks: Mutex::default(),
         });
 
         let applier = Applier::start(shared.clone()).await?;
         let end = shared.log.last().map_or(0, |last| last.index + 1);
-        observe::opened(group, replica, end, applier.applied().map_or(0, |index| index + 1));
-        shared.tail.load(&shared.log, applier.applied()).await?;
+        observe::replica_opened(group, replica, end, applier.applied_index().map_or(0, |index| index + 1));
+        shared.unapplied.load(&shared.log, applier.applied_index()).await?;
 
-        let config = config(&shared.options).validate().map_err(io::Error::other)?;
-        let raft = Raft::new(replica, Arc::new(config), Factory(shared.clone()), Store(shared.clone()), applier);
+        let config = openraft_config(&shared.options).validate().map_err(io::Error::other)?;
+        let raft =
+            Raft::new(replica, Arc::new(config), ClientFactory(shared.clone()), LogStore(shared.clone()), applier);
         let panic_report = runtime::PanicReport::default();
-        let raft = runtime::watched(panic_report.clone(), raft).await.map_err(io::Error::other)?;
+        let raft = runtime::with_panic_report(panic_report.clone(), raft).await.map_err(io::Error::other)?;
 
-        let (commands, orders) = mpsc::unbounded_channel();
-        let (proposals, proposed) = mpsc::unbounded_channel();
+        let (commands, command_receiver) = mpsc::unbounded_channel();
+        let (proposals, proposal_receiver) = mpsc::unbounded_channel();
         let this = Arc::new(Replica {
             shared,
             raft,
             role: watch::Sender::default(),
             commands,
             proposals,
-            stirred: watch::Sender::new(clock::now()),
-            silent_until: Mutex::default(),
+            last_activity: watch::Sender::new(clock::now()),
+            heartbeats_paused_until: Mutex::default(),
             stop: watch::Sender::new(false),
             failed: AtomicBool::new(false),
             env,
         });
 
-        this.publish();
-        this.spawn_critical("Raft monitor", watch_raft(this.clone(), panic_report.subscribe()));
-        this.spawn_critical("checkpoint task", checkpoints(this.clone()));
-        this.spawn_critical("proposer", proposer::propose(this.clone(), proposed));
+        this.publish_role();
+        this.spawn_critical("Raft monitor", monitor_raft(this.clone(), panic_report.subscribe()));
+        this.spawn_critical("checkpoint task", serve_checkpoint_requests(this.clone()));
+        this.spawn_critical("proposer", proposer::run(this.clone(), proposal_receiver));
         this.spawn_critical("Raft request server", serve::serve(this.clone(), messages));
-        this.spawn_critical("election driver", driver::drive(this.clone(), orders));
+        this.spawn_critical("election driver", driver::run(this.clone(), command_receiver));
         Ok(this)
     }
 
     /// Spawns a task that is critical to this replica: a panic in the task fails the replica, which the owner may then
     /// open again.
-    fn spawn_critical(self: &Arc<Self>, what: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_critical(self: &Arc<Self>, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let this = self.clone();
         self.spawn(async move {
-            if let Err(why) = supervisor::catch_panic(what, task).await {
-                this.fail(why).await;
+            if let Err(reason) = supervisor::catch_panic(name, task).await {
+                this.fail(reason).await;
             }
         });
     }
 
     /// Shuts Raft down after a failure and reports the reason to the owner. Only the first call has an effect.
-    async fn fail(&self, why: String) {
+    async fn fail(&self, reason: String) {
         if self.failed.swap(true, Relaxed) {
             return;
         }
 
-        tracing::error!(group = %self.shared.group, replica = %self.shared.replica, %why, "replica failed");
+        tracing::error!(group = %self.shared.group, replica = %self.shared.replica, %reason, "replica failed");
         if self.role.borrow().leading {
-            driver::ask_until_heard(self);
+            driver::request_election_with_retries(self);
         }
 
         // The owner must be notified even if openraft's core does not stop.
-        let _ = tokio::time::timeout(LEAVE, self.raft.shutdown()).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.raft.shutdown()).await;
         self.role.send_modify(|role| {
             let members = std::mem::take(&mut role.members);
             *role = Role { term: role.term, members, members_at: role.members_at, ..Role::default() }
         });
-        self.shared.owner.event(Event::Failed { why });
+        self.shared.owner.event(Event::Failed { why: reason });
     }
 
     /// Runs a task on the current runtime, and drops the task when this replica is stopped.
@@ -224,41 +232,41 @@ impl Replica {
         });
     }
 
-    pub(crate) fn propose(&self, proposed: Proposed) {
+    pub(crate) fn propose(&self, proposed: QueuedProposal) {
         if let Err(mpsc::error::SendError(proposed)) = self.proposals.send(proposed) {
-            self.refuse(&proposed);
+            self.reject(&proposed);
         }
     }
 
     /// Whether this replica leads without a quorum and has paused its heartbeats, so that the others can elect a
     /// leader.
-    pub(super) fn is_silent(&self) -> bool {
-        let until = self.silent_until.lock();
+    pub(super) fn are_heartbeats_paused(&self) -> bool {
+        let until = self.heartbeats_paused_until.lock();
         until.is_some_and(|until| clock::now() < until)
     }
 
     /// Ends the pause in heartbeats, once the term in which this replica led without a quorum is over.
-    pub(super) fn end_silence(&self) {
-        *self.silent_until.lock() = None;
+    pub(super) fn resume_heartbeats(&self) {
+        *self.heartbeats_paused_until.lock() = None;
     }
 
-    fn refuse(&self, proposed: &Proposed) {
-        let why = crate::group::Refusal::Fatal;
-        self.shared.owner.event(Event::Refused { proposal: proposed.proposal, why });
+    fn reject(&self, proposed: &QueuedProposal) {
+        let reason = crate::group::Refusal::Fatal;
+        self.shared.owner.event(Event::Refused { proposal: proposed.id, why: reason });
     }
 
     /// Shuts Raft down. A leader first asks the other voters to start an election.
     pub(crate) async fn stop(&self) {
         if self.role.borrow().leading {
-            driver::ask_until_heard(self);
+            driver::request_election_with_retries(self);
         }
         self.stop.send_replace(true);
         let _ = self.raft.shutdown().await;
     }
 
     /// Recomputes this replica's `Role` (term, leader, members), and notifies the owner if it changed.
-    fn publish(&self) {
-        let role = self.observe();
+    fn publish_role(&self) {
+        let role = self.current_role();
         let changed = self.role.send_if_modified(|current| {
             let changed = *current != role;
             current.clone_from(&role);
@@ -269,7 +277,7 @@ impl Replica {
         }
     }
 
-    fn observe(&self) -> Role {
+    fn current_role(&self) -> Role {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let term = metrics.vote.leader_id.term;
@@ -282,7 +290,7 @@ impl Replica {
 
         Role {
             term,
-            leader: self.leader(&metrics, leading),
+            leader: self.current_leader(&metrics, leading),
             leading,
             ready: leading && self.shared.applied.borrow().is_some_and(|applied| applied.term == term),
             members: membership.nodes().map(member).collect(),
@@ -290,53 +298,54 @@ impl Replica {
         }
     }
 
-    fn leader(&self, metrics: &RaftServerMetrics<Types>, leading: bool) -> Option<(ReplicaId, NodeId)> {
+    fn current_leader(&self, metrics: &RaftServerMetrics<TypeConfig>, leading: bool) -> Option<(ReplicaId, NodeId)> {
         let leader = metrics.current_leader?;
         if leader == self.shared.replica {
             // After a restart the saved vote may name this replica although it does not lead.
             return leading.then_some((leader, self.shared.net.node));
         }
-        let known = metrics.membership_config.membership().get_node(&leader).copied();
-        let heard = self.shared.contact().filter(|contact| contact.replica == leader).map(|contact| contact.node);
-        Some((leader, known.or(heard)?))
+        let member_node = metrics.membership_config.membership().get_node(&leader).copied();
+        let contact_node =
+            self.shared.leader_contact().filter(|contact| contact.replica == leader).map(|contact| contact.node);
+        Some((leader, member_node.or(contact_node)?))
     }
 }
 
 /// Capacity, in commands, of the queue from openraft's core to the state machine. While the queue is full the core
 /// waits, so a replica that applies nothing for minutes stops taking appends.
-const COMMITS_MAX: u64 = 1 << 16;
+const STATE_MACHINE_QUEUE_CAPACITY: u64 = 1 << 16;
 /// Capacity, in notifications, of the queue from the state machine and replication to openraft's core. If this queue
 /// and that of `STATE_MACHINE_QUEUE_CAPACITY` were both full, core and state machine would deadlock. So the capacity
 /// exceeds the number of responses that followers can send while the core waits: they get only entries that the core
 /// appended before. Unused capacity costs nothing.
-const TOLD_MAX: u64 = 1 << 20;
+const NOTIFICATION_QUEUE_CAPACITY: u64 = 1 << 20;
 
 /// Timeout for Raft's shutdown.
-const LEAVE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the timeouts for responses to heartbeats and to vote requests, which openraft gets as its heartbeat interval
 /// and minimum election timeout. openraft drops later responses, so with shorter timeouts a leader whose followers are
 /// slow, but respond within its lease, would never reach a quorum.
-fn answered_within(timing: &Timing) -> (Duration, Duration) {
-    let vote = timing.election_min.max(timing.election_max * 7 / 8);
+fn response_timeouts(timing: &Timing) -> (Duration, Duration) {
+    let vote_timeout = timing.election_min.max(timing.election_max * 7 / 8);
     // openraft requires `heartbeat_min`, the period and one tick (a fifth of the period) to fit into the election
     // timeout.
-    let answer = vote.saturating_sub(timing.heartbeat_min) * 4 / 5;
-    (timing.heartbeat.max(answer), vote)
+    let heartbeat_timeout = vote_timeout.saturating_sub(timing.heartbeat_min) * 4 / 5;
+    (timing.heartbeat.max(heartbeat_timeout), vote_timeout)
 }
 
 /// Returns openraft's settings: ticks are off, since the driver starts elections, and openraft never builds snapshots
 /// on its own.
-fn config(options: &HostOptions) -> Config {
+fn openraft_config(options: &HostOptions) -> Config {
     let timing = &options.timing;
     let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let (answer, vote) = answered_within(timing);
+    let (heartbeat_timeout, vote_timeout) = response_timeouts(timing);
 
     Config {
         cluster_name: "highwater".into(),
-        heartbeat_interval: ms(answer),
+        heartbeat_interval: ms(heartbeat_timeout),
         heartbeat_min_interval: Some(ms(timing.heartbeat_min)),
-        election_timeout_min: ms(vote),
+        election_timeout_min: ms(vote_timeout),
         election_timeout_max: ms(timing.election_max),
         max_payload_entries: 1024,
         max_append_entries: Some(4096),
@@ -344,8 +353,8 @@ fn config(options: &HostOptions) -> Config {
         max_in_snapshot_log_to_keep: u64::MAX,
         api_channel_size: Some(1024),
         api_batch_capacity: 256,
-        notification_channel_size: Some(TOLD_MAX),
-        state_machine_channel_size: Some(COMMITS_MAX),
+        notification_channel_size: Some(NOTIFICATION_QUEUE_CAPACITY),
+        state_machine_channel_size: Some(STATE_MACHINE_QUEUE_CAPACITY),
         log_stage_capacity: Some(16),
         enable_tick: false,
         enable_pre_vote: Some(true),
@@ -358,8 +367,8 @@ fn config(options: &HostOptions) -> Config {
 }
 
 /// Reports role changes, and the end of Raft, to the owner.
-async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Option<String>>) {
-    let mut metrics: alias::WatchReceiverOf<Types, RaftServerMetrics<Types>> = replica.raft.server_metrics();
+async fn monitor_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Option<String>>) {
+    let mut metrics: alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>> = replica.raft.server_metrics();
     let mut applied = replica.shared.applied.subscribe();
     let mut term = None;
 
@@ -379,34 +388,34 @@ async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Opt
         drop(metrics.borrow_and_update());
         term = applied.borrow_and_update().map(|last| last.term);
         // Simulation only: on a real node, peers may learn of a new leader before this replica's owner does.
-        if let Some(time) = replica.env.dawdle() {
-            tokio::time::sleep(time).await;
+        if let Some(delay) = replica.env.injected_delay() {
+            tokio::time::sleep(delay).await;
         }
-        replica.publish();
+        replica.publish_role();
     }
 
     let panic_report = panic_report.borrow().clone();
-    let why = panic_report.unwrap_or_else(|| match &replica.raft.metrics().borrow_watched().running_state {
+    let reason = panic_report.unwrap_or_else(|| match &replica.raft.metrics().borrow_watched().running_state {
         Ok(()) | Err(Fatal::Stopped) => "Raft has stopped".to_owned(),
         Err(fatal) => fatal.to_string(),
     });
-    replica.fail(why).await;
+    replica.fail(reason).await;
 }
 
 /// Serves the log's requests for checkpoints. Each checkpoint is taken between two batches of applied entries.
-async fn checkpoints(replica: Arc<Replica>) {
-    let (ask, mut asked) = mpsc::unbounded_channel::<oneshot::Sender<log::Checkpoint>>();
-    replica.shared.log.set_checkpointer(Box::new(move |reply| drop(ask.send(reply))));
-    while let Some(reply) = asked.recv().await {
+async fn serve_checkpoint_requests(replica: Arc<Replica>) {
+    let (sender, mut requests) = mpsc::unbounded_channel::<oneshot::Sender<log::Checkpoint>>();
+    replica.shared.log.set_checkpointer(Box::new(move |reply| drop(sender.send(reply))));
+    while let Some(reply) = requests.recv().await {
         // Dropping `reply` tells the log that there is no checkpoint.
-        let taken = replica.raft.external_state_machine_request(move |applier: &mut Applier| {
+        let submitted = replica.raft.external_state_machine_request(move |applier: &mut Applier| {
             Box::pin(async move {
-                if let Some(checkpoint) = applier.checkpoint().await {
+                if let Some(checkpoint) = applier.take_checkpoint().await {
                     let _ = reply.send(checkpoint);
                 }
             })
         });
-        if taken.await.is_err() {
+        if submitted.await.is_err() {
             return;
         }
     }

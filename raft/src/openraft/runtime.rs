@@ -24,12 +24,12 @@ tokio::task_local! {
 }
 
 /// Runs `start` so that all tasks that openraft spawns from it, directly or not, report a panic to `panic_report`.
-pub(super) async fn watched<T>(panic_report: PanicReport, start: impl Future<Output = T>) -> T {
+pub(super) async fn with_panic_report<T>(panic_report: PanicReport, start: impl Future<Output = T>) -> T {
     PANIC_REPORT.scope(panic_report, start).await
 }
 
 /// Seeds openraft's random numbers (election timeouts) on this thread.
-pub(super) fn seed(env: &Env) {
+pub(super) fn seed_rng(env: &Env) {
     SEED.set(env.random_u64());
 }
 
@@ -50,7 +50,7 @@ where
     match TaskSet::current() {
         Some(set) => {
             let handle = TokioRuntime::spawn(set.tag(future));
-            set.keep(handle.abort_handle());
+            set.track(handle.abort_handle());
             handle
         }
         None => TokioRuntime::spawn(future),
@@ -78,8 +78,8 @@ impl AsyncRuntime for Runtime {
         match PANIC_REPORT.try_with(Clone::clone) {
             Ok(panic_report) => {
                 let sender = panic_report.clone();
-                let report = move |why| {
-                    sender.send_if_modified(|first| first.is_none() && first.replace(why).is_none());
+                let report = move |reason| {
+                    sender.send_if_modified(|first| first.is_none() && first.replace(reason).is_none());
                 };
                 spawn(PANIC_REPORT.scope(panic_report, supervisor::report_panic("openraft task", future, report)))
             }
@@ -109,9 +109,9 @@ impl AsyncRuntime for Runtime {
 
     fn thread_rng() -> Self::ThreadLocalRng {
         let seed = SEED.replace(SEED.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
-        let draw =
+        let rng =
             DeterministicRng::<TokioRuntime>::scope(seed, async { DeterministicRng::<TokioRuntime>::thread_rng() });
-        draw.now_or_never().expect("the future never awaits")
+        rng.now_or_never().expect("the future never awaits")
     }
 
     fn new(threads: usize) -> Self {

@@ -12,8 +12,8 @@
 use super::{
     codec::{Reply, Request},
     driver::Command,
-    replica::{Contact, Replica},
-    types::{Snapshot, Types},
+    replica::{LeaderContact, Replica},
+    types::{Snapshot, TypeConfig},
 };
 use crate::{
     GroupId, NodeId, Payload, ReplicaId, clock, log,
@@ -30,28 +30,28 @@ use tokio::sync::mpsc;
 
 /// The router of incoming messages to the replicas hosted here.
 #[derive(Default)]
-pub(super) struct Demux(Mutex<BTreeMap<GroupId, Hosted>>);
+pub(super) struct Demux(Mutex<BTreeMap<GroupId, HostedReplica>>);
 
-struct Hosted {
+struct HostedReplica {
     replica: ReplicaId,
-    inbound: mpsc::UnboundedSender<Inbound>,
+    inbound: mpsc::UnboundedSender<InboundRequest>,
 }
 
 /// A message for a replica.
-pub(super) struct Inbound {
+pub(super) struct InboundRequest {
     from: NodeId,
     message: Payload,
-    answer: ReplySender,
+    reply_sender: ReplySender,
 }
 
 impl Demux {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, Hosted>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, HostedReplica>> {
         self.0.lock()
     }
 
-    pub(super) fn add(&self, group: GroupId, replica: ReplicaId) -> mpsc::UnboundedReceiver<Inbound> {
+    pub(super) fn add(&self, group: GroupId, replica: ReplicaId) -> mpsc::UnboundedReceiver<InboundRequest> {
         let (inbound, messages) = mpsc::unbounded_channel();
-        self.lock().insert(group, Hosted { replica, inbound });
+        self.lock().insert(group, HostedReplica { replica, inbound });
         messages
     }
 
@@ -61,8 +61,8 @@ impl Demux {
 }
 
 impl Service for Demux {
-    fn call(&self, from: NodeId, message: Payload, answer: ReplySender) {
-        let route = match Request::route(&message) {
+    fn call(&self, from: NodeId, message: Payload, reply_sender: ReplySender) {
+        let route = match Request::decode_route(&message) {
             Ok(route) => route,
             Err(error) => {
                 tracing::warn!(node = %from, %error, "failed to decode Raft message");
@@ -72,26 +72,28 @@ impl Service for Demux {
 
         let inbound = match self.lock().get(&route.group) {
             Some(hosted) if hosted.replica == route.to => hosted.inbound.clone(),
-            _ => return answer.send(Reply::UnknownReplica.encode()),
+            _ => return reply_sender.send(Reply::UnknownReplica.encode()),
         };
-        if let Err(mpsc::error::SendError(Inbound { answer, .. })) = inbound.send(Inbound { from, message, answer }) {
-            answer.send(Reply::Stopped.encode());
+        if let Err(mpsc::error::SendError(InboundRequest { reply_sender, .. })) =
+            inbound.send(InboundRequest { from, message, reply_sender })
+        {
+            reply_sender.send(Reply::Stopped.encode());
         }
     }
 }
 
 /// The incoming append stream from the leader.
-struct Incoming {
+struct InboundStream {
     from: ReplicaId,
-    number: u64,
-    requests: mpsc::UnboundedSender<AppendEntriesRequest<Types>>,
-    answers: mpsc::UnboundedSender<ReplySender>,
+    id: u64,
+    requests: mpsc::UnboundedSender<AppendEntriesRequest<TypeConfig>>,
+    reply_senders: mpsc::UnboundedSender<ReplySender>,
 }
 
 /// Serves the messages for one replica until their channel closes.
-pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedReceiver<Inbound>) {
+pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedReceiver<InboundRequest>) {
     let mut incoming = None;
-    while let Some(Inbound { from, message, answer }) = messages.recv().await {
+    while let Some(InboundRequest { from, message, reply_sender }) = messages.recv().await {
         let (route, request) = match Request::decode(&message) {
             Ok(decoded) => decoded,
             Err(error) => {
@@ -112,71 +114,72 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
         }
 
         if let Request::Append { append, .. } | Request::Heartbeat(append) = &request {
-            if replica.shared.net.hangs(from) {
+            if replica.shared.net.is_disk_stalled(from) {
                 incoming = None;
-                answer.send(Reply::Stopped.encode());
+                reply_sender.send(Reply::Stopped.encode());
                 continue;
             }
 
             // Use the boot id (id of the sender's process) of the message's connection, not the failure detector's
             // current one: messages of an earlier process may arrive late.
-            let boot = answer.boot();
-            replica.shared.heard(Contact {
+            let boot = reply_sender.boot();
+            replica.shared.record_leader_contact(LeaderContact {
                 term: append.vote.leader_id.term,
                 replica: route.from,
                 node: from,
                 boot,
-                at: clock::now(),
+                received_at: clock::now(),
             });
         }
 
         match request {
-            Request::Append { stream, append } => {
-                let current =
-                    incoming.take().filter(|current: &Incoming| current.from == route.from && current.number == stream);
-                let current = current.unwrap_or_else(|| accept(&replica, route.from, stream));
+            Request::Append { stream_id: stream, append } => {
+                let current = incoming
+                    .take()
+                    .filter(|current: &InboundStream| current.from == route.from && current.id == stream);
+                let current = current.unwrap_or_else(|| accept_stream(&replica, route.from, stream));
                 // Both channels live as long as `current`; requests to a closed stream get the reply `StreamClosed`.
                 let _ = current.requests.send(append);
-                let _ = current.answers.send(answer);
+                let _ = current.reply_senders.send(reply_sender);
                 incoming = Some(current);
             }
             Request::Elect { term } => {
                 let _ = replica.commands.send(Command::Elect { term });
-                answer.send(Reply::Transfer(true).encode());
+                reply_sender.send(Reply::Transfer(true).encode());
             }
-            Request::Greet => drop(replica.commands.send(Command::Greet { from: route.from })),
+            Request::FindLeader => drop(replica.commands.send(Command::FindLeader { from: route.from })),
             request => {
-                let unary = unary(replica.clone(), request, answer);
-                replica.spawn(unary);
+                let handler = handle_unary(replica.clone(), request, reply_sender);
+                replica.spawn(handler);
             }
         }
     }
 }
 
-fn accept(replica: &Arc<Replica>, from: ReplicaId, number: u64) -> Incoming {
-    let (requests, mut waiting) = mpsc::unbounded_channel();
-    let (answers, unanswered) = mpsc::unbounded_channel();
-    let acks = replica.raft.stream_append(futures_util::stream::poll_fn(move |cx| waiting.poll_recv(cx)));
-    replica.spawn(acknowledge(acks, unanswered));
-    Incoming { from, number, requests, answers }
+fn accept_stream(replica: &Arc<Replica>, from: ReplicaId, id: u64) -> InboundStream {
+    let (requests, mut request_receiver) = mpsc::unbounded_channel();
+    let (reply_senders, pending_replies) = mpsc::unbounded_channel();
+    let acks = replica.raft.stream_append(futures_util::stream::poll_fn(move |cx| request_receiver.poll_recv(cx)));
+    replica.spawn(send_append_replies(acks, pending_replies));
+    InboundStream { from, id, requests, reply_senders }
 }
 
-async fn acknowledge(
-    acks: impl Stream<Item = Result<StreamAppendResult<Types>, Fatal<Types>>>,
-    mut unanswered: mpsc::UnboundedReceiver<ReplySender>,
+async fn send_append_replies(
+    acks: impl Stream<Item = Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>>,
+    mut pending_replies: mpsc::UnboundedReceiver<ReplySender>,
 ) {
     let mut acks = pin!(acks.fuse());
-    while let Some(answer) = unanswered.recv().await {
+    while let Some(reply_sender) = pending_replies.recv().await {
         let reply = match acks.next().await {
             Some(Ok(result)) => Reply::Append(result),
             Some(Err(_)) => Reply::Stopped,
-            None => Reply::StreamEnded,
+            None => Reply::StreamClosed,
         };
-        answer.send(reply.encode());
+        reply_sender.send(reply.encode());
     }
 }
 
-async fn unary(replica: Arc<Replica>, request: Request, answer: ReplySender) {
+async fn handle_unary(replica: Arc<Replica>, request: Request, reply_sender: ReplySender) {
     let raft = &replica.raft;
     let reply = match request {
         Request::Heartbeat(append) => {
@@ -189,23 +192,25 @@ async fn unary(replica: Arc<Replica>, request: Request, answer: ReplySender) {
         }
         Request::Vote(vote) => raft.vote(vote).await.ok().map(Reply::Vote),
         Request::PreVote(vote) => raft.pre_vote(vote).await.ok().map(Reply::Vote),
-        Request::Snapshot { vote, checkpoint } => match snapshot(checkpoint) {
+        Request::Snapshot { vote, checkpoint } => match decode_snapshot(checkpoint) {
             Some(snapshot) => {
                 raft.install_full_snapshot(vote, snapshot).await.ok().map(|response| Reply::Snapshot(response.vote))
             }
             None => return,
         },
         Request::Transfer(request) => {
-            raft.handle_transfer_leader(request).await.ok().map(|taken| Reply::Transfer(taken.is_ok()))
+            raft.handle_transfer_leader(request).await.ok().map(|result| Reply::Transfer(result.is_ok()))
         }
-        Request::Append { .. } | Request::Elect { .. } | Request::Greet => {
+        Request::Append { .. } | Request::Elect { .. } | Request::FindLeader => {
             unreachable!("ordered requests are handled by `serve`")
         }
     };
 
-    answer.send(reply.unwrap_or(Reply::Stopped).encode());
+    reply_sender.send(reply.unwrap_or(Reply::Stopped).encode());
 }
 
-fn snapshot(checkpoint: log::Checkpoint) -> Option<Snapshot> {
-    super::apply::snapshot(checkpoint).inspect_err(|error| tracing::warn!(%error, "failed to decode checkpoint")).ok()
+fn decode_snapshot(checkpoint: log::Checkpoint) -> Option<Snapshot> {
+    super::apply::to_snapshot(checkpoint)
+        .inspect_err(|error| tracing::warn!(%error, "failed to decode checkpoint"))
+        .ok()
 }

@@ -7,9 +7,9 @@
 //! A command is an entry that holds a proposal, as opposed to Raft's own blank and membership entries.
 
 use super::{
-    codec::{self, from_log, to_log},
-    replica::Shared,
-    types::{Content, Entry, LogId, Proposal, Types, Vote, log_id, own_id},
+    codec::{self, from_log_entry, to_log_entry},
+    replica::SharedReplicaState,
+    types::{Entry, EntryContent, LogId, Proposal, TypeConfig, Vote, from_openraft_log_id, to_openraft_log_id},
 };
 use crate::{group::Event, log, observe};
 use ::openraft::{
@@ -29,28 +29,28 @@ use std::{
 use tokio::sync::oneshot;
 
 /// Maximum number of attempts to read the same entries for a follower, before the error fails this replica.
-const READ_TRIES: u32 = 10;
+const READ_ATTEMPTS_MAX: u32 = 10;
 /// Delay between read attempts: the system may be out of files or memory.
-const READ_AGAIN: Duration = Duration::from_millis(200);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The log of one replica as openraft sees it. Clones refer to the same log.
 #[derive(Clone)]
-pub(super) struct Store(pub(super) Arc<Shared>);
+pub(super) struct LogStore(pub(super) Arc<SharedReplicaState>);
 
 /// Content of the unapplied blank and membership entries, by log index.
 #[derive(Default)]
-pub(super) struct Tail(Mutex<BTreeMap<u64, Content>>);
+pub(super) struct UnappliedEntries(Mutex<BTreeMap<u64, EntryContent>>);
 
-impl Tail {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Content>> {
+impl UnappliedEntries {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, EntryContent>> {
         self.0.lock()
     }
 
     /// Drops the entries up to `index`, which are applied.
-    pub(super) fn applied(&self, index: u64) {
-        let mut tail = self.lock();
-        while tail.first_key_value().is_some_and(|(first, _)| *first <= index) {
-            tail.pop_first();
+    pub(super) fn remove_applied(&self, index: u64) {
+        let mut entries = self.lock();
+        while entries.first_key_value().is_some_and(|(first, _)| *first <= index) {
+            entries.pop_first();
         }
     }
 
@@ -58,14 +58,14 @@ impl Tail {
         self.lock().split_off(&from);
     }
 
-    fn note(&self, entry: &Entry) {
-        if !matches!(entry.payload, Content::Normal(_)) {
+    fn record(&self, entry: &Entry) {
+        if !matches!(entry.payload, EntryContent::Normal(_)) {
             self.lock().insert(entry.log_id.index, entry.payload.clone());
         }
     }
 
-    fn content(&self, index: u64) -> Content {
-        self.lock().get(&index).cloned().unwrap_or_else(|| Content::Normal(Proposal::default()))
+    fn content(&self, index: u64) -> EntryContent {
+        self.lock().get(&index).cloned().unwrap_or_else(|| EntryContent::Normal(Proposal::default()))
     }
 
     /// Loads the blank and membership entries after the index `applied` from the log, when the replica starts.
@@ -79,16 +79,16 @@ impl Tail {
                 return Err(io::Error::other(format!("failed to read entries {from}..={}", last.index)));
             }
             for entry in entries {
-                self.note(&from_log(entry).map_err(io::Error::other)?);
+                self.record(&from_log_entry(entry).map_err(io::Error::other)?);
             }
         }
         Ok(())
     }
 }
 
-impl Store {
+impl LogStore {
     /// Clamps `range` to the entries that the log has.
-    fn clip(&self, range: &impl RangeBounds<u64>) -> Range<u64> {
+    fn clamp_range(&self, range: &impl RangeBounds<u64>) -> Range<u64> {
         let log = &self.0.log;
         let start = match range.start_bound() {
             Bound::Included(n) => *n,
@@ -102,49 +102,52 @@ impl Store {
         };
 
         let first = log.purged().map_or(0, |purged| purged.index + 1);
-        let behind = log.last().map_or(0, |last| last.index + 1);
-        start.max(first)..end.min(behind)
+        let log_end = log.last().map_or(0, |last| last.index + 1);
+        start.max(first)..end.min(log_end)
     }
 
     /// Reports to the test checkers (`observe`) that entries up to `upto` are flushed: they must survive a restart,
     /// unless truncated first.
-    fn note_kept(&self, upto: log::LogId) {
+    fn observe_flushed(&self, upto: log::LogId) {
         let shared = &self.0;
         if !observe::is_on() || shared.log.last().is_none_or(|last| last.index < upto.index) {
             return;
         }
         let terms = shared.log.terms();
-        let at = terms.partition_point(|first| first.index <= upto.index);
-        if at.checked_sub(1).is_some_and(|at| terms[at].term == upto.term) {
-            observe::kept(shared.group, shared.replica, upto.index + 1);
+        let term_position = terms.partition_point(|first| first.index <= upto.index);
+        if term_position.checked_sub(1).is_some_and(|term_position| terms[term_position].term == upto.term) {
+            observe::entries_flushed(shared.group, shared.replica, upto.index + 1);
         }
     }
 
     /// Returns the entries in `range` without the payloads of commands, and without reading the disk.
-    fn headers(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+    fn entry_headers(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         let terms = self.0.log.terms();
         let mut headers = Vec::with_capacity(usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(0));
-        let mut at = terms.partition_point(|first| first.index <= range.start);
+        let mut term_position = terms.partition_point(|first| first.index <= range.start);
         for index in range {
-            while terms.get(at).is_some_and(|first| first.index <= index) {
-                at += 1;
+            while terms.get(term_position).is_some_and(|first| first.index <= index) {
+                term_position += 1;
             }
-            let term = match at.checked_sub(1).and_then(|at| terms.get(at)) {
+            let term = match term_position.checked_sub(1).and_then(|term_position| terms.get(term_position)) {
                 Some(first) => first.term,
                 None => return Err(io::Error::other(format!("unknown term for entry {index}"))),
             };
-            headers.push(Entry { log_id: log_id(log::LogId { term, index }), payload: self.0.tail.content(index) });
+            headers.push(Entry {
+                log_id: to_openraft_log_id(log::LogId { term, index }),
+                payload: self.0.unapplied.content(index),
+            });
         }
         Ok(headers)
     }
 }
 
-impl RaftLogReader<Types> for Store {
+impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
-        self.headers(self.clip(&range))
+        self.entry_headers(self.clamp_range(&range))
     }
 
     async fn entries_stream<RB>(
@@ -154,7 +157,7 @@ impl RaftLogReader<Types> for Store {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let items: Vec<io::Result<Entry>> = match self.headers(self.clip(&range)) {
+        let items: Vec<io::Result<Entry>> = match self.entry_headers(self.clamp_range(&range)) {
             Ok(headers) => headers.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
         };
@@ -168,7 +171,7 @@ impl RaftLogReader<Types> for Store {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         // openraft treats an error as fatal for this replica, although only one follower is waiting: transient errors
         // are retried.
-        let mut tries = 0;
+        let mut attempts = 0;
         let entries = loop {
             let read = self.0.log.read(start, end, self.0.options.append_bytes).await;
             let error = match read {
@@ -178,19 +181,19 @@ impl RaftLogReader<Types> for Store {
                 Err(error) => error,
             };
 
-            tries += 1;
-            if error.kind() == io::ErrorKind::InvalidData || tries == READ_TRIES {
+            attempts += 1;
+            if error.kind() == io::ErrorKind::InvalidData || attempts == READ_ATTEMPTS_MAX {
                 return Err(error);
             }
             tracing::warn!(group = %self.0.group, %error, "failed to read entries for a follower; retrying");
-            tokio::time::sleep(READ_AGAIN).await;
+            tokio::time::sleep(READ_RETRY_DELAY).await;
         };
 
-        entries.into_iter().map(|entry| from_log(entry).map_err(io::Error::other)).collect()
+        entries.into_iter().map(|entry| from_log_entry(entry).map_err(io::Error::other)).collect()
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
-        Ok(key_log_ids(&self.0.log.terms(), own_id(range.start()), own_id(range.end())))
+        Ok(key_log_ids(&self.0.log.terms(), from_openraft_log_id(range.start()), from_openraft_log_id(range.end())))
     }
 }
 
@@ -200,46 +203,49 @@ fn key_log_ids(terms: &[log::LogId], first: log::LogId, last: log::LogId) -> Vec
     for (i, start) in terms.iter().enumerate() {
         let end = terms.get(i + 1).map_or(last.index, |next| (next.index - 1).min(last.index));
         if start.term <= last.term && end >= first.index && start.index <= last.index {
-            ids.push(log_id(log::LogId { term: start.term, index: end }));
+            ids.push(to_openraft_log_id(log::LogId { term: start.term, index: end }));
         }
     }
     ids
 }
 
-impl RaftLogStorage<Types> for Store {
-    type LogReader = Store;
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = LogStore;
 
-    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let log = &self.0.log;
-        Ok(LogState { last_purged_log_id: log.purged().map(log_id), last_log_id: log.last().map(log_id) })
+        Ok(LogState {
+            last_purged_log_id: log.purged().map(to_openraft_log_id),
+            last_log_id: log.last().map(to_openraft_log_id),
+        })
     }
 
-    async fn get_log_reader(&mut self) -> Store {
+    async fn get_log_reader(&mut self) -> LogStore {
         self.clone()
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, saved) = oneshot::channel();
-        self.0.log.save_vote(codec::encode_vote(vote), self.0.way.back(move |result| drop(done.send(result))));
+        self.0.log.save_vote(codec::encode_vote(vote), self.0.completions.wrap(move |result| drop(done.send(result))));
 
         let saved = if Bug::VoteNotSynced.is_injected() { Ok(Ok(())) } else { saved.await };
         saved.unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))
     }
 
-    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let shared = &self.0;
-        let mut handed_over = Vec::new();
+        let mut append_events = Vec::new();
         let mut batch = Vec::new();
         for entry in entries {
-            shared.tail.note(&entry);
-            if let Content::Normal(Proposal { id: Some(proposal), .. }) = entry.payload {
-                handed_over.push(Event::HandedOver { proposal, index: entry.log_id.index });
+            shared.unapplied.record(&entry);
+            if let EntryContent::Normal(Proposal { id: Some(proposal), .. }) = entry.payload {
+                append_events.push(Event::HandedOver { proposal, index: entry.log_id.index });
             }
-            batch.push(to_log(entry));
+            batch.push(to_log_entry(entry));
         }
 
         let Some(last) = batch.last().map(|entry| log::LogId { term: entry.term, index: entry.index }) else {
@@ -248,19 +254,19 @@ impl RaftLogStorage<Types> for Store {
         };
 
         let store = self.clone();
-        let mut done = shared.way.back(move |result| {
-            let good = result.is_ok();
+        let mut done = shared.completions.wrap(move |result| {
+            let succeeded = result.is_ok();
             // Notify Raft before the owner: a commit may be waiting for this flush.
             flushed.io_completed(result);
-            if good {
-                store.note_kept(last);
+            if succeeded {
+                store.observe_flushed(last);
                 store.0.owner.event(Event::Flushed { index: last.index });
             }
         });
         Bug::AckBeforeSync.is_injected().then(|| std::mem::replace(&mut done, Box::new(drop))(Ok(())));
 
         shared.log.append(batch, done);
-        handed_over.into_iter().for_each(|event| shared.owner.event(event));
+        append_events.into_iter().for_each(|event| shared.owner.event(event));
         Ok(())
     }
 
@@ -268,16 +274,16 @@ impl RaftLogStorage<Types> for Store {
         // No need to wait: a group's records become durable in order, so later appends are flushed with or after the
         // truncation.
         let log = &self.0.log;
-        log.may_cut(last.as_ref().map_or(0, |last| last.index + 1))?;
-        observe::cut(self.0.group, self.0.replica, last.as_ref().map_or(0, |last| last.index + 1));
+        log.check_truncation(last.as_ref().map_or(0, |last| last.index + 1))?;
+        observe::log_truncated(self.0.group, self.0.replica, last.as_ref().map_or(0, |last| last.index + 1));
 
         match last {
             Some(last) => {
-                self.0.tail.truncate(last.index + 1);
+                self.0.unapplied.truncate(last.index + 1);
                 log.truncate_after(last.index, Box::new(|_| ()));
             }
             None => {
-                self.0.tail.truncate(0);
+                self.0.unapplied.truncate(0);
                 log.truncate_all(Box::new(|_| ()));
             }
         }
@@ -285,7 +291,7 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        let upto = own_id(&upto);
+        let upto = from_openraft_log_id(&upto);
         // An installed checkpoint has moved the start already.
         if self.0.log.purged().is_none_or(|purged| purged.index < upto.index) {
             self.0.log.purge(upto, Box::new(|_| ()));
@@ -299,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_log_ids_are_the_last_of_each_term() {
+    fn key_log_ids_returns_last_entry_of_each_term() {
         let id = |term, index| log::LogId { term, index };
         let keys = |terms: &[log::LogId], first, last| {
             key_log_ids(terms, first, last).iter().map(|id| (id.leader_id.term, id.index)).collect::<Vec<_>>()

@@ -14,8 +14,8 @@
 
 use super::{
     codec::{Reply, Request},
-    network::{AskError, Client},
-    types::Types,
+    network::{ReplicaCallError, ReplicaClient},
+    types::TypeConfig,
 };
 use crate::{
     Payload, clock,
@@ -41,71 +41,71 @@ use tokio::time::Sleep;
 
 /// Timeout of an append: far above the time after which the failure detector suspects a node, and above the time that
 /// a full send queue takes to drain over a slow network.
-const DEADLINE: Duration = Duration::from_secs(60);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between retries while a connection's send queue is full. Either the queue drains, or the connection and this
 /// stream end.
-const ROOM: Duration = Duration::from_millis(2);
+const QUEUE_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// A stream that sends the appends of `input` and yields their responses.
-pub(super) struct Pipeline<'c, S> {
-    client: &'c Client,
-    number: u64,
+pub(super) struct AppendPipeline<'c, S> {
+    client: &'c ReplicaClient,
+    stream_id: u64,
     input: Option<S>,
-    in_flight: VecDeque<InFlight>,
-    bytes: usize,
+    in_flight: VecDeque<InFlightAppend>,
+    in_flight_bytes: usize,
     term: u64,
     /// The newest append without entries, held back until the timer `hold_timer` fires or a later append replaces it.
-    held: Option<AppendEntriesRequest<Types>>,
-    hold: Pin<Box<Sleep>>,
-    begun: bool,
+    held_commit: Option<AppendEntriesRequest<TypeConfig>>,
+    hold_timer: Pin<Box<Sleep>>,
+    started: bool,
     lane: Lane,
     /// The next append, if it needs the other lane (data or bulk): it is sent once all earlier appends are
     /// acknowledged.
-    turning: Option<AppendEntriesRequest<Types>>,
+    awaiting_lane_switch: Option<AppendEntriesRequest<TypeConfig>>,
     /// Delay before the next send: for the bulk rate limit, or while the connection is full.
-    paced: Option<Pin<Box<Sleep>>>,
+    send_delay: Option<Pin<Box<Sleep>>>,
     /// The next append, if the connection's send queue was full; it is retried after `QUEUE_FULL_RETRY_DELAY`.
-    refused: Option<AppendEntriesRequest<Types>>,
+    awaiting_capacity: Option<AppendEntriesRequest<TypeConfig>>,
 }
 
-type Answered = Pin<Box<dyn Future<Output = Result<Payload, CallError>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Payload, CallError>> + Send>>;
 
-struct InFlight {
-    answer: Answered,
+struct InFlightAppend {
+    response: ResponseFuture,
     bytes: usize,
 }
 
-impl<'c, S> Pipeline<'c, S> {
-    pub(super) fn new(client: &'c Client, input: S) -> Self {
-        let number = client.shared.net.next_stream();
-        Pipeline {
+impl<'c, S> AppendPipeline<'c, S> {
+    pub(super) fn new(client: &'c ReplicaClient, input: S) -> Self {
+        let stream_id = client.shared.net.allocate_stream_id();
+        AppendPipeline {
             client,
-            number,
+            stream_id,
             input: Some(input),
             in_flight: VecDeque::new(),
-            bytes: 0,
+            in_flight_bytes: 0,
             term: 0,
-            held: None,
-            hold: Box::pin(tokio::time::sleep(Duration::ZERO)),
-            begun: false,
+            held_commit: None,
+            hold_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+            started: false,
             lane: Lane::Data,
-            turning: None,
-            paced: None,
-            refused: None,
+            awaiting_lane_switch: None,
+            send_delay: None,
+            awaiting_capacity: None,
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         let options = &self.client.shared.options;
-        self.turning.is_none()
-            && self.refused.is_none()
+        self.awaiting_lane_switch.is_none()
+            && self.awaiting_capacity.is_none()
             && self.in_flight.len() < options.append_window
-            && self.bytes < options.append_window_bytes
+            && self.in_flight_bytes < options.append_window_bytes
     }
 
     /// Chooses the lane for an append: data if its first entry is in memory, else bulk. An append without entries stays
     /// on the current lane.
-    fn lane_of(&self, append: &AppendEntriesRequest<Types>) -> Lane {
+    fn select_lane(&self, append: &AppendEntriesRequest<TypeConfig>) -> Lane {
         match append.entries.first() {
             None => self.lane,
             Some(first) if self.client.shared.log.is_cached(first.log_id.index) => Lane::Data,
@@ -113,17 +113,17 @@ impl<'c, S> Pipeline<'c, S> {
         }
     }
 
-    fn send(&mut self, append: AppendEntriesRequest<Types>) {
+    fn send(&mut self, append: AppendEntriesRequest<TypeConfig>) {
         let bytes = append.entries.iter().map(|entry| 64 + content_len(&entry.payload)).sum::<usize>();
         self.term = append.vote.leader_id.term;
 
-        let request = Request::Append { stream: self.number, append };
-        let answer: Answered = match self.client.send(self.lane, APPEND, &request, DEADLINE) {
-            Ok(answer) => Box::pin(answer),
+        let request = Request::Append { stream_id: self.stream_id, append };
+        let response: ResponseFuture = match self.client.send(self.lane, APPEND, &request, APPEND_TIMEOUT) {
+            Ok(response) => Box::pin(response),
             Err(SendError::Full { .. }) => {
                 if let Request::Append { append, .. } = request {
-                    self.refused = Some(append);
-                    self.paced = Some(Box::pin(tokio::time::sleep(ROOM)));
+                    self.awaiting_capacity = Some(append);
+                    self.send_delay = Some(Box::pin(tokio::time::sleep(QUEUE_FULL_RETRY_DELAY)));
                 }
                 return;
             }
@@ -131,99 +131,102 @@ impl<'c, S> Pipeline<'c, S> {
         };
 
         if self.lane == Lane::Bulk {
-            let wait = self.client.shared.net.pace.book(bytes);
-            self.paced = Some(Box::pin(tokio::time::sleep(wait)));
+            let delay = self.client.shared.net.catch_up_limiter.reserve(bytes);
+            self.send_delay = Some(Box::pin(tokio::time::sleep(delay)));
         }
-        self.in_flight.push_back(InFlight { answer, bytes });
-        self.bytes += bytes;
+        self.in_flight.push_back(InFlightAppend { response, bytes });
+        self.in_flight_bytes += bytes;
     }
 
     /// Sends an append, or holds it back if it has no entries, is not the stream's first and `commit_hold` is not zero.
     /// Either way, an append that was held back before is dropped.
-    fn take(&mut self, append: AppendEntriesRequest<Types>) {
-        let before = self.held.take();
+    fn send_or_hold(&mut self, append: AppendEntriesRequest<TypeConfig>) {
+        let previously_held = self.held_commit.take();
         let hold = self.client.shared.options.commit_hold;
 
         // A stream's first append is never held back: it is a probe, and openraft waits for its response.
-        if append.entries.is_empty() && self.begun && !hold.is_zero() {
-            if before.is_none() {
-                self.hold.as_mut().reset(clock::now() + hold);
+        if append.entries.is_empty() && self.started && !hold.is_zero() {
+            if previously_held.is_none() {
+                self.hold_timer.as_mut().reset(clock::now() + hold);
             }
-            self.held = Some(append);
+            self.held_commit = Some(append);
         } else {
-            self.begun = true;
-            let lane = self.lane_of(&append);
+            self.started = true;
+            let lane = self.select_lane(&append);
             if lane != self.lane && !self.in_flight.is_empty() {
-                self.turning = Some(append);
+                self.awaiting_lane_switch = Some(append);
             } else {
                 self.lane = lane;
-                self.paced = self.paced.take().filter(|_| lane == Lane::Bulk);
+                self.send_delay = self.send_delay.take().filter(|_| lane == Lane::Bulk);
                 self.send(append);
             }
         }
     }
 
-    fn end(&mut self) {
+    fn close(&mut self) {
         self.input = None;
-        self.held = None;
-        self.turning = None;
-        self.refused = None;
+        self.held_commit = None;
+        self.awaiting_lane_switch = None;
+        self.awaiting_capacity = None;
         self.in_flight.clear();
     }
 
-    fn settle(&mut self, answer: Result<Payload, CallError>) -> Result<StreamAppendResult<Types>, RPCError<Types>> {
-        let reply = answer.map_err(AskError::from).and_then(|answer| self.client.read(&answer));
+    fn handle_response(
+        &mut self,
+        response: Result<Payload, CallError>,
+    ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        let reply = response.map_err(ReplicaCallError::from).and_then(|response| self.client.decode_reply(&response));
         let result = match reply {
-            Ok(Reply::Append(result)) => self.client.check(self.term, result).map_err(RPCError::from),
-            Ok(_) => Err(AskError::Mismatch.into()),
+            Ok(Reply::Append(result)) => self.client.validate_append_result(self.term, result).map_err(RPCError::from),
+            Ok(_) => Err(ReplicaCallError::UnexpectedReply.into()),
             Err(error) => Err(error.into()),
         };
 
         if !matches!(result, Ok(Ok(_))) {
-            self.end();
+            self.close();
         }
         result
     }
 }
 
-impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<'_, S> {
-    type Item = Result<StreamAppendResult<Types>, RPCError<Types>>;
+impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for AppendPipeline<'_, S> {
+    type Item = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
             // Read responses first, so that nothing is sent after an error that has already arrived.
             if let Some(first) = this.in_flight.front_mut()
-                && let Poll::Ready(answer) = first.answer.as_mut().poll(cx)
+                && let Poll::Ready(response) = first.response.as_mut().poll(cx)
             {
-                this.bytes -= first.bytes;
+                this.in_flight_bytes -= first.bytes;
                 this.in_flight.pop_front();
-                return Poll::Ready(Some(this.settle(answer)));
+                return Poll::Ready(Some(this.handle_response(response)));
             }
 
             if this.in_flight.is_empty()
-                && let Some(append) = this.turning.take()
+                && let Some(append) = this.awaiting_lane_switch.take()
             {
-                this.take(append);
+                this.send_or_hold(append);
                 continue;
             }
 
-            if let Some(paced) = &mut this.paced {
-                if paced.as_mut().poll(cx).is_pending() {
+            if let Some(send_delay) = &mut this.send_delay {
+                if send_delay.as_mut().poll(cx).is_pending() {
                     return Poll::Pending;
                 }
-                this.paced = None;
+                this.send_delay = None;
             }
-            if let Some(append) = this.refused.take() {
+            if let Some(append) = this.awaiting_capacity.take() {
                 this.send(append);
                 continue;
             }
 
-            if !this.has_room() {
+            if !this.has_capacity() {
                 return Poll::Pending;
             }
             let Some(input) = &mut this.input else {
-                if let Some(held) = this.held.take() {
+                if let Some(held) = this.held_commit.take() {
                     this.send(held);
                     continue;
                 }
@@ -234,16 +237,16 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
                 Poll::Ready(Some(append)) => {
                     // Checked only after polling `input`, because that poll is where openraft's backoff waits.
                     if this.client.shared.net.is_suspected(this.client.node) {
-                        this.end();
-                        return Poll::Ready(Some(Err(AskError::Suspected { node: this.client.node }.into())));
+                        this.close();
+                        return Poll::Ready(Some(Err(ReplicaCallError::Suspected { node: this.client.node }.into())));
                     }
-                    this.take(append);
+                    this.send_or_hold(append);
                 }
                 Poll::Ready(None) => this.input = None,
-                Poll::Pending => match this.held.take() {
-                    Some(held) if this.hold.as_mut().poll(cx).is_ready() => this.send(held),
+                Poll::Pending => match this.held_commit.take() {
+                    Some(held) if this.hold_timer.as_mut().poll(cx).is_ready() => this.send(held),
                     held => {
-                        this.held = held;
+                        this.held_commit = held;
                         return Poll::Pending;
                     }
                 },
@@ -252,7 +255,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
     }
 }
 
-fn content_len(content: &super::types::Content) -> usize {
+fn content_len(content: &super::types::EntryContent) -> usize {
     match content {
         EntryPayload::Normal(proposal) => proposal.payload.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,

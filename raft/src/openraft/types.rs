@@ -1,6 +1,6 @@
 //! The types with which openraft is instantiated, and conversions to and from this crate's types.
 
-use super::{apply::Applier, replica::Shared, runtime::Runtime};
+use super::{apply::Applier, replica::SharedReplicaState, runtime::Runtime};
 use crate::{
     NodeId, Payload, ReplicaId,
     group::{Event, Refusal},
@@ -16,9 +16,9 @@ use std::{any::Any, fmt, sync::Arc};
 
 /// openraft's type parameters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Types;
+pub(crate) struct TypeConfig;
 
-impl RaftTypeConfig for Types {
+impl RaftTypeConfig for TypeConfig {
     type D = Proposal;
     type R = ();
     type NodeId = ReplicaId;
@@ -27,10 +27,10 @@ impl RaftTypeConfig for Types {
     type LeaderId = leader_id_std::LeaderId<u64, ReplicaId>;
     type Vote = impls::Vote<Self::LeaderId>;
     type Payload = EntryPayload<Proposal, ReplicaId, NodeId>;
-    type Entry = alias::DefaultEntryOf<Types>;
+    type Entry = alias::DefaultEntryOf<TypeConfig>;
     type AsyncRuntime = Runtime;
     type Responder<T>
-        = Outcome
+        = ProposalResponder
     where
         T: OptionalSend + 'static;
     type Batch<T>
@@ -40,21 +40,21 @@ impl RaftTypeConfig for Types {
     type ErrorSource = anyerror::AnyError;
 }
 
-pub(crate) type Raft = ::openraft::Raft<Types, Applier>;
-pub(super) type LogId = alias::LogIdOf<Types>;
-pub(super) type Vote = alias::VoteOf<Types>;
-pub(super) type Entry = alias::EntryOf<Types>;
-pub(super) type Content = alias::PayloadOf<Types>;
+pub(crate) type Raft = ::openraft::Raft<TypeConfig, Applier>;
+pub(super) type LogId = alias::LogIdOf<TypeConfig>;
+pub(super) type Vote = alias::VoteOf<TypeConfig>;
+pub(super) type Entry = alias::EntryOf<TypeConfig>;
+pub(super) type EntryContent = alias::PayloadOf<TypeConfig>;
 pub(super) type Membership = ::openraft::Membership<ReplicaId, NodeId>;
-pub(super) type StoredMembership = alias::StoredMembershipOf<Types>;
-pub(super) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
-pub(super) type Snapshot = alias::SnapshotOf<Types, log::Checkpoint>;
+pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+pub(super) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(super) type Snapshot = alias::SnapshotOf<TypeConfig, log::Checkpoint>;
 
-pub(super) fn log_id(id: log::LogId) -> LogId {
+pub(super) fn to_openraft_log_id(id: log::LogId) -> LogId {
     LogId::new_term_index(id.term, id.index)
 }
 
-pub(super) fn own_id(id: &LogId) -> log::LogId {
+pub(super) fn from_openraft_log_id(id: &LogId) -> log::LogId {
     log::LogId { term: id.leader_id.term, index: id.index }
 }
 
@@ -82,47 +82,47 @@ impl fmt::Display for Proposal {
 
 /// The responder of one proposal: it sends `Event::Refused` to the owner of the state machine unless the proposal is
 /// applied.
-pub(crate) struct Outcome {
-    shared: Arc<Shared>,
+pub(crate) struct ProposalResponder {
+    shared: Arc<SharedReplicaState>,
     proposal: u64,
-    told: bool,
+    completed: bool,
 }
 
-impl Outcome {
-    pub(super) fn new(shared: Arc<Shared>, proposal: u64) -> Self {
-        Outcome { shared, proposal, told: false }
+impl ProposalResponder {
+    pub(super) fn new(shared: Arc<SharedReplicaState>, proposal: u64) -> Self {
+        ProposalResponder { shared, proposal, completed: false }
     }
 
-    fn refuse(&mut self, why: Refusal) {
-        self.told = true;
-        self.shared.owner.event(Event::Refused { proposal: self.proposal, why });
+    fn reject(&mut self, reason: Refusal) {
+        self.completed = true;
+        self.shared.owner.event(Event::Refused { proposal: self.proposal, why: reason });
     }
 }
 
-impl<T: OptionalSend + 'static> Responder<Types, T> for Outcome {
+impl<T: OptionalSend + 'static> Responder<TypeConfig, T> for ProposalResponder {
     fn on_complete(mut self, result: T) {
-        self.told = true;
-        match (&result as &dyn Any).downcast_ref::<ClientWriteResult<Types>>() {
+        self.completed = true;
+        match (&result as &dyn Any).downcast_ref::<ClientWriteResult<TypeConfig>>() {
             Some(Ok(_)) => {}
-            Some(Err(error)) => self.refuse(refusal(error)),
+            Some(Err(error)) => self.reject(rejection_reason(error)),
             None => debug_assert!(false, "a proposal's responder must be completed with a `ClientWriteResult`"),
         }
     }
 }
 
-impl Drop for Outcome {
+impl Drop for ProposalResponder {
     fn drop(&mut self) {
         // Raft stopped while the proposal was pending: it may be in the log.
-        if !self.told {
-            self.refuse(Refusal::Unknown);
+        if !self.completed {
+            self.reject(Refusal::Unknown);
         }
     }
 }
 
-fn refusal(error: &ClientWriteError<Types>) -> Refusal {
+fn rejection_reason(error: &ClientWriteError<TypeConfig>) -> Refusal {
     match error {
         ClientWriteError::ForwardToLeader(forward) => match forward.reason {
-            ForwardReason::NotLeader => Refusal::NotLeader { hint: hint(forward) },
+            ForwardReason::NotLeader => Refusal::NotLeader { hint: leader_hint(forward) },
             ForwardReason::LeadershipTransfer | ForwardReason::LeaseExpired => Refusal::NotNow,
         },
         ClientWriteError::LogEntryDiscarded(_) => Refusal::Unknown,
@@ -131,6 +131,6 @@ fn refusal(error: &ClientWriteError<Types>) -> Refusal {
 }
 
 /// Extracts the leader hint from an openraft error.
-pub(super) fn hint(forward: &ForwardToLeader<Types>) -> Option<(ReplicaId, NodeId)> {
+pub(super) fn leader_hint(forward: &ForwardToLeader<TypeConfig>) -> Option<(ReplicaId, NodeId)> {
     Some((forward.leader_id?, forward.leader_node?))
 }

@@ -39,36 +39,36 @@ use tokio::task::coop;
 pub(crate) struct Watch;
 
 /// The sending half. Once the last clone is dropped, the receivers' `changed` returns an error.
-pub(crate) struct Sender<T>(Arc<Shared<T>>);
+pub(crate) struct Sender<T>(Arc<ChannelState<T>>);
 
 /// The receiving half, which sees the newest value. A clone starts with the same last seen version as the original.
 pub(crate) struct Receiver<T> {
-    shared: Arc<Shared<T>>,
+    shared: Arc<ChannelState<T>>,
     /// The last version that this receiver saw.
-    seen: u64,
+    seen_version: u64,
     /// Key of this receiver's waker in the list of wakers; `None` until the receiver first waits.
-    waiter: Option<u64>,
+    waiter_key: Option<u64>,
 }
 
-struct Shared<T> {
+struct ChannelState<T> {
     value: RwLock<T>,
     version: AtomicU64,
     senders: AtomicUsize,
     receivers: AtomicUsize,
-    waiting: Waiting,
+    waiters: Waiters,
 }
 
 /// The wakers of waiting receivers.
 #[derive(Default)]
-struct Waiting {
+struct Waiters {
     /// Number of wakers in `list`; written only while `list` is locked.
     count: AtomicUsize,
-    list: Mutex<List>,
+    list: Mutex<WakerList>,
 }
 
 #[derive(Default)]
-struct List {
-    waiters: u64,
+struct WakerList {
+    last_key: u64,
     /// Wakers in order of registration.
     wakers: SmallVec<[(u64, Waker); 4]>,
 }
@@ -79,12 +79,12 @@ impl Watches for Watch {
     type Ref<'a, T: OptionalSend + 'a> = RwLockReadGuard<'a, T>;
 
     fn channel<T: OptionalSend + OptionalSync>(init: T) -> (Sender<T>, Receiver<T>) {
-        let sender = Sender(Arc::new(Shared {
+        let sender = Sender(Arc::new(ChannelState {
             value: RwLock::new(init),
             version: AtomicU64::new(0),
             senders: AtomicUsize::new(1),
             receivers: AtomicUsize::new(0),
-            waiting: Waiting::default(),
+            waiters: Waiters::default(),
         }));
         let receiver = sender.subscribe();
         (sender, receiver)
@@ -116,7 +116,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
 
         self.0.version.fetch_add(1, SeqCst);
         drop(value);
-        self.0.waiting.wake_all();
+        self.0.waiters.wake_all();
         true
     }
 
@@ -139,7 +139,7 @@ impl<T> Clone for Sender<T> {
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         if self.0.senders.fetch_sub(1, SeqCst) == 1 {
-            self.0.waiting.wake_all();
+            self.0.waiters.wake_all();
         }
     }
 }
@@ -155,32 +155,32 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<Watch, T> for Receiver<T> {
 
     fn borrow_and_update(&mut self) -> RwLockReadGuard<'_, T> {
         let value = self.shared.read();
-        self.seen = self.shared.version.load(SeqCst);
+        self.seen_version = self.shared.version.load(SeqCst);
         value
     }
 }
 
 impl<T> Receiver<T> {
-    fn new(shared: &Arc<Shared<T>>, seen: u64) -> Self {
+    fn new(shared: &Arc<ChannelState<T>>, seen_version: u64) -> Self {
         shared.receivers.fetch_add(1, Relaxed);
-        Self { shared: shared.clone(), seen, waiter: None }
+        Self { shared: shared.clone(), seen_version, waiter_key: None }
     }
 
     fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), RecvError>> {
-        if let Some(changed) = self.news() {
+        if let Some(changed) = self.check_changed() {
             return Poll::Ready(changed);
         }
-        self.shared.waiting.enter(&mut self.waiter, cx.waker());
+        self.shared.waiters.register(&mut self.waiter_key, cx.waker());
         // Check again: a send just before the registration did not see the waker.
-        self.news().map_or(Poll::Pending, Poll::Ready)
+        self.check_changed().map_or(Poll::Pending, Poll::Ready)
     }
 
-    fn news(&mut self) -> Option<Result<(), RecvError>> {
+    fn check_changed(&mut self) -> Option<Result<(), RecvError>> {
         // Read the sender count first, so that the last sender's final value is seen before the channel counts as
         // closed.
         let closed = self.shared.senders.load(SeqCst) == 0;
         let version = self.shared.version.load(SeqCst);
-        if mem::replace(&mut self.seen, version) != version {
+        if mem::replace(&mut self.seen_version, version) != version {
             return Some(Ok(()));
         }
         closed.then_some(Err(RecvError(())))
@@ -189,42 +189,42 @@ impl<T> Receiver<T> {
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
-        Self::new(&self.shared, self.seen)
+        Self::new(&self.shared, self.seen_version)
     }
 }
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         self.shared.receivers.fetch_sub(1, Relaxed);
-        if let Some(waiter) = self.waiter {
-            self.shared.waiting.leave(waiter);
+        if let Some(waiter) = self.waiter_key {
+            self.shared.waiters.unregister(waiter);
         }
     }
 }
 
-impl<T> Shared<T> {
+impl<T> ChannelState<T> {
     fn read(&self) -> RwLockReadGuard<'_, T> {
         self.value.read()
     }
 }
 
-impl Waiting {
-    fn lock(&self) -> MutexGuard<'_, List> {
+impl Waiters {
+    fn lock(&self) -> MutexGuard<'_, WakerList> {
         self.list.lock()
     }
 
     /// Registers a receiver's waker in place of its previous one. `waiter` is the receiver's key, and is assigned on
     /// the first call.
-    fn enter(&self, waiter: &mut Option<u64>, waker: &Waker) {
+    fn register(&self, waiter: &mut Option<u64>, waker: &Waker) {
         let mut list = self.lock();
         let waiter = *waiter.get_or_insert_with(|| {
-            list.waiters += 1;
-            list.waiters
+            list.last_key += 1;
+            list.last_key
         });
 
-        let former = match list.wakers.iter_mut().find(|(of, _)| *of == waiter) {
-            Some((_, former)) if former.will_wake(waker) => None,
-            Some((_, former)) => Some(mem::replace(former, waker.clone())),
+        let old_waker = match list.wakers.iter_mut().find(|(key, _)| *key == waiter) {
+            Some((_, old_waker)) if old_waker.will_wake(waker) => None,
+            Some((_, old_waker)) => Some(mem::replace(old_waker, waker.clone())),
             None => {
                 list.wakers.push((waiter, waker.clone()));
                 None
@@ -233,20 +233,20 @@ impl Waiting {
 
         self.count.store(list.wakers.len(), SeqCst);
         drop(list);
-        drop(former);
+        drop(old_waker);
     }
 
-    fn leave(&self, waiter: u64) {
+    fn unregister(&self, waiter: u64) {
         if self.count.load(SeqCst) == 0 {
             return;
         }
 
         let mut list = self.lock();
-        let place = list.wakers.iter().position(|(of, _)| *of == waiter);
-        let former = place.map(|place| list.wakers.remove(place));
+        let position = list.wakers.iter().position(|(key, _)| *key == waiter);
+        let old_waker = position.map(|position| list.wakers.remove(position));
         self.count.store(list.wakers.len(), SeqCst);
         drop(list);
-        drop(former);
+        drop(old_waker);
     }
 
     fn wake_all(&self) {

@@ -21,7 +21,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use names::{folder, is_below, upwards};
+use names::{ancestors, is_descendant, parent_directory};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +31,7 @@ use std::{
 };
 
 /// Bytes that a device writes atomically.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 /// Linux's error code for too many open files in a process.
 const EMFILE: i32 = 24;
 
@@ -64,8 +64,8 @@ impl Default for SimLimits {
 pub struct SimDisk {
     env: Env,
     limits: SimLimits,
-    world: Arc<Mutex<World>>,
-    life: u64,
+    state: Arc<Mutex<DiskState>>,
+    incarnation: u64,
 }
 
 /// A journal entry: a disk operation, recorded when it took effect.
@@ -101,25 +101,25 @@ pub enum Step {
 }
 
 #[derive(Default)]
-struct World {
-    life: u64,
+struct DiskState {
+    incarnation: u64,
     journal: Option<Vec<Step>>,
     frozen: bool,
     inodes: BTreeMap<u64, Inode>,
-    inode_next: u64,
+    last_inode: u64,
     names: Names,
     /// File and directory names that are synced, including those in directories whose own name is not synced yet.
-    durable: Names,
+    durable_names: Names,
     pending_names: Vec<NameChange>,
     syncs_to_fail: u32,
     writes_to_fail: u32,
     reads_to_fail: u32,
     full: bool,
-    no_files_until: Option<tokio::time::Instant>,
+    emfile_until: Option<tokio::time::Instant>,
     stall_until: Option<tokio::time::Instant>,
-    drag: Option<(String, u32)>,
-    lost: u64,
-    torn: u64,
+    sync_slowdown: Option<(String, u32)>,
+    lost_bytes: u64,
+    torn_writes: u64,
     failures: Failures,
 }
 
@@ -140,7 +140,7 @@ pub struct Failures {
 
 /// A snapshot of a disk's content.
 #[derive(Clone, Debug)]
-pub struct OldCopy {
+pub struct DiskSnapshot {
     names: Names,
     content: BTreeMap<u64, Vec<u8>>,
 }
@@ -149,16 +149,16 @@ pub struct OldCopy {
 struct Inode {
     current: Vec<u8>,
     synced: Vec<u8>,
-    pending: Vec<Change>,
+    pending: Vec<FileChange>,
 }
 
-enum Change {
+enum FileChange {
     Write(u64, Vec<u8>),
     Length(usize),
 }
 
-impl World {
-    fn used(&self) -> u64 {
+impl DiskState {
+    fn used_bytes(&self) -> u64 {
         self.names.files.values().filter_map(|i| self.inodes.get(i)).map(|i| i.current.len() as u64).sum()
     }
 
@@ -166,7 +166,7 @@ impl World {
         self.inodes.get_mut(&id).expect("an open file must have an inode")
     }
 
-    fn note(&mut self, step: impl FnOnce() -> Step) {
+    fn record_step(&mut self, step: impl FnOnce() -> Step) {
         if let Some(journal) = &mut self.journal {
             journal.push(step());
         }
@@ -174,15 +174,15 @@ impl World {
 }
 
 /// Writes `bytes` at `position` into a file's content; a gap between the old end and `position` is filled with zeros.
-pub(crate) fn put(into: &mut Vec<u8>, position: u64, bytes: &[u8]) {
+pub(crate) fn write_into(content: &mut Vec<u8>, position: u64, bytes: &[u8]) {
     let start = usize::try_from(position).expect("simulated files are small");
-    if into.len() == start {
-        return into.extend_from_slice(bytes);
+    if content.len() == start {
+        return content.extend_from_slice(bytes);
     }
-    if into.len() < start + bytes.len() {
-        into.resize(start + bytes.len(), 0);
+    if content.len() < start + bytes.len() {
+        content.resize(start + bytes.len(), 0);
     }
-    into[start..start + bytes.len()].copy_from_slice(bytes);
+    content[start..start + bytes.len()].copy_from_slice(bytes);
 }
 
 fn not_found(path: &str) -> io::Error {
@@ -192,51 +192,51 @@ fn not_found(path: &str) -> io::Error {
 impl SimDisk {
     /// Creates an empty disk.
     pub fn new(env: Env, limits: SimLimits) -> Arc<Self> {
-        Arc::new(Self { env, limits, world: Arc::default(), life: 0 })
+        Arc::new(Self { env, limits, state: Arc::default(), incarnation: 0 })
     }
 
     /// Creates a disk that holds these files, synced.
-    pub fn holding(env: Env, limits: SimLimits, files: BTreeMap<String, Vec<u8>>) -> Arc<Self> {
+    pub fn with_files(env: Env, limits: SimLimits, files: BTreeMap<String, Vec<u8>>) -> Arc<Self> {
         let disk = Self::new(env, limits);
-        let mut guard = disk.world();
-        let world = &mut *guard;
+        let mut guard = disk.state();
+        let state = &mut *guard;
 
         let mut names = BTreeMap::new();
         for (inode, (path, content)) in (1..).zip(files) {
             let synced = Inode { current: content.clone(), synced: content, pending: Vec::new() };
-            world.inodes.insert(inode, synced);
+            state.inodes.insert(inode, synced);
             names.insert(path, inode);
-            world.inode_next = inode;
+            state.last_inode = inode;
         }
 
-        world.names = Names::of(names);
-        world.durable = world.names.clone();
+        state.names = Names::of(names);
+        state.durable_names = state.names.clone();
         drop(guard);
         disk
     }
 
-    fn world(&self) -> MutexGuard<'_, World> {
-        self.world.lock()
+    fn state(&self) -> MutexGuard<'_, DiskState> {
+        self.state.lock()
     }
 
     /// Starts recording all operations in a journal.
     pub fn keep_journal(&self) {
-        self.world().journal = Some(Vec::new());
+        self.state().journal = Some(Vec::new());
     }
 
     /// Returns the number of recorded steps.
     pub fn journal_len(&self) -> usize {
-        self.world().journal.as_ref().map_or(0, Vec::len)
+        self.state().journal.as_ref().map_or(0, Vec::len)
     }
 
     /// Returns the recorded steps.
     pub fn journal(&self) -> Vec<Step> {
-        self.world().journal.clone().unwrap_or_default()
+        self.state().journal.clone().unwrap_or_default()
     }
 
     /// Freezes the disk: no call of this boot completes from now on, and nothing more becomes durable.
     pub fn crash(&self) {
-        self.world().frozen = true;
+        self.state().frozen = true;
     }
 
     /// Returns the disk as the next boot finds it after a power loss. Implies [`SimDisk::crash`].
@@ -249,74 +249,75 @@ impl SimDisk {
         self.restart(env, false)
     }
 
-    fn restart(&self, env: Env, lose: bool) -> Arc<SimDisk> {
-        let mut world = self.world();
-        world.life += 1;
-        world.frozen = false;
-        world.stall_until = None;
+    fn restart(&self, env: Env, lose_unsynced: bool) -> Arc<SimDisk> {
+        let mut state = self.state();
+        state.incarnation += 1;
+        state.frozen = false;
+        state.stall_until = None;
 
-        if lose {
-            let kept = usize::try_from(env.random_below(world.pending_names.len() as u64 + 1))
+        if lose_unsynced {
+            let kept = usize::try_from(env.random_below(state.pending_names.len() as u64 + 1))
                 .expect("the count fits in usize");
-            let changes = std::mem::take(&mut world.pending_names);
+            let changes = std::mem::take(&mut state.pending_names);
             for change in &changes[..kept] {
-                world.durable.apply(change);
+                state.durable_names.apply(change);
             }
-            world.durable.forget_unreachable();
-            world.names = world.durable.clone();
+            state.durable_names.forget_unreachable();
+            state.names = state.durable_names.clone();
 
-            let left: Vec<(u64, u64)> = world.inodes.values_mut().map(|inode| tear(inode, &env)).collect();
-            for (lost, torn) in left {
-                world.lost += lost;
-                world.torn += torn;
+            let losses: Vec<(u64, u64)> =
+                state.inodes.values_mut().map(|inode| apply_power_loss(inode, &env)).collect();
+            for (lost, torn) in losses {
+                state.lost_bytes += lost;
+                state.torn_writes += torn;
             }
 
-            let named: BTreeSet<u64> = world.names.files.values().copied().collect();
-            world.inodes.retain(|id, _| named.contains(id));
+            let linked_inodes: BTreeSet<u64> = state.names.files.values().copied().collect();
+            state.inodes.retain(|id, _| linked_inodes.contains(id));
         }
 
-        let life = world.life;
-        drop(world);
-        Arc::new(SimDisk { env, limits: self.limits.clone(), world: self.world.clone(), life })
+        let incarnation = state.incarnation;
+        drop(state);
+        Arc::new(SimDisk { env, limits: self.limits.clone(), state: self.state.clone(), incarnation })
     }
 
     /// Takes a snapshot, to be restored with [`SimDisk::restart_from`].
-    pub fn copy(&self) -> OldCopy {
-        let world = self.world();
-        let content = |id: &u64| (*id, world.inodes[id].current.clone());
-        OldCopy { names: world.names.clone(), content: world.names.files.values().map(content).collect() }
+    pub fn snapshot(&self) -> DiskSnapshot {
+        let state = self.state();
+        let content = |id: &u64| (*id, state.inodes[id].current.clone());
+        DiskSnapshot { names: state.names.clone(), content: state.names.files.values().map(content).collect() }
     }
 
     /// Returns the disk as the next boot finds it after an older snapshot was restored. Implies [`SimDisk::crash`].
-    pub fn restart_from(&self, copy: &OldCopy, env: Env) -> Arc<SimDisk> {
+    pub fn restart_from(&self, snapshot: &DiskSnapshot, env: Env) -> Arc<SimDisk> {
         let next = self.restart(env, false);
-        let mut world = next.world();
+        let mut state = next.state();
         let inode = |(id, content): (&u64, &Vec<u8>)| {
             (*id, Inode { current: content.clone(), synced: content.clone(), pending: Vec::new() })
         };
-        world.inodes = copy.content.iter().map(inode).collect();
-        (world.names, world.durable) = (copy.names.clone(), copy.names.clone());
-        world.pending_names.clear();
-        drop(world);
+        state.inodes = snapshot.content.iter().map(inode).collect();
+        (state.names, state.durable_names) = (snapshot.names.clone(), snapshot.names.clone());
+        state.pending_names.clear();
+        drop(state);
         next
     }
 
     /// Flips one bit of a file in the page cache only, as when the cache is not coherent with direct writes.
     pub fn flip_cached_bit(&self, path: &str, byte: u64, bit: u8) {
-        let mut world = self.world();
-        let id = *world.names.files.get(path).unwrap_or_else(|| panic!("file {path} not found"));
-        let at = usize::try_from(byte).expect("the position fits in usize");
-        world.inode(id).current[at] ^= 1 << bit;
+        let mut state = self.state();
+        let id = *state.names.files.get(path).unwrap_or_else(|| panic!("file {path} not found"));
+        let position = usize::try_from(byte).expect("the position fits in usize");
+        state.inode(id).current[position] ^= 1 << bit;
     }
 
     /// Flips one bit of a file, both on the medium and in the page cache.
     pub fn flip_bit(&self, path: &str, byte: u64, bit: u8) {
-        let mut world = self.world();
-        let id = *world.names.files.get(path).unwrap_or_else(|| panic!("file {path} not found"));
-        let at = usize::try_from(byte).expect("the position fits in usize");
-        let inode = world.inode(id);
+        let mut state = self.state();
+        let id = *state.names.files.get(path).unwrap_or_else(|| panic!("file {path} not found"));
+        let position = usize::try_from(byte).expect("the position fits in usize");
+        let inode = state.inode(id);
         for bytes in [&mut inode.current, &mut inode.synced] {
-            if let Some(b) = bytes.get_mut(at) {
+            if let Some(b) = bytes.get_mut(position) {
                 *b ^= 1 << bit;
             }
         }
@@ -324,139 +325,142 @@ impl SimDisk {
 
     /// Makes the next sync of any file fail; the writes that it covered never become durable.
     pub fn fail_next_sync(&self) {
-        self.world().syncs_to_fail += 1;
+        self.state().syncs_to_fail += 1;
     }
 
     /// Makes the next write fail after a random prefix of its sectors was written.
     pub fn fail_next_write(&self) {
-        self.world().writes_to_fail += 1;
+        self.state().writes_to_fail += 1;
     }
 
     /// Makes the next read fail.
     pub fn fail_next_read(&self) {
-        self.world().reads_to_fail += 1;
+        self.state().reads_to_fail += 1;
     }
 
     /// Cancels injected failures that have not happened yet.
-    pub fn fail_nothing(&self) {
-        let mut world = self.world();
-        (world.syncs_to_fail, world.writes_to_fail, world.reads_to_fail) = (0, 0, 0);
-        world.no_files_until = None;
+    pub fn clear_pending_failures(&self) {
+        let mut state = self.state();
+        (state.syncs_to_fail, state.writes_to_fail, state.reads_to_fail) = (0, 0, 0);
+        state.emfile_until = None;
     }
 
     /// Makes calls that need a file descriptor fail with EMFILE for `duration`. The disk itself stays healthy.
-    pub fn run_out_of_files(&self, time: Duration) {
-        self.world().no_files_until = Some(tokio::time::Instant::now() + time);
+    pub fn run_out_of_files(&self, duration: Duration) {
+        self.state().emfile_until = Some(tokio::time::Instant::now() + duration);
     }
 
     /// Makes the disk full, so that no file grows (`true`), or frees it again (`false`).
     pub fn fill_up(&self, full: bool) {
-        self.world().full = full;
+        self.state().full = full;
     }
 
     /// Delays every access until `duration` has passed. Has no effect on a disk without sync latency
     /// (`SimLimits::instant`).
-    pub fn stall(&self, time: Duration) {
-        self.world().stall_until = Some(tokio::time::Instant::now() + time);
+    pub fn stall(&self, duration: Duration) {
+        self.state().stall_until = Some(tokio::time::Instant::now() + duration);
     }
 
     /// Slows syncs of files whose path contains `path_pattern` by `factor`, also in later boots.
-    pub fn drag(&self, within: &str, times: u32) {
-        self.world().drag = (times > 1).then(|| (within.to_owned(), times));
+    pub fn slow_down_syncs(&self, path_pattern: &str, factor: u32) {
+        self.state().sync_slowdown = (factor > 1).then(|| (path_pattern.to_owned(), factor));
     }
 
     /// Returns the number of bytes that are written but not synced, which a power loss could drop.
     pub fn unsynced_bytes(&self) -> u64 {
-        let world = self.world();
-        let pending = world.inodes.values().flat_map(|i| &i.pending);
-        pending.map(|c| if let Change::Write(_, b) = c { b.len() as u64 } else { 0 }).sum()
+        let state = self.state();
+        let pending = state.inodes.values().flat_map(|i| &i.pending);
+        pending.map(|c| if let FileChange::Write(_, b) = c { b.len() as u64 } else { 0 }).sum()
     }
 
     /// Bytes lost to power losses, over all boots.
     pub fn lost_bytes(&self) -> u64 {
-        self.world().lost
+        self.state().lost_bytes
     }
 
     /// Writes torn by power losses, over all boots.
     pub fn torn_writes(&self) -> u64 {
-        self.world().torn
+        self.state().torn_writes
     }
 
     /// Returns the counts of injected failures so far.
     pub fn failures(&self) -> Failures {
-        self.world().failures
+        self.state().failures
     }
 
     /// Paths and lengths of all files, sorted.
     pub fn files(&self) -> Vec<(String, u64)> {
-        let world = self.world();
-        world.names.files.iter().map(|(path, id)| (path.clone(), world.inodes[id].current.len() as u64)).collect()
+        let state = self.state();
+        state.names.files.iter().map(|(path, id)| (path.clone(), state.inodes[id].current.len() as u64)).collect()
     }
 
     /// Returns a file's content as a read would see it; `None` when there is no such file.
     pub fn content(&self, path: &str) -> Option<Vec<u8>> {
-        let world = self.world();
-        world.names.files.get(path).map(|id| world.inodes[id].current.clone())
+        let state = self.state();
+        state.names.files.get(path).map(|id| state.inodes[id].current.clone())
     }
 
     /// Simulates device latency; never completes once this boot has ended.
-    async fn wait(&self, most: Duration) {
+    async fn simulate_latency(&self, max_latency: Duration) {
         if self.limits.sync_max.is_zero() {
-            return self.unless_over().await;
+            return self.hang_if_crashed().await;
         }
-        let us = u64::try_from(most.as_micros()).unwrap_or(u64::MAX);
-        let until = tokio::time::Instant::now() + Duration::from_micros(1 + self.env.random_below(us));
-        let stall = self.world().stall_until;
+        let max_us = u64::try_from(max_latency.as_micros()).unwrap_or(u64::MAX);
+        let until = tokio::time::Instant::now() + Duration::from_micros(1 + self.env.random_below(max_us));
+        let stall = self.state().stall_until;
         tokio::time::sleep_until(stall.map_or(until, |s| s.max(until))).await;
-        self.unless_over().await;
+        self.hang_if_crashed().await;
     }
 
-    async fn unless_over(&self) {
-        let over = {
-            let world = self.world();
-            world.frozen || world.life != self.life
+    async fn hang_if_crashed(&self) {
+        let crashed = {
+            let state = self.state();
+            state.frozen || state.incarnation != self.incarnation
         };
-        if over {
+        if crashed {
             std::future::pending::<()>().await;
         }
     }
 
-    async fn sync_wait(&self, path: &str) {
-        let rare = if self.env.random_below(64) == 0 { 10 } else { 1 };
-        let drag =
-            self.world().drag.as_ref().map_or(1, |(within, times)| if path.contains(within) { *times } else { 1 });
-        self.wait(self.limits.sync_max * rare * drag).await;
+    async fn simulate_sync_latency(&self, path: &str) {
+        let spike = if self.env.random_below(64) == 0 { 10 } else { 1 };
+        let slowdown = self
+            .state()
+            .sync_slowdown
+            .as_ref()
+            .map_or(1, |(path_pattern, factor)| if path.contains(path_pattern) { *factor } else { 1 });
+        self.simulate_latency(self.limits.sync_max * spike * slowdown).await;
     }
 
     /// Fails with EMFILE while file descriptors are exhausted.
-    fn take_file(&self) -> io::Result<()> {
-        let mut world = self.world();
-        if world.no_files_until.is_some_and(|until| tokio::time::Instant::now() < until) {
-            world.failures.files += 1;
+    fn check_descriptor_available(&self) -> io::Result<()> {
+        let mut state = self.state();
+        if state.emfile_until.is_some_and(|until| tokio::time::Instant::now() < until) {
+            state.failures.files += 1;
             return Err(io::Error::from_raw_os_error(EMFILE));
         }
         Ok(())
     }
 
     fn change_names(&self, change: NameChange) {
-        let mut world = self.world();
-        world.names.apply(&change);
-        world.note(|| Step::Named(change.clone()));
-        world.pending_names.push(change);
+        let mut state = self.state();
+        state.names.apply(&change);
+        state.record_step(|| Step::Named(change.clone()));
+        state.pending_names.push(change);
     }
 }
 
 /// Applies a power loss to a file's unsynced writes: each is lost, kept intact, or kept in some of its sectors. Returns
 /// the bytes lost and the number of torn writes.
-fn tear(inode: &mut Inode, env: &Env) -> (u64, u64) {
+fn apply_power_loss(inode: &mut Inode, env: &Env) -> (u64, u64) {
     let mut lost = 0;
     let mut torn = 0;
     for change in inode.pending.drain(..) {
         match change {
-            Change::Length(len) if env.random_below(2) == 0 => inode.synced.resize(len, 0),
-            Change::Length(_) => {}
-            Change::Write(position, bytes) => {
-                let kept = keep(&mut inode.synced, position, &bytes, env);
+            FileChange::Length(len) if env.random_below(2) == 0 => inode.synced.resize(len, 0),
+            FileChange::Length(_) => {}
+            FileChange::Write(position, bytes) => {
+                let kept = write_surviving_sectors(&mut inode.synced, position, &bytes, env);
                 lost += bytes.len() as u64 - kept;
                 torn += u64::from(kept > 0 && kept < bytes.len() as u64);
             }
@@ -468,25 +472,26 @@ fn tear(inode: &mut Inode, env: &Env) -> (u64, u64) {
 }
 
 /// Keeps none, all, a prefix or a random subset of a write's sectors; returns the bytes kept.
-fn keep(into: &mut Vec<u8>, position: u64, bytes: &[u8], env: &Env) -> u64 {
+fn write_surviving_sectors(content: &mut Vec<u8>, position: u64, bytes: &[u8], env: &Env) -> u64 {
     let mut kept = 0;
     match env.random_below(4) {
         0 => {}
         1 => {
-            put(into, position, bytes);
+            write_into(content, position, bytes);
             kept = bytes.len();
         }
         2 => {
-            let cut = usize::try_from(env.random_below(bytes.len() as u64 + 1)).expect("the length fits in usize")
-                / SECTOR
-                * SECTOR;
-            put(into, position, &bytes[..cut]);
-            kept = cut;
+            let prefix_len = usize::try_from(env.random_below(bytes.len() as u64 + 1))
+                .expect("the length fits in usize")
+                / SECTOR_BYTES
+                * SECTOR_BYTES;
+            write_into(content, position, &bytes[..prefix_len]);
+            kept = prefix_len;
         }
         _ => {
-            for (i, sector) in bytes.chunks(SECTOR).enumerate() {
+            for (i, sector) in bytes.chunks(SECTOR_BYTES).enumerate() {
                 if env.random_below(2) == 0 {
-                    put(into, position + (i * SECTOR) as u64, sector);
+                    write_into(content, position + (i * SECTOR_BYTES) as u64, sector);
                     kept += sector.len();
                 }
             }
@@ -499,22 +504,22 @@ fn keep(into: &mut Vec<u8>, position: u64, bytes: &[u8], env: &Env) -> u64 {
 impl Disk for SimDisk {
     fn open<'a>(&'a self, path: &'a str, create: bool) -> BoxFuture<'a, io::Result<Arc<dyn File>>> {
         Box::pin(async move {
-            self.wait(self.limits.access_max).await;
-            self.take_file()?;
+            self.simulate_latency(self.limits.access_max).await;
+            self.check_descriptor_available()?;
 
-            let known = self.world().names.files.get(path).copied();
-            let inode = match known {
+            let existing = self.state().names.files.get(path).copied();
+            let inode = match existing {
                 Some(inode) => inode,
                 None if !create => return Err(not_found(path)),
                 None => {
-                    if !self.world().names.has_folder(folder(path)) {
-                        return Err(not_found(folder(path)));
+                    if !self.state().names.has_directory(parent_directory(path)) {
+                        return Err(not_found(parent_directory(path)));
                     }
-                    let mut world = self.world();
-                    world.inode_next += 1;
-                    let id = world.inode_next;
-                    world.inodes.insert(id, Inode::default());
-                    drop(world);
+                    let mut state = self.state();
+                    state.last_inode += 1;
+                    let id = state.last_inode;
+                    state.inodes.insert(id, Inode::default());
+                    drop(state);
                     self.change_names(NameChange::Link(path.into(), id));
                     id
                 }
@@ -526,50 +531,53 @@ impl Disk for SimDisk {
 
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
         Box::pin(async move {
-            self.wait(self.limits.access_max).await;
-            self.take_file()?;
+            self.simulate_latency(self.limits.access_max).await;
+            self.check_descriptor_available()?;
             let prefix = if path.is_empty() { String::new() } else { format!("{path}/") };
-            let world = self.world();
-            let all = world.names.files.keys().chain(world.names.folders.iter());
-            let below = all.filter_map(|name| name.strip_prefix(&prefix));
-            let names: BTreeSet<String> =
-                below.filter_map(|rest| rest.split('/').next()).filter(|n| !n.is_empty()).map(String::from).collect();
+            let state = self.state();
+            let all = state.names.files.keys().chain(state.names.directories.iter());
+            let descendants = all.filter_map(|name| name.strip_prefix(&prefix));
+            let names: BTreeSet<String> = descendants
+                .filter_map(|rest| rest.split('/').next())
+                .filter(|n| !n.is_empty())
+                .map(String::from)
+                .collect();
             Ok(names.into_iter().collect())
         })
     }
 
     fn create_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            self.wait(self.limits.access_max).await;
+            self.simulate_latency(self.limits.access_max).await;
             let missing: Vec<&str> = {
-                let world = self.world();
-                upwards(path).filter(|at| !world.names.has_folder(at)).collect()
+                let state = self.state();
+                ancestors(path).filter(|directory| !state.names.has_directory(directory)).collect()
             };
-            missing.into_iter().rev().for_each(|at| self.change_names(NameChange::MakeFolder(at.into())));
+            missing.into_iter().rev().for_each(|directory| self.change_names(NameChange::MakeFolder(directory.into())));
             Ok(())
         })
     }
 
     fn sync_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            self.sync_wait(path).await;
-            self.take_file()?;
-            let mut world = self.world();
-            let (done, left): (Vec<_>, Vec<_>) =
-                std::mem::take(&mut world.pending_names).into_iter().partition(|change| change.is_in(path));
-            world.pending_names = left;
-            for change in &done {
-                world.durable.apply(change);
+            self.simulate_sync_latency(path).await;
+            self.check_descriptor_available()?;
+            let mut state = self.state();
+            let (synced, remaining): (Vec<_>, Vec<_>) =
+                std::mem::take(&mut state.pending_names).into_iter().partition(|change| change.is_in(path));
+            state.pending_names = remaining;
+            for change in &synced {
+                state.durable_names.apply(change);
             }
-            world.note(|| Step::FolderSynced(path.into()));
+            state.record_step(|| Step::FolderSynced(path.into()));
             Ok(())
         })
     }
 
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            self.wait(self.limits.access_max).await;
-            if self.world().names.files.contains_key(from) {
+            self.simulate_latency(self.limits.access_max).await;
+            if self.state().names.files.contains_key(from) {
                 self.change_names(NameChange::Rename(from.into(), to.into()));
                 return Ok(());
             }
@@ -579,27 +587,28 @@ impl Disk for SimDisk {
 
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            self.wait(self.limits.access_max).await;
-            let gone: Vec<NameChange> = {
-                let world = self.world();
-                let goes = |name: &&String| name.as_str() == path || is_below(name, path);
-                let files = world.names.files.keys().filter(goes).cloned().map(NameChange::Unlink);
+            self.simulate_latency(self.limits.access_max).await;
+            let removals: Vec<NameChange> = {
+                let state = self.state();
+                let is_removed = |name: &&String| name.as_str() == path || is_descendant(name, path);
+                let files = state.names.files.keys().filter(is_removed).cloned().map(NameChange::Unlink);
                 // A directory's contents are removed before the directory.
-                let folders = world.names.folders.iter().rev().filter(goes).cloned().map(NameChange::RemoveFolder);
-                files.chain(folders).collect()
+                let directories =
+                    state.names.directories.iter().rev().filter(is_removed).cloned().map(NameChange::RemoveFolder);
+                files.chain(directories).collect()
             };
-            gone.into_iter().for_each(|change| self.change_names(change));
+            removals.into_iter().for_each(|change| self.change_names(change));
             Ok(())
         })
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        let mut world = self.world();
-        if world.full {
-            world.failures.full += 1;
+        let mut state = self.state();
+        if state.full {
+            state.failures.full += 1;
             return Ok(0);
         }
-        Ok(self.limits.bytes.saturating_sub(world.used()))
+        Ok(self.limits.bytes.saturating_sub(state.used_bytes()))
     }
 }
 
@@ -610,12 +619,12 @@ struct SimFile {
 }
 
 impl SimFile {
-    fn may_grow(&self, to: u64) -> io::Result<()> {
-        let mut world = self.disk.world();
-        let len = world.inode(self.inode).current.len() as u64;
-        let more = to.saturating_sub(len);
-        if more > 0 && (world.full || world.used() + more > self.disk.limits.bytes) {
-            world.failures.full += 1;
+    fn check_capacity(&self, new_len: u64) -> io::Result<()> {
+        let mut state = self.disk.state();
+        let len = state.inode(self.inode).current.len() as u64;
+        let growth = new_len.saturating_sub(len);
+        if growth > 0 && (state.full || state.used_bytes() + growth > self.disk.limits.bytes) {
+            state.failures.full += 1;
             return Err(io::Error::new(io::ErrorKind::StorageFull, format!("simulated disk full: {}", self.path)));
         }
         Ok(())
@@ -625,14 +634,14 @@ impl SimFile {
 impl File for SimFile {
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            self.disk.wait(self.disk.limits.access_max).await;
-            let mut world = self.disk.world();
-            let inode = world.inode(self.inode);
+            self.disk.simulate_latency(self.disk.limits.access_max).await;
+            let mut state = self.disk.state();
+            let inode = state.inode(self.inode);
             inode.current = inode.synced.clone();
             for change in &inode.pending {
                 match change {
-                    Change::Write(position, bytes) => put(&mut inode.current, *position, bytes),
-                    Change::Length(len) => inode.current.resize(*len, 0),
+                    FileChange::Write(position, bytes) => write_into(&mut inode.current, *position, bytes),
+                    FileChange::Length(len) => inode.current.resize(*len, 0),
                 }
             }
             Ok(())
@@ -642,29 +651,29 @@ impl File for SimFile {
     fn write_at<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             let mut bytes = parts.concat();
-            self.disk.unless_over().await;
+            self.disk.hang_if_crashed().await;
 
-            let fails = std::mem::replace(&mut self.disk.world().writes_to_fail, 0) > 0;
+            let fails = std::mem::replace(&mut self.disk.state().writes_to_fail, 0) > 0;
             if fails {
-                let sectors = self.disk.env.random_below((bytes.len() / SECTOR) as u64 + 1);
-                bytes.truncate(usize::try_from(sectors).expect("the count fits in usize") * SECTOR);
+                let sectors = self.disk.env.random_below((bytes.len() / SECTOR_BYTES) as u64 + 1);
+                bytes.truncate(usize::try_from(sectors).expect("the count fits in usize") * SECTOR_BYTES);
             }
 
             // The write reaches the page cache immediately, so it may survive a crash that happens while the call
             // waits.
-            self.may_grow(position + bytes.len() as u64)?;
+            self.check_capacity(position + bytes.len() as u64)?;
             {
-                let mut world = self.disk.world();
-                world.note(|| Step::Wrote { inode: self.inode, position, bytes: bytes.clone().into() });
-                let inode = world.inode(self.inode);
-                put(&mut inode.current, position, &bytes);
-                inode.pending.push(Change::Write(position, bytes));
+                let mut state = self.disk.state();
+                state.record_step(|| Step::Wrote { inode: self.inode, position, bytes: bytes.clone().into() });
+                let inode = state.inode(self.inode);
+                write_into(&mut inode.current, position, &bytes);
+                inode.pending.push(FileChange::Write(position, bytes));
             }
 
-            self.disk.wait(self.disk.limits.access_max).await;
+            self.disk.simulate_latency(self.disk.limits.access_max).await;
             match fails {
                 true => {
-                    self.disk.world().failures.writes += 1;
+                    self.disk.state().failures.writes += 1;
                     Err(io::Error::other(format!("simulated write failure on {}", self.path)))
                 }
                 false => Ok(()),
@@ -674,15 +683,15 @@ impl File for SimFile {
 
     fn read_at<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>> {
         Box::pin(async move {
-            self.disk.wait(self.disk.limits.access_max).await;
-            let mut world = self.disk.world();
-            if world.reads_to_fail > 0 {
-                world.reads_to_fail = 0;
-                world.failures.reads += 1;
+            self.disk.simulate_latency(self.disk.limits.access_max).await;
+            let mut state = self.disk.state();
+            if state.reads_to_fail > 0 {
+                state.reads_to_fail = 0;
+                state.failures.reads += 1;
                 return Err(io::Error::other(format!("simulated read failure on {}", self.path)));
             }
 
-            let current = &world.inode(self.inode).current;
+            let current = &state.inode(self.inode).current;
             let start = usize::try_from(position).unwrap_or(usize::MAX).min(current.len());
             let end = start.saturating_add(len).min(current.len());
             Ok(Bytes::copy_from_slice(&current[start..end]))
@@ -691,25 +700,25 @@ impl File for SimFile {
 
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            self.disk.unless_over().await;
-            let upto = self.disk.world().inode(self.inode).pending.len();
-            self.disk.sync_wait(&self.path).await;
+            self.disk.hang_if_crashed().await;
+            let change_count = self.disk.state().inode(self.inode).pending.len();
+            self.disk.simulate_sync_latency(&self.path).await;
 
-            let mut world = self.disk.world();
-            let upto = upto.min(world.inode(self.inode).pending.len());
-            if world.syncs_to_fail > 0 {
-                world.syncs_to_fail -= 1;
-                world.failures.syncs += 1;
-                world.inode(self.inode).pending.drain(..upto);
+            let mut state = self.disk.state();
+            let change_count = change_count.min(state.inode(self.inode).pending.len());
+            if state.syncs_to_fail > 0 {
+                state.syncs_to_fail -= 1;
+                state.failures.syncs += 1;
+                state.inode(self.inode).pending.drain(..change_count);
                 return Err(io::Error::other(format!("simulated sync failure on {}", self.path)));
             }
 
-            world.note(|| Step::Synced { inode: self.inode, changes: upto });
-            let inode = world.inode(self.inode);
-            for change in inode.pending.drain(..upto) {
+            state.record_step(|| Step::Synced { inode: self.inode, changes: change_count });
+            let inode = state.inode(self.inode);
+            for change in inode.pending.drain(..change_count) {
                 match change {
-                    Change::Write(position, bytes) => put(&mut inode.synced, position, &bytes),
-                    Change::Length(len) => inode.synced.resize(len, 0),
+                    FileChange::Write(position, bytes) => write_into(&mut inode.synced, position, &bytes),
+                    FileChange::Length(len) => inode.synced.resize(len, 0),
                 }
             }
             Ok(())
@@ -718,21 +727,21 @@ impl File for SimFile {
 
     fn len<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>> {
         Box::pin(async move {
-            self.disk.wait(self.disk.limits.access_max).await;
-            Ok(self.disk.world().inode(self.inode).current.len() as u64)
+            self.disk.simulate_latency(self.disk.limits.access_max).await;
+            Ok(self.disk.state().inode(self.inode).current.len() as u64)
         })
     }
 
     fn set_len<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
-            self.disk.wait(self.disk.limits.access_max).await;
-            self.may_grow(len)?;
-            let mut world = self.disk.world();
-            world.note(|| Step::Length { inode: self.inode, len });
-            let inode = world.inode(self.inode);
+            self.disk.simulate_latency(self.disk.limits.access_max).await;
+            self.check_capacity(len)?;
+            let mut state = self.disk.state();
+            state.record_step(|| Step::Length { inode: self.inode, len });
+            let inode = state.inode(self.inode);
             let len = usize::try_from(len).expect("simulated files are small");
             inode.current.resize(len, 0);
-            inode.pending.push(Change::Length(len));
+            inode.pending.push(FileChange::Length(len));
             Ok(())
         })
     }

@@ -121,21 +121,21 @@ impl<'a> Input<'a> {
 
 /// Offers a peer's entries (from index 5, offset 40) in place of a damaged segment; returns whether they are accepted.
 /// Checks that accepted entries read back unchanged, with contiguous indexes and offsets.
-pub fn replacement(entries: &[log::Applied]) -> bool {
-    log::fuzz::replacement(entries)
+pub fn segment_replacement(entries: &[log::Applied]) -> bool {
+    log::fuzz::segment_replacement(entries)
 }
 
 /// Value of the first input byte that makes `peer_message` fuzz the heartbeat decoder; other values select a decoder
 /// modulo 8.
-pub(crate) const HEARTBEAT: u8 = 8;
+pub(crate) const HEARTBEAT_SELECTOR: u8 = 8;
 
 /// Checks that any peer message that decodes survives a round trip.
 fn peer_message(data: &[u8]) {
     let mut input = Input::new(data);
-    let what = input.u8();
-    match what % 8 {
-        _ if what == HEARTBEAT => transport::detector::fuzz(input.rest()),
-        what @ 0..6 => crate::openraft::fuzz::message(what, input.rest()),
+    let selector = input.u8();
+    match selector % 8 {
+        _ if selector == HEARTBEAT_SELECTOR => transport::detector::fuzz(input.rest()),
+        selector @ 0..6 => crate::openraft::fuzz::check_round_trip(selector, input.rest()),
         6 => transport::quic::fuzz(input.rest()),
         _ => transport::rpc::fuzz(input.rest()),
     }
@@ -145,10 +145,10 @@ fn peer_message(data: &[u8]) {
 /// again.
 fn entry(data: &[u8]) {
     let payload = crate::Payload::from(bytes::Bytes::copy_from_slice(data));
-    let Ok((head, commands)) = crate::machine::decode(&payload) else { return };
-    assert_eq!(head.commands.len(), commands.len());
-    let again = crate::machine::encode(head.term, head.n, head.stamp_ms, &commands);
-    assert_eq!(again, payload, "an entry must have exactly one encoding");
+    let Ok((header, commands)) = crate::machine::decode(&payload) else { return };
+    assert_eq!(header.commands.len(), commands.len());
+    let reencoded = crate::machine::encode(header.term, header.n, header.stamp_ms, &commands);
+    assert_eq!(reencoded, payload, "an entry must have exactly one encoding");
 }
 
 fn entry_seeds() -> Vec<Vec<u8>> {

@@ -28,9 +28,9 @@ use tokio::time::Instant;
 pub use crate::released::wire::*;
 
 /// Maximum number of datagrams that may queue at an address; more are dropped, as by a full socket buffer.
-const WAITING_MAX: usize = 16 << 10;
+const QUEUED_DATAGRAMS_MAX: usize = 16 << 10;
 /// The first ephemeral port.
-const PORT_ANY: u16 = 40_000;
+const FIRST_EPHEMERAL_PORT: u16 = 40_000;
 
 /// Delay, loss and duplication on a link. Virtual time moves in steps of 1 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,32 +52,32 @@ impl LinkQuality {
     pub const LATE: Duration = Duration::from_millis(300);
 
     /// The quality of a healthy network: short delays, and one datagram in a thousand each lost or duplicated.
-    pub const CALM: LinkQuality =
+    pub const HEALTHY: LinkQuality =
         LinkQuality { delay: Duration::from_micros(300), jitter: Duration::from_millis(2), lost: 1, twice: 1, late: 0 };
 }
 
 /// The UDP network between all hosts of a simulation. Clones share state.
 #[derive(Clone)]
-pub struct Wire(Arc<Mutex<State>>);
+pub struct Wire(Arc<Mutex<NetworkState>>);
 
 /// Id of a host's boot; never reused.
-type LifeNumber = u64;
+type IncarnationId = u64;
 
-struct State {
+struct NetworkState {
     rng: Env,
-    quality: LinkQuality,
-    links: BTreeMap<(IpAddr, IpAddr), LinkQuality>,
+    default_quality: LinkQuality,
+    link_qualities: BTreeMap<(IpAddr, IpAddr), LinkQuality>,
     blocked: BTreeSet<(IpAddr, IpAddr)>,
-    names: BTreeMap<String, Vec<SocketAddr>>,
-    hosts: BTreeMap<IpAddr, LifeNumber>,
-    bound: BTreeMap<SocketAddr, Bound>,
+    dns_records: BTreeMap<String, Vec<SocketAddr>>,
+    hosts: BTreeMap<IpAddr, IncarnationId>,
+    sockets: BTreeMap<SocketAddr, BoundSocket>,
     /// Datagrams in flight, by destination and arrival time.
-    mail: BTreeMap<SocketAddr, BTreeMap<(Instant, u64), Datagram>>,
+    in_flight: BTreeMap<SocketAddr, BTreeMap<(Instant, u64), Datagram>>,
     /// The value of the counter `last_id` when each boot was cut; no datagram sent later may be delivered.
-    cuts: BTreeMap<LifeNumber, u64>,
+    cut_sequences: BTreeMap<IncarnationId, u64>,
     counts: Counts,
     fingerprint: u64,
-    next: u64,
+    last_id: u64,
 }
 
 /// Counts of datagrams by outcome.
@@ -95,16 +95,16 @@ pub struct Counts {
     pub blocked: u64,
 }
 
-struct Bound {
-    life: LifeNumber,
+struct BoundSocket {
+    incarnation: IncarnationId,
     waker: Option<Waker>,
     broken: bool,
 }
 
 struct Datagram {
     from: SocketAddr,
-    life: LifeNumber,
-    sent: u64,
+    incarnation: IncarnationId,
+    sequence: u64,
     ecn: Option<EcnCodepoint>,
     bytes: Vec<u8>,
 }
@@ -112,23 +112,23 @@ struct Datagram {
 impl Wire {
     /// Creates a network without hosts; delay, loss and duplication of datagrams are drawn from `seed`.
     pub fn new(seed: u64, quality: LinkQuality) -> Wire {
-        Wire(Arc::new(Mutex::new(State {
+        Wire(Arc::new(Mutex::new(NetworkState {
             rng: Env::simulated(seed, 0, TaskSet::default()),
-            quality,
-            links: BTreeMap::new(),
+            default_quality: quality,
+            link_qualities: BTreeMap::new(),
             blocked: BTreeSet::new(),
-            names: BTreeMap::new(),
+            dns_records: BTreeMap::new(),
             hosts: BTreeMap::new(),
-            bound: BTreeMap::new(),
-            mail: BTreeMap::new(),
-            cuts: BTreeMap::new(),
+            sockets: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            cut_sequences: BTreeMap::new(),
             counts: Counts::default(),
             fingerprint: 0xcbf2_9ce4_8422_2325,
-            next: 0,
+            last_id: 0,
         })))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, NetworkState> {
         self.0.lock()
     }
 
@@ -137,9 +137,9 @@ impl Wire {
     pub fn join(&self, host: IpAddr) -> Arc<SimHost> {
         let mut state = self.state();
         state.cut(host);
-        let life = state.number();
-        state.hosts.insert(host, life);
-        Arc::new(SimHost { wire: self.clone(), address: host, life })
+        let incarnation = state.next_id();
+        state.hosts.insert(host, incarnation);
+        Arc::new(SimHost { wire: self.clone(), address: host, incarnation })
     }
 
     /// Ends a host's current boot: nothing that it sends from now on is delivered, and its sockets are gone.
@@ -148,16 +148,16 @@ impl Wire {
     }
 
     /// Makes `host:port` resolve to these addresses, in order.
-    pub fn name(&self, address: &str, at: Vec<SocketAddr>) {
-        self.state().names.insert(address.to_owned(), at);
+    pub fn set_dns_record(&self, address: &str, resolved: Vec<SocketAddr>) {
+        self.state().dns_records.insert(address.to_owned(), resolved);
     }
 
     /// Makes every later receive on the host's bound sockets fail.
     pub fn break_sockets(&self, host: IpAddr) {
         let mut state = self.state();
-        for (_, bound) in state.bound.iter_mut().filter(|(at, _)| at.ip() == host) {
-            bound.broken = true;
-            bound.waker.take().iter().for_each(Waker::wake_by_ref);
+        for (_, socket) in state.sockets.iter_mut().filter(|(address, _)| address.ip() == host) {
+            socket.broken = true;
+            socket.waker.take().iter().for_each(Waker::wake_by_ref);
         }
     }
 
@@ -175,17 +175,17 @@ impl Wire {
     pub fn heal(&self) {
         let mut state = self.state();
         state.blocked.clear();
-        state.links.clear();
+        state.link_qualities.clear();
     }
 
     /// Sets the quality of all links that have no quality of their own.
     pub fn set_quality(&self, quality: LinkQuality) {
-        self.state().quality = quality;
+        self.state().default_quality = quality;
     }
 
     /// Sets the quality of the link from `from` to `to`, until `heal` is called.
     pub fn set_quality_of(&self, from: IpAddr, to: IpAddr, quality: LinkQuality) {
-        self.state().links.insert((from, to), quality);
+        self.state().link_qualities.insert((from, to), quality);
     }
 
     /// Returns the counts of datagrams so far.
@@ -199,108 +199,116 @@ impl Wire {
     }
 }
 
-impl State {
-    fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+impl NetworkState {
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
     fn cut(&mut self, host: IpAddr) {
-        let Some(life) = self.hosts.remove(&host) else { return };
-        let number = self.number();
-        self.cuts.insert(life, number);
-        self.bound.retain(|_, bound| bound.life != life);
+        let Some(incarnation) = self.hosts.remove(&host) else { return };
+        let sequence = self.next_id();
+        self.cut_sequences.insert(incarnation, sequence);
+        self.sockets.retain(|_, socket| socket.incarnation != incarnation);
     }
 
-    fn lives(&self, host: IpAddr, life: LifeNumber) -> bool {
-        self.hosts.get(&host) == Some(&life)
+    fn is_alive(&self, host: IpAddr, incarnation: IncarnationId) -> bool {
+        self.hosts.get(&host) == Some(&incarnation)
     }
 
-    fn print(&mut self, from: SocketAddr, to: SocketAddr, bytes: usize, at: Option<Instant>, now: Instant) {
-        let late = at.map_or(u64::MAX, |at| u64::try_from((at - now).as_micros()).unwrap_or(u64::MAX));
-        let mut put = |value: u64| {
+    fn update_fingerprint(
+        &mut self,
+        from: SocketAddr,
+        to: SocketAddr,
+        bytes: usize,
+        arrival: Option<Instant>,
+        now: Instant,
+    ) {
+        let delay_us =
+            arrival.map_or(u64::MAX, |arrival| u64::try_from((arrival - now).as_micros()).unwrap_or(u64::MAX));
+        let mut mix = |value: u64| {
             self.fingerprint = (self.fingerprint ^ value).wrapping_mul(0x100_0000_01b3);
         };
-        put(u64::from(from.port()) << 32 | u64::from(to.port()));
-        put(bytes as u64);
-        put(late);
+        mix(u64::from(from.port()) << 32 | u64::from(to.port()));
+        mix(bytes as u64);
+        mix(delay_us);
     }
 
     /// Sends one datagram, which its link may block, lose, duplicate or delay.
     fn send(
         &mut self,
         now: Instant,
-        life: LifeNumber,
+        incarnation: IncarnationId,
         from: SocketAddr,
         to: SocketAddr,
-        piece: (&[u8], Option<EcnCodepoint>),
+        contents: (&[u8], Option<EcnCodepoint>),
     ) {
-        let (bytes, ecn) = piece;
-        if !self.lives(from.ip(), life) {
+        let (bytes, ecn) = contents;
+        if !self.is_alive(from.ip(), incarnation) {
             return;
         }
 
         if self.blocked.contains(&(from.ip(), to.ip())) {
             self.counts.blocked += 1;
-            return self.print(from, to, bytes.len(), None, now);
+            return self.update_fingerprint(from, to, bytes.len(), None, now);
         }
 
-        let quality = self.links.get(&(from.ip(), to.ip())).copied().unwrap_or(self.quality);
-        let draw = |of_thousand: u16| of_thousand > 0 && self.rng.random_below(1_000) < u64::from(of_thousand);
+        let quality = self.link_qualities.get(&(from.ip(), to.ip())).copied().unwrap_or(self.default_quality);
+        let draw = |per_thousand: u16| per_thousand > 0 && self.rng.random_below(1_000) < u64::from(per_thousand);
         let lost = draw(quality.lost);
-        let twice = draw(quality.twice);
+        let duplicated = draw(quality.twice);
         self.counts.lost += u64::from(lost);
-        self.counts.twice += u64::from(twice);
+        self.counts.twice += u64::from(duplicated);
         if lost {
-            return self.print(from, to, bytes.len(), None, now);
+            return self.update_fingerprint(from, to, bytes.len(), None, now);
         }
 
-        for _ in 0..1 + usize::from(twice) {
-            let at = now + self.time(&quality);
-            self.print(from, to, bytes.len(), Some(at), now);
-            let sent = self.number();
-            let datagram = Datagram { from, life, sent, ecn, bytes: bytes.to_vec() };
-            let waiting = self.mail.entry(to).or_default();
-            if waiting.len() < WAITING_MAX {
-                waiting.insert((at, sent), datagram);
+        for _ in 0..1 + usize::from(duplicated) {
+            let arrival = now + self.sample_delay(&quality);
+            self.update_fingerprint(from, to, bytes.len(), Some(arrival), now);
+            let sequence = self.next_id();
+            let datagram = Datagram { from, incarnation, sequence, ecn, bytes: bytes.to_vec() };
+            let queue = self.in_flight.entry(to).or_default();
+            if queue.len() < QUEUED_DATAGRAMS_MAX {
+                queue.insert((arrival, sequence), datagram);
             }
         }
 
         // Wakes the receiving task, so that it sets its timer for the earliest datagram.
-        if let Some(waker) = self.bound.get_mut(&to).and_then(|bound| bound.waker.take()) {
+        if let Some(waker) = self.sockets.get_mut(&to).and_then(|socket| socket.waker.take()) {
             waker.wake();
         }
     }
 
-    fn time(&mut self, quality: &LinkQuality) -> Duration {
-        let below = |time: Duration| {
-            let us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-            Duration::from_micros(self.rng.random_below(us.saturating_add(1)))
+    fn sample_delay(&mut self, quality: &LinkQuality) -> Duration {
+        let random_up_to = |max: Duration| {
+            let max_us = u64::try_from(max.as_micros()).unwrap_or(u64::MAX);
+            Duration::from_micros(self.rng.random_below(max_us.saturating_add(1)))
         };
-        let jitter = below(quality.jitter);
+        let jitter = random_up_to(quality.jitter);
         if quality.late > 0 && self.rng.random_below(1_000) < u64::from(quality.late) {
             self.counts.late += 1;
-            return quality.delay + jitter + below(LinkQuality::LATE);
+            return quality.delay + jitter + random_up_to(LinkQuality::LATE);
         }
         quality.delay + jitter
     }
 
     /// Takes the oldest datagram that has arrived at an address by `now`.
-    fn arrived(&mut self, now: Instant, at: SocketAddr) -> Option<Datagram> {
-        let waiting = self.mail.get_mut(&at)?;
-        let first = waiting.first_entry()?;
+    fn take_arrived(&mut self, now: Instant, address: SocketAddr) -> Option<Datagram> {
+        let queue = self.in_flight.get_mut(&address)?;
+        let first = queue.first_entry()?;
         if first.key().0 > now {
             return None;
         }
         let datagram = first.remove();
-        let cut = self.cuts.get(&datagram.life);
-        assert!(cut.is_none_or(|cut| datagram.sent < *cut), "a host sent a datagram after it was disconnected");
+        let cut = self.cut_sequences.get(&datagram.incarnation);
+        assert!(cut.is_none_or(|cut| datagram.sequence < *cut), "a host sent a datagram after it was disconnected");
         self.counts.delivered += 1;
         Some(datagram)
     }
 
     fn next_arrival(&self, at: SocketAddr) -> Option<Instant> {
-        self.mail.get(&at)?.first_key_value().map(|((at, _), _)| *at)
+        self.in_flight.get(&at)?.first_key_value().map(|((at, _), _)| *at)
     }
 }
 
@@ -308,39 +316,39 @@ impl State {
 pub struct SimHost {
     wire: Wire,
     address: IpAddr,
-    life: LifeNumber,
+    incarnation: IncarnationId,
 }
 
 impl Datagrams for SimHost {
     fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let mut state = self.wire.state();
-        if address.ip() != self.address || !state.lives(self.address, self.life) {
+        if address.ip() != self.address || !state.is_alive(self.address, self.incarnation) {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
 
         let mut address = address;
         if address.port() == 0 {
-            let taken = |port| state.bound.contains_key(&SocketAddr::new(address.ip(), port));
-            let free = (PORT_ANY..u16::MAX).find(|port| !taken(*port));
+            let taken = |port| state.sockets.contains_key(&SocketAddr::new(address.ip(), port));
+            let free = (FIRST_EPHEMERAL_PORT..u16::MAX).find(|port| !taken(*port));
             address.set_port(free.ok_or(io::ErrorKind::AddrInUse)?);
         }
-        if state.bound.contains_key(&address) {
+        if state.sockets.contains_key(&address) {
             return Err(io::ErrorKind::AddrInUse.into());
         }
-        state.bound.insert(address, Bound { life: self.life, waker: None, broken: false });
+        state.sockets.insert(address, BoundSocket { incarnation: self.incarnation, waker: None, broken: false });
 
         // Datagrams that arrived while no socket was bound are lost.
         let now = Instant::now();
-        if let Some(mail) = state.mail.get_mut(&address) {
-            mail.retain(|(at, _), _| *at >= now);
+        if let Some(queue) = state.in_flight.get_mut(&address) {
+            queue.retain(|(arrival, _), _| *arrival >= now);
         }
 
         drop(state);
-        Ok(socket::new(self.wire.clone(), self.life, address))
+        Ok(socket::new(self.wire.clone(), self.incarnation, address))
     }
 
     fn look_up(&self, address: &str) -> Option<Vec<SocketAddr>> {
-        self.wire.state().names.get(address).cloned()
+        self.wire.state().dns_records.get(address).cloned()
     }
 }
 

@@ -35,7 +35,7 @@ use tokio::{
 
 /// The liveness of a peer, as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Life {
+pub struct PeerLiveness {
     /// The peer's boot id; `None` before its first heartbeat. A change means that the former process is dead, even when
     /// the state is `Alive` before and after.
     pub boot: Option<BootId>,
@@ -100,7 +100,7 @@ impl Default for Timing {
 
 /// A node's health report on its arbiters and disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Vouched {
+pub struct HealthReport {
     /// Time since each arbiter (a thread that runs actors) last made progress.
     pub arbiters: Vec<Duration>,
     /// How long the flush in progress has taken so far; `None` when the disk is idle.
@@ -108,49 +108,49 @@ pub struct Vouched {
 }
 
 /// Source of the health report. Called before each heartbeat, on the detector's thread; must not block.
-pub type Vouch = Arc<dyn Fn() -> Vouched + Send + Sync>;
+pub type HealthReporter = Arc<dyn Fn() -> HealthReport + Send + Sync>;
 
 /// A heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Beat {
+pub struct Heartbeat {
     /// The sender's boot id.
     pub boot: BootId,
     /// The sender's health report.
-    pub vouched: Vouched,
+    pub vouched: HealthReport,
 }
 
-const BEAT_VERSION: u8 = 1;
-const IDLE: u32 = u32::MAX;
+const HEARTBEAT_VERSION: u8 = 1;
+const NO_FLUSH: u32 = u32::MAX;
 
-impl Beat {
+impl Heartbeat {
     /// Encodes the heartbeat as `version u8 │ boot u64 │ flush ms u32 │ arbiters u16 │ age ms u32 each`, little-endian.
     fn encode(&self) -> Payload {
-        let ms = |age: &Duration| u32::try_from(age.as_millis()).unwrap_or(IDLE - 1).min(IDLE - 1);
+        let ms = |age: &Duration| u32::try_from(age.as_millis()).unwrap_or(NO_FLUSH - 1).min(NO_FLUSH - 1);
         let arbiters = &self.vouched.arbiters[..self.vouched.arbiters.len().min(usize::from(u16::MAX))];
         let mut bytes = BytesMut::with_capacity(15 + 4 * arbiters.len());
-        bytes.put_u8(BEAT_VERSION);
+        bytes.put_u8(HEARTBEAT_VERSION);
         bytes.put_u64_le(self.boot.0);
-        bytes.put_u32_le(self.vouched.flush.as_ref().map_or(IDLE, ms));
+        bytes.put_u32_le(self.vouched.flush.as_ref().map_or(NO_FLUSH, ms));
         bytes.put_u16_le(u16::try_from(arbiters.len()).unwrap_or(u16::MAX));
         arbiters.iter().for_each(|age| bytes.put_u32_le(ms(age)));
         bytes.freeze().into()
     }
 
     /// Decodes a heartbeat. Trailing bytes are ignored, so that later versions can add fields.
-    fn decode(payload: &Payload) -> Option<Beat> {
+    fn decode(payload: &Payload) -> Option<Heartbeat> {
         let bytes = payload.contiguous();
-        let number = |at: usize| bytes.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
-        let age = |at: usize| number(at).map(|ms| Duration::from_millis(u64::from(ms)));
+        let u32_at = |at: usize| bytes.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
+        let age_at = |at: usize| u32_at(at).map(|ms| Duration::from_millis(u64::from(ms)));
 
-        if *bytes.first()? != BEAT_VERSION {
+        if *bytes.first()? != HEARTBEAT_VERSION {
             return None;
         }
 
         let boot = BootId(u64::from_le_bytes(bytes.get(1..9)?.try_into().ok()?));
-        let flush = if number(9)? == IDLE { None } else { age(9) };
+        let flush = if u32_at(9)? == NO_FLUSH { None } else { age_at(9) };
         let count = usize::from(u16::from_le_bytes(bytes.get(13..15)?.try_into().ok()?));
-        let arbiters = (0..count).map(|i| age(15 + 4 * i)).collect::<Option<_>>()?;
-        Some(Beat { boot, vouched: Vouched { arbiters, flush } })
+        let arbiters = (0..count).map(|i| age_at(15 + 4 * i)).collect::<Option<_>>()?;
+        Some(Heartbeat { boot, vouched: HealthReport { arbiters, flush } })
     }
 }
 
@@ -164,7 +164,7 @@ pub enum Input {
         /// The sender.
         from: NodeId,
         /// The heartbeat.
-        beat: Beat,
+        beat: Heartbeat,
     },
     /// The heartbeat interval has passed.
     Tick,
@@ -178,12 +178,12 @@ pub enum Output {
     /// Publish the liveness of the peers, which has changed.
     Publish,
     /// A peer restarted or is suspected: fail all pending calls to it.
-    Forsake(NodeId, Ended),
+    Forsake(NodeId, PeerLoss),
 }
 
 /// The reason for giving up on a peer's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum PeerLoss {
     /// The peer is suspected and may come back.
     Suspected(Suspicion),
     /// The peer has restarted: a heartbeat came with this new boot id.
@@ -193,107 +193,108 @@ pub enum Ended {
 /// The detector's state machine.
 pub struct Machine {
     timing: Timing,
-    peers: BTreeMap<NodeId, Seen>,
-    ticked: Option<Instant>,
+    peers: BTreeMap<NodeId, PeerState>,
+    last_tick: Option<Instant>,
 }
 
-struct Seen {
-    life: Life,
-    heard: Instant,
+struct PeerState {
+    liveness: PeerLiveness,
+    last_heartbeat: Instant,
     /// The peer's earlier boot ids, which a newer one replaced; the latest comes last.
-    dead: Vec<BootId>,
+    replaced_boots: Vec<BootId>,
     /// The replaced boot id that sent a heartbeat most recently, with the arrival times of the first and the last
     /// heartbeat of its current unbroken series.
-    former: Option<(BootId, Instant, Instant)>,
+    replaced_boot_series: Option<(BootId, Instant, Instant)>,
 }
 
-impl Seen {
-    fn suspect(&mut self, why: Suspicion) {
-        let news = !matches!(self.life.state, State::Suspected(_));
-        self.life.suspicions = self.life.suspicions.wrapping_add(u32::from(news));
-        self.life.state = State::Suspected(why);
+impl PeerState {
+    fn suspect(&mut self, reason: Suspicion) {
+        let is_new = !matches!(self.liveness.state, State::Suspected(_));
+        self.liveness.suspicions = self.liveness.suspicions.wrapping_add(u32::from(is_new));
+        self.liveness.state = State::Suspected(reason);
     }
 
     /// Records a heartbeat of a replaced boot. Returns whether that boot has kept sending for the time `suspicion`
     /// while its successor was silent.
-    fn outlives(&mut self, now: Instant, boot: BootId, suspicion: Duration) -> bool {
-        let goes_on = |(of, _, last): &(BootId, Instant, Instant)| *of == boot && now - *last < suspicion;
-        let since = self.former.filter(goes_on).map_or(now, |(_, since, _)| since);
-        self.former = Some((boot, since, now));
-        now - since >= suspicion && now - self.heard >= suspicion
+    fn record_replaced_boot(&mut self, now: Instant, boot: BootId, suspicion: Duration) -> bool {
+        let continues_series =
+            |(series_boot, _, last): &(BootId, Instant, Instant)| *series_boot == boot && now - *last < suspicion;
+        let since = self.replaced_boot_series.filter(continues_series).map_or(now, |(_, since, _)| since);
+        self.replaced_boot_series = Some((boot, since, now));
+        now - since >= suspicion && now - self.last_heartbeat >= suspicion
     }
 }
 
 /// Number of replaced boot ids remembered per peer: heartbeats of older boots are long gone from every buffer.
-const DEAD_KEPT: usize = 8;
+const REPLACED_BOOTS_MAX: usize = 8;
 
 impl Machine {
     /// Creates a machine without peers.
     pub fn new(timing: Timing) -> Self {
-        Machine { timing, peers: BTreeMap::new(), ticked: None }
+        Machine { timing, peers: BTreeMap::new(), last_tick: None }
     }
 
     /// Returns the liveness of all peers.
-    pub fn lives(&self) -> BTreeMap<NodeId, Life> {
-        self.peers.iter().map(|(node, seen)| (*node, seen.life)).collect()
+    pub fn liveness(&self) -> BTreeMap<NodeId, PeerLiveness> {
+        self.peers.iter().map(|(node, peer)| (*node, peer.liveness)).collect()
     }
 
     /// Handles one input and returns the resulting actions.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         match input {
             Input::Peers(peers) => self.replace_peers(now, &peers),
-            Input::Heard { from, beat } => self.hear(now, from, &beat),
+            Input::Heard { from, beat: heartbeat } => self.on_heartbeat(now, from, &heartbeat),
             Input::Tick => self.tick(now),
         }
     }
 
     fn replace_peers(&mut self, now: Instant, peers: &BTreeSet<NodeId>) -> Vec<Output> {
-        let before = self.peers.len();
+        let previous_len = self.peers.len();
         self.peers.retain(|node, _| peers.contains(node));
-        let mut changed = self.peers.len() != before;
+        let mut changed = self.peers.len() != previous_len;
         for node in peers {
             self.peers.entry(*node).or_insert_with(|| {
                 changed = true;
-                let life = Life { boot: None, state: State::Unknown, suspicions: 0 };
-                Seen { life, heard: now, dead: Vec::new(), former: None }
+                let liveness = PeerLiveness { boot: None, state: State::Unknown, suspicions: 0 };
+                PeerState { liveness, last_heartbeat: now, replaced_boots: Vec::new(), replaced_boot_series: None }
             });
         }
         changed.then_some(Output::Publish).into_iter().collect()
     }
 
-    fn hear(&mut self, now: Instant, from: NodeId, beat: &Beat) -> Vec<Output> {
-        let Some(seen) = self.peers.get_mut(&from) else { return Vec::new() };
-        if seen.dead.contains(&beat.boot) {
-            if !seen.outlives(now, beat.boot, self.timing.suspicion) {
+    fn on_heartbeat(&mut self, now: Instant, from: NodeId, heartbeat: &Heartbeat) -> Vec<Output> {
+        let Some(peer) = self.peers.get_mut(&from) else { return Vec::new() };
+        if peer.replaced_boots.contains(&heartbeat.boot) {
+            if !peer.record_replaced_boot(now, heartbeat.boot, self.timing.suspicion) {
                 return Vec::new();
             }
-            seen.dead.retain(|boot| *boot != beat.boot);
+            peer.replaced_boots.retain(|boot| *boot != heartbeat.boot);
         }
 
-        let before = seen.life;
-        seen.heard = now;
-        seen.life.boot = Some(beat.boot);
-        match judge(&self.timing, &beat.vouched) {
-            Some(why) => seen.suspect(why),
-            None => seen.life.state = State::Alive,
+        let previous = peer.liveness;
+        peer.last_heartbeat = now;
+        peer.liveness.boot = Some(heartbeat.boot);
+        match check_health(&self.timing, &heartbeat.vouched) {
+            Some(reason) => peer.suspect(reason),
+            None => peer.liveness.state = State::Alive,
         }
 
         let mut outputs = Vec::new();
-        match (before.boot, seen.life.state) {
-            (Some(old), _) if old != beat.boot => {
-                seen.dead.push(old);
-                if seen.dead.len() > DEAD_KEPT {
-                    seen.dead.remove(0);
+        match (previous.boot, peer.liveness.state) {
+            (Some(old), _) if old != heartbeat.boot => {
+                peer.replaced_boots.push(old);
+                if peer.replaced_boots.len() > REPLACED_BOOTS_MAX {
+                    peer.replaced_boots.remove(0);
                 }
-                outputs.push(Output::Forsake(from, Ended::Replaced(beat.boot)));
+                outputs.push(Output::Forsake(from, PeerLoss::Replaced(heartbeat.boot)));
             }
-            (_, State::Suspected(why)) if !matches!(before.state, State::Suspected(_)) => {
-                outputs.push(Output::Forsake(from, Ended::Suspected(why)));
+            (_, State::Suspected(reason)) if !matches!(previous.state, State::Suspected(_)) => {
+                outputs.push(Output::Forsake(from, PeerLoss::Suspected(reason)));
             }
             _ => {}
         }
 
-        if before != seen.life {
+        if previous != peer.liveness {
             outputs.push(Output::Publish);
         }
         outputs
@@ -302,18 +303,18 @@ impl Machine {
     fn tick(&mut self, now: Instant) -> Vec<Output> {
         // Silence while this detector was stalled says nothing about the peers. Each tick still counts as one interval,
         // or a detector that is always late would never suspect a peer.
-        let gap = self.ticked.map_or(Duration::ZERO, |last| now - last);
-        let slept = if gap > 2 * self.timing.heartbeat { gap - self.timing.heartbeat } else { Duration::ZERO };
-        self.ticked = Some(now);
+        let gap = self.last_tick.map_or(Duration::ZERO, |last| now - last);
+        let stalled = if gap > 2 * self.timing.heartbeat { gap - self.timing.heartbeat } else { Duration::ZERO };
+        self.last_tick = Some(now);
 
         let mut outputs: Vec<_> = self.peers.keys().map(|node| Output::Beat(*node)).collect();
         let mut changed = false;
-        for (node, seen) in &mut self.peers {
-            seen.heard = (seen.heard + slept).min(now);
-            let silent = now - seen.heard >= self.timing.suspicion;
-            if silent && !matches!(seen.life.state, State::Suspected(_)) {
-                seen.suspect(Suspicion::Silent);
-                outputs.push(Output::Forsake(*node, Ended::Suspected(Suspicion::Silent)));
+        for (node, peer) in &mut self.peers {
+            peer.last_heartbeat = (peer.last_heartbeat + stalled).min(now);
+            let silent = now - peer.last_heartbeat >= self.timing.suspicion;
+            if silent && !matches!(peer.liveness.state, State::Suspected(_)) {
+                peer.suspect(Suspicion::Silent);
+                outputs.push(Output::Forsake(*node, PeerLoss::Suspected(Suspicion::Silent)));
                 changed = true;
             }
         }
@@ -322,11 +323,11 @@ impl Machine {
     }
 }
 
-fn judge(timing: &Timing, vouched: &Vouched) -> Option<Suspicion> {
-    if let Some(n) = vouched.arbiters.iter().position(|age| *age > timing.arbiter_age_max) {
+fn check_health(timing: &Timing, report: &HealthReport) -> Option<Suspicion> {
+    if let Some(n) = report.arbiters.iter().position(|age| *age > timing.arbiter_age_max) {
         return Some(Suspicion::Arbiter(u16::try_from(n).unwrap_or(u16::MAX)));
     }
-    vouched.flush.is_some_and(|age| age > timing.flush_age_max).then_some(Suspicion::Disk)
+    report.flush.is_some_and(|age| age > timing.flush_age_max).then_some(Suspicion::Disk)
 }
 
 /// Settings of a detector.
@@ -337,35 +338,35 @@ pub struct Options {
     /// The heartbeat interval and the thresholds for suspicion.
     pub timing: Timing,
     /// Source of this node's health report.
-    pub vouch: Vouch,
+    pub vouch: HealthReporter,
 }
 
 /// A running detector. It stops when the last clone is dropped.
 #[derive(Clone)]
 pub struct Detector {
     peers: Arc<watch::Sender<BTreeSet<NodeId>>>,
-    lives: watch::Receiver<BTreeMap<NodeId, Life>>,
+    liveness: watch::Receiver<BTreeMap<NodeId, PeerLiveness>>,
 }
 
 /// Maximum number of heartbeats queued for the detector's thread; further ones are dropped, as a network might drop
 /// them.
-const WAITING_MAX: usize = 1024;
+const QUEUED_HEARTBEATS_MAX: usize = 1024;
 
 impl Detector {
     /// Starts the detector's thread and serves heartbeats on `rpc`.
     pub fn start(options: Options, rpc: &Rpc, env: &Env) -> io::Result<Detector> {
-        let (peers, peers_seen) = watch::channel(BTreeSet::new());
-        let (publish, lives) = watch::channel(BTreeMap::new());
-        let (heard, inputs) = mpsc::channel(WAITING_MAX);
-        rpc.serve(HEARTBEAT, Arc::new(Ear { heard }));
+        let (peers, peers_receiver) = watch::channel(BTreeSet::new());
+        let (publisher, liveness) = watch::channel(BTreeMap::new());
+        let (heartbeats, inputs) = mpsc::channel(QUEUED_HEARTBEATS_MAX);
+        rpc.serve(HEARTBEAT, Arc::new(HeartbeatService { heartbeats }));
 
-        let task = Task { machine: Machine::new(options.timing), options, rpc: rpc.clone(), publish };
+        let task = DetectorTask { machine: Machine::new(options.timing), options, rpc: rpc.clone(), publisher };
         let supervisor = env.clone();
         env.spawn_thread("highwater-detector", move || {
-            Box::pin(supervisor.supervise("failure detector", task.run(peers_seen, inputs)))
+            Box::pin(supervisor.supervise("failure detector", task.run(peers_receiver, inputs)))
         })?;
 
-        Ok(Detector { peers: Arc::new(peers), lives })
+        Ok(Detector { peers: Arc::new(peers), liveness })
     }
 
     /// Sets the peers to monitor.
@@ -374,37 +375,37 @@ impl Detector {
     }
 
     /// Subscribes to the liveness of all peers.
-    pub fn liveness(&self) -> watch::Receiver<BTreeMap<NodeId, Life>> {
-        self.lives.clone()
+    pub fn liveness(&self) -> watch::Receiver<BTreeMap<NodeId, PeerLiveness>> {
+        self.liveness.clone()
     }
 }
 
 /// The service that passes heartbeats from the network's thread to the detector.
-struct Ear {
-    heard: mpsc::Sender<(NodeId, Beat)>,
+struct HeartbeatService {
+    heartbeats: mpsc::Sender<(NodeId, Heartbeat)>,
 }
 
-impl Service for Ear {
-    fn call(&self, from: NodeId, body: Payload, _answer: ReplySender) {
-        if let Some(beat) = Beat::decode(&body) {
-            let _ = self.heard.try_send((from, beat));
+impl Service for HeartbeatService {
+    fn call(&self, from: NodeId, body: Payload, _reply: ReplySender) {
+        if let Some(heartbeat) = Heartbeat::decode(&body) {
+            let _ = self.heartbeats.try_send((from, heartbeat));
         }
     }
 }
 
-struct Task {
+struct DetectorTask {
     options: Options,
     machine: Machine,
     rpc: Rpc,
-    publish: watch::Sender<BTreeMap<NodeId, Life>>,
+    publisher: watch::Sender<BTreeMap<NodeId, PeerLiveness>>,
 }
 
-impl Task {
+impl DetectorTask {
     /// Runs until the last `Detector` handle is dropped.
     async fn run(
         mut self,
         mut peers: watch::Receiver<BTreeSet<NodeId>>,
-        mut heard: mpsc::Receiver<(NodeId, Beat)>,
+        mut heartbeats: mpsc::Receiver<(NodeId, Heartbeat)>,
     ) -> TaskResult {
         let mut ticks = tokio::time::interval(self.options.timing.heartbeat);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -416,38 +417,38 @@ impl Task {
                     Ok(()) => Input::Peers(peers.borrow_and_update().clone()),
                     Err(_) => return Ok(()),
                 },
-                Some((from, beat)) = heard.recv() => Input::Heard { from, beat },
+                Some((from, heartbeat)) = heartbeats.recv() => Input::Heard { from, beat: heartbeat },
                 _ = ticks.tick() => Input::Tick,
             };
 
             for output in self.machine.step(clock::now(), input) {
-                self.act(output);
+                self.execute(output);
             }
         }
     }
 
     fn publish(&self) {
-        let lives = self.machine.lives();
-        self.publish.send_if_modified(|published| {
-            let news = *published != lives;
-            *published = lives;
-            news
+        let liveness = self.machine.liveness();
+        self.publisher.send_if_modified(|published| {
+            let changed = *published != liveness;
+            *published = liveness;
+            changed
         });
     }
 
-    fn act(&self, output: Output) {
+    fn execute(&self, output: Output) {
         match output {
             Output::Beat(to) => {
-                let beat = Beat { boot: self.options.boot, vouched: (self.options.vouch)() };
+                let heartbeat = Heartbeat { boot: self.options.boot, vouched: (self.options.vouch)() };
                 // An error needs no handling: a peer that is not connected is silent too, and will be suspected.
-                let _ = self.rpc.tell(to, Lane::Control, 0, HEARTBEAT, beat.encode());
+                let _ = self.rpc.send_one_way(to, Lane::Control, 0, HEARTBEAT, heartbeat.encode());
             }
             Output::Publish => self.publish(),
-            Output::Forsake(node, ended) => {
-                match ended {
-                    Ended::Suspected(why) => tracing::warn!(%node, %why, "peer suspected"),
-                    Ended::Replaced(boot) => {
-                        if self.publish.borrow().get(&node).is_some_and(|life| life.state == State::Alive) {
+            Output::Forsake(node, loss) => {
+                match loss {
+                    PeerLoss::Suspected(reason) => tracing::warn!(%node, %reason, "peer suspected"),
+                    PeerLoss::Replaced(boot) => {
+                        if self.publisher.borrow().get(&node).is_some_and(|liveness| liveness.state == State::Alive) {
                             crate::observe::reached("node back before it was suspected");
                         }
                         tracing::info!(%node, %boot, "peer restarted");
@@ -460,7 +461,7 @@ impl Task {
                 self.rpc.fail_pending(node);
                 // After a restart the new boot's HELLO ends the old connections; the current ones may already be the
                 // new boot's.
-                if matches!(ended, Ended::Suspected(_)) {
+                if matches!(loss, PeerLoss::Suspected(_)) {
                     self.rpc.network().disconnect(node, Lane::Data);
                     self.rpc.network().disconnect(node, Lane::Bulk);
                 }
@@ -476,38 +477,39 @@ pub(crate) fn fuzz(data: &[u8]) {
     // Split the payload in two, so that a number may straddle the parts.
     let (front, rest) = data.split_at(data.len() / 3);
     let payload = Payload::new([front, rest].map(bytes::Bytes::copy_from_slice));
-    let Some(mut beat) = Beat::decode(&payload) else { return };
+    let Some(mut heartbeat) = Heartbeat::decode(&payload) else { return };
 
-    let again = beat.encode();
-    assert!(again.len() <= payload.len(), "re-encoding gave {} bytes, original had {}", again.len(), payload.len());
+    let encoded = heartbeat.encode();
+    assert!(encoded.len() <= payload.len(), "re-encoding gave {} bytes, original had {}", encoded.len(), payload.len());
 
-    // Encoding caps ages below `IDLE`, the marker for no flush.
-    let longest = Duration::from_millis(u64::from(IDLE - 1));
-    beat.vouched.arbiters.iter_mut().for_each(|age| *age = longest.min(*age));
-    assert_eq!(Beat::decode(&again).as_ref(), Some(&beat));
+    // Encoding caps ages below `NO_FLUSH`, the marker for no flush.
+    let age_max = Duration::from_millis(u64::from(NO_FLUSH - 1));
+    heartbeat.vouched.arbiters.iter_mut().for_each(|age| *age = age_max.min(*age));
+    assert_eq!(Heartbeat::decode(&encoded).as_ref(), Some(&heartbeat));
 
     let from = NodeId(2);
     let now = clock::now();
-    let boot = beat.boot;
+    let boot = heartbeat.boot;
     let mut machine = Machine::new(Timing::default());
     machine.step(now, Input::Peers([from].into()));
-    machine.step(now, Input::Heard { from, beat });
+    machine.step(now, Input::Heard { from, beat: heartbeat });
     machine.step(now, Input::Tick);
-    assert_eq!(machine.lives()[&from].boot, Some(boot));
+    assert_eq!(machine.liveness()[&from].boot, Some(boot));
 }
 
 /// Returns seed inputs for the fuzzer.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
     let ms = Duration::from_millis;
-    let vouched = [
-        Vouched::default(),
-        Vouched { arbiters: vec![ms(1), ms(301)], flush: None },
-        Vouched { arbiters: vec![ms(3)], flush: Some(ms(501)) },
+    let reports = [
+        HealthReport::default(),
+        HealthReport { arbiters: vec![ms(1), ms(301)], flush: None },
+        HealthReport { arbiters: vec![ms(3)], flush: Some(ms(501)) },
     ];
-    let beats = vouched.map(|report| Beat { boot: BootId(99), vouched: report }.encode().contiguous().to_vec());
-    let appended = [&beats[0][..], b"of a later version"].concat();
-    beats.into_iter().chain([appended]).collect()
+    let heartbeats =
+        reports.map(|report| Heartbeat { boot: BootId(99), vouched: report }.encode().contiguous().to_vec());
+    let appended = [&heartbeats[0][..], b"of a later version"].concat();
+    heartbeats.into_iter().chain([appended]).collect()
 }
 
 #[cfg(test)]

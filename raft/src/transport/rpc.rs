@@ -53,13 +53,13 @@ pub const BROKER: u8 = 6;
 /// Size in bytes of the header in front of each body.
 pub const HEADER_BYTES: usize = 20;
 /// Maximum number of lost responses remembered per peer and lane, to notify their callers later.
-const OWED_MAX: usize = 4096;
+const LOST_RESPONSES_MAX: usize = 4096;
 
 /// The handler of one service's calls. Called on the network's thread: an implementation passes the work on and never
 /// waits.
 pub trait Service: Send + Sync + 'static {
     /// Handles a message from an identified node. For a one-way message `reply` is discarded.
-    fn call(&self, from: NodeId, body: Payload, answer: ReplySender);
+    fn call(&self, from: NodeId, body: Payload, reply: ReplySender);
 }
 
 /// A listener for lanes going up and down. Called on the network's thread.
@@ -127,43 +127,43 @@ pub struct Stats {
 /// The RPC endpoint of one node: calls, one-way messages and services. Clones refer to the same endpoint.
 #[derive(Clone)]
 pub struct Rpc {
-    shared: Arc<Shared>,
+    shared: Arc<RpcState>,
 }
 
-struct Shared {
+struct RpcState {
     network: Arc<dyn Network>,
     next_id: AtomicU64,
-    pending: Mutex<BTreeMap<(NodeId, Lane), BTreeMap<u64, Outcome>>>,
+    pending: Mutex<BTreeMap<(NodeId, Lane), BTreeMap<u64, ResultSender>>>,
     /// The newest incoming calls whose response could not be sent. Their callers may still be connected to this node
     /// and would wait until their deadline, so they are notified when the lane is up again.
-    owed: Mutex<BTreeMap<(NodeId, Lane), VecDeque<Header>>>,
+    unreported_losses: Mutex<BTreeMap<(NodeId, Lane), VecDeque<Header>>>,
     services: ArcSwap<BTreeMap<u8, Arc<dyn Service>>>,
     observers: ArcSwap<Vec<Arc<dyn Observer>>>,
-    broken: AtomicU64,
-    late: AtomicU64,
-    unserved: AtomicU64,
-    answers_lost: AtomicU64,
+    malformed_messages: AtomicU64,
+    late_responses: AtomicU64,
+    unhandled_messages: AtomicU64,
+    lost_responses: AtomicU64,
 }
 
-type Outcome = oneshot::Sender<Result<Payload, CallError>>;
+type ResultSender = oneshot::Sender<Result<Payload, CallError>>;
 
 impl Rpc {
     /// Creates the endpoint and registers it as the network's inbox; set the network's peers afterwards.
     pub fn new(network: Arc<dyn Network>, env: Env) -> Arc<Rpc> {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(RpcState {
             network: network.clone(),
             next_id: AtomicU64::new(env.random_u64()),
             pending: Mutex::default(),
-            owed: Mutex::default(),
+            unreported_losses: Mutex::default(),
             services: ArcSwap::default(),
             observers: ArcSwap::default(),
-            broken: AtomicU64::default(),
-            late: AtomicU64::default(),
-            unserved: AtomicU64::default(),
-            answers_lost: AtomicU64::default(),
+            malformed_messages: AtomicU64::default(),
+            late_responses: AtomicU64::default(),
+            unhandled_messages: AtomicU64::default(),
+            lost_responses: AtomicU64::default(),
         });
         // The network gets a weak reference, to avoid a reference cycle.
-        network.set_inbox(Arc::new(Receiver(Arc::downgrade(&shared))));
+        network.set_inbox(Arc::new(RpcInbox(Arc::downgrade(&shared))));
         Arc::new(Rpc { shared })
     }
 
@@ -182,8 +182,8 @@ impl Rpc {
         body: Payload,
         deadline: Duration,
     ) -> impl Future<Output = Result<Payload, CallError>> + Send + use<> {
-        let called = self.try_call(to, lane, key, service, body, deadline);
-        async move { called?.await }
+        let call = self.try_call(to, lane, key, service, body, deadline);
+        async move { call?.await }
     }
 
     /// Sends a request like `call`, but reports at once whether the network took it.
@@ -200,17 +200,17 @@ impl Rpc {
         deadline: Duration,
     ) -> Result<impl Future<Output = Result<Payload, CallError>> + Send + use<>, SendError> {
         let id = self.shared.next_id.fetch_add(1, Relaxed);
-        let (outcome, answer) = oneshot::channel();
-        self.shared.pending().entry((to, lane)).or_default().insert(id, outcome);
-        let pending = Pending { shared: self.shared.clone(), at: (to, lane), id };
+        let (sender, response) = oneshot::channel();
+        self.shared.pending().entry((to, lane)).or_default().insert(id, sender);
+        let pending = PendingCallGuard { shared: self.shared.clone(), destination: (to, lane), id };
 
-        let header = Header { kind: Kind::Call, service, id, key };
-        self.shared.network.send(to, lane, key, header.before(&body))?;
+        let header = Header { kind: MessageKind::Call, service, id, key };
+        self.shared.network.send(to, lane, key, header.prepend_to(&body))?;
 
-        let until = clock::now() + deadline;
+        let expires_at = clock::now() + deadline;
         Ok(async move {
             let _pending = pending;
-            match tokio::time::timeout_at(until, answer).await {
+            match tokio::time::timeout_at(expires_at, response).await {
                 Ok(Ok(result)) => result,
                 Ok(Err(_)) => Err(CallError::Down { node: to, lane }),
                 Err(_) => Err(CallError::TimedOut { node: to, after: deadline }),
@@ -219,9 +219,9 @@ impl Rpc {
     }
 
     /// Sends a message that has no response.
-    pub fn tell(&self, to: NodeId, lane: Lane, key: u64, service: u8, body: Payload) -> Result<(), SendError> {
-        let header = Header { kind: Kind::Tell, service, id: 0, key };
-        self.shared.network.send(to, lane, key, header.before(&body))
+    pub fn send_one_way(&self, to: NodeId, lane: Lane, key: u64, service: u8, body: Payload) -> Result<(), SendError> {
+        let header = Header { kind: MessageKind::OneWay, service, id: 0, key };
+        self.shared.network.send(to, lane, key, header.prepend_to(&body))
     }
 
     /// Registers the handler of a service, replacing any earlier handler.
@@ -244,15 +244,15 @@ impl Rpc {
 
     /// Fails all calls to a node, on all lanes, as if its connections had broken.
     pub fn fail_pending(&self, node: NodeId) {
-        Lane::ALL.into_iter().for_each(|lane| self.shared.fail(node, lane));
+        Lane::ALL.into_iter().for_each(|lane| self.shared.fail_calls(node, lane));
     }
 
     /// Drops all services and observers, and fails all calls.
     pub fn close(&self) {
         self.shared.services.store(Arc::default());
         self.shared.observers.store(Arc::default());
-        let all: Vec<_> = self.shared.pending().keys().copied().collect();
-        all.into_iter().for_each(|(node, lane)| self.shared.fail(node, lane));
+        let lanes: Vec<_> = self.shared.pending().keys().copied().collect();
+        lanes.into_iter().for_each(|(node, lane)| self.shared.fail_calls(node, lane));
     }
 
     /// Returns the RPC counters since the node started.
@@ -260,69 +260,69 @@ impl Rpc {
         let shared = &self.shared;
         let pending: usize = shared.pending().values().map(BTreeMap::len).sum();
         Stats {
-            broken: shared.broken.load(Relaxed),
-            late: shared.late.load(Relaxed),
-            unserved: shared.unserved.load(Relaxed),
-            answers_lost: shared.answers_lost.load(Relaxed),
+            broken: shared.malformed_messages.load(Relaxed),
+            late: shared.late_responses.load(Relaxed),
+            unserved: shared.unhandled_messages.load(Relaxed),
+            answers_lost: shared.lost_responses.load(Relaxed),
             pending: u64::try_from(pending).unwrap_or(u64::MAX),
         }
     }
 }
 
 /// Guard of a call's entry in the pending table; removes it when the caller stops waiting.
-struct Pending {
-    shared: Arc<Shared>,
-    at: (NodeId, Lane),
+struct PendingCallGuard {
+    shared: Arc<RpcState>,
+    destination: (NodeId, Lane),
     id: u64,
 }
 
-impl Drop for Pending {
+impl Drop for PendingCallGuard {
     fn drop(&mut self) {
-        if let Some(calls) = self.shared.pending().get_mut(&self.at) {
+        if let Some(calls) = self.shared.pending().get_mut(&self.destination) {
             calls.remove(&self.id);
         }
     }
 }
 
-impl Shared {
-    fn pending(&self) -> MutexGuard<'_, BTreeMap<(NodeId, Lane), BTreeMap<u64, Outcome>>> {
+impl RpcState {
+    fn pending(&self) -> MutexGuard<'_, BTreeMap<(NodeId, Lane), BTreeMap<u64, ResultSender>>> {
         self.pending.lock()
     }
 
-    fn fail(&self, node: NodeId, lane: Lane) {
+    fn fail_calls(&self, node: NodeId, lane: Lane) {
         let calls = self.pending().get_mut(&(node, lane)).map(std::mem::take).unwrap_or_default();
-        for outcome in calls.into_values() {
-            let _ = outcome.send(Err(CallError::Down { node, lane }));
+        for sender in calls.into_values() {
+            let _ = sender.send(Err(CallError::Down { node, lane }));
         }
     }
 
-    fn settle(&self, from: NodeId, lane: Lane, id: u64, result: Result<Payload, CallError>) {
-        let outcome = self.pending().get_mut(&(from, lane)).and_then(|calls| calls.remove(&id));
-        match outcome {
-            Some(outcome) => drop(outcome.send(result)),
-            None => drop(self.late.fetch_add(1, Relaxed)),
+    fn complete_call(&self, from: NodeId, lane: Lane, id: u64, result: Result<Payload, CallError>) {
+        let sender = self.pending().get_mut(&(from, lane)).and_then(|calls| calls.remove(&id));
+        match sender {
+            Some(sender) => drop(sender.send(result)),
+            None => drop(self.late_responses.fetch_add(1, Relaxed)),
         }
     }
 
-    fn owed(&self) -> MutexGuard<'_, BTreeMap<(NodeId, Lane), VecDeque<Header>>> {
-        self.owed.lock()
+    fn unreported_losses(&self) -> MutexGuard<'_, BTreeMap<(NodeId, Lane), VecDeque<Header>>> {
+        self.unreported_losses.lock()
     }
 
     /// Notifies the caller that the response to `header` was lost, now or when the lane is back.
-    fn owe(&self, to: NodeId, lane: Lane, header: Header) {
+    fn report_lost_response(&self, to: NodeId, lane: Lane, header: Header) {
         // A lost `Dropped` notice does not count as another lost response.
-        self.answers_lost.fetch_add(u64::from(header.kind != Kind::Dropped), Relaxed);
+        self.lost_responses.fetch_add(u64::from(header.kind != MessageKind::Dropped), Relaxed);
 
-        let mut owed = self.owed();
+        let mut unreported = self.unreported_losses();
         // Try again under the lock: if the lane came up since the failed send, `flush_lost_responses` has already run
         // without this call.
-        let dropped = Header { kind: Kind::Dropped, ..header };
-        if self.network.send(to, lane, header.key, dropped.before(&Payload::default())).is_ok() {
+        let dropped = Header { kind: MessageKind::Dropped, ..header };
+        if self.network.send(to, lane, header.key, dropped.prepend_to(&Payload::default())).is_ok() {
             return;
         }
 
-        let calls = owed.entry((to, lane)).or_default();
-        if calls.len() == OWED_MAX {
+        let calls = unreported.entry((to, lane)).or_default();
+        if calls.len() == LOST_RESPONSES_MAX {
             calls.pop_front();
         }
         calls.push_back(header);
@@ -330,52 +330,53 @@ impl Shared {
 
     /// Notifies the peer `to` which responses on `lane` were lost, now that the lane is up again. The callers may have
     /// given up since.
-    fn pay(&self, to: NodeId, lane: Lane) {
-        let Some(calls) = self.owed().remove(&(to, lane)) else { return };
+    fn flush_lost_responses(&self, to: NodeId, lane: Lane) {
+        let Some(calls) = self.unreported_losses().remove(&(to, lane)) else { return };
         for header in calls {
-            let dropped = Header { kind: Kind::Dropped, ..header };
-            match self.network.send(to, lane, header.key, dropped.before(&Payload::default())) {
+            let dropped = Header { kind: MessageKind::Dropped, ..header };
+            match self.network.send(to, lane, header.key, dropped.prepend_to(&Payload::default())) {
                 Ok(()) => crate::observe::reached("caller told that its answer was lost"),
-                Err(_) => self.owe(to, lane, header),
+                Err(_) => self.report_lost_response(to, lane, header),
             }
         }
     }
 
     fn receive(self: &Arc<Self>, (from, boot): (NodeId, BootId), lane: Lane, message: &Payload) {
         let Some((header, body)) = Header::split(message) else {
-            self.broken.fetch_add(1, Relaxed);
+            self.malformed_messages.fetch_add(1, Relaxed);
             return;
         };
 
         match header.kind {
-            Kind::Call | Kind::Tell => {
-                let expected = header.kind == Kind::Call;
-                let route = expected.then(|| Route { shared: Arc::downgrade(self), to: from, lane, header });
+            MessageKind::Call | MessageKind::OneWay => {
+                let expects_response = header.kind == MessageKind::Call;
+                let route =
+                    expects_response.then(|| ReplyRoute { shared: Arc::downgrade(self), to: from, lane, header });
                 let service = self.services.load().get(&header.service).cloned();
                 match service {
                     Some(service) => service.call(from, body, ReplySender { route, boot: Some(boot) }),
                     None => {
-                        self.unserved.fetch_add(1, Relaxed);
+                        self.unhandled_messages.fetch_add(1, Relaxed);
                         if let Some(route) = route {
-                            route.send(Kind::NotServed, &Payload::default());
+                            route.send(MessageKind::NotServed, &Payload::default());
                         }
                     }
                 }
             }
-            Kind::Answer => self.settle(from, lane, header.id, Ok(body)),
-            Kind::Dropped => self.settle(from, lane, header.id, Err(CallError::Dropped { node: from })),
-            Kind::NotServed => {
+            MessageKind::Response => self.complete_call(from, lane, header.id, Ok(body)),
+            MessageKind::Dropped => self.complete_call(from, lane, header.id, Err(CallError::Dropped { node: from })),
+            MessageKind::NotServed => {
                 let error = CallError::NotServed { node: from, service: header.service };
-                self.settle(from, lane, header.id, Err(error));
+                self.complete_call(from, lane, header.id, Err(error));
             }
         }
     }
 }
 
 /// The network's inbox. Holds a weak reference, since it must not keep the node alive.
-struct Receiver(Weak<Shared>);
+struct RpcInbox(Weak<RpcState>);
 
-impl Inbox for Receiver {
+impl Inbox for RpcInbox {
     fn message(&self, from: NodeId, boot: BootId, lane: Lane, message: Payload) {
         if let Some(shared) = self.0.upgrade() {
             shared.receive((from, boot), lane, &message);
@@ -384,14 +385,14 @@ impl Inbox for Receiver {
 
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane) {
         if let Some(shared) = self.0.upgrade() {
-            shared.pay(peer, lane);
+            shared.flush_lost_responses(peer, lane);
             shared.observers.load().iter().for_each(|observer| observer.up(peer, boot, lane));
         }
     }
 
     fn down(&self, peer: NodeId, lane: Lane) {
         if let Some(shared) = self.0.upgrade() {
-            shared.fail(peer, lane);
+            shared.fail_calls(peer, lane);
             shared.observers.load().iter().for_each(|observer| observer.down(peer, lane));
         }
     }
@@ -399,9 +400,9 @@ impl Inbox for Receiver {
     fn lost(&self, peer: NodeId, lane: Lane, message: &Payload) {
         if let Some(shared) = self.0.upgrade()
             && let Some((header, _)) = Header::split(message)
-            && !matches!(header.kind, Kind::Call | Kind::Tell)
+            && !matches!(header.kind, MessageKind::Call | MessageKind::OneWay)
         {
-            shared.owe(peer, lane, header);
+            shared.report_lost_response(peer, lane, header);
         }
     }
 }
@@ -409,7 +410,7 @@ impl Inbox for Receiver {
 /// The handle for responding to one request. Dropping it unused notifies the caller that no response will come.
 #[derive(Debug)]
 pub struct ReplySender {
-    route: Option<Route>,
+    route: Option<ReplyRoute>,
     boot: Option<BootId>,
 }
 
@@ -432,7 +433,7 @@ impl ReplySender {
     /// Sends the response.
     pub fn send(mut self, body: Payload) {
         if let Some(route) = self.route.take() {
-            route.send(Kind::Answer, &body);
+            route.send(MessageKind::Response, &body);
         }
     }
 }
@@ -440,53 +441,53 @@ impl ReplySender {
 impl Drop for ReplySender {
     fn drop(&mut self) {
         if let Some(route) = self.route.take() {
-            route.send(Kind::Dropped, &Payload::default());
+            route.send(MessageKind::Dropped, &Payload::default());
         }
     }
 }
 
-struct Route {
-    shared: Weak<Shared>,
+struct ReplyRoute {
+    shared: Weak<RpcState>,
     to: NodeId,
     lane: Lane,
     header: Header,
 }
 
-impl Route {
-    fn send(self, kind: Kind, body: &Payload) {
+impl ReplyRoute {
+    fn send(self, kind: MessageKind, body: &Payload) {
         let Some(shared) = self.shared.upgrade() else { return };
         let header = Header { kind, ..self.header };
-        if shared.network.send(self.to, self.lane, header.key, header.before(body)).is_err() {
-            shared.owe(self.to, self.lane, self.header);
+        if shared.network.send(self.to, self.lane, header.key, header.prepend_to(body)).is_err() {
+            shared.report_lost_response(self.to, self.lane, self.header);
         }
     }
 }
 
-impl fmt::Debug for Route {
+impl fmt::Debug for ReplyRoute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "call {} of node {} on {}", self.header.id, self.to, self.lane)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum MessageKind {
     Call = 1,
-    Tell = 2,
-    Answer = 3,
+    OneWay = 2,
+    Response = 3,
     Dropped = 4,
     NotServed = 5,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Header {
-    kind: Kind,
+    kind: MessageKind,
     service: u8,
     id: u64,
     key: u64,
 }
 
 impl Header {
-    fn before(&self, body: &Payload) -> Payload {
+    fn prepend_to(&self, body: &Payload) -> Payload {
         let mut header = BytesMut::with_capacity(HEADER_BYTES);
         header.put_u8(self.kind as u8);
         header.put_u8(self.service);
@@ -497,28 +498,28 @@ impl Header {
     }
 
     fn split(message: &Payload) -> Option<(Header, Payload)> {
-        let head = message.slice(0..HEADER_BYTES)?;
-        let kind = match head[0] {
-            1 => Kind::Call,
-            2 => Kind::Tell,
-            3 => Kind::Answer,
-            4 => Kind::Dropped,
-            5 => Kind::NotServed,
+        let bytes = message.slice(0..HEADER_BYTES)?;
+        let kind = match bytes[0] {
+            1 => MessageKind::Call,
+            2 => MessageKind::OneWay,
+            3 => MessageKind::Response,
+            4 => MessageKind::Dropped,
+            5 => MessageKind::NotServed,
             _ => return None,
         };
 
-        let number = |at: usize| head[at..at + 8].try_into().ok().map(u64::from_le_bytes);
-        let header = Header { kind, service: head[1], id: number(4)?, key: number(12)? };
-        Some((header, behind(message, HEADER_BYTES)))
+        let u64_at = |at: usize| bytes[at..at + 8].try_into().ok().map(u64::from_le_bytes);
+        let header = Header { kind, service: bytes[1], id: u64_at(4)?, key: u64_at(12)? };
+        Some((header, skip_prefix(message, HEADER_BYTES)))
     }
 }
 
 /// Returns the message without its first `skip` bytes; nothing is copied.
-fn behind(message: &Payload, mut skip: usize) -> Payload {
+fn skip_prefix(message: &Payload, mut skip: usize) -> Payload {
     let parts = message.parts().iter().filter_map(|part| {
-        let cut = skip.min(part.len());
-        skip -= cut;
-        (cut < part.len()).then(|| part.slice(cut..))
+        let skipped = skip.min(part.len());
+        skip -= skipped;
+        (skipped < part.len()).then(|| part.slice(skipped..))
     });
     Payload::new(parts.collect::<Vec<Bytes>>())
 }
@@ -531,15 +532,16 @@ pub(crate) fn fuzz(data: &[u8]) {
     let message = Payload::new([front, rest].map(Bytes::copy_from_slice));
     let Some((header, body)) = Header::split(&message) else { return };
     assert_eq!(body.len() + HEADER_BYTES, data.len());
-    assert_eq!(Header::split(&header.before(&body)), Some((header, body)));
+    assert_eq!(Header::split(&header.prepend_to(&body)), Some((header, body)));
 }
 
 /// Returns seed inputs for the fuzzer.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
-    let kinds = [Kind::Call, Kind::Tell, Kind::Answer, Kind::Dropped, Kind::NotServed];
+    let kinds =
+        [MessageKind::Call, MessageKind::OneWay, MessageKind::Response, MessageKind::Dropped, MessageKind::NotServed];
     let header = |kind| Header { kind, service: 2, id: 77, key: 1024 };
-    kinds.map(|kind| header(kind).before(&Bytes::from_static(b"body").into()).contiguous().to_vec()).into()
+    kinds.map(|kind| header(kind).prepend_to(&Bytes::from_static(b"body").into()).contiguous().to_vec()).into()
 }
 
 #[cfg(test)]

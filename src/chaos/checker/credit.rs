@@ -1,31 +1,31 @@
 //! Checks that a push subscription is sent no more than it was granted, so that data in flight stays within the
 //! client's window.
 
-use super::{Anomaly, anomaly, group_place};
-use crate::chaos::history::{Event, Fact, What};
+use super::{Anomaly, anomaly, raft_group_as_partition};
+use crate::chaos::history::{Event, EventKind, NodeEvent};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
-struct Account {
+struct CreditAccount {
     granted: [u64; 2],
     sent: [u64; 2],
 }
 
-pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
-    let mut accounts: BTreeMap<(u64, u64, u64), Account> = BTreeMap::new();
+pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
+    let mut accounts: BTreeMap<(u64, u64, u64), CreditAccount> = BTreeMap::new();
     for event in events {
-        let What::Saw { life, fact } = &event.what else { continue };
-        match fact {
-            Fact::Granted { session, link, fresh, records, bytes } => {
-                let account = accounts.entry((*life, *session, *link)).or_default();
-                if *fresh {
-                    *account = Account::default();
+        let EventKind::Node { incarnation, node_event } = &event.kind else { continue };
+        match node_event {
+            NodeEvent::CreditGranted { session, stream, is_initial, records, bytes } => {
+                let account = accounts.entry((*incarnation, *session, *stream)).or_default();
+                if *is_initial {
+                    *account = CreditAccount::default();
                 }
                 account.granted[0] += records;
                 account.granted[1] += bytes;
             }
-            Fact::Delivered { session, link, records, bytes } => {
-                let account = accounts.entry((*life, *session, *link)).or_default();
+            NodeEvent::Delivered { session, stream, records, bytes } => {
+                let account = accounts.entry((*incarnation, *session, *stream)).or_default();
                 account.sent[0] += records;
                 account.sent[1] += bytes;
 
@@ -35,7 +35,7 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
                     if sent > granted && sent - [*records, *bytes][i] <= granted {
                         let text =
                             format!("node {} sent {sent} {unit}, but only {granted} were granted", event.process);
-                        found.push(anomaly("credit overdrawn", group_place(*link), text));
+                        anomalies.push(anomaly("credit overdrawn", raft_group_as_partition(*stream), text));
                     }
                 }
             }

@@ -66,28 +66,28 @@
 //! Elle's other cycles need transactions; where each operation touches one partition once, an order of offsets that
 //! contradicts real time is the only cycle that can exist, and G0 and G1c are its two kinds.
 
-mod ages;
 mod commits;
 mod credit;
-mod facts;
+mod durability;
 mod groups;
-mod marks;
+mod index;
+mod liveness;
+mod lower_bounds;
 mod order;
-mod promises;
 mod queues;
 mod replicas;
-mod rising;
+mod retention;
 #[cfg(test)]
 mod tests;
 mod topics;
-mod trims;
-mod wakes;
+mod wakeups;
+mod watermarks;
 mod writes;
 
-pub use queues::jobs_done;
+pub use queues::count_done_jobs;
 
 use crate::chaos::history::{History, Partition};
-use facts::Facts;
+use index::HistoryIndex;
 
 /// A violation of a guarantee, found in a history, with the evidence for it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
@@ -134,8 +134,8 @@ impl Verdict {
     /// Returns one line of text per kind of anomaly, with its count and its shortest evidence.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         let kinds = self.anomalies.chunk_by(|a, b| a.kind == b.kind);
-        kinds.map(|some| {
-            format!("{} x {} in partition {}: {}", some.len(), some[0].kind, some[0].partition, some[0].evidence)
+        kinds.map(|group| {
+            format!("{} x {} in partition {}: {}", group.len(), group[0].kind, group[0].partition, group[0].evidence)
         })
     }
 }
@@ -143,34 +143,34 @@ impl Verdict {
 /// Runs all checks on a history and returns the verdict.
 pub fn check(history: &History) -> Verdict {
     let events = &history.events;
-    let facts = Facts::gather(events);
-    let mut found = Vec::new();
+    let index = HistoryIndex::build(events);
+    let mut anomalies = Vec::new();
 
-    writes::check(events, &facts, &mut found);
-    order::check(events, &facts, &mut found);
-    marks::check(events, &facts, &mut found);
-    trims::check(events, &facts, &mut found);
-    replicas::check(events, &mut found);
-    promises::check(events, &mut found);
-    groups::check(events, &facts, &mut found);
-    commits::check(events, &mut found);
-    topics::check(events, &mut found);
-    wakes::check(events, &mut found);
-    credit::check(events, &mut found);
-    queues::check(events, &mut found);
-    ages::check(events, &mut found);
+    writes::check(events, &index, &mut anomalies);
+    order::check(events, &index, &mut anomalies);
+    watermarks::check(events, &index, &mut anomalies);
+    retention::check(events, &index, &mut anomalies);
+    replicas::check(events, &mut anomalies);
+    durability::check(events, &mut anomalies);
+    groups::check(events, &index, &mut anomalies);
+    commits::check(events, &mut anomalies);
+    topics::check(events, &mut anomalies);
+    wakeups::check(events, &mut anomalies);
+    credit::check(events, &mut anomalies);
+    queues::check(events, &mut anomalies);
+    liveness::check(events, &mut anomalies);
 
-    found.sort_by(|a: &Anomaly, b| (a.kind, a.evidence.len(), a).cmp(&(b.kind, b.evidence.len(), b)));
-    found.dedup();
+    anomalies.sort_by(|a: &Anomaly, b| (a.kind, a.evidence.len(), a).cmp(&(b.kind, b.evidence.len(), b)));
+    anomalies.dedup();
 
     Verdict {
-        sent: facts.sent,
-        acked: facts.acked.len() as u64,
-        failed: facts.sends_failed,
-        late: facts.sends_late,
-        read: facts.finals.values().map(|log| log.len() as u64).sum(),
-        redelivered: facts.redelivered,
-        anomalies: found,
+        sent: index.sent,
+        acked: index.acked.len() as u64,
+        failed: index.sends_failed,
+        late: index.sends_late,
+        read: index.final_reads.values().map(|log| log.len() as u64).sum(),
+        redelivered: index.redelivered,
+        anomalies,
     }
 }
 
@@ -179,6 +179,6 @@ fn anomaly(kind: &'static str, partition: Partition, evidence: String) -> Anomal
 }
 
 /// Converts a Raft group id for an anomaly's `partition` field.
-fn group_place(group: u64) -> Partition {
+fn raft_group_as_partition(group: u64) -> Partition {
     Partition::try_from(group).unwrap_or(Partition::MAX)
 }

@@ -2,170 +2,182 @@
 //! and in order.
 
 use super::{Anomaly, anomaly};
-use crate::chaos::history::{Event, Partition, What};
+use crate::chaos::history::{Event, EventKind, Partition};
 use std::collections::{BTreeMap, BTreeSet};
 
-type Place = (Partition, u64);
+type JobId = (Partition, u64);
 
 /// A delivery of a job to a worker: the job's partition and offset, and the times at which the work started and
 /// stopped.
-struct Work {
-    place: Place,
-    begun: u64,
-    ended: Option<u64>,
+struct JobAttempt {
+    job_id: JobId,
+    started_at: u64,
+    stopped_at: Option<u64>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct QueueChecker {
     /// The lease time in microseconds, if the queue keeps each key in order.
-    keyed_us: Option<u64>,
+    keyed_lease_us: Option<u64>,
     /// Deliveries by partition and job key, in the order in which they started.
-    of_key: BTreeMap<(Partition, u64), Vec<Work>>,
-    keys: BTreeMap<Place, u64>,
+    attempts_by_key: BTreeMap<(Partition, u64), Vec<JobAttempt>>,
+    keys: BTreeMap<JobId, u64>,
     /// Time at which each job's completion was acknowledged.
-    done: BTreeMap<Place, u64>,
+    done_at: BTreeMap<JobId, u64>,
     /// Number of acknowledged failures of each job.
-    failures: BTreeMap<Place, u32>,
-    letters: BTreeMap<Place, u64>,
+    failures: BTreeMap<JobId, u32>,
+    dead_letters: BTreeMap<JobId, u64>,
     credit: usize,
     /// Number of jobs that each worker is processing.
-    working: BTreeMap<u32, usize>,
+    active_jobs: BTreeMap<u32, usize>,
     /// Sequence numbers of the scheduled (delayed) jobs that arrived in the queue's topic.
     released: BTreeSet<u64>,
 }
 
-pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
-    let mut seen = Seen::default();
+pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
+    let mut checker = QueueChecker::default();
     for event in events {
-        seen.take(event, found);
+        checker.handle_event(event, anomalies);
     }
 
-    for ((partition, offset), letters) in &seen.letters {
-        if *letters > 1 {
-            let text = format!("job {offset} was dead-lettered {letters} times");
-            found.push(anomaly("dead-lettered twice", *partition, text));
+    for ((partition, offset), dead_letters) in &checker.dead_letters {
+        if *dead_letters > 1 {
+            let text = format!("job {offset} was dead-lettered {dead_letters} times");
+            anomalies.push(anomaly("dead-lettered twice", *partition, text));
         }
-        if seen.done.contains_key(&(*partition, *offset)) {
+        if checker.done_at.contains_key(&(*partition, *offset)) {
             let text = format!("job {offset} was both completed and dead-lettered");
-            found.push(anomaly("left in two ways", *partition, text));
+            anomalies.push(anomaly("left in two ways", *partition, text));
         }
     }
 
     for event in events {
-        if let What::ScheduleLeft { released } = event.what
-            && released != seen.released.len() as u64
+        if let EventKind::ScheduleTotals { released } = event.kind
+            && released != checker.released.len() as u64
         {
-            let text = format!("the schedule reports {released} released jobs, but {} arrived", seen.released.len());
-            found.push(anomaly("left in none or two ways", 0, text));
+            let text = format!("the schedule reports {released} released jobs, but {} arrived", checker.released.len());
+            anomalies.push(anomaly("left in none or two ways", 0, text));
         }
 
-        let What::QueueLeft { partition, end, settled } = event.what else { continue };
-        let letters = seen.letters.keys().filter(|place| place.0 == partition).count() as u64;
-        let done = seen.done.keys().filter(|place| place.0 == partition).count() as u64;
+        let EventKind::QueueTotals { partition, end, settled } = event.kind else { continue };
+        let dead_letters = checker.dead_letters.keys().filter(|job_id| job_id.0 == partition).count() as u64;
+        let done = checker.done_at.keys().filter(|job_id| job_id.0 == partition).count() as u64;
         let [accepted, dead, ..] = settled;
 
         if settled.iter().sum::<u64>() != end {
             let text = format!("the accepted, dead, expired and purged counts {settled:?} do not sum to {end} jobs");
-            found.push(anomaly("left in none or two ways", partition, text));
+            anomalies.push(anomaly("left in none or two ways", partition, text));
         }
 
-        let is_worked = |place: &&Place| place.0 == partition && !seen.letters.contains_key(place);
-        let worked = seen.keys.keys().filter(is_worked).count() as u64;
-        if accepted > worked {
+        let is_delivered = |job_id: &&JobId| job_id.0 == partition && !checker.dead_letters.contains_key(job_id);
+        let delivered = checker.keys.keys().filter(is_delivered).count() as u64;
+        if accepted > delivered {
             let text = format!(
-                "the queue reports {accepted} jobs as done, but workers received only {worked} \
+                "the queue reports {accepted} jobs as done, but workers received only {delivered} \
                  that were not dead-lettered"
             );
-            found.push(anomaly("left in none or two ways", partition, text));
+            anomalies.push(anomaly("left in none or two ways", partition, text));
         }
 
-        if dead != letters || accepted < done {
+        if dead != dead_letters || accepted < done {
             let text = format!(
                 "the queue reports {dead} dead and {accepted} done jobs; \
-                 clients saw {letters} dead letters and {done} confirmed completions"
+                 clients saw {dead_letters} dead letters and {done} confirmed completions"
             );
-            found.push(anomaly("left in none or two ways", partition, text));
+            anomalies.push(anomaly("left in none or two ways", partition, text));
         }
     }
 }
 
-impl Seen {
-    fn take(&mut self, event: &Event, found: &mut Vec<Anomaly>) {
-        match event.what {
-            What::Queue { is_keyed, credit, lease_ms } => {
-                (self.keyed_us, self.credit) = (is_keyed.then_some(lease_ms * 1_000), credit);
+impl QueueChecker {
+    fn handle_event(&mut self, event: &Event, anomalies: &mut Vec<Anomaly>) {
+        match event.kind {
+            EventKind::QueueCreated { is_keyed, credit, lease_ms } => {
+                (self.keyed_lease_us, self.credit) = (is_keyed.then_some(lease_ms * 1_000), credit);
             }
-            What::JobReleased { partition, job } if !self.released.insert(job) => {
-                found.push(anomaly("released twice", partition, format!("scheduled job {job} arrived more than once")));
+            EventKind::JobReleased { partition, job } if !self.released.insert(job) => {
+                anomalies.push(anomaly(
+                    "released twice",
+                    partition,
+                    format!("scheduled job {job} arrived more than once"),
+                ));
             }
-            What::JobBegun { partition, offset, key, attempt } => {
-                let place = (partition, offset);
-                if let Some(done) = self.done.get(&place) {
-                    let text = format!("job {offset} was completed at {done} µs and redelivered at {} µs", event.at);
-                    found.push(anomaly("settled then delivered", partition, text));
+            EventKind::JobStarted { partition, offset, key, attempt } => {
+                let job_id = (partition, offset);
+                if let Some(done_at) = self.done_at.get(&job_id) {
+                    let text = format!("job {offset} was completed at {done_at} µs and redelivered at {} µs", event.at);
+                    anomalies.push(anomaly("settled then delivered", partition, text));
                 }
 
-                let failures = self.failures.get(&place).copied().unwrap_or(0);
+                let failures = self.failures.get(&job_id).copied().unwrap_or(0);
                 if attempt <= failures {
                     let text =
                         format!("job {offset} had failed {failures} times, but was delivered as attempt {attempt}");
-                    found.push(anomaly("attempts lost", partition, text));
+                    anomalies.push(anomaly("attempts lost", partition, text));
                 }
 
-                let working = self.working.entry(event.process).or_default();
-                *working += 1;
-                if *working > self.credit {
-                    let text = format!("worker {} held {working} jobs with a credit of {}", event.process, self.credit);
-                    found.push(anomaly("credit exceeded", partition, text));
+                let active_jobs = self.active_jobs.entry(event.process).or_default();
+                *active_jobs += 1;
+                if *active_jobs > self.credit {
+                    let text =
+                        format!("worker {} held {active_jobs} jobs with a credit of {}", event.process, self.credit);
+                    anomalies.push(anomaly("credit exceeded", partition, text));
                 }
 
-                self.keys.insert(place, key);
-                self.begin(event.at, place, key, found);
+                self.keys.insert(job_id, key);
+                self.start_attempt(event.at, job_id, key, anomalies);
             }
-            What::JobEnded { partition, offset } => {
-                self.working.entry(event.process).and_modify(|working| *working = working.saturating_sub(1));
+            EventKind::JobStopped { partition, offset } => {
+                self.active_jobs
+                    .entry(event.process)
+                    .and_modify(|active_jobs| *active_jobs = active_jobs.saturating_sub(1));
                 let Some(key) = self.keys.get(&(partition, offset)) else { return };
-                let works = self.of_key.entry((partition, *key)).or_default().iter_mut().rev();
-                if let Some(work) = works.into_iter().find(|it| it.place.1 == offset && it.ended.is_none()) {
-                    work.ended = Some(event.at);
+                let attempts = self.attempts_by_key.entry((partition, *key)).or_default().iter_mut().rev();
+                if let Some(job_attempt) =
+                    attempts.into_iter().find(|it| it.job_id.1 == offset && it.stopped_at.is_none())
+                {
+                    job_attempt.stopped_at = Some(event.at);
                 }
             }
-            What::JobDone { partition, offset } => drop(self.done.insert((partition, offset), event.at)),
-            What::JobFailed { partition, offset } => *self.failures.entry((partition, offset)).or_default() += 1,
-            What::DeadLetter { partition, offset } => *self.letters.entry((partition, offset)).or_default() += 1,
+            EventKind::JobDone { partition, offset } => drop(self.done_at.insert((partition, offset), event.at)),
+            EventKind::JobFailed { partition, offset } => *self.failures.entry((partition, offset)).or_default() += 1,
+            EventKind::DeadLetter { partition, offset } => {
+                *self.dead_letters.entry((partition, offset)).or_default() += 1
+            }
             _ => {}
         }
     }
 
-    fn begin(&mut self, at: u64, place: Place, key: u64, found: &mut Vec<Anomaly>) {
-        let works = self.of_key.entry((place.0, key)).or_default();
-        if let Some(lease_us) = self.keyed_us {
+    fn start_attempt(&mut self, at: u64, job_id: JobId, key: u64, anomalies: &mut Vec<Anomaly>) {
+        let attempts = self.attempts_by_key.entry((job_id.0, key)).or_default();
+        if let Some(lease_us) = self.keyed_lease_us {
             // A job counts as held only within its lease: a worker that is cut off may keep working on it indefinitely.
-            let still = |work: &&Work| work.ended.is_none() && at < work.begun + lease_us;
-            if let Some(other) = works.iter().rev().take(8).find(still) {
+            let is_active = |attempt: &&JobAttempt| attempt.stopped_at.is_none() && at < attempt.started_at + lease_us;
+            if let Some(other) = attempts.iter().rev().take(8).find(is_active) {
                 let text = format!(
                     "job {} of key {key} was delivered at {at} µs while job {} was being processed",
-                    place.1, other.place.1
+                    job_id.1, other.job_id.1
                 );
-                found.push(anomaly("key overlap", place.0, text));
+                anomalies.push(anomaly("key overlap", job_id.0, text));
             }
 
             // A job is redelivered until it is done or dead; no later job of its key may be delivered before then.
-            if let Some(later) = works.iter().map(|work| work.place.1).max().filter(|later| *later > place.1) {
-                let text = format!("job {} of key {key} was delivered after job {later}", place.1);
-                found.push(anomaly("key reordered", place.0, text));
+            if let Some(later) = attempts.iter().map(|attempt| attempt.job_id.1).max().filter(|later| *later > job_id.1)
+            {
+                let text = format!("job {} of key {key} was delivered after job {later}", job_id.1);
+                anomalies.push(anomaly("key reordered", job_id.0, text));
             }
         }
 
-        works.push(Work { place, begun: at, ended: None });
+        attempts.push(JobAttempt { job_id, started_at: at, stopped_at: None });
     }
 }
 
 /// Counts the distinct jobs acknowledged as done: for tests of the workload.
-pub fn jobs_done(events: &[Event]) -> usize {
-    let done = events.iter().filter_map(|event| match event.what {
-        What::JobDone { partition, offset } => Some((partition, offset)),
+pub fn count_done_jobs(events: &[Event]) -> usize {
+    let done = events.iter().filter_map(|event| match event.kind {
+        EventKind::JobDone { partition, offset } => Some((partition, offset)),
         _ => None,
     });
-    done.collect::<BTreeSet<Place>>().len()
+    done.collect::<BTreeSet<JobId>>().len()
 }

@@ -1,74 +1,78 @@
 //! Checks that replicas agree in final content, applied entries and checkpoints at segment boundaries, and that a term
 //! has one leader.
 
-use super::{Anomaly, anomaly, group_place};
-use crate::chaos::history::{Event, Fact, Partition, What};
+use super::{Anomaly, anomaly, raft_group_as_partition};
+use crate::chaos::history::{Event, EventKind, NodeEvent, Partition};
 use std::collections::BTreeMap;
 
-pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
-    served(events, found);
-    same_at_index(events, found);
-    leaders(events, found);
+pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
+    check_final_content(events, anomalies);
+    check_digests(events, anomalies);
+    check_leaders(events, anomalies);
 }
 
-fn leaders(events: &[Event], found: &mut Vec<Anomaly>) {
-    let mut first: BTreeMap<(u64, u64), (u32, u64)> = BTreeMap::new();
+fn check_leaders(events: &[Event], anomalies: &mut Vec<Anomaly>) {
+    let mut leaders: BTreeMap<(u64, u64), (u32, u64)> = BTreeMap::new();
     for event in events {
-        let What::Saw { fact: Fact::Leads { group, replica, term }, .. } = &event.what else { continue };
-        let (node, one) = *first.entry((*group, *term)).or_insert((event.process, *replica));
-        if one != *replica {
+        let EventKind::Node { node_event: NodeEvent::LeaderElected { group, replica, term }, .. } = &event.kind else {
+            continue;
+        };
+        let (node, leader) = *leaders.entry((*group, *term)).or_insert((event.process, *replica));
+        if leader != *replica {
             let text = format!(
-                "Raft group {group}: replica {one} on node {node} and replica {replica} on node {} \
+                "Raft group {group}: replica {leader} on node {node} and replica {replica} on node {} \
                  both lead term {term}",
                 event.process
             );
-            found.push(anomaly("two leaders", group_place(*group), text));
+            anomalies.push(anomaly("two leaders", raft_group_as_partition(*group), text));
         }
     }
 }
 
-fn served(events: &[Event], found: &mut Vec<Anomaly>) {
+fn check_final_content(events: &[Event], anomalies: &mut Vec<Anomaly>) {
     let mut first: BTreeMap<Partition, (u32, u64, u64, u64)> = BTreeMap::new();
     for event in events {
-        let What::Replica { node, partition, log_start, high_watermark, digest } = event.what else { continue };
-        let this = (node, log_start, high_watermark, digest);
-        let one = *first.entry(partition).or_insert(this);
-        if (one.1, one.2, one.3) != (this.1, this.2, this.3) {
+        let EventKind::ReplicaDigest { node, partition, log_start, high_watermark, digest } = event.kind else {
+            continue;
+        };
+        let current = (node, log_start, high_watermark, digest);
+        let expected = *first.entry(partition).or_insert(current);
+        if (expected.1, expected.2, expected.3) != (current.1, current.2, current.3) {
             let text = format!(
                 "node {}: {}..{} {:016x}; node {}: {}..{} {:016x}",
-                one.0, one.1, one.2, one.3, this.0, this.1, this.2, this.3
+                expected.0, expected.1, expected.2, expected.3, current.0, current.1, current.2, current.3
             );
-            found.push(anomaly("replicas differ", partition, text));
+            anomalies.push(anomaly("replicas differ", partition, text));
         }
     }
 }
 
 /// Per Raft group and log index, the first node that reported a digest, and that digest. Later digests must match, also
 /// after restarts.
-type First = BTreeMap<(u64, u64), (u32, u64)>;
+type FirstDigests = BTreeMap<(u64, u64), (u32, u64)>;
 
-fn same_at_index(events: &[Event], found: &mut Vec<Anomaly>) {
-    let mut entries = First::new();
-    let mut states = First::new();
+fn check_digests(events: &[Event], anomalies: &mut Vec<Anomaly>) {
+    let mut entries = FirstDigests::new();
+    let mut states = FirstDigests::new();
     for event in events {
-        let What::Saw { fact, .. } = &event.what else { continue };
-        let (kind, known, (group, index, digest)) = match fact {
-            Fact::Applied { group, index, term, digest, .. } => {
+        let EventKind::Node { node_event, .. } = &event.kind else { continue };
+        let (kind, digests, (group, index, digest)) = match node_event {
+            NodeEvent::Applied { group, index, term, digest, .. } => {
                 ("entries differ", &mut entries, (*group, *index, digest ^ term.rotate_left(32)))
             }
-            Fact::Boundary { group, index, digest, .. } => {
+            NodeEvent::Checkpointed { group, index, digest, .. } => {
                 ("checkpoints differ", &mut states, (*group, *index, *digest))
             }
             _ => continue,
         };
 
-        let (node, first) = *known.entry((group, index)).or_insert((event.process, digest));
+        let (node, first) = *digests.entry((group, index)).or_insert((event.process, digest));
         if first != digest {
             let text = format!(
                 "Raft group {group} at index {index}: node {node} has {first:016x}, node {} has {digest:016x}",
                 event.process
             );
-            found.push(anomaly(kind, group_place(group), text));
+            anomalies.push(anomaly(kind, raft_group_as_partition(group), text));
         }
     }
 }

@@ -1,127 +1,137 @@
 //! Tests of the checker on small constructed histories: a clean history (without anomalies), and variants that each
 //! contain an anomaly.
 
-mod ages;
+mod liveness;
 mod queues;
 mod scale;
 
 use super::*;
-use crate::chaos::history::{Because, Fact, GARBAGE, Operation, Value, What};
+use crate::chaos::history::{CORRUPT_VALUE, EventKind, FailureReason, NodeEvent, Operation, Value};
 
 /// Builds a history without anomalies, an event per microsecond: two producers, an assigned reader, a group of one
 /// member.
-fn clean() -> Vec<What> {
-    use What::*;
+fn clean_events() -> Vec<EventKind> {
+    use EventKind::*;
     vec![
         Send { partition: 0, value: 10 },
         Send { partition: 0, value: 11 },
         SendOk { partition: 0, value: 10, offset: 0, epoch: 2 },
         SendOk { partition: 0, value: 11, offset: 1, epoch: 2 },
-        Latest { partition: 0, asked: 4, offset: 2 },
+        WatermarkQueried { partition: 0, requested_at: 4, offset: 2 },
         Send { partition: 0, value: 12 },
         SendFail { partition: 0, value: 12 },
         Send { partition: 0, value: 13 },
         SendInfo { partition: 0, value: 13 },
         Poll { partition: 0, records: vec![(0, 10), (1, 11)], assigned: true },
-        Given { group: 1, partition: 0, offset: 0, value: 10, epoch: 2, redelivered: false },
-        Given { group: 1, partition: 0, offset: 0, value: 10, epoch: 2, redelivered: true },
-        Given { group: 1, partition: 0, offset: 1, value: 11, epoch: 2, redelivered: false },
-        Given { group: 1, partition: 0, offset: 2, value: 13, epoch: 2, redelivered: false },
-        Replica { node: 1, partition: 0, log_start: 0, high_watermark: 3, digest: 7 },
-        Replica { node: 2, partition: 0, log_start: 0, high_watermark: 3, digest: 7 },
-        Final { partition: 0, start: 0, records: vec![(0, 10), (1, 11), (2, 13)] },
+        Delivered { group: 1, partition: 0, offset: 0, value: 10, epoch: 2, redelivered: false },
+        Delivered { group: 1, partition: 0, offset: 0, value: 10, epoch: 2, redelivered: true },
+        Delivered { group: 1, partition: 0, offset: 1, value: 11, epoch: 2, redelivered: false },
+        Delivered { group: 1, partition: 0, offset: 2, value: 13, epoch: 2, redelivered: false },
+        ReplicaDigest { node: 1, partition: 0, log_start: 0, high_watermark: 3, digest: 7 },
+        ReplicaDigest { node: 2, partition: 0, log_start: 0, high_watermark: 3, digest: 7 },
+        FinalRead { partition: 0, start: 0, records: vec![(0, 10), (1, 11), (2, 13)] },
     ]
 }
 
-fn history(events: Vec<What>) -> History {
+fn build_history(events: Vec<EventKind>) -> History {
     let mut history = History::default();
-    for (at, what) in events.into_iter().enumerate() {
-        history.push(at as u64, 1, what);
+    for (at, kind) in events.into_iter().enumerate() {
+        history.push(at as u64, 1, kind);
     }
     history
 }
 
-fn kinds_of(history: &History) -> Vec<&'static str> {
+fn anomaly_kinds_of(history: &History) -> Vec<&'static str> {
     let mut kinds: Vec<_> = check(history).anomalies.into_iter().map(|a| a.kind).collect();
     kinds.dedup();
     kinds
 }
 
-fn kinds(events: Vec<What>) -> Vec<&'static str> {
-    kinds_of(&history(events))
+fn anomaly_kinds(events: Vec<EventKind>) -> Vec<&'static str> {
+    anomaly_kinds_of(&build_history(events))
 }
 
-fn with(what: What) -> Vec<What> {
-    let mut events = clean();
+fn clean_with(kind: EventKind) -> Vec<EventKind> {
+    let mut events = clean_events();
     let end = events.len() - 3;
-    events.insert(end, what);
+    events.insert(end, kind);
     events
 }
 
-fn replace(from: usize, what: What) -> Vec<What> {
-    let mut events = clean();
-    events[from] = what;
+fn clean_replacing(position: usize, kind: EventKind) -> Vec<EventKind> {
+    let mut events = clean_events();
+    events[position] = kind;
     events
 }
 
-fn finals(records: Vec<(u64, Value)>) -> Vec<What> {
-    replace(clean().len() - 1, What::Final { partition: 0, start: 0, records })
+fn clean_with_final_read(records: Vec<(u64, Value)>) -> Vec<EventKind> {
+    clean_replacing(clean_events().len() - 1, EventKind::FinalRead { partition: 0, start: 0, records })
 }
 
-const NONE: [&str; 0] = [];
+const NO_ANOMALIES: [&str; 0] = [];
 
 #[test]
-fn a_clean_history_is_clean() {
-    let verdict = check(&history(clean()));
+fn clean_history_has_no_anomalies() {
+    let verdict = check(&build_history(clean_events()));
     assert_eq!((verdict.sent, verdict.acked, verdict.read, verdict.redelivered), (4, 2, 3, 1));
     assert_eq!(verdict.anomalies, []);
 }
 
 #[test]
-fn what_became_of_values() {
-    use What::*;
-    assert_eq!(kinds(finals(vec![(0, 10), (2, 13)])), ["gap", "lost write"]);
-    assert_eq!(kinds(finals(vec![(0, 10)])), ["unseen"]);
+fn lost_duplicated_and_aborted_writes_are_detected() {
+    use EventKind::*;
+    assert_eq!(anomaly_kinds(clean_with_final_read(vec![(0, 10), (2, 13)])), ["gap", "lost write"]);
+    assert_eq!(anomaly_kinds(clean_with_final_read(vec![(0, 10)])), ["unseen"]);
 
-    let trimmed = What::Final { partition: 0, start: 1, records: vec![(1, 11), (2, 13)] };
-    let mut events = replace(clean().len() - 1, trimmed);
-    assert_eq!(kinds(events.clone()), ["trimmed without cause"]);
-    events.insert(0, Topic { retention: true });
-    assert_eq!(kinds(events), NONE, "retention deleted the first record");
+    let trimmed = EventKind::FinalRead { partition: 0, start: 1, records: vec![(1, 11), (2, 13)] };
+    let mut events = clean_replacing(clean_events().len() - 1, trimmed);
+    assert_eq!(anomaly_kinds(events.clone()), ["trimmed without cause"]);
+    events.insert(0, TopicCreated { retention: true });
+    assert_eq!(anomaly_kinds(events), NO_ANOMALIES, "retention deleted the first record");
 
-    assert_eq!(kinds(finals(vec![(1, 11), (2, 13)])), ["lost write"]);
+    assert_eq!(anomaly_kinds(clean_with_final_read(vec![(1, 11), (2, 13)])), ["lost write"]);
     assert_eq!(
-        kinds(finals(vec![(0, 11), (1, 10), (2, 13)])),
+        anomaly_kinds(clean_with_final_read(vec![(0, 11), (1, 10), (2, 13)])),
         ["duplicate", "inconsistent offset", "lost write", "reordered"]
     );
-    assert_eq!(kinds(finals(vec![(0, 10), (1, 11), (2, 13), (3, 13)])), ["duplicate", "group lost"]);
-    assert_eq!(kinds(finals(vec![(0, 10), (1, 11), (2, 12)])), ["aborted read", "inconsistent offset", "lost write"]);
-    assert_eq!(kinds(with(Damaged { partition: 0, text: "wrong checksum".into() })), ["damaged batch"]);
+    assert_eq!(
+        anomaly_kinds(clean_with_final_read(vec![(0, 10), (1, 11), (2, 13), (3, 13)])),
+        ["duplicate", "group lost"]
+    );
+    assert_eq!(
+        anomaly_kinds(clean_with_final_read(vec![(0, 10), (1, 11), (2, 12)])),
+        ["aborted read", "inconsistent offset", "lost write"]
+    );
+    assert_eq!(
+        anomaly_kinds(clean_with(DamagedBatch { partition: 0, text: "wrong checksum".into() })),
+        ["damaged batch"]
+    );
 }
 
 #[test]
-fn the_shortest_evidence_is_told() {
-    use What::*;
+fn verdict_lists_shortest_evidence_first() {
+    use EventKind::*;
     // Both partitions miss an offset. The gap in the lower partition is found first, but has the longer evidence.
     let partition = |partition: u32, first: u64| {
         let values = [first, first + 2].map(|offset| (offset, 1_000 * u64::from(partition) + offset));
         let sends = values.map(|(_, value)| Send { partition, value });
         let acks = values.map(|(offset, value)| SendOk { partition, value, offset, epoch: 2 });
-        [&sends[..], &acks[..], &[Final { partition, start: first, records: values.to_vec() }]].concat()
+        [&sends[..], &acks[..], &[FinalRead { partition, start: first, records: values.to_vec() }]].concat()
     };
-    let verdict = check(&history([vec![Topic { retention: true }], partition(0, 98), partition(7, 1)].concat()));
+    let verdict =
+        check(&build_history([vec![TopicCreated { retention: true }], partition(0, 98), partition(7, 1)].concat()));
 
-    let told: Vec<_> = verdict.anomalies.iter().map(|a| (a.partition, a.evidence.as_str())).collect();
-    assert_eq!(told, [(7, "no records between offsets 1 and 3"), (0, "no records between offsets 98 and 100")]);
+    let evidence: Vec<_> = verdict.anomalies.iter().map(|a| (a.partition, a.evidence.as_str())).collect();
+    assert_eq!(evidence, [(7, "no records between offsets 1 and 3"), (0, "no records between offsets 98 and 100")]);
     let lines: Vec<_> = verdict.lines().collect();
     assert_eq!(lines, ["2 x gap in partition 7: no records between offsets 1 and 3"]);
 }
 
 #[test]
-fn what_was_read_is_not_lost() {
-    use What::*;
+fn read_value_missing_from_final_read_is_lost() {
+    use EventKind::*;
     // The send of 13 has an unknown outcome; the value is read at offset 1.
-    let ended = |read: What, start: u64, last: &[(u64, Value)]| {
+    let events_with = |read: EventKind, start: u64, final_read: &[(u64, Value)]| {
         vec![
             Send { partition: 0, value: 10 },
             Send { partition: 0, value: 13 },
@@ -130,382 +140,480 @@ fn what_was_read_is_not_lost() {
             read,
             Send { partition: 0, value: 11 },
             SendOk { partition: 0, value: 11, offset: 2, epoch: 2 },
-            Final { partition: 0, start, records: last.to_vec() },
+            FinalRead { partition: 0, start, records: final_read.to_vec() },
         ]
     };
     let by_poll = || Poll { partition: 0, records: vec![(0, 10), (1, 13)], assigned: true };
-    let by_group = Given { group: 1, partition: 0, offset: 1, value: 13, epoch: 2, redelivered: false };
-    let without = [(0, 10), (2, 11)];
+    let by_group = Delivered { group: 1, partition: 0, offset: 1, value: 13, epoch: 2, redelivered: false };
+    let incomplete = [(0, 10), (2, 11)];
 
-    assert_eq!(kinds(ended(by_poll(), 0, &[(0, 10), (1, 13), (2, 11)])), NONE);
-    assert_eq!(kinds(ended(by_poll(), 0, &without)), ["gap", "lost write"]);
-    assert_eq!(kinds(ended(by_group, 0, &without)), ["gap", "group lost", "lost write"]);
-    assert_eq!(kinds(ended(Seek { partition: 0 }, 0, &without)), ["gap"], "the value may never have been appended");
+    assert_eq!(anomaly_kinds(events_with(by_poll(), 0, &[(0, 10), (1, 13), (2, 11)])), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds(events_with(by_poll(), 0, &incomplete)), ["gap", "lost write"]);
+    assert_eq!(anomaly_kinds(events_with(by_group, 0, &incomplete)), ["gap", "group lost", "lost write"]);
+    assert_eq!(
+        anomaly_kinds(events_with(Seek { partition: 0 }, 0, &incomplete)),
+        ["gap"],
+        "the value may never have been appended"
+    );
 
-    let mut late = ended(by_poll(), 0, &[(0, 10)]);
+    let mut late = events_with(by_poll(), 0, &[(0, 10)]);
     late.remove(6);
-    assert_eq!(kinds(late), NONE, "the value may have been appended after the final read");
+    assert_eq!(anomaly_kinds(late), NO_ANOMALIES, "the value may have been appended after the final read");
 
-    let trimmed = ended(by_poll(), 2, &[(2, 11)]);
-    assert_eq!(check(&history(trimmed.clone())).count("trimmed without cause"), 2);
-    assert_eq!(kinds([vec![Topic { retention: true }], trimmed].concat()), NONE);
+    let trimmed = events_with(by_poll(), 2, &[(2, 11)]);
+    assert_eq!(check(&build_history(trimmed.clone())).count("trimmed without cause"), 2);
+    assert_eq!(anomaly_kinds([vec![TopicCreated { retention: true }], trimmed].concat()), NO_ANOMALIES);
 }
 
 #[test]
-fn what_is_read_was_sent() {
-    use What::*;
-    let polled = |value| with(Poll { partition: 0, records: vec![(2, value)], assigned: true });
-    assert_eq!(kinds(polled(13)), NONE);
-    assert_eq!(kinds(polled(99)), ["inconsistent offset", "value of nobody"]);
-    let given = |value| Given { group: 1, partition: 0, offset: 2, value, epoch: 2, redelivered: true };
-    assert_eq!(kinds(with(given(GARBAGE))), ["inconsistent offset", "value of nobody"]);
-    assert_eq!(kinds(finals(vec![(0, 10), (1, 11), (2, 13), (3, GARBAGE)])), ["group lost", "value of nobody"]);
+fn read_of_unsent_value_is_detected() {
+    use EventKind::*;
+    let polled = |value| clean_with(Poll { partition: 0, records: vec![(2, value)], assigned: true });
+    assert_eq!(anomaly_kinds(polled(13)), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds(polled(99)), ["inconsistent offset", "value of nobody"]);
+    let delivery = |value| Delivered { group: 1, partition: 0, offset: 2, value, epoch: 2, redelivered: true };
+    assert_eq!(anomaly_kinds(clean_with(delivery(CORRUPT_VALUE))), ["inconsistent offset", "value of nobody"]);
+    assert_eq!(
+        anomaly_kinds(clean_with_final_read(vec![(0, 10), (1, 11), (2, 13), (3, CORRUPT_VALUE)])),
+        ["group lost", "value of nobody"]
+    );
 
     let elsewhere = vec![
         Send { partition: 1, value: 14 },
         Poll { partition: 0, records: vec![(2, 13), (3, 14)], assigned: true },
         SendInfo { partition: 1, value: 14 },
     ];
-    assert_eq!(kinds([clean(), elsewhere].concat()), ["value of nobody"], "the value was sent to another partition");
+    assert_eq!(
+        anomaly_kinds([clean_events(), elsewhere].concat()),
+        ["value of nobody"],
+        "the value was sent to another partition"
+    );
 }
 
 #[test]
-fn the_final_read_is_of_all_partitions() {
-    use What::*;
+fn final_read_must_cover_all_partitions() {
+    use EventKind::*;
     let other = || vec![Send { partition: 1, value: 14 }, SendOk { partition: 1, value: 14, offset: 0, epoch: 2 }];
-    let read = Final { partition: 1, start: 0, records: vec![(0, 14)] };
-    let given = Given { group: 1, partition: 1, offset: 0, value: 14, epoch: 2, redelivered: false };
-    assert_eq!(kinds([other(), clean()].concat()), ["no final read"]);
-    assert_eq!(kinds([other(), vec![given, read], clean()].concat()), NONE);
-    assert_eq!(kinds(other()), NONE, "the run never reached its final read");
+    let read = FinalRead { partition: 1, start: 0, records: vec![(0, 14)] };
+    let delivery = Delivered { group: 1, partition: 1, offset: 0, value: 14, epoch: 2, redelivered: false };
+    assert_eq!(anomaly_kinds([other(), clean_events()].concat()), ["no final read"]);
+    assert_eq!(anomaly_kinds([other(), vec![delivery, read], clean_events()].concat()), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds(other()), NO_ANOMALIES, "the run never reached its final read");
 }
 
 #[test]
-fn retention_takes_nothing_young() {
-    let run = |steps: Vec<(u64, What)>| {
+fn deletion_before_retention_time_is_detected() {
+    let run = |steps: Vec<(u64, EventKind)>| {
         let mut history = History::default();
-        history.push(0, 1, What::Topic { retention: true });
-        history.push(0, 1, What::Keeps { ms: 8_000 });
+        history.push(0, 1, EventKind::TopicCreated { retention: true });
+        history.push(0, 1, EventKind::RetentionTime { ms: 8_000 });
         for (at, value, offset) in [(0, 10, 0), (5_000_000, 11, 1)] {
-            history.push(at, 1, What::Send { partition: 0, value });
-            history.push(at, 1, What::SendOk { partition: 0, value, offset, epoch: 2 });
+            history.push(at, 1, EventKind::Send { partition: 0, value });
+            history.push(at, 1, EventKind::SendOk { partition: 0, value, offset, epoch: 2 });
         }
-        steps.into_iter().for_each(|(at, what)| history.push(at, 1, what));
-        kinds_of(&history)
+        steps.into_iter().for_each(|(at, kind)| history.push(at, 1, kind));
+        anomaly_kinds_of(&history)
     };
 
-    let trimmed = |to: u64| saw(1, marks(to, 2, 20));
-    assert_eq!(run(vec![(9_000_000, trimmed(1)), (14_000_000, trimmed(2))]), NONE);
+    let trimmed = |to: u64| observed(1, watermarks_event(to, 2, 20));
+    assert_eq!(run(vec![(9_000_000, trimmed(1)), (14_000_000, trimmed(2))]), NO_ANOMALIES);
     assert_eq!(run(vec![(9_000_000, trimmed(2))]), ["trimmed too early"], "the second record is only 4 s old");
 
-    let wrong = |ahead_ms| run(vec![(9_000_000, What::Clock { ahead_ms }), (9_000_000, trimmed(2))]);
-    assert_eq!([wrong(5_000), wrong(-5_000)], [NONE, NONE]);
-    assert_eq!(wrong(1_000), ["trimmed too early"], "1 s of clock skew does not explain a deletion 4 s early");
-    assert_eq!(wrong(600_000), ["trimmed too early"], "no other node confirms that clock");
+    let with_skew = |ahead_ms| run(vec![(9_000_000, EventKind::ClockSkew { ahead_ms }), (9_000_000, trimmed(2))]);
+    assert_eq!([with_skew(5_000), with_skew(-5_000)], [NO_ANOMALIES, NO_ANOMALIES]);
+    assert_eq!(with_skew(1_000), ["trimmed too early"], "1 s of clock skew does not explain a deletion 4 s early");
+    assert_eq!(with_skew(600_000), ["trimmed too early"], "no other node confirms that clock");
 
-    let last = |start, records| What::Final { partition: 0, start, records };
-    assert_eq!(run(vec![(9_000_000, last(1, vec![(1, 11)]))]), NONE);
-    assert_eq!(run(vec![(9_000_000, last(2, vec![]))]), ["trimmed too early"]);
+    let final_read = |start, records| EventKind::FinalRead { partition: 0, start, records };
+    assert_eq!(run(vec![(9_000_000, final_read(1, vec![(1, 11)]))]), NO_ANOMALIES);
+    assert_eq!(run(vec![(9_000_000, final_read(2, vec![]))]), ["trimmed too early"]);
 }
 
 #[test]
-fn what_was_healed_serves() {
-    let served = |asked| vec![What::Healed, What::Served { what: "a record".into(), asked }];
-    let mut history = history(served(0));
-    assert_eq!(kinds_of(&history), NONE);
+fn slow_request_after_healing_is_detected() {
+    let served =
+        |requested_at| vec![EventKind::Healed, EventKind::Served { description: "a record".into(), requested_at }];
+    let mut history = build_history(served(0));
+    assert_eq!(anomaly_kinds_of(&history), NO_ANOMALIES);
     history.events[1].at = 21_000_000;
-    assert_eq!(kinds_of(&history), ["served late"]);
+    assert_eq!(anomaly_kinds_of(&history), ["served late"]);
     history.events[0].at = 5_000_000;
-    assert_eq!(kinds_of(&history), NONE, "the request was made before healing");
+    assert_eq!(anomaly_kinds_of(&history), NO_ANOMALIES, "the request was made before healing");
 }
 
 #[test]
-fn epochs_of_what_groups_get() {
-    let given = |offset, value, epoch| What::Given { group: 1, partition: 0, offset, value, epoch, redelivered: true };
-    assert_eq!(kinds(with(given(2, 13, 2))), NONE);
-    assert_eq!(kinds(with(given(2, 13, 3))), ["epochs differ"], "one offset has two epochs");
+fn inconsistent_leader_epochs_are_detected() {
+    let delivery =
+        |offset, value, epoch| EventKind::Delivered { group: 1, partition: 0, offset, value, epoch, redelivered: true };
+    assert_eq!(anomaly_kinds(clean_with(delivery(2, 13, 2))), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds(clean_with(delivery(2, 13, 3))), ["epochs differ"], "one offset has two epochs");
     assert_eq!(
-        kinds(replace(13, given(2, 13, 1))),
+        anomaly_kinds(clean_replacing(13, delivery(2, 13, 1))),
         ["epochs differ"],
         "the epoch is lower than at the previous offset"
     );
-    let later = What::SendOk { partition: 0, value: 11, offset: 1, epoch: 1 };
-    assert_eq!(kinds(replace(3, later)), ["epochs differ"], "acknowledged in an epoch before the record's own");
+    let later = EventKind::SendOk { partition: 0, value: 11, offset: 1, epoch: 1 };
+    assert_eq!(
+        anomaly_kinds(clean_replacing(3, later)),
+        ["epochs differ"],
+        "acknowledged in an epoch before the record's own"
+    );
 }
 
 #[test]
-fn polls() {
-    let poll = |records: &[(u64, Value)]| What::Poll { partition: 0, records: records.to_vec(), assigned: true };
-    assert_eq!(kinds(with(poll(&[(0, 10)]))), ["nonmonotonic poll"]);
-    assert_eq!(kinds(with(poll(&[(2, 13)]))), NONE);
-    assert_eq!(kinds(with(poll(&[(2, 13), (1, 11)]))), ["internal nonmonotonic poll"]);
-    assert_eq!(kinds(replace(9, poll(&[(0, 10), (2, 13)]))), ["internal poll skip"]);
+fn skipping_and_nonmonotonic_polls_are_detected() {
+    let poll = |records: &[(u64, Value)]| EventKind::Poll { partition: 0, records: records.to_vec(), assigned: true };
+    assert_eq!(anomaly_kinds(clean_with(poll(&[(0, 10)]))), ["nonmonotonic poll"]);
+    assert_eq!(anomaly_kinds(clean_with(poll(&[(2, 13)]))), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds(clean_with(poll(&[(2, 13), (1, 11)]))), ["internal nonmonotonic poll"]);
+    assert_eq!(anomaly_kinds(clean_replacing(9, poll(&[(0, 10), (2, 13)]))), ["internal poll skip"]);
 
-    let mut skipped = replace(9, poll(&[(0, 10)]));
+    let mut skipped = clean_replacing(9, poll(&[(0, 10)]));
     skipped.insert(10, poll(&[(2, 13)]));
-    assert_eq!(kinds(skipped.clone()), ["poll skip"]);
-    skipped.insert(10, What::Seek { partition: 0 });
-    assert_eq!(kinds(skipped), NONE);
+    assert_eq!(anomaly_kinds(skipped.clone()), ["poll skip"]);
+    skipped.insert(10, EventKind::Seek { partition: 0 });
+    assert_eq!(anomaly_kinds(skipped), NO_ANOMALIES);
 
-    let by_group = What::Poll { partition: 0, records: vec![(0, 10)], assigned: false };
-    assert_eq!(kinds(with(by_group)), NONE);
+    let by_group = EventKind::Poll { partition: 0, records: vec![(0, 10)], assigned: false };
+    assert_eq!(anomaly_kinds(clean_with(by_group)), NO_ANOMALIES);
 }
 
 #[test]
-fn polls_of_members() {
-    use What::*;
+fn group_member_offsets_are_checked_within_each_poll() {
+    use EventKind::*;
     // Values 10 to 13 are at offsets 0 to 3; all but offset 2 are acknowledged.
-    let check = |deliveries: Vec<What>| {
+    let check = |deliveries: Vec<EventKind>| {
         let sent = (0..4).map(|n| Send { partition: 0, value: 10 + n });
         let acked = [0, 1, 3].map(|n| SendOk { partition: 0, value: 10 + n, offset: n, epoch: 2 });
-        kinds(sent.chain(acked).chain(deliveries).collect())
+        anomaly_kinds(sent.chain(acked).chain(deliveries).collect())
     };
-    let given =
-        |offset, redelivered| Given { group: 1, partition: 0, offset, value: 10 + offset, epoch: 2, redelivered };
-    let new = |offset| given(offset, false);
-    let again = |offset| given(offset, true);
-    let polled = || Polled { group: 1 };
+    let delivery =
+        |offset, redelivered| Delivered { group: 1, partition: 0, offset, value: 10 + offset, epoch: 2, redelivered };
+    let new = |offset| delivery(offset, false);
+    let redelivery = |offset| delivery(offset, true);
+    let polled = || MemberPolled { group: 1 };
 
-    assert_eq!(check(vec![polled(), new(0), new(1), new(2), polled(), new(3)]), NONE);
+    assert_eq!(check(vec![polled(), new(0), new(1), new(2), polled(), new(3)]), NO_ANOMALIES);
     assert_eq!(check(vec![polled(), new(0), new(2)]), ["internal poll skip"]);
     assert_eq!(check(vec![polled(), new(1), new(0)]), ["internal nonmonotonic poll"]);
-    assert_eq!(check(vec![polled(), new(1), new(3)]), NONE, "the skipped offset was never acknowledged");
+    assert_eq!(check(vec![polled(), new(1), new(3)]), NO_ANOMALIES, "the skipped offset was never acknowledged");
     assert_eq!(
         check(vec![polled(), new(0), polled(), new(3), polled(), new(2)]),
-        NONE,
+        NO_ANOMALIES,
         "offsets may jump between polls"
     );
-    assert_eq!(check(vec![polled(), new(1), again(0), again(3)]), NONE, "the records are marked as redelivered");
-    let beside = vec![polled(), new(1), Polled { group: 2 }, new(0)];
-    assert_eq!(check(beside), ["internal nonmonotonic poll"], "the second poll belongs to another consumer group");
-    assert_eq!(check(vec![new(0), new(3), new(2)]), NONE, "poll boundaries were not recorded");
+    assert_eq!(
+        check(vec![polled(), new(1), redelivery(0), redelivery(3)]),
+        NO_ANOMALIES,
+        "the records are marked as redelivered"
+    );
+    let interleaved = vec![polled(), new(1), MemberPolled { group: 2 }, new(0)];
+    assert_eq!(check(interleaved), ["internal nonmonotonic poll"], "the second poll belongs to another consumer group");
+    assert_eq!(check(vec![new(0), new(3), new(2)]), NO_ANOMALIES, "poll boundaries were not recorded");
 
-    let trimmed = |start, records| vec![polled(), new(0), new(3), Final { partition: 0, start, records }];
-    let all = [vec![Topic { retention: true }], trimmed(3, vec![(3, 13)])].concat();
-    assert_eq!(check(all), NONE, "retention may have deleted the skipped records");
-    let kept = [vec![Topic { retention: true }], trimmed(1, vec![(1, 11), (2, 12), (3, 13)])].concat();
-    assert_eq!(check(kept), ["group lost", "internal poll skip"]);
+    let trimmed = |start, records| vec![polled(), new(0), new(3), FinalRead { partition: 0, start, records }];
+    let all = [vec![TopicCreated { retention: true }], trimmed(3, vec![(3, 13)])].concat();
+    assert_eq!(check(all), NO_ANOMALIES, "retention may have deleted the skipped records");
+    let retained = [vec![TopicCreated { retention: true }], trimmed(1, vec![(1, 11), (2, 12), (3, 13)])].concat();
+    assert_eq!(check(retained), ["group lost", "internal poll skip"]);
 }
 
 #[test]
-fn order_of_sends_and_cycles() {
-    use What::*;
+fn nonmonotonic_sends_and_cycles_are_detected() {
+    use EventKind::*;
     let acks = |first: u64, second: u64| {
-        history(vec![
+        build_history(vec![
             Send { partition: 0, value: 10 },
             Send { partition: 0, value: 11 },
             SendOk { partition: 0, value: 10, offset: first, epoch: 2 },
             SendOk { partition: 0, value: 11, offset: second, epoch: 2 },
         ])
     };
-    assert_eq!(kinds_of(&acks(0, 1)), NONE);
-    assert_eq!(kinds_of(&acks(1, 0)), ["nonmonotonic send"]);
+    assert_eq!(anomaly_kinds_of(&acks(0, 1)), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds_of(&acks(1, 0)), ["nonmonotonic send"]);
 
     // Two producers: 20 is sent after 10 was acknowledged (or read), yet has the lower offset.
-    let cycle = |between: What| {
+    let cycle = |between: EventKind| {
         let mut history = History::default();
         history.push(0, 1, Send { partition: 0, value: 10 });
         history.push(1, 1, between);
         history.push(2, 2, Send { partition: 0, value: 20 });
-        history.push(3, 9, Final { partition: 0, start: 0, records: vec![(0, 20), (1, 10)] });
-        kinds_of(&history)
+        history.push(3, 9, FinalRead { partition: 0, start: 0, records: vec![(0, 20), (1, 10)] });
+        anomaly_kinds_of(&history)
     };
 
     assert_eq!(cycle(SendOk { partition: 0, value: 10, offset: 1, epoch: 2 }), ["G0"]);
     assert_eq!(cycle(Poll { partition: 0, records: vec![(1, 10)], assigned: true }), ["G1c"]);
-    assert_eq!(cycle(SendInfo { partition: 0, value: 10 }), NONE);
+    assert_eq!(cycle(SendInfo { partition: 0, value: 10 }), NO_ANOMALIES);
 }
 
-fn saw(life: u64, fact: Fact) -> What {
-    What::Saw { life, fact }
+fn observed(incarnation: u64, node_event: NodeEvent) -> EventKind {
+    EventKind::Node { incarnation, node_event }
 }
 
-fn marks(log_start: u64, high_watermark: u64, bytes: u64) -> Fact {
-    Fact::Marks { group: 1024, partition: 0, replica: 1, log_start, high_watermark, bytes, leads: true }
+fn watermarks_event(log_start: u64, high_watermark: u64, bytes: u64) -> NodeEvent {
+    NodeEvent::Watermarks { group: 1024, partition: 0, replica: 1, log_start, high_watermark, bytes, is_leader: true }
 }
 
 #[test]
-fn marks_never_go_back() {
-    use What::*;
-    assert_eq!(kinds(with(OutOfRange { partition: 0, offset: 3 })), ["false out-of-range"]);
-    assert_eq!(kinds(with(OutOfRange { partition: 0, offset: 9 })), NONE);
+fn watermark_and_log_start_regressions_are_detected() {
+    use EventKind::*;
+    assert_eq!(anomaly_kinds(clean_with(OutOfRange { partition: 0, offset: 3 })), ["false out-of-range"]);
+    assert_eq!(anomaly_kinds(clean_with(OutOfRange { partition: 0, offset: 9 })), NO_ANOMALIES);
 
-    assert_eq!(kinds(replace(4, Latest { partition: 0, asked: 4, offset: 1 })), ["watermark regressed"]);
-    assert_eq!(kinds(with(Latest { partition: 0, asked: 9, offset: 2 })), NONE);
     assert_eq!(
-        kinds(with(Latest { partition: 0, asked: 14, offset: 2 })),
+        anomaly_kinds(clean_replacing(4, WatermarkQueried { partition: 0, requested_at: 4, offset: 1 })),
+        ["watermark regressed"]
+    );
+    assert_eq!(anomaly_kinds(clean_with(WatermarkQueried { partition: 0, requested_at: 9, offset: 2 })), NO_ANOMALIES);
+    assert_eq!(
+        anomaly_kinds(clean_with(WatermarkQueried { partition: 0, requested_at: 14, offset: 2 })),
         ["watermark regressed"],
         "offset 2 was delivered"
     );
     assert_eq!(
-        kinds(replace(4, Latest { partition: 0, asked: 2, offset: 0 })),
-        NONE,
+        anomaly_kinds(clean_replacing(4, WatermarkQueried { partition: 0, requested_at: 2, offset: 0 })),
+        NO_ANOMALIES,
         "requested before the watermark was observed"
     );
 
-    let facts = |later: u64, fact: Fact| kinds(vec![saw(1, marks(1, 5, 50)), saw(later, fact)]);
-    assert_eq!(facts(1, marks(1, 4, 50)), ["watermark regressed"]);
-    assert_eq!(facts(1, marks(0, 5, 50)), ["log start regressed"]);
-    assert_eq!(facts(2, marks(0, 4, 50)), NONE, "a new incarnation starts from its checkpoint");
+    let check_after = |later_incarnation: u64, node_event: NodeEvent| {
+        anomaly_kinds(vec![observed(1, watermarks_event(1, 5, 50)), observed(later_incarnation, node_event)])
+    };
+    assert_eq!(check_after(1, watermarks_event(1, 4, 50)), ["watermark regressed"]);
+    assert_eq!(check_after(1, watermarks_event(0, 5, 50)), ["log start regressed"]);
+    assert_eq!(
+        check_after(2, watermarks_event(0, 4, 50)),
+        NO_ANOMALIES,
+        "a new incarnation starts from its checkpoint"
+    );
 }
 
 #[test]
-fn replicas_are_equal() {
-    let replica = |digest| What::Replica { node: 2, partition: 0, log_start: 0, high_watermark: 3, digest };
-    assert_eq!(kinds(replace(15, replica(8))), ["replicas differ"]);
+fn replica_divergence_is_detected() {
+    let replica = |digest| EventKind::ReplicaDigest { node: 2, partition: 0, log_start: 0, high_watermark: 3, digest };
+    assert_eq!(anomaly_kinds(clean_replacing(15, replica(8))), ["replicas differ"]);
 
-    let applied = |life, term, digest| saw(life, Fact::Applied { group: 1, replica: life, index: 7, term, digest });
-    assert_eq!(kinds(vec![applied(1, 2, 3), applied(2, 2, 3), applied(3, 2, 3)]), NONE);
-    assert_eq!(kinds(vec![applied(1, 2, 3), applied(2, 2, 4)]), ["entries differ"]);
-    assert_eq!(kinds(vec![applied(1, 2, 3), applied(2, 3, 3)]), ["entries differ"]);
+    let applied = |incarnation, term, digest| {
+        observed(incarnation, NodeEvent::Applied { group: 1, replica: incarnation, index: 7, term, digest })
+    };
+    assert_eq!(anomaly_kinds(vec![applied(1, 2, 3), applied(2, 2, 3), applied(3, 2, 3)]), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds(vec![applied(1, 2, 3), applied(2, 2, 4)]), ["entries differ"]);
+    assert_eq!(anomaly_kinds(vec![applied(1, 2, 3), applied(2, 3, 3)]), ["entries differ"]);
 
-    let boundary = |life, digest| saw(life, Fact::Boundary { group: 1, replica: life, index: 7, digest });
-    assert_eq!(kinds(vec![boundary(1, 3), boundary(2, 3)]), NONE);
-    assert_eq!(kinds(vec![boundary(1, 3), boundary(2, 4)]), ["checkpoints differ"]);
+    let checkpoint = |incarnation, digest| {
+        observed(incarnation, NodeEvent::Checkpointed { group: 1, replica: incarnation, index: 7, digest })
+    };
+    assert_eq!(anomaly_kinds(vec![checkpoint(1, 3), checkpoint(2, 3)]), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds(vec![checkpoint(1, 3), checkpoint(2, 4)]), ["checkpoints differ"]);
 }
 
 #[test]
-fn a_term_has_one_leader() {
-    let leads = |life, replica, term| saw(life, Fact::Leads { group: 1, replica, term });
-    assert_eq!(kinds(vec![leads(1, 1, 4), leads(1, 2, 5), leads(2, 1, 6)]), NONE);
-    assert_eq!(kinds(vec![leads(1, 1, 4), leads(1, 2, 4)]), ["two leaders"]);
+fn two_leaders_in_one_term_are_detected() {
+    let elected =
+        |incarnation, replica, term| observed(incarnation, NodeEvent::LeaderElected { group: 1, replica, term });
+    assert_eq!(anomaly_kinds(vec![elected(1, 1, 4), elected(1, 2, 5), elected(2, 1, 6)]), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds(vec![elected(1, 1, 4), elected(1, 2, 4)]), ["two leaders"]);
 }
 
 #[test]
-fn promises_are_kept() {
-    let kept = |end| saw(1, Fact::Kept { group: 1, replica: 1, end });
-    let cut = |end| saw(1, Fact::Cut { group: 1, replica: 1, end });
-    let opened = |end, state| saw(2, Fact::Opened { group: 1, replica: 1, end, state });
+fn durability_violations_are_detected() {
+    let synced = |end| observed(1, NodeEvent::Synced { group: 1, replica: 1, end });
+    let truncated = |end| observed(1, NodeEvent::Truncated { group: 1, replica: 1, end });
+    let opened = |end, applied_end| observed(2, NodeEvent::Opened { group: 1, replica: 1, end, applied_end });
 
-    assert_eq!(kinds(vec![opened(0, 0), kept(5), kept(7), opened(8, 7), kept(9), opened(9, 9)]), NONE);
-    assert_eq!(kinds(vec![kept(5), opened(4, 0)]), ["durable entries lost"]);
-    assert_eq!(kinds(vec![kept(5), cut(3), opened(3, 0)]), NONE, "the entries were truncated");
-    assert_eq!(kinds(vec![kept(5), cut(3), kept(4), opened(3, 0)]), ["durable entries lost"]);
-    assert_eq!(kinds(vec![kept(5), What::Tampered, opened(4, 0)]), NONE);
-    assert_eq!(kinds(vec![kept(5), opened(5, 6)]), ["state ahead of its log"]);
+    assert_eq!(
+        anomaly_kinds(vec![opened(0, 0), synced(5), synced(7), opened(8, 7), synced(9), opened(9, 9)]),
+        NO_ANOMALIES
+    );
+    assert_eq!(anomaly_kinds(vec![synced(5), opened(4, 0)]), ["durable entries lost"]);
+    assert_eq!(anomaly_kinds(vec![synced(5), truncated(3), opened(3, 0)]), NO_ANOMALIES, "the entries were truncated");
+    assert_eq!(anomaly_kinds(vec![synced(5), truncated(3), synced(4), opened(3, 0)]), ["durable entries lost"]);
+    assert_eq!(anomaly_kinds(vec![synced(5), EventKind::Tampered, opened(4, 0)]), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds(vec![synced(5), opened(5, 6)]), ["state ahead of its log"]);
 
-    let faulty = saw(1, Fact::Faulty { group: 1, replica: 1, why: "entry 7 is missing".into() });
-    assert_eq!(kinds(vec![faulty.clone()]), ["damaged by itself"]);
-    assert_eq!(kinds(vec![What::Tampered, faulty]), NONE);
+    let faulty = observed(1, NodeEvent::Faulty { group: 1, replica: 1, reason: "entry 7 is missing".into() });
+    assert_eq!(anomaly_kinds(vec![faulty.clone()]), ["damaged by itself"]);
+    assert_eq!(anomaly_kinds(vec![EventKind::Tampered, faulty]), NO_ANOMALIES);
 
-    let stopped = |disk_failed| kinds(vec![What::Stopped { why: "storage failed".into(), disk_failed }]);
+    let stopped =
+        |disk_failed| anomaly_kinds(vec![EventKind::Stopped { reason: "storage failed".into(), disk_failed }]);
     assert_eq!(stopped(false), ["stopped by itself"]);
-    assert_eq!(stopped(true), NONE);
+    assert_eq!(stopped(true), NO_ANOMALIES);
 }
 
 #[test]
-fn groups_get_everything_and_are_told() {
-    use What::*;
-    let again = Given { group: 1, partition: 0, offset: 0, value: 10, epoch: 2, redelivered: false };
-    assert_eq!(kinds(replace(11, again)), ["group unmarked"]);
-    assert_eq!(kinds(replace(12, Seek { partition: 0 })), ["group lost"]);
+fn consumer_group_losses_and_unmarked_redeliveries_are_detected() {
+    use EventKind::*;
+    let unmarked = Delivered { group: 1, partition: 0, offset: 0, value: 10, epoch: 2, redelivered: false };
+    assert_eq!(anomaly_kinds(clean_replacing(11, unmarked)), ["group unmarked"]);
+    assert_eq!(anomaly_kinds(clean_replacing(12, Seek { partition: 0 })), ["group lost"]);
 
-    let told = |asked, offset| Committed { group: 1, partition: 0, asked, offset };
-    let twice = |second| [clean(), vec![told(17, 3), second]].concat();
-    assert_eq!(kinds(twice(told(18, 3))), NONE);
-    assert_eq!(kinds(twice(told(16, 2))), NONE, "requested before the first response");
-    assert_eq!(kinds(twice(told(18, 2))), ["commit regressed"]);
-    assert_eq!(kinds(with(Joined { group: 2 })), ["group lost"], "the consumer group received no records");
+    let queried = |requested_at, offset| CommitQueried { group: 1, partition: 0, requested_at, offset };
+    let twice = |second| [clean_events(), vec![queried(17, 3), second]].concat();
+    assert_eq!(anomaly_kinds(twice(queried(18, 3))), NO_ANOMALIES);
+    assert_eq!(anomaly_kinds(twice(queried(16, 2))), NO_ANOMALIES, "requested before the first response");
+    assert_eq!(anomaly_kinds(twice(queried(18, 2))), ["commit regressed"]);
+    assert_eq!(
+        anomaly_kinds(clean_with(Joined { group: 2 })),
+        ["group lost"],
+        "the consumer group received no records"
+    );
 }
 
 #[test]
-fn commits_rise() {
-    let commit = |life, index, offset, reset| {
-        saw(life, Fact::Committed { of: "g".into(), index, place: "t/0".into(), offset, reset })
+fn commit_regression_without_reset_is_detected() {
+    let commit = |incarnation, index, offset, reset| {
+        observed(
+            incarnation,
+            NodeEvent::Committed { group_name: "g".into(), index, topic_partition: "t/0".into(), offset, reset },
+        )
     };
 
     let good = vec![commit(1, 5, 10, false), commit(2, 5, 10, false), commit(1, 6, 12, false), commit(3, 5, 10, false)];
-    assert_eq!(kinds(good), NONE, "a lagging replica repeats an earlier commit");
-    assert_eq!(kinds(vec![commit(1, 5, 10, false), commit(1, 6, 9, false)]), ["commit regressed"]);
+    assert_eq!(anomaly_kinds(good), NO_ANOMALIES, "a lagging replica repeats an earlier commit");
+    assert_eq!(anomaly_kinds(vec![commit(1, 5, 10, false), commit(1, 6, 9, false)]), ["commit regressed"]);
 
-    let operation = Operation::Reset { group: 1, of: "g".into(), partition: 0, offset: 0 };
-    assert_eq!(kinds(vec![commit(1, 5, 10, false), What::Admin { operation }, commit(1, 6, 0, true)]), NONE);
+    let operation = Operation::Reset { group: 1, group_name: "g".into(), partition: 0, offset: 0 };
+    assert_eq!(
+        anomaly_kinds(vec![commit(1, 5, 10, false), EventKind::Admin { operation }, commit(1, 6, 0, true)]),
+        NO_ANOMALIES
+    );
 }
 
 #[test]
-fn no_partition_has_two_owners() {
-    let told = |member: &str, generation, partitions: &str| {
-        saw(1, Fact::Told { of: "g".into(), member: member.into(), generation, partitions: partitions.into() })
+fn overlapping_partition_ownership_is_detected() {
+    let assigned = |member: &str, generation, partitions: &str| {
+        observed(
+            1,
+            NodeEvent::AssignmentSent {
+                group_name: "g".into(),
+                member: member.into(),
+                generation,
+                partitions: partitions.into(),
+            },
+        )
     };
-    let said = |member: &str, generation, partitions: &str| {
-        saw(1, Fact::Said { of: "g".into(), member: member.into(), generation, partitions: partitions.into() })
+    let reported = |member: &str, generation, partitions: &str| {
+        observed(
+            1,
+            NodeEvent::OwnershipReported {
+                group_name: "g".into(),
+                member: member.into(),
+                generation,
+                partitions: partitions.into(),
+            },
+        )
     };
-    let gone = |member: &str, generation, index| {
-        saw(1, Fact::Gone { of: "g".into(), member: member.into(), generation, index })
+    let removed = |member: &str, generation, index| {
+        observed(1, NodeEvent::MemberRemoved { group_name: "g".into(), member: member.into(), generation, index })
     };
-    let start = || vec![told("a", 1, "t/0 t/1"), said("a", 1, "t/0 t/1"), told("a", 2, "t/0")];
-    let then = |more: Vec<What>| kinds(start().into_iter().chain(more).collect());
+    let start = || vec![assigned("a", 1, "t/0 t/1"), reported("a", 1, "t/0 t/1"), assigned("a", 2, "t/0")];
+    let then = |more: Vec<EventKind>| anomaly_kinds(start().into_iter().chain(more).collect());
 
-    assert_eq!(then(vec![said("a", 2, "t/0"), told("b", 3, "t/1")]), NONE);
-    assert_eq!(then(vec![told("b", 3, "t/1")]), ["ownership overlaps"]);
+    assert_eq!(then(vec![reported("a", 2, "t/0"), assigned("b", 3, "t/1")]), NO_ANOMALIES);
+    assert_eq!(then(vec![assigned("b", 3, "t/1")]), ["ownership overlaps"]);
     assert_eq!(
-        then(vec![said("a", 1, "t/0"), told("b", 3, "t/1")]),
+        then(vec![reported("a", 1, "t/0"), assigned("b", 3, "t/1")]),
         ["ownership overlaps"],
         "the member has not seen the revocation yet"
     );
-    assert_eq!(then(vec![gone("a", 2, 9), told("b", 3, "t/0 t/1")]), NONE);
-    let both = vec![gone("a", 3, 9), gone("b", 3, 9), gone("a", 3, 9), told("c", 3, "t/0 t/1")];
+    assert_eq!(then(vec![removed("a", 2, 9), assigned("b", 3, "t/0 t/1")]), NO_ANOMALIES);
+    let both = vec![removed("a", 3, 9), removed("b", 3, 9), removed("a", 3, 9), assigned("c", 3, "t/0 t/1")];
     assert_eq!(
-        then([vec![said("a", 2, "t/0"), told("b", 3, "t/1")], both].concat()),
-        NONE,
+        then([vec![reported("a", 2, "t/0"), assigned("b", 3, "t/1")], both].concat()),
+        NO_ANOMALIES,
         "one entry removes two members"
     );
     assert_eq!(
-        then(vec![gone("a", 2, 9), told("b", 3, "t/0 t/1"), told("a", 2, "t/0")]),
-        NONE,
+        then(vec![removed("a", 2, 9), assigned("b", 3, "t/0 t/1"), assigned("a", 2, "t/0")]),
+        NO_ANOMALIES,
         "a former coordinator sends an assignment to a removed member"
     );
 }
 
 #[test]
-fn whoever_waits_is_woken_at_once() {
+fn late_wakeup_of_parked_fetch_is_detected() {
     let parked = |token, by_bytes, threshold| {
-        saw(1, Fact::Parked { group: 1024, partition: 0, token, by_bytes, mark: threshold })
+        observed(1, NodeEvent::Parked { group: 1024, partition: 0, token, by_bytes, threshold })
     };
-    let fired = |token| saw(1, Fact::Fired { group: 1024, token, ready: true });
-    let at = |events: Vec<(u64, What)>| {
+    let woken = |token| observed(1, NodeEvent::Woken { group: 1024, token, ready: true });
+    let check_virtual = |events: Vec<(u64, EventKind)>| {
         let mut history = History::default();
-        events.into_iter().for_each(|(time, what)| history.push(time, 1, what));
-        kinds_of(&history)
+        events.into_iter().for_each(|(time, kind)| history.push(time, 1, kind));
+        anomaly_kinds_of(&history)
     };
-    let mark = |offset, bytes| saw(1, marks(0, offset, bytes));
+    let watermarks = |offset, bytes| observed(1, watermarks_event(0, offset, bytes));
 
-    assert_eq!(at(vec![(1, mark(1, 10)), (2, parked(7, true, 11)), (3, mark(2, 20)), (3, fired(7))]), NONE);
-    assert_eq!(at(vec![(1, mark(1, 10)), (2, parked(7, true, 11)), (3, mark(2, 20)), (4, fired(7))]), ["woken late"]);
-    // The waiter is parked although its threshold is already reached, and is never woken.
-    assert_eq!(at(vec![(1, mark(5, 10)), (2, parked(7, false, 5)), (9, mark(6, 20))]), ["woken late"]);
-    let unparked = saw(1, Fact::Unparked { group: 1024, token: 7 });
-    assert_eq!(at(vec![(1, mark(5, 10)), (2, parked(7, false, 5)), (9, unparked.clone())]), ["woken late"]);
-    assert_eq!(at(vec![(1, mark(5, 10)), (2, parked(7, false, 6)), (9, unparked.clone())]), NONE);
-
-    let real = |events: Vec<(u64, What)>| at([vec![(0, What::RealTime)], events].concat());
-    assert_eq!(real(vec![(1, mark(1, 10)), (2, parked(7, true, 11)), (3, mark(2, 20)), (90, fired(7))]), NONE);
-    let again = vec![(1, mark(5, 10)), (2, parked(7, false, 5)), (3, mark(6, 20))];
     assert_eq!(
-        real([again.clone(), vec![(90, fired(7))]].concat()),
-        NONE,
+        check_virtual(vec![(1, watermarks(1, 10)), (2, parked(7, true, 11)), (3, watermarks(2, 20)), (3, woken(7))]),
+        NO_ANOMALIES
+    );
+    assert_eq!(
+        check_virtual(vec![(1, watermarks(1, 10)), (2, parked(7, true, 11)), (3, watermarks(2, 20)), (4, woken(7))]),
+        ["woken late"]
+    );
+    // The waiter is parked although its threshold is already reached, and is never woken.
+    assert_eq!(
+        check_virtual(vec![(1, watermarks(5, 10)), (2, parked(7, false, 5)), (9, watermarks(6, 20))]),
+        ["woken late"]
+    );
+    let unparked = observed(1, NodeEvent::Unparked { group: 1024, token: 7 });
+    assert_eq!(
+        check_virtual(vec![(1, watermarks(5, 10)), (2, parked(7, false, 5)), (9, unparked.clone())]),
+        ["woken late"]
+    );
+    assert_eq!(
+        check_virtual(vec![(1, watermarks(5, 10)), (2, parked(7, false, 6)), (9, unparked.clone())]),
+        NO_ANOMALIES
+    );
+
+    let check_real_time =
+        |events: Vec<(u64, EventKind)>| check_virtual([vec![(0, EventKind::RealTime)], events].concat());
+    assert_eq!(
+        check_real_time(vec![(1, watermarks(1, 10)), (2, parked(7, true, 11)), (3, watermarks(2, 20)), (90, woken(7))]),
+        NO_ANOMALIES
+    );
+    let already_reached = vec![(1, watermarks(5, 10)), (2, parked(7, false, 5)), (3, watermarks(6, 20))];
+    assert_eq!(
+        check_real_time([already_reached.clone(), vec![(90, woken(7))]].concat()),
+        NO_ANOMALIES,
         "the waiter was parked in the turn that reported these watermarks"
     );
-    assert_eq!(real([again.clone(), vec![(90, mark(7, 30)), (91, fired(7))]].concat()), ["woken late"]);
     assert_eq!(
-        real([again, vec![(90, unparked)]].concat()),
-        NONE,
+        check_real_time([already_reached.clone(), vec![(90, watermarks(7, 30)), (91, woken(7))]].concat()),
+        ["woken late"]
+    );
+    assert_eq!(
+        check_real_time([already_reached, vec![(90, unparked)]].concat()),
+        NO_ANOMALIES,
         "the waiter may have left in the turn in which it was due"
     );
-    let never = vec![(1, mark(1, 10)), (2, parked(7, true, 11)), (3, mark(2, 20)), (4, mark(3, 30)), (5, mark(4, 40))];
-    assert_eq!(real(never), ["woken late"]);
+    let never = vec![
+        (1, watermarks(1, 10)),
+        (2, parked(7, true, 11)),
+        (3, watermarks(2, 20)),
+        (4, watermarks(3, 30)),
+        (5, watermarks(4, 40)),
+    ];
+    assert_eq!(check_real_time(never), ["woken late"]);
 }
 
 #[test]
-fn credit_is_not_overdrawn() {
-    let granted = |fresh, records, bytes| saw(1, Fact::Granted { session: 1, link: 2, fresh, records, bytes });
-    let delivered = |records, bytes| saw(1, Fact::Delivered { session: 1, link: 2, records, bytes });
+fn delivery_beyond_credit_is_detected() {
+    let granted = |is_initial, records, bytes| {
+        observed(1, NodeEvent::CreditGranted { session: 1, stream: 2, is_initial, records, bytes })
+    };
+    let delivered = |records, bytes| observed(1, NodeEvent::Delivered { session: 1, stream: 2, records, bytes });
 
-    assert_eq!(kinds(vec![granted(true, 5, 500), delivered(5, 500), granted(false, 1, 100), delivered(1, 90)]), NONE);
-    assert_eq!(kinds(vec![granted(true, 5, 500), delivered(6, 500)]), ["credit overdrawn"]);
-    assert_eq!(kinds(vec![granted(true, 5, 500), delivered(5, 400), delivered(0, 101)]), ["credit overdrawn"]);
     assert_eq!(
-        kinds(vec![granted(true, 5, 500), granted(true, 5, 500), delivered(6, 10)]),
+        anomaly_kinds(vec![granted(true, 5, 500), delivered(5, 500), granted(false, 1, 100), delivered(1, 90)]),
+        NO_ANOMALIES
+    );
+    assert_eq!(anomaly_kinds(vec![granted(true, 5, 500), delivered(6, 500)]), ["credit overdrawn"]);
+    assert_eq!(anomaly_kinds(vec![granted(true, 5, 500), delivered(5, 400), delivered(0, 101)]), ["credit overdrawn"]);
+    assert_eq!(
+        anomaly_kinds(vec![granted(true, 5, 500), granted(true, 5, 500), delivered(6, 10)]),
         ["credit overdrawn"],
         "a new subscription on a stream starts with its own credit"
     );
@@ -513,8 +621,11 @@ fn credit_is_not_overdrawn() {
 
 #[test]
 fn equal_histories_have_equal_hashes() {
-    assert_eq!(history(clean()).hash(), history(clean()).hash());
-    assert_ne!(history(clean()).hash(), history(with(What::Seek { partition: 0 })).hash());
+    assert_eq!(build_history(clean_events()).hash(), build_history(clean_events()).hash());
+    assert_ne!(
+        build_history(clean_events()).hash(),
+        build_history(clean_with(EventKind::Seek { partition: 0 })).hash()
+    );
 }
 
 fn create(partitions: u32) -> Operation {
@@ -529,191 +640,228 @@ fn delete() -> Operation {
     Operation::Delete { topic: "t".into() }
 }
 
-fn done(operation: Operation) -> Vec<What> {
-    vec![What::Admin { operation: operation.clone() }, What::AdminOk { operation }]
+fn succeeded(operation: Operation) -> Vec<EventKind> {
+    vec![EventKind::Admin { operation: operation.clone() }, EventKind::AdminOk { operation }]
 }
 
-fn unknown(operation: Operation) -> Vec<What> {
-    vec![What::Admin { operation: operation.clone() }, What::AdminInfo { operation }]
+fn unknown_outcome(operation: Operation) -> Vec<EventKind> {
+    vec![EventKind::Admin { operation: operation.clone() }, EventKind::AdminInfo { operation }]
 }
 
-fn refused(operation: Operation, because: Because) -> Vec<What> {
-    vec![What::Admin { operation: operation.clone() }, What::AdminFail { operation, because }]
+fn rejected(operation: Operation, reason: FailureReason) -> Vec<EventKind> {
+    vec![EventKind::Admin { operation: operation.clone() }, EventKind::AdminFail { operation, reason }]
 }
 
-fn topics(partitions: Option<u32>) -> Vec<What> {
+fn final_listing(partitions: Option<u32>) -> Vec<EventKind> {
     let topics = partitions.map(|partitions| ("t".into(), partitions)).into_iter().collect();
-    vec![What::Topics { topics, last: true }]
+    vec![EventKind::TopicsListed { topics, is_final: true }]
 }
 
 #[test]
-fn topics_are_there_from_creation_to_deletion() {
-    let all = |parts: Vec<Vec<What>>| kinds(parts.concat());
-    let exists = || refused(create(1), Because::Exists);
-    let gone = |operation| refused(operation, Because::Unknown);
-    let lifecycle = || vec![done(create(1)), exists(), done(alter(2)), topics(Some(2)), done(delete()), gone(alter(0))];
+fn topic_lifecycle_violations_are_detected() {
+    let check_parts = |parts: Vec<Vec<EventKind>>| anomaly_kinds(parts.concat());
+    let exists = || rejected(create(1), FailureReason::AlreadyExists);
+    let not_found = |operation| rejected(operation, FailureReason::NotFound);
+    let lifecycle = || {
+        vec![
+            succeeded(create(1)),
+            exists(),
+            succeeded(alter(2)),
+            final_listing(Some(2)),
+            succeeded(delete()),
+            not_found(alter(0)),
+        ]
+    };
 
-    assert_eq!(all(lifecycle()), NONE);
-    assert_eq!(all([lifecycle(), vec![topics(None)]].concat()), NONE);
+    assert_eq!(check_parts(lifecycle()), NO_ANOMALIES);
+    assert_eq!(check_parts([lifecycle(), vec![final_listing(None)]].concat()), NO_ANOMALIES);
 
-    assert_eq!(all(vec![done(create(1)), topics(None)]), ["topic lost"]);
-    assert_eq!(all(vec![done(create(1)), gone(alter(2))]), ["topic lost"]);
-    assert_eq!(all(vec![unknown(create(1)), topics(None)]), NONE, "the creation may never take effect");
-    assert_eq!(all(vec![done(create(1)), unknown(delete()), topics(None)]), NONE);
+    assert_eq!(check_parts(vec![succeeded(create(1)), final_listing(None)]), ["topic lost"]);
+    assert_eq!(check_parts(vec![succeeded(create(1)), not_found(alter(2))]), ["topic lost"]);
     assert_eq!(
-        all(vec![done(create(1)), refused(delete(), Because::Unknown), topics(None)]),
-        NONE,
+        check_parts(vec![unknown_outcome(create(1)), final_listing(None)]),
+        NO_ANOMALIES,
+        "the creation may never take effect"
+    );
+    assert_eq!(check_parts(vec![succeeded(create(1)), unknown_outcome(delete()), final_listing(None)]), NO_ANOMALIES);
+    assert_eq!(
+        check_parts(vec![succeeded(create(1)), rejected(delete(), FailureReason::NotFound), final_listing(None)]),
+        NO_ANOMALIES,
         "an earlier attempt of the rejected deletion may have succeeded"
     );
 
-    assert_eq!(all([lifecycle(), vec![topics(Some(2))]].concat()), ["topic came back"]);
-    assert_eq!(all([lifecycle(), vec![done(alter(2))]].concat()), ["topic came back"]);
-    let late = vec![unknown(create(1)), done(create(1)), done(delete()), topics(Some(1))];
-    assert_eq!(all(late), NONE, "the first creation takes effect late");
+    assert_eq!(check_parts([lifecycle(), vec![final_listing(Some(2))]].concat()), ["topic came back"]);
+    assert_eq!(check_parts([lifecycle(), vec![succeeded(alter(2))]].concat()), ["topic came back"]);
+    let late = vec![unknown_outcome(create(1)), succeeded(create(1)), succeeded(delete()), final_listing(Some(1))];
+    assert_eq!(check_parts(late), NO_ANOMALIES, "the first creation takes effect late");
 
-    assert_eq!(all(vec![done(create(1)), done(create(1))]), ["topic made twice"]);
-    assert_eq!(all(vec![done(create(1)), unknown(delete()), done(create(1))]), NONE);
-    assert_eq!(all(vec![topics(Some(1))]), ["topic of nobody"]);
-    assert_eq!(all(vec![unknown(create(1)), topics(Some(1))]), NONE);
+    assert_eq!(check_parts(vec![succeeded(create(1)), succeeded(create(1))]), ["topic made twice"]);
+    assert_eq!(check_parts(vec![succeeded(create(1)), unknown_outcome(delete()), succeeded(create(1))]), NO_ANOMALIES);
+    assert_eq!(check_parts(vec![final_listing(Some(1))]), ["topic of nobody"]);
+    assert_eq!(check_parts(vec![unknown_outcome(create(1)), final_listing(Some(1))]), NO_ANOMALIES);
 
-    assert_eq!(all(vec![done(create(1)), done(alter(3)), topics(Some(1))]), ["partitions differ"]);
-    assert_eq!(all(vec![done(create(1)), unknown(alter(3)), topics(Some(1))]), NONE);
-    assert_eq!(all(vec![done(create(1)), unknown(alter(3)), topics(Some(2))]), ["partitions differ"]);
+    assert_eq!(
+        check_parts(vec![succeeded(create(1)), succeeded(alter(3)), final_listing(Some(1))]),
+        ["partitions differ"]
+    );
+    assert_eq!(
+        check_parts(vec![succeeded(create(1)), unknown_outcome(alter(3)), final_listing(Some(1))]),
+        NO_ANOMALIES
+    );
+    assert_eq!(
+        check_parts(vec![succeeded(create(1)), unknown_outcome(alter(3)), final_listing(Some(2))]),
+        ["partitions differ"]
+    );
 }
 
 #[test]
-fn what_is_asked_at_once_may_come_in_any_order() {
-    let by = |steps: Vec<(u32, What)>| {
+fn concurrent_admin_requests_may_apply_in_any_order() {
+    let check_steps = |steps: Vec<(u32, EventKind)>| {
         let mut history = History::default();
-        (0..).zip(steps).for_each(|(at, (process, what))| history.push(at, process, what));
-        kinds_of(&history)
+        (0..).zip(steps).for_each(|(at, (process, kind))| history.push(at, process, kind));
+        anomaly_kinds_of(&history)
     };
-    let asks = |operation: Operation| What::Admin { operation };
-    let ok = |operation: Operation| What::AdminOk { operation };
-    let there = |partitions: Option<u32>| topics(partitions).remove(0);
+    let request = |operation: Operation| EventKind::Admin { operation };
+    let ok = |operation: Operation| EventKind::AdminOk { operation };
+    let listing = |partitions: Option<u32>| final_listing(partitions).remove(0);
     let both = |first: Operation, second: Operation, last: Option<u32>| {
         let a = (1, first);
         let b = (2, second);
-        by(vec![
-            (9, asks(create(1))),
+        check_steps(vec![
+            (9, request(create(1))),
             (9, ok(create(1))),
-            (a.0, asks(a.1.clone())),
-            (b.0, asks(b.1.clone())),
+            (a.0, request(a.1.clone())),
+            (b.0, request(b.1.clone())),
             (a.0, ok(a.1)),
             (b.0, ok(b.1)),
-            (9, there(last)),
+            (9, listing(last)),
         ])
     };
 
     for last in [None, Some(1)] {
-        assert_eq!(both(delete(), create(1), last), NONE);
-        assert_eq!(both(create(1), delete(), last), NONE);
+        assert_eq!(both(delete(), create(1), last), NO_ANOMALIES);
+        assert_eq!(both(create(1), delete(), last), NO_ANOMALIES);
     }
 }
 
 #[test]
-fn resets_are_asked_for_and_seen() {
-    let reset = |offset| Operation::Reset { group: 1, of: "g".into(), partition: 0, offset };
+fn lost_and_unrequested_offset_resets_are_detected() {
+    let reset = |offset| Operation::Reset { group: 1, group_name: "g".into(), partition: 0, offset };
     let logged = |index, offset, reset| {
-        vec![saw(1, Fact::Committed { of: "g".into(), index, place: "t/0".into(), offset, reset })]
+        vec![observed(
+            1,
+            NodeEvent::Committed { group_name: "g".into(), index, topic_partition: "t/0".into(), offset, reset },
+        )]
     };
     // Event 0 is at 0 µs, and so on: each query is sent right before its response.
-    let check = |parts: Vec<Vec<What>>| {
+    let check = |parts: Vec<Vec<EventKind>>| {
         let mut events = parts.concat();
         for (at, event) in (0..).zip(&mut events) {
-            if let What::Committed { asked, .. } = event {
-                *asked = at;
+            if let EventKind::CommitQueried { requested_at, .. } = event {
+                *requested_at = at;
             }
         }
-        kinds(events)
+        anomaly_kinds(events)
     };
-    let told = |offset| vec![What::Committed { group: 1, partition: 0, asked: 0, offset }];
-    let good = || vec![logged(5, 10, false), told(10), vec![What::Admin { operation: reset(3) }], logged(6, 3, true)];
-    let ok = || vec![What::AdminOk { operation: reset(3) }];
+    let queried = |offset| vec![EventKind::CommitQueried { group: 1, partition: 0, requested_at: 0, offset }];
+    let good =
+        || vec![logged(5, 10, false), queried(10), vec![EventKind::Admin { operation: reset(3) }], logged(6, 3, true)];
+    let ok = || vec![EventKind::AdminOk { operation: reset(3) }];
 
-    assert_eq!(check([good(), vec![ok(), told(3), logged(7, 8, false), told(8)]].concat()), NONE);
+    assert_eq!(check([good(), vec![ok(), queried(3), logged(7, 8, false), queried(8)]].concat()), NO_ANOMALIES);
     assert_eq!(
-        check([good(), vec![told(3), ok(), told(3)]].concat()),
-        NONE,
+        check([good(), vec![queried(3), ok(), queried(3)]].concat()),
+        NO_ANOMALIES,
         "the reset is visible before it is acknowledged"
     );
-    let again = refused(reset(5), Because::NotSent);
+    let unsent = rejected(reset(5), FailureReason::NotSent);
     assert_eq!(
-        check([good(), vec![ok(), logged(7, 8, false), again, told(8)]].concat()),
-        NONE,
+        check([good(), vec![ok(), logged(7, 8, false), unsent, queried(8)]].concat()),
+        NO_ANOMALIES,
         "the second reset was never sent"
     );
     assert_eq!(
-        check([good(), vec![ok(), logged(5, 10, false), told(3)]].concat()),
-        NONE,
+        check([good(), vec![ok(), logged(5, 10, false), queried(3)]].concat()),
+        NO_ANOMALIES,
         "a lagging replica repeats an earlier commit"
     );
 
-    assert_eq!(check([good(), vec![ok(), told(10)]].concat()), ["reset lost"]);
-    let unlogged = vec![logged(5, 10, false), told(10), done(reset(3)), told(10)];
+    assert_eq!(check([good(), vec![ok(), queried(10)]].concat()), ["reset lost"]);
+    let unlogged = vec![logged(5, 10, false), queried(10), succeeded(reset(3)), queried(10)];
     assert_eq!(check(unlogged), ["reset lost"], "the coordinator's log does not contain the reset");
-    assert_eq!(check([good(), vec![ok(), told(2)]].concat()), ["reset lost"]);
-    assert_eq!(check([good(), vec![ok(), logged(7, 8, false), told(8), told(2)]].concat()), ["commit regressed"]);
+    assert_eq!(check([good(), vec![ok(), queried(2)]].concat()), ["reset lost"]);
+    assert_eq!(check([good(), vec![ok(), logged(7, 8, false), queried(8), queried(2)]].concat()), ["commit regressed"]);
     assert_eq!(
-        check(vec![told(10), unknown(reset(3)), told(10), told(3), told(4)]),
-        NONE,
+        check(vec![queried(10), unknown_outcome(reset(3)), queried(10), queried(3), queried(4)]),
+        NO_ANOMALIES,
         "the reset may take effect at any time"
     );
-    assert_eq!(check(vec![told(10), unknown(reset(3)), told(2)]), ["commit regressed"]);
-    assert_eq!(check(vec![told(10), refused(reset(3), Because::NotSent), told(3)]), ["commit regressed"]);
+    assert_eq!(check(vec![queried(10), unknown_outcome(reset(3)), queried(2)]), ["commit regressed"]);
+    assert_eq!(check(vec![queried(10), rejected(reset(3), FailureReason::NotSent), queried(3)]), ["commit regressed"]);
 
     assert_eq!(check(vec![logged(5, 10, false), logged(6, 3, true)]), ["reset of nobody"]);
     assert_eq!(
-        check(vec![done(reset(4)), logged(6, 3, true)]),
+        check(vec![succeeded(reset(4)), logged(6, 3, true)]),
         ["reset of nobody"],
         "the requested reset has another offset"
     );
 }
 
 #[test]
-fn an_acknowledged_commit_is_seen() {
-    let ok = |asked, offset| What::CommitOk { group: 1, partition: 0, asked, offset };
-    let told = |asked, offset| What::Committed { group: 1, partition: 0, asked, offset };
-    let unknown = |offset| What::CommitInfo { group: 1, partition: 0, offset };
-    let operation = || Operation::Reset { group: 1, of: "g".into(), partition: 0, offset: 3 };
-    let asks = || What::Admin { operation: operation() };
-    let done = || What::AdminOk { operation: operation() };
+fn acknowledged_commit_must_be_visible_to_later_queries() {
+    let ok = |requested_at, offset| EventKind::CommitOk { group: 1, partition: 0, requested_at, offset };
+    let queried = |requested_at, offset| EventKind::CommitQueried { group: 1, partition: 0, requested_at, offset };
+    let unknown = |offset| EventKind::CommitInfo { group: 1, partition: 0, offset };
+    let operation = || Operation::Reset { group: 1, group_name: "g".into(), partition: 0, offset: 3 };
+    let request = || EventKind::Admin { operation: operation() };
+    let done = || EventKind::AdminOk { operation: operation() };
     // Event 0 is at 0 µs, and so on.
-    let check = |events: Vec<What>| kinds([vec![What::Seek { partition: 0 }], events].concat());
+    let check = |events: Vec<EventKind>| anomaly_kinds([vec![EventKind::Seek { partition: 0 }], events].concat());
 
-    assert_eq!(check(vec![ok(1, 5), told(2, 5), ok(3, 9), told(4, 9)]), NONE);
-    assert_eq!(check(vec![ok(1, 5), told(2, 4)]), ["commit regressed"]);
-    assert_eq!(check(vec![ok(1, 5), told(1, 4)]), NONE, "queried before the commit was acknowledged");
-    assert_eq!(check(vec![unknown(5), told(2, 4)]), NONE);
+    assert_eq!(check(vec![ok(1, 5), queried(2, 5), ok(3, 9), queried(4, 9)]), NO_ANOMALIES);
+    assert_eq!(check(vec![ok(1, 5), queried(2, 4)]), ["commit regressed"]);
+    assert_eq!(check(vec![ok(1, 5), queried(1, 4)]), NO_ANOMALIES, "queried before the commit was acknowledged");
+    assert_eq!(check(vec![unknown(5), queried(2, 4)]), NO_ANOMALIES);
 
-    assert_eq!(check(vec![ok(1, 9), asks(), done(), told(4, 3)]), NONE, "the offset was reset");
-    assert_eq!(check(vec![ok(1, 9), asks(), done(), told(4, 2)]), ["reset lost"]);
+    assert_eq!(check(vec![ok(1, 9), request(), done(), queried(4, 3)]), NO_ANOMALIES, "the offset was reset");
+    assert_eq!(check(vec![ok(1, 9), request(), done(), queried(4, 2)]), ["reset lost"]);
     assert_eq!(
-        check(vec![asks(), done(), ok(1, 9), told(4, 3)]),
-        NONE,
+        check(vec![request(), done(), ok(1, 9), queried(4, 3)]),
+        NO_ANOMALIES,
         "the commit may have been applied before the reset"
     );
-    assert_eq!(check(vec![asks(), ok(2, 9), done(), told(4, 3)]), NONE, "the commit was acknowledged before the reset");
-    assert_eq!(check(vec![asks(), done(), ok(3, 8), told(4, 8)]), NONE);
-    assert_eq!(check(vec![asks(), done(), ok(3, 8), told(4, 3)]), ["commit regressed"]);
-    assert_eq!(check(vec![asks(), done(), unknown(8), told(4, 8)]), NONE, "the commit may have been applied");
-    let loose = vec![ok(1, 9), asks(), What::AdminInfo { operation: operation() }, told(4, 3)];
-    assert_eq!(check(loose), NONE, "the reset may take effect at any time");
+    assert_eq!(
+        check(vec![request(), ok(2, 9), done(), queried(4, 3)]),
+        NO_ANOMALIES,
+        "the commit was acknowledged before the reset"
+    );
+    assert_eq!(check(vec![request(), done(), ok(3, 8), queried(4, 8)]), NO_ANOMALIES);
+    assert_eq!(check(vec![request(), done(), ok(3, 8), queried(4, 3)]), ["commit regressed"]);
+    assert_eq!(
+        check(vec![request(), done(), unknown(8), queried(4, 8)]),
+        NO_ANOMALIES,
+        "the commit may have been applied"
+    );
+    let unknown_reset = vec![ok(1, 9), request(), EventKind::AdminInfo { operation: operation() }, queried(4, 3)];
+    assert_eq!(check(unknown_reset), NO_ANOMALIES, "the reset may take effect at any time");
 }
 
 /// The time to check a response does not grow with the number of requests that may still take effect.
 #[test]
-fn a_long_history_of_unknown_outcomes_is_judged() {
-    let reset = || Operation::Reset { group: 1, of: "g".into(), partition: 0, offset: 3 };
+fn checker_handles_long_history_of_unknown_outcomes() {
+    let reset = || Operation::Reset { group: 1, group_name: "g".into(), partition: 0, offset: 3 };
     let mut events = Vec::new();
     for _ in 0..25_000 {
-        events.extend([unknown(create(1)), refused(create(1), Because::Exists), unknown(reset())].concat());
+        events.extend(
+            [unknown_outcome(create(1)), rejected(create(1), FailureReason::AlreadyExists), unknown_outcome(reset())]
+                .concat(),
+        );
         for _ in 0..2 {
-            let asked = events.len() as u64;
-            events.push(What::Committed { group: 1, partition: 0, asked, offset: 10 });
+            let requested_at = events.len() as u64;
+            events.push(EventKind::CommitQueried { group: 1, partition: 0, requested_at, offset: 10 });
         }
     }
 
     assert_eq!(events.len(), 200_000);
-    assert_eq!(kinds(events), NONE);
+    assert_eq!(anomaly_kinds(events), NO_ANOMALIES);
 }

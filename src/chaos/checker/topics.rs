@@ -6,29 +6,29 @@
 //! not, may itself have made the change. Such a rejection shows only the current state.
 
 use super::{Anomaly, anomaly};
-use crate::chaos::history::{Because, Event, Operation, What};
+use crate::chaos::history::{Event, EventKind, FailureReason, Operation};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
-    let mut topics: BTreeMap<&str, Topic> = BTreeMap::new();
+pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
+    let mut topics: BTreeMap<&str, TopicState> = BTreeMap::new();
     for event in events {
-        match &event.what {
-            What::Admin { operation }
-            | What::AdminOk { operation }
-            | What::AdminFail { operation, .. }
-            | What::AdminInfo { operation } => {
-                let Some((name, wish)) = wish(operation) else { continue };
-                let kind = topics.entry(name).or_default().take(event.process, wish, &event.what);
-                found.extend(kind.map(|kind| tell(kind, name, event)));
+        match &event.kind {
+            EventKind::Admin { operation }
+            | EventKind::AdminOk { operation }
+            | EventKind::AdminFail { operation, .. }
+            | EventKind::AdminInfo { operation } => {
+                let Some((name, change)) = to_topic_change(operation) else { continue };
+                let kind = topics.entry(name).or_default().handle_event(event.process, change, &event.kind);
+                anomalies.extend(kind.map(|kind| topic_anomaly(kind, name, event)));
             }
-            What::Topics { topics: named, last } => {
-                for name in named.keys().filter(|name| !topics.contains_key(name.as_str())) {
-                    found.push(anomaly("topic of nobody", 0, format!("{name} exists at {} µs", event.at)));
+            EventKind::TopicsListed { topics: listed, is_final } => {
+                for name in listed.keys().filter(|name| !topics.contains_key(name.as_str())) {
+                    anomalies.push(anomaly("topic of nobody", 0, format!("{name} exists at {} µs", event.at)));
                 }
-                if *last {
+                if *is_final {
                     for (name, topic) in &topics {
-                        let kind = topic.listed(named.get(*name).copied());
-                        found.extend(kind.map(|kind| tell(kind, name, event)));
+                        let kind = topic.check_final_listing(listed.get(*name).copied());
+                        anomalies.extend(kind.map(|kind| topic_anomaly(kind, name, event)));
                     }
                 }
             }
@@ -39,7 +39,7 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
 
 /// A requested change to a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wish {
+enum TopicChange {
     /// Create the topic with this many partitions.
     Create(u32),
     /// Grow the topic to at least this many partitions.
@@ -47,148 +47,150 @@ enum Wish {
     Delete,
 }
 
-fn wish(operation: &Operation) -> Option<(&str, Wish)> {
+fn to_topic_change(operation: &Operation) -> Option<(&str, TopicChange)> {
     match operation {
-        Operation::Create { topic, partitions } => Some((topic, Wish::Create(*partitions))),
-        Operation::Alter { topic, partitions } => Some((topic, Wish::Alter(*partitions))),
-        Operation::Delete { topic } => Some((topic, Wish::Delete)),
+        Operation::Create { topic, partitions } => Some((topic, TopicChange::Create(*partitions))),
+        Operation::Alter { topic, partitions } => Some((topic, TopicChange::Alter(*partitions))),
+        Operation::Delete { topic } => Some((topic, TopicChange::Delete)),
         Operation::Reset { .. } => None,
     }
 }
 
 /// The possible states of a topic.
-struct Topic {
+struct TopicState {
     /// Whether the topic may exist; `may_be_absent` may be true at the same time.
-    present: bool,
-    absent: bool,
+    may_be_present: bool,
+    may_be_absent: bool,
     /// Pending requests by client id, each with the value of `response_count` when it was made.
-    open: BTreeMap<u32, (Wish, u64)>,
+    pending: BTreeMap<u32, (TopicChange, u64)>,
     /// Numbers of creations and deletions that may still take effect: pending, or with an unknown outcome.
-    creations: u64,
-    deletions: u64,
-    answers: u64,
+    pending_creations: u64,
+    pending_deletions: u64,
+    response_count: u64,
     /// Lower bound on the topic's number of partitions, if it exists.
-    least: u32,
+    partitions_min: u32,
     /// All partition counts that were requested.
-    asked: BTreeSet<u32>,
+    requested_partitions: BTreeSet<u32>,
 }
 
-impl Default for Topic {
+impl Default for TopicState {
     fn default() -> Self {
         Self {
-            present: false,
-            absent: true,
-            open: BTreeMap::new(),
-            creations: 0,
-            deletions: 0,
-            answers: 0,
-            least: 0,
-            asked: BTreeSet::new(),
+            may_be_present: false,
+            may_be_absent: true,
+            pending: BTreeMap::new(),
+            pending_creations: 0,
+            pending_deletions: 0,
+            response_count: 0,
+            partitions_min: 0,
+            requested_partitions: BTreeSet::new(),
         }
     }
 }
 
-impl Topic {
+impl TopicState {
     /// Processes an admin event; returns the kind of anomaly, if any.
-    fn take(&mut self, process: u32, wish: Wish, what: &What) -> Option<&'static str> {
-        match what {
-            What::Admin { .. } => self.asked(process, wish),
-            What::AdminOk { .. } => return self.done(process, wish),
-            What::AdminFail { because, .. } => return self.refused(process, *because),
-            _ => self.unknown(process, wish),
+    fn handle_event(&mut self, process: u32, change: TopicChange, kind: &EventKind) -> Option<&'static str> {
+        match kind {
+            EventKind::Admin { .. } => self.record_request(process, change),
+            EventKind::AdminOk { .. } => return self.record_success(process, change),
+            EventKind::AdminFail { reason, .. } => return self.record_rejection(process, *reason),
+            _ => self.record_unknown_outcome(process, change),
         }
         None
     }
 
-    fn asked(&mut self, process: u32, wish: Wish) {
-        if let Wish::Create(partitions) | Wish::Alter(partitions) = wish {
-            self.asked.insert(partitions);
+    fn record_request(&mut self, process: u32, change: TopicChange) {
+        if let TopicChange::Create(partitions) | TopicChange::Alter(partitions) = change {
+            self.requested_partitions.insert(partitions);
         }
-        if let Some((before, _)) = self.open.insert(process, (wish, self.answers)) {
-            self.count(before, |wishes| wishes - 1);
+        if let Some((previous, _)) = self.pending.insert(process, (change, self.response_count)) {
+            self.adjust_pending_count(previous, |count| count - 1);
         }
-        self.count(wish, |wishes| wishes + 1);
-        self.may();
+        self.adjust_pending_count(change, |count| count + 1);
+        self.widen_states();
     }
 
     /// Applies `adjust` to the count of creations or of deletions that may still take effect, whichever `change` is.
-    fn count(&mut self, wish: Wish, adjust: impl FnOnce(u64) -> u64) {
-        match wish {
-            Wish::Create(_) => self.creations = adjust(self.creations),
-            Wish::Delete => self.deletions = adjust(self.deletions),
+    fn adjust_pending_count(&mut self, change: TopicChange, adjust: impl FnOnce(u64) -> u64) {
+        match change {
+            TopicChange::Create(_) => self.pending_creations = adjust(self.pending_creations),
+            TopicChange::Delete => self.pending_deletions = adjust(self.pending_deletions),
             // An alteration does not change whether the topic exists.
-            Wish::Alter(_) => {}
+            TopicChange::Alter(_) => {}
         }
     }
 
     /// Marks the topic as possibly present if a creation may still take effect, and as possibly absent if a deletion
     /// may.
-    fn may(&mut self) {
-        self.present |= self.absent && self.creations > 0;
-        self.absent |= self.present && self.deletions > 0;
+    fn widen_states(&mut self) {
+        self.may_be_present |= self.may_be_absent && self.pending_creations > 0;
+        self.may_be_absent |= self.may_be_present && self.pending_deletions > 0;
     }
 
     /// Removes the pending request of client `process`; returns whether no other request completed since this one
     /// was made.
-    fn answered(&mut self, process: u32) -> bool {
-        let Some((wish, since)) = self.open.remove(&process) else { return false };
-        self.count(wish, |wishes| wishes - 1);
-        self.answers += 1;
-        since + 1 == self.answers
+    fn remove_pending(&mut self, process: u32) -> bool {
+        let Some((change, since)) = self.pending.remove(&process) else { return false };
+        self.adjust_pending_count(change, |count| count - 1);
+        self.response_count += 1;
+        since + 1 == self.response_count
     }
 
     /// Records that the topic existed, or did not, at some moment since client `process` made its request;
     /// returns the kind of anomaly, if any.
-    fn is(&mut self, process: u32, there: bool) -> Option<&'static str> {
-        let alone = self.answered(process);
-        let wrong = match there {
-            true if !self.present => Some("topic came back"),
-            false if !self.absent => Some("topic lost"),
+    fn observe_existence(&mut self, process: u32, exists: bool) -> Option<&'static str> {
+        let was_exclusive = self.remove_pending(process);
+        let violation = match exists {
+            true if !self.may_be_present => Some("topic came back"),
+            false if !self.may_be_absent => Some("topic lost"),
             _ => None,
         };
-        (self.present, self.absent) = (there || !alone, !there || !alone);
-        self.may();
-        wrong.filter(|_| alone)
+        (self.may_be_present, self.may_be_absent) = (exists || !was_exclusive, !exists || !was_exclusive);
+        self.widen_states();
+        violation.filter(|_| was_exclusive)
     }
 
-    fn done(&mut self, process: u32, wish: Wish) -> Option<&'static str> {
-        match wish {
-            Wish::Create(partitions) => {
-                let twice = !self.absent;
-                self.least = partitions;
-                self.is(process, true).or(twice.then_some("topic made twice"))
+    fn record_success(&mut self, process: u32, change: TopicChange) -> Option<&'static str> {
+        match change {
+            TopicChange::Create(partitions) => {
+                let already_existed = !self.may_be_absent;
+                self.partitions_min = partitions;
+                self.observe_existence(process, true).or(already_existed.then_some("topic made twice"))
             }
-            Wish::Alter(partitions) => {
-                self.least = self.least.max(partitions);
-                self.is(process, true)
+            TopicChange::Alter(partitions) => {
+                self.partitions_min = self.partitions_min.max(partitions);
+                self.observe_existence(process, true)
             }
-            Wish::Delete => self.is(process, false),
+            TopicChange::Delete => self.observe_existence(process, false),
         }
     }
 
-    fn refused(&mut self, process: u32, because: Because) -> Option<&'static str> {
-        match because {
-            Because::Exists => self.is(process, true),
-            Because::Unknown => self.is(process, false),
-            Because::NotSent => {
-                self.answered(process);
+    fn record_rejection(&mut self, process: u32, reason: FailureReason) -> Option<&'static str> {
+        match reason {
+            FailureReason::AlreadyExists => self.observe_existence(process, true),
+            FailureReason::NotFound => self.observe_existence(process, false),
+            FailureReason::NotSent => {
+                self.remove_pending(process);
                 None
             }
         }
     }
 
-    fn unknown(&mut self, process: u32, wish: Wish) {
-        self.answered(process);
-        self.count(wish, |wishes| wishes + 1);
+    fn record_unknown_outcome(&mut self, process: u32, change: TopicChange) {
+        self.remove_pending(process);
+        self.adjust_pending_count(change, |count| count + 1);
     }
 
     /// Checks the topic's partition count in the run's last topic listing (`None`: not listed); returns the kind of
     /// anomaly, if any.
-    fn listed(&self, partitions: Option<u32>) -> Option<&'static str> {
+    fn check_final_listing(&self, partitions: Option<u32>) -> Option<&'static str> {
         match partitions {
-            None if !self.absent => Some("topic lost"),
-            Some(_) if !self.present => Some("topic came back"),
-            Some(partitions) if partitions < self.least || !self.asked.contains(&partitions) => {
+            None if !self.may_be_absent => Some("topic lost"),
+            Some(_) if !self.may_be_present => Some("topic came back"),
+            Some(partitions)
+                if partitions < self.partitions_min || !self.requested_partitions.contains(&partitions) =>
+            {
                 Some("partitions differ")
             }
             _ => None,
@@ -196,7 +198,7 @@ impl Topic {
     }
 }
 
-fn tell(kind: &'static str, name: &str, event: &Event) -> Anomaly {
-    let said = serde_json::to_string(&event.what).unwrap_or_default();
-    anomaly(kind, 0, format!("{name} at {} µs: {said}", event.at))
+fn topic_anomaly(kind: &'static str, name: &str, event: &Event) -> Anomaly {
+    let json = serde_json::to_string(&event.kind).unwrap_or_default();
+    anomaly(kind, 0, format!("{name} at {} µs: {json}", event.at))
 }

@@ -2,76 +2,77 @@
 //! (the end of all injected faults). A value is the unique number that a test record carries; the final read is the
 //! read of all partitions at the end.
 
-use super::{Anomaly, anomaly, facts::Facts};
-use crate::chaos::history::{Event, Partition, Value, What};
+use super::{Anomaly, anomaly, index::HistoryIndex};
+use crate::chaos::history::{Event, EventKind, Partition, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time limit for a request after healing. It allows for an election, the reopening of a replica, and a producer's
 /// retries.
-const SERVED_US: u64 = 20_000_000;
+const HEALED_LATENCY_MAX_US: u64 = 20_000_000;
 
-pub(super) fn check(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
-    served(events, found);
-    epochs(facts, found);
-    offsets(facts, found);
-    lost(facts, found);
-    of_nobody(facts, found);
-    aborted(facts, found);
-    gaps(facts, found);
+pub(super) fn check(events: &[Event], index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+    check_latency_after_healing(events, anomalies);
+    check_epochs(index, anomalies);
+    check_offsets(index, anomalies);
+    check_lost_writes(index, anomalies);
+    check_unsent_values(index, anomalies);
+    check_aborted_reads(index, anomalies);
+    check_gaps(index, anomalies);
 
-    let damaged = facts.damaged.iter().map(|(partition, text)| anomaly("damaged batch", *partition, text.clone()));
-    found.extend(damaged);
+    let damaged = index.damaged.iter().map(|(partition, text)| anomaly("damaged batch", *partition, text.clone()));
+    anomalies.extend(damaged);
 }
 
-fn offsets(facts: &Facts, found: &mut Vec<Anomaly>) {
-    let mut places: BTreeMap<Value, BTreeSet<(Partition, u64)>> = BTreeMap::new();
-    for ((partition, offset), values) in &facts.seen {
+fn check_offsets(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+    let mut locations: BTreeMap<Value, BTreeSet<(Partition, u64)>> = BTreeMap::new();
+    for ((partition, offset), values) in &index.values_at_offset {
         if values.len() > 1 {
-            found.push(anomaly("inconsistent offset", *partition, format!("offset {offset} holds {values:?}")));
+            anomalies.push(anomaly("inconsistent offset", *partition, format!("offset {offset} holds {values:?}")));
         }
         for value in values {
-            places.entry(*value).or_default().insert((*partition, *offset));
+            locations.entry(*value).or_default().insert((*partition, *offset));
         }
     }
 
-    for (value, places) in places {
-        if places.len() > 1 {
-            let partition = places.first().map_or(0, |place| place.0);
-            found.push(anomaly("duplicate", partition, format!("value {value} is stored at {places:?}")));
+    for (value, locations) in locations {
+        if locations.len() > 1 {
+            let partition = locations.first().map_or(0, |location| location.0);
+            anomalies.push(anomaly("duplicate", partition, format!("value {value} is stored at {locations:?}")));
         }
     }
 }
 
 /// Checks that the final read has all acknowledged values, and those that were read despite an unknown outcome.
-fn lost(facts: &Facts, found: &mut Vec<Anomaly>) {
+fn check_lost_writes(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
     let mut unread: BTreeMap<Partition, u64> = BTreeMap::new();
-    for (value, (partition, offset)) in &facts.acked {
-        match facts.finals.get(partition) {
-            Some(log) => found.extend(missing(facts, log, (*partition, *offset), *value, true)),
+    for (value, (partition, offset)) in &index.acked {
+        match index.final_reads.get(partition) {
+            Some(log) => anomalies.extend(check_in_final_read(index, log, (*partition, *offset), *value, true)),
             None => *unread.entry(*partition).or_default() += 1,
         }
     }
 
-    for ((partition, offset), values) in &facts.seen {
-        let Some(log) = facts.finals.get(partition) else { continue };
+    for ((partition, offset), values) in &index.values_at_offset {
+        let Some(log) = index.final_reads.get(partition) else { continue };
         // The offsets of values with an unknown outcome are known only from reads.
         let unknown = |value: &&Value| {
-            facts.sent_to.contains_key(*value) && !facts.acked.contains_key(*value) && !facts.failed.contains(*value)
+            index.sends.contains_key(*value) && !index.acked.contains_key(*value) && !index.failed.contains(*value)
         };
         let unknown = values.iter().filter(unknown);
-        found.extend(unknown.filter_map(|value| missing(facts, log, (*partition, *offset), *value, false)));
+        anomalies
+            .extend(unknown.filter_map(|value| check_in_final_read(index, log, (*partition, *offset), *value, false)));
     }
 
     // A final read must cover all partitions. A run that never reached its final read reports that itself.
-    for (partition, acked) in unread.into_iter().filter(|_| !facts.finals.is_empty()) {
+    for (partition, acked) in unread.into_iter().filter(|_| !index.final_reads.is_empty()) {
         let text = format!("{acked} values were acknowledged, but the final read omits the partition");
-        found.push(anomaly("no final read", partition, text));
+        anomalies.push(anomaly("no final read", partition, text));
     }
 }
 
 /// Returns the anomaly, if any, when a value known to be at an offset is missing from the final read.
-fn missing(
-    facts: &Facts,
+fn check_in_final_read(
+    index: &HistoryIndex,
     log: &BTreeMap<u64, Value>,
     (partition, offset): (Partition, u64),
     value: Value,
@@ -81,10 +82,10 @@ fn missing(
         return None;
     }
 
-    let was = if acked { "acknowledged" } else { "read" };
-    if let Some(start) = facts.starts.get(&partition).filter(|start| offset < **start) {
-        let text = format!("value {value} was {was} at offset {offset}; the log starts at {start}");
-        return (!facts.retention).then(|| anomaly("trimmed without cause", partition, text));
+    let verb = if acked { "acknowledged" } else { "read" };
+    if let Some(start) = index.log_starts.get(&partition).filter(|start| offset < **start) {
+        let text = format!("value {value} was {verb} at offset {offset}; the log starts at {start}");
+        return (!index.retention).then(|| anomaly("trimmed without cause", partition, text));
     }
 
     let kind = match log.keys().next_back().is_none_or(|last| offset > *last) {
@@ -93,70 +94,78 @@ fn missing(
         // The value may have been appended and read after the final read.
         true => return None,
     };
-    Some(anomaly(kind, partition, format!("value {value} was {was} at offset {offset}")))
+    Some(anomaly(kind, partition, format!("value {value} was {verb} at offset {offset}")))
 }
 
 /// Checks that every value in a log was sent to that partition. Garbage decodes to a value that no producer sends.
-fn of_nobody(facts: &Facts, found: &mut Vec<Anomaly>) {
-    for ((partition, offset), values) in &facts.seen {
-        let strange = |value: &&Value| facts.sent_to.get(*value).is_none_or(|sent| sent.partition != *partition);
-        for value in values.iter().filter(strange) {
+fn check_unsent_values(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+    for ((partition, offset), values) in &index.values_at_offset {
+        let is_unsent = |value: &&Value| index.sends.get(*value).is_none_or(|sent| sent.partition != *partition);
+        for value in values.iter().filter(is_unsent) {
             let text = format!("value {value} is at offset {offset}, but no producer sent it to this partition");
-            found.push(anomaly("value of nobody", *partition, text));
+            anomalies.push(anomaly("value of nobody", *partition, text));
         }
     }
 }
 
-fn served(events: &[Event], found: &mut Vec<Anomaly>) {
-    let healed = events.iter().find(|event| event.what == What::Healed).map(|event| event.at);
-    let Some(healed) = healed else { return };
+fn check_latency_after_healing(events: &[Event], anomalies: &mut Vec<Anomaly>) {
+    let healed_at = events.iter().find(|event| event.kind == EventKind::Healed).map(|event| event.at);
+    let Some(healed_at) = healed_at else { return };
     for event in events {
-        let What::Served { what, asked } = &event.what else { continue };
-        if *asked >= healed && event.at - asked > SERVED_US {
-            let text = format!("{what} took {} s after all faults were healed", (event.at - asked) / 1_000_000);
-            found.push(anomaly("served late", 0, text));
+        let EventKind::Served { description, requested_at } = &event.kind else { continue };
+        if *requested_at >= healed_at && event.at - requested_at > HEALED_LATENCY_MAX_US {
+            let text =
+                format!("{description} took {} s after all faults were healed", (event.at - requested_at) / 1_000_000);
+            anomalies.push(anomaly("served late", 0, text));
         }
     }
 }
 
-fn epochs(facts: &Facts, found: &mut Vec<Anomaly>) {
-    let mut before: Option<(Partition, u64, u64)> = None;
-    for ((partition, offset), told) in &facts.epochs {
-        let least = told.first().copied().unwrap_or(0);
-        let most = told.last().copied().unwrap_or(0);
-        if least != most {
-            found.push(anomaly(
+fn check_epochs(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+    let mut previous: Option<(Partition, u64, u64)> = None;
+    for ((partition, offset), epochs) in &index.epochs {
+        let min = epochs.first().copied().unwrap_or(0);
+        let max = epochs.last().copied().unwrap_or(0);
+        if min != max {
+            anomalies.push(anomaly(
                 "epochs differ",
                 *partition,
-                format!("offset {offset} was delivered with epochs {told:?}"),
+                format!("offset {offset} was delivered with epochs {epochs:?}"),
             ));
         }
-        if let Some((_, at, epoch)) = before.filter(|(of, _, epoch)| of == partition && *epoch > least) {
-            let text = format!("offset {offset} has epoch {least}, but the earlier offset {at} has epoch {epoch}");
-            found.push(anomaly("epochs differ", *partition, text));
+        if let Some((_, previous_offset, epoch)) =
+            previous.filter(|(previous_partition, _, epoch)| previous_partition == partition && *epoch > min)
+        {
+            let text =
+                format!("offset {offset} has epoch {min}, but the earlier offset {previous_offset} has epoch {epoch}");
+            anomalies.push(anomaly("epochs differ", *partition, text));
         }
-        if let Some(acked) = facts.acked_in.get(&(*partition, *offset)).filter(|acked| **acked < most) {
-            let text = format!("offset {offset} has epoch {most}, but was acknowledged in epoch {acked}");
-            found.push(anomaly("epochs differ", *partition, text));
+        if let Some(acked) = index.ack_epochs.get(&(*partition, *offset)).filter(|acked| **acked < max) {
+            let text = format!("offset {offset} has epoch {max}, but was acknowledged in epoch {acked}");
+            anomalies.push(anomaly("epochs differ", *partition, text));
         }
-        before = Some((*partition, *offset, most));
+        previous = Some((*partition, *offset, max));
     }
 }
 
-fn aborted(facts: &Facts, found: &mut Vec<Anomaly>) {
-    for ((partition, offset), values) in &facts.seen {
-        for value in values.intersection(&facts.failed) {
+fn check_aborted_reads(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+    for ((partition, offset), values) in &index.values_at_offset {
+        for value in values.intersection(&index.failed) {
             let text = format!("the send of value {value} failed, but it was read at offset {offset}");
-            found.push(anomaly("aborted read", *partition, text));
+            anomalies.push(anomaly("aborted read", *partition, text));
         }
     }
 }
 
-fn gaps(facts: &Facts, found: &mut Vec<Anomaly>) {
-    for (partition, log) in &facts.finals {
+fn check_gaps(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+    for (partition, log) in &index.final_reads {
         let offsets: Vec<u64> = log.keys().copied().collect();
         if let Some(pair) = offsets.windows(2).find(|pair| pair[1] != pair[0] + 1) {
-            found.push(anomaly("gap", *partition, format!("no records between offsets {} and {}", pair[0], pair[1])));
+            anomalies.push(anomaly(
+                "gap",
+                *partition,
+                format!("no records between offsets {} and {}", pair[0], pair[1]),
+            ));
         }
     }
 }

@@ -7,11 +7,11 @@
 //! A process is a client or a node, by its numeric id. A fault is a failure that the run injects; healing is the end of
 //! all faults. "At the end" marks events of the last phase of a run, after healing.
 
-mod fact;
+mod node_event;
 mod operation;
 
-pub use fact::Fact;
-pub use operation::{Because, Operation};
+pub use node_event::NodeEvent;
+pub use operation::{FailureReason, Operation};
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ pub type Partition = u32;
 pub type Value = u64;
 
 /// The value that stands for a record whose bytes no producer could have written. No producer sends this value.
-pub const GARBAGE: Value = 0;
+pub const CORRUPT_VALUE: Value = 0;
 
 /// An event of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,13 +33,13 @@ pub struct Event {
     pub process: u32,
     /// The event's kind and data.
     #[serde(flatten)]
-    pub what: What,
+    pub kind: EventKind,
 }
 
 /// The kind and data of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "e", rename_all = "snake_case")]
-pub enum What {
+pub enum EventKind {
     /// A producer hands a record to the client library. A producer's values for one partition are sent in the order of
     /// these events.
     Send {
@@ -95,11 +95,13 @@ pub enum What {
         offset: u64,
     },
     /// A client queried the high watermark.
-    Latest {
+    #[serde(rename = "latest")]
+    WatermarkQueried {
         /// The partition.
         partition: Partition,
         /// Time of the request, in microseconds.
-        asked: u64,
+        #[serde(rename = "asked")]
+        requested_at: u64,
         /// The high watermark in the response.
         offset: u64,
     },
@@ -123,7 +125,8 @@ pub enum What {
         /// The requested change.
         operation: Operation,
         /// The reason for the rejection.
-        because: Because,
+        #[serde(rename = "because")]
+        reason: FailureReason,
     },
     /// The outcome of an administrator's change is unknown; it may still take effect.
     AdminInfo {
@@ -131,21 +134,25 @@ pub enum What {
         operation: Operation,
     },
     /// A client listed the topics.
-    Topics {
+    #[serde(rename = "topics")]
+    TopicsListed {
         /// Number of partitions of each topic, by name.
         topics: BTreeMap<String, u32>,
         /// Whether this is the run's final listing, from an up-to-date node after healing; earlier listings may be
         /// stale.
-        last: bool,
+        #[serde(rename = "last")]
+        is_final: bool,
     },
     /// A client queried a consumer group's committed offset.
-    Committed {
+    #[serde(rename = "committed")]
+    CommitQueried {
         /// The consumer group's id in this history.
         group: u32,
         /// The partition.
         partition: Partition,
         /// Time of the request, in microseconds.
-        asked: u64,
+        #[serde(rename = "asked")]
+        requested_at: u64,
         /// The committed offset in the response.
         offset: u64,
     },
@@ -156,7 +163,8 @@ pub enum What {
         /// The partition.
         partition: Partition,
         /// Time at which the member requested the commit, in microseconds.
-        asked: u64,
+        #[serde(rename = "asked")]
+        requested_at: u64,
         /// The committed offset.
         offset: u64,
     },
@@ -171,12 +179,14 @@ pub enum What {
     },
     /// A group member's poll returned records. They follow as the member's `Delivered` events for this group, up to its
     /// next `MemberPolled`.
-    Polled {
+    #[serde(rename = "polled")]
+    MemberPolled {
         /// The consumer group's id in this history.
         group: u32,
     },
     /// A record was delivered to a group member.
-    Given {
+    #[serde(rename = "given")]
+    Delivered {
         /// The consumer group's id in this history.
         group: u32,
         /// The partition.
@@ -191,7 +201,8 @@ pub enum What {
         redelivered: bool,
     },
     /// A summary of one replica's content, read at the end of the run, after healing.
-    Replica {
+    #[serde(rename = "replica")]
+    ReplicaDigest {
         /// Id of the node that hosts the replica.
         node: u32,
         /// The partition.
@@ -204,22 +215,26 @@ pub enum What {
         digest: u64,
     },
     /// A served batch failed verification.
-    Damaged {
+    #[serde(rename = "damaged")]
+    DamagedBatch {
         /// The partition.
         partition: Partition,
         /// Description of the problem.
         text: String,
     },
     /// A node reported an internal event. `process` is the node.
-    Saw {
+    #[serde(rename = "saw")]
+    Node {
         /// Identifies the run of the node's process; it changes with each restart.
-        life: u64,
+        #[serde(rename = "life")]
+        incarnation: u64,
         /// The internal event.
         #[serde(flatten)]
-        fact: Fact,
+        node_event: NodeEvent,
     },
     /// At the end: a read of everything from the log start, by a fresh reader.
-    Final {
+    #[serde(rename = "final")]
+    FinalRead {
         /// The partition.
         partition: Partition,
         /// The log start: retention removed the records below this offset.
@@ -234,45 +249,56 @@ pub enum What {
     /// the node.
     Tampered,
     /// The run's topic was created.
-    Topic {
+    #[serde(rename = "topic")]
+    TopicCreated {
         /// Whether retention may delete records during the run.
         retention: bool,
     },
     /// The retention time of the run's topic.
-    Keeps {
+    #[serde(rename = "keeps")]
+    RetentionTime {
         /// Duration in milliseconds.
         ms: u64,
     },
     /// The Raft groups of the run's partitions, in partition order.
-    Groups {
+    #[serde(rename = "groups")]
+    RaftGroups {
         /// The ids of the Raft groups.
         groups: Vec<u64>,
     },
     /// The health and reachability of nodes and clients from here on. Healthy, connected nodes and clients must make
     /// progress; before the first of these events no latency is checked.
-    Reach {
+    #[serde(rename = "reach")]
+    Reachability {
         /// Nodes that are running and are not slowed by a fault.
-        well: BTreeSet<u32>,
+        #[serde(rename = "well")]
+        healthy: BTreeSet<u32>,
         /// Links `(from, to)` between nodes that lose or delay messages.
-        apart: BTreeSet<(u32, u32)>,
+        #[serde(rename = "apart")]
+        cut_links: BTreeSet<(u32, u32)>,
         /// Nodes that no client reaches.
-        parted: BTreeSet<u32>,
+        #[serde(rename = "parted")]
+        unreachable_nodes: BTreeSet<u32>,
         /// Ids of the clients that reach no node.
-        deaf: BTreeSet<u32>,
+        #[serde(rename = "deaf")]
+        isolated_clients: BTreeSet<u32>,
     },
     /// Declares how long `process` may wait. For a producer: its delivery timeout, counted from when the client library
     /// took a record. For a reader: the time by which a delivery may exceed the checker's usual limit.
-    Patience {
+    #[serde(rename = "patience")]
+    Timeout {
         /// Duration in milliseconds.
         ms: u64,
     },
     /// A leadership transfer was requested for a partition.
-    Transfer {
+    #[serde(rename = "transfer")]
+    LeaderTransfer {
         /// The partition.
         partition: Partition,
     },
     /// The run has a work queue.
-    Queue {
+    #[serde(rename = "queue")]
+    QueueCreated {
         /// Whether jobs of one key are delivered one at a time, in order.
         is_keyed: bool,
         /// Maximum number of jobs that a worker may hold at a time.
@@ -281,7 +307,8 @@ pub enum What {
         lease_ms: u64,
     },
     /// A worker started a job.
-    JobBegun {
+    #[serde(rename = "job_begun")]
+    JobStarted {
         /// Partition of the queue's topic.
         partition: Partition,
         /// The record's offset.
@@ -292,7 +319,8 @@ pub enum What {
         attempt: u32,
     },
     /// A worker stopped working on a job, with any outcome.
-    JobEnded {
+    #[serde(rename = "job_ended")]
+    JobStopped {
         /// The partition.
         partition: Partition,
         /// The record's offset.
@@ -321,7 +349,8 @@ pub enum What {
     },
     /// At the end: the broker's own count of the jobs that the schedule (the topic of delayed jobs) released into the
     /// queue.
-    ScheduleLeft {
+    #[serde(rename = "schedule_left")]
+    ScheduleTotals {
         /// Number of jobs that the schedule released.
         released: u64,
     },
@@ -333,7 +362,8 @@ pub enum What {
         offset: u64,
     },
     /// At the end: the broker's own counts of the ways in which a partition's jobs left the queue.
-    QueueLeft {
+    #[serde(rename = "queue_left")]
+    QueueTotals {
         /// The partition.
         partition: Partition,
         /// Total number of jobs.
@@ -342,27 +372,33 @@ pub enum What {
         settled: [u64; 4],
     },
     /// A reader stops reading until its next `Seek`.
-    Rests,
+    #[serde(rename = "rests")]
+    ReaderPaused,
     /// A node's disk was replaced by an empty one. `process` is the node.
-    Wiped,
+    #[serde(rename = "wiped")]
+    DiskWiped,
     /// The last fault is over and all nodes run: from here on every request must be served.
     Healed,
     /// A request that probes availability after healing succeeded.
     Served {
         /// Description of the request.
-        what: String,
+        #[serde(rename = "what")]
+        description: String,
         /// Time of the request, microseconds.
-        asked: u64,
+        #[serde(rename = "asked")]
+        requested_at: u64,
     },
     /// A node's wall clock is wrong from now on. `process` is the node.
-    Clock {
+    #[serde(rename = "clock")]
+    ClockSkew {
         /// Milliseconds by which the clock is ahead of the true time; negative when it is behind.
         ahead_ms: i64,
     },
     /// A node stopped on its own. `process` is the node.
     Stopped {
         /// The reason that the node gave.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
         /// Whether the node's disk had failed or been full before.
         disk_failed: bool,
     },
@@ -382,8 +418,8 @@ pub struct History {
 
 impl History {
     /// Appends an event.
-    pub fn push(&mut self, at: u64, process: u32, what: What) {
-        self.events.push(Event { at, process, what });
+    pub fn push(&mut self, at: u64, process: u32, kind: EventKind) {
+        self.events.push(Event { at, process, kind });
     }
 
     /// Returns a hash over all events: equal histories have equal hashes.
@@ -413,11 +449,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_reads_back() {
-        let parked = Fact::Parked { group: 1024, partition: 0, token: 7, by_bytes: true, mark: 11 };
+    fn history_round_trips_through_json_lines() {
+        let parked = NodeEvent::Parked { group: 1024, partition: 0, token: 7, by_bytes: true, threshold: 11 };
         let mut history = History::default();
-        history.push(5, 2, What::Saw { life: 3, fact: parked });
-        history.push(6, 2, What::RealTime);
+        history.push(5, 2, EventKind::Node { incarnation: 3, node_event: parked });
+        history.push(6, 2, EventKind::RealTime);
         let mut text = Vec::new();
         history.write(&mut text).unwrap();
         let events = text.split_inclusive(|byte| *byte == b'\n').map(|line| serde_json::from_slice(line).unwrap());

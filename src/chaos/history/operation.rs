@@ -31,7 +31,8 @@ pub enum Operation {
         /// The consumer group's id in the history.
         group: u32,
         /// The consumer group's name.
-        of: String,
+        #[serde(rename = "of")]
+        group_name: String,
         /// The partition.
         partition: Partition,
         /// The offset to reset to.
@@ -42,11 +43,13 @@ pub enum Operation {
 /// The reason why an administrative operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Because {
+pub enum FailureReason {
     /// The topic exists: it existed before, or was created by an earlier attempt whose response was lost.
-    Exists,
+    #[serde(rename = "exists")]
+    AlreadyExists,
     /// There is no such topic.
-    Unknown,
+    #[serde(rename = "unknown")]
+    NotFound,
     /// The request was never sent.
     NotSent,
 }

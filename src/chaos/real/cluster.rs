@@ -1,9 +1,9 @@
 //! The target cluster of a run: one that is already running, as under `highwater dev`, or node processes that the run
 //! starts itself, on a network that can inject faults.
 
-use super::{Scenario, disks::Disks, facts::Facts, net::Net, processes, spaces};
+use super::{Scenario, disks::Disks, namespaces, net::ClusterNetwork, node_events::NodeEventFiles, processes};
 use crate::{
-    cli::{ClusterFile, ClusterNode, find, make_certificates},
+    cli::{ClusterFile, ClusterNode, create_certificates, find_cluster_file},
     client::Client,
     config::{Address, Config},
 };
@@ -24,39 +24,39 @@ use tokio::{
 };
 
 /// Time limit for a started or killed node to come up.
-const READY_MAX: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for a node to exit after its disk has failed.
-const END_MAX: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that a process may take to stop after SIGSTOP.
-const FREEZES: Duration = Duration::from_secs(1);
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of ports reserved for each node; the first seven are used.
-const STEP: u16 = 10;
+const PORTS_PER_NODE: u16 = 10;
 
 /// The cluster that faults are injected into.
 pub(super) enum Target {
     /// Nodes of `highwater dev`, which restarts them; with the path of the cluster file, if one was given.
     Dev(Option<PathBuf>),
     /// Nodes that run from config files on this machine, under a supervisor such as systemd.
-    Listed(RefCell<ClusterFile>),
+    Supervised(RefCell<ClusterFile>),
     /// Nodes that this run started.
-    Own(Box<Own>),
+    Managed(Box<ManagedCluster>),
 }
 
 impl Target {
-    pub(super) fn file(&self) -> anyhow::Result<ClusterFile> {
+    pub(super) fn cluster_file(&self) -> anyhow::Result<ClusterFile> {
         match self {
             Self::Dev(path) => {
-                let mut file = find(path.as_deref())?;
+                let mut file = find_cluster_file(path.as_deref())?;
                 // A killed `dev` cluster leaves process ids behind, which other processes may have by now.
-                let is_node =
-                    |node: &ClusterNode| node.pid.filter(|pid| processes::at_address(&node.native) == Some(*pid));
-                file.nodes.iter_mut().for_each(|node| node.pid = is_node(node));
+                let verified_pid =
+                    |node: &ClusterNode| node.pid.filter(|pid| processes::find_by_address(&node.native) == Some(*pid));
+                file.nodes.iter_mut().for_each(|node| node.pid = verified_pid(node));
                 Ok(file)
             }
-            Self::Own(own) => Ok(own.file()),
-            Self::Listed(file) => {
+            Self::Managed(managed) => Ok(managed.cluster_file()),
+            Self::Supervised(file) => {
                 let mut file = file.borrow().clone();
-                file.nodes.iter_mut().for_each(|node| node.pid = processes::at_address(&node.native));
+                file.nodes.iter_mut().for_each(|node| node.pid = processes::find_by_address(&node.native));
                 Ok(file)
             }
         }
@@ -64,32 +64,32 @@ impl Target {
 
     /// Finds a running cluster. Unless it belongs to `highwater dev`, its nodes may be killed only if its path was
     /// given on the command line.
-    pub(super) fn running(path: Option<&Path>) -> anyhow::Result<Self> {
-        let file = find(path)?;
-        may_be_killed(&file, path.is_some())?;
-        Ok(if file.from_dev { Self::Dev(path.map(Path::to_owned)) } else { Self::Listed(RefCell::new(file)) })
+    pub(super) fn find_running(path: Option<&Path>) -> anyhow::Result<Self> {
+        let file = find_cluster_file(path)?;
+        ensure_killable(&file, path.is_some())?;
+        Ok(if file.from_dev { Self::Dev(path.map(Path::to_owned)) } else { Self::Supervised(RefCell::new(file)) })
     }
 
     /// Queries the cluster for its nodes, since a config file names only one.
-    pub(super) async fn learn(&self, client: &Client) -> anyhow::Result<()> {
-        let Self::Listed(file) = self else { return Ok(()) };
-        let known = file.borrow().nodes[0].clone();
+    pub(super) async fn discover_nodes(&self, client: &Client) -> anyhow::Result<()> {
+        let Self::Supervised(file) = self else { return Ok(()) };
+        let template = file.borrow().nodes[0].clone();
         let nodes = client.admin().cluster_status().await?.nodes.into_iter();
         file.borrow_mut().nodes =
-            nodes.map(|node| ClusterNode { id: node.node.0, native: node.address, ..known.clone() }).collect();
-        each_has_a_process(&self.file()?.nodes)
+            nodes.map(|node| ClusterNode { id: node.node.0, native: node.address, ..template.clone() }).collect();
+        ensure_distinct_processes(&self.cluster_file()?.nodes)
     }
 
     /// Waits until the supervisor has restarted the killed nodes.
-    pub(super) async fn returned(&self, nodes: &[u32]) -> anyhow::Result<()> {
-        if !matches!(self, Self::Listed(_)) {
+    pub(super) async fn wait_for_restart(&self, nodes: &[u32]) -> anyhow::Result<()> {
+        if !matches!(self, Self::Supervised(_)) {
             return Ok(());
         }
 
-        let begun = Instant::now();
-        while self.file()?.nodes.iter().any(|node| nodes.contains(&node.id) && node.pid.is_none()) {
+        let started = Instant::now();
+        while self.cluster_file()?.nodes.iter().any(|node| nodes.contains(&node.id) && node.pid.is_none()) {
             anyhow::ensure!(
-                begun.elapsed() < READY_MAX,
+                started.elapsed() < READY_TIMEOUT,
                 "nodes {nodes:?} were killed and not restarted within 60 s; \
                  run them under a supervisor (systemd: Restart=always)"
             );
@@ -98,13 +98,13 @@ impl Target {
         Ok(())
     }
 
-    pub(super) fn nodes(&self) -> anyhow::Result<Vec<u32>> {
-        Ok(self.file()?.nodes.iter().map(|node| node.id).collect())
+    pub(super) fn node_ids(&self) -> anyhow::Result<Vec<u32>> {
+        Ok(self.cluster_file()?.nodes.iter().map(|node| node.id).collect())
     }
 
     /// Sends a signal to a node's process; returns `false` when the node is down.
     pub(super) fn signal(&self, node: u32, signal: Signal) -> anyhow::Result<bool> {
-        let file = self.file()?;
+        let file = self.cluster_file()?;
         if file.nodes.iter().all(|node| node.pid.is_none()) && matches!(self, Self::Dev(_)) {
             bail!("the cluster file has no process ids: `highwater dev` has exited; start it again");
         }
@@ -118,69 +118,69 @@ impl Target {
         }
     }
 
-    pub(super) fn own(&self) -> anyhow::Result<&Own> {
+    pub(super) fn managed(&self) -> anyhow::Result<&ManagedCluster> {
         match self {
-            Self::Own(own) => Ok(own),
-            Self::Dev(_) | Self::Listed(_) => bail!("this fault requires nodes that were started by a scenario"),
+            Self::Managed(managed) => Ok(managed),
+            Self::Dev(_) | Self::Supervised(_) => bail!("this fault requires nodes that were started by a scenario"),
         }
     }
 }
 
 /// A cluster of node processes that the run starts itself, with their network and disks.
-pub(super) struct Own {
-    folder: PathBuf,
+pub(super) struct ManagedCluster {
+    dir: PathBuf,
     configs: Vec<Config>,
     children: RefCell<Vec<Option<Child>>>,
-    pub(super) net: Net,
+    pub(super) net: ClusterNetwork,
     pub(super) disks: Option<Disks>,
-    pub(super) facts: Option<Facts>,
-    clocks: Option<PathBuf>,
+    pub(super) node_events: Option<NodeEventFiles>,
+    libfaketime: Option<PathBuf>,
     /// Per node, the time until which its exit is expected, because a fault filled its disk.
-    excused: RefCell<BTreeMap<u32, Instant>>,
+    exit_expected_until: RefCell<BTreeMap<u32, Instant>>,
 }
 
 /// The exit of a node that was not killed.
-pub(super) struct Ended {
+pub(super) struct NodeExit {
     pub(super) node: u32,
     pub(super) status: ExitStatus,
     /// Whether an injected disk fault explains the exit: a storage error stops a node by design.
-    pub(super) is_explained: bool,
+    pub(super) is_expected: bool,
 }
 
 /// Finds libfaketime, which gives a process another wall clock.
-pub(super) fn fake_clock() -> Option<PathBuf> {
-    let places = std::fs::read_dir("/usr/lib").ok()?.filter_map(|entry| Some(entry.ok()?.path()));
-    places.map(|folder| folder.join("faketime/libfaketime.so.1")).find(|path| path.exists())
+pub(super) fn find_libfaketime() -> Option<PathBuf> {
+    let dirs = std::fs::read_dir("/usr/lib").ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+    dirs.map(|dir| dir.join("faketime/libfaketime.so.1")).find(|path| path.exists())
 }
 
 /// Makes the command run under libfaketime (`library`) and read its wall-clock offset from `file`.
-pub(super) fn with_clock(command: &mut Command, library: &Path, file: &Path) {
+pub(super) fn use_fake_clock(command: &mut Command, library: &Path, file: &Path) {
     command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", file);
     command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_NO_CACHE", "1");
 }
 
 /// Writes a wall-clock offset of `offset_s` seconds to `file`, for libfaketime.
-pub(super) fn set_clock(file: &Path, by_s: i64) -> anyhow::Result<()> {
-    Ok(std::fs::write(file, format!("{by_s:+}s\n"))?)
+pub(super) fn write_clock_offset(file: &Path, offset_s: i64) -> anyhow::Result<()> {
+    Ok(std::fs::write(file, format!("{offset_s:+}s\n"))?)
 }
 
-impl Own {
+impl ManagedCluster {
     /// Writes the nodes' certificates and config files into `dir`, and opens their proxies if the network uses any.
     /// Starts no node.
-    pub(super) async fn make(
-        folder: &Path,
+    pub(super) async fn create(
+        dir: &Path,
         (scenario, port): (&Scenario, u16),
-        net: Net,
+        net: ClusterNetwork,
         disks: Option<Disks>,
         fake_clocks: bool,
-        facts: Option<Facts>,
+        node_events: Option<NodeEventFiles>,
     ) -> anyhow::Result<Self> {
         let nodes = scenario.nodes;
-        let certificates = folder.join("certs");
-        let host = |node| (!net.is_proxied()).then(|| spaces::address(node).to_string());
-        make_certificates(&certificates, "chaos", nodes, host)?;
+        let certificates = dir.join("certs");
+        let host = |node| (!net.is_proxied()).then(|| namespaces::address(node).to_string());
+        create_certificates(&certificates, "chaos", nodes, host)?;
 
-        let at = |node: u16, offset: u16| net.at(node, port + STEP * (node - 1) + offset);
+        let address = |node: u16, offset: u16| net.bind_address(node, port + PORTS_PER_NODE * (node - 1) + offset);
         // Port offsets at which peers reach a node: those of its proxies, or its own.
         let (peer, control) = if net.is_proxied() { (4, 5) } else { (1, 2) };
         let mut configs = Vec::new();
@@ -189,17 +189,18 @@ impl Own {
             config.cluster.name = "chaos".into();
 
             for (seed, id) in config.cluster.seeds.iter_mut().zip(1..) {
-                (seed.peer, seed.control) = (Address::from(at(id, peer)), Address::from(at(id, control)));
+                (seed.peer, seed.control) = (Address::from(address(id, peer)), Address::from(address(id, control)));
             }
-            (config.node.peer_bind, config.node.control_bind) = (at(id, 1), at(id, 2));
+            (config.node.peer_bind, config.node.control_bind) = (address(id, 1), address(id, 2));
             for (listener, offset) in config.listeners.0.iter_mut().zip([0, 3]) {
-                listener.bind = at(id, offset);
+                listener.bind = address(id, offset);
                 // Anonymous access is safe in a namespace, which is unreachable from outside.
                 listener.anonymous = !net.is_proxied();
             }
 
-            let place = disks.as_ref().map_or_else(|| folder.join(format!("node-{id}")), |disks| disks.at(id.into()));
-            config.node.data_dir = place.join("data");
+            let node_dir =
+                disks.as_ref().map_or_else(|| dir.join(format!("node-{id}")), |disks| disks.mount_point(id.into()));
+            config.node.data_dir = node_dir.join("data");
             config.tls.ca = certificates.join("ca.pem");
             config.tls.certificate = certificates.join(format!("node-{id}.pem"));
             config.tls.key = certificates.join(format!("node-{id}.key"));
@@ -208,41 +209,44 @@ impl Own {
             (config.log.wal_file_bytes, config.log.free_bytes_min) = (8 << 20, 64 << 20);
             config.log.segment_bytes = 4 << 20;
 
-            if let Net::Proxies(proxies) = &net {
-                let mut ways = vec![(4, config.node.peer_bind), (5, config.node.control_bind)];
+            if let ClusterNetwork::Proxies(proxies) = &net {
+                let mut forwards = vec![(4, config.node.peer_bind), (5, config.node.control_bind)];
                 if scenario.cuts_clients() {
                     let native = &mut config.listeners.0[0];
-                    native.advertised = Some(at(id, 6).into());
-                    ways.push((6, native.bind));
+                    native.advertised = Some(address(id, 6).into());
+                    forwards.push((6, native.bind));
                 }
-                for (offset, back) in ways {
-                    proxies.open(id.into(), at(id, offset), back).await.with_context(|| busy(at(id, offset)))?;
+                for (offset, upstream) in forwards {
+                    proxies
+                        .open(id.into(), address(id, offset), upstream)
+                        .await
+                        .with_context(|| address_in_use_message(address(id, offset)))?;
                 }
             }
 
-            std::fs::write(folder.join(format!("node-{id}.toml")), config.to_toml())?;
+            std::fs::write(dir.join(format!("node-{id}.toml")), config.to_toml())?;
             configs.push(config);
         }
 
-        let clocks = if fake_clocks { fake_clock() } else { None };
+        let libfaketime = if fake_clocks { find_libfaketime() } else { None };
         let children = RefCell::new((0..nodes).map(|_| None).collect());
-        let excused = RefCell::default();
-        Ok(Self { folder: folder.to_owned(), configs, children, net, disks, facts, clocks, excused })
+        let exit_expected_until = RefCell::default();
+        Ok(Self { dir: dir.to_owned(), configs, children, net, disks, node_events, libfaketime, exit_expected_until })
     }
 
     /// Starts all nodes.
     pub(super) async fn start(&self) -> anyhow::Result<()> {
-        for id in self.ids() {
-            self.set_clock(id, 0)?;
+        for id in self.node_ids() {
+            self.set_clock_offset(id, 0)?;
             self.spawn(id)?;
         }
-        for id in self.ids() {
-            self.ready(id).await?;
+        for id in self.node_ids() {
+            self.wait_until_ready(id).await?;
         }
         Ok(())
     }
 
-    fn ids(&self) -> impl Iterator<Item = u32> + use<> {
+    fn node_ids(&self) -> impl Iterator<Item = u32> + use<> {
         1..=u32::try_from(self.configs.len()).unwrap_or(0)
     }
 
@@ -250,14 +254,14 @@ impl Own {
         &self.configs[node as usize - 1]
     }
 
-    fn file(&self) -> ClusterFile {
+    fn cluster_file(&self) -> ClusterFile {
         let children = self.children.borrow();
         let nodes = self.configs.iter().zip(children.iter()).map(|(config, child)| ClusterNode {
             id: config.node.id.0,
             native: config.listeners.0[0].advertised().to_string(),
             http: config.listeners.0[1].bind.to_string(),
             kafka: String::new(),
-            config: self.folder.join(format!("node-{}.toml", config.node.id.0)),
+            config: self.dir.join(format!("node-{}.toml", config.node.id.0)),
             pid: child.as_ref().and_then(Child::id),
         });
         let ca = self.configs[0].tls.ca.clone();
@@ -267,49 +271,49 @@ impl Own {
     /// Starts a node that is down.
     pub(super) fn spawn(&self, node: u32) -> anyhow::Result<()> {
         let name = format!("node-{node}");
-        let log = self.folder.join(format!("{name}.log"));
+        let log = self.dir.join(format!("{name}.log"));
         let log = std::fs::File::options().create(true).append(true).open(log)?;
 
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("serve").arg("--config").arg(format!("{name}.toml")).current_dir(&self.folder);
-        if let Some(facts) = &self.facts {
-            command.arg("--facts").arg(facts.born(node));
+        command.arg("serve").arg("--config").arg(format!("{name}.toml")).current_dir(&self.dir);
+        if let Some(node_events) = &self.node_events {
+            command.arg("--facts").arg(node_events.add_incarnation(node));
         }
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
-        if let Some(library) = &self.clocks {
-            with_clock(&mut command, library, &self.clock_of(node));
+        if let Some(library) = &self.libfaketime {
+            use_fake_clock(&mut command, library, &self.clock_file(node));
         }
 
         // Own process group, so that Ctrl-C in the terminal reaches only this process, not the nodes.
         command.process_group(0);
         if !self.disks.as_ref().is_some_and(|disks| disks.is_full(node)) {
-            self.excused.borrow_mut().remove(&node);
+            self.exit_expected_until.borrow_mut().remove(&node);
         }
 
-        self.children.borrow_mut()[node as usize - 1] = Some(self.net.inside(node, || command.spawn())??);
+        self.children.borrow_mut()[node as usize - 1] = Some(self.net.run_in_namespace(node, || command.spawn())??);
         Ok(())
     }
 
-    fn clock_of(&self, node: u32) -> PathBuf {
-        self.folder.join(format!("clock-{node}"))
+    fn clock_file(&self, node: u32) -> PathBuf {
+        self.dir.join(format!("clock-{node}"))
     }
 
     /// Shifts a node's wall clock to `offset_s` seconds ahead of the true time.
-    pub(super) fn set_clock(&self, node: u32, by_s: i64) -> anyhow::Result<()> {
-        set_clock(&self.clock_of(node), by_s)
+    pub(super) fn set_clock_offset(&self, node: u32, offset_s: i64) -> anyhow::Result<()> {
+        write_clock_offset(&self.clock_file(node), offset_s)
     }
 
     /// Waits until a node is ready.
-    pub(super) async fn ready(&self, node: u32) -> anyhow::Result<()> {
-        let begun = Instant::now();
+    pub(super) async fn wait_until_ready(&self, node: u32) -> anyhow::Result<()> {
+        let started = Instant::now();
         let address = self.config(node).listeners.0[1].bind.to_string();
         while !crate::cli::is_ready(&address).await {
-            let log = || self.folder.join(format!("node-{node}.log"));
-            if let Some(status) = self.ended(node)? {
+            let log = || self.dir.join(format!("node-{node}.log"));
+            if let Some(status) = self.exit_status(node)? {
                 bail!("node {node} exited during startup ({status}); see {}", log().display());
             }
             anyhow::ensure!(
-                begun.elapsed() < READY_MAX,
+                started.elapsed() < READY_TIMEOUT,
                 "timed out waiting for node {node} to become ready; see {}",
                 log().display()
             );
@@ -321,10 +325,10 @@ impl Own {
     /// Whether the node's process is running.
     pub(super) fn is_up(&self, node: u32) -> anyhow::Result<bool> {
         let was_started = self.children.borrow()[node as usize - 1].is_some();
-        Ok(was_started && self.ended(node)?.is_none())
+        Ok(was_started && self.exit_status(node)?.is_none())
     }
 
-    fn ended(&self, node: u32) -> anyhow::Result<Option<ExitStatus>> {
+    fn exit_status(&self, node: u32) -> anyhow::Result<Option<ExitStatus>> {
         match &mut self.children.borrow_mut()[node as usize - 1] {
             Some(child) => Ok(child.try_wait()?),
             None => Ok(None),
@@ -332,13 +336,13 @@ impl Own {
     }
 
     /// Marks an exit of the node as expected for `duration`, in which its disk is full, and for `EXIT_TIMEOUT` longer.
-    pub(super) fn excuse(&self, node: u32, time: Duration) {
-        self.excused.borrow_mut().insert(node, Instant::now() + time + END_MAX);
+    pub(super) fn expect_exit(&self, node: u32, duration: Duration) {
+        self.exit_expected_until.borrow_mut().insert(node, Instant::now() + duration + EXIT_TIMEOUT);
     }
 
-    fn by_itself(&self, node: u32, status: ExitStatus) -> Ended {
-        let is_explained = self.excused.borrow().get(&node).is_some_and(|until| Instant::now() < *until);
-        Ended { node, status, is_explained }
+    fn classify_exit(&self, node: u32, status: ExitStatus) -> NodeExit {
+        let is_expected = self.exit_expected_until.borrow().get(&node).is_some_and(|until| Instant::now() < *until);
+        NodeExit { node, status, is_expected }
     }
 
     /// Sends SIGSTOP and waits until the process can do nothing more, even when a pending system call returns.
@@ -348,12 +352,12 @@ impl Own {
         let Some(process) = Pid::from_raw(pid) else { return Ok(()) };
         rustix::process::kill_process(process, Signal::STOP)?;
 
-        let until = Instant::now() + FREEZES;
-        while !processes::stand_still(pid) {
+        let until = Instant::now() + FREEZE_TIMEOUT;
+        while !processes::is_stopped(pid) {
             anyhow::ensure!(
                 Instant::now() < until,
                 "node {node} did not stop within {} s of SIGSTOP",
-                FREEZES.as_secs()
+                FREEZE_TIMEOUT.as_secs()
             );
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -361,29 +365,29 @@ impl Own {
     }
 
     /// Sends SIGKILL and reaps the process; returns its exit if it had already exited on its own.
-    pub(super) async fn kill(&self, node: u32) -> anyhow::Result<Option<Ended>> {
+    pub(super) async fn kill(&self, node: u32) -> anyhow::Result<Option<NodeExit>> {
         let child = self.children.borrow_mut()[node as usize - 1].take();
         let Some(mut child) = child else { return Ok(None) };
         // The process may have exited already; its exit status shows that.
         let _ = child.start_kill();
         let status = child.wait().await?;
         let is_killed = status.signal() == Some(Signal::KILL.as_raw());
-        Ok((!is_killed).then(|| self.by_itself(node, status)))
+        Ok((!is_killed).then(|| self.classify_exit(node, status)))
     }
 
     /// Kills all nodes.
-    pub(super) async fn end(&self) -> anyhow::Result<()> {
-        for node in self.ids() {
+    pub(super) async fn kill_all(&self) -> anyhow::Result<()> {
+        for node in self.node_ids() {
             self.kill(node).await?;
         }
         Ok(())
     }
 
     /// Waits until a node has exited on its own; returns false on a timeout.
-    pub(super) async fn ends(&self, node: u32) -> anyhow::Result<bool> {
-        let begun = Instant::now();
-        while self.ended(node)?.is_none() {
-            if begun.elapsed() > END_MAX {
+    pub(super) async fn wait_for_exit(&self, node: u32) -> anyhow::Result<bool> {
+        let started = Instant::now();
+        while self.exit_status(node)?.is_none() {
+            if started.elapsed() > EXIT_TIMEOUT {
                 return Ok(false);
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -393,19 +397,19 @@ impl Own {
     }
 
     /// Restarts the nodes that exited on their own, and returns their exits.
-    pub(super) fn revive(&self) -> anyhow::Result<Vec<Ended>> {
-        let mut revived = Vec::new();
-        for node in self.ids() {
-            if let Some(status) = self.ended(node)? {
-                revived.push(self.by_itself(node, status));
+    pub(super) fn restart_exited(&self) -> anyhow::Result<Vec<NodeExit>> {
+        let mut exits = Vec::new();
+        for node in self.node_ids() {
+            if let Some(status) = self.exit_status(node)? {
+                exits.push(self.classify_exit(node, status));
                 self.spawn(node)?;
             }
         }
-        Ok(revived)
+        Ok(exits)
     }
 }
 
-impl Drop for Own {
+impl Drop for ManagedCluster {
     fn drop(&mut self) {
         for child in self.children.borrow_mut().iter_mut().flatten() {
             let _ = child.start_kill();
@@ -413,9 +417,9 @@ impl Drop for Own {
     }
 }
 
-fn may_be_killed(file: &ClusterFile, is_typed: bool) -> anyhow::Result<()> {
+fn ensure_killable(file: &ClusterFile, is_explicit: bool) -> anyhow::Result<()> {
     anyhow::ensure!(
-        file.from_dev || is_typed,
+        file.from_dev || is_explicit,
         "cluster {:?} was not started by `highwater dev`; to kill its nodes, pass --cluster FILE \
          ($HIGHWATER_CLUSTER is not sufficient)",
         file.name
@@ -424,7 +428,7 @@ fn may_be_killed(file: &ClusterFile, is_typed: bool) -> anyhow::Result<()> {
 }
 
 /// Checks that each node is a separate process on this machine.
-fn each_has_a_process(nodes: &[ClusterNode]) -> anyhow::Result<()> {
+fn ensure_distinct_processes(nodes: &[ClusterNode]) -> anyhow::Result<()> {
     let mut seen = BTreeMap::new();
     for ClusterNode { id, native, pid, .. } in nodes {
         let Some(pid) = pid else {
@@ -443,7 +447,7 @@ fn each_has_a_process(nodes: &[ClusterNode]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn busy(address: SocketAddr) -> String {
+fn address_in_use_message(address: SocketAddr) -> String {
     format!("{address} is already in use, possibly by another run; choose other ports with --port")
 }
 
@@ -453,7 +457,7 @@ mod tests {
     use crate::chaos::real::proxy::Proxies;
 
     #[test]
-    fn only_processes_of_nodes_are_killed() {
+    fn nodes_must_be_distinct_local_processes() {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         let node = |id, host: &str| ClusterNode {
@@ -464,68 +468,72 @@ mod tests {
             config: PathBuf::new(),
             pid: None,
         };
-        let listed = |hosts: [&str; 2]| {
+        let check_hosts = |hosts: [&str; 2]| {
             let nodes = hosts.into_iter().zip(1..).map(|(host, id)| node(id, host)).collect();
             let file = ClusterFile { name: "x".into(), ca: PathBuf::new(), nodes, from_dev: false };
-            each_has_a_process(&Target::Listed(RefCell::new(file)).file().unwrap().nodes).map_err(|e| e.to_string())
+            ensure_distinct_processes(&Target::Supervised(RefCell::new(file)).cluster_file().unwrap().nodes)
+                .map_err(|e| e.to_string())
         };
 
         // 192.0.2.0/24 is reserved and never local: matching by port alone would find this test's process.
-        assert!(listed(["192.0.2.1", "192.0.2.2"]).unwrap_err().contains("192.0.2.1"));
-        assert!(listed(["127.0.0.1", "192.0.2.2"]).unwrap_err().contains("node 2"));
-        assert!(listed(["127.0.0.1", "127.0.0.1"]).unwrap_err().contains("nodes 1 and 2"));
+        assert!(check_hosts(["192.0.2.1", "192.0.2.2"]).unwrap_err().contains("192.0.2.1"));
+        assert!(check_hosts(["127.0.0.1", "192.0.2.2"]).unwrap_err().contains("node 2"));
+        assert!(check_hosts(["127.0.0.1", "127.0.0.1"]).unwrap_err().contains("nodes 1 and 2"));
         let _other = std::net::UdpSocket::bind(("127.0.0.2", port)).unwrap();
         assert!(
-            listed(["127.0.0.1", "127.0.0.2"]).unwrap_err().contains("nodes 1 and 2"),
+            check_hosts(["127.0.0.1", "127.0.0.2"]).unwrap_err().contains("nodes 1 and 2"),
             "two nodes cannot share a process"
         );
     }
 
     #[test]
-    fn a_cluster_that_only_a_variable_names_is_left_alone() {
+    fn killing_non_dev_cluster_requires_cluster_flag() {
         let file = |from_dev| ClusterFile { name: "shop".into(), ca: PathBuf::new(), nodes: Vec::new(), from_dev };
-        assert!(may_be_killed(&file(false), false).unwrap_err().to_string().contains("--cluster FILE"));
-        may_be_killed(&file(false), true).unwrap();
-        may_be_killed(&file(true), false).unwrap();
+        assert!(ensure_killable(&file(false), false).unwrap_err().to_string().contains("--cluster FILE"));
+        ensure_killable(&file(false), true).unwrap();
+        ensure_killable(&file(true), false).unwrap();
     }
 
     #[tokio::test]
-    async fn a_node_that_ends_by_itself_is_told_from_one_that_was_killed() {
+    async fn node_exit_is_distinguished_from_kill() {
         let dir = tempfile::tempdir().unwrap();
         let local = tokio::task::LocalSet::new();
         let port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port() - 30;
-        let net = Net::Proxies(Proxies::new());
-        let one = Scenario { nodes: 1, ..Scenario::default() };
-        let own = local.run_until(Own::make(dir.path(), (&one, port), net, None, false, None)).await.unwrap();
-        assert!(!own.is_up(1).unwrap());
+        let net = ClusterNetwork::Proxies(Proxies::new());
+        let scenario = Scenario { nodes: 1, ..Scenario::default() };
+        let managed = local
+            .run_until(ManagedCluster::create(dir.path(), (&scenario, port), net, None, false, None))
+            .await
+            .unwrap();
+        assert!(!managed.is_up(1).unwrap());
 
         // The test binary is not a node, so the spawned process exits at once.
-        let again = async || {
-            own.spawn(1).unwrap();
-            while own.ended(1).unwrap().is_none() {
+        let spawn_and_wait_for_exit = async || {
+            managed.spawn(1).unwrap();
+            while managed.exit_status(1).unwrap().is_none() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
 
-        again().await;
-        let ended = own.revive().unwrap();
-        assert!(ended[0].node == 1 && !ended[0].is_explained && !ended[0].status.success());
+        spawn_and_wait_for_exit().await;
+        let exit = managed.restart_exited().unwrap();
+        assert!(exit[0].node == 1 && !exit[0].is_expected && !exit[0].status.success());
 
-        again().await;
-        assert!(own.kill(1).await.unwrap().is_some_and(|ended| !ended.is_explained));
-        assert!(!own.is_up(1).unwrap());
+        spawn_and_wait_for_exit().await;
+        assert!(managed.kill(1).await.unwrap().is_some_and(|exit| !exit.is_expected));
+        assert!(!managed.is_up(1).unwrap());
 
-        own.children.borrow_mut()[0] = Some(Command::new("sleep").arg("600").kill_on_drop(true).spawn().unwrap());
-        assert!(own.is_up(1).unwrap());
-        own.freeze(1).await.unwrap();
-        assert!(own.is_up(1).unwrap());
-        assert!(own.kill(1).await.unwrap().is_none());
-        own.freeze(1).await.unwrap();
+        managed.children.borrow_mut()[0] = Some(Command::new("sleep").arg("600").kill_on_drop(true).spawn().unwrap());
+        assert!(managed.is_up(1).unwrap());
+        managed.freeze(1).await.unwrap();
+        assert!(managed.is_up(1).unwrap());
+        assert!(managed.kill(1).await.unwrap().is_none());
+        managed.freeze(1).await.unwrap();
 
-        again().await;
-        own.excuse(1, Duration::ZERO);
-        assert!(own.revive().unwrap()[0].is_explained);
-        again().await;
-        assert!(!own.revive().unwrap()[0].is_explained, "an expected exit applies to one incarnation only");
+        spawn_and_wait_for_exit().await;
+        managed.expect_exit(1, Duration::ZERO);
+        assert!(managed.restart_exited().unwrap()[0].is_expected);
+        spawn_and_wait_for_exit().await;
+        assert!(!managed.restart_exited().unwrap()[0].is_expected, "an expected exit applies to one incarnation only");
     }
 }

@@ -17,54 +17,55 @@ use std::{
 use tokio::process::Command;
 
 /// Size of a node's file system in bytes; the image is sparse.
-const SIZE: u64 = 2 << 30;
+const DISK_BYTES: u64 = 2 << 30;
 /// Size in bytes of the medium: the lower file system, which holds the image of the node's.
-const MEDIUM_SIZE: u64 = SIZE + SIZE / 4;
+const MEDIUM_BYTES: u64 = DISK_BYTES + DISK_BYTES / 4;
 
 /// File systems of one cluster, each mounted in a separate directory.
 pub(super) struct Disks {
-    folder: PathBuf,
+    dir: PathBuf,
     nodes: u16,
     fillers: std::cell::RefCell<BTreeMap<u32, PathBuf>>,
 }
 
 impl Disks {
-    pub(super) async fn make(folder: &Path, nodes: u16) -> anyhow::Result<Self> {
-        let disks = Self { folder: folder.to_owned(), nodes, fillers: std::cell::RefCell::default() };
+    pub(super) async fn create(dir: &Path, nodes: u16) -> anyhow::Result<Self> {
+        let disks = Self { dir: dir.to_owned(), nodes, fillers: std::cell::RefCell::default() };
         for node in 1..=u32::from(nodes) {
-            for (image, at, size) in
-                [(disks.medium_image(node), disks.medium(node), MEDIUM_SIZE), (disks.image(node), disks.at(node), SIZE)]
-            {
+            for (image, mount_point, size) in [
+                (disks.medium_image(node), disks.medium_mount_point(node), MEDIUM_BYTES),
+                (disks.image(node), disks.mount_point(node), DISK_BYTES),
+            ] {
                 File::create(&image)?.set_len(size)?;
-                run("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), image.as_ref()]).await?;
-                std::fs::create_dir_all(&at)?;
-                mount(&image, &at).await?;
+                run_command("mkfs.ext4", &["-q".as_ref(), "-F".as_ref(), image.as_ref()]).await?;
+                std::fs::create_dir_all(&mount_point)?;
+                mount(&image, &mount_point).await?;
             }
         }
         Ok(disks)
     }
 
     /// Returns the mount point of the node's file system.
-    pub(super) fn at(&self, node: u32) -> PathBuf {
-        self.folder.join(format!("disk-{node}"))
+    pub(super) fn mount_point(&self, node: u32) -> PathBuf {
+        self.dir.join(format!("disk-{node}"))
     }
 
     fn image(&self, node: u32) -> PathBuf {
-        self.medium(node).join("disk.ext4")
+        self.medium_mount_point(node).join("disk.ext4")
     }
 
-    fn medium(&self, node: u32) -> PathBuf {
-        self.folder.join(format!("medium-{node}"))
+    fn medium_mount_point(&self, node: u32) -> PathBuf {
+        self.dir.join(format!("medium-{node}"))
     }
 
     fn medium_image(&self, node: u32) -> PathBuf {
-        self.folder.join(format!("medium-{node}.ext4"))
+        self.dir.join(format!("medium-{node}.ext4"))
     }
 
     /// Cuts the power: nothing more is written, not even the journal, and the disk's cache is lost.
-    pub(super) fn cut(&self, node: u32) -> anyhow::Result<()> {
-        for at in [self.at(node), self.medium(node)] {
-            self.is_own(&at)?;
+    pub(super) fn cut_power(&self, node: u32) -> anyhow::Result<()> {
+        for at in [self.mount_point(node), self.medium_mount_point(node)] {
+            self.ensure_mount_point(&at)?;
             let cut = File::open(&at).and_then(|mount_point| sys::shut_down_file_system(&mount_point));
             cut.with_context(|| format!("failed to cut power to {}", at.display()))?;
         }
@@ -73,51 +74,51 @@ impl Disks {
 
     /// Checks that a directory is a mount point. Otherwise a fault would take down the machine's own file system with
     /// all its programs.
-    fn is_own(&self, at: &Path) -> anyhow::Result<()> {
-        let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev());
-        let own = device(at)? != device(&self.folder)?;
+    fn ensure_mount_point(&self, mount_point: &Path) -> anyhow::Result<()> {
+        let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev());
+        let is_mounted = device(mount_point)? != device(&self.dir)?;
         anyhow::ensure!(
-            own,
+            is_mounted,
             "nothing is mounted on {}, so no fault is injected into the underlying file system",
-            at.display()
+            mount_point.display()
         );
         Ok(())
     }
 
     /// Makes the medium fail all I/O. Writes still succeed, into the disk's cache; the first call to fail is
     /// `fdatasync`, with `EIO`, and the unwritten data is lost, as on a failing disk.
-    pub(super) fn fail(&self, node: u32) -> anyhow::Result<()> {
-        self.is_own(&self.medium(node))?;
-        let link = sys::block_device_link(std::fs::metadata(self.medium(node))?.dev())?;
+    pub(super) fn fail_io(&self, node: u32) -> anyhow::Result<()> {
+        self.ensure_mount_point(&self.medium_mount_point(node))?;
+        let link = sys::block_device_link(std::fs::metadata(self.medium_mount_point(node))?.dev())?;
         let name = link.file_name().context("the mounted file system has no block device")?;
         let device = File::options().read(true).write(true).open(Path::new("/dev").join(name))?;
         sys::shrink_loop_device(&device)
-            .with_context(|| format!("failed to shrink the loop device of {}", self.medium(node).display()))
+            .with_context(|| format!("failed to shrink the loop device of {}", self.medium_mount_point(node).display()))
     }
 
     /// Restores the node's disk after `cut_power` or `fail_io`, by remounting both file systems. No file may be open on
     /// them.
     pub(super) async fn restore(&self, node: u32) -> anyhow::Result<()> {
-        run("umount", &[self.at(node).as_ref()]).await?;
-        run("umount", &[self.medium(node).as_ref()]).await?;
-        mount(&self.medium_image(node), &self.medium(node)).await?;
-        mount(&self.image(node), &self.at(node)).await
+        run_command("umount", &[self.mount_point(node).as_ref()]).await?;
+        run_command("umount", &[self.medium_mount_point(node).as_ref()]).await?;
+        mount(&self.medium_image(node), &self.medium_mount_point(node)).await?;
+        mount(&self.image(node), &self.mount_point(node)).await
     }
 
     /// Fills the node's file system with a filler file; returns that file's size in bytes.
     pub(super) fn fill(&self, node: u32) -> anyhow::Result<u64> {
-        let path = self.at(node).join("filler");
+        let path = self.mount_point(node).join("filler");
         let file = File::create(&path)?;
         self.fillers.borrow_mut().insert(node, path);
 
-        let mut taken = 0;
+        let mut allocated = 0;
         // Large chunks first, as long as they fit.
-        for piece in [64 << 20, 1 << 20, 4_096] {
-            while sys::allocate(&file, taken, piece).is_ok() {
-                taken += piece;
+        for chunk in [64 << 20, 1 << 20, 4_096] {
+            while sys::allocate(&file, allocated, chunk).is_ok() {
+                allocated += chunk;
             }
         }
-        Ok(taken)
+        Ok(allocated)
     }
 
     pub(super) fn is_full(&self, node: u32) -> bool {
@@ -125,7 +126,7 @@ impl Disks {
     }
 
     /// Removes the filler file.
-    pub(super) fn empty(&self, node: u32) -> anyhow::Result<()> {
+    pub(super) fn remove_filler(&self, node: u32) -> anyhow::Result<()> {
         match self.fillers.borrow_mut().remove(&node) {
             Some(path) => Ok(std::fs::remove_file(path)?),
             None => Ok(()),
@@ -137,17 +138,17 @@ impl Drop for Disks {
     /// Unmounts all file systems, even with files open on them.
     fn drop(&mut self) {
         for node in 1..=u32::from(self.nodes) {
-            for at in [self.at(node), self.medium(node)] {
-                if self.is_own(&at).is_ok() {
-                    let _ = std::process::Command::new("umount").arg("-l").arg(at).output();
+            for mount_point in [self.mount_point(node), self.medium_mount_point(node)] {
+                if self.ensure_mount_point(&mount_point).is_ok() {
+                    let _ = std::process::Command::new("umount").arg("-l").arg(mount_point).output();
                 }
             }
         }
     }
 }
 
-async fn mount(image: &Path, at: &Path) -> anyhow::Result<()> {
-    run("mount", &["-o".as_ref(), "loop".as_ref(), image.as_ref(), at.as_ref()]).await
+async fn mount(image: &Path, mount_point: &Path) -> anyhow::Result<()> {
+    run_command("mount", &["-o".as_ref(), "loop".as_ref(), image.as_ref(), mount_point.as_ref()]).await
 }
 
 #[cfg(target_os = "linux")]
@@ -220,11 +221,10 @@ mod sys {
     }
 }
 
-async fn run(program: &str, words: &[&std::ffi::OsStr]) -> anyhow::Result<()> {
-    let output =
-        Command::new(program).args(words).output().await.with_context(|| format!("failed to run {program}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{program} {words:?} failed: {}", said.trim());
+async fn run_command(program: &str, args: &[&std::ffi::OsStr]) -> anyhow::Result<()> {
+    let output = Command::new(program).args(args).output().await.with_context(|| format!("failed to run {program}"))?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "{program} {args:?} failed: {}", stderr.trim());
     Ok(())
 }
 
@@ -233,13 +233,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_without_a_disk_is_left_alone() {
+    fn fault_guard_rejects_directory_that_is_not_a_mount_point() {
         let dir = tempfile::tempdir().unwrap();
-        let disks = Disks { folder: dir.path().to_owned(), nodes: 1, fillers: std::cell::RefCell::default() };
-        for at in [disks.at(1), disks.medium(1)] {
-            std::fs::create_dir(&at).unwrap();
+        let disks = Disks { dir: dir.path().to_owned(), nodes: 1, fillers: std::cell::RefCell::default() };
+        for mount_point in [disks.mount_point(1), disks.medium_mount_point(1)] {
+            std::fs::create_dir(&mount_point).unwrap();
             // The guard of `cut_power` and `fail_io`, called directly, so that this test can do no harm.
-            assert!(disks.is_own(&at).unwrap_err().to_string().starts_with("nothing is mounted on"));
+            assert!(
+                disks.ensure_mount_point(&mount_point).unwrap_err().to_string().starts_with("nothing is mounted on")
+            );
         }
     }
 }

@@ -1,21 +1,21 @@
 //! A self-contained HTML report: the verdict, and throughput and latency over time with the faults marked.
 
 use super::Report;
-use crate::chaos::history::{History, What};
+use crate::chaos::history::{EventKind, History};
 use std::{fmt::Write as _, time::Duration};
 
 /// The time of a record's acknowledgement since the start of the run, and its latency.
-pub(super) type Acked = (Duration, Duration);
+pub(super) type AckSample = (Duration, Duration);
 
 const WIDTH: f64 = 1_060.0;
 const HEIGHT: f64 = 220.0;
 /// Margin left of a plot for the axis labels, in SVG units; the other margins follow.
-const LEFT: f64 = 64.0;
-const BELOW: f64 = 24.0;
-const ABOVE: f64 = 14.0;
+const MARGIN_LEFT: f64 = 64.0;
+const MARGIN_BOTTOM: f64 = 24.0;
+const MARGIN_TOP: f64 = 14.0;
 
 /// Suffixes by which a fault event's text is recognised as the end of a fault rather than its start.
-const ENDS: [&str; 4] = ["was resumed", "was healed", "was restarted", "has free disk space again"];
+const RECOVERY_SUFFIXES: [&str; 4] = ["was resumed", "was healed", "was restarted", "has free disk space again"];
 
 const STYLE: &str = "\
 :root{color-scheme:light dark;--ink:#1c2430;--soft:#68727f;--line:#d9dee5;--paper:#fff;--sea:#1769aa;--foam:#8cc4ee;--bad:#c2321f;--good:#1c7c4a}\
@@ -29,16 +29,16 @@ table{border-collapse:collapse}td{padding:.1rem 1rem .1rem 0}td:first-child{text
 
 /// The timeline of a run: acknowledgements and faults.
 #[derive(Default)]
-pub(super) struct Course {
-    acked: Vec<Acked>,
+pub(super) struct Timeline {
+    acked: Vec<AckSample>,
     /// Each fault's time in microseconds since the start, and its description.
     faults: Vec<(u64, String)>,
 }
 
-impl Course {
-    pub(super) fn of(history: &History, acked: Vec<Acked>) -> Self {
-        let faults = history.events.iter().filter_map(|event| match &event.what {
-            What::Fault { text } => Some((event.at, text.clone())),
+impl Timeline {
+    pub(super) fn new(history: &History, acked: Vec<AckSample>) -> Self {
+        let faults = history.events.iter().filter_map(|event| match &event.kind {
+            EventKind::Fault { text } => Some((event.at, text.clone())),
             _ => None,
         });
         Self { acked, faults: faults.collect() }
@@ -46,14 +46,14 @@ impl Course {
 }
 
 /// Renders the report as an HTML page with the title `about`.
-pub(super) fn page(about: &str, report: &Report, course: &Course) -> String {
-    let Course { acked, faults } = course;
+pub(super) fn render_page(about: &str, report: &Report, timeline: &Timeline) -> String {
+    let Timeline { acked, faults } = timeline;
     let second = |at: &Duration| usize::try_from(at.as_secs()).unwrap_or(0);
     // The partial second in which the load ends is left out: plotted as a whole second it would look like an outage.
     let seconds = acked.iter().map(|(at, _)| second(at)).max().unwrap_or(0).max(1);
     let mut buckets: Vec<Vec<f64>> = vec![Vec::new(); seconds];
-    for (at, took) in acked.iter().filter(|(at, _)| second(at) < seconds) {
-        buckets[second(at)].push(took.as_secs_f64() * 1_000.0);
+    for (at, latency) in acked.iter().filter(|(at, _)| second(at) < seconds) {
+        buckets[second(at)].push(latency.as_secs_f64() * 1_000.0);
     }
     buckets.iter_mut().for_each(|bucket| bucket.sort_by(f64::total_cmp));
 
@@ -61,56 +61,56 @@ pub(super) fn page(about: &str, report: &Report, course: &Course) -> String {
     let rate: Vec<Option<f64>> = buckets.iter().map(|bucket| Some(bucket.len() as f64)).collect();
     // A second without acknowledgements has no latency.
     let quantile = |percent: usize| -> Vec<Option<f64>> {
-        let place = |len: usize| (len * percent / 100).min(len.saturating_sub(1));
-        buckets.iter().map(|bucket| bucket.get(place(bucket.len())).copied()).collect()
+        let rank = |len: usize| (len * percent / 100).min(len.saturating_sub(1));
+        buckets.iter().map(|bucket| bucket.get(rank(bucket.len())).copied()).collect()
     };
 
     let mut page = String::new();
-    let verdict = if report.is_good() { "good" } else { "bad" };
+    let verdict = if report.passed() { "good" } else { "bad" };
     let _ = write!(
         page,
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content='width=device-width'>\
          <title>Highwater: {title}</title><style>{STYLE}</style><h1>{title}</h1>\
          <div class='line {verdict}'>{line}<br>{faults_done}</div>",
-        title = escaped(about),
-        line = escaped(&report.line()),
-        faults_done = escaped(&report.faults_done()),
+        title = escape_html(about),
+        line = escape_html(&report.summary_line()),
+        faults_done = escape_html(&report.fault_summary()),
     );
 
     let evidence = report.evidence.iter().map(|a| format!("{} in partition {}: {}", a.kind, a.partition, a.evidence));
     for text in report.failures.iter().cloned().chain(evidence) {
-        let _ = write!(page, "<div class='line bad'>{}</div>", escaped(&text));
+        let _ = write!(page, "<div class='line bad'>{}</div>", escape_html(&text));
     }
     for text in &report.not_applied {
-        let _ = write!(page, "<p>Skipped on this machine: {}</p>", escaped(text));
+        let _ = write!(page, "<p>Skipped on this machine: {}</p>", escape_html(text));
     }
 
     page += "<h2>Records acknowledged per second</h2>";
     page += "<p><b style='color:var(--bad)'>┆</b> fault starts &emsp;<b style='color:var(--good)'>│</b> fault ends</p>";
-    page += &chart(&[(&rate, "var(--sea)")], faults);
+    page += &render_chart(&[(&rate, "var(--sea)")], faults);
     page += "<h2>Acknowledgement latency (ms)</h2>";
     page += "<p><b style='color:var(--sea)'>━</b> median &emsp;<b style='color:var(--foam)'>━</b> 99th percentile</p>";
-    page += &chart(&[(&quantile(99), "var(--foam)"), (&quantile(50), "var(--sea)")], faults);
+    page += &render_chart(&[(&quantile(99), "var(--foam)"), (&quantile(50), "var(--sea)")], faults);
 
     page += "<h2>Injected faults</h2><table>";
     for (at, text) in faults {
-        let _ = write!(page, "<tr><td>{:.1} s<td>{}", seconds_of(*at), escaped(text));
+        let _ = write!(page, "<tr><td>{:.1} s<td>{}", micros_to_seconds(*at), escape_html(text));
     }
     page + "</table></html>\n"
 }
 
 #[allow(clippy::cast_precision_loss, reason = "precision is irrelevant in a plot")]
-fn seconds_of(micros: u64) -> f64 {
+fn micros_to_seconds(micros: u64) -> f64 {
     micros as f64 / 1e6
 }
 
 /// Draws an SVG line chart over seconds, broken where there is no value, with a labelled vertical line per fault.
 #[allow(clippy::cast_precision_loss, reason = "precision is irrelevant in a plot")]
-fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> String {
+fn render_chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> String {
     let seconds = lines.iter().map(|(values, _)| values.len()).max().unwrap_or(1) as f64;
     let top = round_up(lines.iter().flat_map(|(values, _)| values.iter().copied().flatten()).fold(1.0, f64::max));
-    let x = |second: f64| LEFT + (WIDTH - LEFT) * (second / seconds).min(1.0);
-    let y = |value: f64| ABOVE + (HEIGHT - ABOVE - BELOW) * (1.0 - value / top);
+    let x = |second: f64| MARGIN_LEFT + (WIDTH - MARGIN_LEFT) * (second / seconds).min(1.0);
+    let y = |value: f64| MARGIN_TOP + (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM) * (1.0 - value / top);
 
     let mut svg = format!("<figure><svg viewBox='0 0 {WIDTH} {HEIGHT}' role=img>");
     for part in 0..=4 {
@@ -118,10 +118,10 @@ fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> Strin
         let at = y(value);
         let _ = write!(
             svg,
-            "<path d='M{LEFT} {at:.1}H{WIDTH}' stroke='var(--line)'/><text x={:.0} y={:.1} text-anchor=end>{}</text>",
-            LEFT - 8.0,
+            "<path d='M{MARGIN_LEFT} {at:.1}H{WIDTH}' stroke='var(--line)'/><text x={:.0} y={:.1} text-anchor=end>{}</text>",
+            MARGIN_LEFT - 8.0,
             at + 4.0,
-            grouped(value),
+            format_thousands(value),
         );
     }
 
@@ -132,16 +132,17 @@ fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> Strin
     }
 
     for (at, text) in faults {
-        let at = x(seconds_of(*at));
-        let stroke = match ENDS.iter().any(|end| text.ends_with(end)) && !text.contains("exited on its own") {
-            true => "stroke='var(--good)'",
-            false => "stroke='var(--bad)' stroke-width=1.4 stroke-dasharray='3 3'",
-        };
+        let at = x(micros_to_seconds(*at));
+        let stroke =
+            match RECOVERY_SUFFIXES.iter().any(|end| text.ends_with(end)) && !text.contains("exited on its own") {
+                true => "stroke='var(--good)'",
+                false => "stroke='var(--bad)' stroke-width=1.4 stroke-dasharray='3 3'",
+            };
         let _ = write!(
             svg,
-            "<path d='M{at:.1} {ABOVE}V{:.0}' {stroke}><title>{}</title></path>",
-            HEIGHT - BELOW,
-            escaped(text)
+            "<path d='M{at:.1} {MARGIN_TOP}V{:.0}' {stroke}><title>{}</title></path>",
+            HEIGHT - MARGIN_BOTTOM,
+            escape_html(text)
         );
     }
 
@@ -152,7 +153,7 @@ fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> Strin
         let _ = write!(
             svg,
             "<path d='{}' fill=none stroke='{colour}' stroke-width=1.8 stroke-linejoin=round stroke-linecap=round />",
-            path(points)
+            svg_path(points)
         );
     }
 
@@ -160,17 +161,17 @@ fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> Strin
 }
 
 /// Builds an SVG path that joins consecutive points and breaks at each `None`; a lone point is a dot.
-fn path(points: impl Iterator<Item = Option<(f64, f64)>>) -> String {
+fn svg_path(points: impl Iterator<Item = Option<(f64, f64)>>) -> String {
     let mut path = String::new();
-    let mut goes_on = false;
+    let mut is_continuation = false;
     for point in points {
         if let Some((x, y)) = point {
-            let _ = match goes_on {
+            let _ = match is_continuation {
                 true => write!(path, "L{x:.1} {y:.1}"),
                 false => write!(path, "M{x:.1} {y:.1}h0"),
             };
         }
-        goes_on = point.is_some();
+        is_continuation = point.is_some();
     }
     path
 }
@@ -182,15 +183,15 @@ fn round_up(value: f64) -> f64 {
 }
 
 /// Formats a number with thousands separators, like `12,500`; only numbers below ten keep their decimals.
-fn grouped(value: f64) -> String {
+fn format_thousands(value: f64) -> String {
     if value < 10.0 && value.fract() != 0.0 {
         return format!("{value:.2}").trim_end_matches('0').to_owned();
     }
 
     let digits = format!("{value:.0}");
     let mut text = String::new();
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place) % 3 == 0 {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index) % 3 == 0 {
             text.push(',');
         }
         text.push(digit);
@@ -198,7 +199,7 @@ fn grouped(value: f64) -> String {
     text
 }
 
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
@@ -207,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_holds_the_verdict_the_plots_and_the_faults() {
+    fn page_contains_verdict_plots_and_faults() {
         let report = Report {
             acked: 3,
             lost: 1,
@@ -218,8 +219,8 @@ mod tests {
         // Nothing is acknowledged in the third second.
         let acked = (0..300).filter(|n| !(100..150).contains(n));
         let acked = acked.map(|n| (Duration::from_millis(n * 20), Duration::from_millis(n))).collect();
-        let course = Course { acked, faults: vec![(2_500_000, "node 1 was killed".into())] };
-        let page = page("kills", &report, &course);
+        let timeline = Timeline { acked, faults: vec![(2_500_000, "node 1 was killed".into())] };
+        let page = render_page("kills", &report, &timeline);
 
         assert!(page.contains("lost 1") && page.contains("class='line bad'") && page.contains("kill 2"));
         assert!(page.contains("node 1 &lt;failed&gt;") && !page.contains("<failed>"));
@@ -229,18 +230,18 @@ mod tests {
         assert!(page.contains("<td>2.5 s<td>node 1 was killed"));
 
         // Throughput goes down to the axis, latencies are interrupted.
-        let ways = page.split("<path d='").filter(|way| way.contains("fill=none"));
-        let ways: Vec<&str> = ways.filter_map(|way| way.split('\'').next()).collect();
-        assert_eq!(ways.iter().map(|way| way.matches('M').count()).collect::<Vec<_>>(), [1, 2, 2]);
-        assert_eq!(ways.iter().map(|way| way.contains(" 196.0")).collect::<Vec<_>>(), [true, false, false]);
+        let paths = page.split("<path d='").filter(|path| path.contains("fill=none"));
+        let paths: Vec<&str> = paths.filter_map(|path| path.split('\'').next()).collect();
+        assert_eq!(paths.iter().map(|path| path.matches('M').count()).collect::<Vec<_>>(), [1, 2, 2]);
+        assert_eq!(paths.iter().map(|path| path.contains(" 196.0")).collect::<Vec<_>>(), [true, false, false]);
     }
 
     #[test]
-    fn a_steady_load_is_a_level_line_and_the_end_of_a_fault_is_no_fault() {
+    fn steady_load_plots_flat_and_recovery_is_not_marked_as_fault() {
         // 50 a second, for 2.1 s.
         let acked = (0..105).map(|n| (Duration::from_millis(n * 20), Duration::from_millis(1))).collect();
         let faults = vec![(500_000, "node 1 was killed".into()), (900_000, "node 1 was restarted".into())];
-        let page = page("kills", &Report::default(), &Course { acked, faults });
+        let page = render_page("kills", &Report::default(), &Timeline { acked, faults });
 
         assert_eq!(page.matches("d='M562.0 14.0h0L1060.0 14.0'").count(), 3, "{page}");
         assert!(page.contains("'3 3'><title>node 1 was killed"));
@@ -248,9 +249,9 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_stands_alone_is_a_dot() {
+    fn isolated_point_is_drawn_as_dot() {
         let points = [None, Some((1.0, 2.0)), None, Some((3.0, 4.0)), Some((5.0, 6.0))];
-        assert_eq!(path(points.into_iter()), "M1.0 2.0h0M3.0 4.0h0L5.0 6.0");
+        assert_eq!(svg_path(points.into_iter()), "M1.0 2.0h0M3.0 4.0h0L5.0 6.0");
     }
 
     #[test]
@@ -258,7 +259,7 @@ mod tests {
         assert_eq!([0.7, 1.0, 3.0, 42.0, 7_800.0].map(round_up), [1.0, 1.0, 5.0, 50.0, 10_000.0]);
         assert_eq!(
             ["0.25", "7,500", "10", "1,250,000"],
-            [0.25, 7_500.0, 10.0, 1_250_000.0].map(grouped).each_ref().map(String::as_str)
+            [0.25, 7_500.0, 10.0, 1_250_000.0].map(format_thousands).each_ref().map(String::as_str)
         );
     }
 }

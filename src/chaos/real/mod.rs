@@ -13,23 +13,23 @@
 
 mod cluster;
 mod disks;
-mod facts;
 mod gaps;
 mod html;
+mod injector;
+mod interrupt;
 mod load;
+mod namespaces;
 mod net;
+mod node_events;
 mod probe;
 mod processes;
 mod proxy;
 mod report;
 mod scenario;
-mod spaces;
-mod stop;
-mod storm;
 
+pub use interrupt::Interrupted;
 pub use report::Report;
-pub use scenario::{Ability, Fault, Network, Scenario, Who};
-pub use stop::Stopped;
+pub use scenario::{Capability, Fault, FaultTarget, Network, Scenario};
 
 use crate::chaos::{checker, history::History};
 use crate::{
@@ -38,14 +38,16 @@ use crate::{
     types::{Position, TopicName},
 };
 use anyhow::Context as _;
-use cluster::{Own, Target};
+use cluster::{ManagedCluster, Target};
 use disks::Disks;
-use facts::Facts;
-use html::Course;
+use html::Timeline;
+use injector::{FaultInjector, InjectionResults};
+use interrupt::wait_for_signal;
 use load::Load;
-use net::Net;
+use namespaces::Namespaces;
+use net::ClusterNetwork;
+use node_events::NodeEventFiles;
 use proxy::Proxies;
-use spaces::Spaces;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -53,8 +55,6 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use stop::stopped;
-use storm::{Done, Storm};
 use tokio::time::Instant;
 
 /// Arguments of a run on real nodes.
@@ -68,7 +68,7 @@ pub struct Args {
     pub minutes: Option<f64>,
     /// Fail if the machine lacks one of these capabilities, or no fault used it
     #[arg(long, value_enum, value_delimiter = ',', requires = "scenario")]
-    pub require: Vec<Ability>,
+    pub require: Vec<Capability>,
     /// Directory for the nodes' data and logs, kept afterwards [default: a temporary one, removed if the run passes]
     #[arg(long, value_name = "DIR", requires = "scenario")]
     pub dir: Option<PathBuf>,
@@ -88,13 +88,13 @@ pub struct Args {
     #[arg(skip)]
     pub key: Option<PathBuf>,
     /// The node to kill (SIGKILL)
-    #[arg(long, value_enum, default_value_t = Who::Leader, conflicts_with = "scenario")]
-    pub kill: Who,
+    #[arg(long, value_enum, default_value_t = FaultTarget::Leader, conflicts_with = "scenario")]
+    pub kill: FaultTarget,
     /// Time between kills
-    #[arg(long, default_value = "5s", value_parser = duration, conflicts_with = "scenario")]
+    #[arg(long, default_value = "5s", value_parser = parse_duration, conflicts_with = "scenario")]
     pub every: Duration,
     /// Duration of the run
-    #[arg(long = "for", default_value = "1m", value_parser = duration, conflicts_with = "scenario")]
+    #[arg(long = "for", default_value = "1m", value_parser = parse_duration, conflicts_with = "scenario")]
     pub total: Duration,
     /// Partitions of the load's topic
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u32).range(1..), conflicts_with = "scenario")]
@@ -117,7 +117,7 @@ pub struct Args {
 }
 
 /// Parses a duration such as `90s`, `2m`, `1h` or `500ms`.
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let number: u64 =
         text[..digits].parse().map_err(|_| format!("invalid duration {text:?}: expected a value such as 90s or 2m"))?;
@@ -128,16 +128,16 @@ fn duration(text: &str) -> Result<Duration, String> {
         "h" => 3_600_000,
         unit => return Err(format!("invalid time unit {unit:?}: expected ms, s, m or h")),
     };
-    let time = number.checked_mul(unit_ms).map(Duration::from_millis).filter(|time| *time <= TIME_MAX);
+    let time = number.checked_mul(unit_ms).map(Duration::from_millis).filter(|time| *time <= DURATION_MAX);
     time.ok_or_else(|| format!("invalid duration {text:?}: the maximum is one year"))
 }
 
 /// The error message for `--node-events` without a scenario.
-const FACTS_OF_SCENARIOS: &str = "--node-events requires a scenario: nodes must record their internal events from \
+const NODE_EVENTS_WITHOUT_SCENARIO: &str = "--node-events requires a scenario: nodes must record their internal events from \
     startup, and only a scenario starts its own nodes; pass a file from chaos/scenarios, or omit --node-events";
 
 /// Longest duration that an option accepts.
-const TIME_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
+const DURATION_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 
 /// Runs the load and the faults, and checks the result. Failures after the nodes started are in the report; after a
 /// signal there is no report.
@@ -145,9 +145,9 @@ const TIME_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 /// # Errors
 /// When there is no such cluster or scenario, the machine lacks a capability named by `--require`, or results cannot be
 /// written.
-pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
-    anyhow::ensure!(!args.facts || args.scenario.is_some(), FACTS_OF_SCENARIOS);
-    [Some(&args.html), args.history.as_ref()].into_iter().flatten().try_for_each(|path| try_to_write(path))?;
+pub async fn run(args: Args) -> anyhow::Result<Result<Report, Interrupted>> {
+    anyhow::ensure!(!args.facts || args.scenario.is_some(), NODE_EVENTS_WITHOUT_SCENARIO);
+    [Some(&args.html), args.history.as_ref()].into_iter().flatten().try_for_each(|path| ensure_writable(path))?;
 
     let scenario = match &args.scenario {
         Some(path) => Scenario::read(path)?,
@@ -162,32 +162,32 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
         },
     };
 
-    let (mut report, course) = match args.scenario {
+    let (mut report, timeline) = match args.scenario {
         // Dropping the future that owns the nodes kills them.
         Some(_) => tokio::select! {
             biased;
-            stopped = stopped() => return Ok(Err(stopped)),
-            ran = on_own_nodes(&args, &scenario, probe::refused) => ran?,
+            interrupted = wait_for_signal() => return Ok(Err(interrupted)),
+            result = run_on_managed_cluster(&args, &scenario, probe::unavailable_reason) => result?,
         },
         None => {
-            let target = Target::running(args.cluster.as_deref())?;
-            let load = begin(&args, &scenario, &target).await?;
+            let target = Target::find_running(args.cluster.as_deref())?;
+            let load = start_load(&args, &scenario, &target).await?;
             tokio::select! {
                 biased;
-                stopped = stopped() => {
+                interrupted = wait_for_signal() => {
                     // A second signal skips the cleanup.
                     tokio::select! {
-                        () = load.abandon() => {}
-                        _ = self::stopped() => {}
+                        () = load.clean_up_interrupted() => {}
+                        _ = self::wait_for_signal() => {}
                     }
-                    return Ok(Err(stopped));
+                    return Ok(Err(interrupted));
                 }
-                ran = storm(&args, &scenario, &target, args.total, load.clone(), BTreeSet::new()) => ran,
+                result = run_and_check(&args, &scenario, &target, args.total, load.clone(), BTreeSet::new()) => result,
             }
         }
     };
 
-    match std::fs::write(&args.html, html::page(&scenario.about, &report, &course)) {
+    match std::fs::write(&args.html, html::render_page(&scenario.about, &report, &timeline)) {
         Ok(()) => eprintln!("plots: {}", args.html.display()),
         Err(error) => report.failures.push(format!("failed to write {}: {error}", args.html.display())),
     }
@@ -195,7 +195,7 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
 }
 
 /// Checks before the run that a result file can be written. Leaves an existing file unchanged.
-fn try_to_write(path: &Path) -> anyhow::Result<()> {
+fn ensure_writable(path: &Path) -> anyhow::Result<()> {
     let is_new = !path.exists();
     let opened = std::fs::File::options().append(true).create(true).open(path);
     opened.with_context(|| format!("failed to write {}", path.display()))?;
@@ -206,12 +206,12 @@ fn try_to_write(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Name of the marker file that identifies a directory as created by a run, so that a later run may reuse it.
-const MARK: &str = ".highwater-chaos";
+const MARKER_FILE: &str = ".highwater-chaos";
 
 /// Returns the run's working directory, whose content the run may remove. The directory must be new, empty, or from an
 /// earlier run.
-fn folder(given: Option<&Path>) -> anyhow::Result<PathBuf> {
-    let Some(dir) = given else {
+fn prepare_work_dir(requested: Option<&Path>) -> anyhow::Result<PathBuf> {
+    let Some(dir) = requested else {
         let unique = highwater_raft::env::Env::real().random_u64();
         let dir = std::env::temp_dir().join(format!("highwater-chaos-{unique:016x}"));
         // Fails if the directory already exists.
@@ -220,7 +220,7 @@ fn folder(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     };
 
     std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
-    let is_free = dir.join(MARK).exists() || std::fs::read_dir(dir)?.next().is_none();
+    let is_free = dir.join(MARKER_FILE).exists() || std::fs::read_dir(dir)?.next().is_none();
     anyhow::ensure!(
         is_free,
         "{} contains files that are not from an earlier run; choose a new or empty directory with --dir",
@@ -231,54 +231,55 @@ fn folder(given: Option<&Path>) -> anyhow::Result<PathBuf> {
 
 /// Starts a cluster and runs a scenario on it. `unavailable_reason` returns why the machine lacks a capability, if it
 /// does.
-async fn on_own_nodes(
+async fn run_on_managed_cluster(
     args: &Args,
     scenario: &Scenario,
-    refused: impl AsyncFn(Ability, &Path) -> Option<String>,
-) -> anyhow::Result<(Report, Course)> {
-    let folder = folder(args.dir.as_deref())?;
-    let without = probe::probe(scenario, &args.require, &folder, refused).await?;
-    std::fs::write(folder.join(MARK), "")?;
+    unavailable_reason: impl AsyncFn(Capability, &Path) -> Option<String>,
+) -> anyhow::Result<(Report, Timeline)> {
+    let dir = prepare_work_dir(args.dir.as_deref())?;
+    let unavailable = probe::find_unavailable(scenario, &args.require, &dir, unavailable_reason).await?;
+    std::fs::write(dir.join(MARKER_FILE), "")?;
 
-    let needed: BTreeSet<Ability> = scenario.needs().into_iter().filter(|n| !without.contains_key(n)).collect();
-    let disks = match needed.iter().any(|ability| ability.is_of_disks()) {
-        true => Some(Disks::make(&folder, scenario.nodes).await?),
+    let needed: BTreeSet<Capability> =
+        scenario.required_capabilities().into_iter().filter(|n| !unavailable.contains_key(n)).collect();
+    let disks = match needed.iter().any(|capability| capability.needs_disks()) {
+        true => Some(Disks::create(&dir, scenario.nodes).await?),
         false => None,
     };
-    let clocks = needed.contains(&Ability::Clock);
-    let net = match needed.contains(&Ability::Netns) {
-        true => Net::Spaces(Spaces::make(scenario.nodes)?),
-        false => Net::Proxies(Proxies::new()),
+    let clocks = needed.contains(&Capability::Clock);
+    let net = match needed.contains(&Capability::Netns) {
+        true => ClusterNetwork::Namespaces(Namespaces::create(scenario.nodes)?),
+        false => ClusterNetwork::Proxies(Proxies::new()),
     };
-    let facts = args.facts.then(|| Facts::make(&folder)).transpose()?;
-    let own = Own::make(&folder, (scenario, args.port), net, disks, clocks, facts).await?;
-    let target = Target::Own(Box::new(own));
+    let node_events = args.facts.then(|| NodeEventFiles::create(&dir)).transpose()?;
+    let managed = ManagedCluster::create(&dir, (scenario, args.port), net, disks, clocks, node_events).await?;
+    let target = Target::Managed(Box::new(managed));
 
-    let total = Duration::from_secs_f64(60.0 * args.minutes.unwrap_or(scenario.minutes));
-    let (mut report, course) = match begin(args, scenario, &target).await {
-        Ok(load) => storm(args, scenario, &target, total, load, without.keys().copied().collect()).await,
-        Err(error) => (Report::failed(&error), Course::default()),
+    let duration = Duration::from_secs_f64(60.0 * args.minutes.unwrap_or(scenario.minutes));
+    let (mut report, timeline) = match start_load(args, scenario, &target).await {
+        Ok(load) => run_and_check(args, scenario, &target, duration, load, unavailable.keys().copied().collect()).await,
+        Err(error) => (Report::failed(&error), Timeline::default()),
     };
 
     drop(target);
-    report.require(&args.require);
-    report.not_applied = without.iter().map(|(ability, why)| format!("{ability:?}: {why}")).collect();
-    match report.is_good() && args.dir.is_none() {
-        true => std::fs::remove_dir_all(&folder)?,
-        false => eprintln!("logs and data are in {}", folder.display()),
+    report.check_required(&args.require);
+    report.not_applied = unavailable.iter().map(|(capability, reason)| format!("{capability:?}: {reason}")).collect();
+    match report.passed() && args.dir.is_none() {
+        true => std::fs::remove_dir_all(&dir)?,
+        false => eprintln!("logs and data are in {}", dir.display()),
     }
-    Ok((report, course))
+    Ok((report, timeline))
 }
 
 /// Connects to the cluster, after starting its nodes if the run owns them, and creates the load's topic.
-async fn begin(args: &Args, scenario: &Scenario, target: &Target) -> anyhow::Result<Rc<Load>> {
-    if let Target::Own(own) = target {
-        own.start().await?;
+async fn start_load(args: &Args, scenario: &Scenario, target: &Target) -> anyhow::Result<Rc<Load>> {
+    if let Target::Managed(managed) = target {
+        managed.start().await?;
     }
 
-    let cluster = target.file()?;
-    let shown = args.certificate.as_deref().zip(args.key.as_deref());
-    let identity = shown.map(|(certificate, key)| Identity::read(certificate, key)).transpose()?;
+    let cluster = target.cluster_file()?;
+    let identity_files = args.certificate.as_deref().zip(args.key.as_deref());
+    let identity = identity_files.map(|(certificate, key)| Identity::read(certificate, key)).transpose()?;
     let tls = tls::client_config(&Roots::read(&cluster.ca)?, identity.as_ref())?;
     let dialer: Arc<dyn Dialer> = Arc::new(QuicDialer::new(tls)?);
     let connect = || {
@@ -286,72 +287,73 @@ async fn begin(args: &Args, scenario: &Scenario, target: &Target) -> anyhow::Res
         cluster.addresses().into_iter().fold(builder, Builder::bootstrap).connect()
     };
     let client = connect().await?;
-    let onlooker = connect().await?;
-    target.learn(&client).await?;
+    let observer_client = connect().await?;
+    target.discover_nodes(&client).await?;
 
     let unique = highwater_raft::env::Env::real().random_u64();
     let topic: TopicName = format!("chaos-{unique:016x}").parse()?;
-    let load = Load::new([client, onlooker], dialer, topic, scenario.partitions);
-    load.create().await?;
+    let load = Load::new([client, observer_client], dialer, topic, scenario.partitions);
+    load.create_topic().await?;
     Ok(Rc::new(load))
 }
 
-async fn storm(
+async fn run_and_check(
     args: &Args,
     scenario: &Scenario,
     target: &Target,
-    total: Duration,
+    duration: Duration,
     load: Rc<Load>,
-    without: BTreeSet<Ability>,
-) -> (Report, Course) {
-    let mut storm = Storm::new(scenario, target, &load, without);
-    let ended = under_load(scenario, target, &load, &mut storm, total).await;
-    let looked = storm.look();
-    let Done { gaps, faults, mut failures } = storm.done;
+    unavailable: BTreeSet<Capability>,
+) -> (Report, Timeline) {
+    let mut injector = FaultInjector::new(scenario, target, &load, unavailable);
+    let load_result = inject_under_load(scenario, target, &load, &mut injector, duration).await;
+    let restart_result = injector.restart_exited_nodes();
+    let InjectionResults { gaps, faults, mut failures } = injector.results;
 
-    let mut history = load.history();
-    let heard = hear(target, &mut history, load.begun_us()).await;
-    let written = args.history.as_deref().map_or(Ok(()), |path| write(&history, path));
-    let (facts, heard) = heard.map_or_else(|error| (0, Err(error)), |facts| (facts, Ok(())));
-    let failed = [ended, looked, heard, written].into_iter().filter_map(Result::err);
+    let mut history = load.take_history();
+    let merge_result = merge_node_events(target, &mut history, load.started_at_us()).await;
+    let write_result = args.history.as_deref().map_or(Ok(()), |path| write_history(&history, path));
+    let (node_events, merge_result) =
+        merge_result.map_or_else(|error| (0, Err(error)), |node_events| (node_events, Ok(())));
+    let failed = [load_result, restart_result, merge_result, write_result].into_iter().filter_map(Result::err);
     failures.extend(failed.map(|error| format!("{error:#}")));
 
-    let (gap_p50_ms, gap_max_ms) = gaps.summary(&load.acks(), load.end());
+    let (gap_p50_ms, gap_max_ms) = gaps.summary(&load.acks(), load.stopped_at());
     let report = Report {
-        seconds: (load.end() - load.begun()).as_secs_f64(),
+        seconds: (load.stopped_at() - load.started_at()).as_secs_f64(),
         faults,
-        facts,
-        jobs_done: scenario.queue.map(|_| checker::jobs_done(&history.events)),
-        datagrams_lost: target.own().map_or(0, |own| own.net.dropped()),
+        node_events,
+        jobs_done: scenario.queue.map(|_| checker::count_done_jobs(&history.events)),
+        datagrams_lost: target.managed().map_or(0, |managed| managed.net.dropped()),
         failures,
-        failovers: gaps.count(),
+        failovers: gaps.failover_count(),
         gap_p50_ms,
         gap_max_ms,
-        ..Report::of(checker::check(&history))
+        ..Report::from_verdict(checker::check(&history))
     };
-    (report, Course::of(&history, load.acked_at()))
+    (report, Timeline::new(&history, load.ack_samples()))
 }
 
 /// Stops the nodes and merges their internal events into the history; returns the number of those events.
-async fn hear(target: &Target, history: &mut History, begun_us: u64) -> anyhow::Result<u64> {
-    let Target::Own(own) = target else { return Ok(0) };
-    let Some(facts) = &own.facts else { return Ok(0) };
-    own.end().await?;
-    facts.merge_into(history, begun_us)
+async fn merge_node_events(target: &Target, history: &mut History, origin_us: u64) -> anyhow::Result<u64> {
+    let Target::Managed(managed) = target else { return Ok(0) };
+    let Some(node_events) = &managed.node_events else { return Ok(0) };
+    managed.kill_all().await?;
+    node_events.merge_into(history, origin_us)
 }
 
-fn write(history: &History, path: &Path) -> anyhow::Result<()> {
+fn write_history(history: &History, path: &Path) -> anyhow::Result<()> {
     let file = std::fs::File::create(path).with_context(|| format!("failed to write {}", path.display()))?;
     Ok(history.write(&mut std::io::BufWriter::new(file))?)
 }
 
 /// Runs producers and readers during the faults, then reads everything again.
-async fn under_load(
+async fn inject_under_load(
     scenario: &Scenario,
     target: &Target,
     load: &Rc<Load>,
-    storm: &mut Storm<'_>,
-    total: Duration,
+    injector: &mut FaultInjector<'_>,
+    duration: Duration,
 ) -> anyhow::Result<()> {
     let mut producers = tokio::task::JoinSet::new();
     for process in 1..=scenario.producers {
@@ -362,36 +364,42 @@ async fn under_load(
     for process in 101..=102 {
         readers.spawn_local(load.clone().consume(process));
     }
-    readers.spawn_local(load.clone().read(201));
-    readers.spawn_local(load.clone().watch(202));
+    readers.spawn_local(load.clone().run_standalone_reader(201));
+    readers.spawn_local(load.clone().watch_offsets(202));
     if let Some(mode) = scenario.queue {
-        readers.spawn_local(load.clone().work(mode, target.file()?.addresses()));
+        readers.spawn_local(load.clone().run_queue_workload(mode, target.cluster_file()?.addresses()));
     }
 
-    storm.run(Instant::now() + total).await?;
+    injector.run(Instant::now() + duration).await?;
     load.stop();
-    while let Some(ended) = producers.join_next().await {
-        ended.context("a producer panicked")??;
+    while let Some(result) = producers.join_next().await {
+        result.context("a producer panicked")??;
     }
 
-    let silent = gaps::silent(&load.acks(), scenario.partitions, storm.done.gaps.calm_since()).into_iter();
-    let told = |partition| format!("partition {partition} acknowledged no record sent after the last fault");
-    storm.done.failures.extend(silent.map(told));
+    let unrecovered =
+        gaps::unrecovered_partitions(&load.acks(), scenario.partitions, injector.results.gaps.fault_free_since())
+            .into_iter();
+    let describe = |partition| format!("partition {partition} acknowledged no record sent after the last fault");
+    injector.results.failures.extend(unrecovered.map(describe));
 
-    let stalled = storm.done.gaps.longest_calm_wait(&load.acks()).filter(|(_, wait)| *wait > gaps::CALM_WAIT_MAX);
-    let told =
+    let stalled = injector
+        .results
+        .gaps
+        .longest_fault_free_wait(&load.acks())
+        .filter(|(_, wait)| *wait > gaps::FAULT_FREE_WAIT_MAX);
+    let describe =
         |(partition, wait)| format!("a record of partition {partition} waited {wait:.1?} while no fault was active");
-    storm.done.failures.extend(stalled.map(told));
+    injector.results.failures.extend(stalled.map(describe));
 
-    storm.done.failures.extend(load.catch_up().await?);
-    while let Some(ended) = readers.join_next().await {
-        ended.context("a reader panicked")??;
+    injector.results.failures.extend(load.wait_for_readers().await?);
+    while let Some(result) = readers.join_next().await {
+        result.context("a reader panicked")??;
     }
     load.finish().await
 }
 
 /// Returns the end offsets of the topic, once every partition responds.
-async fn ends(client: &Client, topic: &TopicName) -> anyhow::Result<BTreeMap<u32, u64>> {
+async fn end_offsets(client: &Client, topic: &TopicName) -> anyhow::Result<BTreeMap<u32, u64>> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         match client.admin().list_offsets(topic, Position::Latest).await {
@@ -406,9 +414,9 @@ async fn ends(client: &Client, topic: &TopicName) -> anyhow::Result<BTreeMap<u32
 
 /// Reports a skipped test. Writes to stderr directly, since the test harness captures only the print macros.
 #[cfg(test)]
-fn not_run(why: &str) {
+fn report_skipped(reason: &str) {
     use std::io::Write as _;
-    let line = format!("not run: {}: {why}\n", std::thread::current().name().unwrap_or("a test"));
+    let line = format!("not run: {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
@@ -423,101 +431,101 @@ mod tests {
         args: Args,
     }
 
-    fn args(words: &[&str]) -> Args {
-        Command::try_parse_from([&["run"], words].concat()).unwrap().args
+    fn parse_args(argv: &[&str]) -> Args {
+        Command::try_parse_from([&["run"], argv].concat()).unwrap().args
     }
 
     #[tokio::test]
-    async fn a_scenario_has_what_is_required_of_it() {
+    async fn requiring_capability_unused_by_scenario_fails() {
         let dir = tempfile::tempdir().unwrap();
-        let words = [&kills().0, "--require", "disk-full", "--dir", dir.path().to_str().unwrap()];
-        let error = run(args(&words)).await.unwrap_err().to_string();
+        let argv = [&kills_scenario().0, "--require", "disk-full", "--dir", dir.path().to_str().unwrap()];
+        let error = run(parse_args(&argv)).await.unwrap_err().to_string();
         assert_eq!(error, "DiskFull is required, but the scenario does not use it");
     }
 
     #[test]
-    fn a_folder_in_use_stays_as_it_is() {
+    fn work_dir_with_unrelated_files_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("node-1.toml"), "mine").unwrap();
-        let refused = folder(Some(dir.path())).unwrap_err().to_string();
-        assert!(refused.contains("choose a new or empty directory"), "{refused}");
-        std::fs::write(dir.path().join(MARK), "").unwrap();
-        folder(Some(dir.path())).unwrap();
-        folder(Some(&dir.path().join("new"))).unwrap();
+        let error = prepare_work_dir(Some(dir.path())).unwrap_err().to_string();
+        assert!(error.contains("choose a new or empty directory"), "{error}");
+        std::fs::write(dir.path().join(MARKER_FILE), "").unwrap();
+        prepare_work_dir(Some(dir.path())).unwrap();
+        prepare_work_dir(Some(&dir.path().join("new"))).unwrap();
     }
 
-    async fn no_disks(_: Ability, _: &Path) -> Option<String> {
+    async fn no_disks(_: Capability, _: &Path) -> Option<String> {
         Some("no loop devices".into())
     }
 
     #[tokio::test]
-    async fn what_is_required_and_not_possible_here_fails_the_run() {
+    async fn unavailable_required_capability_fails_run() {
         let dir = tempfile::tempdir().unwrap();
         let power = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios/power.toml");
-        let words = [power.to_str().unwrap(), "--require", "power-loss", "--dir", dir.path().to_str().unwrap()];
-        let ran = on_own_nodes(&args(&words), &Scenario::read(&power).unwrap(), no_disks).await;
-        let error = ran.err().unwrap().to_string();
+        let argv = [power.to_str().unwrap(), "--require", "power-loss", "--dir", dir.path().to_str().unwrap()];
+        let result = run_on_managed_cluster(&parse_args(&argv), &Scenario::read(&power).unwrap(), no_disks).await;
+        let error = result.err().unwrap().to_string();
         assert_eq!(error, "PowerLoss is required, but unavailable on this machine: no loop devices");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the run must not have started");
     }
 
     #[tokio::test]
-    async fn facts_of_a_cluster_that_runs_are_refused_with_the_reason() {
+    async fn node_events_flag_requires_scenario() {
         for flag in ["--node-events", "--facts"] {
-            let error = run(args(&[flag])).await.unwrap_err().to_string();
+            let error = run(parse_args(&[flag])).await.unwrap_err().to_string();
             assert!(error.starts_with("--node-events requires a scenario"), "{flag}: {error}");
         }
     }
 
     #[tokio::test]
-    async fn files_that_cannot_be_written_are_refused_before_anything_is_begun() {
+    async fn unwritable_output_files_are_rejected_before_run_starts() {
         let dir = tempfile::tempdir().unwrap();
         let nodes = dir.path().join("nodes");
-        let kept = dir.path().join("kept.html");
-        std::fs::write(&kept, "from the previous run").unwrap();
-        let (scenario, port) = kills();
+        let existing = dir.path().join("kept.html");
+        std::fs::write(&existing, "from the previous run").unwrap();
+        let (scenario, port) = kills_scenario();
         let missing = dir.path().join("missing/file");
 
         for (flag, other) in [("--html", "--history"), ("--history", "--html")] {
-            let words = [&scenario, "--port", &port, "--dir", nodes.to_str().unwrap(), flag, missing.to_str().unwrap()];
-            let words = [&words[..], &[other, kept.to_str().unwrap()]].concat();
-            let ran = tokio::task::LocalSet::new().run_until(run(args(&words))).await;
-            let said = ran.map(|_| "the run succeeded").unwrap_err().to_string();
-            assert!(said.starts_with(&format!("failed to write {}", missing.display())), "{flag}: {said}");
+            let argv = [&scenario, "--port", &port, "--dir", nodes.to_str().unwrap(), flag, missing.to_str().unwrap()];
+            let argv = [&argv[..], &[other, existing.to_str().unwrap()]].concat();
+            let result = tokio::task::LocalSet::new().run_until(run(parse_args(&argv))).await;
+            let error = result.map(|_| "the run succeeded").unwrap_err().to_string();
+            assert!(error.starts_with(&format!("failed to write {}", missing.display())), "{flag}: {error}");
         }
 
-        assert_eq!(std::fs::read_to_string(&kept).unwrap(), "from the previous run");
+        assert_eq!(std::fs::read_to_string(&existing).unwrap(), "from the previous run");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "the run must not have started");
     }
 
     #[test]
-    fn words_that_make_no_load_are_refused() {
-        for words in
+    fn invalid_load_arguments_are_rejected() {
+        for argv in
             [["--partitions", "0"], ["--producers", "0"], ["--for", "18446744073709551615h"], ["--every", "9000h"]]
         {
-            assert!(Command::try_parse_from([&["run"], &words[..]].concat()).is_err(), "{words:?}");
+            assert!(Command::try_parse_from([&["run"], &argv[..]].concat()).is_err(), "{argv:?}");
         }
-        let times = ["500ms", "90", "90s", "2m", "1h"].map(|text| duration(text).unwrap().as_millis());
+        let times = ["500ms", "90", "90s", "2m", "1h"].map(|text| parse_duration(text).unwrap().as_millis());
         assert_eq!(times, [500, 90_000, 90_000, 120_000, 3_600_000]);
     }
 
     /// Returns a scenario that needs no privileges, and a free first port for its nodes.
-    fn kills() -> (String, String) {
+    fn kills_scenario() -> (String, String) {
         let scenario = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios/kills.toml");
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         (scenario.to_str().unwrap().to_owned(), (socket.local_addr().unwrap().port() - 30).to_string())
     }
 
     #[tokio::test]
-    async fn nodes_that_never_serve_are_a_report_with_a_page() {
+    async fn node_startup_failure_produces_report_and_html_page() {
         let dir = tempfile::tempdir().unwrap();
         let html = dir.path().join("page.html");
-        let (scenario, port) = kills();
-        let words =
+        let (scenario, port) = kills_scenario();
+        let argv =
             [&scenario, "--port", &port, "--dir", dir.path().to_str().unwrap(), "--html", html.to_str().unwrap()];
         // The test binary is not a node, so the spawned processes exit at once.
-        let report = tokio::task::LocalSet::new().run_until(run(args(&words))).await.unwrap().unwrap();
-        assert!(!report.is_good() && report.failures[0].contains("exited during startup"), "{report:?}");
+        let report = tokio::task::LocalSet::new().run_until(run(parse_args(&argv))).await.unwrap().unwrap();
+        assert!(!report.passed() && report.failures[0].contains("exited during startup"), "{report:?}");
         assert!(std::fs::read_to_string(html).unwrap().contains("exited during startup"));
     }
 }

@@ -1,7 +1,7 @@
 //! Probes for the capabilities of this machine: the features that some faults need, such as loop devices, namespaces or
 //! libfaketime.
 
-use super::{cluster, disks::Disks, scenario::Ability, scenario::Scenario, spaces};
+use super::{cluster, disks::Disks, namespaces, scenario::Capability, scenario::Scenario};
 use anyhow::Context as _;
 use highwater_raft::env::Env;
 use std::{collections::BTreeMap, os::unix::fs::FileExt as _, path::Path};
@@ -11,98 +11,102 @@ use tokio::process::Command;
 ///
 /// # Errors
 /// When a missing capability is required, or a required one is not needed by the scenario.
-pub(super) async fn probe(
+pub(super) async fn find_unavailable(
     scenario: &Scenario,
-    require: &[Ability],
-    folder: &Path,
-    refused: impl AsyncFn(Ability, &Path) -> Option<String>,
-) -> anyhow::Result<BTreeMap<Ability, String>> {
-    let needs = scenario.needs();
-    for ability in require {
-        anyhow::ensure!(needs.contains(ability), "{ability:?} is required, but the scenario does not use it");
+    require: &[Capability],
+    dir: &Path,
+    unavailable_reason: impl AsyncFn(Capability, &Path) -> Option<String>,
+) -> anyhow::Result<BTreeMap<Capability, String>> {
+    let needs = scenario.required_capabilities();
+    for capability in require {
+        anyhow::ensure!(needs.contains(capability), "{capability:?} is required, but the scenario does not use it");
     }
 
-    let mut without = BTreeMap::new();
-    for ability in needs {
-        if let Some(why) = refused(ability, folder).await {
+    let mut unavailable = BTreeMap::new();
+    for capability in needs {
+        if let Some(reason) = unavailable_reason(capability, dir).await {
             anyhow::ensure!(
-                !require.contains(&ability),
-                "{ability:?} is required, but unavailable on this machine: {why}"
+                !require.contains(&capability),
+                "{capability:?} is required, but unavailable on this machine: {reason}"
             );
-            without.insert(ability, why);
+            unavailable.insert(capability, reason);
         }
     }
-    Ok(without)
+    Ok(unavailable)
 }
 
 /// Probes a capability; returns why it is unavailable, or `None` if it works.
-pub(super) async fn refused(ability: Ability, folder: &Path) -> Option<String> {
-    let tried = match ability {
-        Ability::Netns => return spaces::refused(),
-        Ability::Delay => return spaces::no_delay(),
-        Ability::Clock => match cluster::fake_clock() {
-            Some(library) => try_clock(&library, &folder.join("clock")).await,
+pub(super) async fn unavailable_reason(capability: Capability, dir: &Path) -> Option<String> {
+    let result = match capability {
+        Capability::Netns => return namespaces::unavailable_reason(),
+        Capability::Delay => return namespaces::delay_unavailable_reason(),
+        Capability::Clock => match cluster::find_libfaketime() {
+            Some(library) => probe_clock(&library, &dir.join("clock")).await,
             None => Err(anyhow::anyhow!("libfaketime is not installed (package faketime)")),
         },
-        Ability::PowerLoss | Ability::FsyncError | Ability::DiskFull => {
+        Capability::PowerLoss | Capability::FsyncError | Capability::DiskFull => {
             if !rustix::process::geteuid().is_root() {
                 return Some("mounting file systems requires root".into());
             }
-            let probe = folder.join("probe");
-            let tried = try_disk(&probe, if ability == Ability::FsyncError { fails } else { forgets }).await;
-            let _ = std::fs::remove_dir_all(&probe);
-            tried
+            let probe_dir = dir.join("probe");
+            let result = probe_disk(
+                &probe_dir,
+                if capability == Capability::FsyncError { inject_sync_error } else { inject_power_loss },
+            )
+            .await;
+            let _ = std::fs::remove_dir_all(&probe_dir);
+            result
         }
     };
 
-    tried.err().map(|error| format!("{error:#}"))
+    result.err().map(|error| format!("{error:#}"))
 }
 
 /// Checks that a process under libfaketime sees a shifted clock.
-async fn try_clock(library: &Path, file: &Path) -> anyhow::Result<()> {
+async fn probe_clock(library: &Path, file: &Path) -> anyhow::Result<()> {
     const AHEAD_S: u64 = 1_000_000;
-    cluster::set_clock(file, i64::try_from(AHEAD_S)?)?;
+    cluster::write_clock_offset(file, i64::try_from(AHEAD_S)?)?;
     let mut date = Command::new("date");
-    cluster::with_clock(&mut date, library, file);
+    cluster::use_fake_clock(&mut date, library, file);
 
     let output = date.arg("+%s").output().await.context("failed to run `date`")?;
     let printed: u64 =
         String::from_utf8_lossy(&output.stdout).trim().parse().context("`date` did not print a number")?;
-    let due = Env::real().now_ms() / 1_000 + AHEAD_S;
-    anyhow::ensure!(printed.abs_diff(due) < 60, "preloading {} did not shift the clock", library.display());
+    let expected = Env::real().now_ms() / 1_000 + AHEAD_S;
+    anyhow::ensure!(printed.abs_diff(expected) < 60, "preloading {} did not shift the clock", library.display());
     Ok(())
 }
 
 /// Creates a disk in `probe_dir`, applies the fault `inject`, and checks that the disk can be remounted and has no file
 /// `lost`.
-async fn try_disk(probe: &Path, harm: impl FnOnce(&Disks) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    std::fs::create_dir_all(probe)?;
-    let disks = Disks::make(probe, 1).await?;
-    let harmed = harm(&disks);
+async fn probe_disk(probe_dir: &Path, inject: impl FnOnce(&Disks) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    std::fs::create_dir_all(probe_dir)?;
+    let disks = Disks::create(probe_dir, 1).await?;
+    let injected = inject(&disks);
     let restored = disks.restore(1).await;
-    let was_lost = !disks.at(1).join("lost").exists();
+    let was_lost = !disks.mount_point(1).join("lost").exists();
     drop(disks);
 
-    harmed.and(restored)?;
+    injected.and(restored)?;
     anyhow::ensure!(was_lost, "an unsynced file survived the fault");
     Ok(())
 }
 
-fn forgets(disks: &Disks) -> anyhow::Result<()> {
-    std::fs::write(disks.at(1).join("lost"), "not synced")?;
-    disks.cut(1)
+fn inject_power_loss(disks: &Disks) -> anyhow::Result<()> {
+    std::fs::write(disks.mount_point(1).join("lost"), "not synced")?;
+    disks.cut_power(1)
 }
 
 /// Content of the probe's file, which is synced before the disk is made to fail.
 const SYNCED: [u8; 8192] = [b'.'; 8192];
 
 /// Checks that a failed disk fails syncs but not writes, on a file that does not grow, like the write-ahead log's.
-fn fails(disks: &Disks) -> anyhow::Result<()> {
-    let file = std::fs::File::create(disks.at(1).join("kept"))?;
+fn inject_sync_error(disks: &Disks) -> anyhow::Result<()> {
+    let file = std::fs::File::create(disks.mount_point(1).join("kept"))?;
     file.write_all_at(&SYNCED, 0)?;
     file.sync_all()?;
 
-    disks.fail(1)?;
+    disks.fail_io(1)?;
     file.write_all_at(b"here", 0).context("the write failed, but only its sync should fail")?;
     let error = file.sync_data().err().context("a sync succeeded on a failed device")?;
     anyhow::ensure!(
@@ -115,49 +119,50 @@ fn fails(disks: &Disks) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chaos::real::not_run;
+    use crate::chaos::real::report_skipped;
 
-    async fn no_clock(what: Ability, _: &Path) -> Option<String> {
-        (what == Ability::Clock).then(|| "no faketime".into())
+    async fn no_clock(capability: Capability, _: &Path) -> Option<String> {
+        (capability == Capability::Clock).then(|| "no faketime".into())
     }
 
     #[tokio::test]
-    async fn what_is_not_required_is_left_out_with_the_reason() {
+    async fn unavailable_capability_is_skipped_unless_required() {
         let power = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios/power.toml");
         let scenario = Scenario::read(&power).unwrap();
-        let here = Path::new(".");
-        let without = probe(&scenario, &[Ability::PowerLoss], here, no_clock).await.unwrap();
-        assert_eq!(without, BTreeMap::from([(Ability::Clock, "no faketime".to_owned())]));
-        let error = probe(&scenario, &[Ability::PowerLoss, Ability::Clock], here, no_clock).await.unwrap_err();
+        let dir = Path::new(".");
+        let unavailable = find_unavailable(&scenario, &[Capability::PowerLoss], dir, no_clock).await.unwrap();
+        assert_eq!(unavailable, BTreeMap::from([(Capability::Clock, "no faketime".to_owned())]));
+        let error =
+            find_unavailable(&scenario, &[Capability::PowerLoss, Capability::Clock], dir, no_clock).await.unwrap_err();
         assert_eq!(error.to_string(), "Clock is required, but unavailable on this machine: no faketime");
     }
 
     #[tokio::test]
-    async fn a_library_that_changes_no_clock_is_refused() {
+    async fn clock_probe_rejects_ineffective_library() {
         let dir = tempfile::tempdir().unwrap();
         let library = dir.path().join("libfaketime.so.1");
         std::fs::write(&library, "").unwrap();
-        let error = try_clock(&library, &dir.path().join("clock")).await.unwrap_err().to_string();
+        let error = probe_clock(&library, &dir.path().join("clock")).await.unwrap_err().to_string();
         assert!(error.contains("did not shift the clock"), "{error}");
-        match cluster::fake_clock() {
-            Some(library) => try_clock(&library, &dir.path().join("clock")).await.unwrap(),
-            None => not_run("faketime is not installed"),
+        match cluster::find_libfaketime() {
+            Some(library) => probe_clock(&library, &dir.path().join("clock")).await.unwrap(),
+            None => report_skipped("faketime is not installed"),
         }
     }
 
     /// Checks that a failed disk fails syncs but not writes, and keeps only synced data. Needs root; reports that it
     /// was skipped otherwise.
     #[tokio::test]
-    async fn a_disk_fails_by_its_syncs_alone() {
+    async fn failed_disk_fails_syncs_but_not_writes() {
         let dir = tempfile::tempdir().unwrap();
-        let disks = match Disks::make(dir.path(), 1).await {
+        let disks = match Disks::create(dir.path(), 1).await {
             Ok(disks) => disks,
-            Err(error) => return not_run(&format!("{error:#}")),
+            Err(error) => return report_skipped(&format!("{error:#}")),
         };
-        fails(&disks).unwrap();
+        inject_sync_error(&disks).unwrap();
         disks.restore(1).await.unwrap();
-        let kept = std::fs::read(disks.at(1).join("kept")).unwrap();
-        assert!(kept == SYNCED, "the file must contain the synced data and none of the later writes");
+        let content = std::fs::read(disks.mount_point(1).join("kept")).unwrap();
+        assert!(content == SYNCED, "the file must contain the synced data and none of the later writes");
         drop(disks);
     }
 }

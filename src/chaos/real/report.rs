@@ -4,7 +4,7 @@
 //! that led a partition; its write gap is the longest time without an acknowledgement in any partition that the node
 //! led.
 
-use super::Ability;
+use super::Capability;
 use crate::chaos::checker::{Anomaly, Verdict};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -32,7 +32,8 @@ pub struct Report {
     /// Number of injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
     /// Number of the nodes' internal events that were checked along with the clients' events.
-    pub facts: u64,
+    #[serde(rename = "facts")]
+    pub node_events: u64,
     /// Number of jobs that workers completed, if the run had a work queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jobs_done: Option<usize>,
@@ -54,7 +55,7 @@ pub struct Report {
 
 impl Report {
     /// Builds a report from the checker's verdict.
-    pub(super) fn of(verdict: Verdict) -> Self {
+    pub(super) fn from_verdict(verdict: Verdict) -> Self {
         let lost = verdict.count("lost write") + verdict.count("unseen");
         let duplicated = verdict.count("duplicate");
         let reordered = verdict.count("reordered");
@@ -79,21 +80,23 @@ impl Report {
 
     /// Adds a failure for each capability (machine feature, such as namespaces) that `--require` names and no injected
     /// fault used.
-    pub(super) fn require(&mut self, required: &[Ability]) {
-        let undone =
-            required.iter().filter(|ability| ability.faults().iter().all(|kind| !self.faults.contains_key(kind)));
-        self.failures.extend(undone.map(|ability| format!("{ability:?} is required, but no injected fault used it")));
+    pub(super) fn check_required(&mut self, required: &[Capability]) {
+        let unused = required
+            .iter()
+            .filter(|capability| capability.fault_names().iter().all(|kind| !self.faults.contains_key(kind)));
+        self.failures
+            .extend(unused.map(|capability| format!("{capability:?} is required, but no injected fault used it")));
     }
 
     /// Whether the run passed. Sends may fail or be late only if there were faults.
-    pub fn is_good(&self) -> bool {
-        let is_whole = self.lost + self.duplicated + self.reordered + self.other == 0;
+    pub fn passed(&self) -> bool {
+        let is_intact = self.lost + self.duplicated + self.reordered + self.other == 0;
         let is_explained = !self.faults.is_empty() || self.failed + self.late == 0;
-        is_whole && is_explained && self.failures.is_empty() && self.acked > 0 && self.jobs_done != Some(0)
+        is_intact && is_explained && self.failures.is_empty() && self.acked > 0 && self.jobs_done != Some(0)
     }
 
     /// Formats a one-line summary.
-    pub fn line(&self) -> String {
+    pub fn summary_line(&self) -> String {
         format!(
             "acked {} · read {} · lost {} · duplicated {} · reordered {} · other {} · failovers {} · \
              write gap p50 {:.1} s max {:.1} s · failed sends {} · late sends {}",
@@ -112,16 +115,16 @@ impl Report {
     }
 
     /// Summarizes the injected faults.
-    pub fn faults_done(&self) -> String {
-        let mut faults_done: Vec<String> = self.faults.iter().map(|(kind, times)| format!("{kind} {times}")).collect();
+    pub fn fault_summary(&self) -> String {
+        let mut parts: Vec<String> = self.faults.iter().map(|(kind, times)| format!("{kind} {times}")).collect();
         if self.datagrams_lost > 0 {
-            faults_done.push(format!("{} datagrams lost", self.datagrams_lost));
+            parts.push(format!("{} datagrams lost", self.datagrams_lost));
         }
-        if self.facts > 0 {
-            faults_done.push(format!("{} node events", self.facts));
+        if self.node_events > 0 {
+            parts.push(format!("{} node events", self.node_events));
         }
-        faults_done.extend(self.jobs_done.map(|jobs| format!("{jobs} jobs done")));
-        faults_done.join(" · ")
+        parts.extend(self.jobs_done.map(|jobs| format!("{jobs} jobs done")));
+        parts.join(" · ")
     }
 }
 
@@ -130,53 +133,53 @@ mod tests {
     use super::*;
     use crate::chaos::{
         checker,
-        history::{History, What},
+        history::{EventKind, History},
     };
 
     #[test]
-    fn what_is_above_the_last_that_was_read_is_lost() {
+    fn acked_records_above_last_read_offset_count_as_lost() {
         let mut history = History::default();
         for (at, value) in (0u64..).zip(10..14) {
-            history.push(at, 1, What::Send { partition: 0, value });
-            history.push(at, 1, What::SendOk { partition: 0, value, offset: at, epoch: 1 });
+            history.push(at, 1, EventKind::Send { partition: 0, value });
+            history.push(at, 1, EventKind::SendOk { partition: 0, value, offset: at, epoch: 1 });
         }
         // Of offsets 0 to 3, two are missing: one below the last offset read, one above it.
-        history.push(9, 0, What::Final { partition: 0, start: 0, records: vec![(0, 10), (2, 12)] });
+        history.push(9, 0, EventKind::FinalRead { partition: 0, start: 0, records: vec![(0, 10), (2, 12)] });
 
-        let report = Report::of(checker::check(&history));
+        let report = Report::from_verdict(checker::check(&history));
         assert_eq!((report.acked, report.read, report.lost, report.other), (4, 2, 2, 1), "{:?}", report.evidence);
-        assert!(report.line().contains("lost 2") && !report.is_good());
+        assert!(report.summary_line().contains("lost 2") && !report.passed());
     }
 
     #[test]
-    fn sends_that_fail_or_are_late_need_a_fault() {
+    fn failed_or_late_sends_fail_run_without_faults() {
         let mut history = History::default();
         for (at, value) in [(0, 1), (1, 2), (2, 3)] {
-            history.push(at, 1, What::Send { partition: 0, value });
+            history.push(at, 1, EventKind::Send { partition: 0, value });
         }
-        history.push(9, 1, What::SendInfo { partition: 0, value: 1 });
-        history.push(4_999_999, 1, What::SendOk { partition: 0, value: 2, offset: 0, epoch: 1 });
-        history.push(5_000_003, 1, What::SendOk { partition: 0, value: 3, offset: 1, epoch: 1 });
-        history.push(5_000_004, 0, What::Final { partition: 0, start: 0, records: vec![(0, 2), (1, 3)] });
+        history.push(9, 1, EventKind::SendInfo { partition: 0, value: 1 });
+        history.push(4_999_999, 1, EventKind::SendOk { partition: 0, value: 2, offset: 0, epoch: 1 });
+        history.push(5_000_003, 1, EventKind::SendOk { partition: 0, value: 3, offset: 1, epoch: 1 });
+        history.push(5_000_004, 0, EventKind::FinalRead { partition: 0, start: 0, records: vec![(0, 2), (1, 3)] });
 
-        let mut report = Report::of(checker::check(&history));
+        let mut report = Report::from_verdict(checker::check(&history));
         assert_eq!((report.failed, report.late, report.other), (1, 1, 0), "{:?}", report.evidence);
-        assert!(report.line().contains("failed sends 1 · late sends 1") && !report.is_good());
+        assert!(report.summary_line().contains("failed sends 1 · late sends 1") && !report.passed());
         report.faults = [("kill", 1)].into();
-        assert!(report.is_good());
+        assert!(report.passed());
     }
 
     #[test]
-    fn what_is_required_must_have_been_done() {
+    fn required_capability_must_be_used_by_a_fault() {
         let mut report =
             Report { acked: 1, faults: [("power loss of all", 2), ("mute", 1)].into(), ..Report::default() };
-        report.require(&[Ability::PowerLoss, Ability::Netns]);
-        assert!(report.is_good(), "{report:?}");
-        report.require(&[Ability::PowerLoss, Ability::Clock, Ability::Delay]);
+        report.check_required(&[Capability::PowerLoss, Capability::Netns]);
+        assert!(report.passed(), "{report:?}");
+        report.check_required(&[Capability::PowerLoss, Capability::Clock, Capability::Delay]);
         assert_eq!(
             report.failures,
             ["Clock is required, but no injected fault used it", "Delay is required, but no injected fault used it"]
         );
-        assert!(!report.is_good());
+        assert!(!report.passed());
     }
 }

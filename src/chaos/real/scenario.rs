@@ -71,7 +71,7 @@ pub enum Network {
 /// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
-pub enum Who {
+pub enum FaultTarget {
     /// The leader of one of the load's partitions, rotating through them
     Leader,
     /// Each node in turn
@@ -87,7 +87,7 @@ pub enum Fault {
     /// The node's process is killed with SIGKILL, and restarted later.
     Kill {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
         /// Seconds until the node is restarted.
         #[serde(default = "default_down_s")]
         down_s: f64,
@@ -95,47 +95,51 @@ pub enum Fault {
     /// The node's process is paused with SIGSTOP, and resumed later with SIGCONT.
     Pause {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
         /// Seconds between SIGSTOP and SIGCONT.
         for_s: f64,
     },
     /// The node is cut off from the other nodes in both directions.
-    Alone {
+    #[serde(rename = "alone")]
+    Isolate {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
         /// Duration in seconds.
         for_s: f64,
     },
     /// No datagram goes between clients and the node; the other nodes reach it.
     CutClients {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
         /// Duration in seconds.
         for_s: f64,
     },
     /// Datagrams from the node to the other nodes are dropped; the node still receives theirs.
-    Mute {
+    #[serde(rename = "mute")]
+    DropOutbound {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
         /// Duration in seconds.
         for_s: f64,
     },
     /// The other nodes are split into two halves, and only the target node reaches both.
-    Middle {
+    #[serde(rename = "middle")]
+    Bridge {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
         /// Duration in seconds.
         for_s: f64,
     },
     /// The node's network interface goes down: neither nodes nor clients reach it.
     Unplug {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
         /// Duration in seconds.
         for_s: f64,
     },
     /// Datagrams between all nodes are delayed, lost and duplicated.
-    Rough {
+    #[serde(rename = "rough")]
+    DegradeNetwork {
         /// Base delay of each datagram, milliseconds.
         #[serde(default)]
         delay_ms: u64,
@@ -143,18 +147,20 @@ pub enum Fault {
         #[serde(default)]
         jitter_ms: u64,
         /// Percentage of datagrams that are lost.
+        #[serde(rename = "loss")]
         #[serde(default)]
-        loss: u32,
+        loss_percent: u32,
         /// Percentage of datagrams that are duplicated.
+        #[serde(rename = "twice")]
         #[serde(default)]
-        twice: u32,
+        duplicate_percent: u32,
         /// Duration in seconds.
         for_s: f64,
     },
     /// The node's file system loses everything that was not synced.
     PowerLoss {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
         /// Seconds until the node is restarted.
         #[serde(default = "default_down_s")]
         down_s: f64,
@@ -163,19 +169,19 @@ pub enum Fault {
     /// The node exits on its own, and is restarted without the data that could not be written.
     SyncError {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
     },
     /// The node's file system is full.
     DiskFull {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
         /// Duration in seconds.
         for_s: f64,
     },
     /// The node's wall clock jumps.
     Clock {
         /// The target of the fault.
-        who: Who,
+        who: FaultTarget,
         /// Size of the jump in seconds; negative: backwards.
         by_s: i64,
     },
@@ -187,7 +193,7 @@ fn default_down_s() -> f64 {
 
 /// A feature that some faults need from the machine, which may lack it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub enum Ability {
+pub enum Capability {
     /// A file system per node that can lose unsynced data (root, loop devices, ext4)
     PowerLoss,
     /// Syncs that fail while writes succeed (root, loop devices, ext4)
@@ -202,14 +208,14 @@ pub enum Ability {
     Delay,
 }
 
-impl Ability {
+impl Capability {
     /// Whether the capability needs a file system per node.
-    pub fn is_of_disks(self) -> bool {
+    pub fn needs_disks(self) -> bool {
         matches!(self, Self::PowerLoss | Self::FsyncError | Self::DiskFull)
     }
 
     /// Returns the names, as in a report, of the faults that use this capability.
-    pub fn faults(self) -> &'static [&'static str] {
+    pub fn fault_names(self) -> &'static [&'static str] {
         match self {
             Self::PowerLoss => &["power loss", "power loss of all"],
             Self::FsyncError => &["sync error"],
@@ -224,13 +230,13 @@ impl Ability {
 
 impl Fault {
     /// Returns the capability that this fault needs, if any.
-    pub fn needs(&self) -> Option<Ability> {
+    pub fn required_capability(&self) -> Option<Capability> {
         match self {
-            Self::PowerLoss { .. } => Some(Ability::PowerLoss),
-            Self::SyncError { .. } => Some(Ability::FsyncError),
-            Self::DiskFull { .. } => Some(Ability::DiskFull),
-            Self::Clock { .. } => Some(Ability::Clock),
-            Self::Unplug { .. } => Some(Ability::Netns),
+            Self::PowerLoss { .. } => Some(Capability::PowerLoss),
+            Self::SyncError { .. } => Some(Capability::FsyncError),
+            Self::DiskFull { .. } => Some(Capability::DiskFull),
+            Self::Clock { .. } => Some(Capability::Clock),
+            Self::Unplug { .. } => Some(Capability::Netns),
             _ => None,
         }
     }
@@ -248,19 +254,19 @@ impl Scenario {
 
     fn parse(text: &str) -> anyhow::Result<Self> {
         let scenario: Self = toml::from_str(text)?;
-        let names_faults = text.parse::<toml::Table>()?.contains_key("fault");
-        anyhow::ensure!(names_faults, "no [[fault]] table found; for a run without faults, write `fault = []`");
+        let has_fault_key = text.parse::<toml::Table>()?.contains_key("fault");
+        anyhow::ensure!(has_fault_key, "no [[fault]] table found; for a run without faults, write `fault = []`");
 
-        let most = crate::limits::SEEDS_MAX;
+        let nodes_max = crate::limits::SEEDS_MAX;
         anyhow::ensure!(
-            (1..=most).contains(&usize::from(scenario.nodes)),
-            "invalid nodes = {}: expected 1 to {most}",
+            (1..=nodes_max).contains(&usize::from(scenario.nodes)),
+            "invalid nodes = {}: expected 1 to {nodes_max}",
             scenario.nodes
         );
 
-        let pulled = scenario.faults.iter().any(|fault| matches!(fault, Fault::Unplug { .. }));
+        let has_unplug = scenario.faults.iter().any(|fault| matches!(fault, Fault::Unplug { .. }));
         anyhow::ensure!(
-            !pulled || scenario.network == Network::Namespaces,
+            !has_unplug || scenario.network == Network::Namespaces,
             "the `unplug` fault requires network = \"namespaces\""
         );
         anyhow::ensure!(
@@ -277,13 +283,12 @@ impl Scenario {
     }
 
     /// Returns the capabilities that the scenario needs beyond signals and proxies.
-    pub fn needs(&self) -> BTreeSet<Ability> {
-        let mut needs: BTreeSet<_> = self.faults.iter().filter_map(Fault::needs).collect();
+    pub fn required_capabilities(&self) -> BTreeSet<Capability> {
+        let mut needs: BTreeSet<_> = self.faults.iter().filter_map(Fault::required_capability).collect();
         if self.network == Network::Namespaces {
-            needs.insert(Ability::Netns);
-            let is_late =
-                |fault: &Fault| matches!(fault, Fault::Rough { delay_ms, jitter_ms, .. } if delay_ms + jitter_ms > 0);
-            needs.extend(self.faults.iter().any(is_late).then_some(Ability::Delay));
+            needs.insert(Capability::Netns);
+            let has_delay = |fault: &Fault| matches!(fault, Fault::DegradeNetwork { delay_ms, jitter_ms, .. } if delay_ms + jitter_ms > 0);
+            needs.extend(self.faults.iter().any(has_delay).then_some(Capability::Delay));
         }
         needs
     }
@@ -304,21 +309,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kept_scenario_can_be_read() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios");
-        let all: Vec<_> = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()).collect();
-        assert!(!all.is_empty());
-        for path in all {
+    fn bundled_scenarios_parse_and_round_trip() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios");
+        let paths: Vec<_> = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()).collect();
+        assert!(!paths.is_empty());
+        for path in paths {
             let scenario = Scenario::read(&path).unwrap();
             assert!(!scenario.about.is_empty(), "{} has no `about` text", path.display());
-            let again = Scenario::parse(&toml::to_string(&scenario).unwrap()).unwrap();
-            assert_eq!(again, scenario);
+            let reparsed = Scenario::parse(&toml::to_string(&scenario).unwrap()).unwrap();
+            assert_eq!(reparsed, scenario);
         }
     }
 
     #[test]
-    fn nonsense_is_said() {
-        for (text, said) in [
+    fn invalid_scenarios_are_rejected_with_reason() {
+        for (text, expected) in [
             ("", "no [[fault]]"),
             ("[[fault]]\ndo = \"kil\"\nwho = \"any\"", "unknown variant `kil`"),
             ("[[fault]]\ndo = \"kill\"\nwho = \"nobody\"", "unknown variant `nobody`"),
@@ -331,7 +336,7 @@ mod tests {
             ("nodes = 30\n[[fault]]\ndo = \"kill\"\nwho = \"any\"", "expected 1 to 7"),
         ] {
             let error = Scenario::parse(text).unwrap_err().to_string();
-            assert!(error.contains(said), "{text:?}: {error}");
+            assert!(error.contains(expected), "{text:?}: {error}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Benchmarks of reading: megabytes per second from memory or from disk, and the time from a send to its delivery.
 
-use super::{Bed, cold, on_bed, probe::Probe};
+use super::{SetupArgs, page_cache, probe::DiskLatency, with_temp_topic};
 use crate::{
-    cli::{Context, advise, output, waiting::told},
+    cli::{CommandContext, advise, output, waiting::with_wait_notice},
     client::{Client, Record},
     clock,
     types::{Position, TopicName},
@@ -18,9 +18,9 @@ use std::{
 
 /// Arguments of `bench consume`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct Args {
+pub(in crate::cli) struct ConsumeArgs {
     #[command(flatten)]
-    bed: Bed,
+    bed: SetupArgs,
     /// Amount of data to write and read, in megabytes
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=MEGABYTES_MAX))]
     megabytes: u64,
@@ -38,14 +38,14 @@ pub(in crate::cli) struct Args {
 #[derive(clap::Args)]
 pub(in crate::cli) struct LatencyArgs {
     #[command(flatten)]
-    bed: Bed,
+    bed: SetupArgs,
     /// Number of records to send, one at a time
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(1..))]
     records: u64,
 }
 
 #[derive(Serialize)]
-struct Read {
+struct ReadResult {
     megabytes: f64,
     /// Write throughput in megabytes per second; absent if nothing was written.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -55,23 +55,27 @@ struct Read {
     first_read_mb_per_s: f64,
     second_read_mb_per_s: f64,
     /// Latency of an append and sync on the disk alone, measured just before the benchmark.
-    disk: Probe,
+    disk: DiskLatency,
 }
 
 #[derive(Serialize)]
-struct Latency {
+struct LatencyResult {
     records: u64,
     /// Latency from the send to the delivery to the consumer.
-    to_hand: Quantiles,
+    #[serde(rename = "to_hand")]
+    end_to_end: Quantiles,
     /// Latency from the send to the acknowledgement.
-    to_ack: Quantiles,
+    #[serde(rename = "to_ack")]
+    ack_latency: Quantiles,
     /// Wake-up latency of the consumer's waiting fetch: from the producer's acknowledgement to the delivery to the
     /// consumer. A record that was delivered before its acknowledgement counts as 0.
-    wake_up: Quantiles,
+    #[serde(rename = "wake_up")]
+    wake_up_latency: Quantiles,
     /// The number of records that arrived before their acknowledgement.
-    before_ack: u64,
+    #[serde(rename = "before_ack")]
+    delivered_before_ack: u64,
     /// Latency of an append and sync on the disk alone, measured just before the benchmark.
-    disk: Probe,
+    disk: DiskLatency,
 }
 
 /// Latency quantiles, in milliseconds.
@@ -85,14 +89,19 @@ struct Quantiles {
 
 impl Quantiles {
     #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
-    fn of(micros: &Histogram<u64>) -> Self {
-        let at = |q: f64| micros.value_at_quantile(q) as f64 / 1e3;
-        Self { p50_ms: at(0.5), p99_ms: at(0.99), p999_ms: at(0.999), max_ms: at(1.0) }
+    fn from_histogram(micros: &Histogram<u64>) -> Self {
+        let quantile_ms = |q: f64| micros.value_at_quantile(q) as f64 / 1e3;
+        Self {
+            p50_ms: quantile_ms(0.5),
+            p99_ms: quantile_ms(0.99),
+            p999_ms: quantile_ms(0.999),
+            max_ms: quantile_ms(1.0),
+        }
     }
 
-    fn row(&self, what: &str) -> Vec<String> {
+    fn to_row(&self, label: &str) -> Vec<String> {
         let ms = |ms: f64| format!("{ms:.2}");
-        vec![what.into(), ms(self.p50_ms), ms(self.p99_ms), ms(self.p999_ms), ms(self.max_ms)]
+        vec![label.into(), ms(self.p50_ms), ms(self.p99_ms), ms(self.p999_ms), ms(self.max_ms)]
     }
 }
 
@@ -100,136 +109,137 @@ impl Quantiles {
 const MEGABYTES_MAX: u64 = 1 << 20;
 /// Delay before the first record, in which the consumer finds its partitions and its first fetch begins to wait at the
 /// broker.
-const TO_PARK: Duration = Duration::from_millis(200);
+const FETCH_PARK_DELAY: Duration = Duration::from_millis(200);
 /// Longest wait of the consumer for records that it expects; after that the benchmark fails.
-const PATIENCE: Duration = Duration::from_secs(10);
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of sent records whose acknowledgement has not been awaited; the producer's buffer bounds their bytes.
-const OPEN_MAX: usize = 100_000;
+const PENDING_RECEIPTS_MAX: usize = 100_000;
 
-pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
-    let client = context.client().await?;
-    let disk = args.bed.probe(&context)?;
+pub(in crate::cli) async fn run(context: CommandContext, args: ConsumeArgs) -> anyhow::Result<ExitCode> {
+    let client = context.connect().await?;
+    let disk = args.bed.probe_disk(&context)?;
 
-    let measured = match &args.topic {
+    let result = match &args.topic {
         Some(topic) => read_twice(&context, &args, &client, topic, None, disk).await,
         None => {
-            on_bed(&client, &args.bed, async |topic: TopicName, _: u32| {
-                let what = || Some(format!("writing {} MB, then reading it twice", args.megabytes));
-                let written = told(what, write(&client, &topic, &args)).await?;
-                read_twice(&context, &args, &client, &topic, Some(written), disk).await
+            with_temp_topic(&client, &args.bed, async |topic: TopicName, _: u32| {
+                let notice = || Some(format!("writing {} MB, then reading it twice", args.megabytes));
+                let write_time = with_wait_notice(notice, fill_topic(&client, &topic, &args)).await?;
+                read_twice(&context, &args, &client, &topic, Some(write_time), disk).await
             })
             .await
         }
     };
 
     client.disconnect().await;
-    measured
+    result
 }
 
 /// Reads the topic twice and prints the results. `write_time` is the time that filling the topic took.
 async fn read_twice(
-    context: &Context,
-    args: &Args,
+    context: &CommandContext,
+    args: &ConsumeArgs,
     client: &Client,
     topic: &TopicName,
-    written: Option<Duration>,
-    disk: Probe,
+    write_time: Option<Duration>,
+    disk: DiskLatency,
 ) -> anyhow::Result<ExitCode> {
     if args.cold {
-        cold::forget(&context.cluster()?)?;
+        page_cache::evict_cluster_files(&context.find_cluster()?)?;
     }
 
-    let first = read(client, topic).await?;
-    let second = read(client, topic).await?;
+    let first = read_topic(client, topic).await?;
+    let second = read_topic(client, topic).await?;
 
-    let figures = Read {
+    let result = ReadResult {
         megabytes: first.megabytes,
-        write_mb_per_s: written.map(|time| first.megabytes / time.as_secs_f64()),
+        write_mb_per_s: write_time.map(|time| first.megabytes / time.as_secs_f64()),
         cold: args.cold,
-        first_read_mb_per_s: first.per_s(),
-        second_read_mb_per_s: second.per_s(),
+        first_read_mb_per_s: first.mb_per_s(),
+        second_read_mb_per_s: second.mb_per_s(),
         disk,
     };
 
-    context.output.value(&figures, || {
-        let write_rate = figures.write_mb_per_s.map(|speed| format!("write {speed:.0} MB/s, ")).unwrap_or_default();
+    context.output.print_value(&result, || {
+        let write_rate = result.write_mb_per_s.map(|speed| format!("write {speed:.0} MB/s, ")).unwrap_or_default();
         format!(
             "{:.0} MB: {write_rate}first read{} {:.0} MB/s, second read {:.0} MB/s\n{}",
-            figures.megabytes,
-            if figures.cold { " (cold)" } else { "" },
-            figures.first_read_mb_per_s,
-            figures.second_read_mb_per_s,
-            args.bed.beside(&figures.disk)
+            result.megabytes,
+            if result.cold { " (cold)" } else { "" },
+            result.first_read_mb_per_s,
+            result.second_read_mb_per_s,
+            args.bed.format_probe(&result.disk)
         )
     })?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// Fills the topic, and returns the time until all records were acknowledged.
-async fn write(client: &Client, topic: &TopicName, args: &Args) -> anyhow::Result<Duration> {
+async fn fill_topic(client: &Client, topic: &TopicName, args: &ConsumeArgs) -> anyhow::Result<Duration> {
     let start = clock::now();
     let producer = client.producer().linger(Duration::from_millis(2)).batch_bytes(256 << 10).build();
     let value = Bytes::from(vec![b'x'; args.bed.size]);
 
-    let mut open = VecDeque::new();
+    let mut pending = VecDeque::new();
     for n in 0..(args.megabytes * 1_000_000).div_ceil(args.bed.size.max(1) as u64) {
         let record = Record::new(topic.clone(), value.clone()).key(Bytes::copy_from_slice(&n.to_be_bytes()));
-        open.push_back(producer.send(record).await.map_err(advise)?);
-        if open.len() > OPEN_MAX
-            && let Some(receipt) = open.pop_front()
+        pending.push_back(producer.send(record).await.map_err(advise)?);
+        if pending.len() > PENDING_RECEIPTS_MAX
+            && let Some(receipt) = pending.pop_front()
         {
             receipt.await.map_err(advise)?;
         }
     }
 
     producer.close().await.map_err(advise)?;
-    let took = start.elapsed();
+    let elapsed = start.elapsed();
 
     // A record that failed before the close is reported only by its receipt.
-    for receipt in open {
+    for receipt in pending {
         receipt.await.map_err(advise)?;
     }
-    Ok(took)
+    Ok(elapsed)
 }
 
 /// Result of one read of the topic: the megabytes of record values, and the time taken.
-struct Volume {
+struct ReadSample {
     megabytes: f64,
-    time: Duration,
+    elapsed: Duration,
 }
 
-impl Volume {
-    fn per_s(&self) -> f64 {
-        self.megabytes / self.time.as_secs_f64()
+impl ReadSample {
+    fn mb_per_s(&self) -> f64 {
+        self.megabytes / self.elapsed.as_secs_f64()
     }
 }
 
 /// Reads the topic up to its current end.
-async fn read(client: &Client, topic: &TopicName) -> anyhow::Result<Volume> {
+async fn read_topic(client: &Client, topic: &TopicName) -> anyhow::Result<ReadSample> {
     let admin = client.admin();
-    let from = admin.list_offsets(topic, Position::Earliest).await.map_err(advise)?;
-    let to = admin.list_offsets(topic, Position::Latest).await.map_err(advise)?;
-    let mut left: BTreeMap<u32, u64> =
-        to.into_iter().filter(|(at, end)| from.get(at).is_none_or(|start| start < end)).collect();
-    anyhow::ensure!(!left.is_empty(), "topic {topic} is empty; produce to it first, or omit --topic");
+    let start_offsets = admin.list_offsets(topic, Position::Earliest).await.map_err(advise)?;
+    let end_offsets = admin.list_offsets(topic, Position::Latest).await.map_err(advise)?;
+    let mut remaining: BTreeMap<u32, u64> =
+        end_offsets.into_iter().filter(|(at, end)| start_offsets.get(at).is_none_or(|start| start < end)).collect();
+    anyhow::ensure!(!remaining.is_empty(), "topic {topic} is empty; produce to it first, or omit --topic");
 
     let start = clock::now();
-    let all: Vec<_> = left.keys().map(|partition| (topic.clone(), *partition, Position::Earliest)).collect();
-    let mut consumer = client.consumer().poll_records_max(10_000).assign(all).await.map_err(advise)?;
+    let assignments: Vec<_> =
+        remaining.keys().map(|partition| (topic.clone(), *partition, Position::Earliest)).collect();
+    let mut consumer = client.consumer().poll_records_max(10_000).assign(assignments).await.map_err(advise)?;
 
     let mut bytes = 0;
-    while !left.is_empty() {
-        let given = consumer.poll(PATIENCE).await.map_err(advise)?;
-        let seconds = PATIENCE.as_secs();
+    while !remaining.is_empty() {
+        let records = consumer.poll(POLL_TIMEOUT).await.map_err(advise)?;
+        let seconds = POLL_TIMEOUT.as_secs();
         anyhow::ensure!(
-            !given.is_empty(),
+            !records.is_empty(),
             "timed out after {seconds} s waiting for records from {} of topic {topic}",
-            output::counted(left.len() as u64, "partition")
+            output::pluralize(remaining.len() as u64, "partition")
         );
-        for record in given {
+        for record in records {
             bytes += record.value.map_or(0, |value| value.len() as u64);
-            if left.get(&record.partition).is_some_and(|end| record.offset + 1 >= *end) {
-                left.remove(&record.partition);
+            if remaining.get(&record.partition).is_some_and(|end| record.offset + 1 >= *end) {
+                remaining.remove(&record.partition);
             }
         }
     }
@@ -237,103 +247,103 @@ async fn read(client: &Client, topic: &TopicName) -> anyhow::Result<Volume> {
     consumer.close().await.map_err(advise)?;
     #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     let megabytes = bytes as f64 / 1e6;
-    Ok(Volume { megabytes, time: start.elapsed() })
+    Ok(ReadSample { megabytes, elapsed: start.elapsed() })
 }
 
-pub(in crate::cli) async fn latency(context: Context, args: LatencyArgs) -> anyhow::Result<ExitCode> {
+pub(in crate::cli) async fn run_latency(context: CommandContext, args: LatencyArgs) -> anyhow::Result<ExitCode> {
     // Producer and consumer have separate connections, so that deliveries never queue behind the producer's packets.
-    let client = context.client().await?;
-    let nearby = context.client().await?;
-    let disk = args.bed.probe(&context)?;
+    let client = context.connect().await?;
+    let consumer_client = context.connect().await?;
+    let disk = args.bed.probe_disk(&context)?;
 
-    let measured = on_bed(&client, &args.bed, async |topic: TopicName, _: u32| {
-        let what = || Some(format!("sending {}, one at a time", output::counted(args.records, "record")));
-        told(what, one_by_one(&context, &args, (&client, &nearby), &topic, disk)).await
+    let result = with_temp_topic(&client, &args.bed, async |topic: TopicName, _: u32| {
+        let notice = || Some(format!("sending {}, one at a time", output::pluralize(args.records, "record")));
+        with_wait_notice(notice, measure_latency(&context, &args, (&client, &consumer_client), &topic, disk)).await
     })
     .await;
 
     client.disconnect().await;
-    nearby.close();
-    measured
+    consumer_client.close();
+    result
 }
 
 /// Sends one record at a time, waits for each, and prints the results.
-async fn one_by_one(
-    context: &Context,
+async fn measure_latency(
+    context: &CommandContext,
     args: &LatencyArgs,
-    (client, nearby): (&Client, &Client),
+    (client, consumer_client): (&Client, &Client),
     topic: &TopicName,
-    disk: Probe,
+    disk: DiskLatency,
 ) -> anyhow::Result<ExitCode> {
     let producer = client.producer().linger(Duration::ZERO).build();
-    let all = (0..args.bed.partitions).map(|partition| (topic.clone(), partition, Position::Earliest));
-    let mut consumer = nearby.consumer().assign(all).await.map_err(advise)?;
+    let assignments = (0..args.bed.partitions).map(|partition| (topic.clone(), partition, Position::Earliest));
+    let mut consumer = consumer_client.consumer().assign(assignments).await.map_err(advise)?;
     let value = Bytes::from(vec![b'x'; args.bed.size]);
 
-    let micros = || Histogram::<u64>::new_with_bounds(1, 600_000_000, 3);
-    let mut to_hand = micros()?;
-    let mut to_ack = micros()?;
-    let mut wake_up = micros()?;
-    let mut before_ack = 0;
-    let mut to_park = TO_PARK;
+    let new_histogram = || Histogram::<u64>::new_with_bounds(1, 600_000_000, 3);
+    let mut end_to_end = new_histogram()?;
+    let mut ack_latency = new_histogram()?;
+    let mut wake_up_latency = new_histogram()?;
+    let mut delivered_before_ack = 0;
+    let mut park_delay = FETCH_PARK_DELAY;
 
     for n in 0..args.records {
-        tokio::time::sleep(to_park).await;
-        let sent = clock::now();
+        tokio::time::sleep(park_delay).await;
+        let sent_at = clock::now();
         let record = Record::new(topic.clone(), value.clone()).key(Bytes::copy_from_slice(&n.to_be_bytes()));
         let receipt = producer.send(record).await.map_err(advise)?;
 
         let acked = async {
             receipt.await.map_err(advise)?;
-            anyhow::Ok(sent.elapsed())
+            anyhow::Ok(sent_at.elapsed())
         };
-        let handed = async {
-            let given = consumer.poll(PATIENCE).await.map_err(advise)?;
-            let why = || producer.stalled(PATIENCE / 2).map(|error| format!(": {error}")).unwrap_or_default();
+        let delivered = async {
+            let records = consumer.poll(POLL_TIMEOUT).await.map_err(advise)?;
+            let reason = || producer.stalled(POLL_TIMEOUT / 2).map(|error| format!(": {error}")).unwrap_or_default();
             anyhow::ensure!(
-                !given.is_empty(),
+                !records.is_empty(),
                 "timed out after {} s waiting for record {n}{}",
-                PATIENCE.as_secs(),
-                why()
+                POLL_TIMEOUT.as_secs(),
+                reason()
             );
-            anyhow::Ok(sent.elapsed())
+            anyhow::Ok(sent_at.elapsed())
         };
-        let (acked, handed) = tokio::try_join!(acked, handed)?;
+        let (acked, delivered) = tokio::try_join!(acked, delivered)?;
 
-        to_hand.saturating_record(u64::try_from(handed.as_micros())?);
-        to_ack.saturating_record(u64::try_from(acked.as_micros())?);
-        wake_up.saturating_record(u64::try_from(handed.saturating_sub(acked).as_micros())?);
-        before_ack += u64::from(handed < acked);
+        end_to_end.saturating_record(u64::try_from(delivered.as_micros())?);
+        ack_latency.saturating_record(u64::try_from(acked.as_micros())?);
+        wake_up_latency.saturating_record(u64::try_from(delivered.saturating_sub(acked).as_micros())?);
+        delivered_before_ack += u64::from(delivered < acked);
 
         // The next fetch is already sent and needs only half a round trip, so it is parked after this delay.
-        to_park = acked.max(handed);
+        park_delay = acked.max(delivered);
     }
 
     consumer.close().await.map_err(advise)?;
     producer.close().await.map_err(advise)?;
 
-    let figures = Latency {
+    let result = LatencyResult {
         records: args.records,
-        to_hand: Quantiles::of(&to_hand),
-        to_ack: Quantiles::of(&to_ack),
-        wake_up: Quantiles::of(&wake_up),
-        before_ack,
+        end_to_end: Quantiles::from_histogram(&end_to_end),
+        ack_latency: Quantiles::from_histogram(&ack_latency),
+        wake_up_latency: Quantiles::from_histogram(&wake_up_latency),
+        delivered_before_ack,
         disk,
     };
 
-    context.output.value(&figures, || {
-        let rows = [
-            figures.to_hand.row("send to delivery"),
-            figures.to_ack.row("send to acknowledgement"),
-            figures.wake_up.row("acknowledgement to delivery"),
+    context.output.print_value(&result, || {
+        let table_rows = [
+            result.end_to_end.to_row("send to delivery"),
+            result.ack_latency.to_row("send to acknowledgement"),
+            result.wake_up_latency.to_row("acknowledgement to delivery"),
         ];
         let columns = ["LATENCY (ONE RECORD AT A TIME)", "P50 MS", "P99 MS", "P99.9 MS", "MAX MS"];
         let note = format!(
             "\nThe consumer's fetch is already waiting when each record is sent, so acknowledgement to delivery is \
              its wake-up latency. {} of {} records were delivered before their acknowledgement and count as 0.\n",
-            figures.before_ack, figures.records
+            result.delivered_before_ack, result.records
         );
-        output::table(&columns, rows) + &note + &args.bed.beside(&figures.disk)
+        output::format_table(&columns, table_rows) + &note + &args.bed.format_probe(&result.disk)
     })?;
     Ok(ExitCode::SUCCESS)
 }

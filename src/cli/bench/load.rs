@@ -1,6 +1,6 @@
 //! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again.
 
-use super::{probe::Probe, usage::Usage};
+use super::{probe::DiskLatency, usage::ResourceUsage};
 use crate::clock;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// Results of one run, under the same JSON keys that the benchmarks of other brokers print.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Figures {
+pub(super) struct RunResult {
     pub(super) peer: String,
     pub(super) inflight: usize,
     pub(super) size: usize,
@@ -43,12 +43,12 @@ pub(super) struct Figures {
     pub(super) batch_bytes: Option<f64>,
     /// Latency of an append and sync on the disk alone, measured just before the benchmark.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) disk: Option<Probe>,
+    pub(super) disk: Option<DiskLatency>,
 }
 
 /// The parameters of a run, reported with its results.
 #[derive(Clone)]
-pub(super) struct Shape {
+pub(super) struct RunParams {
     pub(super) peer: String,
     pub(super) inflight: usize,
     pub(super) size: usize,
@@ -56,106 +56,115 @@ pub(super) struct Shape {
     pub(super) replicas: u32,
 }
 
-struct Tally {
-    micros: Histogram<u64>,
+struct RunStats {
+    latency_micros: Histogram<u64>,
     errors: u64,
     first_error: Option<String>,
-    last: Instant,
-    gap: Duration,
+    last_ack_at: Instant,
+    ack_gap_max: Duration,
 }
 
-impl Tally {
-    fn fail(&mut self, why: String) {
+impl RunStats {
+    fn record_error(&mut self, error: String) {
         self.errors += 1;
-        self.first_error.get_or_insert(why);
+        self.first_error.get_or_insert(error);
     }
 }
 
 /// A sender's delay after an error, so that immediate rejections starve neither other senders nor signal handling.
-const AFTER_ERROR: Duration = Duration::from_millis(10);
+const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
 /// Calls `send(task)` in a loop from `params.inflight` tasks for `warm_up + duration`. Only sends that finish after the
 /// warm-up are counted, but all errors are. At the end `flush` sends the records still waiting for their batch to fill.
 pub(super) async fn run<F>(
-    shape: Shape,
-    warm: Duration,
-    measure: Duration,
-    usage: impl Fn() -> Option<Usage> + 'static,
+    params: RunParams,
+    warm_up: Duration,
+    duration: Duration,
+    sample_usage: impl Fn() -> Option<ResourceUsage> + 'static,
     flush: impl Future<Output = ()>,
     send: impl Fn(usize) -> F + 'static,
-) -> Figures
+) -> RunResult
 where
     F: Future<Output = Result<(), String>> + 'static,
 {
     let start = clock::now();
-    let counted_from = start + warm;
-    let end = start + warm + measure;
-    let micros = Histogram::new_with_bounds(1, 600_000_000, 3).expect("histogram bounds and precision are valid");
-    let tally = Rc::new(RefCell::new(Tally { micros, errors: 0, first_error: None, last: start, gap: Duration::ZERO }));
+    let measure_from = start + warm_up;
+    let end = start + warm_up + duration;
+    let latency_micros =
+        Histogram::new_with_bounds(1, 600_000_000, 3).expect("histogram bounds and precision are valid");
+    let stats = Rc::new(RefCell::new(RunStats {
+        latency_micros,
+        errors: 0,
+        first_error: None,
+        last_ack_at: start,
+        ack_gap_max: Duration::ZERO,
+    }));
 
     let send = Rc::new(send);
     let tasks = tokio::task::LocalSet::new();
-    for task in 0..shape.inflight {
+    for task in 0..params.inflight {
         let send = send.clone();
-        let tally = tally.clone();
+        let stats = stats.clone();
         tasks.spawn_local(async move {
             while clock::now() < end {
-                let sent = clock::now();
+                let sent_at = clock::now();
                 let outcome = send(task).await;
                 let now = clock::now();
-                if let Err(why) = outcome {
-                    tally.borrow_mut().fail(why);
-                    tokio::time::sleep(AFTER_ERROR).await;
+                if let Err(error) = outcome {
+                    stats.borrow_mut().record_error(error);
+                    tokio::time::sleep(ERROR_BACKOFF).await;
                     continue;
                 }
 
-                let mut tally = tally.borrow_mut();
-                if now > counted_from && now <= end {
-                    tally.gap = tally.gap.max(now - tally.last);
-                    tally.micros.saturating_record(u64::try_from((now - sent).as_micros()).unwrap_or(u64::MAX));
+                let mut stats = stats.borrow_mut();
+                if now > measure_from && now <= end {
+                    stats.ack_gap_max = stats.ack_gap_max.max(now - stats.last_ack_at);
+                    stats
+                        .latency_micros
+                        .saturating_record(u64::try_from((now - sent_at).as_micros()).unwrap_or(u64::MAX));
                 }
-                tally.last = now;
+                stats.last_ack_at = now;
             }
         });
     }
 
     let (before, after) = tasks
         .run_until(async {
-            tokio::time::sleep_until(counted_from).await;
-            let before = usage();
+            tokio::time::sleep_until(measure_from).await;
+            let before = sample_usage();
             tokio::time::sleep_until(end).await;
-            let after = usage();
+            let after = sample_usage();
             flush.await;
             (before, after)
         })
         .await;
     tasks.await;
 
-    let seconds = measure.as_secs_f64();
-    let tally = tally.borrow();
+    let seconds = duration.as_secs_f64();
+    let stats = stats.borrow();
     #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
-    let acks = tally.micros.len() as f64;
+    let acks = stats.latency_micros.len() as f64;
     #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
-    let at = |q: f64| tally.micros.value_at_quantile(q) as f64 / 1e3;
+    let quantile_ms = |q: f64| stats.latency_micros.value_at_quantile(q) as f64 / 1e3;
     #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
-    let size = shape.size as f64;
+    let size = params.size as f64;
     let cpu_s = after.zip(before).map(|(after, before)| after.cpu_s_since(&before)).filter(|_| acks > 0.0);
 
-    Figures {
-        peer: shape.peer,
-        inflight: shape.inflight,
-        size: shape.size,
-        partitions: shape.partitions,
-        replicas: shape.replicas,
+    RunResult {
+        peer: params.peer,
+        inflight: params.inflight,
+        size: params.size,
+        partitions: params.partitions,
+        replicas: params.replicas,
         acks_per_s: acks / seconds,
         mb_per_s: acks * size / seconds / 1e6,
-        p50_ms: at(0.5),
-        p99_ms: at(0.99),
-        p999_ms: at(0.999),
-        max_ms: at(1.0),
-        errors: tally.errors,
-        first_error: tally.first_error.clone(),
-        gap_ms: tally.gap.as_secs_f64() * 1e3,
+        p50_ms: quantile_ms(0.5),
+        p99_ms: quantile_ms(0.99),
+        p999_ms: quantile_ms(0.999),
+        max_ms: quantile_ms(1.0),
+        errors: stats.errors,
+        first_error: stats.first_error.clone(),
+        gap_ms: stats.ack_gap_max.as_secs_f64() * 1e3,
         cpu_s_per_gb: cpu_s.map(|cpu_s| cpu_s / (acks * size / 1e9)),
         node_rss_mb: after.map(|after| after.node_rss_mb),
         node_idle_rss_mb: None,
@@ -170,26 +179,27 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_fails_is_counted_and_the_rest_goes_on() {
-        let shape = Shape { peer: "highwater".into(), inflight: 2, size: 100, partitions: 1, replicas: 1 };
+    async fn failed_sends_are_counted_while_other_senders_continue() {
+        let params = RunParams { peer: "highwater".into(), inflight: 2, size: 100, partitions: 1, replicas: 1 };
         let send = |task: usize| async move {
             tokio::time::sleep(Duration::from_millis(5)).await;
             if task == 0 { Err("disk full".to_owned()) } else { Ok(()) }
         };
         let second = Duration::from_secs(1);
-        let figures = run(shape, Duration::ZERO, second, || None, async {}, send).await;
+        let result = run(params, Duration::ZERO, second, || None, async {}, send).await;
         // One task is acknowledged every 5 ms; the other is rejected after 5 ms, and backs off for 10 ms more.
-        assert!((150.0..=201.0).contains(&figures.acks_per_s), "{figures:?}");
-        assert!((50..=70).contains(&figures.errors), "{figures:?}");
-        assert_eq!(figures.first_error.as_deref(), Some("disk full"));
+        assert!((150.0..=201.0).contains(&result.acks_per_s), "{result:?}");
+        assert!((50..=70).contains(&result.errors), "{result:?}");
+        assert_eq!(result.first_error.as_deref(), Some("disk full"));
     }
 
     /// Runs on the real clock, because virtual time does not advance while a task is runnable.
     #[tokio::test]
-    async fn what_is_refused_at_once_does_not_keep_it_from_being_stopped() {
-        let shape = Shape { peer: "highwater".into(), inflight: 64, size: 100, partitions: 1, replicas: 1 };
-        let long = Duration::from_secs(5);
-        let refused = run(shape, Duration::ZERO, long, || None, async {}, |_| async { Err("too large".to_owned()) });
-        assert!(tokio::time::timeout(Duration::from_millis(10), refused).await.is_err(), "the run never yielded");
+    async fn run_can_be_cancelled_while_sends_fail_immediately() {
+        let params = RunParams { peer: "highwater".into(), inflight: 64, size: 100, partitions: 1, replicas: 1 };
+        let duration = Duration::from_secs(5);
+        let failing_run =
+            run(params, Duration::ZERO, duration, || None, async {}, |_| async { Err("too large".to_owned()) });
+        assert!(tokio::time::timeout(Duration::from_millis(10), failing_run).await.is_err(), "the run never yielded");
     }
 }

@@ -11,7 +11,7 @@ use std::{
 
 /// The raw disk's append latency.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Probe {
+pub(super) struct DiskLatency {
     /// Directory in which the probe ran; absent in the results of other brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) directory: Option<PathBuf>,
@@ -28,22 +28,22 @@ const ROUNDS: usize = 300;
 const FILE_BYTES: usize = 4 << 20;
 
 /// Measures the latency of writing and syncing `size` bytes, `ROUNDS` times, in a temporary file in `directory`.
-pub(super) fn run(directory: &Path, size: usize) -> anyhow::Result<Probe> {
+pub(super) fn run(directory: &Path, size: usize) -> anyhow::Result<DiskLatency> {
     let path = directory.join(".highwater-probe");
-    let result = measure(&path, size).with_context(|| format!("failed to write {}", path.display()));
+    let result = measure_sync_latency(&path, size).with_context(|| format!("failed to write {}", path.display()));
     let _ = std::fs::remove_file(&path);
     let (p50_ms, p99_ms) = result?;
-    Ok(Probe { directory: directory.canonicalize().ok(), p50_ms, p99_ms })
+    Ok(DiskLatency { directory: directory.canonicalize().ok(), p50_ms, p99_ms })
 }
 
-fn measure(path: &Path, size: usize) -> std::io::Result<(f64, f64)> {
+fn measure_sync_latency(path: &Path, size: usize) -> std::io::Result<(f64, f64)> {
     use std::os::unix::fs::FileExt;
     let mut file = std::fs::File::create(path)?;
     file.write_all(&vec![0; FILE_BYTES.max(size * 2)])?;
     file.sync_all()?;
 
     let block = vec![0xa5; size];
-    let mut times = Vec::with_capacity(ROUNDS);
+    let mut latencies_ms = Vec::with_capacity(ROUNDS);
     let mut position = 0;
     for _ in 0..ROUNDS {
         if position + size > FILE_BYTES.max(size * 2) {
@@ -52,10 +52,10 @@ fn measure(path: &Path, size: usize) -> std::io::Result<(f64, f64)> {
         let start = clock::now();
         file.write_all_at(&block, position as u64)?;
         file.sync_data()?;
-        times.push(start.elapsed().as_secs_f64() * 1e3);
+        latencies_ms.push(start.elapsed().as_secs_f64() * 1e3);
         position += size;
     }
 
-    times.sort_by(f64::total_cmp);
-    Ok((times[ROUNDS / 2], times[ROUNDS * 99 / 100]))
+    latencies_ms.sort_by(f64::total_cmp);
+    Ok((latencies_ms[ROUNDS / 2], latencies_ms[ROUNDS * 99 / 100]))
 }

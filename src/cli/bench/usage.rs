@@ -12,23 +12,23 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Sample of resource usage: the CPU time of all nodes and this process together, and the nodes' highest memory.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Usage {
+pub(super) struct ResourceUsage {
     cpu_s: f64,
     /// Highest resident memory of any node, in megabytes.
     pub(super) node_rss_mb: f64,
 }
 
-impl Usage {
+impl ResourceUsage {
     /// Samples the current usage; `None` if it is unavailable.
-    pub(super) fn now(cluster: &ClusterFile) -> Option<Self> {
+    pub(super) fn sample(cluster: &ClusterFile) -> Option<Self> {
         let pids: Option<Vec<u32>> = cluster.nodes.iter().map(|node| node.pid).collect();
         let pids = pids.filter(|pids| !pids.is_empty())?;
-        let mut cpu_s = cpu_s(Path::new("/proc/self"))?;
+        let mut cpu_s = read_cpu_s(Path::new("/proc/self"))?;
         let mut node_rss_mb = 0.0_f64;
         for pid in pids {
             let process = PathBuf::from(format!("/proc/{pid}"));
-            cpu_s += self::cpu_s(&process)?;
-            node_rss_mb = node_rss_mb.max(rss_mb(&process)?);
+            cpu_s += self::read_cpu_s(&process)?;
+            node_rss_mb = node_rss_mb.max(read_rss_mb(&process)?);
         }
         Some(Self { cpu_s, node_rss_mb })
     }
@@ -39,20 +39,20 @@ impl Usage {
     }
 }
 
-fn cpu_s(process: &Path) -> Option<f64> {
+fn read_cpu_s(process: &Path) -> Option<f64> {
     parse_cpu_s(&fs::read_to_string(process.join("stat")).ok()?)
 }
 
 /// Parses user and system time, fields 14 and 15 of proc_pid_stat(5). Field 2 may hold spaces and parentheses.
 fn parse_cpu_s(stat: &str) -> Option<f64> {
-    let (_, behind_name) = stat.rsplit_once(") ")?;
-    let mut times = behind_name.split(' ').skip(11).map(str::parse::<f64>);
+    let (_, after_name) = stat.rsplit_once(") ")?;
+    let mut times = after_name.split(' ').skip(11).map(str::parse::<f64>);
     let user = times.next()?.ok()?;
     let system = times.next()?.ok()?;
     Some((user + system) / TICKS_PER_SECOND)
 }
 
-fn rss_mb(process: &Path) -> Option<f64> {
+fn read_rss_mb(process: &Path) -> Option<f64> {
     let status = fs::read_to_string(process.join("status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: f64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_spaces_and_parentheses_does_not_shift_the_times() {
+    fn cpu_time_parses_when_process_name_has_spaces_and_parentheses() {
         let stat = "17 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 250 150 0 0 20 0 1 0 5";
         assert_eq!(parse_cpu_s(stat), Some(4.0));
         assert_eq!(parse_cpu_s("17 (a) S 1 2"), None);

@@ -1,9 +1,11 @@
 //! Benchmark of a work queue, in jobs per second: each sender produces a record and waits until a worker has completed
 //! it before sending the next.
 
-use super::{Bed, INFLIGHT_MAX, SECONDS_MAX, Usage, load, load::Shape, on_bed, up_to};
+use super::{
+    INFLIGHT_MAX, ResourceUsage, SECONDS_MAX, SetupArgs, load, load::RunParams, positive_up_to, with_temp_topic,
+};
 use crate::{
-    cli::{Context, advise, output},
+    cli::{CommandContext, advise, output},
     client::{Client, Failure, Job, NewQueue, Record},
     clock,
     types::{Position, QUEUE_ATTEMPTS_MAX, QueueMode, TopicName},
@@ -20,27 +22,27 @@ use tokio::{sync::oneshot, time::Instant};
 /// Upper limit of `--workers`, and of `--readers`.
 const CLIENTS_MAX: u64 = 256;
 /// Key of the records that `--blocked` produces; the workers fail every attempt at them.
-const BLOCKED: &str = "blocked";
+const BLOCKED_KEY: &str = "blocked";
 
 /// Arguments of `bench work`.
 #[derive(clap::Args)]
-pub(in crate::cli) struct Args {
+pub(in crate::cli) struct WorkArgs {
     #[command(flatten)]
-    bed: Bed,
+    bed: SetupArgs,
     /// Numbers of records in flight (produced, not yet completed); one run for each
-    #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = up_to(INFLIGHT_MAX))]
+    #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = positive_up_to(INFLIGHT_MAX))]
     unsettled: Vec<usize>,
     /// Queue mode: any, keyed, exclusive or failover
     #[arg(long, default_value = "any")]
     mode: QueueMode,
     /// Number of workers, each with its own connection; they share the records in flight
-    #[arg(long, default_value_t = 1, value_parser = up_to(CLIENTS_MAX))]
+    #[arg(long, default_value_t = 1, value_parser = positive_up_to(CLIENTS_MAX))]
     workers: usize,
     /// Percentage of jobs that fail once and are retried immediately
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100))]
     releases: u64,
     /// Number of consumers that read the topic as a stream during the benchmark
-    #[arg(long, value_parser = up_to(CLIENTS_MAX))]
+    #[arg(long, value_parser = positive_up_to(CLIENTS_MAX))]
     readers: Option<usize>,
     /// Number of records to produce first under a key that always fails; requires --mode keyed
     #[arg(long, value_name = "RECORDS", requires = "mode")]
@@ -58,77 +60,83 @@ pub(in crate::cli) struct Args {
 
 /// The records in flight by sender number, each with its send time and the channel that notifies its sender of the
 /// completion.
-type Waiting = Rc<RefCell<BTreeMap<u64, (Instant, oneshot::Sender<()>)>>>;
+type InFlightJobs = Rc<RefCell<BTreeMap<u64, (Instant, oneshot::Sender<()>)>>>;
 
 /// Results of one run, with the 50th and 99th percentile of a job's two phases: send to delivery, and delivery to
 /// completion.
 #[derive(serde::Serialize)]
-struct Row {
+struct WorkResult {
     #[serde(flatten)]
-    figures: load::Figures,
+    result: load::RunResult,
     delivery_ms: [f64; 2],
     accept_ms: [f64; 2],
 }
 
-pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
+pub(in crate::cli) async fn run(context: CommandContext, args: WorkArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(args.blocked.is_none() || args.mode == QueueMode::Keyed, "--blocked requires --mode keyed");
-    let client = context.client().await?;
-    let others = try_join_all((0..args.workers + args.readers.unwrap_or(0)).map(|_| context.client())).await?;
-    let disk = args.bed.probe(&context)?;
+    let client = context.connect().await?;
+    let extra_clients = try_join_all((0..args.workers + args.readers.unwrap_or(0)).map(|_| context.connect())).await?;
+    let disk = args.bed.probe_disk(&context)?;
 
-    let measured = on_bed(&client, &args.bed, async |topic: TopicName, replicas: u32| {
+    let result = with_temp_topic(&client, &args.bed, async |topic: TopicName, replicas: u32| {
         let queue = NewQueue::new("bench".parse()?, [topic.clone()]).mode(args.mode).attempts(QUEUE_ATTEMPTS_MAX);
         client.admin().ensure_queue(queue).await.map_err(advise)?;
 
         let record = Record::new(topic.clone(), vec![b'x'; args.bed.size]);
         if let Some(backlog) = args.backlog {
-            fill(&client, &record, backlog).await?;
-            return drain(&context, &args, &others[0], &topic, backlog).await;
+            produce_copies(&client, &record, backlog).await?;
+            return drain_backlog(&context, &args, &extra_clients[0], &topic, backlog).await;
         }
-        fill(&client, &record.key(BLOCKED), args.blocked.unwrap_or(0)).await?;
+        produce_copies(&client, &record.key(BLOCKED_KEY), args.blocked.unwrap_or(0)).await?;
 
         let mut rows = Vec::new();
         for unsettled in &args.unsettled {
-            context.hint(|| {
-                format!("{} in flight for {} s", output::counted(*unsettled as u64, "record"), args.warm + args.seconds)
+            context.print_hint(|| {
+                format!(
+                    "{} in flight for {} s",
+                    output::pluralize(*unsettled as u64, "record"),
+                    args.warm + args.seconds
+                )
             });
-            rows.push(load_once(&context, &args, (&client, &others), (&topic, replicas), *unsettled).await?);
+            rows.push(measure_run(&context, &args, (&client, &extra_clients), (&topic, replicas), *unsettled).await?);
         }
 
         match context.output {
-            output::Output::Json => {
-                rows.iter().try_for_each(|row| output::say(serde_json::to_string(row)?))?;
+            output::OutputFormat::Json => {
+                rows.iter().try_for_each(|row| output::print_line(serde_json::to_string(row)?))?;
             }
-            output::Output::Table => {
-                super::print_table(rows.iter().map(|row| &row.figures))?;
-                for Row { figures, delivery_ms, accept_ms } in &rows {
-                    let delivery = said(*delivery_ms);
-                    let accept = said(*accept_ms);
+            output::OutputFormat::Table => {
+                super::print_table(rows.iter().map(|row| &row.result))?;
+                for WorkResult { result: figures, delivery_ms, accept_ms } in &rows {
+                    let delivery = format_percentiles(*delivery_ms);
+                    let accept = format_percentiles(*accept_ms);
                     let inflight = figures.inflight;
-                    output::say(format!("{inflight} in flight: send to delivery {delivery}; completion {accept}"))?;
+                    output::print_line(format!(
+                        "{inflight} in flight: send to delivery {delivery}; completion {accept}"
+                    ))?;
                 }
-                output::say(args.bed.beside(&disk))?;
+                output::print_line(args.bed.format_probe(&disk))?;
             }
         }
-        Ok(super::verdict(&rows.into_iter().map(|row| row.figures).collect::<Vec<_>>()))
+        Ok(super::report_failures(&rows.into_iter().map(|row| row.result).collect::<Vec<_>>()))
     })
     .await;
 
     client.disconnect().await;
-    others.iter().for_each(Client::close);
-    measured
+    extra_clients.iter().for_each(Client::close);
+    result
 }
 
 /// Measures one run with `unsettled` concurrent senders, each with its own record key.
-async fn load_once(
-    context: &Context,
-    args: &Args,
-    (client, others): (&Client, &[Client]),
+async fn measure_run(
+    context: &CommandContext,
+    args: &WorkArgs,
+    (client, extra_clients): (&Client, &[Client]),
     (topic, replicas): (&TopicName, u32),
     unsettled: usize,
-) -> anyhow::Result<Row> {
+) -> anyhow::Result<WorkResult> {
     let producer = client.producer().linger(Duration::ZERO).build();
-    let (workers, readers) = others.split_at(args.workers);
+    let (workers, readers) = extra_clients.split_at(args.workers);
     let mut jobs = select_all([]);
     for client in workers {
         let worker =
@@ -136,58 +144,58 @@ async fn load_once(
         jobs.push(worker.jobs().await.map_err(advise)?);
     }
 
-    let reading = try_join_all(readers.iter().map(|client| read(client, topic, args.bed.partitions)));
-    let counted_from = clock::now() + Duration::from_secs(args.warm);
-    let waiting = Waiting::default();
-    let mut to_worker = micros()?;
-    let mut to_done = micros()?;
+    let reading = try_join_all(readers.iter().map(|client| read_stream(client, topic, args.bed.partitions)));
+    let measure_from = clock::now() + Duration::from_secs(args.warm);
+    let in_flight = InFlightJobs::default();
+    let mut delivery_latency = new_histogram()?;
+    let mut completion_latency = new_histogram()?;
 
     let value = Bytes::from(vec![b'x'; args.bed.size]);
-    let to = topic.clone();
-    let known = waiting.clone();
+    let sender_topic = topic.clone();
+    let sender_in_flight = in_flight.clone();
     let sender = producer.clone();
-    let send = move |place: usize| {
+    let send = move |task: usize| {
         let producer = sender.clone();
         let value = value.clone();
-        let topic = to.clone();
-        let waiting = known.clone();
-        let n = place as u64;
+        let topic = sender_topic.clone();
+        let in_flight = sender_in_flight.clone();
+        let sender_id = task as u64;
         async move {
-            let (done, is_done) = oneshot::channel();
-            waiting.borrow_mut().insert(n, (clock::now(), done));
-            let record = Record::new(topic, value).key(Bytes::copy_from_slice(&n.to_be_bytes()));
+            let (done, completed) = oneshot::channel();
+            in_flight.borrow_mut().insert(sender_id, (clock::now(), done));
+            let record = Record::new(topic, value).key(Bytes::copy_from_slice(&sender_id.to_be_bytes()));
             let receipt = producer.send(record).await.map_err(|error| advise(error).to_string())?;
             receipt.await.map_err(|error| advise(error).to_string())?;
-            is_done.await.map_err(|_| "the worker stopped".to_owned())
+            completed.await.map_err(|_| "the worker stopped".to_owned())
         }
     };
 
     let work = async {
-        let mut open = FuturesUnordered::new();
+        let mut settling = FuturesUnordered::new();
         loop {
             tokio::select! {
                 job = jobs.next() => {
                     let Some(Ok(job)) = job else { return job.map(|job| job.map(drop)) };
-                    let given = clock::now();
-                    let n = job.record.key.as_deref().and_then(|key| Some(u64::from_be_bytes(key.try_into().ok()?)));
+                    let delivered_at = clock::now();
+                    let sender_id = job.record.key.as_deref().and_then(|key| Some(u64::from_be_bytes(key.try_into().ok()?)));
                     let is_released = job.record.attempt == 1 && job.record.offset * args.releases % 100 < args.releases;
-                    open.push(async move {
-                        let (n, told) = match n {
-                            None => (None, job.fail(Failure::again(BLOCKED)).await),
+                    settling.push(async move {
+                        let (sender_id, result) = match sender_id {
+                            None => (None, job.fail(Failure::again(BLOCKED_KEY)).await),
                             _ if is_released => (None, job.fail(Failure::again("retry").after(Duration::ZERO)).await),
-                            _ => (n, job.done().await),
+                            _ => (sender_id, job.done().await),
                         };
-                        (n, given, told, clock::now())
+                        (sender_id, delivered_at, result, clock::now())
                     });
                 }
-                Some((n, given, done, settled_at)) = open.next(), if !open.is_empty() => {
-                    let waits = n.and_then(|n| waiting.borrow_mut().remove(&n));
-                    if let (Some((sent, waits)), Ok(())) = (waits, done) {
-                        if settled_at > counted_from {
-                            note(&mut to_worker, given - sent);
-                            note(&mut to_done, settled_at - given);
+                Some((sender_id, delivered_at, done, settled_at)) = settling.next(), if !settling.is_empty() => {
+                    let entry = sender_id.and_then(|sender_id| in_flight.borrow_mut().remove(&sender_id));
+                    if let (Some((sent_at, entry)), Ok(())) = (entry, done) {
+                        if settled_at > measure_from {
+                            record_latency(&mut delivery_latency, delivered_at - sent_at);
+                            record_latency(&mut completion_latency, settled_at - delivered_at);
                         }
-                        let _ = waits.send(());
+                        let _ = entry.send(());
                     }
                 }
             }
@@ -195,33 +203,38 @@ async fn load_once(
     };
 
     let peer = format!("work queue, {}", args.mode);
-    let shape = Shape { peer, inflight: unsettled, size: args.bed.size, partitions: args.bed.partitions, replicas };
-    let cluster = context.cluster()?;
-    let usage = move || Usage::now(&cluster);
-    let warm = Duration::from_secs(args.warm);
-    let measure = Duration::from_secs(args.seconds);
+    let params =
+        RunParams { peer, inflight: unsettled, size: args.bed.size, partitions: args.bed.partitions, replicas };
+    let cluster = context.find_cluster()?;
+    let sample_usage = move || ResourceUsage::sample(&cluster);
+    let warm_up = Duration::from_secs(args.warm);
+    let duration = Duration::from_secs(args.seconds);
     let flush = std::future::ready(());
     let figures = tokio::select! {
-        figures = load::run(shape, warm, measure, usage, flush, send) => figures,
+        figures = load::run(params, warm_up, duration, sample_usage, flush, send) => figures,
         Err(error) = reading => return Err(error),
-        ended = work => anyhow::bail!("the worker stopped: {ended:?}"),
+        outcome = work => anyhow::bail!("the worker stopped: {outcome:?}"),
     };
 
     join_all(jobs.into_iter().map(|jobs| jobs.close())).await;
     producer.close().await.map_err(advise)?;
-    Ok(Row { figures, delivery_ms: percentiles(&to_worker), accept_ms: percentiles(&to_done) })
+    Ok(WorkResult {
+        result: figures,
+        delivery_ms: percentiles(&delivery_latency),
+        accept_ms: percentiles(&completion_latency),
+    })
 }
 
 /// Reads the topic's new records with a plain consumer; returns only with an error.
-async fn read(client: &Client, topic: &TopicName, partitions: u32) -> anyhow::Result<()> {
-    let all = (0..partitions).map(|partition| (topic.clone(), partition, Position::Latest));
-    let mut consumer = client.consumer().assign(all).await.map_err(advise)?;
+async fn read_stream(client: &Client, topic: &TopicName, partitions: u32) -> anyhow::Result<()> {
+    let assignments = (0..partitions).map(|partition| (topic.clone(), partition, Position::Latest));
+    let mut consumer = client.consumer().assign(assignments).await.map_err(advise)?;
     loop {
         consumer.poll(Duration::from_secs(1)).await.map_err(advise)?;
     }
 }
 
-async fn fill(client: &Client, record: &Record, records: u64) -> anyhow::Result<()> {
+async fn produce_copies(client: &Client, record: &Record, records: u64) -> anyhow::Result<()> {
     let producer = client.producer().build();
     for _ in 0..records {
         drop(producer.send(record.clone()).await.map_err(advise)?);
@@ -230,47 +243,51 @@ async fn fill(client: &Client, record: &Record, records: u64) -> anyhow::Result<
 }
 
 /// Drains a backlog one batch at a time, and prints the rate and the latency of acquiring a batch.
-async fn drain(
-    context: &Context,
-    args: &Args,
+async fn drain_backlog(
+    context: &CommandContext,
+    args: &WorkArgs,
     client: &Client,
     topic: &TopicName,
-    mut left: u64,
+    mut remaining: u64,
 ) -> anyhow::Result<ExitCode> {
-    for most in &args.unsettled {
-        let worker = client.worker("bench".parse()?).topics([topic.clone()]).concurrency(*most);
+    for batch_size in &args.unsettled {
+        let worker = client.worker("bench".parse()?).topics([topic.clone()]).concurrency(*batch_size);
         let mut jobs = worker.jobs().await.map_err(advise)?;
 
-        let backlog = left;
-        let begun = clock::now();
-        let mut waits = micros()?;
-        while left > 0 && (clock::now() - begun).as_secs() < args.seconds {
-            let asked = clock::now();
-            let Some(batch) = jobs.batch(*most).await.transpose().map_err(advise)? else { break };
-            note(&mut waits, clock::now() - asked);
-            left = left.saturating_sub(batch.len() as u64);
+        let backlog = remaining;
+        let started = clock::now();
+        let mut acquire_latency = new_histogram()?;
+        while remaining > 0 && (clock::now() - started).as_secs() < args.seconds {
+            let requested_at = clock::now();
+            let Some(batch) = jobs.batch(*batch_size).await.transpose().map_err(advise)? else { break };
+            record_latency(&mut acquire_latency, clock::now() - requested_at);
+            remaining = remaining.saturating_sub(batch.len() as u64);
             Job::done_all(batch).await.map_err(advise)?;
         }
 
-        let ms = u64::try_from((clock::now() - begun).as_millis()).unwrap_or(u64::MAX);
-        let rate = (backlog - left) * 1_000 / ms.max(1);
-        let acquire_ms = percentiles(&waits);
+        let elapsed_ms = u64::try_from((clock::now() - started).as_millis()).unwrap_or(u64::MAX);
+        let rate = (backlog - remaining) * 1_000 / elapsed_ms.max(1);
+        let acquire_ms = percentiles(&acquire_latency);
         jobs.close().await;
 
-        let row =
-            serde_json::json!({ "backlog": backlog, "batch": most, "acks_per_s": rate, "acquire_ms": acquire_ms });
-        let text = || format!("backlog {backlog}, batch size {most}: {rate} jobs/s; acquire {}", said(acquire_ms));
-        output::say(if context.output == output::Output::Json { row.to_string() } else { text() })?;
+        let row = serde_json::json!({ "backlog": backlog, "batch": batch_size, "acks_per_s": rate, "acquire_ms": acquire_ms });
+        let text = || {
+            format!(
+                "backlog {backlog}, batch size {batch_size}: {rate} jobs/s; acquire {}",
+                format_percentiles(acquire_ms)
+            )
+        };
+        output::print_line(if context.output == output::OutputFormat::Json { row.to_string() } else { text() })?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn micros() -> anyhow::Result<Histogram<u64>> {
+fn new_histogram() -> anyhow::Result<Histogram<u64>> {
     Ok(Histogram::new_with_bounds(1, 600_000_000, 3)?)
 }
 
-fn note(micros: &mut Histogram<u64>, time: Duration) {
-    micros.saturating_record(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+fn record_latency(micros: &mut Histogram<u64>, latency: Duration) {
+    micros.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
 }
 
 /// Returns the 50th and the 99th percentile, in milliseconds.
@@ -278,6 +295,6 @@ fn percentiles(micros: &Histogram<u64>) -> [f64; 2] {
     [0.5, 0.99].map(|quantile| Duration::from_micros(micros.value_at_quantile(quantile)).as_secs_f64() * 1e3)
 }
 
-fn said([p50, p99]: [f64; 2]) -> String {
+fn format_percentiles([p50, p99]: [f64; 2]) -> String {
     format!("p50 {p50:.2} ms, p99 {p99:.2} ms")
 }

@@ -1,7 +1,7 @@
 //! `highwater consume` as a member of a consumer group: chooses where the group starts or resumes, and reports that
 //! before the first record.
 
-use super::{Args, READING_MAX, check_range};
+use super::{Args, PROCESS_TIME_MAX, check_offset_range};
 use crate::{
     cli::{advise, group, output, time},
     client::{Admin, Client, Code, Consumer, GroupDetails, Topic},
@@ -17,34 +17,34 @@ pub(super) async fn join(
     args: &Args,
     group: &GroupName,
     topic: &Topic,
-    left: &mut BTreeMap<u32, u64>,
+    remaining: &mut BTreeMap<u32, u64>,
 ) -> anyhow::Result<(Consumer, BTreeMap<(String, u32), u64>)> {
     let admin = client.admin();
     let from = args.from.unwrap_or(Position::Earliest);
-    let mut builder = client.consumer().process_time_max(READING_MAX);
+    let mut builder = client.consumer().process_time_max(PROCESS_TIME_MAX);
     let mut removed = BTreeMap::new();
 
-    match known(&admin, group).await? {
+    match find_group(&admin, group).await? {
         Some(mut details) => {
-            if args.from.is_some() && begin_at(&admin, args, &details, topic, from).await? {
-                details = known(&admin, group).await?.unwrap_or(details);
+            if args.from.is_some() && apply_start_position(&admin, args, &details, topic, from).await? {
+                details = find_group(&admin, group).await?.unwrap_or(details);
             }
-            removed = group::removed(&admin, &mut details).await;
-            group::said_of_removed(&removed).into_iter().for_each(output::tell);
-            let lag = details.lag().map_or_else(|| "unknown".into(), output::count);
-            output::tell(format!("consumer group {group} resumes from its committed offsets (lag {lag})"));
+            removed = group::subtract_removed_records(&admin, &mut details).await;
+            group::format_removed_notice(&removed).into_iter().for_each(output::eprint_line);
+            let lag = details.lag().map_or_else(|| "unknown".into(), output::format_count);
+            output::eprint_line(format!("consumer group {group} resumes from its committed offsets (lag {lag})"));
 
             // Records that are already committed will not be delivered again.
-            let of_topic = details.partitions.iter().filter(|p| p.topic == args.topic.as_str());
-            for (partition, committed) in of_topic.filter_map(|p| Some((p.partition, p.committed?))) {
-                if left.get(&partition).is_some_and(|end| committed >= *end) {
-                    left.remove(&partition);
+            let topic_partitions = details.partitions.iter().filter(|p| p.topic == args.topic.as_str());
+            for (partition, committed) in topic_partitions.filter_map(|p| Some((p.partition, p.committed?))) {
+                if remaining.get(&partition).is_some_and(|end| committed >= *end) {
+                    remaining.remove(&partition);
                 }
             }
         }
         None => {
-            check_range(&admin, args, &(0..topic.partitions).collect::<Vec<_>>()).await?;
-            output::tell(format!("new consumer group {group} starts at {}", time::spelled(from)));
+            check_offset_range(&admin, args, &(0..topic.partitions).collect::<Vec<_>>()).await?;
+            output::eprint_line(format!("new consumer group {group} starts at {}", time::format_position(from)));
             builder = builder.start(from);
         }
     }
@@ -53,7 +53,7 @@ pub(super) async fn join(
 }
 
 /// Describes the group; `None` if it does not exist.
-async fn known(admin: &Admin, group: &GroupName) -> anyhow::Result<Option<GroupDetails>> {
+async fn find_group(admin: &Admin, group: &GroupName) -> anyhow::Result<Option<GroupDetails>> {
     match admin.describe_group(group).await {
         Ok(details) => Ok(Some(details)),
         Err(error) if error.code() == Some(Code::UnknownGroup) => Ok(None),
@@ -63,22 +63,22 @@ async fn known(admin: &Admin, group: &GroupName) -> anyhow::Result<Option<GroupD
 
 /// Applies `--from` to the partitions that an existing group has not read yet. In the others the group resumes at its
 /// committed offsets, and the user is notified. Returns whether any offset was set.
-async fn begin_at(
+async fn apply_start_position(
     admin: &Admin,
     args: &Args,
     group: &GroupDetails,
     topic: &Topic,
     from: Position,
 ) -> anyhow::Result<bool> {
-    let of_topic = group.partitions.iter().filter(|p| p.topic == args.topic.as_str() && p.committed.is_some());
-    let read: BTreeSet<u32> = of_topic.map(|p| p.partition).collect();
-    let unread: Vec<u32> = (0..topic.partitions).filter(|partition| !read.contains(partition)).collect();
+    let topic_partitions = group.partitions.iter().filter(|p| p.topic == args.topic.as_str() && p.committed.is_some());
+    let committed: BTreeSet<u32> = topic_partitions.map(|p| p.partition).collect();
+    let unread: Vec<u32> = (0..topic.partitions).filter(|partition| !committed.contains(partition)).collect();
 
-    if !read.is_empty() {
+    if !committed.is_empty() {
         let name = &group.group;
         let topic = &args.topic;
-        let to = time::spelled(from);
-        output::tell(format!(
+        let to = time::format_position(from);
+        output::eprint_line(format!(
             "--from is ignored for partitions with committed offsets; \
              move them with `highwater group reset {name} --topic {topic} --to {to}`"
         ));
@@ -88,12 +88,12 @@ async fn begin_at(
         return Ok(false);
     }
     if !group.members.is_empty() {
-        let start = time::spelled(group.start);
-        output::tell(format!("--from is ignored while the consumer group has members; it starts at {start}"));
+        let start = time::format_position(group.start);
+        output::eprint_line(format!("--from is ignored while the consumer group has members; it starts at {start}"));
         return Ok(false);
     }
 
-    check_range(admin, args, &unread).await?;
+    check_offset_range(admin, args, &unread).await?;
     let unread: Vec<_> = unread.into_iter().map(|partition| (args.topic.clone(), partition)).collect();
     admin.reset_partitions(&group.group, &unread, from).await.map_err(advise)?;
     Ok(true)

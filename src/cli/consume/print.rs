@@ -3,8 +3,8 @@
 
 use crate::{
     cli::{
-        output::{self, Output},
-        record::{Consumed, Separator},
+        output::{self, OutputFormat},
+        record::{JsonOutputRecord, Separator},
     },
     client::Delivery,
 };
@@ -17,80 +17,80 @@ use std::{
 use tokio::sync::{mpsc, oneshot};
 
 /// How records are printed.
-pub(super) struct Form {
-    pub(super) output: Output,
+pub(super) struct RecordFormat {
+    pub(super) output: OutputFormat,
     pub(super) separator: Option<Separator>,
 }
 
 /// Records to be printed, and the channel for the result.
-type Job = (Arc<[Delivery]>, oneshot::Sender<io::Result<Vec<usize>>>);
+type PrintRequest = (Arc<[Delivery]>, oneshot::Sender<io::Result<Vec<usize>>>);
 
 /// A handle to the printing thread.
 pub(super) struct Printer {
-    jobs: mpsc::Sender<Job>,
+    requests: mpsc::Sender<PrintRequest>,
 }
 
 impl Printer {
-    pub(super) fn start(form: Form) -> anyhow::Result<Self> {
-        let (jobs, mut waiting) = mpsc::channel::<Job>(1);
+    pub(super) fn start(format: RecordFormat) -> anyhow::Result<Self> {
+        let (requests, mut receiver) = mpsc::channel::<PrintRequest>(1);
         Env::real().spawn_thread("output", move || {
             Box::pin(async move {
-                let terminal = io::stdout().is_terminal();
+                let is_terminal = io::stdout().is_terminal();
                 let mut out = io::BufWriter::new(io::stdout());
-                while let Some((records, done)) = waiting.recv().await {
-                    let _ = done.send(form.print_all(&mut out, terminal, &records));
+                while let Some((records, done)) = receiver.recv().await {
+                    let _ = done.send(format.print_all(&mut out, is_terminal, &records));
                 }
             })
         })?;
-        Ok(Self { jobs })
+        Ok(Self { requests })
     }
 
     /// Prints the records and returns each one's length in bytes, once all are on stdout. They are printed even if the
     /// future is dropped.
     pub(super) async fn print(&self, records: Arc<[Delivery]>) -> anyhow::Result<Vec<usize>> {
         let (done, printed) = oneshot::channel();
-        let _ = self.jobs.send((records, done)).await;
+        let _ = self.requests.send((records, done)).await;
         Ok(printed.await.context("the output thread stopped")??)
     }
 }
 
-impl Form {
-    fn print_all(&self, out: &mut impl Write, terminal: bool, records: &[Delivery]) -> io::Result<Vec<usize>> {
+impl RecordFormat {
+    fn print_all(&self, out: &mut impl Write, is_terminal: bool, records: &[Delivery]) -> io::Result<Vec<usize>> {
         let print = |record| {
-            let mut line = Counted { out: &mut *out, bytes: 0 };
-            self.print(&mut line, terminal, record).map(|()| line.bytes)
+            let mut line = CountingWriter { out: &mut *out, bytes: 0 };
+            self.print(&mut line, is_terminal, record).map(|()| line.bytes)
         };
         let lengths = records.iter().map(print).collect::<io::Result<_>>()?;
         out.flush().map(|()| lengths)
     }
 
     /// Prints a record: exact bytes to files and pipes, with control characters escaped to a terminal.
-    fn print(&self, out: &mut impl Write, terminal: bool, record: &Delivery) -> io::Result<()> {
-        if self.output == Output::Json {
-            serde_json::to_writer(&mut *out, &Consumed::from(record)).map_err(io::Error::from)?;
+    fn print(&self, out: &mut impl Write, is_terminal: bool, record: &Delivery) -> io::Result<()> {
+        if self.output == OutputFormat::Json {
+            serde_json::to_writer(&mut *out, &JsonOutputRecord::from(record)).map_err(io::Error::from)?;
             return out.write_all(b"\n");
         }
 
-        let mut put = |bytes: &[u8]| match terminal {
-            true => out.write_all(output::harmless(bytes).as_bytes()),
+        let mut write_bytes = |bytes: &[u8]| match is_terminal {
+            true => out.write_all(output::escape_for_terminal(bytes).as_bytes()),
             false => out.write_all(bytes),
         };
         if let (Some(Separator(separator)), Some(key)) = (&self.separator, &record.key) {
-            put(key)?;
-            put(separator)?;
+            write_bytes(key)?;
+            write_bytes(separator)?;
         }
-        put(record.value.as_deref().unwrap_or_default())?;
+        write_bytes(record.value.as_deref().unwrap_or_default())?;
         out.write_all(b"\n")
     }
 }
 
 /// A writer that counts its bytes.
-struct Counted<W> {
+struct CountingWriter<W> {
     out: W,
     bytes: usize,
 }
 
-impl<W: Write> Write for Counted<W> {
+impl<W: Write> Write for CountingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.out.write_all(bytes)?;
         self.bytes += bytes.len();
@@ -108,7 +108,7 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn files_get_the_exact_bytes_and_terminals_nothing_to_obey() {
+    fn control_characters_are_escaped_only_on_a_terminal() {
         let record = Delivery {
             topic: "orders".parse().unwrap(),
             partition: 0,
@@ -121,11 +121,11 @@ mod tests {
             attempt: 1,
             redelivered: false,
         };
-        let form = Form { output: Output::Table, separator: Some("\\t".parse().unwrap()) };
+        let format = RecordFormat { output: OutputFormat::Table, separator: Some("\\t".parse().unwrap()) };
 
-        let printed = |terminal| {
+        let printed = |is_terminal| {
             let mut out = Vec::new();
-            let lengths = form.print_all(&mut out, terminal, std::slice::from_ref(&record)).unwrap();
+            let lengths = format.print_all(&mut out, is_terminal, std::slice::from_ref(&record)).unwrap();
             assert_eq!(lengths, [out.len()]);
             out
         };

@@ -5,106 +5,113 @@ use bytes::Bytes;
 use std::io::{self, BufRead as _, BufReader, Cursor, Read};
 
 /// Maximum number of lines that the reading thread passes to the producing task at once.
-const LINES_AT_ONCE: usize = 1_000;
+const LINES_PER_CHUNK_MAX: usize = 1_000;
 /// Maximum size of one read of the input, in bytes.
-const READ_BYTES: usize = 1 << 20;
+const READ_BUFFER_BYTES: usize = 1 << 20;
 /// Longest line that is read, in bytes: far longer than any record may be, and a bound on the memory for input without
 /// line breaks.
 pub(super) const LINE_BYTES_MAX: usize = 64 << 20;
-const _: () = assert!(LINE_BYTES_MAX > crate::limits::BATCH_BYTES_MAX as usize && LINE_BYTES_MAX > READ_BYTES);
+const _: () = assert!(LINE_BYTES_MAX > crate::limits::BATCH_BYTES_MAX as usize && LINE_BYTES_MAX > READ_BUFFER_BYTES);
 /// Number of bytes after a UTF-16 byte order mark that are inspected to decide whether the input is really text.
-const LOOK_BYTES: usize = 4_096;
+const SAMPLE_BYTES: usize = 4_096;
 
 /// An item read from the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Input {
+pub(super) enum InputItem {
     /// A line without its line ending.
     Line(Bytes),
     /// A line that is longer than [`LINE_BYTES_MAX`]; its content is skipped.
     TooLong,
     /// A notice for the user about a conversion that applies from here on.
-    Note(&'static str),
+    Notice(&'static str),
 }
 
 /// The style of line ends, as detected from the first line.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ends {
+enum LineEnding {
     Unknown,
     Unix,
     Windows,
 }
 
 /// Reader that splits its input into lines and strips their line endings.
-pub(super) struct Lines<R> {
+pub(super) struct LineReader<R> {
     input: BufReader<R>,
-    ends: Ends,
+    line_ending: LineEnding,
     /// Whether the rest of an overlong line is being skipped.
     skipping: bool,
-    note: Option<&'static str>,
+    pending_notice: Option<&'static str>,
 }
 
-impl Lines<Box<dyn Read + Send>> {
+impl LineReader<Box<dyn Read + Send>> {
     /// Opens the input as lines of text, detecting its encoding; with `raw`, as bytes split at line feeds.
     pub(super) fn open(mut input: Box<dyn Read + Send>, raw: bool) -> io::Result<Self> {
         if raw {
-            return Ok(Self::new(input, Ends::Unix, None));
+            return Ok(Self::new(input, LineEnding::Unix, None));
         }
 
-        let (mark, start) = begin(&mut input)?;
-        let little = match mark {
-            Some(Mark::Utf8) | None => {
-                return Ok(Self::new(Box::new(Cursor::new(start).chain(input)), Ends::Unknown, None));
+        let (bom, prefix) = detect_bom(&mut input)?;
+        let little_endian = match bom {
+            Some(Bom::Utf8) | None => {
+                return Ok(Self::new(Box::new(Cursor::new(prefix).chain(input)), LineEnding::Unknown, None));
             }
-            Some(Mark::Utf16 { little }) => little,
+            Some(Bom::Utf16 { little_endian }) => little_endian,
         };
 
-        let input =
-            Utf16 { input: Cursor::new(start).chain(input), little, bytes: Vec::new(), text: Cursor::default() };
+        let input = Utf16Decoder {
+            input: Cursor::new(prefix).chain(input),
+            little_endian,
+            undecoded: Vec::new(),
+            decoded: Cursor::default(),
+        };
         Ok(Self::new(
             Box::new(input),
-            Ends::Unknown,
+            LineEnding::Unknown,
             Some("converting UTF-16 input to UTF-8 (use --raw to keep the original bytes)"),
         ))
     }
 }
 
-impl<R: Read> Lines<R> {
-    fn new(input: R, ends: Ends, note: Option<&'static str>) -> Self {
-        Self { input: BufReader::with_capacity(READ_BYTES, input), ends, skipping: false, note }
+impl<R: Read> LineReader<R> {
+    fn new(input: R, line_ending: LineEnding, pending_notice: Option<&'static str>) -> Self {
+        Self { input: BufReader::with_capacity(READ_BUFFER_BYTES, input), line_ending, skipping: false, pending_notice }
     }
 
     /// Waits for one line, and returns it with the further lines that are already buffered. The result is empty at the
     /// end of input.
-    pub(super) fn next(&mut self) -> io::Result<Vec<Input>> {
-        let mut lines: Vec<_> = self.note.take().map(Input::Note).into_iter().collect();
+    pub(super) fn read_chunk(&mut self) -> io::Result<Vec<InputItem>> {
+        let mut lines: Vec<_> = self.pending_notice.take().map(InputItem::Notice).into_iter().collect();
         if std::mem::take(&mut self.skipping) {
             self.input.skip_until(b'\n')?;
         }
 
         let mut line = Vec::new();
-        while lines.len() < LINES_AT_ONCE {
+        while lines.len() < LINES_PER_CHUNK_MAX {
             if (&mut self.input).take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? == 0 {
                 break;
             }
 
-            let ended = line.pop_if(|last| *last == b'\n').is_some();
-            if !ended && self.ends == Ends::Unknown && line.iter().filter(|byte| **byte == b'\r').nth(1).is_some() {
-                lines.push(Input::Note(
+            let has_line_feed = line.pop_if(|last| *last == b'\n').is_some();
+            if !has_line_feed
+                && self.line_ending == LineEnding::Unknown
+                && line.iter().filter(|byte| **byte == b'\r').nth(1).is_some()
+            {
+                lines.push(InputItem::Notice(
                     "the input has carriage returns but no line feed, so it is sent as one line; \
                      convert it with `tr '\\r' '\\n'`",
                 ));
             }
 
             if line.len() > LINE_BYTES_MAX {
-                self.skipping = !ended;
-                lines.push(Input::TooLong);
+                self.skipping = !has_line_feed;
+                lines.push(InputItem::TooLong);
                 break;
             }
 
-            if ended {
-                self.take_end(&mut line, &mut lines);
+            if has_line_feed {
+                self.strip_line_ending(&mut line, &mut lines);
             }
-            lines.push(Input::Line(Bytes::copy_from_slice(&line)));
+            lines.push(InputItem::Line(Bytes::copy_from_slice(&line)));
             line.clear();
 
             // The next read may block on a terminal, so the lines read so far are returned first.
@@ -117,91 +124,95 @@ impl<R: Read> Lines<R> {
 
     /// Strips a line ending's carriage return. The first line decides whether carriage returns are line endings or
     /// content.
-    fn take_end(&mut self, line: &mut Vec<u8>, lines: &mut Vec<Input>) {
+    fn strip_line_ending(&mut self, line: &mut Vec<u8>, lines: &mut Vec<InputItem>) {
         let is_windows = line.last() == Some(&b'\r');
-        if self.ends == Ends::Unknown {
-            self.ends = if is_windows { Ends::Windows } else { Ends::Unix };
+        if self.line_ending == LineEnding::Unknown {
+            self.line_ending = if is_windows { LineEnding::Windows } else { LineEnding::Unix };
             if is_windows {
-                lines.push(Input::Note(
+                lines.push(InputItem::Notice(
                     "Windows line endings detected: removing carriage returns (use --raw to keep them)",
                 ));
             } else if line.starts_with(b"\xff\xfe\0\0") || line.starts_with(b"\0\0\xfe\xff") {
-                lines.push(Input::Note(
+                lines.push(InputItem::Notice(
                     "the input looks like UTF-32 and is sent unchanged; convert it with `iconv -f UTF-32`",
                 ));
-            } else if is_unmarked_utf16(line) {
-                lines.push(Input::Note(
+            } else if is_utf16_without_bom(line) {
+                lines.push(InputItem::Notice(
                     "the input looks like UTF-16 without a byte order mark and is sent unchanged; \
                      convert it with `iconv -f UTF-16`",
                 ));
             }
         }
 
-        if self.ends == Ends::Windows && is_windows {
+        if self.line_ending == LineEnding::Windows && is_windows {
             line.pop();
         }
     }
 }
 
 /// Whether a line looks like UTF-16 without a byte order mark: every second byte is zero.
-fn is_unmarked_utf16(line: &[u8]) -> bool {
+fn is_utf16_without_bom(line: &[u8]) -> bool {
     let all = |from: usize, zero: bool| line.iter().skip(from).step_by(2).all(|byte| (*byte == 0) == zero);
     line.len() >= 4 && ((all(0, false) && all(1, true)) || (all(0, true) && all(1, false)))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mark {
+enum Bom {
     Utf8,
-    Utf16 { little: bool },
+    Utf16 { little_endian: bool },
 }
 
-const MARKS: [(&[u8], Mark); 3] = [
-    (b"\xef\xbb\xbf", Mark::Utf8),
-    (b"\xff\xfe", Mark::Utf16 { little: true }),
-    (b"\xfe\xff", Mark::Utf16 { little: false }),
+const BOMS: [(&[u8], Bom); 3] = [
+    (b"\xef\xbb\xbf", Bom::Utf8),
+    (b"\xff\xfe", Bom::Utf16 { little_endian: true }),
+    (b"\xfe\xff", Bom::Utf16 { little_endian: false }),
 ];
 
 /// Reads just enough to detect a byte order mark; returns the mark, if any, and the other bytes read.
-fn begin(input: &mut impl Read) -> io::Result<(Option<Mark>, Vec<u8>)> {
-    let mut start = Vec::new();
+fn detect_bom(input: &mut impl Read) -> io::Result<(Option<Bom>, Vec<u8>)> {
+    let mut prefix = Vec::new();
     // Reads byte by byte and stops as soon as no mark can match: a further read may block on a terminal.
-    while MARKS.iter().any(|(mark, _)| mark.len() > start.len() && mark.starts_with(&start)) {
-        if input.by_ref().take(1).read_to_end(&mut start)? == 0 {
-            return Ok((None, start));
+    while BOMS.iter().any(|(mark, _)| mark.len() > prefix.len() && mark.starts_with(&prefix)) {
+        if input.by_ref().take(1).read_to_end(&mut prefix)? == 0 {
+            return Ok((None, prefix));
         }
     }
 
-    let Some((mark, form)) = MARKS.iter().find(|(mark, _)| start == *mark) else { return Ok((None, start)) };
-    if *form == Mark::Utf8 {
-        return Ok((Some(*form), Vec::new()));
+    let Some((mark, bom)) = BOMS.iter().find(|(mark, _)| prefix == *mark) else { return Ok((None, prefix)) };
+    if *bom == Bom::Utf8 {
+        return Ok((Some(*bom), Vec::new()));
     }
 
     // Binary data may begin with the same two bytes; it passes unchanged unless what follows decodes as text.
-    let mut look = vec![0; LOOK_BYTES];
+    let mut sample = vec![0; SAMPLE_BYTES];
     let mut read = 0;
     while read < 2 {
-        match input.read(&mut look[read..])? {
+        match input.read(&mut sample[read..])? {
             0 => break,
             more => read += more,
         }
     }
-    look.truncate(read);
+    sample.truncate(read);
 
-    match read != 1 && is_text(&look, *form == Mark::Utf16 { little: true }) {
-        true => Ok((Some(*form), look)),
-        false => Ok((None, [mark, look.as_slice()].concat())),
+    match read != 1 && is_utf16_text(&sample, *bom == Bom::Utf16 { little_endian: true }) {
+        true => Ok((Some(*bom), sample)),
+        false => Ok((None, [mark, sample.as_slice()].concat())),
     }
 }
 
-fn units(bytes: &[u8], little: bool) -> impl Iterator<Item = u16> {
+fn utf16_code_units(bytes: &[u8], little_endian: bool) -> impl Iterator<Item = u16> {
     let unit = move |pair: &[u8]| {
-        if little { u16::from(pair[0]) | u16::from(pair[1]) << 8 } else { u16::from(pair[1]) | u16::from(pair[0]) << 8 }
+        if little_endian {
+            u16::from(pair[0]) | u16::from(pair[1]) << 8
+        } else {
+            u16::from(pair[1]) | u16::from(pair[0]) << 8
+        }
     };
     bytes.chunks_exact(2).map(unit)
 }
 
-fn is_text(bytes: &[u8], little: bool) -> bool {
-    let mut text = char::decode_utf16(units(bytes, little)).peekable();
+fn is_utf16_text(bytes: &[u8], little_endian: bool) -> bool {
+    let mut text = char::decode_utf16(utf16_code_units(bytes, little_endian)).peekable();
     while let Some(c) = text.next() {
         match c {
             Ok(c) if c.is_control() && !c.is_ascii_whitespace() => return false,
@@ -214,43 +225,45 @@ fn is_text(bytes: &[u8], little: bool) -> bool {
 }
 
 /// Reader that converts UTF-16 input to UTF-8.
-struct Utf16<R> {
+struct Utf16Decoder<R> {
     input: R,
-    little: bool,
+    little_endian: bool,
     /// Undecoded bytes: part of one character at most.
-    bytes: Vec<u8>,
-    text: Cursor<Vec<u8>>,
+    undecoded: Vec<u8>,
+    decoded: Cursor<Vec<u8>>,
 }
 
-impl<R: Read> Read for Utf16<R> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+impl<R: Read> Read for Utf16Decoder<R> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         loop {
-            match self.text.read(into)? {
-                0 if !into.is_empty() => {}
+            match self.decoded.read(buf)? {
+                0 if !buf.is_empty() => {}
                 read => return Ok(read),
             }
 
-            let wrong = || {
+            let invalid_data = || {
                 io::Error::new(
                     io::ErrorKind::InvalidData,
                     "invalid UTF-16 in input that starts as UTF-16 (use --raw to send the bytes unchanged)",
                 )
             };
 
-            let mut block = [0; LOOK_BYTES];
+            let mut block = [0; SAMPLE_BYTES];
             let read = self.input.read(&mut block)?;
             if read == 0 {
-                return if self.bytes.is_empty() { Ok(0) } else { Err(wrong()) };
+                return if self.undecoded.is_empty() { Ok(0) } else { Err(invalid_data()) };
             }
 
-            self.bytes.extend_from_slice(&block[..read]);
-            let whole = self.bytes.len() / 2 * 2;
-            let half =
-                units(&self.bytes[..whole], self.little).last().is_some_and(|unit| (0xd800..0xdc00).contains(&unit));
-            let whole = if half { whole - 2 } else { whole };
-            let text: Result<String, _> = char::decode_utf16(units(&self.bytes[..whole], self.little)).collect();
-            self.text = Cursor::new(text.map_err(|_| wrong())?.into_bytes());
-            self.bytes.drain(..whole);
+            self.undecoded.extend_from_slice(&block[..read]);
+            let complete_len = self.undecoded.len() / 2 * 2;
+            let ends_in_high_surrogate = utf16_code_units(&self.undecoded[..complete_len], self.little_endian)
+                .last()
+                .is_some_and(|unit| (0xd800..0xdc00).contains(&unit));
+            let complete_len = if ends_in_high_surrogate { complete_len - 2 } else { complete_len };
+            let text: Result<String, _> =
+                char::decode_utf16(utf16_code_units(&self.undecoded[..complete_len], self.little_endian)).collect();
+            self.decoded = Cursor::new(text.map_err(|_| invalid_data())?.into_bytes());
+            self.undecoded.drain(..complete_len);
         }
     }
 }
@@ -261,115 +274,123 @@ mod tests {
     use std::collections::VecDeque;
 
     /// Reads all lines of the input, leaving out notices.
-    fn read(bytes: &[u8], raw: bool) -> io::Result<Vec<String>> {
-        let mut lines = Lines::open(Box::new(Cursor::new(bytes.to_vec())), raw)?;
+    fn read_all_lines(bytes: &[u8], raw: bool) -> io::Result<Vec<String>> {
+        let mut lines = LineReader::open(Box::new(Cursor::new(bytes.to_vec())), raw)?;
         let mut all = Vec::new();
         loop {
-            let some = lines.next()?;
-            if some.is_empty() {
+            let chunk = lines.read_chunk()?;
+            if chunk.is_empty() {
                 return Ok(all);
             }
-            all.extend(some.into_iter().filter_map(|input| match input {
-                Input::Line(line) => Some(String::from_utf8_lossy(&line).into_owned()),
-                Input::TooLong => Some("(too long)".into()),
-                Input::Note(_) => None,
+            all.extend(chunk.into_iter().filter_map(|input| match input {
+                InputItem::Line(line) => Some(String::from_utf8_lossy(&line).into_owned()),
+                InputItem::TooLong => Some("(too long)".into()),
+                InputItem::Notice(_) => None,
             }));
         }
     }
 
-    fn utf16(text: &str, little: bool) -> Vec<u8> {
-        let bytes = |unit: u16| if little { unit.to_le_bytes() } else { unit.to_be_bytes() };
+    fn encode_utf16(text: &str, little_endian: bool) -> Vec<u8> {
+        let bytes = |unit: u16| if little_endian { unit.to_le_bytes() } else { unit.to_be_bytes() };
         text.encode_utf16().flat_map(bytes).collect()
     }
 
     #[test]
-    fn files_as_people_save_them_have_the_lines_of_a_clean_one() {
+    fn bom_crlf_and_utf16_inputs_yield_the_same_lines_as_utf8() {
         let clean = "ada:1\nbörje:2\n\n🦀:3\nlast";
         let lines: Vec<_> = clean.split('\n').collect();
         let windows = clean.replace('\n', "\r\n");
-        for (how, bytes) in [
+        for (case, bytes) in [
             ("clean", clean.as_bytes().to_vec()),
             ("byte order mark", format!("\u{feff}{clean}").into_bytes()),
             ("CRLF", windows.clone().into_bytes()),
             ("both", format!("\u{feff}{windows}").into_bytes()),
-            ("UTF-16LE", utf16(&format!("\u{feff}{windows}"), true)),
-            ("UTF-16BE", utf16(&format!("\u{feff}{clean}"), false)),
+            ("UTF-16LE", encode_utf16(&format!("\u{feff}{windows}"), true)),
+            ("UTF-16BE", encode_utf16(&format!("\u{feff}{clean}"), false)),
         ] {
-            assert_eq!(read(&bytes, false).unwrap(), lines, "{how}");
+            assert_eq!(read_all_lines(&bytes, false).unwrap(), lines, "{case}");
         }
 
         // Surrogate pairs survive being split between two reads.
-        let crabs = "🦀".repeat(LOOK_BYTES);
+        let crabs = "🦀".repeat(SAMPLE_BYTES);
         for before in ["", "x"] {
             let text = format!("{before}{crabs}");
-            assert_eq!(read(&utf16(&format!("\u{feff}{text}"), true), false).unwrap(), [text]);
+            assert_eq!(read_all_lines(&encode_utf16(&format!("\u{feff}{text}"), true), false).unwrap(), [text]);
         }
     }
 
     #[test]
-    fn what_is_no_such_file_stays_as_it_is() {
+    fn input_that_only_resembles_crlf_or_utf16_is_unchanged() {
         for text in ["one\ntwo\r\nthree", "\u{feff}", "one", ""] {
             let lines: Vec<_> = text.strip_prefix('\u{feff}').unwrap_or(text).split_terminator('\n').collect();
-            assert_eq!(read(text.as_bytes(), false).unwrap(), lines, "{text:?}");
+            assert_eq!(read_all_lines(text.as_bytes(), false).unwrap(), lines, "{text:?}");
         }
 
         let lines = |bytes: &[u8]| {
-            let mut lines = Lines::open(Box::new(Cursor::new(bytes.to_vec())), false).unwrap();
-            lines.next().unwrap()
+            let mut lines = LineReader::open(Box::new(Cursor::new(bytes.to_vec())), false).unwrap();
+            lines.read_chunk().unwrap()
         };
         // These inputs begin with a UTF-16 byte order mark by chance.
         for bytes in [&b"\xff\xfe\x00\xd8\x01\x02"[..], b"\xfe\xff\x00\x01", b"\xff\xfe\x03"] {
-            assert_eq!(lines(bytes), [Input::Line(Bytes::copy_from_slice(bytes))]);
+            assert_eq!(lines(bytes), [InputItem::Line(Bytes::copy_from_slice(bytes))]);
         }
-        assert!(matches!(&lines(&utf16("ada\n", true))[0], Input::Note(said) if said.contains("iconv")));
+        assert!(
+            matches!(&lines(&encode_utf16("ada\n", true))[0], InputItem::Notice(notice) if notice.contains("iconv"))
+        );
     }
 
     #[test]
-    fn rare_encodings_and_line_ends_are_named() {
-        for (bytes, named) in [
+    fn utf32_and_bare_carriage_returns_produce_a_notice() {
+        for (bytes, expected) in [
             (&b"\xff\xfe\0\0a\0\0\0\n\0\0\0"[..], "UTF-32"),
             (b"\0\0\xfe\xff\0\0\0a\0\0\0\n", "UTF-32"),
             (b"a\rb\r", "no line feed"),
         ] {
-            let first = Lines::open(Box::new(bytes), false).unwrap().next().unwrap();
-            assert!(matches!(first[..], [Input::Note(note), Input::Line(_), ..] if note.contains(named)), "{named}");
+            let first = LineReader::open(Box::new(bytes), false).unwrap().read_chunk().unwrap();
+            assert!(
+                matches!(first[..], [InputItem::Notice(note), InputItem::Line(_), ..] if note.contains(expected)),
+                "{expected}"
+            );
         }
     }
 
     #[test]
-    fn every_byte_is_kept_when_that_is_asked_for() {
+    fn raw_mode_keeps_every_byte() {
         let windows = "\u{feff}one\r\ntwo\r\n";
-        assert_eq!(read(windows.as_bytes(), true).unwrap(), ["\u{feff}one\r", "two\r"]);
-        assert_eq!(read(&utf16("\u{feff}", true), true).unwrap().len(), 1);
+        assert_eq!(read_all_lines(windows.as_bytes(), true).unwrap(), ["\u{feff}one\r", "two\r"]);
+        assert_eq!(read_all_lines(&encode_utf16("\u{feff}", true), true).unwrap().len(), 1);
     }
 
     #[test]
-    fn utf16_that_breaks_off_says_how_to_send_it_all_the_same() {
-        let mut bytes = utf16("\u{feff}ada\n", true);
+    fn truncated_utf16_error_suggests_raw_mode() {
+        let mut bytes = encode_utf16("\u{feff}ada\n", true);
         bytes.push(b'x');
-        assert!(read(&bytes, false).unwrap_err().to_string().contains("--raw"));
+        assert!(read_all_lines(&bytes, false).unwrap_err().to_string().contains("--raw"));
     }
 
     #[test]
-    fn a_line_that_no_record_can_hold_is_passed_over() {
-        let most = LINE_BYTES_MAX as u64;
-        let long =
-            io::repeat(b'x').take(most).chain(&b"\n"[..]).chain(io::repeat(0).take(3 * most)).chain(&b"\nend"[..]);
-        let mut lines = Lines::new(long, Ends::Unix, None);
-        assert!(matches!(&lines.next().unwrap()[..], [Input::Line(line)] if line.len() == LINE_BYTES_MAX));
-        assert_eq!(lines.next().unwrap(), [Input::TooLong]);
-        assert_eq!(lines.next().unwrap(), [Input::Line("end".into())]);
-        assert_eq!(lines.next().unwrap(), []);
+    fn overlong_line_is_skipped() {
+        let max_len = LINE_BYTES_MAX as u64;
+        let long = io::repeat(b'x')
+            .take(max_len)
+            .chain(&b"\n"[..])
+            .chain(io::repeat(0).take(3 * max_len))
+            .chain(&b"\nend"[..]);
+        let mut lines = LineReader::new(long, LineEnding::Unix, None);
+        assert!(matches!(&lines.read_chunk().unwrap()[..], [InputItem::Line(line)] if line.len() == LINE_BYTES_MAX));
+        assert_eq!(lines.read_chunk().unwrap(), [InputItem::TooLong]);
+        assert_eq!(lines.read_chunk().unwrap(), [InputItem::Line("end".into())]);
+        assert_eq!(lines.read_chunk().unwrap(), []);
     }
 
     /// Fake terminal input that returns one typed piece per read. A further read would block.
-    struct Typed(VecDeque<&'static str>);
+    struct TerminalInput(VecDeque<&'static str>);
 
-    impl Read for Typed {
-        fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+    impl Read for TerminalInput {
+        fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
             let piece = self.0.pop_front().ok_or_else(|| io::Error::other("read would block"))?;
-            let (now, later) = piece.split_at(piece.len().min(into.len()));
-            into[..now.len()].copy_from_slice(now.as_bytes());
+            let (now, later) = piece.split_at(piece.len().min(buf.len()));
+            buf[..now.len()].copy_from_slice(now.as_bytes());
             if !later.is_empty() {
                 self.0.push_front(later);
             }
@@ -378,21 +399,22 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_typed_do_not_wait_for_the_next_one() {
-        let typed = Typed(["one\n", "two\nthree\nfo", "ur\n"].into());
-        let mut lines = Lines::open(Box::new(typed), false).unwrap();
-        let of = |all: &[&'static str]| all.iter().map(|line| Input::Line((*line).into())).collect::<Vec<_>>();
-        assert_eq!(lines.next().unwrap(), of(&["one"]));
-        assert_eq!(lines.next().unwrap(), of(&["two", "three"]));
-        assert_eq!(lines.next().unwrap(), of(&["four"]));
-        assert!(lines.next().is_err(), "only this read would block");
+    fn interactive_lines_are_returned_without_waiting_for_more() {
+        let typed = TerminalInput(["one\n", "two\nthree\nfo", "ur\n"].into());
+        let mut lines = LineReader::open(Box::new(typed), false).unwrap();
+        let as_items =
+            |all: &[&'static str]| all.iter().map(|line| InputItem::Line((*line).into())).collect::<Vec<_>>();
+        assert_eq!(lines.read_chunk().unwrap(), as_items(&["one"]));
+        assert_eq!(lines.read_chunk().unwrap(), as_items(&["two", "three"]));
+        assert_eq!(lines.read_chunk().unwrap(), as_items(&["four"]));
+        assert!(lines.read_chunk().is_err(), "only this read would block");
     }
 
     #[test]
-    fn many_lines_are_handed_over_in_parts() {
-        let text = "x\n".repeat(LINES_AT_ONCE + 1);
-        let mut lines = Lines::new(text.as_bytes(), Ends::Unix, None);
-        let counts: Vec<_> = (0..3).map(|_| lines.next().unwrap().len()).collect();
-        assert_eq!(counts, [LINES_AT_ONCE, 1, 0]);
+    fn long_input_is_returned_in_chunks() {
+        let text = "x\n".repeat(LINES_PER_CHUNK_MAX + 1);
+        let mut lines = LineReader::new(text.as_bytes(), LineEnding::Unix, None);
+        let counts: Vec<_> = (0..3).map(|_| lines.read_chunk().unwrap().len()).collect();
+        assert_eq!(counts, [LINES_PER_CHUNK_MAX, 1, 0]);
     }
 }

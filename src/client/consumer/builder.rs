@@ -2,13 +2,13 @@
 //! consumer group.
 
 use super::{
-    Consumer, Options, OutOfRange, Shared, Vital,
-    cursors::Upto,
-    fetcher::{Fetcher, ROOM_MIN},
+    CloseOnDrop, Consumer, ConsumerState, Options, OutOfRange,
+    cursors::CommitScope,
+    fetcher::{FETCH_CAPACITY_MIN, Fetcher},
     member::Membership,
 };
 use crate::{
-    client::{ConsumeError, Inner, pool::lock},
+    client::{ClientState, ConsumeError, pool::lock},
     limits,
     types::{GroupName, Position, TopicName, TopicPartition},
 };
@@ -22,15 +22,15 @@ use tokio::sync::oneshot;
 /// Lower limit of `fetch_wait`: with a shorter wait an idle consumer would send fetches in a busy loop.
 const FETCH_WAIT_MIN: Duration = Duration::from_millis(10);
 /// Shortest interval between automatic commits: more frequent commits would only queue up.
-const AUTO_COMMIT_MIN: Duration = Duration::from_millis(10);
+const AUTO_COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// Settings of a [`Consumer`].
 #[must_use = "a builder does nothing until `assign`, `follow` or `subscribe` is called"]
 pub struct Builder {
-    inner: Arc<Inner>,
+    inner: Arc<ClientState>,
     options: Options,
-    auto_commit: Option<Duration>,
-    session: Option<Duration>,
+    auto_commit_interval: Option<Duration>,
+    session_timeout: Option<Duration>,
     start: Option<Position>,
     process_time_max: Duration,
 }
@@ -42,7 +42,7 @@ impl Debug for Builder {
 }
 
 impl Builder {
-    pub(in crate::client) fn new(inner: Arc<Inner>) -> Self {
+    pub(in crate::client) fn new(inner: Arc<ClientState>) -> Self {
         Self {
             inner,
             options: Options {
@@ -53,8 +53,8 @@ impl Builder {
                 poll_records_max: 1_000,
                 out_of_range: OutOfRange::default(),
             },
-            auto_commit: Some(Duration::from_secs(1)),
-            session: None,
+            auto_commit_interval: Some(Duration::from_secs(1)),
+            session_timeout: None,
             start: None,
             process_time_max: Duration::from_secs(300),
         }
@@ -63,7 +63,7 @@ impl Builder {
     /// Limits the bytes that are fetched ahead of the application; at least 64 KiB. Default: 16 MiB. Each leader's
     /// response may exceed the limit by one batch.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
-        self.options.prefetch_bytes = bytes.max(ROOM_MIN);
+        self.options.prefetch_bytes = bytes.max(FETCH_CAPACITY_MIN);
         self
     }
 
@@ -102,8 +102,8 @@ impl Builder {
 
     /// Sets the interval at which processed records are committed automatically; `None`: only by [`Consumer::commit`].
     /// Default: every second.
-    pub fn auto_commit(mut self, every: Option<Duration>) -> Self {
-        self.auto_commit = every.map(|every| every.max(AUTO_COMMIT_MIN));
+    pub fn auto_commit(mut self, interval: Option<Duration>) -> Self {
+        self.auto_commit_interval = interval.map(|interval| interval.max(AUTO_COMMIT_INTERVAL_MIN));
         self
     }
 
@@ -111,8 +111,8 @@ impl Builder {
     /// member's partitions, and the member stops delivering records. Default: `[groups] session_grace_ms` of the nodes'
     /// config (10 s).
     pub fn session(mut self, session: Duration) -> Self {
-        let longest = Duration::from_millis(limits::SESSION_GRACE_MS_MAX);
-        self.session = Some(session.clamp(Duration::from_millis(limits::SESSION_GRACE_MS_MIN), longest));
+        let max = Duration::from_millis(limits::SESSION_GRACE_MS_MAX);
+        self.session_timeout = Some(session.clamp(Duration::from_millis(limits::SESSION_GRACE_MS_MIN), max));
         self
     }
 
@@ -135,7 +135,7 @@ impl Builder {
     /// counts as stalled: the member leaves the group until the application polls again, and its unfinished records go
     /// to other members.
     pub fn process_time_max(mut self, time: Duration) -> Self {
-        self.process_time_max = time.min(Duration::from_millis(limits::PATIENCE_MS_MAX));
+        self.process_time_max = time.min(Duration::from_millis(limits::CLIENT_TIMEOUT_MS_MAX));
         self
     }
 
@@ -144,9 +144,9 @@ impl Builder {
         self,
         partitions: impl IntoIterator<Item = (TopicName, u32, Position)>,
     ) -> Result<Consumer, ConsumeError> {
-        let shared = Arc::new(Shared::new(self.inner, self.options, Vec::new(), None));
+        let shared = Arc::new(ConsumerState::new(self.inner, self.options, Vec::new(), None));
         for (name, partition, from) in partitions {
-            let topic = shared.inner.cluster.topic_with(&name, partition).await?;
+            let topic = shared.inner.cluster.topic_with_partition(&name, partition).await?;
             if partition >= topic.partitions {
                 return Err(ConsumeError::UnknownPartition { topic: name, partition });
             }
@@ -154,7 +154,7 @@ impl Builder {
         }
 
         shared.inner.host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
-        Ok(Consumer { shared, left: None })
+        Ok(Consumer { shared, leave_result: None })
     }
 
     /// Starts a consumer of all partitions of these topics, outside of any group. Partitions that are added later are
@@ -165,22 +165,22 @@ impl Builder {
         from: Position,
     ) -> Result<Consumer, ConsumeError> {
         let cluster = &self.inner.cluster;
-        let mut followed = Vec::new();
+        let mut names = Vec::new();
         for name in topics {
             cluster.topic(&name).await?;
-            followed.push(name);
+            names.push(name);
         }
 
         // Stale metadata could lack existing partitions, which would then count as added later and be read from their
         // first record.
         cluster.refresh().await?;
         let mut topics = Vec::new();
-        for name in followed {
+        for name in names {
             topics.push(cluster.topic(&name).await?);
         }
 
-        let shared = Arc::new(Shared::new(self.inner, self.options, topics, None));
-        for topic in &shared.followed {
+        let shared = Arc::new(ConsumerState::new(self.inner, self.options, topics, None));
+        for topic in &shared.followed_topics {
             let mut cursors = lock(&shared.cursors);
             for partition in 0..topic.partitions {
                 cursors.add(TopicPartition { topic: topic.id, partition }, topic.name.clone(), from);
@@ -188,7 +188,7 @@ impl Builder {
         }
 
         shared.inner.host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
-        Ok(Consumer { shared, left: None })
+        Ok(Consumer { shared, leave_result: None })
     }
 
     /// Starts a consumer as a member of a group, which shares the partitions of these topics among its members. Returns
@@ -201,40 +201,40 @@ impl Builder {
         let membership = Arc::new(Membership::new(
             group,
             topics.into_iter().collect(),
-            self.session,
+            self.session_timeout,
             self.start,
-            self.auto_commit.is_some(),
+            self.auto_commit_interval.is_some(),
             self.process_time_max,
             self.inner.host.random_u64(),
         ));
-        let shared = Arc::new(Shared::new(self.inner, self.options, Vec::new(), Some(membership.clone())));
+        let shared = Arc::new(ConsumerState::new(self.inner, self.options, Vec::new(), Some(membership.clone())));
 
-        let mut joining = Joining { membership: membership.clone(), shared: shared.clone(), is_kept: false };
+        let mut join_guard = JoinGuard { membership: membership.clone(), shared: shared.clone(), is_joined: false };
         membership.join(&shared).await?;
-        joining.is_kept = true;
+        join_guard.is_joined = true;
 
         let host = shared.inner.host.clone();
         host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
-        let (leaving, left) = oneshot::channel();
-        host.spawn(Box::pin(membership.run(shared.clone(), leaving)));
-        if let Some(every) = self.auto_commit {
-            host.spawn(Box::pin(auto_commit(shared.clone(), every)));
+        let (leave_tx, leave_rx) = oneshot::channel();
+        host.spawn(Box::pin(membership.run(shared.clone(), leave_tx)));
+        if let Some(interval) = self.auto_commit_interval {
+            host.spawn(Box::pin(run_auto_commit(shared.clone(), interval)));
         }
-        Ok(Consumer { shared, left: Some(left) })
+        Ok(Consumer { shared, leave_result: Some(leave_rx) })
     }
 }
 
 /// Guard of a join in progress. If the join is cancelled, the guard leaves the group, which would otherwise wait for
 /// this member until its session times out.
-struct Joining {
+struct JoinGuard {
     membership: Arc<Membership>,
-    shared: Arc<Shared>,
-    is_kept: bool,
+    shared: Arc<ConsumerState>,
+    is_joined: bool,
 }
 
-impl Drop for Joining {
+impl Drop for JoinGuard {
     fn drop(&mut self) {
-        if !self.is_kept {
+        if !self.is_joined {
             let membership = self.membership.clone();
             let shared = self.shared.clone();
             let host = shared.inner.host.clone();
@@ -246,17 +246,17 @@ impl Drop for Joining {
     }
 }
 
-async fn auto_commit(shared: Arc<Shared>, every: Duration) {
-    let _vital = Vital(shared.clone());
+async fn run_auto_commit(shared: Arc<ConsumerState>, interval: Duration) {
+    let _close_on_drop = CloseOnDrop(shared.clone());
     let mut closed = shared.closed.subscribe();
     loop {
         tokio::select! {
             biased;
             _ = closed.wait_for(Option::is_some) => return,
-            () = tokio::time::sleep(every) => {}
+            () = tokio::time::sleep(interval) => {}
         }
 
-        if let Err(error) = shared.commit_upto(Upto::Done).await {
+        if let Err(error) = shared.commit_positions(CommitScope::Processed).await {
             tracing::debug!(%error, "auto-commit failed; retrying at the next interval");
         }
     }

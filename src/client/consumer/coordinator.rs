@@ -7,8 +7,8 @@
 use crate::{
     api::{Code, FindGroup, Message},
     client::{
-        Inner, RequestError,
-        pool::{lock, unexpected},
+        ClientState, RequestError,
+        pool::{lock, unexpected_response},
     },
     clock,
     types::{GroupName, NodeId},
@@ -20,11 +20,11 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 /// Timeout of one attempt at a request that is not parked; the next attempt may find another coordinator.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time by which a response must be overdue before the client checks whether the coordinator has moved.
-const LATE: Duration = Duration::from_millis(250);
+const OVERDUE_THRESHOLD: Duration = Duration::from_millis(250);
 /// Interval between coordinator lookups while a response is overdue.
-const COORDINATOR_CHECK: Duration = Duration::from_secs(1);
+const COORDINATOR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delays between retries of a request to the coordinator.
 pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
@@ -41,23 +41,23 @@ impl Coordinator {
 
     /// Sends an idempotent request to the coordinator, and retries transient failures until the request timeout.
     /// Returns the response, and the time at which the successful attempt was sent.
-    pub(in crate::client) async fn ask(
+    pub(in crate::client) async fn request(
         &self,
-        inner: &Inner,
+        inner: &ClientState,
         message: impl Into<Message>,
     ) -> Result<(Frame, Instant), RequestError> {
         let message = message.into();
-        let begun = clock::now();
+        let started = clock::now();
         let mut backoff = RETRY_BACKOFF;
 
         loop {
             let sent_at = clock::now();
-            let error = match self.ask_once(inner, message.clone(), Duration::ZERO, ANSWER_WAIT).await {
+            let error = match self.request_once(inner, message.clone(), Duration::ZERO, ATTEMPT_TIMEOUT).await {
                 Ok(frame) => return Ok((frame, sent_at)),
                 Err(error) => error,
             };
 
-            if !passes(&error) || begun.elapsed() >= inner.request_timeout {
+            if !is_transient(&error) || started.elapsed() >= inner.request_timeout {
                 return Err(error);
             }
             tokio::time::sleep(backoff.next_delay()).await;
@@ -66,56 +66,61 @@ impl Coordinator {
 
     /// Sends a request to the coordinator once. The coordinator may hold the request for `max_wait`; the timeout is
     /// `max_wait` plus `margin`. Fails early when another node turns out to be the coordinator.
-    pub(super) async fn ask_once(
+    pub(super) async fn request_once(
         &self,
-        inner: &Inner,
+        inner: &ClientState,
         message: impl Into<Message>,
-        parked: Duration,
-        slack: Duration,
+        max_wait: Duration,
+        margin: Duration,
     ) -> Result<Frame, RequestError> {
-        let known = *lock(&self.node);
-        let coordinator = match known {
+        let cached = *lock(&self.node);
+        let coordinator = match cached {
             Some(coordinator) => coordinator,
-            None => self.find(inner).await?,
+            None => self.find_coordinator(inner).await?,
         };
         *lock(&self.node) = Some(coordinator);
 
-        let call = inner.cluster.call(coordinator, message, parked + slack);
-        let answer = tokio::select! {
+        let call = inner.cluster.call(coordinator, message, max_wait + margin);
+        let response = tokio::select! {
             biased;
-            answer = call => answer,
-            now = self.another(inner, coordinator, parked + LATE) => Err(RequestError::Unreachable {
+            response = call => response,
+            new_coordinator = self.wait_for_new_coordinator(inner, coordinator, max_wait + OVERDUE_THRESHOLD) => Err(RequestError::Unreachable {
                 node: format!("node {coordinator} (coordinator of consumer group {})", self.group),
-                why: format!("the coordinator moved to node {now}"),
+                why: format!("the coordinator moved to node {new_coordinator}"),
             }),
         };
 
-        if answer.as_ref().is_err_and(passes) {
+        if response.as_ref().is_err_and(is_transient) {
             *lock(&self.node) = None;
         }
-        answer
+        response
     }
 
     /// Waits until the cluster names a different node as the coordinator, and returns that node. The first lookup
     /// comes only after `initial_delay`, as each member of each group has a parked request nearly all the time.
-    async fn another(&self, inner: &Inner, coordinator: NodeId, late: Duration) -> NodeId {
-        tokio::time::sleep(late).await;
+    async fn wait_for_new_coordinator(
+        &self,
+        inner: &ClientState,
+        coordinator: NodeId,
+        initial_delay: Duration,
+    ) -> NodeId {
+        tokio::time::sleep(initial_delay).await;
         loop {
-            let found = tokio::time::timeout(COORDINATOR_CHECK, self.find(inner)).await;
-            if let Ok(Ok(now)) = found
-                && now != coordinator
+            let found = tokio::time::timeout(COORDINATOR_CHECK_INTERVAL, self.find_coordinator(inner)).await;
+            if let Ok(Ok(new_coordinator)) = found
+                && new_coordinator != coordinator
             {
-                return now;
+                return new_coordinator;
             }
-            tokio::time::sleep(COORDINATOR_CHECK).await;
+            tokio::time::sleep(COORDINATOR_CHECK_INTERVAL).await;
         }
     }
 
-    async fn find(&self, inner: &Inner) -> Result<NodeId, RequestError> {
+    async fn find_coordinator(&self, inner: &ClientState) -> Result<NodeId, RequestError> {
         let group = &self.group;
-        let (node, frame) = inner.cluster.any(FindGroup { group: group.clone() }).await?;
+        let (node, frame) = inner.cluster.call_any(FindGroup { group: group.clone() }).await?;
         let Message::GroupFound(found) = frame.message else {
-            return Err(unexpected(&format!("node {node}"), "FindGroup", &frame.message));
+            return Err(unexpected_response(&format!("node {node}"), "FindGroup", &frame.message));
         };
 
         let Some(coordinator) = found.node else {
@@ -129,7 +134,7 @@ impl Coordinator {
 }
 
 /// Whether the error is transient, so that a retry may succeed.
-pub(super) fn passes(error: &RequestError) -> bool {
+pub(super) fn is_transient(error: &RequestError) -> bool {
     match error {
         RequestError::Refused { refused } => refused.code.is_retriable() || matches!(refused.code, Code::Internal),
         RequestError::Unreachable { .. } | RequestError::TimedOut { .. } => true,

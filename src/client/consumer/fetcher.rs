@@ -13,17 +13,17 @@
 //! - the cursors check each response against their version and position, so a late response does no harm.
 
 use super::{
-    Mode, Shared, Vital,
-    cursors::{Upto, Want},
+    CloseOnDrop, ConsumerState, DeliveryMode,
+    cursors::{CommitScope, FetchTarget},
     push::{self, Subscription},
-    refusals::Said,
+    rejections::RejectionOffsets,
 };
 use crate::{
-    api::{Code, Fetch, FetchPartition, Fetched, ListOffsets, Message, OffsetAnswer, OffsetQuery, Refused},
+    api::{Code, Fetch, FetchPartition, Fetched, ListOffsets, Message, OffsetQuery, OffsetResult, Refused},
     client::{
-        OFFSETS_WAIT, RequestError,
+        LIST_OFFSETS_TIMEOUT, RequestError,
         cluster::Route,
-        pool::{lock, unexpected},
+        pool::{lock, unexpected_response},
         stats::Counters,
     },
     clock,
@@ -43,214 +43,216 @@ use std::{
 use tokio::{sync::mpsc, time::Instant};
 
 /// Time for which a partition is not requested after a transient rejection.
-pub(super) const PAUSE: Duration = Duration::from_millis(50);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time for which no request goes to a node that was unreachable, overloaded, or did not respond.
-const NODE_PAUSE: Duration = Duration::from_millis(100);
+const NODE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time that the response to a fetch may take beyond `fetch_wait`, for which the broker may hold the fetch.
-const ANSWER_SLACK: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// Fewest free bytes in the buffer that are worth a fetch. A second fetch at the same node may request this many bytes
 /// even if other fetches have reserved them.
-pub(super) const ROOM_MIN: usize = 64 << 10;
+pub(super) const FETCH_CAPACITY_MIN: usize = 64 << 10;
 /// Maximum number of fetches in flight at one node.
-const FLIGHTS_MAX: usize = 2;
+const FETCHES_PER_NODE_MAX: usize = 2;
 /// Maximum number of subscriptions at one node. Each takes a stream and a share of the credit, and each partition that
 /// is added later opens another subscription. At the limit, a single new subscription replaces them all.
-const SUBSCRIPTIONS_MAX: usize = 4;
+const SUBSCRIPTIONS_PER_NODE_MAX: usize = 4;
 /// Time without a response to an offset lookup after which the client checks whether the partition's leader has
 /// changed.
-const POSITIONS_LATE: Duration = Duration::from_millis(250);
-/// Interval at which topics that are consumed as a whole (`Builder::follow`) are checked for added partitions.
-const FOLLOW_EVERY: Duration = Duration::from_secs(2);
+const LOOKUP_OVERDUE_THRESHOLD: Duration = Duration::from_millis(250);
+/// Interval at which topics that are consumed as a whole (`Builder::discover_partitions`) are checked for added
+/// partitions.
+const PARTITION_DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Outcome of a fetch or an offset lookup: its response or error, or that it was aborted.
-enum Landed {
+enum CompletedRequest {
     Fetch(u64, Result<Frame, RequestError>),
-    Offsets(u64, NodeId, Vec<Question>, Result<Frame, RequestError>),
-    GivenUp,
+    Offsets(u64, NodeId, Vec<OffsetLookup>, Result<Frame, RequestError>),
+    Aborted,
 }
 
 /// Offset lookup for one partition: its cursor, the position to resolve, and the leader that received the request.
-type Question = (Want, Position, Route);
+type OffsetLookup = (FetchTarget, Position, Route);
 
 /// Offset lookup in flight: the id of its request, the leader that received it, and the time of sending.
-struct Asked {
+struct InFlightLookup {
     id: u64,
-    of: Route,
-    at: Instant,
+    route: Route,
+    sent_at: Instant,
 }
 
-struct Flight {
+struct InFlightFetch {
     node: NodeId,
-    wants: BTreeMap<TopicPartition, Want>,
+    targets: BTreeMap<TopicPartition, FetchTarget>,
     route_epochs: BTreeMap<TopicPartition, u64>,
-    room: usize,
+    reserved_bytes: usize,
     abort: AbortHandle,
 }
 
 pub(super) struct Fetcher {
-    shared: Arc<Shared>,
-    _vital: Vital,
-    under_way: FuturesUnordered<BoxFuture<'static, Landed>>,
+    shared: Arc<ConsumerState>,
+    _close_on_drop: CloseOnDrop,
+    pending_requests: FuturesUnordered<BoxFuture<'static, CompletedRequest>>,
     /// Fetches in flight by request id, so the oldest comes first.
-    flights: BTreeMap<u64, Flight>,
+    fetches: BTreeMap<u64, InFlightFetch>,
     /// Node that received the last fetch; the next round of fetches starts with the node after it.
-    turn: Option<NodeId>,
+    last_fetched_node: Option<NodeId>,
     /// Latest offset lookup for each partition and cursor version; only its response counts.
-    asked: BTreeMap<(TopicPartition, u64), Asked>,
-    followed_at: Option<Instant>,
-    node_pauses: BTreeMap<NodeId, Instant>,
+    lookups: BTreeMap<(TopicPartition, u64), InFlightLookup>,
+    last_discovery_at: Option<Instant>,
+    node_retry_at: BTreeMap<NodeId, Instant>,
     subscriptions: BTreeMap<u64, Subscription>,
-    ended: (mpsc::UnboundedSender<push::Ended>, mpsc::UnboundedReceiver<push::Ended>),
+    subscription_events:
+        (mpsc::UnboundedSender<push::SubscriptionEvent>, mpsc::UnboundedReceiver<push::SubscriptionEvent>),
     next_id: u64,
 }
 
 impl Fetcher {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<ConsumerState>) -> Self {
         Self {
-            _vital: Vital(shared.clone()),
+            _close_on_drop: CloseOnDrop(shared.clone()),
             shared,
-            under_way: FuturesUnordered::new(),
-            flights: BTreeMap::new(),
-            turn: None,
-            asked: BTreeMap::new(),
-            followed_at: None,
-            node_pauses: BTreeMap::new(),
+            pending_requests: FuturesUnordered::new(),
+            fetches: BTreeMap::new(),
+            last_fetched_node: None,
+            lookups: BTreeMap::new(),
+            last_discovery_at: None,
+            node_retry_at: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             // The channel is unbounded, but gets only one message per subscription that ends or partition that is
             // rejected.
-            ended: mpsc::unbounded_channel(),
+            subscription_events: mpsc::unbounded_channel(),
             next_id: 1,
         }
     }
 
     pub(super) async fn run(mut self) {
-        let mut changes = self.shared.inner.cluster.changes();
+        let mut changes = self.shared.inner.cluster.subscribe_changes();
         while !self.shared.is_closed() {
             changes.mark_unchanged();
             if self.shared.inner.cluster.pool.is_closed() {
                 // Polls that wait for records return an error then.
-                return self.shared.close(Upto::Done);
+                return self.shared.close(CommitScope::Processed);
             }
 
-            let again_at = self.plan();
+            let wake_at = self.dispatch_requests();
             let now = clock::now();
             tokio::select! {
                 biased;
-                Some(landed) = self.under_way.next() => self.landed(landed),
-                Some(ended) = self.ended.1.recv() => self.push_ended(ended),
-                () = self.shared.work.notified() => {}
+                Some(completed) = self.pending_requests.next() => self.handle_completed_request(completed),
+                Some(event) = self.subscription_events.1.recv() => self.handle_subscription_event(event),
+                () = self.shared.fetcher_wakeup.notified() => {}
                 _ = changes.changed() => {}
-                () = tokio::time::sleep_until(again_at.unwrap_or(now)), if again_at.is_some() => {}
+                () = tokio::time::sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
             }
         }
     }
 
     /// Starts the requests and subscriptions that are due; returns the time at which it should be called again.
-    fn plan(&mut self) -> Option<Instant> {
+    fn dispatch_requests(&mut self) -> Option<Instant> {
         let now = clock::now();
-        let follow_at = self.follow(now);
+        let next_discovery_at = self.discover_partitions(now);
 
         let cursors = lock(&self.shared.cursors);
         // The mode is read under the cursors' lock, as a change of mode also resets their fetch positions.
         let mode = self.shared.mode()?;
-        let (wants, wants_later) = cursors.wanted(now);
-        let (sought, sought_later) = cursors.sought(now);
+        let (targets, next_fetch_at) = cursors.due_fetches(now);
+        let (due_lookups, next_lookup_at) = cursors.due_lookups(now);
         drop(cursors);
 
-        let mut again_at = [wants_later, sought_later, follow_at].into_iter().flatten().min();
-        let mut unrouted = false;
-        let mut late = false;
+        let mut wake_at = [next_fetch_at, next_lookup_at, next_discovery_at].into_iter().flatten().min();
+        let mut has_unknown_leader = false;
+        let mut has_overdue_lookup = false;
 
-        let mut questions: BTreeMap<NodeId, Vec<Question>> = BTreeMap::new();
-        for (want, position) in sought {
-            let route = self.route(want.partition, now);
-            let asked = self.asked.get(&(want.partition, want.version));
-            if let Some(asked) = asked.filter(|asked| route == Ok(asked.of)) {
-                late |= now - asked.at >= POSITIONS_LATE;
-                again_at = again_at.into_iter().chain([now + POSITIONS_LATE]).min();
+        let mut lookups: BTreeMap<NodeId, Vec<OffsetLookup>> = BTreeMap::new();
+        for (target, position) in due_lookups {
+            let route = self.usable_route(target.partition, now);
+            let in_flight = self.lookups.get(&(target.partition, target.version));
+            if let Some(in_flight) = in_flight.filter(|in_flight| route == Ok(in_flight.route)) {
+                has_overdue_lookup |= now - in_flight.sent_at >= LOOKUP_OVERDUE_THRESHOLD;
+                wake_at = wake_at.into_iter().chain([now + LOOKUP_OVERDUE_THRESHOLD]).min();
                 continue;
             }
 
             match route {
-                Ok(route) => questions.entry(route.node).or_default().push((want, position, route)),
-                Err(at) => {
-                    unrouted |= at.is_none();
-                    self.unled(want, at);
-                    again_at = again_at.into_iter().chain(at).min();
+                Ok(route) => lookups.entry(route.node).or_default().push((target, position, route)),
+                Err(retry_at) => {
+                    has_unknown_leader |= retry_at.is_none();
+                    self.handle_missing_leader(target, retry_at);
+                    wake_at = wake_at.into_iter().chain(retry_at).min();
                 }
             }
         }
 
-        for (node, questions) in questions {
-            self.ask_offsets(node, questions);
+        for (node, lookups) in lookups {
+            self.send_offset_lookups(node, lookups);
         }
 
-        let mut by_node: BTreeMap<NodeId, Vec<(Want, Route)>> = BTreeMap::new();
-        let mut places: BTreeMap<TopicPartition, (Want, Option<NodeId>)> = BTreeMap::new();
-        for want in wants {
-            let route = self.route(want.partition, now);
-            places.insert(want.partition, (want, route.ok().map(|route| route.node)));
+        let mut by_node: BTreeMap<NodeId, Vec<(FetchTarget, Route)>> = BTreeMap::new();
+        let mut current_targets: BTreeMap<TopicPartition, (FetchTarget, Option<NodeId>)> = BTreeMap::new();
+        for target in targets {
+            let route = self.usable_route(target.partition, now);
+            current_targets.insert(target.partition, (target, route.ok().map(|route| route.node)));
             match route {
-                Ok(route) => by_node.entry(route.node).or_default().push((want, route)),
-                Err(at) => {
-                    unrouted |= at.is_none();
-                    self.unled(want, at);
-                    again_at = again_at.into_iter().chain(at).min();
+                Ok(route) => by_node.entry(route.node).or_default().push((target, route)),
+                Err(retry_at) => {
+                    has_unknown_leader |= retry_at.is_none();
+                    self.handle_missing_leader(target, retry_at);
+                    wake_at = wake_at.into_iter().chain(retry_at).min();
                 }
             }
         }
 
         match mode {
-            Mode::Poll => self.plan_fetches(by_node, &places),
-            Mode::Push => {
+            DeliveryMode::Poll => self.dispatch_fetches(by_node, &current_targets),
+            DeliveryMode::Push => {
                 // Long polls from before the listener started are aborted: their records would come without credit.
-                self.abort_all();
-                self.plan_subscriptions(&by_node);
+                self.abort_all_fetches();
+                self.update_subscriptions(&by_node);
             }
         }
 
-        if late {
-            self.shared.inner.cluster.ask();
+        if has_overdue_lookup {
+            self.shared.inner.cluster.request_refresh();
         }
-        if unrouted {
-            self.shared.inner.cluster.ask();
-            again_at = again_at.into_iter().chain([now + PAUSE]).min();
+        if has_unknown_leader {
+            self.shared.inner.cluster.request_refresh();
+            wake_at = wake_at.into_iter().chain([now + RETRY_DELAY]).min();
         }
-        again_at
+        wake_at
     }
 
     /// Starts to consume partitions that were added to topics consumed as a whole; returns the time of the next check.
-    fn follow(&mut self, now: Instant) -> Option<Instant> {
+    fn discover_partitions(&mut self, now: Instant) -> Option<Instant> {
         let cluster = &self.shared.inner.cluster;
-        for topic in &self.shared.followed {
-            let Some(known) = cluster.known(&topic.name).filter(|known| known.id == topic.id) else { continue };
+        for topic in &self.shared.followed_topics {
+            let Some(known) = cluster.cached_topic(&topic.name).filter(|known| known.id == topic.id) else { continue };
             let mut cursors = lock(&self.shared.cursors);
             for partition in topic.partitions..known.partitions {
                 let partition = TopicPartition { topic: topic.id, partition };
-                if !cursors.has(partition) {
+                if !cursors.contains(partition) {
                     cursors.add(partition, topic.name.clone(), Position::Offset(0));
                 }
             }
         }
 
-        if self.shared.followed.is_empty() {
+        if self.shared.followed_topics.is_empty() {
             return None;
         }
-        let at = self.followed_at.map_or(now, |last| last + FOLLOW_EVERY);
-        if at > now {
-            return Some(at);
+        let due_at = self.last_discovery_at.map_or(now, |last| last + PARTITION_DISCOVERY_INTERVAL);
+        if due_at > now {
+            return Some(due_at);
         }
 
-        self.followed_at = Some(now);
-        cluster.ask();
-        Some(now + FOLLOW_EVERY)
+        self.last_discovery_at = Some(now);
+        cluster.request_refresh();
+        Some(now + PARTITION_DISCOVERY_INTERVAL)
     }
 
     /// Returns the leader of a partition. Fails with the time until which requests to that node are delayed, or with
     /// `None` while no leader is known.
-    fn route(&self, partition: TopicPartition, now: Instant) -> Result<Route, Option<Instant>> {
+    fn usable_route(&self, partition: TopicPartition, now: Instant) -> Result<Route, Option<Instant>> {
         let route = self.shared.inner.cluster.route(partition).ok_or(None)?;
-        match self.node_pauses.get(&route.node).filter(|until| **until > now) {
+        match self.node_retry_at.get(&route.node).filter(|until| **until > now) {
             Some(until) => Err(Some(*until)),
             None => Ok(route),
         }
@@ -258,78 +260,86 @@ impl Fetcher {
 
     /// Handles a partition without a usable leader: reports an error to the application if the partition is offline or
     /// its topic was deleted.
-    fn unled(&self, want: Want, again_at: Option<Instant>) {
-        if let Some(refused) = self.shared.inner.cluster.offline(want.partition).filter(|_| again_at.is_none()) {
-            self.shared.unserved(want, &refused);
+    fn handle_missing_leader(&self, target: FetchTarget, retry_at: Option<Instant>) {
+        if let Some(rejection) =
+            self.shared.inner.cluster.unavailable_error(target.partition).filter(|_| retry_at.is_none())
+        {
+            self.shared.handle_unavailable_partition(target, &rejection);
         }
     }
 
-    fn plan_fetches(
+    fn dispatch_fetches(
         &mut self,
-        by_node: BTreeMap<NodeId, Vec<(Want, Route)>>,
-        places: &BTreeMap<TopicPartition, (Want, Option<NodeId>)>,
+        by_node: BTreeMap<NodeId, Vec<(FetchTarget, Route)>>,
+        current_targets: &BTreeMap<TopicPartition, (FetchTarget, Option<NodeId>)>,
     ) {
         // A fetch is obsolete when all its partitions are needed from another leader or another position by now.
-        let in_vain = |flight: &Flight| {
-            let place = |want: &Want| places.get(&want.partition).filter(|(wanted, _)| wanted == want);
-            let here = |want: &Want| place(want).is_some_and(|(_, node)| node.is_none_or(|node| node == flight.node));
-            !flight.wants.values().any(here)
+        let is_obsolete = |in_flight: &InFlightFetch| {
+            let current_target =
+                |target: &FetchTarget| current_targets.get(&target.partition).filter(|(current, _)| current == target);
+            let at_node = |target: &FetchTarget| {
+                current_target(target).is_some_and(|(_, node)| node.is_none_or(|node| node == in_flight.node))
+            };
+            !in_flight.targets.values().any(at_node)
         };
-        let idle: Vec<_> = self.flights.iter().filter(|(_, flight)| in_vain(flight)).map(|(id, _)| *id).collect();
-        idle.into_iter().for_each(|id| self.abort(id));
+        let obsolete: Vec<_> =
+            self.fetches.iter().filter(|(_, in_flight)| is_obsolete(in_flight)).map(|(id, _)| *id).collect();
+        obsolete.into_iter().for_each(|id| self.abort_fetch(id));
 
-        let nodes = by_node.len();
-        let last = self.turn.filter(|_| !Bug::FirstNodeOnly.is_injected());
-        let (before, behind): (Vec<_>, Vec<_>) = by_node.into_iter().partition(|(node, _)| Some(*node) <= last);
-        for (node, wants) in behind.into_iter().chain(before) {
-            let here: Vec<u64> = self.flights.iter().filter(|(_, f)| f.node == node).map(|(id, _)| *id).collect();
-            let covers = |id: &u64, want: &Want| self.flights[id].wants.get(&want.partition) == Some(want);
-            let covered = |(want, _): &(Want, Route)| here.iter().any(|id| covers(id, want));
-            if wants.iter().all(covered) {
+        let node_count = by_node.len();
+        let last_node = self.last_fetched_node.filter(|_| !Bug::FirstNodeOnly.is_injected());
+        let (before, after): (Vec<_>, Vec<_>) = by_node.into_iter().partition(|(node, _)| Some(*node) <= last_node);
+        for (node, targets) in after.into_iter().chain(before) {
+            let at_node: Vec<u64> = self.fetches.iter().filter(|(_, f)| f.node == node).map(|(id, _)| *id).collect();
+            let covers =
+                |id: &u64, target: &FetchTarget| self.fetches[id].targets.get(&target.partition) == Some(target);
+            let is_covered = |(target, _): &(FetchTarget, Route)| at_node.iter().any(|id| covers(id, target));
+            if targets.iter().all(is_covered) {
                 continue;
             }
 
             // The oldest fetch continues, and a second one requests all partitions that it does not cover.
-            let (stay, anew) = here.split_at(here.len().min(FLIGHTS_MAX - 1));
-            let wants: Vec<_> = wants.into_iter().filter(|(want, _)| !stay.iter().any(|id| covers(id, want))).collect();
-            let is_second = !stay.is_empty();
-            anew.iter().for_each(|id| self.abort(*id));
+            let (retained, replaced) = at_node.split_at(at_node.len().min(FETCHES_PER_NODE_MAX - 1));
+            let targets: Vec<_> =
+                targets.into_iter().filter(|(target, _)| !retained.iter().any(|id| covers(id, target))).collect();
+            let is_second = !retained.is_empty();
+            replaced.iter().for_each(|id| self.abort_fetch(*id));
 
-            let room = self.room(nodes, is_second);
-            if room < ROOM_MIN.min(self.shared.options.prefetch_bytes / nodes) {
+            let capacity = self.fetch_capacity(node_count, is_second);
+            if capacity < FETCH_CAPACITY_MIN.min(self.shared.options.prefetch_bytes / node_count) {
                 continue;
             }
 
-            self.turn = Some(node);
-            self.fetch(node, wants, room);
+            self.last_fetched_node = Some(node);
+            self.send_fetch(node, targets, capacity);
         }
     }
 
     /// Returns how many bytes a new fetch may request: the buffer's unreserved capacity, but at most an equal share for
     /// each of `node_count` leaders.
-    fn room(&self, nodes: usize, is_second: bool) -> usize {
+    fn fetch_capacity(&self, node_count: usize, is_second: bool) -> usize {
         let options = &self.shared.options;
-        let reserved: usize = self.flights.values().map(|flight| flight.room).sum();
-        let free = options.prefetch_bytes.saturating_sub(lock(&self.shared.cursors).buffered());
-        let room = free.saturating_sub(reserved).min(options.fetch_bytes_max);
-        let room = if is_second { room.max(free.min(ROOM_MIN)) } else { room };
-        room.min(options.prefetch_bytes / nodes)
+        let reserved: usize = self.fetches.values().map(|in_flight| in_flight.reserved_bytes).sum();
+        let free = options.prefetch_bytes.saturating_sub(lock(&self.shared.cursors).buffered_bytes());
+        let capacity = free.saturating_sub(reserved).min(options.fetch_bytes_max);
+        let capacity = if is_second { capacity.max(free.min(FETCH_CAPACITY_MIN)) } else { capacity };
+        capacity.min(options.prefetch_bytes / node_count)
     }
 
-    fn abort(&mut self, id: u64) {
-        if let Some(flight) = self.flights.remove(&id) {
-            flight.abort.abort();
+    fn abort_fetch(&mut self, id: u64) {
+        if let Some(in_flight) = self.fetches.remove(&id) {
+            in_flight.abort.abort();
         }
     }
 
-    fn abort_all(&mut self) {
-        for flight in std::mem::take(&mut self.flights).into_values() {
-            flight.abort.abort();
+    fn abort_all_fetches(&mut self) {
+        for in_flight in std::mem::take(&mut self.fetches).into_values() {
+            in_flight.abort.abort();
         }
     }
 
-    fn fetch(&mut self, node: NodeId, wants: Vec<(Want, Route)>, room: usize) {
-        Counters::one(&self.shared.inner.counters.fetch_requests);
+    fn send_fetch(&mut self, node: NodeId, targets: Vec<(FetchTarget, Route)>, capacity: usize) {
+        Counters::increment(&self.shared.inner.counters.fetch_requests);
         let id = self.next_id;
         self.next_id += 1;
 
@@ -339,218 +349,251 @@ impl Fetcher {
             wait_ms_max: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
             bytes_min: options.fetch_bytes_min,
             records_min: 0,
-            bytes_max: u32::try_from(room).unwrap_or(u32::MAX),
-            partitions: wants.iter().map(|(want, _)| fetch_partition(want)).collect(),
+            bytes_max: u32::try_from(capacity).unwrap_or(u32::MAX),
+            partitions: targets.iter().map(|(target, _)| to_fetch_partition(target)).collect(),
         };
 
         let inner = self.shared.inner.clone();
         let (abort, registration) = AbortHandle::new_pair();
-        let request = async move { inner.cluster.call(node, fetch, wait + ANSWER_SLACK).await };
-        let landed = Abortable::new(request, registration).map(move |answer| match answer {
-            Ok(answer) => Landed::Fetch(id, answer),
-            Err(_) => Landed::GivenUp,
+        let request = async move { inner.cluster.call(node, fetch, wait + RESPONSE_TIMEOUT_MARGIN).await };
+        let completed = Abortable::new(request, registration).map(move |response| match response {
+            Ok(response) => CompletedRequest::Fetch(id, response),
+            Err(_) => CompletedRequest::Aborted,
         });
-        self.under_way.push(landed.boxed());
+        self.pending_requests.push(completed.boxed());
 
-        wants.iter().for_each(|(want, route)| self.shared.sends(want.partition, *route));
-        let route_epochs = wants.iter().map(|(want, route)| (want.partition, route.epoch)).collect();
-        let wants = wants.into_iter().map(|(want, _)| (want.partition, want)).collect();
-        self.flights.insert(id, Flight { node, wants, route_epochs, room, abort });
+        targets.iter().for_each(|(target, route)| self.shared.record_request(target.partition, *route));
+        let route_epochs = targets.iter().map(|(target, route)| (target.partition, route.epoch)).collect();
+        let targets = targets.into_iter().map(|(target, _)| (target.partition, target)).collect();
+        self.fetches.insert(id, InFlightFetch { node, targets, route_epochs, reserved_bytes: capacity, abort });
     }
 
-    fn ask_offsets(&mut self, node: NodeId, questions: Vec<Question>) {
-        let partitions = questions.iter().map(|(want, at, _)| {
-            let TopicPartition { topic, partition } = want.partition;
-            OffsetQuery { topic, partition, at: *at }
+    fn send_offset_lookups(&mut self, node: NodeId, lookups: Vec<OffsetLookup>) {
+        let partitions = lookups.iter().map(|(target, at, _)| {
+            let TopicPartition { topic, partition } = target.partition;
+            OffsetQuery { topic, partition, position: *at }
         });
         let request = ListOffsets { partitions: partitions.collect() };
 
         let id = self.next_id;
         let at = clock::now();
         self.next_id += 1;
-        let asked = |(want, _, of): &Question| ((want.partition, want.version), Asked { id, of: *of, at });
-        self.asked.extend(questions.iter().map(asked));
-        questions.iter().for_each(|(want, _, route)| self.shared.sends(want.partition, *route));
+        let in_flight_entry = |(target, _, leader): &OffsetLookup| {
+            ((target.partition, target.version), InFlightLookup { id, route: *leader, sent_at: at })
+        };
+        self.lookups.extend(lookups.iter().map(in_flight_entry));
+        lookups.iter().for_each(|(target, _, route)| self.shared.record_request(target.partition, *route));
 
         let inner = self.shared.inner.clone();
-        let answer = async move { inner.cluster.call(node, request, inner.request_timeout.min(OFFSETS_WAIT)).await };
-        self.under_way.push(answer.map(move |answer| Landed::Offsets(id, node, questions, answer)).boxed());
+        let response =
+            async move { inner.cluster.call(node, request, inner.request_timeout.min(LIST_OFFSETS_TIMEOUT)).await };
+        self.pending_requests
+            .push(response.map(move |response| CompletedRequest::Offsets(id, node, lookups, response)).boxed());
     }
 
-    fn landed(&mut self, landed: Landed) {
-        match landed {
-            Landed::GivenUp => {}
-            Landed::Fetch(id, answer) => {
+    fn handle_completed_request(&mut self, completed: CompletedRequest) {
+        match completed {
+            CompletedRequest::Aborted => {}
+            CompletedRequest::Fetch(id, response) => {
                 // A missing entry means that the fetch was aborted while its response was arriving.
-                let Some(flight) = self.flights.remove(&id) else { return };
-                let node = flight.node;
-                match answer {
+                let Some(in_flight) = self.fetches.remove(&id) else { return };
+                let node = in_flight.node;
+                match response {
                     Ok(frame) => {
                         let body = frame.body();
                         match frame.message {
-                            Message::Fetched(fetched) => self.fetched(node, &flight, fetched, body),
-                            other => self.node_failed(node, &unexpected("the node", "Fetch", &other)),
+                            Message::Fetched(fetched) => self.handle_fetch_response(node, &in_flight, fetched, body),
+                            other => self.handle_node_failure(node, &unexpected_response("the node", "Fetch", &other)),
                         }
                     }
-                    Err(RequestError::Refused { refused }) if refused.code == Code::ShuttingDown => {
-                        self.sent_away(node, &flight, &refused);
+                    Err(RequestError::Refused { refused: rejection }) if rejection.code == Code::ShuttingDown => {
+                        self.handle_node_shutdown(node, &in_flight, &rejection);
                     }
-                    Err(error) => self.node_failed(node, &error),
+                    Err(error) => self.handle_node_failure(node, &error),
                 }
             }
-            Landed::Offsets(id, node, questions, answer) => {
+            CompletedRequest::Offsets(id, node, lookups, response) => {
                 // If the lookup was sent to another leader meanwhile, only that leader's response counts.
-                let counts = |(want, ..): &Question| {
-                    let place = (want.partition, want.version);
-                    self.asked.get(&place).is_some_and(|asked| asked.id == id) && self.asked.remove(&place).is_some()
+                let is_current = |(target, ..): &OffsetLookup| {
+                    let key = (target.partition, target.version);
+                    self.lookups.get(&key).is_some_and(|lookup| lookup.id == id) && self.lookups.remove(&key).is_some()
                 };
-                let counts: Vec<bool> = questions.iter().map(counts).collect();
-                match answer {
+                let is_current: Vec<bool> = lookups.iter().map(is_current).collect();
+                match response {
                     Ok(Frame { message: Message::ListedOffsets(listed), .. }) => {
-                        let answers = questions.iter().zip(listed.partitions).zip(counts);
-                        self.listed(answers.filter_map(|(answer, counts)| counts.then_some(answer)));
+                        let results = lookups.iter().zip(listed.partitions).zip(is_current);
+                        self.handle_lookup_results(
+                            results.filter_map(|(response, is_current)| is_current.then_some(response)),
+                        );
                     }
-                    Ok(frame) => self.node_failed(node, &unexpected("the node", "ListOffsets", &frame.message)),
-                    Err(error) => self.node_failed(node, &error),
+                    Ok(frame) => {
+                        self.handle_node_failure(node, &unexpected_response("the node", "ListOffsets", &frame.message))
+                    }
+                    Err(error) => self.handle_node_failure(node, &error),
                 }
             }
         }
     }
 
-    fn node_failed(&mut self, node: NodeId, error: &RequestError) {
+    fn handle_node_failure(&mut self, node: NodeId, error: &RequestError) {
         tracing::debug!(%node, %error, "consumer request failed; refreshing metadata");
-        self.node_pauses.insert(node, clock::now() + NODE_PAUSE);
-        self.shared.inner.cluster.ask();
+        self.node_retry_at.insert(node, clock::now() + NODE_RETRY_DELAY);
+        self.shared.inner.cluster.request_refresh();
     }
 
     /// Handles a fetch that was rejected because its node shuts down: nothing new for the fetch's partitions goes to
     /// that node while their new leaders are awaited.
-    fn sent_away(&self, node: NodeId, flight: &Flight, refused: &Refused) {
-        for (partition, want) in &flight.wants {
-            let epoch = flight.route_epochs.get(partition).copied().unwrap_or(0);
-            self.shared.refused(*want, Route { node, epoch }, Said::default(), refused);
+    fn handle_node_shutdown(&self, node: NodeId, in_flight: &InFlightFetch, rejection: &Refused) {
+        for (partition, target) in &in_flight.targets {
+            let epoch = in_flight.route_epochs.get(partition).copied().unwrap_or(0);
+            self.shared.handle_rejection(*target, Route { node, epoch }, RejectionOffsets::default(), rejection);
         }
     }
 
-    fn fetched(&mut self, node: NodeId, flight: &Flight, fetched: Fetched, mut body: bytes::Bytes) {
-        let refused = fetched.partitions.iter().filter(|said| said.refused.is_some());
-        let refused: BTreeSet<_> =
-            refused.map(|said| TopicPartition { topic: said.topic, partition: said.partition }).collect();
-        flight.wants.keys().filter(|at| !refused.contains(at)).for_each(|at| self.shared.served(*at));
+    fn handle_fetch_response(
+        &mut self,
+        node: NodeId,
+        in_flight: &InFlightFetch,
+        fetched: Fetched,
+        mut body: bytes::Bytes,
+    ) {
+        let rejected = fetched.partitions.iter().filter(|partition_response| partition_response.error.is_some());
+        let rejected: BTreeSet<_> = rejected
+            .map(|partition_response| TopicPartition {
+                topic: partition_response.topic,
+                partition: partition_response.partition,
+            })
+            .collect();
+        in_flight
+            .targets
+            .keys()
+            .filter(|key| !rejected.contains(key))
+            .for_each(|key| self.shared.clear_rejection(*key));
 
-        for said in fetched.partitions {
-            let partition = TopicPartition { topic: said.topic, partition: said.partition };
-            let part = body.split_to(body.len().min(usize::try_from(said.bytes).unwrap_or(usize::MAX)));
-            let Some(want) = flight.wants.get(&partition) else { continue };
-            let epoch = flight.route_epochs.get(&partition).copied().unwrap_or(0);
+        for partition_response in fetched.partitions {
+            let partition = TopicPartition { topic: partition_response.topic, partition: partition_response.partition };
+            let batches =
+                body.split_to(body.len().min(usize::try_from(partition_response.bytes).unwrap_or(usize::MAX)));
+            let Some(target) = in_flight.targets.get(&partition) else { continue };
+            let epoch = in_flight.route_epochs.get(&partition).copied().unwrap_or(0);
 
-            match &said.refused {
-                Some(refused) => self.shared.refused(*want, Route { node, epoch }, Said::from(&said), refused),
+            match &partition_response.error {
+                Some(rejected) => self.shared.handle_rejection(
+                    *target,
+                    Route { node, epoch },
+                    RejectionOffsets::from(&partition_response),
+                    rejected,
+                ),
                 None => {
-                    let taken = lock(&self.shared.cursors).fetched(*want, &said, part, 0, None);
-                    if let Err(error) = taken {
-                        self.shared.report(error);
+                    let buffered =
+                        lock(&self.shared.cursors).buffer_records(*target, &partition_response, batches, 0, None);
+                    if let Err(error) = buffered {
+                        self.shared.report_error(error);
                     }
                 }
             }
         }
 
-        self.shared.waker.wake();
+        self.shared.poll_waker.wake();
     }
 
-    fn listed<'a>(&self, answers: impl Iterator<Item = (&'a Question, OffsetAnswer)>) {
-        for ((want, _, route), answer) in answers {
-            match answer.refused {
+    fn handle_lookup_results<'a>(&self, results: impl Iterator<Item = (&'a OffsetLookup, OffsetResult)>) {
+        for ((target, _, route), result) in results {
+            match result.error {
                 None => {
-                    self.shared.served(want.partition);
-                    lock(&self.shared.cursors).resolved(want.partition, want.version, answer.offset);
+                    self.shared.clear_rejection(target.partition);
+                    lock(&self.shared.cursors).apply_resolved_offset(target.partition, target.version, result.offset);
                 }
-                Some(refused) => {
-                    let said = Said { nearest: answer.offset, end: None };
-                    self.shared.refused(*want, *route, said, &refused);
+                Some(rejection) => {
+                    let offsets = RejectionOffsets { nearest: result.offset, high_watermark: None };
+                    self.shared.handle_rejection(*target, *route, offsets, &rejection);
                 }
             }
         }
-        self.shared.positions_known();
+        self.shared.notify_start_offsets_ready();
     }
 
-    fn plan_subscriptions(&mut self, by_node: &BTreeMap<NodeId, Vec<(Want, Route)>>) {
-        let wanted: BTreeMap<_, _> = by_node
+    fn update_subscriptions(&mut self, by_node: &BTreeMap<NodeId, Vec<(FetchTarget, Route)>>) {
+        let needed: BTreeMap<_, _> = by_node
             .iter()
-            .flat_map(|(node, wants)| wants.iter().map(|(w, r)| (w.partition, (*node, w.version, *r))))
+            .flat_map(|(node, targets)| {
+                targets.iter().map(|(target, r)| (target.partition, (*node, target.version, *r)))
+            })
             .collect();
 
         let mut covered = BTreeSet::new();
         for subscription in self.subscriptions.values_mut() {
-            let stays = |partition: &TopicPartition, version: &u64| {
-                wanted.get(partition).is_some_and(|(node, v, _)| *node == subscription.node && v == version)
+            let is_needed = |partition: &TopicPartition, version: &u64| {
+                needed.get(partition).is_some_and(|(node, v, _)| *node == subscription.node && v == version)
             };
-            let (stay, go): (Vec<_>, Vec<_>) = subscription.partitions.iter().partition(|(p, v)| stays(p, v));
-            let go: Vec<_> = go.into_iter().map(|(partition, _)| *partition).collect();
-            covered.extend(stay.into_iter().map(|(partition, _)| *partition));
-            if !go.is_empty() {
-                subscription.leave(&go);
+            let (retained, removed): (Vec<_>, Vec<_>) =
+                subscription.partitions.iter().partition(|(p, v)| is_needed(p, v));
+            let removed: Vec<_> = removed.into_iter().map(|(partition, _)| *partition).collect();
+            covered.extend(retained.into_iter().map(|(partition, _)| *partition));
+            if !removed.is_empty() {
+                subscription.remove_partitions(&removed);
             }
         }
 
         self.subscriptions.retain(|id, subscription| {
-            let lives = !subscription.partitions.is_empty();
-            if !lives {
-                self.shared.end_credit(*id);
+            let is_active = !subscription.partitions.is_empty();
+            if !is_active {
+                self.shared.close_credit(*id);
             }
-            lives
+            is_active
         });
 
-        for (node, wants) in by_node {
-            let mut new: Vec<_> =
-                wants.iter().filter(|(want, _)| !covered.contains(&want.partition)).copied().collect();
-            if !new.is_empty() {
-                let here = self.subscriptions.iter().filter(|(_, subscription)| subscription.node == *node);
-                let here: Vec<u64> = here.map(|(id, _)| *id).collect();
-                if here.len() >= SUBSCRIPTIONS_MAX {
-                    for id in here {
+        for (node, targets) in by_node {
+            let mut uncovered: Vec<_> =
+                targets.iter().filter(|(want, _)| !covered.contains(&want.partition)).copied().collect();
+            if !uncovered.is_empty() {
+                let at_node = self.subscriptions.iter().filter(|(_, subscription)| subscription.node == *node);
+                let at_node: Vec<u64> = at_node.map(|(id, _)| *id).collect();
+                if at_node.len() >= SUBSCRIPTIONS_PER_NODE_MAX {
+                    for id in at_node {
                         self.subscriptions.remove(&id);
-                        self.shared.end_credit(id);
+                        self.shared.close_credit(id);
                     }
-                    new.clone_from(wants);
+                    uncovered.clone_from(targets);
                 }
 
                 let id = self.next_id;
                 self.next_id += 1;
-                Counters::one(&self.shared.inner.counters.subscriptions);
+                Counters::increment(&self.shared.inner.counters.subscriptions);
                 self.shared.open_credit(id);
-                let subscription = push::subscribe(id, *node, new, self.shared.clone(), self.ended.0.clone());
+                let subscription =
+                    push::subscribe(id, *node, uncovered, self.shared.clone(), self.subscription_events.0.clone());
                 self.subscriptions.insert(id, subscription);
             }
         }
 
         // Free credit is granted first, so that the search for a subscription with too much sees the final shares.
-        self.shared.grant(&self.subscriptions);
-        if let Some(id) = self.shared.hoarder() {
+        self.shared.grant_credit(&self.subscriptions);
+        if let Some(id) = self.shared.find_idle_over_share() {
             self.subscriptions.remove(&id);
-            self.shared.end_credit(id);
-            self.plan_subscriptions(by_node);
+            self.shared.close_credit(id);
+            self.update_subscriptions(by_node);
         }
     }
 
-    fn push_ended(&mut self, ended: push::Ended) {
-        match ended {
-            push::Ended::Partition { id, partition } => {
+    fn handle_subscription_event(&mut self, event: push::SubscriptionEvent) {
+        match event {
+            push::SubscriptionEvent::PartitionRemoved { id, partition } => {
                 if let Some(subscription) = self.subscriptions.get_mut(&id) {
                     subscription.partitions.remove(&partition);
                 }
             }
-            push::Ended::All { id, error } => {
+            push::SubscriptionEvent::Closed { id, error } => {
                 if let Some(subscription) = self.subscriptions.remove(&id) {
-                    self.shared.end_credit(id);
-                    self.node_failed(subscription.node, &error);
+                    self.shared.close_credit(id);
+                    self.handle_node_failure(subscription.node, &error);
                 }
             }
         }
     }
 }
 
-pub(super) fn fetch_partition(want: &Want) -> FetchPartition {
-    let TopicPartition { topic, partition } = want.partition;
-    FetchPartition { topic, partition, offset: want.offset, bytes_max: 0, from_follower: false }
+pub(super) fn to_fetch_partition(target: &FetchTarget) -> FetchPartition {
+    let TopicPartition { topic, partition } = target.partition;
+    FetchPartition { topic, partition, offset: target.offset, bytes_max: 0, from_follower: false }
 }

@@ -1,7 +1,7 @@
 //! Listeners: records are pushed to a function of the application, within a credit (a limit on records and bytes sent
 //! and not yet handled). They arrive on subscriptions: streams on which one node each pushes records.
 
-use super::{Consumer, ERRORS_MAX, cursors::Upto};
+use super::{Consumer, QUEUED_ERRORS_MAX, cursors::CommitScope};
 use crate::client::{ConsumeError, Delivery, pool::lock, stats::Counters};
 use futures_util::future::{BoxFuture, FutureExt, Shared};
 use std::{
@@ -34,13 +34,13 @@ where
 
 /// Wraps a closure that can fail as a listener. After an error the consumer stops and leaves its group: the record is
 /// not committed, and goes to the next member. The error is only logged, not returned to the application.
-pub fn fallible<F, R, E>(handle: F) -> impl Listener
+pub fn fallible<F, R, E>(handler: F) -> impl Listener
 where
     F: FnMut(Delivery) -> R + Send + 'static,
     R: Future<Output = Result<(), E>> + Send + 'static,
     E: Display + 'static,
 {
-    Fallible(handle)
+    Fallible(handler)
 }
 
 struct Fallible<F>(F);
@@ -56,8 +56,8 @@ where
         let partition = delivery.partition;
         let offset = delivery.offset;
 
-        let handled = self.0(delivery);
-        Box::pin(handled.map(move |handled| match handled {
+        let result = self.0(delivery);
+        Box::pin(result.map(move |result| match result {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
                 tracing::error!(%topic, partition, offset, %error, "listener failed to handle record; stopping");
@@ -87,10 +87,10 @@ impl Default for Credit {
 #[must_use = "dropping this handle stops the listener; keep it and call `stop`"]
 pub struct Listening {
     stop: watch::Sender<bool>,
-    ended: Shared<oneshot::Receiver<Result<(), ConsumeError>>>,
+    outcome: Shared<oneshot::Receiver<Result<(), ConsumeError>>>,
     /// Receiver of the temporary errors, which do not stop the listener.
-    told: mpsc::Receiver<ConsumeError>,
-    pub(super) shared: Arc<super::Shared>,
+    transient_errors: mpsc::Receiver<ConsumeError>,
+    pub(super) shared: Arc<super::ConsumerState>,
 }
 
 impl Listening {
@@ -98,7 +98,7 @@ impl Listening {
     /// group.
     pub async fn stop(self) -> Result<(), ConsumeError> {
         self.stop.send_replace(true);
-        self.ended.clone().await.unwrap_or(Err(ConsumeError::Closed))
+        self.outcome.clone().await.unwrap_or(Err(ConsumeError::Closed))
     }
 
     /// Waits for an error, of the kind that [`Consumer::poll`] returns.
@@ -110,8 +110,8 @@ impl Listening {
     pub async fn failed(&mut self) -> ConsumeError {
         tokio::select! {
             biased;
-            Some(error) = self.told.recv() => error,
-            ended = self.ended.clone() => match ended {
+            Some(error) = self.transient_errors.recv() => error,
+            outcome = self.outcome.clone() => match outcome {
                 Ok(Err(error)) => error,
                 Ok(Ok(())) | Err(_) => ConsumeError::Closed,
             },
@@ -120,12 +120,12 @@ impl Listening {
 
     /// Number of records that were sent to this listener and are not handled yet.
     pub fn held(&self) -> u32 {
-        lock(&self.shared.ledgers).as_ref().map_or(0, |ledgers| ledgers.records.held())
+        lock(&self.shared.ledgers).as_ref().map_or(0, |ledgers| ledgers.records.unhandled())
     }
 
     /// Lists the partitions that are consumed now, as topic name and partition number.
     pub fn assignment(&self) -> Vec<(crate::types::TopicName, u32)> {
-        lock(&self.shared.cursors).names()
+        lock(&self.shared.cursors).assignment()
     }
 }
 
@@ -148,128 +148,128 @@ impl Consumer {
     /// listener starts after them.
     pub fn listen(self, credit: Credit, listener: impl Listener) -> Listening {
         let shared = self.shared.clone();
-        shared.begin_listening(credit);
+        shared.start_listening(credit);
 
         let (stop, stopped) = watch::channel(false);
-        let (done, ended) = oneshot::channel();
-        let (tell, told) = mpsc::channel(ERRORS_MAX);
+        let (outcome_tx, outcome_rx) = oneshot::channel();
+        let (error_tx, error_rx) = mpsc::channel(QUEUED_ERRORS_MAX);
         let host = shared.inner.host.clone();
         host.spawn(Box::pin(async move {
-            let outcome = self.drive(listener, stopped, tell).await;
-            let _ = done.send(outcome);
+            let outcome = self.run_listener(listener, stopped, error_tx).await;
+            let _ = outcome_tx.send(outcome);
         }));
 
-        Listening { stop, ended: ended.shared(), told, shared }
+        Listening { stop, outcome: outcome_rx.shared(), transient_errors: error_rx, shared }
     }
 
-    async fn drive(
+    async fn run_listener(
         mut self,
         mut listener: impl Listener,
         mut stopped: watch::Receiver<bool>,
-        tell: mpsc::Sender<ConsumeError>,
+        error_tx: mpsc::Sender<ConsumeError>,
     ) -> Result<(), ConsumeError> {
         loop {
-            let given = tokio::select! {
+            let deliveries = tokio::select! {
                 biased;
-                () = until(&mut stopped) => return self.close().await,
-                given = poll_fn(|cx| self.poll_take(cx, 1)) => given,
+                () = wait_for_stop(&mut stopped) => return self.close().await,
+                deliveries = poll_fn(|cx| self.poll_records(cx, 1)) => deliveries,
             };
 
-            let given = match given {
-                Ok(given) => given,
-                Err(error) if error.goes_on() => {
+            let deliveries = match deliveries {
+                Ok(deliveries) => deliveries,
+                Err(error) if error.is_transient() => {
                     // When the channel is full the application does not read errors, and loses this one.
-                    let _ = tell.try_send(error);
+                    let _ = error_tx.try_send(error);
                     continue;
                 }
                 Err(error) => {
                     // Leaving hands the partitions to others at once, after the handled records. The first error is the
                     // one to report.
-                    let _ = self.end(Upto::Done).await;
+                    let _ = self.shut_down(CommitScope::Processed).await;
                     return Err(error);
                 }
             };
 
-            for delivery in given {
+            for delivery in deliveries {
                 match listener.deliver(delivery).await {
-                    ControlFlow::Continue(()) => self.shared.settle(),
-                    ControlFlow::Break(()) => return self.end(Upto::Done).await,
+                    ControlFlow::Continue(()) => self.shared.mark_processed(),
+                    ControlFlow::Break(()) => return self.shut_down(CommitScope::Processed).await,
                 }
             }
         }
     }
 }
 
-async fn until(stopped: &mut watch::Receiver<bool>) {
+async fn wait_for_stop(stopped: &mut watch::Receiver<bool>) {
     // A dropped handle stops the listener too.
     drop(stopped.wait_for(|stop| *stop).await);
 }
 
-impl super::Shared {
-    pub(super) fn open_credit(&self, source: u64) {
+impl super::ConsumerState {
+    pub(super) fn open_credit(&self, subscription_id: u64) {
         if let Some(ledgers) = &mut *lock(&self.ledgers) {
-            ledgers.records.open(source);
-            ledgers.bytes.open(source);
+            ledgers.records.open_subscription(subscription_id);
+            ledgers.bytes.open_subscription(subscription_id);
         }
     }
 
-    pub(super) fn end_credit(&self, source: u64) {
+    pub(super) fn close_credit(&self, subscription_id: u64) {
         if let Some(ledgers) = &mut *lock(&self.ledgers) {
-            ledgers.records.end(source);
-            ledgers.bytes.end(source);
+            ledgers.records.close_subscription(subscription_id);
+            ledgers.bytes.close_subscription(subscription_id);
         }
     }
 
-    pub(super) fn credit_received(&self, source: u64, records: u32, bytes: u32) {
+    pub(super) fn record_credit_received(&self, subscription_id: u64, records: u32, bytes: u32) {
         if let Some(ledgers) = &mut *lock(&self.ledgers) {
-            ledgers.records.received(source, records);
-            ledgers.bytes.received(source, bytes);
+            ledgers.records.record_received(subscription_id, records);
+            ledgers.bytes.record_received(subscription_id, bytes);
         }
     }
 
-    pub(super) fn credit_handled(&self, source: u64, records: u32, bytes: u32) {
+    pub(super) fn record_credit_handled(&self, subscription_id: u64, records: u32, bytes: u32) {
         if let Some(ledgers) = &mut *lock(&self.ledgers) {
-            ledgers.records.handled(source, records);
-            ledgers.bytes.handled(source, bytes);
+            ledgers.records.record_handled(subscription_id, records);
+            ledgers.bytes.record_handled(subscription_id, bytes);
         }
-        self.work.notify_one();
+        self.fetcher_wakeup.notify_one();
     }
 
-    pub(super) fn hoarder(&self) -> Option<u64> {
+    pub(super) fn find_idle_over_share(&self) -> Option<u64> {
         let ledgers = lock(&self.ledgers);
         let ledgers = ledgers.as_ref()?;
-        ledgers.records.hoarder().or_else(|| ledgers.bytes.hoarder())
+        ledgers.records.find_idle_over_share().or_else(|| ledgers.bytes.find_idle_over_share())
     }
 
     /// Frees the credit of handled or dropped records in the ledgers, and wakes the fetching task to grant it again.
-    pub(super) fn hand_back(&self) {
-        let freed = lock(&self.cursors).take_freed();
-        for (source, (records, bytes)) in freed {
-            self.credit_handled(source, records, bytes);
+    pub(super) fn release_freed_credit(&self) {
+        let freed = lock(&self.cursors).take_freed_credit();
+        for (subscription_id, (records, bytes)) in freed {
+            self.record_credit_handled(subscription_id, records, bytes);
         }
     }
 
-    pub(super) fn grant(&self, subscriptions: &BTreeMap<u64, super::push::Subscription>) {
+    pub(super) fn grant_credit(&self, subscriptions: &BTreeMap<u64, super::push::Subscription>) {
         let Some(ledgers) = &mut *lock(&self.ledgers) else { return };
 
         let mut grants: BTreeMap<u64, (u32, u32)> = BTreeMap::new();
-        for (source, records) in ledgers.records.grants() {
-            grants.entry(source).or_default().0 = records;
+        for (subscription_id, records) in ledgers.records.grant_available() {
+            grants.entry(subscription_id).or_default().0 = records;
         }
-        for (source, bytes) in ledgers.bytes.grants() {
-            grants.entry(source).or_default().1 = bytes;
+        for (subscription_id, bytes) in ledgers.bytes.grant_available() {
+            grants.entry(subscription_id).or_default().1 = bytes;
         }
 
-        for (source, (records, bytes)) in grants {
-            if let Some(subscription) = subscriptions.get(&source) {
+        for (subscription_id, (records, bytes)) in grants {
+            if let Some(subscription) = subscriptions.get(&subscription_id) {
                 subscription.grant(records, bytes);
             }
         }
     }
 
-    pub(super) fn count_given(&self, given: &[Delivery]) {
-        let redelivered = given.iter().filter(|delivery| delivery.redelivered).count();
-        Counters::add(&self.inner.counters.records_delivered, u64::try_from(given.len()).unwrap_or(0));
+    pub(super) fn count_deliveries(&self, deliveries: &[Delivery]) {
+        let redelivered = deliveries.iter().filter(|delivery| delivery.redelivered).count();
+        Counters::add(&self.inner.counters.records_delivered, u64::try_from(deliveries.len()).unwrap_or(0));
         Counters::add(&self.inner.counters.records_redelivered, u64::try_from(redelivered).unwrap_or(0));
     }
 }

@@ -21,9 +21,9 @@
 //! - before the member releases partitions or leaves the group, the coordinator knows their delivered offsets.
 
 use super::{
-    Shared, Vital,
-    coordinator::{Coordinator, RETRY_BACKOFF, passes},
-    cursors::{Begin, Upto},
+    CloseOnDrop, ConsumerState,
+    coordinator::{Coordinator, RETRY_BACKOFF, is_transient},
+    cursors::{CommitScope, StartPosition},
 };
 use crate::{
     api::{
@@ -32,7 +32,7 @@ use crate::{
     },
     client::{
         ConsumeError, RequestError,
-        pool::{lock, unexpected},
+        pool::{lock, unexpected_response},
         stats::Counters,
     },
     clock, limits,
@@ -57,9 +57,9 @@ use tokio::{
 /// the next coordinator must be found and reached before the session ends.
 const HEARTBEATS_PER_SESSION: u32 = 5;
 /// Longest time that the coordinator may hold a heartbeat, however long the session timeout is.
-const PARK_MAX: Duration = Duration::from_secs(5);
+const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time that the response to a heartbeat may take beyond the time for which the coordinator may hold the heartbeat.
-const ANSWER_SLACK: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 /// Membership of a consumer in a group.
 pub(super) struct Membership {
@@ -67,59 +67,59 @@ pub(super) struct Membership {
     coordinator: Coordinator,
     topics: Vec<TopicName>,
     /// Session timeout that the application set; absent: the coordinator's default.
-    session: Option<Duration>,
+    session_timeout: Option<Duration>,
     start: Option<Position>,
     auto_commit: bool,
     process_time_max: Duration,
     /// Member id, chosen at random by the client, so that a repeated join creates no second member.
-    member: MemberId,
-    state: Mutex<State>,
+    member_id: MemberId,
+    state: Mutex<MemberState>,
     /// Number of commits sent so far. The mutex stays locked while a commit is in flight, so that later commits wait in
     /// order.
-    commits: Arc<tokio::sync::Mutex<u64>>,
+    commit_sequence: Arc<tokio::sync::Mutex<u64>>,
     /// Whether this member has left the group because its application stopped polling.
-    away: AtomicBool,
+    suspended: AtomicBool,
     /// Wakes the member's task when a revoked partition can be released.
-    pub(super) wake: Notify,
+    pub(super) wakeup: Notify,
     /// Wakes the member's task when start offsets may be ready to be sent to the coordinator.
-    pub(super) starts: Notify,
+    pub(super) start_offsets_ready: Notify,
 }
 
-struct State {
+struct MemberState {
     joined: bool,
     generation: Generation,
     /// Session timeout in effect, as the coordinator reported it at the last join.
-    session: Duration,
-    start: Begin,
-    heard_at: Instant,
+    session_timeout: Duration,
+    start: StartPosition,
+    session_renewed_at: Instant,
 }
 
 /// Tracker of how long the application has not polled or committed although records are available.
-struct Silence {
-    words: u64,
+struct InactivityTracker {
+    activity_count: u64,
     since: Instant,
 }
 
-impl Silence {
-    fn begin(shared: &Shared) -> Self {
-        Self { words: shared.words.load(Relaxed), since: clock::now() }
+impl InactivityTracker {
+    fn new(shared: &ConsumerState) -> Self {
+        Self { activity_count: shared.activity_count.load(Relaxed), since: clock::now() }
     }
 
     /// Returns how long the application has been inactive while it had records to work on.
-    fn lasts(&mut self, shared: &Shared) -> Duration {
+    fn inactive_for(&mut self, shared: &ConsumerState) -> Duration {
         // An application that has never polled also counts as stalled if it holds partitions.
-        let awaited = match shared.mode() {
-            Some(_) => lock(&shared.cursors).is_awaited(),
+        let has_work = match shared.mode() {
+            Some(_) => lock(&shared.cursors).has_pending_records(),
             None => !lock(&shared.cursors).partitions().is_empty(),
         };
 
-        let words = shared.words.load(Relaxed);
-        if words != self.words || !awaited {
-            *self = Self { words, since: clock::now() };
+        let activity_count = shared.activity_count.load(Relaxed);
+        if activity_count != self.activity_count || !has_work {
+            *self = Self { activity_count, since: clock::now() };
         } else {
             // An application that is waiting in a poll while records are withheld is not stalled: waking it makes it
             // show activity.
-            shared.waker.wake();
+            shared.poll_waker.wake();
         }
 
         self.since.elapsed()
@@ -130,41 +130,41 @@ impl Membership {
     pub(super) fn new(
         group: GroupName,
         topics: Vec<TopicName>,
-        session: Option<Duration>,
+        session_timeout: Option<Duration>,
         start: Option<Position>,
         auto_commit: bool,
         process_time_max: Duration,
-        random: u64,
+        random_id: u64,
     ) -> Self {
-        let state = State {
+        let state = MemberState {
             joined: false,
             generation: Generation::default(),
-            session: session.unwrap_or(Duration::from_millis(limits::SESSION_GRACE_MS_DEFAULT)),
-            start: start.map_or(Begin::Groups(Position::Latest), Begin::Asked),
-            heard_at: clock::now(),
+            session_timeout: session_timeout.unwrap_or(Duration::from_millis(limits::SESSION_GRACE_MS_DEFAULT)),
+            start: start.map_or(StartPosition::GroupDefault(Position::Latest), StartPosition::Explicit),
+            session_renewed_at: clock::now(),
         };
-        let member = format!("member-{random:016x}").parse().expect("generated member id should be valid");
+        let member = format!("member-{random_id:016x}").parse().expect("generated member id should be valid");
 
         Self {
             coordinator: Coordinator::new(group.clone()),
             group,
             topics,
-            session,
+            session_timeout,
             start,
             auto_commit,
             process_time_max,
-            member,
+            member_id: member,
             state: Mutex::new(state),
-            commits: Arc::default(),
-            away: AtomicBool::new(false),
-            wake: Notify::new(),
-            starts: Notify::new(),
+            commit_sequence: Arc::default(),
+            suspended: AtomicBool::new(false),
+            wakeup: Notify::new(),
+            start_offsets_ready: Notify::new(),
         }
     }
 
     /// Id of this member, once it has joined.
-    pub(super) fn member(&self) -> Option<MemberId> {
-        lock(&self.state).joined.then(|| self.member.clone())
+    pub(super) fn member_id(&self) -> Option<MemberId> {
+        lock(&self.state).joined.then(|| self.member_id.clone())
     }
 
     pub(super) fn group(&self) -> &GroupName {
@@ -172,8 +172,8 @@ impl Membership {
     }
 
     /// Whether this member has left the group until its application becomes active again.
-    pub(super) fn is_away(&self) -> bool {
-        self.away.load(Relaxed)
+    pub(super) fn is_suspended(&self) -> bool {
+        self.suspended.load(Relaxed)
     }
 
     pub(super) fn generation(&self) -> Generation {
@@ -182,131 +182,144 @@ impl Membership {
 
     /// Records that the coordinator responded to a request that was sent at `sent_at`: the session counts as renewed
     /// from that time on.
-    fn heard(&self, sent_at: Instant) {
+    fn renew_session(&self, sent_at: Instant) {
         let mut state = lock(&self.state);
-        state.heard_at = state.heard_at.max(sent_at);
+        state.session_renewed_at = state.session_renewed_at.max(sent_at);
     }
 
     /// Joins the group, at the start or after the coordinator has dropped this member.
-    pub(super) async fn join(&self, shared: &Shared) -> Result<(), ConsumeError> {
+    pub(super) async fn join(&self, shared: &ConsumerState) -> Result<(), ConsumeError> {
         let join = Join {
             group: self.group.clone(),
-            member: Some(self.member.clone()),
+            member: Some(self.member_id.clone()),
             topics: self.topics.clone(),
-            session_ms: self.session.map_or(0, |session| u32::try_from(session.as_millis()).unwrap_or(u32::MAX)),
+            session_timeout_ms: self
+                .session_timeout
+                .map_or(0, |session| u32::try_from(session.as_millis()).unwrap_or(u32::MAX)),
             kind: GroupKind::Offset,
             start: self.start,
         };
 
-        let (frame, sent_at) = self.coordinator.ask(&shared.inner, join).await.map_err(|e| self.refused(e))?;
-        let Message::Joined(Joined { start, session_ms, .. }) = frame.message else {
-            return Err(unexpected("the consumer group coordinator", "Join", &frame.message).into());
+        let (frame, sent_at) =
+            self.coordinator.request(&shared.inner, join).await.map_err(|e| self.to_consume_error(e))?;
+        let Message::Joined(Joined { start, session_timeout_ms: session_ms, .. }) = frame.message else {
+            return Err(unexpected_response("the consumer group coordinator", "Join", &frame.message).into());
         };
-        Counters::one(&shared.inner.counters.joins);
+        Counters::increment(&shared.inner.counters.joins);
 
         let mut state = lock(&self.state);
-        let start = self.start.map_or(Begin::Groups(start), Begin::Asked);
+        let start = self.start.map_or(StartPosition::GroupDefault(start), StartPosition::Explicit);
         state.joined = true;
         state.start = start;
         state.generation = Generation::default();
         if session_ms > 0 {
-            state.session = Duration::from_millis(session_ms.into());
+            state.session_timeout = Duration::from_millis(session_ms.into());
         }
-        state.heard_at = state.heard_at.max(sent_at);
+        state.session_renewed_at = state.session_renewed_at.max(sent_at);
         Ok(())
     }
 
-    fn refused(&self, error: RequestError) -> ConsumeError {
+    fn to_consume_error(&self, error: RequestError) -> ConsumeError {
         match error {
-            RequestError::Refused { refused } => ConsumeError::Group { group: self.group.clone(), refused },
+            RequestError::Refused { refused: rejection } => {
+                ConsumeError::Group { group: self.group.clone(), refused: rejection }
+            }
             other => other.into(),
         }
     }
 
     /// Maintains the membership until the consumer is closed; then leaves the group, and sends the result to
     /// `leave_tx`.
-    pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>, left: oneshot::Sender<Result<(), ConsumeError>>) {
-        let _vital = Vital(shared.clone());
+    pub(super) async fn run(
+        self: Arc<Self>,
+        shared: Arc<ConsumerState>,
+        leave_tx: oneshot::Sender<Result<(), ConsumeError>>,
+    ) {
+        let _close_on_drop = CloseOnDrop(shared.clone());
         let mut closed = shared.closed.subscribe();
         tokio::select! {
             biased;
             _ = closed.wait_for(Option::is_some) => {}
-            () = self.live(&shared) => {}
-            () = self.fix_starts(&shared) => {}
+            () = self.run_heartbeats(&shared) => {}
+            () = self.sync_start_offsets(&shared) => {}
         }
 
-        let upto = closed.borrow().unwrap_or(Upto::Done);
+        let scope = closed.borrow().unwrap_or(CommitScope::Processed);
         // The receiver is gone when the consumer was dropped.
-        let _ = left.send(self.part(&shared, upto).await);
+        let _ = leave_tx.send(self.commit_and_leave(&shared, scope).await);
     }
 
     /// Commits if commits are automatic, and leaves the group.
-    async fn part(self: &Arc<Self>, shared: &Arc<Shared>, upto: Upto) -> Result<(), ConsumeError> {
+    async fn commit_and_leave(
+        self: &Arc<Self>,
+        shared: &Arc<ConsumerState>,
+        scope: CommitScope,
+    ) -> Result<(), ConsumeError> {
         // Without automatic commits an empty one is queued, so that commits that the application requested finish
         // before leaving.
-        let committed = self.commit(shared, upto, if self.auto_commit { None } else { Some(&[]) }).await;
+        let committed = self.commit(shared, scope, if self.auto_commit { None } else { Some(&[]) }).await;
 
-        if lock(&shared.cursors).is_untold(|_| true) {
+        if lock(&shared.cursors).has_uncommitted_deliveries(|_| true) {
             // Without this report the next owner could not mark records as redelivered.
-            self.report(shared).await?;
+            self.report_delivered_offsets(shared).await?;
         }
 
         self.leave(shared).await?;
         committed
     }
 
-    async fn live(self: &Arc<Self>, shared: &Arc<Shared>) {
+    async fn run_heartbeats(self: &Arc<Self>, shared: &Arc<ConsumerState>) {
         let mut backoff = RETRY_BACKOFF;
-        let mut wait = None;
-        let mut silence = Silence::begin(shared);
+        let mut wait_override = None;
+        let mut inactivity = InactivityTracker::new(shared);
 
         loop {
             // A stalled application gets at least a session timeout, like a process that has died.
-            if silence.lasts(shared) >= self.process_time_max.max(lock(&self.state).session) {
-                self.stay_away(shared, silence.words).await;
-                silence = Silence::begin(shared);
+            if inactivity.inactive_for(shared) >= self.process_time_max.max(lock(&self.state).session_timeout) {
+                self.suspend_until_active(shared, inactivity.activity_count).await;
+                inactivity = InactivityTracker::new(shared);
             }
 
             // A coordinator that was restarted may have a different session timeout.
-            let park = (lock(&self.state).session / HEARTBEATS_PER_SESSION).min(PARK_MAX);
-            self.release(shared).await;
-            match self.heartbeat(shared, wait.unwrap_or(park)).await {
-                Ok(Some(answer)) => {
+            let max_wait = (lock(&self.state).session_timeout / HEARTBEATS_PER_SESSION).min(HEARTBEAT_WAIT_MAX);
+            self.release_revoked_partitions(shared).await;
+            match self.send_heartbeat(shared, wait_override.unwrap_or(max_wait)).await {
+                Ok(Some(response)) => {
                     backoff.reset();
-                    wait = None;
-                    self.assigned(shared, &answer);
+                    wait_override = None;
+                    self.apply_assignment(shared, &response);
                     continue;
                 }
                 // The heartbeat was interrupted: a revoked partition may be ready for release.
                 Ok(None) => continue,
-                Err(RequestError::Refused { refused })
-                    if matches!(refused.code, Code::UnknownMember | Code::UnknownGroup) =>
+                Err(RequestError::Refused { refused: rejection })
+                    if matches!(rejection.code, Code::UnknownMember | Code::UnknownGroup) =>
                 {
                     // The session has expired: other members may own all partitions by now.
-                    shared.lose_all();
+                    shared.release_all_partitions();
                     match self.join(shared).await {
                         Ok(()) => {}
-                        Err(ConsumeError::Request(error)) if passes(&error) => {
+                        Err(ConsumeError::Request(error)) if is_transient(&error) => {
                             tracing::debug!(group = %self.group, %error, "failed to rejoin consumer group; retrying");
                         }
-                        Err(ConsumeError::Group { refused, .. }) if refused.code.is_retriable() => {
+                        Err(ConsumeError::Group { refused: rejection, .. }) if rejection.code.is_retriable() => {
                             tracing::debug!(
                             group = %self.group,
-                            error = refused.message,
+                            error = rejection.message,
                             "failed to rejoin consumer group; retrying"
                                                     );
                         }
-                        Err(error) => shared.report(error),
+                        Err(error) => shared.report_error(error),
                     }
                 }
                 Err(error) => {
                     tracing::debug!(group = %self.group, %error, "heartbeat failed");
                     // The next heartbeat is not parked: only a response confirms the session, which may be about to
                     // end.
-                    wait = Some(Duration::ZERO);
+                    wait_override = Some(Duration::ZERO);
                     // Another client has this member's id: no retry helps while that one lives.
                     if error.code() == Some(Code::Denied) {
-                        shared.report(self.refused(error));
+                        shared.report_error(self.to_consume_error(error));
                     }
                 }
             }
@@ -317,42 +330,42 @@ impl Membership {
 
     /// Leaves the group because the application is stalled, and waits until the application polls or commits again. The
     /// next heartbeat then finds that the member has to rejoin.
-    async fn stay_away(self: &Arc<Self>, shared: &Arc<Shared>, words: u64) {
+    async fn suspend_until_active(self: &Arc<Self>, shared: &Arc<ConsumerState>, activity_count: u64) {
         let group = &self.group;
         let waited_s = self.process_time_max.as_secs();
         tracing::warn!(%group, waited_s, "application stopped polling; leaving consumer group until the next poll");
 
-        self.away.store(true, Relaxed);
-        if let Err(error) = self.part(shared, Upto::Done).await {
+        self.suspended.store(true, Relaxed);
+        if let Err(error) = self.commit_and_leave(shared, CommitScope::Processed).await {
             tracing::debug!(%group, %error, "failed to leave consumer group cleanly; session will expire");
         }
-        shared.lose_all();
+        shared.release_all_partitions();
 
-        while shared.words.load(Relaxed) == words {
-            self.wake.notified().await;
+        while shared.activity_count.load(Relaxed) == activity_count {
+            self.wakeup.notified().await;
         }
 
         // A coordinator that was not reached still knows the member, and has to send its assignment again.
         lock(&self.state).generation = Generation::default();
-        self.away.store(false, Relaxed);
+        self.suspended.store(false, Relaxed);
     }
 
     /// Sends start offsets to the coordinator as soon as they are looked up, for partitions without a committed offset.
     /// Never returns.
-    async fn fix_starts(&self, shared: &Shared) {
+    async fn sync_start_offsets(&self, shared: &ConsumerState) {
         loop {
-            self.starts.notified().await;
+            self.start_offsets_ready.notified().await;
             let mut backoff = RETRY_BACKOFF;
             loop {
-                let offsets = lock(&shared.cursors).starts();
+                let offsets = lock(&shared.cursors).unconfirmed_start_offsets();
                 if offsets.is_empty() {
                     break;
                 }
 
-                if let Err(error) = self.fix(shared, offsets).await {
+                if let Err(error) = self.store_start_offsets(shared, offsets).await {
                     tracing::debug!(group = %self.group, %error, "failed to store start offsets; retrying");
                 }
-                if lock(&shared.cursors).starts().is_empty() {
+                if lock(&shared.cursors).unconfirmed_start_offsets().is_empty() {
                     break;
                 }
 
@@ -363,110 +376,116 @@ impl Membership {
         }
     }
 
-    async fn fix(&self, shared: &Shared, offsets: Vec<StartOffset>) -> Result<(), RequestError> {
+    async fn store_start_offsets(&self, shared: &ConsumerState, offsets: Vec<StartOffset>) -> Result<(), RequestError> {
         let group = self.group.clone();
-        let member = self.member.clone();
+        let member = self.member_id.clone();
         let generation = self.generation();
         let (frame, sent_at) =
-            self.coordinator.ask(&shared.inner, Start { group, member, generation, offsets }).await?;
+            self.coordinator.request(&shared.inner, Start { group, member, generation, offsets }).await?;
         let Message::Started(Started { offsets }) = frame.message else {
-            return Err(unexpected("the consumer group coordinator", "Start", &frame.message));
+            return Err(unexpected_response("the consumer group coordinator", "Start", &frame.message));
         };
-        self.heard(sent_at);
+        self.renew_session(sent_at);
 
         let mut cursors = lock(&shared.cursors);
-        offsets.iter().for_each(|start| cursors.started(start));
+        offsets.iter().for_each(|start| cursors.confirm_start_offset(start));
         drop(cursors);
 
-        shared.work.notify_one();
+        shared.fetcher_wakeup.notify_one();
         Ok(())
     }
 
     /// Whether a whole session timeout has passed without a response from the coordinator: other members may have the
     /// partitions by now.
-    pub(super) fn is_silent(&self) -> bool {
+    pub(super) fn is_session_expired(&self) -> bool {
         let state = lock(&self.state);
-        state.heard_at.elapsed() >= state.session
+        state.session_renewed_at.elapsed() >= state.session_timeout
     }
 
     /// Reports to the coordinator, by an immediate heartbeat, up to which offset each partition's records were
     /// delivered to the application.
-    pub(super) async fn report(&self, shared: &Shared) -> Result<(), ConsumeError> {
-        let heartbeat = self.news(shared, Duration::ZERO);
-        let (_, sent_at) = self.coordinator.ask(&shared.inner, heartbeat).await.map_err(|e| self.refused(e))?;
-        self.heard(sent_at);
+    pub(super) async fn report_delivered_offsets(&self, shared: &ConsumerState) -> Result<(), ConsumeError> {
+        let heartbeat = self.build_heartbeat(shared, Duration::ZERO);
+        let (_, sent_at) =
+            self.coordinator.request(&shared.inner, heartbeat).await.map_err(|e| self.to_consume_error(e))?;
+        self.renew_session(sent_at);
         Ok(())
     }
 
-    fn news(&self, shared: &Shared, park: Duration) -> Heartbeat {
+    fn build_heartbeat(&self, shared: &ConsumerState, max_wait: Duration) -> Heartbeat {
         Heartbeat {
             group: self.group.clone(),
-            member: self.member.clone(),
+            member: self.member_id.clone(),
             generation: self.generation(),
-            owned: lock(&shared.cursors).owned(),
-            wait_ms: u32::try_from(park.as_millis()).unwrap_or(u32::MAX),
+            owned: lock(&shared.cursors).owned_partitions(),
+            wait_ms: u32::try_from(max_wait.as_millis()).unwrap_or(u32::MAX),
         }
     }
 
     /// Sends a heartbeat that the coordinator may hold for `max_wait`. Returns `None` when the wait was interrupted
     /// because a revoked partition can be released.
-    async fn heartbeat(&self, shared: &Shared, park: Duration) -> Result<Option<HeartbeatAnswer>, RequestError> {
-        let heartbeat = self.news(shared, park);
+    async fn send_heartbeat(
+        &self,
+        shared: &ConsumerState,
+        max_wait: Duration,
+    ) -> Result<Option<HeartbeatAnswer>, RequestError> {
+        let heartbeat = self.build_heartbeat(shared, max_wait);
         let sent_at = clock::now();
-        let patience = lock(&shared.cursors).is_leaving().then_some(sent_at + self.process_time_max);
+        let release_deadline =
+            lock(&shared.cursors).has_revoked_partitions().then_some(sent_at + self.process_time_max);
 
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = self.coordinator.ask_once(&shared.inner, heartbeat, park, ANSWER_SLACK) => answer?,
-            () = self.wake.notified() => return Ok(None),
-            () = tokio::time::sleep_until(patience.unwrap_or(sent_at)), if patience.is_some() => return Ok(None),
+            response = self.coordinator.request_once(&shared.inner, heartbeat, max_wait, RESPONSE_TIMEOUT_MARGIN) => response?,
+            () = self.wakeup.notified() => return Ok(None),
+            () = tokio::time::sleep_until(release_deadline.unwrap_or(sent_at)), if release_deadline.is_some() => return Ok(None),
         };
-        self.heard(sent_at);
+        self.renew_session(sent_at);
 
-        match answer.message {
-            Message::HeartbeatAnswer(answer) => Ok(Some(answer)),
-            other => Err(unexpected("the consumer group coordinator", "Heartbeat", &other)),
+        match response.message {
+            Message::HeartbeatAnswer(response) => Ok(Some(response)),
+            other => Err(unexpected_response("the consumer group coordinator", "Heartbeat", &other)),
         }
     }
 
-    fn assigned(&self, shared: &Shared, answer: &HeartbeatAnswer) {
+    fn apply_assignment(&self, shared: &ConsumerState, response: &HeartbeatAnswer) {
         let start = {
             let mut state = lock(&self.state);
-            if answer.generation < state.generation {
+            if response.generation < state.generation {
                 return;
             }
-            state.generation = answer.generation;
+            state.generation = response.generation;
             state.start
         };
 
-        let notices = lock(&shared.cursors).assign(&answer.assigned, start, clock::now());
-        shared.notice(notices);
-        for assigned in &answer.assigned {
-            shared.inner.cluster.interested(&assigned.name);
+        let notices = lock(&shared.cursors).apply_assignment(&response.assigned, start, clock::now());
+        shared.queue_notices(notices);
+        for assigned in &response.assigned {
+            shared.inner.cluster.track_topic(&assigned.name);
         }
 
-        shared.hand_back();
-        shared.work.notify_one();
-        self.starts.notify_one();
+        shared.release_freed_credit();
+        shared.fetcher_wakeup.notify_one();
+        self.start_offsets_ready.notify_one();
         // A waiting poll is woken, so that it marks earlier records as processed and revoked partitions can be
         // released.
-        shared.waker.wake();
+        shared.poll_waker.wake();
     }
 
     /// Releases the revoked partitions whose records are processed, or whose `process_time_max` is over. Commits their
     /// offsets first if commits are automatic.
-    async fn release(self: &Arc<Self>, shared: &Arc<Shared>) {
-        let late = clock::now().checked_sub(self.process_time_max);
-        let leaving = lock(&shared.cursors).releasable(late);
-        if leaving.is_empty() {
+    async fn release_revoked_partitions(self: &Arc<Self>, shared: &Arc<ConsumerState>) {
+        let revoked_cutoff = clock::now().checked_sub(self.process_time_max);
+        let releasable = lock(&shared.cursors).releasable_partitions(revoked_cutoff);
+        if releasable.is_empty() {
             return;
         }
 
-        let among = |partition: &TopicPartition| leaving.binary_search(partition).is_ok();
+        let is_releasable = |partition: &TopicPartition| releasable.binary_search(partition).is_ok();
         if self.auto_commit
-            && let Err(error) = self.commit(shared, Upto::Done, Some(&leaving)).await
+            && let Err(error) = self.commit(shared, CommitScope::Processed, Some(&releasable)).await
         {
-            if matches!(&error, ConsumeError::Request(error) if passes(error)) {
+            if matches!(&error, ConsumeError::Request(error) if is_transient(error)) {
                 tracing::debug!(group = %self.group, %error, "commit failed; delaying release of revoked partitions");
                 return;
             }
@@ -477,8 +496,8 @@ impl Membership {
                     );
         }
 
-        if lock(&shared.cursors).is_untold(among)
-            && let Err(error) = self.report(shared).await
+        if lock(&shared.cursors).has_uncommitted_deliveries(is_releasable)
+            && let Err(error) = self.report_delivered_offsets(shared).await
         {
             tracing::debug!(
             group = %self.group,
@@ -488,91 +507,94 @@ impl Membership {
             return;
         }
 
-        for partition in leaving {
-            let uncommitted = lock(&shared.cursors).lose(partition);
-            shared.notice(uncommitted);
+        for partition in releasable {
+            let uncommitted = lock(&shared.cursors).release(partition);
+            shared.queue_notices(uncommitted);
         }
-        shared.hand_back();
+        shared.release_freed_credit();
     }
 
     /// Commits the positions at the time of the call; `partitions`, which is sorted, limits the commit to some
     /// partitions. Commits are sent in the order of the calls, no matter in which order their futures are polled.
     pub(super) fn commit(
         self: &Arc<Self>,
-        shared: &Arc<Shared>,
-        upto: Upto,
-        among: Option<&[TopicPartition]>,
+        shared: &Arc<ConsumerState>,
+        scope: CommitScope,
+        partitions: Option<&[TopicPartition]>,
     ) -> impl Future<Output = Result<(), ConsumeError>> + Send + use<> {
-        let mut turn = Box::pin(self.commits.clone().lock_owned());
+        let mut pending_lock = Box::pin(self.commit_sequence.clone().lock_owned());
         let cursors = lock(&shared.cursors);
-        let mut offsets = cursors.uncommitted(upto);
+        let mut offsets = cursors.uncommitted_offsets(scope);
 
         // The place in the commit queue is taken under the cursors' lock, or a later commit could get ahead.
         // Unconstrained, as a task that has used up its tokio budget would not be let into the queue.
-        let now = tokio::task::unconstrained(&mut turn).now_or_never();
+        let acquired = tokio::task::unconstrained(&mut pending_lock).now_or_never();
         drop(cursors);
 
-        let partition = |o: &CommitOffset| TopicPartition { topic: o.topic, partition: o.partition };
-        offsets.retain(|offset| among.is_none_or(|among| among.binary_search(&partition(offset)).is_ok()));
+        let partition_of = |o: &CommitOffset| TopicPartition { topic: o.topic, partition: o.partition };
+        offsets.retain(|offset| {
+            partitions.is_none_or(|partitions| partitions.binary_search(&partition_of(offset)).is_ok())
+        });
         let generation = self.generation();
         let membership = self.clone();
         let shared = shared.clone();
 
         async move {
-            let mut n = match now {
-                Some(n) => n,
-                None => turn.await,
+            let mut sequence = match acquired {
+                Some(sequence) => sequence,
+                None => pending_lock.await,
             };
             if offsets.is_empty() {
                 return Ok(());
             }
 
-            *n += 1;
-            membership.send_commit(&shared, generation, *n, offsets).await
+            *sequence += 1;
+            membership.send_commit(&shared, generation, *sequence, offsets).await
         }
     }
 
     async fn send_commit(
         &self,
-        shared: &Shared,
+        shared: &ConsumerState,
         generation: Generation,
-        n: u64,
+        sequence: u64,
         offsets: Vec<CommitOffset>,
     ) -> Result<(), ConsumeError> {
         let group = self.group.clone();
-        let member = Some(self.member.clone());
-        let commit = Commit { group, member, generation, n, offsets: offsets.clone() };
-        let (frame, sent_at) = self.coordinator.ask(&shared.inner, commit).await.map_err(|e| self.refused(e))?;
+        let member = Some(self.member_id.clone());
+        let commit = Commit { group, member, generation, sequence, offsets: offsets.clone() };
+        let (frame, sent_at) =
+            self.coordinator.request(&shared.inner, commit).await.map_err(|e| self.to_consume_error(e))?;
         let Message::Committed(committed) = frame.message else {
-            return Err(unexpected("the consumer group coordinator", "Commit", &frame.message).into());
+            return Err(unexpected_response("the consumer group coordinator", "Commit", &frame.message).into());
         };
-        self.heard(sent_at);
+        self.renew_session(sent_at);
 
-        let refused: BTreeMap<_, _> = committed.refused.into_iter().collect();
-        let mut first = None;
+        let rejection: BTreeMap<_, _> = committed.errors.into_iter().collect();
+        let mut first_rejection = None;
         for (i, offset) in offsets.iter().enumerate() {
-            match u32::try_from(i).ok().and_then(|i| refused.get(&i)) {
+            match u32::try_from(i).ok().and_then(|i| rejection.get(&i)) {
                 None => {
-                    Counters::one(&shared.inner.counters.commits);
-                    lock(&shared.cursors).committed(offset);
+                    Counters::increment(&shared.inner.counters.commits);
+                    lock(&shared.cursors).mark_committed(offset);
                 }
-                Some(refused) => drop(first.get_or_insert_with(|| refused.clone())),
+                Some(rejection) => drop(first_rejection.get_or_insert_with(|| rejection.clone())),
             }
         }
 
-        match first {
+        match first_rejection {
             None => Ok(()),
-            Some(refused) => Err(ConsumeError::Group { group: self.group.clone(), refused }),
+            Some(rejection) => Err(ConsumeError::Group { group: self.group.clone(), refused: rejection }),
         }
     }
 
     /// Leaves the group, so that other members get this member's partitions at once.
-    pub(super) async fn leave(&self, shared: &Shared) -> Result<(), ConsumeError> {
-        let leave = Leave { group: self.group.clone(), member: self.member.clone() };
-        match self.coordinator.ask(&shared.inner, leave).await {
+    pub(super) async fn leave(&self, shared: &ConsumerState) -> Result<(), ConsumeError> {
+        let leave = Leave { group: self.group.clone(), member: self.member_id.clone() };
+        match self.coordinator.request(&shared.inner, leave).await {
             Ok(_) => Ok(()),
             Err(error) if matches!(error.code(), Some(Code::UnknownMember | Code::UnknownGroup)) => Ok(()),
-            Err(error) => Err(self.refused(error)),
+            Err(error) => Err(self.to_consume_error(error)),
         }
     }
 }

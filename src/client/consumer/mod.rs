@@ -17,20 +17,20 @@ mod listener;
 mod member;
 mod notice;
 mod push;
-mod refusals;
+mod rejections;
 
 pub use builder::Builder;
 pub use cursors::OutOfRange;
 pub use listener::{Credit, Listener, Listening, fallible};
 pub use notice::Notice;
 
-use super::{ConsumeError, Delivery, Inner, Topic, cluster::Route, pool::lock};
+use super::{ClientState, ConsumeError, Delivery, Topic, cluster::Route, pool::lock};
 use crate::{
     limits,
     types::{Generation, MemberId, Position, TopicName, TopicPartition},
 };
-use credit::Ledger;
-use cursors::{Cursors, Upto};
+use credit::CreditLedger;
+use cursors::{CommitScope, Cursors};
 use futures_util::{Stream, task::AtomicWaker};
 use member::Membership;
 use parking_lot::Mutex;
@@ -60,53 +60,53 @@ struct Options {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
+enum DeliveryMode {
     Poll,
     Push,
 }
 
-struct Ledgers {
-    records: Ledger,
-    bytes: Ledger,
+struct CreditLedgers {
+    records: CreditLedger,
+    bytes: CreditLedger,
 }
 
 /// State that the consumer's handle and its tasks share.
-struct Shared {
-    inner: Arc<Inner>,
+struct ConsumerState {
+    inner: Arc<ClientState>,
     options: Options,
     cursors: Mutex<Cursors>,
     errors: Mutex<VecDeque<ConsumeError>>,
-    notices: Mutex<notice::Notices>,
+    notices: Mutex<notice::NoticeQueue>,
     /// Topics that are consumed as a whole, including partitions added later; empty in a group, where the coordinator
     /// assigns partitions.
-    followed: Vec<Arc<Topic>>,
+    followed_topics: Vec<Arc<Topic>>,
     /// Counter that is incremented whenever the application polls, commits, seeks, pauses or resumes.
-    words: AtomicU64,
-    ledgers: Mutex<Option<Ledgers>>,
+    activity_count: AtomicU64,
+    ledgers: Mutex<Option<CreditLedgers>>,
     /// Delivery mode (polling or push), absent before the first poll. A listener takes over from polls. Changes are
     /// made while `cursors` is locked.
-    mode: Mutex<Option<Mode>>,
+    mode: Mutex<Option<DeliveryMode>>,
     /// Leader that last rejected each partition, with the version of the partition's read state at that time. An entry
     /// is removed when its partition is served again. Used only for `Stats`.
-    refusers: Mutex<BTreeMap<TopicPartition, (Route, u64)>>,
+    last_rejections: Mutex<BTreeMap<TopicPartition, (Route, u64)>>,
     /// Wakes the fetcher.
-    work: Notify,
+    fetcher_wakeup: Notify,
     /// Wakes the application's poll that waits for records.
-    waker: AtomicWaker,
+    poll_waker: AtomicWaker,
     /// Close signal of the consumer: `Some` once it is closed, with the choice of records that a group member's final
     /// commit covers.
-    closed: watch::Sender<Option<Upto>>,
+    closed: watch::Sender<Option<CommitScope>>,
     membership: Option<Arc<Membership>>,
 }
 
 /// Maximum number of errors that wait to be returned to the application; further errors are dropped.
-const ERRORS_MAX: usize = 64;
+const QUEUED_ERRORS_MAX: usize = 64;
 
-impl Shared {
+impl ConsumerState {
     fn new(
-        inner: Arc<Inner>,
+        inner: Arc<ClientState>,
         options: Options,
-        followed: Vec<Arc<Topic>>,
+        followed_topics: Vec<Arc<Topic>>,
         membership: Option<Arc<Membership>>,
     ) -> Self {
         Self {
@@ -115,13 +115,13 @@ impl Shared {
             options,
             errors: Mutex::default(),
             notices: Mutex::default(),
-            followed,
-            words: AtomicU64::new(0),
+            followed_topics,
+            activity_count: AtomicU64::new(0),
             ledgers: Mutex::default(),
             mode: Mutex::default(),
-            refusers: Mutex::default(),
-            work: Notify::new(),
-            waker: AtomicWaker::new(),
+            last_rejections: Mutex::default(),
+            fetcher_wakeup: Notify::new(),
+            poll_waker: AtomicWaker::new(),
             closed: watch::Sender::new(None),
             membership,
         }
@@ -131,99 +131,103 @@ impl Shared {
         self.closed.borrow().is_some()
     }
 
-    fn mode(&self) -> Option<Mode> {
+    fn mode(&self) -> Option<DeliveryMode> {
         *lock(&self.mode)
     }
 
     /// Switches to polling and wakes the fetcher, unless a delivery mode is set already: nothing is fetched before the
     /// first poll.
-    fn begin_polling(&self) {
+    fn start_polling(&self) {
         let mut mode = lock(&self.mode);
         if mode.is_none() {
-            *mode = Some(Mode::Poll);
-            self.work.notify_one();
+            *mode = Some(DeliveryMode::Poll);
+            self.fetcher_wakeup.notify_one();
         }
     }
 
     /// Switches to push delivery within this credit. Records that polls fetched ahead hold no credit, so they are
     /// fetched again.
-    fn begin_listening(&self, credit: Credit) {
-        let records = Ledger::new(credit.records, 1);
-        let bytes = Ledger::new(credit.bytes, limits::BATCH_BYTES_MAX);
-        *lock(&self.ledgers) = Some(Ledgers { records, bytes });
+    fn start_listening(&self, credit: Credit) {
+        let records = CreditLedger::new(credit.records, 1);
+        let bytes = CreditLedger::new(credit.bytes, limits::BATCH_BYTES_MAX);
+        *lock(&self.ledgers) = Some(CreditLedgers { records, bytes });
 
         let mut cursors = lock(&self.cursors);
-        let polled = lock(&self.mode).replace(Mode::Push).is_some();
-        if polled {
-            cursors.fetch_again();
+        let was_polling = lock(&self.mode).replace(DeliveryMode::Push).is_some();
+        if was_polling {
+            cursors.refetch_all();
         }
         drop(cursors);
 
         // Records that earlier polls returned count as processed when the application starts listening.
-        self.settle();
-        self.work.notify_one();
+        self.mark_processed();
+        self.fetcher_wakeup.notify_one();
     }
 
-    fn report(&self, error: ConsumeError) {
+    fn report_error(&self, error: ConsumeError) {
         let mut errors = lock(&self.errors);
-        if errors.len() < ERRORS_MAX {
+        if errors.len() < QUEUED_ERRORS_MAX {
             errors.push_back(error);
         }
         drop(errors);
-        self.waker.wake();
+        self.poll_waker.wake();
     }
 
     /// Records activity of the application, which shows that it is not stalled.
-    fn heard(&self) {
-        self.words.fetch_add(1, Relaxed);
+    fn record_activity(&self) {
+        self.activity_count.fetch_add(1, Relaxed);
     }
 
     /// Marks all delivered records as processed.
-    fn settle(&self) {
-        self.heard();
-        let leaves = lock(&self.cursors).settle();
-        self.hand_back();
-        if let Some(membership) = self.membership.as_ref().filter(|membership| leaves || membership.is_away()) {
-            membership.wake.notify_one();
+    fn mark_processed(&self) {
+        self.record_activity();
+        let can_release = lock(&self.cursors).mark_processed();
+        self.release_freed_credit();
+        if let Some(membership) = self.membership.as_ref().filter(|membership| can_release || membership.is_suspended())
+        {
+            membership.wakeup.notify_one();
         }
     }
 
     /// Releases all partitions after this member has dropped out of its group, as other members may own them by now.
-    fn lose_all(&self) {
-        let notices = lock(&self.cursors).lose_all();
-        self.notice(notices);
-        self.hand_back();
-        self.work.notify_one();
+    fn release_all_partitions(&self) {
+        let notices = lock(&self.cursors).release_all();
+        self.queue_notices(notices);
+        self.release_freed_credit();
+        self.fetcher_wakeup.notify_one();
     }
 
     /// Notifies the group member's task that start offsets were resolved: the coordinator must store them before any
     /// record is delivered.
-    fn positions_known(&self) {
+    fn notify_start_offsets_ready(&self) {
         if let Some(membership) = &self.membership {
-            membership.starts.notify_one();
+            membership.start_offsets_ready.notify_one();
         }
     }
 
     /// Commits the current positions, leaving out records that are delivered while the commit is in flight.
-    fn commit_upto(self: &Arc<Self>, upto: Upto) -> impl Future<Output = Result<(), ConsumeError>> + Send + use<> {
-        let commit = self.membership.as_ref().map(|membership| membership.commit(self, upto, None));
+    fn commit_positions(
+        self: &Arc<Self>,
+        scope: CommitScope,
+    ) -> impl Future<Output = Result<(), ConsumeError>> + Send + use<> {
+        let commit = self.membership.as_ref().map(|membership| membership.commit(self, scope, None));
         async move { commit.ok_or(ConsumeError::NoGroup)?.await }
     }
 
-    fn close(&self, upto: Upto) {
-        self.closed.send_if_modified(|closed| closed.is_none() && closed.replace(upto).is_none());
-        self.work.notify_one();
-        self.waker.wake();
+    fn close(&self, scope: CommitScope) {
+        self.closed.send_if_modified(|closed| closed.is_none() && closed.replace(scope).is_none());
+        self.fetcher_wakeup.notify_one();
+        self.poll_waker.wake();
     }
 }
 
 /// Guard held by each task that the consumer needs. It closes the consumer when that task ends, even by a panic or
 /// because its runtime is dropped; otherwise the application would wait forever.
-struct Vital(Arc<Shared>);
+struct CloseOnDrop(Arc<ConsumerState>);
 
-impl Drop for Vital {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        self.0.close(Upto::Done);
+        self.0.close(CommitScope::Processed);
     }
 }
 
@@ -234,9 +238,9 @@ impl Drop for Vital {
 /// the background; the records of its last poll are not committed and go to other members.
 #[must_use = "a consumer does nothing unless it is polled or given a listener"]
 pub struct Consumer {
-    shared: Arc<Shared>,
+    shared: Arc<ConsumerState>,
     /// Receiver of the result of leaving the group, which comes after the consumer is closed; absent without a group.
-    left: Option<oneshot::Receiver<Result<(), ConsumeError>>>,
+    leave_result: Option<oneshot::Receiver<Result<(), ConsumeError>>>,
 }
 
 impl Debug for Consumer {
@@ -258,19 +262,19 @@ impl Consumer {
     /// [`ConsumeError::is_transient`] is true, that partition resumes too, once it can. After [`ConsumeError::Closed`]
     /// no more records come.
     pub async fn poll(&mut self, max_wait: Duration) -> Result<Vec<Delivery>, ConsumeError> {
-        self.shared.begin_polling();
-        self.shared.settle();
+        self.shared.start_polling();
+        self.shared.mark_processed();
 
         let max = self.shared.options.poll_records_max;
-        match tokio::time::timeout(max_wait, poll_fn(|cx| self.poll_take(cx, max))).await {
-            Ok(given) => given,
+        match tokio::time::timeout(max_wait, poll_fn(|cx| self.poll_records(cx, max))).await {
+            Ok(deliveries) => deliveries,
             Err(_) => Ok(Vec::new()),
         }
     }
 
-    fn poll_take(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Vec<Delivery>, ConsumeError>> {
+    fn poll_records(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Vec<Delivery>, ConsumeError>> {
         let shared = &self.shared;
-        shared.waker.register(cx.waker());
+        shared.poll_waker.register(cx.waker());
 
         if let Some(error) = lock(&shared.errors).pop_front() {
             return Poll::Ready(Err(error));
@@ -278,36 +282,36 @@ impl Consumer {
         if shared.is_closed() {
             return Poll::Ready(Err(ConsumeError::Closed));
         }
-        if shared.membership.as_ref().is_some_and(|membership| membership.is_silent()) {
+        if shared.membership.as_ref().is_some_and(|membership| membership.is_session_expired()) {
             // Other members may own the partitions, so nothing is delivered. Records delivered earlier still count as
             // processed.
-            shared.settle();
+            shared.mark_processed();
             return Poll::Pending;
         }
 
-        let (given, failed, before, after) = {
+        let (deliveries, failure, buffered_before, buffered_after) = {
             let mut cursors = lock(&shared.cursors);
-            let before = cursors.buffered();
-            let (given, failed) = cursors.take(max);
-            (given, failed, before, cursors.buffered())
+            let buffered_before = cursors.buffered_bytes();
+            let (deliveries, failure) = cursors.take_records(max);
+            (deliveries, failure, buffered_before, cursors.buffered_bytes())
         };
 
         // The fetcher is woken when it may have capacity again: at each eighth of the buffer.
         let step = (shared.options.prefetch_bytes / 8).max(1);
-        if before / step != after / step || (before > 0 && after == 0) {
-            shared.work.notify_one();
+        if buffered_before / step != buffered_after / step || (buffered_before > 0 && buffered_after == 0) {
+            shared.fetcher_wakeup.notify_one();
         }
 
-        match (given.is_empty(), failed) {
-            (false, failed) => {
-                failed.into_iter().for_each(|error| shared.report(error));
-                shared.count_given(&given);
-                Poll::Ready(Ok(given))
+        match (deliveries.is_empty(), failure) {
+            (false, failure) => {
+                failure.into_iter().for_each(|error| shared.report_error(error));
+                shared.count_deliveries(&deliveries);
+                Poll::Ready(Ok(deliveries))
             }
             (true, Some(error)) => Poll::Ready(Err(error)),
             (true, None) => {
                 // An application that waits for more has finished all records that were delivered before.
-                shared.settle();
+                shared.mark_processed();
                 Poll::Pending
             }
         }
@@ -315,12 +319,12 @@ impl Consumer {
 
     /// Lists the partitions that are consumed now, as topic name and partition number.
     pub fn assignment(&self) -> Vec<(TopicName, u32)> {
-        lock(&self.shared.cursors).names()
+        lock(&self.shared.cursors).assignment()
     }
 
     /// Id of this member; absent outside of a group.
     pub fn member(&self) -> Option<MemberId> {
-        self.shared.membership.as_ref()?.member()
+        self.shared.membership.as_ref()?.member_id()
     }
 
     /// Newest generation of the group that this member knows.
@@ -345,35 +349,35 @@ impl Consumer {
     /// Pauses a partition until [`resume`](Self::resume). Its records that were fetched ahead are dropped, and fetched
     /// again after the pause.
     pub fn pause(&self, topic: &TopicName, partition: u32) -> Result<(), ConsumeError> {
-        self.with(topic, partition, |cursors, at| cursors.pause(at, true))
+        self.update_cursor(topic, partition, |cursors, key| cursors.set_paused(key, true))
     }
 
     /// Resumes a paused partition.
     pub fn resume(&self, topic: &TopicName, partition: u32) -> Result<(), ConsumeError> {
-        self.with(topic, partition, |cursors, at| cursors.pause(at, false))
+        self.update_cursor(topic, partition, |cursors, key| cursors.set_paused(key, false))
     }
 
     /// Moves the position from which a partition is read, and drops the partition's records that were fetched ahead.
     pub fn seek(&self, topic: &TopicName, partition: u32, to: Position) -> Result<(), ConsumeError> {
-        self.with(topic, partition, |cursors, at| cursors.seek(at, to))
+        self.update_cursor(topic, partition, |cursors, key| cursors.seek(key, to))
     }
 
-    fn with(
+    fn update_cursor(
         &self,
         topic: &TopicName,
         partition: u32,
-        change: impl FnOnce(&mut Cursors, TopicPartition),
+        update: impl FnOnce(&mut Cursors, TopicPartition),
     ) -> Result<(), ConsumeError> {
         let mut cursors = lock(&self.shared.cursors);
-        let at = cursors.find(topic, partition);
-        let at = at.ok_or_else(|| ConsumeError::NotAssigned { topic: topic.clone(), partition })?;
-        change(&mut cursors, at);
+        let key = cursors.find(topic, partition);
+        let key = key.ok_or_else(|| ConsumeError::NotAssigned { topic: topic.clone(), partition })?;
+        update(&mut cursors, key);
         drop(cursors);
 
-        self.shared.heard();
-        self.shared.hand_back();
-        self.shared.positions_known();
-        self.shared.work.notify_one();
+        self.shared.record_activity();
+        self.shared.release_freed_credit();
+        self.shared.notify_start_offsets_ready();
+        self.shared.fetcher_wakeup.notify_one();
         Ok(())
     }
 
@@ -383,16 +387,16 @@ impl Consumer {
     /// is reported as a notice ([`Notice::Uncommitted`]), not as an error.
     pub async fn commit(&self) -> Result<(), ConsumeError> {
         let membership = self.shared.membership.as_ref().ok_or(ConsumeError::NoGroup)?;
-        self.shared.heard();
+        self.shared.record_activity();
 
         // Not `ConsumerState::mark_processed`, which wakes the member's task at once: a revoked partition is released
         // only after this commit.
-        let leaves = lock(&self.shared.cursors).settle();
-        let committed = self.shared.commit_upto(Upto::Done).await;
+        let can_release = lock(&self.shared.cursors).mark_processed();
+        let committed = self.shared.commit_positions(CommitScope::Processed).await;
 
-        self.shared.hand_back();
-        if leaves {
-            membership.wake.notify_one();
+        self.shared.release_freed_credit();
+        if can_release {
+            membership.wakeup.notify_one();
         }
         committed
     }
@@ -400,12 +404,12 @@ impl Consumer {
     /// Commits, in the background, all records delivered so far and none that are delivered later. If the commit fails,
     /// a later [`poll`](Self::poll) returns the error. [`close`](Self::close) waits for the commit.
     pub fn commit_async(&self) {
-        self.shared.heard();
+        self.shared.record_activity();
         let shared = self.shared.clone();
-        let commit = self.shared.commit_upto(Upto::Given);
+        let commit = self.shared.commit_positions(CommitScope::Delivered);
         self.shared.inner.host.spawn(Box::pin(async move {
             if let Err(error) = commit.await {
-                shared.report(error);
+                shared.report_error(error);
             }
         }));
     }
@@ -417,13 +421,13 @@ impl Consumer {
     /// stops in the middle of a poll's records should [`seek`](Self::seek) back to the first unprocessed one, or drop
     /// the consumer instead.
     pub async fn close(self) -> Result<(), ConsumeError> {
-        self.end(Upto::Given).await
+        self.shut_down(CommitScope::Delivered).await
     }
 
-    async fn end(mut self, upto: Upto) -> Result<(), ConsumeError> {
-        self.shared.close(upto);
-        match self.left.take() {
-            Some(left) => left.await.unwrap_or(Err(ConsumeError::Closed)),
+    async fn shut_down(mut self, scope: CommitScope) -> Result<(), ConsumeError> {
+        self.shared.close(scope);
+        match self.leave_result.take() {
+            Some(leave_result) => leave_result.await.unwrap_or(Err(ConsumeError::Closed)),
             None => Ok(()),
         }
     }
@@ -431,7 +435,7 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        self.shared.close(Upto::Done);
+        self.shared.close(CommitScope::Processed);
     }
 }
 
@@ -443,11 +447,11 @@ impl Stream for Consumer {
     type Item = Result<Delivery, ConsumeError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.shared.begin_polling();
-        self.shared.settle();
+        self.shared.start_polling();
+        self.shared.mark_processed();
 
-        match std::task::ready!(self.poll_take(cx, 1)) {
-            Ok(given) => Poll::Ready(given.into_iter().next().map(Ok)),
+        match std::task::ready!(self.poll_records(cx, 1)) {
+            Ok(deliveries) => Poll::Ready(deliveries.into_iter().next().map(Ok)),
             Err(ConsumeError::Closed) => Poll::Ready(None),
             Err(error) => Poll::Ready(Some(Err(error))),
         }

@@ -1,7 +1,7 @@
 //! Notices of a consumer: events that are neither records nor errors. They are queued until the application retrieves
 //! them.
 
-use super::Shared;
+use super::ConsumerState;
 use crate::{
     client::{Consumer, pool::lock, stats::Counters},
     types::TopicName,
@@ -14,7 +14,7 @@ use std::{
 
 /// Maximum number of queued notices; beyond it the oldest are dropped. Large enough for one notice per partition of a
 /// topic.
-const NOTICES_MAX: usize = 2_000;
+const QUEUED_NOTICES_MAX: usize = 2_000;
 
 /// Event that the application of a consumer may want to know about, but that does not stop the consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,14 +53,14 @@ pub enum Notice {
 
 impl Display for Notice {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        let counted = |offsets: &Range<u64>| match offsets.end.saturating_sub(offsets.start) {
+        let describe_range = |offsets: &Range<u64>| match offsets.end.saturating_sub(offsets.start) {
             1 => format!("1 record (offset {})", offsets.start),
             n => format!("{n} records (offsets {} to {})", offsets.start, offsets.end.saturating_sub(1)),
         };
 
         match self {
             Self::Removed { topic, partition, offsets } => {
-                write!(f, "{topic}/{partition}: skipped {}: deleted before being consumed", counted(offsets))
+                write!(f, "{topic}/{partition}: skipped {}: deleted before being consumed", describe_range(offsets))
             }
             Self::StartIgnored { topic, partition, committed } => {
                 write!(
@@ -73,7 +73,7 @@ impl Display for Notice {
                 write!(
                     f,
                     "{topic}/{partition} was reassigned: {} not committed and will be redelivered",
-                    counted(offsets)
+                    describe_range(offsets)
                 )
             }
         }
@@ -82,10 +82,10 @@ impl Display for Notice {
 
 /// Notices that the application has not retrieved yet.
 #[derive(Default)]
-pub(super) struct Notices(VecDeque<Notice>);
+pub(super) struct NoticeQueue(VecDeque<Notice>);
 
-impl Shared {
-    pub(super) fn notice(&self, notices: impl IntoIterator<Item = Notice>) {
+impl ConsumerState {
+    pub(super) fn queue_notices(&self, notices: impl IntoIterator<Item = Notice>) {
         for notice in notices {
             match &notice {
                 Notice::Removed { offsets, .. } => {
@@ -96,11 +96,11 @@ impl Shared {
                 Notice::StartIgnored { .. } => tracing::debug!("{notice}"),
             }
 
-            let mut waiting = lock(&self.notices);
-            if waiting.0.len() >= NOTICES_MAX {
-                waiting.0.pop_front();
+            let mut queue = lock(&self.notices);
+            if queue.0.len() >= QUEUED_NOTICES_MAX {
+                queue.0.pop_front();
             }
-            waiting.0.push_back(notice);
+            queue.0.push_back(notice);
         }
     }
 

@@ -1,49 +1,49 @@
 //! Push subscription: a stream on which one node delivers records within its credit, the number of records and bytes
 //! that the consumer has allowed it to send. The consumer's fetcher task opens and closes subscriptions.
 
-use super::{Shared, cursors::Want, fetcher::fetch_partition, refusals::Said};
+use super::{ConsumerState, cursors::FetchTarget, fetcher::to_fetch_partition, rejections::RejectionOffsets};
 use crate::{
     api::{Delivery, Grant, Message, Subscribe, Unsubscribe},
     client::{
         RequestError,
         cluster::Route,
-        pool::{lock, unexpected, unreachable},
+        pool::{lock, unexpected_response, unreachable_error},
     },
     types::{NodeId, TopicPartition},
-    wire::{Frame, Link, LinkClosed},
+    wire::{Frame, FrameStream, StreamClosed},
 };
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 /// Time without a message from the node after which metadata is refreshed: the node may have died silently, which the
 /// connection would detect only later.
-const QUIET: Duration = Duration::from_secs(2);
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Message by which a subscription's task notifies the fetcher that one partition, or the whole subscription, has
 /// ended.
-pub(super) enum Ended {
+pub(super) enum SubscriptionEvent {
     /// The broker removed a partition from the subscription.
-    Partition { id: u64, partition: TopicPartition },
+    PartitionRemoved { id: u64, partition: TopicPartition },
     /// The subscription was closed by this error.
-    All { id: u64, error: RequestError },
+    Closed { id: u64, error: RequestError },
 }
 
 /// Guard that notifies the fetcher when a subscription's task ends, however that happens.
-struct Over {
+struct CloseNotifier {
     id: u64,
-    ended: mpsc::UnboundedSender<Ended>,
+    events: mpsc::UnboundedSender<SubscriptionEvent>,
     error: RequestError,
 }
 
-impl Over {
-    fn because(&mut self, error: RequestError) {
+impl CloseNotifier {
+    fn set_error(&mut self, error: RequestError) {
         self.error = error;
     }
 }
 
-impl Drop for Over {
+impl Drop for CloseNotifier {
     fn drop(&mut self) {
-        let _ = self.ended.send(Ended::All { id: self.id, error: self.error.clone() });
+        let _ = self.events.send(SubscriptionEvent::Closed { id: self.id, error: self.error.clone() });
     }
 }
 
@@ -59,11 +59,11 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
-    pub(super) fn leave(&mut self, partitions: &[TopicPartition]) {
+    pub(super) fn remove_partitions(&mut self, partitions: &[TopicPartition]) {
         for partition in partitions {
             self.partitions.remove(partition);
         }
-        let partitions = partitions.iter().map(|at| (at.topic, at.partition)).collect();
+        let partitions = partitions.iter().map(|key| (key.topic, key.partition)).collect();
         let _ = self.commands.send(Unsubscribe { partitions }.into());
     }
 
@@ -77,45 +77,46 @@ impl Subscription {
 pub(super) fn subscribe(
     id: u64,
     node: NodeId,
-    wants: Vec<(Want, Route)>,
-    shared: Arc<Shared>,
-    ended: mpsc::UnboundedSender<Ended>,
+    targets: Vec<(FetchTarget, Route)>,
+    shared: Arc<ConsumerState>,
+    events: mpsc::UnboundedSender<SubscriptionEvent>,
 ) -> Subscription {
     let (commands, inbox) = mpsc::unbounded_channel();
-    let partitions = wants.iter().map(|(want, _)| (want.partition, want.version)).collect();
+    let partitions = targets.iter().map(|(target, _)| (target.partition, target.version)).collect();
 
     let host = shared.inner.host.clone();
-    let mut over = Over { id, ended, error: unreachable(&node, "subscription task stopped") };
+    let mut notifier = CloseNotifier { id, events, error: unreachable_error(&node, "subscription task stopped") };
     host.spawn(Box::pin(async move {
-        if let Err(error) = run(id, node, wants, &shared, inbox, &over.ended).await {
-            over.because(error);
+        if let Err(error) = run_subscription(id, node, targets, &shared, inbox, &notifier.events).await {
+            notifier.set_error(error);
         }
     }));
 
     Subscription { node, partitions, commands }
 }
 
-async fn run(
+async fn run_subscription(
     id: u64,
     node: NodeId,
-    wants: Vec<(Want, Route)>,
-    shared: &Shared,
+    targets: Vec<(FetchTarget, Route)>,
+    shared: &ConsumerState,
     mut inbox: mpsc::UnboundedReceiver<Message>,
-    ended: &mpsc::UnboundedSender<Ended>,
+    events: &mpsc::UnboundedSender<SubscriptionEvent>,
 ) -> Result<(), RequestError> {
-    let live = shared.inner.cluster.connection(node).await?;
-    let Link { mut sender, mut receiver } = live.open().await?;
+    let connection = shared.inner.cluster.connection(node).await?;
+    let FrameStream { mut sender, mut receiver } = connection.open_stream().await?;
 
-    let partitions = wants.iter().map(|(want, _)| fetch_partition(want)).collect();
+    let partitions = targets.iter().map(|(target, _)| to_fetch_partition(target)).collect();
     let subscribe = Subscribe { partitions, records: 0, bytes: 0 };
-    let mut wants: BTreeMap<_, _> = wants.into_iter().map(|(want, route)| (want.partition, (want, route))).collect();
-    let lost = |LinkClosed(why)| {
-        live.break_off(&why);
-        RequestError::Unreachable { node: format!("node {node}"), why }
+    let mut targets: BTreeMap<_, _> =
+        targets.into_iter().map(|(target, route)| (target.partition, (target, route))).collect();
+    let on_stream_closed = |StreamClosed(reason)| {
+        connection.abort(&reason);
+        RequestError::Unreachable { node: format!("node {node}"), why: reason }
     };
 
-    wants.values().for_each(|(want, route)| shared.sends(want.partition, *route));
-    sender.send(vec![Frame::new(0, subscribe)]).await.map_err(lost)?;
+    targets.values().for_each(|(target, route)| shared.record_request(target.partition, *route));
+    sender.send(vec![Frame::new(0, subscribe)]).await.map_err(on_stream_closed)?;
 
     loop {
         // All branches are cancel safe.
@@ -123,58 +124,58 @@ async fn run(
             biased;
             command = inbox.recv() => {
                 let Some(command) = command else { return Ok(()) };
-                sender.send(vec![Frame::new(0, command)]).await.map_err(lost)?;
+                sender.send(vec![Frame::new(0, command)]).await.map_err(on_stream_closed)?;
             }
             frame = receiver.receive() => {
-                let frame = frame.map_err(lost)?;
+                let frame = frame.map_err(on_stream_closed)?;
                 let body = frame.body();
                 match frame.message {
                     Message::Delivery(delivery) => {
-                        take(id, node, &mut wants, shared, delivery, body, ended);
+                        handle_delivery(id, node, &mut targets, shared, delivery, body, events);
                     }
                     Message::Done(_) => {}
-                    Message::Refused(refused) => return Err(RequestError::Refused { refused }),
-                    other => return Err(unexpected(&format!("node {node}"), "Subscribe", &other)),
+                    Message::Refused(rejection) => return Err(RequestError::Refused { refused: rejection }),
+                    other => return Err(unexpected_response(&format!("node {node}"), "Subscribe", &other)),
                 }
             }
-            () = tokio::time::sleep(QUIET) => shared.inner.cluster.ask(),
+            () = tokio::time::sleep(IDLE_REFRESH_INTERVAL) => shared.inner.cluster.request_refresh(),
         }
     }
 }
 
-fn take(
+fn handle_delivery(
     id: u64,
     node: NodeId,
-    wants: &mut BTreeMap<TopicPartition, (Want, Route)>,
-    shared: &Shared,
+    targets: &mut BTreeMap<TopicPartition, (FetchTarget, Route)>,
+    shared: &ConsumerState,
     delivery: Delivery,
     body: bytes::Bytes,
-    ended: &mpsc::UnboundedSender<Ended>,
+    events: &mpsc::UnboundedSender<SubscriptionEvent>,
 ) {
-    let said = delivery.partition;
-    shared.credit_received(id, delivery.records, said.bytes);
+    let response = delivery.partition;
+    shared.record_credit_received(id, delivery.records, response.bytes);
 
-    let partition = TopicPartition { topic: said.topic, partition: said.partition };
-    let Some((want, route)) = wants.get_mut(&partition) else {
-        return shared.credit_handled(id, delivery.records, said.bytes);
+    let partition = TopicPartition { topic: response.topic, partition: response.partition };
+    let Some((target, route)) = targets.get_mut(&partition) else {
+        return shared.record_credit_handled(id, delivery.records, response.bytes);
     };
 
-    if let Some(refused) = &said.refused {
-        let want = *want;
+    if let Some(rejection) = &response.error {
+        let target = *target;
         let route = Route { node, epoch: route.epoch };
-        wants.remove(&partition);
-        shared.refused(want, route, Said::from(&said), refused);
-        let _ = ended.send(Ended::Partition { id, partition });
+        targets.remove(&partition);
+        shared.handle_rejection(target, route, RejectionOffsets::from(&response), rejection);
+        let _ = events.send(SubscriptionEvent::PartitionRemoved { id, partition });
         return;
     }
 
-    shared.served(partition);
-    let taken = lock(&shared.cursors).fetched(*want, &said, body, id, Some(delivery.records));
-    want.offset += u64::from(delivery.records);
-    shared.hand_back();
+    shared.clear_rejection(partition);
+    let buffered = lock(&shared.cursors).buffer_records(*target, &response, body, id, Some(delivery.records));
+    target.offset += u64::from(delivery.records);
+    shared.release_freed_credit();
 
-    match taken {
-        Ok(()) => shared.waker.wake(),
-        Err(error) => shared.report(error),
+    match buffered {
+        Ok(()) => shared.poll_waker.wake(),
+        Err(error) => shared.report_error(error),
     }
 }

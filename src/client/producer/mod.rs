@@ -5,14 +5,14 @@
 //! it and for nothing else.
 
 mod receipt;
+mod sender;
 mod window;
-mod worker;
 
 pub use receipt::Receipt;
 
 use super::{
-    Inner, ProduceError, Record, RequestError, SendError, Topic, WAIT_MAX,
-    pool::{lock, unexpected},
+    ClientState, ProduceError, Record, RequestError, SendError, TIMEOUT_MAX, Topic,
+    pool::{lock, unexpected_response},
 };
 use crate::{
     api::{InitProducer, Message},
@@ -21,7 +21,8 @@ use crate::{
     types::{AckLevel, TopicId, TopicPartition},
 };
 use parking_lot::Mutex;
-use receipt::{Place, Untold};
+use receipt::{Destination, UnreportedFailures};
+use sender::{PartitionBuffer, PartitionSender};
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
@@ -32,8 +33,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::{Notify, OnceCell, Semaphore};
-use window::{ProducerIdentity, Settings, Timed, Window};
-use worker::{Lot, Worker};
+use window::{BatchSettings, ProducerIdentity, RecordRef, Window};
 
 /// Maximum number of batches that an idempotent producer has in flight per partition. A partition remembers as many
 /// batches of each producer to detect duplicates.
@@ -42,15 +42,15 @@ const IN_FLIGHT_MAX: usize = limits::PRODUCER_BATCHES_REMEMBERED as usize;
 /// Settings of a [`Producer`].
 #[must_use = "a builder does nothing until `build` is called"]
 pub struct Builder {
-    inner: Arc<Inner>,
-    settings: Settings,
+    client: Arc<ClientState>,
+    settings: BatchSettings,
     ack: AckLevel,
     buffer_bytes: usize,
 }
 
 impl Builder {
-    pub(super) fn new(inner: Arc<Inner>) -> Self {
-        let settings = Settings {
+    pub(super) fn new(client: Arc<ClientState>) -> Self {
+        let settings = BatchSettings {
             batch_bytes: 256 << 10,
             linger: Duration::ZERO,
             compression: None,
@@ -58,13 +58,13 @@ impl Builder {
             delivery_timeout: Duration::from_secs(120),
             idempotent: true,
         };
-        Self { inner, settings, ack: AckLevel::default(), buffer_bytes: 32 << 20 }
+        Self { client, settings, ack: AckLevel::default(), buffer_bytes: 32 << 20 }
     }
 
     /// Sets how long the first record of a batch waits for more records. Default: zero; while earlier batches are in
     /// flight, records accumulate anyway.
     pub fn linger(mut self, linger: Duration) -> Self {
-        self.settings.linger = linger.min(WAIT_MAX);
+        self.settings.linger = linger.min(TIMEOUT_MAX);
         self
     }
 
@@ -106,23 +106,23 @@ impl Builder {
 
     /// Limits the time from [`Producer::send`] to a record's acknowledgement, retries included. Default: 2 min.
     pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.delivery_timeout = timeout.min(WAIT_MAX);
+        self.settings.delivery_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
     /// Creates the producer; no request is sent to any node yet.
     pub fn build(self) -> Producer {
         Producer {
-            shared: Arc::new(Shared {
-                inner: self.inner,
+            state: Arc::new(ProducerState {
+                client: self.client,
                 settings: self.settings,
                 ack: self.ack,
                 buffer_bytes: self.buffer_bytes,
-                room: Arc::new(Semaphore::new(self.buffer_bytes)),
-                idempotence: Arc::default(),
-                untold: Arc::default(),
-                lots: Mutex::default(),
-                sticky: Mutex::default(),
+                buffer_permits: Arc::new(Semaphore::new(self.buffer_bytes)),
+                producer_ids: Arc::default(),
+                unreported: Arc::default(),
+                buffers: Mutex::default(),
+                sticky_partitions: Mutex::default(),
                 closed: AtomicBool::new(false),
             }),
         }
@@ -136,24 +136,24 @@ impl Builder {
 #[derive(Clone)]
 #[must_use = "a producer does nothing unless records are sent with it"]
 pub struct Producer {
-    shared: Arc<Shared>,
+    state: Arc<ProducerState>,
 }
 
-struct Shared {
-    inner: Arc<Inner>,
-    settings: Settings,
+struct ProducerState {
+    client: Arc<ClientState>,
+    settings: BatchSettings,
     ack: AckLevel,
     buffer_bytes: usize,
-    room: Arc<Semaphore>,
-    idempotence: Arc<Idempotence>,
-    untold: Arc<Untold>,
-    lots: Mutex<BTreeMap<TopicPartition, Arc<Lot>>>,
-    sticky: Mutex<BTreeMap<TopicId, Sticky>>,
+    buffer_permits: Arc<Semaphore>,
+    producer_ids: Arc<ProducerIdSource>,
+    unreported: Arc<UnreportedFailures>,
+    buffers: Mutex<BTreeMap<TopicPartition, Arc<PartitionBuffer>>>,
+    sticky_partitions: Mutex<BTreeMap<TopicId, StickyPartition>>,
     closed: AtomicBool,
 }
 
 /// Partition that currently receives a topic's records without a key, and the bytes left until another one is chosen.
-struct Sticky {
+struct StickyPartition {
     partition: u32,
     bytes_left: usize,
 }
@@ -171,17 +171,17 @@ impl Producer {
     ///
     /// Delivery errors are reported by the [`Receipt`].
     pub async fn send(&self, record: Record) -> Result<Receipt, SendError> {
-        self.room_for(&record)?;
-        let topic = self.topic(&record).await?;
+        self.required_buffer_bytes(&record)?;
+        let topic = self.lookup_topic(&record).await?;
         self.send_to(topic, record).await
     }
 
     /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the entire buffer, or
     /// the client is closed.
-    fn room_for(&self, record: &Record) -> Result<usize, SendError> {
-        let bytes = record.cost();
-        let buffer_bytes = self.shared.buffer_bytes;
-        if self.shared.inner.cluster.pool.is_closed() {
+    fn required_buffer_bytes(&self, record: &Record) -> Result<usize, SendError> {
+        let bytes = record.buffer_size();
+        let buffer_bytes = self.state.buffer_bytes;
+        if self.state.client.cluster.pool.is_closed() {
             return Err(SendError::Closed);
         }
         if bytes > buffer_bytes { Err(SendError::TooLarge { bytes, buffer_bytes }) } else { Ok(bytes) }
@@ -189,46 +189,52 @@ impl Producer {
 
     /// Adds a record like [`send`](Self::send), for a topic that was looked up already: waits only for buffer space.
     pub(crate) async fn send_to(&self, mut topic: Arc<Topic>, record: Record) -> Result<Receipt, SendError> {
-        let shared = &self.shared;
-        let bytes = self.room_for(&record)?;
+        let state = &self.state;
+        let bytes = self.required_buffer_bytes(&record)?;
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let permit = match shared.room.clone().try_acquire_many_owned(permits) {
+        let permit = match state.buffer_permits.clone().try_acquire_many_owned(permits) {
             Ok(permit) => permit,
             Err(_) => {
-                let room = shared.room.clone().acquire_many_owned(permits).await.map_err(|_| SendError::Closed)?;
+                let permit_after_wait =
+                    state.buffer_permits.clone().acquire_many_owned(permits).await.map_err(|_| SendError::Closed)?;
                 // The topic's limits may have changed during the wait.
-                topic = shared.inner.cluster.known(&topic.name).filter(|now| now.id == topic.id).unwrap_or(topic);
-                room
+                topic = state
+                    .client
+                    .cluster
+                    .cached_topic(&topic.name)
+                    .filter(|cached| cached.id == topic.id)
+                    .unwrap_or(topic);
+                permit_after_wait
             }
         };
 
-        let lot = shared.lot(&topic, shared.choose(&topic, &record)?)?;
-        let timed = Timed {
-            timestamp: record.timestamp.unwrap_or_else(|| shared.inner.host.now_ms()),
+        let buffer = state.partition_buffer(&topic, state.choose_partition(&topic, &record)?)?;
+        let record_ref = RecordRef {
+            timestamp: record.timestamp.unwrap_or_else(|| state.client.host.now_ms()),
             key: record.key.as_deref(),
             value: record.value.as_deref(),
             headers: &record.headers,
         };
 
-        let (receipt, wake) = {
-            let mut window = lock(&lot.window);
-            window.follow(&topic);
-            window.push(&timed, permit, clock::now())?
+        let (receipt, should_wake) = {
+            let mut window = lock(&buffer.window);
+            window.update_topic(&topic);
+            window.push(&record_ref, permit, clock::now())?
         };
-        if wake {
-            lot.wake.notify_one();
+        if should_wake {
+            buffer.wake.notify_one();
         }
 
         Ok(receipt)
     }
 
     /// Looks up a record's topic, and refreshes the metadata if the cached topic lacks the record's partition.
-    pub(crate) async fn topic(&self, record: &Record) -> Result<Arc<Topic>, SendError> {
-        let cluster = &self.shared.inner.cluster;
-        if let Some(topic) = self.knows(record) {
+    pub(crate) async fn lookup_topic(&self, record: &Record) -> Result<Arc<Topic>, SendError> {
+        let cluster = &self.state.client.cluster;
+        if let Some(topic) = self.cached_topic(record) {
             return Ok(topic);
         }
-        match cluster.topic_with(&record.topic, record.partition.unwrap_or(0)).await {
+        match cluster.topic_with_partition(&record.topic, record.partition.unwrap_or(0)).await {
             Err(_) if cluster.pool.is_closed() => Err(SendError::Closed),
             found => Ok(found?),
         }
@@ -236,9 +242,9 @@ impl Producer {
 
     /// Returns a record's topic from the cached metadata; `None` if the topic or the record's partition is not in the
     /// cache.
-    pub(crate) fn knows(&self, record: &Record) -> Option<Arc<Topic>> {
-        let known = self.shared.inner.cluster.known(&record.topic)?;
-        (record.partition.unwrap_or(0) < known.partitions).then_some(known)
+    pub(crate) fn cached_topic(&self, record: &Record) -> Option<Arc<Topic>> {
+        let topic = self.state.client.cluster.cached_topic(&record.topic)?;
+        (record.partition.unwrap_or(0) < topic.partitions).then_some(topic)
     }
 
     /// Sends all buffered records without lingering, and waits until each is acknowledged or has failed.
@@ -247,32 +253,32 @@ impl Producer {
     /// Fails if any record that was unacknowledged at the time of the call fails, or if an earlier failure was not
     /// reported by any [`Receipt`].
     pub async fn flush(&self) -> Result<(), FlushError> {
-        let lots: Vec<_> = lock(&self.shared.lots).values().cloned().collect();
-        let mut open = VecDeque::new();
-        for lot in lots {
-            open.extend(lock(&lot.window).flush());
-            lot.wake.notify_one();
+        let buffers: Vec<_> = lock(&self.state.buffers).values().cloned().collect();
+        let mut pending = VecDeque::new();
+        for buffer in buffers {
+            pending.extend(lock(&buffer.window).flush());
+            buffer.wake.notify_one();
         }
-        self.shared.untold.all(open).await
+        self.state.unreported.wait_for_all(pending).await
     }
 
     /// Describes the oldest batch that has waited for more than `threshold` beyond its linger time, as a `TimedOut`
     /// error with its last failure. The batch has not failed and is still retried: this lets an application report why
     /// it makes no progress.
-    pub fn stalled(&self, after: Duration) -> Option<ProduceError> {
-        let lots = lock(&self.shared.lots);
+    pub fn stalled(&self, threshold: Duration) -> Option<ProduceError> {
+        let buffers = lock(&self.state.buffers);
         let now = clock::now();
         let waited = |error: &ProduceError| match error {
             ProduceError::TimedOut { waited, .. } => *waited,
             _ => Duration::ZERO,
         };
-        lots.values().filter_map(|lot| lock(&lot.window).stalled(after, now)).max_by_key(waited)
+        buffers.values().filter_map(|buffer| lock(&buffer.window).stalled(threshold, now)).max_by_key(waited)
     }
 
     /// Returns the client's `Host`, its source of clock and randomness, which also runs the producer's tasks.
     #[cfg(feature = "actix")]
     pub(crate) fn host(&self) -> Arc<dyn super::Host> {
-        self.shared.inner.host.clone()
+        self.state.client.host.clone()
     }
 
     /// Closes the producer: rejects further records, and waits for the buffered ones as `flush` does.
@@ -280,16 +286,16 @@ impl Producer {
     /// # Errors
     /// The same as for [`flush`](Self::flush). The producer is closed in either case.
     pub async fn close(&self) -> Result<(), FlushError> {
-        self.shared.closed.store(true, Relaxed);
-        self.shared.room.close();
+        self.state.closed.store(true, Relaxed);
+        self.state.buffer_permits.close();
         let flushed = self.flush().await;
-        self.shared.end_workers();
+        self.state.stop_senders();
         flushed
     }
 }
 
-impl Shared {
-    fn choose(&self, topic: &Topic, record: &Record) -> Result<u32, SendError> {
+impl ProducerState {
+    fn choose_partition(&self, topic: &Topic, record: &Record) -> Result<u32, SendError> {
         match (record.partition, &record.key) {
             (Some(partition), _) if partition < topic.partitions => Ok(partition),
             (Some(partition), _) => {
@@ -297,83 +303,86 @@ impl Shared {
                 Err(SendError::UnknownPartition { topic: topic_name, partition, partitions: topic.partitions })
             }
             (None, Some(key)) => Ok(partition_of_key(key, topic.partitions)),
-            (None, None) => Ok(self.stick(topic, record.size())),
+            (None, None) => Ok(self.choose_sticky_partition(topic, record.estimated_size())),
         }
     }
 
     /// Chooses a partition for a record without a key. The same partition is kept until it has got a batch's worth of
     /// bytes or lost its leader; then one that has a leader is drawn at random (KIP-794).
-    fn stick(&self, topic: &Topic, bytes: usize) -> u32 {
-        let mut sticky = lock(&self.sticky);
-        let is_led = |partition| {
-            let cluster = &self.inner.cluster;
-            cluster.route(TopicPartition { topic: topic.id, partition }).is_some() || cluster.led(topic).is_empty()
+    fn choose_sticky_partition(&self, topic: &Topic, bytes: usize) -> u32 {
+        let mut sticky = lock(&self.sticky_partitions);
+        let is_available = |partition| {
+            let cluster = &self.client.cluster;
+            cluster.route(TopicPartition { topic: topic.id, partition }).is_some()
+                || cluster.partitions_with_leader(topic).is_empty()
         };
 
         match sticky.get_mut(&topic.id) {
-            Some(current) if current.bytes_left > 0 && is_led(current.partition) => {
+            Some(current) if current.bytes_left > 0 && is_available(current.partition) => {
                 current.bytes_left = current.bytes_left.saturating_sub(bytes);
                 current.partition
             }
             _ => {
-                let led = self.inner.cluster.led(topic);
-                let among = if led.is_empty() { (0..topic.partitions).collect() } else { led };
-                let at = self.inner.host.random_u64() % u64::try_from(among.len().max(1)).unwrap_or(1);
-                let partition = usize::try_from(at).ok().and_then(|at| among.get(at)).copied().unwrap_or(0);
+                let available = self.client.cluster.partitions_with_leader(topic);
+                let candidates = if available.is_empty() { (0..topic.partitions).collect() } else { available };
+                let index = self.client.host.random_u64() % u64::try_from(candidates.len().max(1)).unwrap_or(1);
+                let partition =
+                    usize::try_from(index).ok().and_then(|index| candidates.get(index)).copied().unwrap_or(0);
                 let bytes_left = self.settings.batch_bytes.saturating_sub(bytes);
-                sticky.insert(topic.id, Sticky { partition, bytes_left });
+                sticky.insert(topic.id, StickyPartition { partition, bytes_left });
                 partition
             }
         }
     }
 
-    fn lot(&self, topic: &Arc<Topic>, partition: u32) -> Result<Arc<Lot>, SendError> {
-        let mut lots = lock(&self.lots);
+    fn partition_buffer(&self, topic: &Arc<Topic>, partition: u32) -> Result<Arc<PartitionBuffer>, SendError> {
+        let mut buffers = lock(&self.buffers);
         if self.closed.load(Relaxed) {
             return Err(SendError::Closed);
         }
 
         let key = TopicPartition { topic: topic.id, partition };
         let first = TopicPartition { topic: topic.id, partition: 0 };
-        if lots.range(first..).next().is_none_or(|(known, _)| known.topic != topic.id) {
-            self.end_gone(&mut lots);
+        if buffers.range(first..).next().is_none_or(|(known, _)| known.topic != topic.id) {
+            self.stop_senders_of_deleted_topics(&mut buffers);
         }
 
-        let lot = lots.entry(key).or_insert_with(|| {
-            let place = Arc::new(Place { topic: topic.clone(), partition });
-            let window = Mutex::new(Window::new(self.settings.clone(), place.clone(), self.untold.clone()));
-            let lot = Arc::new(Lot { place, window, wake: Notify::new(), closing: AtomicBool::new(false) });
-            let worker = Worker::new(lot.clone(), self.inner.clone(), self.idempotence.clone(), self.ack);
-            self.inner.host.spawn(Box::pin(worker.run()));
-            lot
+        let buffer = buffers.entry(key).or_insert_with(|| {
+            let destination = Arc::new(Destination { topic: topic.clone(), partition });
+            let window = Mutex::new(Window::new(self.settings.clone(), destination.clone(), self.unreported.clone()));
+            let buffer =
+                Arc::new(PartitionBuffer { destination, window, wake: Notify::new(), closing: AtomicBool::new(false) });
+            let sender = PartitionSender::new(buffer.clone(), self.client.clone(), self.producer_ids.clone(), self.ack);
+            self.client.host.spawn(Box::pin(sender.run()));
+            buffer
         });
-        Ok(lot.clone())
+        Ok(buffer.clone())
     }
 
     /// Stops the idle senders of deleted topics. The caller holds the lock on `buffers`, under which windows are handed
     /// out, so no record can go to a window whose sender is stopping.
-    fn end_gone(&self, lots: &mut BTreeMap<TopicPartition, Arc<Lot>>) {
-        lots.retain(|_, lot| {
-            let Place { topic, .. } = &*lot.place;
-            let is_known = self.inner.cluster.known(&topic.name).is_some_and(|known| known.id == topic.id);
+    fn stop_senders_of_deleted_topics(&self, buffers: &mut BTreeMap<TopicPartition, Arc<PartitionBuffer>>) {
+        buffers.retain(|_, buffer| {
+            let Destination { topic, .. } = &*buffer.destination;
+            let is_known = self.client.cluster.cached_topic(&topic.name).is_some_and(|known| known.id == topic.id);
             // The sender holds two references, this map the third.
-            if is_known || Arc::strong_count(lot) > 3 || !lock(&lot.window).is_empty() {
+            if is_known || Arc::strong_count(buffer) > 3 || !lock(&buffer.window).is_empty() {
                 return true;
             }
-            lock(&self.sticky).remove(&topic.id);
-            lot.end();
+            lock(&self.sticky_partitions).remove(&topic.id);
+            buffer.stop_sender();
             false
         });
     }
 
-    fn end_workers(&self) {
-        lock(&self.lots).values().for_each(|lot| lot.end());
+    fn stop_senders(&self) {
+        lock(&self.buffers).values().for_each(|buffer| buffer.stop_sender());
     }
 }
 
-impl Drop for Shared {
+impl Drop for ProducerState {
     fn drop(&mut self) {
-        self.end_workers();
+        self.stop_senders();
     }
 }
 
@@ -390,35 +399,35 @@ impl fmt::Debug for Builder {
 
 impl fmt::Debug for Producer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Shared { settings, ack, .. } = &*self.shared;
+        let ProducerState { settings, ack, .. } = &*self.state;
         f.debug_struct("Producer").field("settings", settings).field("ack", ack).finish_non_exhaustive()
     }
 }
 
 /// Source of the producer id, which is requested when it is first needed.
 #[derive(Default)]
-struct Idempotence {
-    first: OnceCell<ProducerIdentity>,
+struct ProducerIdSource {
+    initial: OnceCell<ProducerIdentity>,
 }
 
-impl Idempotence {
+impl ProducerIdSource {
     /// Returns the producer's id and epoch; with `needs_new_id`, requests a fresh id for a partition that has used up
     /// the first id's epochs.
-    async fn identity(&self, inner: &Inner, renewed: bool) -> Result<ProducerIdentity, RequestError> {
-        if renewed {
-            return init(inner).await;
+    async fn identity(&self, client: &ClientState, needs_new_id: bool) -> Result<ProducerIdentity, RequestError> {
+        if needs_new_id {
+            return init_producer_id(client).await;
         }
-        self.first.get_or_try_init(|| init(inner)).await.copied()
+        self.initial.get_or_try_init(|| init_producer_id(client)).await.copied()
     }
 }
 
-async fn init(inner: &Inner) -> Result<ProducerIdentity, RequestError> {
-    let (node, answer) = inner.cluster.any(InitProducer {}).await?;
-    match answer.message {
+async fn init_producer_id(client: &ClientState) -> Result<ProducerIdentity, RequestError> {
+    let (node, response) = client.cluster.call_any(InitProducer {}).await?;
+    match response.message {
         Message::ProducerReady(ready) => {
             Ok(ProducerIdentity { id: ready.producer, epoch: u16::try_from(ready.epoch).unwrap_or(0) })
         }
-        other => Err(unexpected(&format!("node {node}"), "InitProducer", &other)),
+        other => Err(unexpected_response(&format!("node {node}"), "InitProducer", &other)),
     }
 }
 
@@ -445,47 +454,47 @@ impl crate::advice::Advice for FlushError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::testing::World;
+    use crate::client::testing::FakeCluster;
 
     /// A record that reaches its window after `close` is rejected. This happens when another thread closes the producer
     /// in the middle of `send`.
     #[tokio::test(start_paused = true)]
-    async fn a_record_that_comes_behind_the_end_is_refused() {
-        let world = World::new(1);
-        let name = world.topic("t", 1);
+    async fn record_pushed_after_close_is_rejected() {
+        let world = FakeCluster::new(1);
+        let name = world.create_topic("t", 1);
         let client = world.client().await;
         let producer = client.producer().build();
         let topic = client.topic(&name).await.unwrap();
-        let lot = producer.shared.lot(&topic, 0).unwrap();
+        let buffer = producer.state.partition_buffer(&topic, 0).unwrap();
 
         producer.close().await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
 
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        let record = Timed { timestamp: 0, key: None, value: None, headers: &[] };
-        let pushed = lock(&lot.window).push(&record, permit, clock::now());
+        let record = RecordRef { timestamp: 0, key: None, value: None, headers: &[] };
+        let pushed = lock(&buffer.window).push(&record, permit, clock::now());
         assert_eq!(pushed.map(drop), Err(SendError::Closed));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_batch_that_waits_long_says_why() {
-        let world = World::new(1);
-        let name = world.topic("t", 1);
+    async fn stalled_reports_batch_that_waits_beyond_linger() {
+        let world = FakeCluster::new(1);
+        let name = world.create_topic("t", 1);
         let client = world.client().await;
         let producer = client.producer().linger(Duration::from_secs(10)).build();
-        let slow = Duration::from_secs(1);
+        let threshold = Duration::from_secs(1);
 
         let receipt = producer.send(Record::new(name.clone(), "x")).await.unwrap();
         tokio::time::sleep(Duration::from_secs(9)).await;
-        assert_eq!(producer.stalled(slow), None, "a lingering batch is not stalled");
+        assert_eq!(producer.stalled(threshold), None, "a lingering batch is not stalled");
         assert_eq!(producer.stalled(Duration::MAX), None);
 
         world.silence(1);
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let waits = producer.stalled(slow);
+        let stalled = producer.stalled(threshold);
         assert!(
-            matches!(&waits, Some(ProduceError::TimedOut { topic, waited, .. }) if *topic == name && *waited >= slow),
-            "{waits:?}"
+            matches!(&stalled, Some(ProduceError::TimedOut { topic, waited, .. }) if *topic == name && *waited >= threshold),
+            "{stalled:?}"
         );
         drop(receipt);
     }

@@ -24,45 +24,45 @@ use tokio::sync::oneshot;
 #[derive(Clone)]
 pub(super) enum Outcome {
     Acked(Produced),
-    Failed(Arc<Failure>),
+    Failed(Arc<BatchFailure>),
     /// The batch was split in two. Holds the index of the second part's first record within the batch, and the outcomes
     /// of both parts.
-    Split(u32, [Told; 2]),
+    Split(u32, [OutcomeFuture; 2]),
 }
 
 /// Future with the outcome of a batch.
-pub(super) type Told = Shared<oneshot::Receiver<Outcome>>;
+pub(super) type OutcomeFuture = Shared<oneshot::Receiver<Outcome>>;
 
 /// Error of a batch. If it is dropped before a receipt or flush has reported it, the producer's next flush reports it.
-pub(super) struct Failure {
+pub(super) struct BatchFailure {
     error: ProduceError,
-    told: AtomicBool,
-    untold: Arc<Untold>,
+    reported: AtomicBool,
+    unreported: Arc<UnreportedFailures>,
 }
 
-impl Failure {
-    fn tell(&self) -> ProduceError {
-        self.told.store(true, Relaxed);
+impl BatchFailure {
+    fn report(&self) -> ProduceError {
+        self.reported.store(true, Relaxed);
         self.error.clone()
     }
 }
 
-impl Drop for Failure {
+impl Drop for BatchFailure {
     fn drop(&mut self) {
-        if !self.told.load(Relaxed) {
-            self.untold.add(1, &self.error);
+        if !self.reported.load(Relaxed) {
+            self.unreported.add(1, &self.error);
         }
     }
 }
 
 /// Batch failures of a producer that no receipt reported, kept for the next flush.
 #[derive(Default)]
-pub(super) struct Untold(Mutex<Option<FlushError>>);
+pub(super) struct UnreportedFailures(Mutex<Option<FlushError>>);
 
-impl Untold {
+impl UnreportedFailures {
     /// Creates the outcome of a batch that failed.
-    pub(super) fn outcome(self: &Arc<Self>, error: ProduceError) -> Outcome {
-        Outcome::Failed(Arc::new(Failure { error, told: AtomicBool::new(false), untold: self.clone() }))
+    pub(super) fn failed_outcome(self: &Arc<Self>, error: ProduceError) -> Outcome {
+        Outcome::Failed(Arc::new(BatchFailure { error, reported: AtomicBool::new(false), unreported: self.clone() }))
     }
 
     fn add(&self, failures: u64, error: &ProduceError) {
@@ -71,32 +71,32 @@ impl Untold {
 
     /// Waits for the outcomes of these batches; returns their failures, together with earlier failures that were not
     /// reported. If the future is dropped while it waits, the failures are kept for the next call.
-    pub(super) async fn all(&self, mut open: VecDeque<Told>) -> Result<(), FlushError> {
+    pub(super) async fn wait_for_all(&self, mut pending: VecDeque<OutcomeFuture>) -> Result<(), FlushError> {
         let mut failures = Vec::new();
-        while let Some(told) = open.pop_front() {
-            match told.await {
+        while let Some(outcome) = pending.pop_front() {
+            match outcome.await {
                 Ok(Outcome::Acked(_)) => {}
                 Ok(Outcome::Split(_, [first, second])) => {
-                    open.push_front(second);
-                    open.push_front(first);
+                    pending.push_front(second);
+                    pending.push_front(first);
                 }
                 Ok(Outcome::Failed(failure)) => failures.push(Some(failure)),
                 Err(_) => failures.push(None),
             }
         }
 
-        let mut failed = lock(&self.0).take();
+        let mut flush_error = lock(&self.0).take();
         for failure in failures {
-            let error = failure.map_or(ProduceError::Closed, |failure| failure.tell());
-            failed.get_or_insert(FlushError { failures: 0, first: error }).failures += 1;
+            let error = failure.map_or(ProduceError::Closed, |failure| failure.report());
+            flush_error.get_or_insert(FlushError { failures: 0, first: error }).failures += 1;
         }
-        failed.map_or(Ok(()), Err)
+        flush_error.map_or(Ok(()), Err)
     }
 }
 
 /// Topic and partition that a batch of records is produced to.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct Destination {
     pub(super) topic: Arc<Topic>,
     pub(super) partition: u32,
 }
@@ -105,15 +105,15 @@ pub(super) struct Place {
 #[derive(Clone)]
 #[must_use = "delivery errors are reported only by the receipt or by `Producer::flush`"]
 pub struct Receipt {
-    pub(super) outcome: Told,
+    pub(super) outcome: OutcomeFuture,
     pub(super) index: u32,
-    pub(super) place: Arc<Place>,
+    pub(super) destination: Arc<Destination>,
 }
 
 impl Receipt {
     /// Partition that the record goes to.
     pub fn partition(&self) -> u32 {
-        self.place.partition
+        self.destination.partition
     }
 }
 
@@ -124,18 +124,18 @@ impl Future for Receipt {
         let produced = loop {
             match std::task::ready!(Pin::new(&mut self.outcome).poll(cx)) {
                 Ok(Outcome::Acked(produced)) => break produced,
-                Ok(Outcome::Failed(failure)) => return Poll::Ready(Err(failure.tell())),
-                Ok(Outcome::Split(at, [first, second])) => {
-                    self.outcome = if self.index < at { first } else { second };
-                    self.index = if self.index < at { self.index } else { self.index - at };
+                Ok(Outcome::Failed(failure)) => return Poll::Ready(Err(failure.report())),
+                Ok(Outcome::Split(split_index, [first, second])) => {
+                    self.outcome = if self.index < split_index { first } else { second };
+                    self.index = if self.index < split_index { self.index } else { self.index - split_index };
                 }
                 Err(_) => return Poll::Ready(Err(ProduceError::Closed)),
             }
         };
 
         Poll::Ready(Ok(Acked {
-            topic: self.place.topic.name.clone(),
-            partition: self.place.partition,
+            topic: self.destination.topic.name.clone(),
+            partition: self.destination.partition,
             offset: produced.base_offset.map(|base| base + u64::from(self.index)),
             leader_epoch: produced.leader_epoch,
             level: produced.level,
@@ -148,6 +148,6 @@ impl Future for Receipt {
 
 impl fmt::Debug for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Receipt({}/{})", self.place.topic.name, self.place.partition)
+        write!(f, "Receipt({}/{})", self.destination.topic.name, self.destination.partition)
     }
 }

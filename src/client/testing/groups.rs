@@ -14,47 +14,48 @@ pub(in crate::client) type Assignments = BTreeMap<MemberId, Vec<(TopicName, Topi
 
 /// State of a consumer group.
 #[derive(Default)]
-pub(in crate::client) struct Group {
+pub(in crate::client) struct ConsumerGroup {
     pub(in crate::client) generation: u64,
     pub(in crate::client) members: Vec<MemberId>,
-    pub(in crate::client) target: Assignments,
-    pub(in crate::client) owner: BTreeMap<TopicPartition, MemberId>,
-    granted: BTreeMap<TopicPartition, Generation>,
-    commits: BTreeMap<MemberId, u64>,
+    pub(in crate::client) target_assignments: Assignments,
+    pub(in crate::client) owners: BTreeMap<TopicPartition, MemberId>,
+    granted_generations: BTreeMap<TopicPartition, Generation>,
+    last_commit_numbers: BTreeMap<MemberId, u64>,
     /// Whether the coordinator ignores the start offsets that members propose in `Start` requests, and so confirms
     /// none.
-    pub(in crate::client) starts_refused: bool,
+    pub(in crate::client) ignores_start_offsets: bool,
     pub(in crate::client) committed: BTreeMap<TopicPartition, u64>,
     pub(in crate::client) delivered: BTreeMap<TopicPartition, u64>,
-    pub(in crate::client) start: Option<Position>,
+    pub(in crate::client) start_position: Option<Position>,
     /// Default session timeout of the coordinator in milliseconds, for members that set none; absent: 10 s.
     pub(in crate::client) session_ms: Option<u32>,
     /// Text log of the consumer group's events, which tests assert on.
-    pub(in crate::client) story: Vec<String>,
+    pub(in crate::client) events: Vec<String>,
 }
 
-impl Group {
+impl ConsumerGroup {
     pub(in crate::client) fn assign(&mut self, assignments: Assignments) {
         self.generation += 1;
-        self.target = assignments;
+        self.target_assignments = assignments;
     }
 
     /// Returns a name such as `member-1` from the member's index in `members`, since its real id is random.
     fn alias(&self, member: &MemberId) -> String {
-        let place = self.members.iter().position(|m| m == member);
-        place.map_or_else(|| "unknown member".into(), |place| format!("member-{}", place + 1))
+        let index = self.members.iter().position(|m| m == member);
+        index.map_or_else(|| "unknown member".into(), |index| format!("member-{}", index + 1))
     }
 
     pub(super) fn join(&mut self, join: Join) -> Joined {
-        let named = join.member.expect("the client should supply its member id");
-        if !self.members.contains(&named) {
-            self.members.push(named.clone());
+        let member_id = join.member.expect("the client should supply its member id");
+        if !self.members.contains(&member_id) {
+            self.members.push(member_id.clone());
         }
-        let session_ms = if join.session_ms == 0 { self.session_ms.unwrap_or(10_000) } else { join.session_ms };
-        let start = *self.start.get_or_insert(join.start.unwrap_or(Position::Latest));
-        self.story.push(format!("{} joins", self.alias(&named)));
+        let session_ms =
+            if join.session_timeout_ms == 0 { self.session_ms.unwrap_or(10_000) } else { join.session_timeout_ms };
+        let start = *self.start_position.get_or_insert(join.start.unwrap_or(Position::Latest));
+        self.events.push(format!("{} joins", self.alias(&member_id)));
         self.generation += 1;
-        Joined { member: named, session_ms, created: false, start }
+        Joined { member: member_id, session_timeout_ms: session_ms, created: false, start }
     }
 
     /// Handles a heartbeat; returns a response if the member's generation is not the current one. `is_new_request` is
@@ -62,31 +63,44 @@ impl Group {
     pub(super) fn heartbeat(
         &mut self,
         heartbeat: &Heartbeat,
-        arrives: bool,
+        is_new_request: bool,
     ) -> Result<Option<HeartbeatAnswer>, Refused> {
         let member = &heartbeat.member;
         if !self.members.contains(member) {
             return Err(Refused::new(Code::UnknownMember, "unknown member"));
         }
 
-        if arrives {
-            for OwnedPartition { topic, partition, delivered } in &heartbeat.owned {
+        if is_new_request {
+            for OwnedPartition { topic, partition, delivered_offset: delivered } in &heartbeat.owned {
                 if *delivered > 0 {
                     self.delivered.insert(TopicPartition { topic: *topic, partition: *partition }, *delivered);
                 }
             }
 
             if heartbeat.generation.0 == self.generation {
-                let owns = |at: &TopicPartition| {
-                    heartbeat.owned.iter().any(|o| (o.topic, o.partition) == (at.topic, at.partition))
+                let owns = |topic_partition: &TopicPartition| {
+                    heartbeat
+                        .owned
+                        .iter()
+                        .any(|o| (o.topic, o.partition) == (topic_partition.topic, topic_partition.partition))
                 };
-                let target = self.target.get(member).cloned().unwrap_or_default();
-                let given_up: Vec<_> =
-                    self.owner.iter().filter(|(at, owner)| *owner == member && !owns(at)).map(|(at, _)| *at).collect();
-                for at in given_up.into_iter().filter(|at| !target.iter().any(|(_, t)| t == at)) {
-                    let who = self.alias(member);
-                    self.story.push(format!("{who} released {} at {:?}", at.partition, self.committed.get(&at)));
-                    self.owner.remove(&at);
+                let target = self.target_assignments.get(member).cloned().unwrap_or_default();
+                let released: Vec<_> = self
+                    .owners
+                    .iter()
+                    .filter(|(topic_partition, owner)| *owner == member && !owns(topic_partition))
+                    .map(|(topic_partition, _)| *topic_partition)
+                    .collect();
+                for topic_partition in
+                    released.into_iter().filter(|topic_partition| !target.iter().any(|(_, t)| t == topic_partition))
+                {
+                    let alias = self.alias(member);
+                    self.events.push(format!(
+                        "{alias} released {} at {:?}",
+                        topic_partition.partition,
+                        self.committed.get(&topic_partition)
+                    ));
+                    self.owners.remove(&topic_partition);
                     self.generation += 1;
                 }
             }
@@ -97,20 +111,20 @@ impl Group {
         }
 
         let mut assigned = Vec::new();
-        for (name, at) in self.target.get(member).cloned().unwrap_or_default() {
-            let owner = self.owner.entry(at).or_insert_with(|| {
-                self.granted.insert(at, Generation(self.generation));
+        for (name, topic_partition) in self.target_assignments.get(member).cloned().unwrap_or_default() {
+            let owner = self.owners.entry(topic_partition).or_insert_with(|| {
+                self.granted_generations.insert(topic_partition, Generation(self.generation));
                 member.clone()
             });
             if owner == member {
                 assigned.push(AssignedPartition {
-                    topic: at.topic,
+                    topic: topic_partition.topic,
                     name,
-                    partition: at.partition,
-                    committed: self.committed.get(&at).copied(),
-                    delivered: self.delivered.get(&at).copied().unwrap_or(0),
+                    partition: topic_partition.partition,
+                    committed: self.committed.get(&topic_partition).copied(),
+                    delivered_offset: self.delivered.get(&topic_partition).copied().unwrap_or(0),
                     attempts: 1,
-                    granted: self.granted[&at],
+                    assigned_generation: self.granted_generations[&topic_partition],
                 });
             }
         }
@@ -118,51 +132,55 @@ impl Group {
     }
 
     /// Sets start offsets in partitions without a committed offset, as a coordinator does.
-    pub(super) fn start(&mut self, start: &Start) -> Started {
+    pub(super) fn set_start_offsets(&mut self, start: &Start) -> Started {
         let mut offsets = Vec::new();
-        for said in start.offsets.iter().filter(|_| !self.starts_refused) {
-            let at = TopicPartition { topic: said.topic, partition: said.partition };
-            if self.owner.get(&at) == Some(&start.member) {
-                let offset = *self.committed.entry(at).or_insert(said.offset);
-                offsets.push(StartOffset { offset, ..*said });
+        for proposed in start.offsets.iter().filter(|_| !self.ignores_start_offsets) {
+            let topic_partition = TopicPartition { topic: proposed.topic, partition: proposed.partition };
+            if self.owners.get(&topic_partition) == Some(&start.member) {
+                let offset = *self.committed.entry(topic_partition).or_insert(proposed.offset);
+                offsets.push(StartOffset { offset, ..*proposed });
             }
         }
-        if !self.starts_refused {
-            self.story.push(format!("{} starts {} partitions", self.alias(&start.member), offsets.len()));
+        if !self.ignores_start_offsets {
+            self.events.push(format!("{} starts {} partitions", self.alias(&start.member), offsets.len()));
         }
         Started { offsets }
     }
 
     pub(super) fn commit(&mut self, commit: &Commit) -> Committed {
-        let mut refused = Vec::new();
+        let mut rejections = Vec::new();
         if let Some(member) = &commit.member {
-            let last = self.commits.entry(member.clone()).or_default();
-            assert!(commit.n >= *last, "{member} sent commit {} after commit {last}", commit.n);
-            *last = commit.n;
+            let last = self.last_commit_numbers.entry(member.clone()).or_default();
+            assert!(commit.sequence >= *last, "{member} sent commit {} after commit {last}", commit.sequence);
+            *last = commit.sequence;
         }
 
         for (i, offset) in commit.offsets.iter().enumerate() {
-            let at = TopicPartition { topic: offset.topic, partition: offset.partition };
-            if commit.member.is_some() && self.owner.get(&at) != commit.member.as_ref() {
-                refused.push((u32::try_from(i).unwrap(), Refused::new(Code::StaleGeneration, "not the owner")));
+            let topic_partition = TopicPartition { topic: offset.topic, partition: offset.partition };
+            if commit.member.is_some() && self.owners.get(&topic_partition) != commit.member.as_ref() {
+                rejections.push((u32::try_from(i).unwrap(), Refused::new(Code::StaleGeneration, "not the owner")));
                 continue;
             }
-            self.committed.insert(at, offset.offset);
+            self.committed.insert(topic_partition, offset.offset);
         }
-        Committed { refused }
+        Committed { errors: rejections }
     }
 
     pub(super) fn leave(&mut self, member: &MemberId) {
-        self.story.push(format!("{} leaves", self.alias(member)));
+        self.events.push(format!("{} leaves", self.alias(member)));
         self.members.retain(|m| m != member);
-        self.owner.retain(|_, owner| owner != member);
+        self.owners.retain(|_, owner| owner != member);
         self.generation += 1;
     }
 
     pub(in crate::client) fn expire(&mut self, member: &MemberId) {
-        let held = self.owner.iter().filter(|(_, owner)| *owner == member).map(|(at, _)| (*at, DELIVERED_UNKNOWN));
-        self.delivered.extend(held.collect::<Vec<_>>());
-        self.story.push(format!("{} expires", self.alias(member)));
+        let owned = self
+            .owners
+            .iter()
+            .filter(|(_, owner)| *owner == member)
+            .map(|(topic_partition, _)| (*topic_partition, DELIVERED_UNKNOWN));
+        self.delivered.extend(owned.collect::<Vec<_>>());
+        self.events.push(format!("{} expires", self.alias(member)));
         self.leave(member);
     }
 }

@@ -4,64 +4,64 @@
 //! on them. A parked request is a long poll that waits for a change of the cluster's state.
 
 mod groups;
-mod line;
 mod serve;
 mod state;
+mod throttle;
 
 pub(super) use groups::Assignments;
-pub(super) use state::{Fault, State};
+pub(super) use state::{ClusterState, Fault};
 
 use super::{
     Client,
     dial::Dialer,
-    host::{Host, splitmix},
+    host::{Host, splitmix64},
     pool::lock,
 };
 use crate::{
     types::{NodeId, TopicName},
-    wire::{Connection, LinkClosed, MemoryConnection, memory_connection},
+    wire::{Connection, MemoryConnection, StreamClosed, memory_connection},
 };
 use futures_util::future::BoxFuture;
-use line::{Line, Slow};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
+use throttle::{Throttle, ThrottledConnection};
 use tokio::{sync::watch, time::Instant};
 
 /// Handle of the fake cluster; clones share its state.
 #[derive(Clone)]
-pub(super) struct World {
-    pub(super) state: Arc<Mutex<State>>,
+pub(super) struct FakeCluster {
+    pub(super) state: Arc<Mutex<ClusterState>>,
     /// Counter that is incremented on each change that a parked request may wait for.
-    pub(super) moved: Arc<watch::Sender<u64>>,
+    pub(super) changes: Arc<watch::Sender<u64>>,
     connections: Arc<Mutex<BTreeMap<NodeId, Vec<Arc<MemoryConnection>>>>>,
 }
 
-impl World {
+impl FakeCluster {
     /// Creates a cluster of nodes 1 to `nodes`, without topics.
     pub(super) fn new(nodes: u32) -> Self {
         Self {
-            state: Arc::new(Mutex::new(State::new(nodes))),
-            moved: Arc::new(watch::Sender::new(0)),
+            state: Arc::new(Mutex::new(ClusterState::new(nodes))),
+            changes: Arc::new(watch::Sender::new(0)),
             connections: Arc::default(),
         }
     }
 
     /// Creates a topic whose partitions get their leaders round-robin from the nodes.
-    pub(super) fn topic(&self, name: &str, partitions: u32) -> TopicName {
+    pub(super) fn create_topic(&self, name: &str, partitions: u32) -> TopicName {
         let name: TopicName = name.parse().unwrap();
-        self.with(|state| state.make_topic(name.clone(), partitions));
+        self.with(|state| state.create_topic(name.clone(), partitions));
         name
     }
 
     /// Reads or changes the state, and wakes parked requests.
-    pub(super) fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let out = change(&mut lock(&self.state));
-        self.moved.send_modify(|n| *n += 1);
-        out
+    pub(super) fn with<T>(&self, change: impl FnOnce(&mut ClusterState) -> T) -> T {
+        let result = change(&mut lock(&self.state));
+        self.changes.send_modify(|n| *n += 1);
+        result
     }
 
     /// Closes all connections of a node.
-    pub(super) fn cut(&self, node: u32) {
+    pub(super) fn disconnect(&self, node: u32) {
         for connection in lock(&self.connections).remove(&NodeId(node)).unwrap_or_default() {
             connection.close("closed by the test");
         }
@@ -76,7 +76,7 @@ impl World {
     /// Makes a silenced node respond again, on new connections.
     pub(super) fn restore(&self, node: u32) {
         self.with(|state| state.silent.remove(&NodeId(node)));
-        self.cut(node);
+        self.disconnect(node);
     }
 
     pub(super) async fn client(&self) -> Client {
@@ -85,30 +85,34 @@ impl World {
     }
 }
 
-impl Dialer for World {
-    fn dial(&self, _: Option<NodeId>, address: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, LinkClosed>> {
-        let world = self.clone();
+impl Dialer for FakeCluster {
+    fn dial(&self, _: Option<NodeId>, address: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, StreamClosed>> {
+        let cluster = self.clone();
         let node = NodeId(address.trim_start_matches("node-").parse().unwrap());
         Box::pin(async move {
-            let (way, line) = world.with(|state| (state.dial, state.line));
-            tokio::time::sleep(way).await;
+            let (dial_delay, bandwidth) = cluster.with(|state| (state.dial_delay, state.bandwidth));
+            tokio::time::sleep(dial_delay).await;
 
-            if lock(&world.state).silent.contains(&node) {
+            if lock(&cluster.state).silent.contains(&node) {
                 return std::future::pending().await;
             }
-            if lock(&world.state).down.contains(&node) {
-                return Err(LinkClosed("connection refused".into()));
+            if lock(&cluster.state).down.contains(&node) {
+                return Err(StreamClosed("connection refused".into()));
             }
 
-            let (ours, theirs) = memory_connection();
-            let theirs = Arc::new(theirs);
-            lock(&world.connections).entry(node).or_default().push(theirs.clone());
-            drop(tokio::spawn(serve::serve(world, node, theirs)));
+            let (client_side, server_side) = memory_connection();
+            let server_side = Arc::new(server_side);
+            lock(&cluster.connections).entry(node).or_default().push(server_side.clone());
+            drop(tokio::spawn(serve::serve(cluster, node, server_side)));
 
-            let ours: Arc<dyn Connection> = Arc::new(ours);
-            Ok(match line.map(Line::new) {
-                Some(up) => Arc::new(Slow { inner: ours, up, down: Line::new(line.unwrap_or(1)) }),
-                None => ours,
+            let client_side: Arc<dyn Connection> = Arc::new(client_side);
+            Ok(match bandwidth.map(Throttle::new) {
+                Some(upstream) => Arc::new(ThrottledConnection {
+                    inner: client_side,
+                    upstream,
+                    downstream: Throttle::new(bandwidth.unwrap_or(1)),
+                }),
+                None => client_side,
             })
         })
     }
@@ -116,23 +120,23 @@ impl Dialer for World {
 
 /// Client `Host` for tests: its wall clock follows tokio's virtual time, and its randomness comes from a seed.
 pub(super) struct TestHost {
-    begun: Instant,
-    random: Mutex<u64>,
+    started: Instant,
+    rng_state: Mutex<u64>,
 }
 
 impl TestHost {
     pub(super) fn new(seed: u64) -> Self {
-        Self { begun: Instant::now(), random: Mutex::new(seed) }
+        Self { started: Instant::now(), rng_state: Mutex::new(seed) }
     }
 }
 
 impl Host for TestHost {
     fn now_ms(&self) -> i64 {
-        1_700_000_000_000 + i64::try_from(self.begun.elapsed().as_millis()).unwrap()
+        1_700_000_000_000 + i64::try_from(self.started.elapsed().as_millis()).unwrap()
     }
 
     fn random_u64(&self) -> u64 {
-        splitmix(&mut lock(&self.random))
+        splitmix64(&mut lock(&self.rng_state))
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {

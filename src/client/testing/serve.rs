@@ -1,14 +1,14 @@
 //! Server side of the fake cluster in the client's tests: handles the requests on a node's connections.
 
-use super::{Fault, World, state::State};
+use super::{FakeCluster, Fault, state::ClusterState};
 use crate::{
     api::{
         Code, Committed, Delivery, Done, Fetch, FetchPartition, Fetched, FetchedPartition, GroupFound, ListedOffsets,
-        Message, OffsetAnswer, Produce, ProducerReady, Refused, Subscribe, Welcome,
+        Message, OffsetResult, Produce, ProducerReady, Refused, Subscribe, Welcome,
     },
     client::pool::lock,
     types::{NodeId, ProducerId, TopicPartition},
-    wire::{Connection, Frame, Link, MemoryConnection},
+    wire::{Connection, Frame, FrameStream, MemoryConnection},
 };
 use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
@@ -17,79 +17,80 @@ use tokio::time::Instant;
 /// Simulated network delay before a node handles a request.
 const LATENCY: Duration = Duration::from_millis(1);
 
-pub(super) async fn serve(world: World, node: NodeId, connection: Arc<MemoryConnection>) {
-    while let Ok(link) = connection.accept().await {
-        drop(tokio::spawn(serve_link(world.clone(), node, connection.clone(), link)));
+pub(super) async fn serve(cluster: FakeCluster, node: NodeId, connection: Arc<MemoryConnection>) {
+    while let Ok(stream) = connection.accept().await {
+        drop(tokio::spawn(serve_stream(cluster.clone(), node, connection.clone(), stream)));
     }
 }
 
-async fn serve_link(world: World, node: NodeId, connection: Arc<MemoryConnection>, mut link: Link) {
-    while let Ok(frame) = link.receiver.receive().await {
+async fn serve_stream(cluster: FakeCluster, node: NodeId, connection: Arc<MemoryConnection>, mut stream: FrameStream) {
+    while let Ok(frame) = stream.receiver.receive().await {
         tokio::time::sleep(LATENCY).await;
-        if lock(&world.state).silent.contains(&node) {
+        if lock(&cluster.state).silent.contains(&node) {
             return std::future::pending().await;
         }
 
         let body = frame.body();
-        let is_unready = lock(&world.state).unready.contains(&node);
-        let answer = match frame.message {
+        let is_unready = lock(&cluster.state).unready.contains(&node);
+        let response = match frame.message {
             message if is_unready && !matches!(message, Message::Hello(_)) => {
                 Some((Refused::new(Code::NotReady, "this node has not joined yet").into(), Vec::new()))
             }
-            Message::Subscribe(subscribe) => return push(world, node, link, subscribe).await,
-            Message::Produce(produce) => produced(&world, node, &connection, produce, body).await,
+            Message::Subscribe(subscribe) => return serve_subscription(cluster, node, stream, subscribe).await,
+            Message::Produce(produce) => handle_produce(&cluster, node, &connection, produce, body).await,
             Message::Fetch(fetch) => {
-                let (fetched, body) = fetched(&world, node, fetch).await;
+                let (fetched, body) = handle_fetch(&cluster, node, fetch).await;
                 Some((fetched.into(), body))
             }
             Message::Metadata(metadata) => {
-                let mut moved = world.moved.subscribe();
-                let wait_ms = if lock(&world.state).hasty { 0 } else { metadata.wait_ms };
-                let news = moved.wait_for(|_| lock(&world.state).news() != metadata.after);
-                let _ = tokio::time::timeout(Duration::from_millis(wait_ms.into()), news).await;
-                Some((world.with(|state| state.metadata(metadata.topics.as_deref())).into(), Vec::new()))
+                let mut changes = cluster.changes.subscribe();
+                let wait_ms = if lock(&cluster.state).skips_metadata_wait { 0 } else { metadata.wait_ms };
+                let changed = changes.wait_for(|_| lock(&cluster.state).change_counter() != metadata.last_change_count);
+                let _ = tokio::time::timeout(Duration::from_millis(wait_ms.into()), changed).await;
+                Some((cluster.with(|state| state.metadata(metadata.topics.as_deref())).into(), Vec::new()))
             }
-            Message::Heartbeat(heartbeat) => Some((heartbeat_answer(&world, node, &heartbeat).await, Vec::new())),
-            message => Some((answer(&world, node, message), Vec::new())),
+            Message::Heartbeat(heartbeat) => Some((handle_heartbeat(&cluster, node, &heartbeat).await, Vec::new())),
+            message => Some((handle_request(&cluster, node, message), Vec::new())),
         };
 
-        let Some((message, body)) = answer else { continue };
-        if lock(&world.state).silent.contains(&node) {
+        let Some((message, body)) = response else { continue };
+        if lock(&cluster.state).silent.contains(&node) {
             return std::future::pending().await;
         }
 
         let parts = body.iter().flat_map(|batch| [batch.slice(..16), batch.slice(16..)]);
         let body = parts.collect();
-        if link.sender.send(vec![Frame { correlation: frame.correlation, message, body }]).await.is_err() {
+        if stream.sender.send(vec![Frame { correlation_id: frame.correlation_id, message, body }]).await.is_err() {
             return;
         }
     }
 }
 
-fn answer(world: &World, node: NodeId, message: Message) -> Message {
-    world.with(|state| match message {
+fn handle_request(cluster: &FakeCluster, node: NodeId, message: Message) -> Message {
+    cluster.with(|state| match message {
         Message::Hello(_) => {
-            let cluster_id = if state.foreign.contains(&node) { 2 } else { 1 };
+            let cluster_id = if state.wrong_cluster_id.contains(&node) { 2 } else { 1 };
             Welcome { version: 1, node, cluster_id, batch_bytes_max: 1 << 20 }.into()
         }
         Message::InitProducer(_) => {
-            state.next_producer += 1;
-            ProducerReady { producer: ProducerId(state.next_producer), epoch: 0 }.into()
+            state.last_producer_id += 1;
+            ProducerReady { producer: ProducerId(state.last_producer_id), epoch: 0 }.into()
         }
         Message::ListOffsets(list) => {
-            let one = |query: &crate::api::OffsetQuery| {
-                let at = TopicPartition { topic: query.topic, partition: query.partition };
-                state.questions.push(query.at);
-                if let Some(refused) = state.not_leader(at, node) {
-                    return OffsetAnswer { refused: Some(refused), ..OffsetAnswer::default() };
+            let resolve = |query: &crate::api::OffsetQuery| {
+                let topic_partition = TopicPartition { topic: query.topic, partition: query.partition };
+                state.offset_queries.push(query.position);
+                if let Some(rejection) = state.rejection_for(topic_partition, node) {
+                    return OffsetResult { error: Some(rejection), ..OffsetResult::default() };
                 }
-                let (refused, offset) = match state.parts.get_mut(&at).unwrap().offset_at(query.at) {
-                    Ok(offset) => (None, offset),
-                    Err(nearest) => (Some(Refused::new(Code::OffsetOutOfRange, "out of range")), nearest),
-                };
-                OffsetAnswer { refused, offset, ..OffsetAnswer::default() }
+                let (rejection, offset) =
+                    match state.partitions.get_mut(&topic_partition).unwrap().offset_at(query.position) {
+                        Ok(offset) => (None, offset),
+                        Err(nearest) => (Some(Refused::new(Code::OffsetOutOfRange, "out of range")), nearest),
+                    };
+                OffsetResult { error: rejection, offset, ..OffsetResult::default() }
             };
-            ListedOffsets { partitions: list.partitions.iter().map(one).collect() }.into()
+            ListedOffsets { partitions: list.partitions.iter().map(resolve).collect() }.into()
         }
         Message::FindGroup(_) if state.without_coordinator.contains(&node) => GroupFound::default().into(),
         Message::FindGroup(_) => {
@@ -102,7 +103,7 @@ fn answer(world: &World, node: NodeId, message: Message) -> Message {
             Some(group) => group.commit(&commit).into(),
             None => Committed::default().into(),
         },
-        Message::Start(start) => state.groups.entry(start.group.clone()).or_default().start(&start).into(),
+        Message::Start(start) => state.groups.entry(start.group.clone()).or_default().set_start_offsets(&start).into(),
         Message::Leave(leave) => {
             state.groups.entry(leave.group).or_default().leave(&leave.member);
             Done {}.into()
@@ -111,243 +112,249 @@ fn answer(world: &World, node: NodeId, message: Message) -> Message {
     })
 }
 
-async fn heartbeat_answer(world: &World, node: NodeId, heartbeat: &crate::api::Heartbeat) -> Message {
+async fn handle_heartbeat(cluster: &FakeCluster, node: NodeId, heartbeat: &crate::api::Heartbeat) -> Message {
     let deadline = Instant::now() + Duration::from_millis(heartbeat.wait_ms.into());
-    let mut moved = world.moved.subscribe();
-    let mut arrives = true;
+    let mut changes = cluster.changes.subscribe();
+    let mut is_new_request = true;
     loop {
-        moved.mark_unchanged();
+        changes.mark_unchanged();
         let outcome = {
-            let mut state = lock(&world.state);
+            let mut state = lock(&cluster.state);
             if state.coordinator != node {
                 return Refused::new(Code::NotCoordinator, "not the coordinator").into();
             }
-            state.groups.entry(heartbeat.group.clone()).or_default().heartbeat(heartbeat, arrives)
+            state.groups.entry(heartbeat.group.clone()).or_default().heartbeat(heartbeat, is_new_request)
         };
 
-        if arrives {
-            world.moved.send_modify(|n| *n += 1);
-            moved.mark_unchanged();
+        if is_new_request {
+            cluster.changes.send_modify(|n| *n += 1);
+            changes.mark_unchanged();
         }
-        arrives = false;
+        is_new_request = false;
 
         match outcome {
-            Err(refused) => return refused.into(),
-            Ok(Some(answer)) => return answer.into(),
+            Err(rejection) => return rejection.into(),
+            Ok(Some(response)) => return response.into(),
             Ok(None) if Instant::now() >= deadline => {
-                let mut known = heartbeat.clone();
-                known.generation.0 = u64::MAX;
-                let mut state = lock(&world.state);
+                let mut stale_heartbeat = heartbeat.clone();
+                stale_heartbeat.generation.0 = u64::MAX;
+                let mut state = lock(&cluster.state);
                 let group = state.groups.entry(heartbeat.group.clone()).or_default();
-                return match group.heartbeat(&known, false) {
-                    Ok(Some(answer)) => answer.into(),
+                return match group.heartbeat(&stale_heartbeat, false) {
+                    Ok(Some(response)) => response.into(),
                     Ok(None) => Done {}.into(),
-                    Err(refused) => refused.into(),
+                    Err(rejection) => rejection.into(),
                 };
             }
-            Ok(None) => drop(tokio::time::timeout_at(deadline, moved.changed()).await),
+            Ok(None) => drop(tokio::time::timeout_at(deadline, changes.changed()).await),
         }
     }
 }
 
-async fn produced(
-    world: &World,
+async fn handle_produce(
+    cluster: &FakeCluster,
     node: NodeId,
     connection: &MemoryConnection,
     produce: Produce,
     body: Bytes,
 ) -> Option<(Message, Vec<Bytes>)> {
-    let at = TopicPartition { topic: produce.topic, partition: produce.partition };
+    let topic_partition = TopicPartition { topic: produce.topic, partition: produce.partition };
     let sequence = crate::batch::Header::read(&body).map_or(0, |header| header.base_sequence.unsigned_abs());
-    let fault = world.with(|state| {
-        state.seen.push((at, node, sequence));
+    let fault = cluster.with(|state| {
+        state.produce_requests.push((topic_partition, node, sequence));
         state.faults.pop_front().unwrap_or(Fault::None)
     });
 
-    let append = |state: &mut State| match state.produce(at, node, body.clone()) {
+    let append = |state: &mut ClusterState| match state.produce(topic_partition, node, body.clone()) {
         Ok(produced) => produced.into(),
-        Err(refused) => Message::from(refused),
+        Err(rejection) => Message::from(rejection),
     };
-    let refuse = |code: Code| Message::from(Refused::new(code, format!("scripted: {code:?}")));
+    let reject = |code: Code| Message::from(Refused::new(code, format!("scripted: {code:?}")));
 
     let message = match fault {
-        Fault::None => world.with(append),
-        Fault::Refuse(code) => refuse(code),
-        Fault::AppendAndRefuse(code) => {
-            let _ = world.with(append);
-            refuse(code)
+        Fault::None => cluster.with(append),
+        Fault::Reject(code) => reject(code),
+        Fault::AppendAndReject(code) => {
+            let _ = cluster.with(append);
+            reject(code)
         }
-        Fault::AppendAndCut => {
-            let _ = world.with(append);
+        Fault::AppendAndDisconnect => {
+            let _ = cluster.with(append);
             connection.close("connection closed after the append");
             return None;
         }
-        Fault::Cut => {
+        Fault::Disconnect => {
             connection.close("connection closed before the append");
             return None;
         }
         Fault::Delay(delay) => {
             tokio::time::sleep(delay).await;
-            world.with(append)
+            cluster.with(append)
         }
-        Fault::AppendAndMove(to) => {
-            world.with(|state| {
+        Fault::AppendAndMoveLeader(new_leader) => {
+            cluster.with(|state| {
                 let _ = append(state);
-                state.move_leader(at, to);
+                state.move_leader(topic_partition, new_leader);
             });
-            refuse(Code::OutcomeUnknown)
+            reject(Code::OutcomeUnknown)
         }
-        Fault::Move(to) => world.with(|state| {
-            state.move_leader(at, to);
+        Fault::MoveLeader(new_leader) => cluster.with(|state| {
+            state.move_leader(topic_partition, new_leader);
             append(state)
         }),
     };
     Some((message, Vec::new()))
 }
 
-fn read(
-    state: &State,
+fn read_partition(
+    state: &ClusterState,
     node: NodeId,
-    wanted: &FetchPartition,
+    request: &FetchPartition,
     bytes_max: usize,
 ) -> Option<(FetchedPartition, Vec<Bytes>)> {
-    let at = TopicPartition { topic: wanted.topic, partition: wanted.partition };
-    let mut said = FetchedPartition {
-        topic: wanted.topic,
-        partition: wanted.partition,
-        refused: state.not_leader(at, node),
+    let topic_partition = TopicPartition { topic: request.topic, partition: request.partition };
+    let mut response = FetchedPartition {
+        topic: request.topic,
+        partition: request.partition,
+        error: state.rejection_for(topic_partition, node),
         log_start: 0,
         high_watermark: 0,
         bytes: 0,
     };
 
-    let Some(part) = state.parts.get(&at).filter(|_| said.refused.is_none()) else { return Some((said, Vec::new())) };
-    (said.log_start, said.high_watermark) = (part.start, part.known.unwrap_or(part.end));
-    if wanted.offset > said.high_watermark {
-        said.refused = Some(Refused::new(Code::NotReady, "offset above the high watermark"));
-        return Some((said, Vec::new()));
+    let Some(replica) = state.partitions.get(&topic_partition).filter(|_| response.error.is_none()) else {
+        return Some((response, Vec::new()));
+    };
+    (response.log_start, response.high_watermark) =
+        (replica.start_offset, replica.stale_high_watermark.unwrap_or(replica.end_offset));
+    if request.offset > response.high_watermark {
+        response.error = Some(Refused::new(Code::NotReady, "offset above the high watermark"));
+        return Some((response, Vec::new()));
     }
-    if wanted.offset < part.start {
-        said.refused = Some(Refused::new(Code::OffsetOutOfRange, "offset below the log start"));
-        return Some((said, Vec::new()));
+    if request.offset < replica.start_offset {
+        response.error = Some(Refused::new(Code::OffsetOutOfRange, "offset below the log start"));
+        return Some((response, Vec::new()));
     }
 
-    let batches = part.read(wanted.offset, bytes_max);
+    let batches = replica.read(request.offset, bytes_max);
     if batches.is_empty() {
         return None;
     }
-    said.bytes = u32::try_from(batches.iter().map(Bytes::len).sum::<usize>()).unwrap();
-    Some((said, batches))
+    response.bytes = u32::try_from(batches.iter().map(Bytes::len).sum::<usize>()).unwrap();
+    Some((response, batches))
 }
 
-async fn fetched(world: &World, node: NodeId, fetch: Fetch) -> (Fetched, Vec<Bytes>) {
+async fn handle_fetch(cluster: &FakeCluster, node: NodeId, fetch: Fetch) -> (Fetched, Vec<Bytes>) {
     let deadline = Instant::now() + Duration::from_millis(fetch.wait_ms_max.into());
-    let mut moved = world.moved.subscribe();
+    let mut changes = cluster.changes.subscribe();
     {
-        let mut state = lock(&world.state);
+        let mut state = lock(&cluster.state);
         state.fetches.push((node, fetch.partitions.iter().map(|p| (p.partition, p.offset)).collect()));
         state.fetch_bytes_max = state.fetch_bytes_max.max(fetch.bytes_max);
     }
 
     loop {
-        moved.mark_unchanged();
-        let mut out = Fetched::default();
+        changes.mark_unchanged();
+        let mut result = Fetched::default();
         let mut body = Vec::new();
-        let mut room = usize::try_from(fetch.bytes_max).unwrap();
-        for wanted in &fetch.partitions {
-            if let Some((said, batches)) = read(&lock(&world.state), node, wanted, room) {
-                room = room.saturating_sub(usize::try_from(said.bytes).unwrap());
-                out.partitions.push(said);
+        let mut bytes_left = usize::try_from(fetch.bytes_max).unwrap();
+        for request in &fetch.partitions {
+            if let Some((response, batches)) = read_partition(&lock(&cluster.state), node, request, bytes_left) {
+                bytes_left = bytes_left.saturating_sub(usize::try_from(response.bytes).unwrap());
+                result.partitions.push(response);
                 body.extend(batches);
             }
-            if room == 0 {
+            if bytes_left == 0 {
                 break;
             }
         }
 
-        if !out.partitions.is_empty() || Instant::now() >= deadline {
-            return (out, body);
+        if !result.partitions.is_empty() || Instant::now() >= deadline {
+            return (result, body);
         }
-        let _ = tokio::time::timeout_at(deadline, moved.changed()).await;
+        let _ = tokio::time::timeout_at(deadline, changes.changed()).await;
     }
 }
 
 /// Guard that counts a push subscription as open until the guard is dropped.
-struct Subscribed(World);
+struct SubscriptionGuard(FakeCluster);
 
-impl Drop for Subscribed {
+impl Drop for SubscriptionGuard {
     fn drop(&mut self) {
-        self.0.with(|state| state.subscribed -= 1);
+        self.0.with(|state| state.open_subscriptions -= 1);
     }
 }
 
 /// Serves a push subscription: delivers records within the credit (records and bytes) that the client grants, and
 /// records the largest unused record credit in `unused_credit_max`.
-async fn push(world: World, node: NodeId, mut link: Link, subscribe: Subscribe) {
-    world.with(|state| (state.subscriptions, state.subscribed) = (state.subscriptions + 1, state.subscribed + 1));
-    let _subscribed = Subscribed(world.clone());
-    let is_silent = || lock(&world.state).silent.contains(&node);
+async fn serve_subscription(cluster: FakeCluster, node: NodeId, mut stream: FrameStream, subscribe: Subscribe) {
+    cluster.with(|state| {
+        (state.subscriptions_total, state.open_subscriptions) =
+            (state.subscriptions_total + 1, state.open_subscriptions + 1)
+    });
+    let _guard = SubscriptionGuard(cluster.clone());
+    let is_silent = || lock(&cluster.state).silent.contains(&node);
 
-    let mut moved = world.moved.subscribe();
+    let mut changes = cluster.changes.subscribe();
     let mut records = u64::from(subscribe.records);
     let mut bytes = u64::from(subscribe.bytes);
-    let mut wanted = subscribe.partitions;
+    let mut subscribed = subscribe.partitions;
     loop {
         if is_silent() {
             return std::future::pending().await;
         }
 
-        moved.mark_unchanged();
+        changes.mark_unchanged();
         let mut sent = false;
-        let mut refused = Vec::new();
-        for want in &mut wanted {
-            let found = read(&lock(&world.state), node, want, 1);
-            let Some((said, batches)) = found else { continue };
-            if said.refused.is_some() {
-                refused.push((want.topic, want.partition));
-                let frame = Frame::new(0, Delivery { partition: said, records: 0 });
-                if link.sender.send(vec![frame]).await.is_err() {
+        let mut rejected = Vec::new();
+        for request in &mut subscribed {
+            let found = read_partition(&lock(&cluster.state), node, request, 1);
+            let Some((response, batches)) = found else { continue };
+            if response.error.is_some() {
+                rejected.push((request.topic, request.partition));
+                let frame = Frame::new(0, Delivery { partition: response, records: 0 });
+                if stream.sender.send(vec![frame]).await.is_err() {
                     return;
                 }
                 continue;
             }
 
             let batch = crate::batch::Batch::parse(batches[0].clone()).unwrap();
-            let left = batch.header().base_offset.unsigned_abs() + u64::from(batch.count()) - want.offset;
-            let take = left.min(records);
-            if take == 0 || bytes < u64::from(said.bytes) {
+            let remaining = batch.header().base_offset.unsigned_abs() + u64::from(batch.count()) - request.offset;
+            let count = remaining.min(records);
+            if count == 0 || bytes < u64::from(response.bytes) {
                 continue;
             }
 
-            (records, bytes) = (records - take, bytes - u64::from(said.bytes));
-            want.offset += take;
+            (records, bytes) = (records - count, bytes - u64::from(response.bytes));
+            request.offset += count;
             sent = true;
-            lock(&world.state).pushed += take;
-            let delivery = Delivery { partition: said, records: u32::try_from(take).unwrap() };
-            if link.sender.send(vec![Frame::new(0, delivery).with_body(batches)]).await.is_err() {
+            lock(&cluster.state).pushed_records += count;
+            let delivery = Delivery { partition: response, records: u32::try_from(count).unwrap() };
+            if stream.sender.send(vec![Frame::new(0, delivery).with_body(batches)]).await.is_err() {
                 return;
             }
         }
 
-        wanted.retain(|want| !refused.contains(&(want.topic, want.partition)));
+        subscribed.retain(|request| !rejected.contains(&(request.topic, request.partition)));
         if sent {
             continue;
         }
 
         tokio::select! {
-            frame = link.receiver.receive() => match frame.map(|frame| frame.message) {
+            frame = stream.receiver.receive() => match frame.map(|frame| frame.message) {
                 Ok(Message::Grant(grant)) => {
                     records += u64::from(grant.records);
                     bytes += u64::from(grant.bytes);
-                    world.with(|state| state.credit_out_max = state.credit_out_max.max(records));
+                    cluster.with(|state| state.unused_credit_max = state.unused_credit_max.max(records));
                 }
-                Ok(Message::Unsubscribe(gone)) => {
-                    wanted.retain(|want| !gone.partitions.contains(&(want.topic, want.partition)));
+                Ok(Message::Unsubscribe(unsubscribe)) => {
+                    subscribed.retain(|request| !unsubscribe.partitions.contains(&(request.topic, request.partition)));
                 }
                 Ok(_) => {}
                 Err(_) => return,
             },
-            _ = moved.changed() => {}
+            _ = changes.changed() => {}
         }
     }
 }

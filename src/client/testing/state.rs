@@ -1,9 +1,9 @@
 //! State of the fake cluster: topics, logs and scripted faults.
 
-use super::groups::Group;
+use super::groups::ConsumerGroup;
 use crate::{
     api::{Code, MetadataAnswer, NodeAddress, PartitionMetadata, Produced, Refused, TopicMetadata},
-    batch::{Batch, Compression, place},
+    batch::{Batch, Compression, patch_offset_and_epoch},
     types::{GroupName, NodeId, Position, ProducerId, TopicId, TopicName, TopicPartition},
 };
 use bytes::Bytes;
@@ -18,93 +18,93 @@ pub(in crate::client) enum Fault {
     /// The request is handled normally; this lets a script place a fault on a later request.
     None,
     /// The batch is rejected with this code, and not appended.
-    Refuse(Code),
+    Reject(Code),
     /// The batch is appended, but the response is an error with this code.
-    AppendAndRefuse(Code),
+    AppendAndReject(Code),
     /// The batch is appended, and the connection breaks before the response.
-    AppendAndCut,
+    AppendAndDisconnect,
     /// The connection breaks before the batch is appended.
-    Cut,
+    Disconnect,
     /// The node waits this long before it appends the batch and responds.
     Delay(Duration),
     /// The batch is appended, leadership moves to the node with this id, and the response is `OutcomeUnknown`.
-    AppendAndMove(u32),
+    AppendAndMoveLeader(u32),
     /// Leadership moves to the given node, and the former leader rejects the batch.
-    Move(u32),
+    MoveLeader(u32),
 }
 
 #[derive(Default)]
-pub(in crate::client) struct State {
+pub(in crate::client) struct ClusterState {
     pub(in crate::client) nodes: u32,
     pub(in crate::client) silent: BTreeSet<NodeId>,
     /// Whether metadata requests get a response immediately, without waiting for a change.
-    pub(in crate::client) hasty: bool,
+    pub(in crate::client) skips_metadata_wait: bool,
     pub(in crate::client) down: BTreeSet<NodeId>,
     /// Nodes that have just started, and reject all requests but `Hello`.
     pub(in crate::client) unready: BTreeSet<NodeId>,
     /// Nodes that return no node when asked for a consumer group's coordinator.
     pub(in crate::client) without_coordinator: BTreeSet<NodeId>,
     /// Nodes that report another cluster id in their handshake.
-    pub(in crate::client) foreign: BTreeSet<NodeId>,
+    pub(in crate::client) wrong_cluster_id: BTreeSet<NodeId>,
     /// How long it takes to dial a node.
-    pub(in crate::client) dial: Duration,
+    pub(in crate::client) dial_delay: Duration,
     /// Bandwidth of new connections in each direction, in bytes per second; absent: unlimited.
-    pub(in crate::client) line: Option<u32>,
+    pub(in crate::client) bandwidth: Option<u32>,
     pub(in crate::client) offline: BTreeSet<TopicPartition>,
     pub(in crate::client) topics: BTreeMap<TopicName, (TopicId, u32)>,
     pub(in crate::client) settings: BTreeMap<TopicName, Vec<(String, String)>>,
-    pub(in crate::client) parts: BTreeMap<TopicPartition, Part>,
+    pub(in crate::client) partitions: BTreeMap<TopicPartition, Partition>,
     pub(in crate::client) faults: VecDeque<Fault>,
     /// Partition, receiving node and base sequence number of each produce request, in the order of arrival.
-    pub(in crate::client) seen: Vec<(TopicPartition, NodeId, u32)>,
+    pub(in crate::client) produce_requests: Vec<(TopicPartition, NodeId, u32)>,
     /// Number of batches that were rejected as too large.
-    pub(in crate::client) too_large: u32,
+    pub(in crate::client) oversized_batches: u32,
     pub(in crate::client) fetches: Vec<(NodeId, Vec<(u32, u64)>)>,
     pub(in crate::client) fetch_bytes_max: u32,
     /// Positions that `ListOffsets` requests asked for, in the order of arrival.
-    pub(in crate::client) questions: Vec<Position>,
+    pub(in crate::client) offset_queries: Vec<Position>,
     pub(in crate::client) metadata_version: u64,
-    pub(in crate::client) next_producer: i64,
-    pub(in crate::client) groups: BTreeMap<GroupName, Group>,
+    pub(in crate::client) last_producer_id: i64,
+    pub(in crate::client) groups: BTreeMap<GroupName, ConsumerGroup>,
     pub(in crate::client) coordinator: NodeId,
-    pub(in crate::client) credit_out_max: u64,
-    pub(in crate::client) subscriptions: u32,
+    pub(in crate::client) unused_credit_max: u64,
+    pub(in crate::client) subscriptions_total: u32,
     /// Number of push subscriptions that are open now.
-    pub(in crate::client) subscribed: u32,
+    pub(in crate::client) open_subscriptions: u32,
     /// Number of records that push subscriptions have delivered.
-    pub(in crate::client) pushed: u64,
+    pub(in crate::client) pushed_records: u64,
     /// Partitions whose leader rejects all requests, each with the error code that it returns.
-    pub(in crate::client) refusing: BTreeMap<TopicPartition, Code>,
+    pub(in crate::client) failing_partitions: BTreeMap<TopicPartition, Code>,
 }
 
 /// Sequence, number of records and base offset of a batch.
-type Appended = (u32, u32, u64);
+type AppendedBatch = (u32, u32, u64);
 
-pub(in crate::client) struct Part {
+pub(in crate::client) struct Partition {
     pub(in crate::client) leader: NodeId,
     pub(in crate::client) epoch: u64,
     pub(in crate::client) log: Vec<(u64, Batch)>,
-    pub(in crate::client) start: u64,
-    pub(in crate::client) end: u64,
+    pub(in crate::client) start_offset: u64,
+    pub(in crate::client) end_offset: u64,
     /// Stale high watermark that a new leader reports in fetch responses, until an offset lookup makes it learn the
     /// real end.
-    pub(in crate::client) known: Option<u64>,
-    pub(in crate::client) producers: BTreeMap<(ProducerId, u16), VecDeque<Appended>>,
+    pub(in crate::client) stale_high_watermark: Option<u64>,
+    pub(in crate::client) producers: BTreeMap<(ProducerId, u16), VecDeque<AppendedBatch>>,
 }
 
-impl State {
+impl ClusterState {
     pub(super) fn new(nodes: u32) -> Self {
         Self {
             nodes,
             metadata_version: 1,
-            next_producer: 100,
+            last_producer_id: 100,
             coordinator: NodeId(1),
-            dial: Duration::from_millis(1),
+            dial_delay: Duration::from_millis(1),
             ..Self::default()
         }
     }
 
-    pub(super) fn make_topic(&mut self, name: TopicName, partitions: u32) {
+    pub(super) fn create_topic(&mut self, name: TopicName, partitions: u32) {
         let mut id = [0; 16];
         id[0] = u8::try_from(self.topics.len()).unwrap() + 1;
         self.topics.insert(name.clone(), (TopicId(id), 0));
@@ -113,33 +113,40 @@ impl State {
 
     /// Grows a topic to the given number of partitions.
     pub(in crate::client) fn add_partitions(&mut self, name: &TopicName, partitions: u32) {
-        let (topic, before) = self.topics[name];
-        for partition in before..partitions {
+        let (topic, old_count) = self.topics[name];
+        for partition in old_count..partitions {
             let leader = NodeId(partition % self.nodes + 1);
-            let part =
-                Part { leader, epoch: 1, log: Vec::new(), start: 0, end: 0, known: None, producers: BTreeMap::new() };
-            self.parts.insert(TopicPartition { topic, partition }, part);
+            let new_partition = Partition {
+                leader,
+                epoch: 1,
+                log: Vec::new(),
+                start_offset: 0,
+                end_offset: 0,
+                stale_high_watermark: None,
+                producers: BTreeMap::new(),
+            };
+            self.partitions.insert(TopicPartition { topic, partition }, new_partition);
         }
         self.topics.insert(name.clone(), (topic, partitions));
         self.metadata_version += 1;
     }
 
-    pub(in crate::client) fn at(&self, topic: &TopicName, partition: u32) -> TopicPartition {
+    pub(in crate::client) fn topic_partition(&self, topic: &TopicName, partition: u32) -> TopicPartition {
         TopicPartition { topic: self.topics[topic].0, partition }
     }
 
-    pub(in crate::client) fn lead(&mut self, topic: &TopicName, partition: u32, node: u32) {
-        let at = self.at(topic, partition);
-        self.move_leader(at, node);
+    pub(in crate::client) fn set_leader(&mut self, topic: &TopicName, partition: u32, node: u32) {
+        let topic_partition = self.topic_partition(topic, partition);
+        self.move_leader(topic_partition, node);
     }
 
-    pub(super) fn move_leader(&mut self, at: TopicPartition, node: u32) {
-        let part = self.parts.get_mut(&at).unwrap();
-        part.leader = NodeId(node);
-        part.epoch += 1;
+    pub(super) fn move_leader(&mut self, topic_partition: TopicPartition, node: u32) {
+        let partition = self.partitions.get_mut(&topic_partition).unwrap();
+        partition.leader = NodeId(node);
+        partition.epoch += 1;
     }
 
-    pub(in crate::client) fn set(&mut self, topic: &TopicName, settings: &[(&str, &str)]) {
+    pub(in crate::client) fn set_settings(&mut self, topic: &TopicName, settings: &[(&str, &str)]) {
         let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         self.settings.insert(topic.clone(), settings.collect());
         self.metadata_version += 1;
@@ -147,7 +154,7 @@ impl State {
 
     /// Returns the size in bytes and the compression of each batch in a partition's log.
     pub(in crate::client) fn batches(&self, topic: &TopicName, partition: u32) -> Vec<(usize, Compression)> {
-        let log = self.parts[&self.at(topic, partition)].log.iter();
+        let log = self.partitions[&self.topic_partition(topic, partition)].log.iter();
         log.map(|(_, batch)| (batch.bytes().len(), batch.header().compression().unwrap())).collect()
     }
 
@@ -157,18 +164,19 @@ impl State {
         for value in values {
             builder.push(1, None, Some(value.as_bytes()), &[]).unwrap();
         }
-        let at = self.at(topic, partition);
-        self.parts.get_mut(&at).unwrap().push(builder.build().unwrap());
+        let topic_partition = self.topic_partition(topic, partition);
+        self.partitions.get_mut(&topic_partition).unwrap().push(builder.build().unwrap());
     }
 
     /// Returns the values of all records in a partition's log, in order.
     pub(in crate::client) fn values(&self, topic: &TopicName, partition: u32) -> Vec<String> {
-        let records = self.parts[&self.at(topic, partition)].log.iter().flat_map(|(_, batch)| batch.records());
+        let records =
+            self.partitions[&self.topic_partition(topic, partition)].log.iter().flat_map(|(_, batch)| batch.records());
         records.map(|r| String::from_utf8(r.unwrap().value.unwrap().to_vec()).unwrap()).collect()
     }
 
-    pub(super) fn metadata(&self, asked: Option<&[TopicName]>) -> MetadataAnswer {
-        let topics = self.topics.iter().filter(|(name, _)| asked.is_none_or(|asked| asked.contains(name)));
+    pub(super) fn metadata(&self, requested: Option<&[TopicName]>) -> MetadataAnswer {
+        let topics = self.topics.iter().filter(|(name, _)| requested.is_none_or(|requested| requested.contains(name)));
         let topics = topics.map(|(name, (id, partitions))| TopicMetadata {
             name: name.clone(),
             id: *id,
@@ -176,37 +184,52 @@ impl State {
             settings: self.settings.get(name).cloned().unwrap_or_default(),
             partitions: (0..*partitions)
                 .map(|partition| {
-                    let at = TopicPartition { topic: *id, partition };
-                    let part = &self.parts[&at];
-                    let offline = self.offline.contains(&at);
-                    let leader = (!self.silent.contains(&part.leader) && !offline).then_some(part.leader);
-                    PartitionMetadata { leader, leader_epoch: part.epoch, offline, ..PartitionMetadata::default() }
+                    let topic_partition = TopicPartition { topic: *id, partition };
+                    let partition_state = &self.partitions[&topic_partition];
+                    let offline = self.offline.contains(&topic_partition);
+                    let leader =
+                        (!self.silent.contains(&partition_state.leader) && !offline).then_some(partition_state.leader);
+                    PartitionMetadata {
+                        leader,
+                        leader_epoch: partition_state.epoch,
+                        offline,
+                        ..PartitionMetadata::default()
+                    }
                 })
                 .collect(),
         });
         let topics = topics.collect();
-        MetadataAnswer { version: self.metadata_version, nodes: self.addresses(), topics, news: self.news() }
+        MetadataAnswer {
+            version: self.metadata_version,
+            nodes: self.addresses(),
+            topics,
+            change_count: self.change_counter(),
+        }
     }
 
     /// Returns the metadata change counter, which changes with the metadata version, any leader epoch, or the number of
     /// silent nodes.
-    pub(super) fn news(&self) -> u64 {
-        self.metadata_version + self.parts.values().map(|part| part.epoch).sum::<u64>() + self.silent.len() as u64
+    pub(super) fn change_counter(&self) -> u64 {
+        self.metadata_version
+            + self.partitions.values().map(|partition| partition.epoch).sum::<u64>()
+            + self.silent.len() as u64
     }
 
     fn addresses(&self) -> Vec<NodeAddress> {
         (1..=self.nodes).map(|n| NodeAddress { node: NodeId(n), address: format!("node-{n}") }).collect()
     }
 
-    pub(super) fn not_leader(&self, at: TopicPartition, node: NodeId) -> Option<Refused> {
-        let Some(part) = self.parts.get(&at) else { return Some(Refused::new(Code::UnknownTopic, "no such topic")) };
-        if let Some(code) = self.refusing.get(&at).filter(|_| part.leader == node) {
+    pub(super) fn rejection_for(&self, topic_partition: TopicPartition, node: NodeId) -> Option<Refused> {
+        let Some(partition) = self.partitions.get(&topic_partition) else {
+            return Some(Refused::new(Code::UnknownTopic, "no such topic"));
+        };
+        if let Some(code) = self.failing_partitions.get(&topic_partition).filter(|_| partition.leader == node) {
             return Some(Refused::new(*code, format!("scripted: {code:?}")));
         }
-        (part.leader != node).then(|| Refused {
-            leader: Some(part.leader),
-            leader_epoch: part.epoch,
-            ..Refused::new(Code::NotLeader, format!("the leader is node {}", part.leader))
+        (partition.leader != node).then(|| Refused {
+            leader: Some(partition.leader),
+            leader_epoch: partition.epoch,
+            ..Refused::new(Code::NotLeader, format!("the leader is node {}", partition.leader))
         })
     }
 
@@ -216,25 +239,30 @@ impl State {
         value.parse().ok()
     }
 
-    pub(super) fn produce(&mut self, at: TopicPartition, node: NodeId, body: Bytes) -> Result<Produced, Refused> {
-        if let Some(refused) = self.not_leader(at, node) {
-            return Err(refused);
+    pub(super) fn produce(
+        &mut self,
+        topic_partition: TopicPartition,
+        node: NodeId,
+        body: Bytes,
+    ) -> Result<Produced, Refused> {
+        if let Some(rejection) = self.rejection_for(topic_partition, node) {
+            return Err(rejection);
         }
         let batch = Batch::parse(body).map_err(|e| Refused::new(Code::BadBatch, e.to_string()))?;
         batch.check_produced().unwrap();
-        if self.batch_bytes_max(at.topic).is_some_and(|most| batch.bytes().len() > most) {
-            self.too_large += 1;
+        if self.batch_bytes_max(topic_partition.topic).is_some_and(|max| batch.bytes().len() > max) {
+            self.oversized_batches += 1;
             return Err(Refused::new(Code::BatchTooLarge, "batch exceeds the topic's max.batch.bytes"));
         }
-        self.parts.get_mut(&at).unwrap().produce(batch)
+        self.partitions.get_mut(&topic_partition).unwrap().produce(batch)
     }
 }
 
-impl Part {
+impl Partition {
     fn produce(&mut self, batch: Batch) -> Result<Produced, Refused> {
         let count = batch.count();
         let mut produced = Produced {
-            base_offset: Some(self.end),
+            base_offset: Some(self.end_offset),
             leader_epoch: self.epoch,
             quorum: 2,
             voters: 3,
@@ -242,17 +270,18 @@ impl Part {
         };
 
         if let Some(producer) = batch.producer() {
-            let known = self.producers.get(&(producer.id, producer.epoch));
-            let next =
-                known.and_then(|last| last.back()).map_or(0, |(sequence, count, _)| (sequence + count) & 0x7fff_ffff);
+            let recent_batches = self.producers.get(&(producer.id, producer.epoch));
+            let next = recent_batches
+                .and_then(|history| history.back())
+                .map_or(0, |(sequence, count, _)| (sequence + count) & 0x7fff_ffff);
             if let Some((_, _, base)) =
-                known.into_iter().flatten().find(|(s, c, _)| (*s, *c) == (producer.sequence, count))
+                recent_batches.into_iter().flatten().find(|(s, c, _)| (*s, *c) == (producer.sequence, count))
             {
                 (produced.base_offset, produced.duplicate) = (Some(*base), true);
                 return Ok(produced);
             }
 
-            if known.is_none() && producer.sequence != 0 {
+            if recent_batches.is_none() && producer.sequence != 0 {
                 return Err(Refused::new(Code::UnknownProducer, "unknown producer"));
             }
             if producer.sequence != next {
@@ -260,10 +289,10 @@ impl Part {
                 return Err(Refused::new(Code::OutOfOrderSequence, text));
             }
 
-            let last = self.producers.entry((producer.id, producer.epoch)).or_default();
-            last.push_back((producer.sequence, count, self.end));
-            if last.len() > 5 {
-                last.pop_front();
+            let history = self.producers.entry((producer.id, producer.epoch)).or_default();
+            history.push_back((producer.sequence, count, self.end_offset));
+            if history.len() > 5 {
+                history.pop_front();
             }
         }
 
@@ -273,36 +302,36 @@ impl Part {
 
     fn push(&mut self, batch: Batch) {
         let epoch = u32::try_from(self.epoch).unwrap();
-        let (prefix, rest) = place(batch.bytes(), self.end, epoch);
+        let (prefix, rest) = patch_offset_and_epoch(batch.bytes(), self.end_offset, epoch);
         let count = u64::from(batch.count());
-        self.log.push((self.end, Batch::parse([prefix, rest].concat().into()).unwrap()));
-        self.end += count;
+        self.log.push((self.end_offset, Batch::parse([prefix, rest].concat().into()).unwrap()));
+        self.end_offset += count;
     }
 
     /// Returns whole batches from `offset` on, up to `bytes_max` bytes in all; the first batch is returned even if it
     /// is larger.
     pub(super) fn read(&self, offset: u64, bytes_max: usize) -> Vec<Bytes> {
-        let mut out = Vec::new();
+        let mut batches = Vec::new();
         let mut size = 0;
-        let behind = self.log.iter().filter(|(base, batch)| base + u64::from(batch.count()) > offset);
-        for (_, batch) in behind {
+        let remaining = self.log.iter().filter(|(base, batch)| base + u64::from(batch.count()) > offset);
+        for (_, batch) in remaining {
             size += batch.bytes().len();
-            if size > bytes_max && !out.is_empty() {
+            if size > bytes_max && !batches.is_empty() {
                 break;
             }
-            out.push(batch.bytes().clone());
+            batches.push(batch.bytes().clone());
         }
-        out
+        batches
     }
 
     /// Resolves a position to an offset; if that is out of range, the error holds the nearest valid offset.
-    pub(super) fn offset_at(&mut self, at: Position) -> Result<u64, u64> {
-        self.known = None;
-        match at {
-            Position::Earliest => Ok(self.start),
-            Position::Latest | Position::Time(_) => Ok(self.end),
-            Position::Offset(offset) if offset < self.start => Err(self.start),
-            Position::Offset(offset) if offset > self.end => Err(self.end),
+    pub(super) fn offset_at(&mut self, position: Position) -> Result<u64, u64> {
+        self.stale_high_watermark = None;
+        match position {
+            Position::Earliest => Ok(self.start_offset),
+            Position::Latest | Position::Time(_) => Ok(self.end_offset),
+            Position::Offset(offset) if offset < self.start_offset => Err(self.start_offset),
+            Position::Offset(offset) if offset > self.end_offset => Err(self.end_offset),
             Position::Offset(offset) => Ok(offset),
         }
     }

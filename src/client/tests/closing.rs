@@ -5,7 +5,7 @@ use crate::{
         Client, ConsumeError, Delivery, Host, LookupError, Record, RequestError, SendError,
         consumer::Credit,
         pool::lock,
-        testing::{TestHost, World},
+        testing::{FakeCluster, TestHost},
     },
     types::{NodeId, Position},
 };
@@ -14,30 +14,30 @@ use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::{task::AbortHandle, time::timeout};
 
-const SOON: Duration = Duration::from_secs(1);
+const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_is_made_while_the_client_is_closed_is_closed_too() {
-    let world = World::new(2);
-    let client = world.client().await;
+async fn connection_established_during_client_close_is_closed() {
+    let cluster = FakeCluster::new(2);
+    let client = cluster.client().await;
     client.nodes().await.unwrap();
-    let cluster = client.inner.cluster.clone();
+    let client_cluster = client.inner.cluster.clone();
 
-    let dialling = async { cluster.connection(NodeId(2)).await.map(drop) };
-    let (made, ()) = tokio::join!(dialling, async { client.close() });
+    let dialling = async { client_cluster.connection(NodeId(2)).await.map(drop) };
+    let (dialled, ()) = tokio::join!(dialling, async { client.close() });
 
-    assert_eq!(made, Err(RequestError::Closed));
+    assert_eq!(dialled, Err(RequestError::Closed));
     assert_eq!(client.stats().connections, 2, "the dial should have been in progress");
-    assert_eq!(cluster.connection(NodeId(2)).await.err(), Some(RequestError::Closed));
+    assert_eq!(client_cluster.connection(NodeId(2)).await.err(), Some(RequestError::Closed));
 }
 
 /// Client `Host` that remembers the tasks it spawns, so that a test can abort them as dropping a runtime would.
-struct Frail {
+struct AbortableHost {
     host: TestHost,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
-impl Host for Frail {
+impl Host for AbortableHost {
     fn now_ms(&self) -> i64 {
         self.host.now_ms()
     }
@@ -51,75 +51,75 @@ impl Host for Frail {
     }
 }
 
-async fn frail(world: &World) -> (Client, Arc<Frail>) {
-    let host = Arc::new(Frail { host: TestHost::new(7), tasks: Mutex::default() });
-    let builder = Client::builder().dialer(Arc::new(world.clone())).host(host.clone());
+async fn abortable_client(cluster: &FakeCluster) -> (Client, Arc<AbortableHost>) {
+    let host = Arc::new(AbortableHost { host: TestHost::new(7), tasks: Mutex::default() });
+    let builder = Client::builder().dialer(Arc::new(cluster.clone())).host(host.clone());
     (builder.bootstrap("node-1").connect().await.unwrap(), host)
 }
 
 /// Waiting calls fail instead of hanging when the client's tasks are gone. A client's runtime may end before the
 /// application does, for example when each of the application's tests has its own runtime.
 #[tokio::test(start_paused = true)]
-async fn whoever_waits_is_told_when_the_clients_tasks_are_gone() {
-    let world = World::new(1);
-    let topic = world.topic("t", 1);
-    let (client, host) = frail(&world).await;
+async fn pending_calls_fail_when_client_tasks_are_aborted() {
+    let cluster = FakeCluster::new(1);
+    let topic = cluster.create_topic("t", 1);
+    let (client, host) = abortable_client(&cluster).await;
     let producer = client.producer().build();
     let record = || Record::new(topic.clone(), "x");
     producer.send(record()).await.unwrap().await.unwrap();
-    let mut alone = client.consumer().assign([(topic.clone(), 0, Position::Latest)]).await.unwrap();
+    let mut standalone = client.consumer().assign([(topic.clone(), 0, Position::Latest)]).await.unwrap();
     let mut member = client.consumer().subscribe("g".parse().unwrap(), [topic.clone()]).await.unwrap();
-    assert_eq!(alone.poll(SOON).await, Ok(Vec::new()));
+    assert_eq!(standalone.poll(SHORT_WAIT).await, Ok(Vec::new()));
 
-    world.silence(1);
+    cluster.silence(1);
     let receipt = producer.send(record()).await.unwrap();
-    tokio::time::sleep(SOON).await;
+    tokio::time::sleep(SHORT_WAIT).await;
     lock(&host.tasks).iter().for_each(AbortHandle::abort);
 
-    timeout(SOON, receipt).await.expect("the receipt should resolve").unwrap_err();
-    assert_eq!(timeout(SOON, producer.send(record())).await.unwrap().err(), Some(SendError::Closed));
-    assert_eq!(timeout(SOON, producer.close()).await.unwrap(), Ok(()));
-    assert!(timeout(SOON, alone.next()).await.expect("the stream should end").is_none());
-    assert_eq!(timeout(SOON, member.poll(SOON * 2)).await.unwrap(), Err(ConsumeError::Closed));
-    timeout(SOON, member.close()).await.unwrap().unwrap_err();
-    assert_eq!(timeout(SOON, client.nodes()).await.unwrap(), Err(RequestError::Closed));
-    let found = timeout(SOON, client.topic(&"other".parse().unwrap())).await.unwrap();
-    assert!(matches!(found, Err(LookupError::Unreachable { .. })), "{found:?}");
+    timeout(SHORT_WAIT, receipt).await.expect("the receipt should resolve").unwrap_err();
+    assert_eq!(timeout(SHORT_WAIT, producer.send(record())).await.unwrap().err(), Some(SendError::Closed));
+    assert_eq!(timeout(SHORT_WAIT, producer.close()).await.unwrap(), Ok(()));
+    assert!(timeout(SHORT_WAIT, standalone.next()).await.expect("the stream should end").is_none());
+    assert_eq!(timeout(SHORT_WAIT, member.poll(SHORT_WAIT * 2)).await.unwrap(), Err(ConsumeError::Closed));
+    timeout(SHORT_WAIT, member.close()).await.unwrap().unwrap_err();
+    assert_eq!(timeout(SHORT_WAIT, client.nodes()).await.unwrap(), Err(RequestError::Closed));
+    let lookup = timeout(SHORT_WAIT, client.topic(&"other".parse().unwrap())).await.unwrap();
+    assert!(matches!(lookup, Err(LookupError::Unreachable { .. })), "{lookup:?}");
 }
 
 /// A group member closes when any of its background tasks is aborted: hanging, or silently committing nothing, would be
 /// worse.
 #[tokio::test(start_paused = true)]
-async fn a_member_ends_with_any_of_its_tasks() {
+async fn group_member_closes_when_any_of_its_tasks_is_aborted() {
     for nth in 0..4 {
-        let world = World::new(1);
-        let topic = world.topic("t", 1);
-        let (client, host) = frail(&world).await;
+        let cluster = FakeCluster::new(1);
+        let topic = cluster.create_topic("t", 1);
+        let (client, host) = abortable_client(&cluster).await;
         let mut member = client.consumer().subscribe("g".parse().unwrap(), [topic]).await.unwrap();
-        assert_eq!(member.poll(SOON).await, Ok(Vec::new()));
+        assert_eq!(member.poll(SHORT_WAIT).await, Ok(Vec::new()));
         assert_eq!(lock(&host.tasks).len(), 4);
         lock(&host.tasks)[nth].abort();
-        assert!(timeout(SOON, member.next()).await.expect("the stream should end").is_none(), "{nth}");
+        assert!(timeout(SHORT_WAIT, member.next()).await.expect("the stream should end").is_none(), "{nth}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listener_goes_on_when_a_task_that_takes_its_records_falls() {
-    let world = World::new(1);
-    let topic = world.topic("t", 1);
-    let (client, host) = frail(&world).await;
+async fn listener_continues_after_receiving_task_is_aborted() {
+    let cluster = FakeCluster::new(1);
+    let topic = cluster.create_topic("t", 1);
+    let (client, host) = abortable_client(&cluster).await;
     let consumer = client.consumer().assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
-    let given = Arc::new(Mutex::new(Vec::new()));
-    let into = given.clone();
+    let delivered = Arc::new(Mutex::new(Vec::new()));
+    let sink = delivered.clone();
     let listening = consumer.listen(Credit::default(), move |delivery: Delivery| {
-        lock(&into).push(delivery.offset);
+        lock(&sink).push(delivery.offset);
         std::future::ready(())
     });
 
     for nth in 0..2 {
-        world.with(|state| state.append(&topic, 0, &["x"]));
-        tokio::time::sleep(SOON).await;
-        assert_eq!(*lock(&given), (0..=nth).collect::<Vec<_>>());
+        cluster.with(|state| state.append(&topic, 0, &["x"]));
+        tokio::time::sleep(SHORT_WAIT).await;
+        assert_eq!(*lock(&delivered), (0..=nth).collect::<Vec<_>>());
         lock(&host.tasks).last().unwrap().abort();
     }
     listening.stop().await.unwrap();

@@ -5,43 +5,43 @@ use crate::{
     client::{
         Code, ConsumeError, Delivery,
         consumer::{Credit, Listening, OutOfRange, fallible},
-        testing::World,
+        testing::FakeCluster,
     },
     types::Position,
 };
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 
-type Seen = Arc<Mutex<Vec<(u32, u64)>>>;
+type HandledRecords = Arc<Mutex<Vec<(u32, u64)>>>;
 
-fn record(
-    seen: &Seen,
-    takes: Duration,
+fn recording_listener(
+    handled: &HandledRecords,
+    processing_time: Duration,
 ) -> impl FnMut(Delivery) -> futures_util::future::BoxFuture<'static, ()> + Send + 'static {
-    let seen = seen.clone();
+    let handled = handled.clone();
     move |delivery| {
-        let seen = seen.clone();
+        let handled = handled.clone();
         Box::pin(async move {
-            tokio::time::sleep(takes).await;
-            seen.lock().push((delivery.partition, delivery.offset));
+            tokio::time::sleep(processing_time).await;
+            handled.lock().push((delivery.partition, delivery.offset));
         })
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_listener_holds_its_credit_and_no_more() {
-    let world = World::new(3);
-    let topic = world.topic("t", 12);
+async fn slow_listener_stays_within_credit() {
+    let cluster = FakeCluster::new(3);
+    let topic = cluster.create_topic("t", 12);
     let values: Vec<_> = (0..50).map(|n| n.to_string()).collect();
     let values: Vec<_> = values.iter().map(String::as_str).collect();
     // Batches of 50 records, five times the credit.
-    world.with(|state| (0..12).for_each(|p| state.append(&topic, p, &values)));
+    cluster.with(|state| (0..12).for_each(|p| state.append(&topic, p, &values)));
 
-    let client = world.client().await;
-    let seen = Seen::default();
+    let client = cluster.client().await;
+    let handled = HandledRecords::default();
     let consumer = client.consumer().assign((0..12).map(|p| (topic.clone(), p, Position::Earliest))).await.unwrap();
     let credit = Credit { records: 10, bytes: 8 << 20 };
-    let listening = consumer.listen(credit, record(&seen, Duration::from_millis(10)));
+    let listening = consumer.listen(credit, recording_listener(&handled, Duration::from_millis(10)));
 
     let mut held_max = 0;
     for _ in 0..1_000 {
@@ -50,11 +50,11 @@ async fn a_slow_listener_holds_its_credit_and_no_more() {
     }
 
     assert!((1..=10).contains(&held_max), "{held_max}");
-    assert!(world.with(|state| state.credit_out_max) <= 10);
-    let seen = seen.lock().clone();
-    assert_eq!(seen.len(), 600);
+    assert!(cluster.with(|state| state.unused_credit_max) <= 10);
+    let handled = handled.lock().clone();
+    assert_eq!(handled.len(), 600);
     for partition in 0..12 {
-        let offsets: Vec<_> = seen.iter().filter(|(p, _)| *p == partition).map(|(_, o)| *o).collect();
+        let offsets: Vec<_> = handled.iter().filter(|(p, _)| *p == partition).map(|(_, o)| *o).collect();
         assert_eq!(offsets, (0..50).collect::<Vec<_>>());
     }
 
@@ -68,26 +68,26 @@ async fn a_slow_listener_holds_its_credit_and_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listener_follows_leaders() {
-    let world = World::new(3);
-    let topic = world.topic("t", 1);
-    let client = world.client().await;
-    let seen = Seen::default();
+async fn listener_follows_leader_changes() {
+    let cluster = FakeCluster::new(3);
+    let topic = cluster.create_topic("t", 1);
+    let client = cluster.client().await;
+    let handled = HandledRecords::default();
     let consumer = client.consumer().assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
-    let listening = consumer.listen(Credit::default(), record(&seen, Duration::ZERO));
+    let listening = consumer.listen(Credit::default(), recording_listener(&handled, Duration::ZERO));
 
     for round in 0..4u32 {
         match round {
-            1 => world.with(|state| state.lead(&topic, 0, 2)),
-            2 => world.cut(2),
-            3 => world.with(|state| state.lead(&topic, 0, 1)),
+            1 => cluster.with(|state| state.set_leader(&topic, 0, 2)),
+            2 => cluster.disconnect(2),
+            3 => cluster.with(|state| state.set_leader(&topic, 0, 1)),
             _ => {}
         }
-        world.with(|state| state.append(&topic, 0, &["x"]));
+        cluster.with(|state| state.append(&topic, 0, &["x"]));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 
-    assert_eq!(*seen.lock(), [(0, 0), (0, 1), (0, 2), (0, 3)]);
+    assert_eq!(*handled.lock(), [(0, 0), (0, 1), (0, 2), (0, 3)]);
     let stats = client.stats();
     assert!(stats.fetch_refused_not_leader > 0, "{stats:?}");
     assert_eq!((stats.refused_twice, stats.sent_after_refusal), (0, 0), "{stats:?}");
@@ -96,51 +96,51 @@ async fn a_listener_follows_leaders() {
 
 /// A listener moves to the new leader when the old one dies silently, without closing its connection.
 #[tokio::test(start_paused = true)]
-async fn a_listener_leaves_a_node_that_says_nothing_any_more() {
-    let world = World::new(2);
-    let topic = world.topic("t", 1);
-    let client = world.client().await;
-    let seen = Seen::default();
+async fn listener_fails_over_from_silent_leader() {
+    let cluster = FakeCluster::new(2);
+    let topic = cluster.create_topic("t", 1);
+    let client = cluster.client().await;
+    let handled = HandledRecords::default();
     let consumer = client.consumer().assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
-    let listening = consumer.listen(Credit::default(), record(&seen, Duration::ZERO));
+    let listening = consumer.listen(Credit::default(), recording_listener(&handled, Duration::ZERO));
 
-    world.with(|state| state.append(&topic, 0, &["a"]));
+    cluster.with(|state| state.append(&topic, 0, &["a"]));
     tokio::time::sleep(Duration::from_secs(10)).await;
 
-    world.silence(1);
-    world.with(|state| {
-        state.lead(&topic, 0, 2);
+    cluster.silence(1);
+    cluster.with(|state| {
+        state.set_leader(&topic, 0, 2);
         state.append(&topic, 0, &["b"]);
     });
     tokio::time::sleep(Duration::from_secs(4)).await;
-    assert_eq!(*seen.lock(), [(0, 0), (0, 1)]);
+    assert_eq!(*handled.lock(), [(0, 0), (0, 1)]);
     drop(listening);
 }
 
 /// Subscriptions at one node are merged, since each takes one of a connection's few streams and a share of the credit.
 #[tokio::test(start_paused = true)]
-async fn partitions_that_move_one_by_one_share_subscriptions() {
-    let world = World::new(2);
-    let topic = world.topic("t", 40);
-    let client = world.client().await;
-    let seen = Seen::default();
+async fn partitions_moved_one_by_one_share_subscriptions() {
+    let cluster = FakeCluster::new(2);
+    let topic = cluster.create_topic("t", 40);
+    let client = cluster.client().await;
+    let handled = HandledRecords::default();
     let consumer = client.consumer().assign((0..40).map(|p| (topic.clone(), p, Position::Earliest))).await.unwrap();
-    let listening = consumer.listen(Credit::default(), record(&seen, Duration::ZERO));
+    let listening = consumer.listen(Credit::default(), recording_listener(&handled, Duration::ZERO));
 
     for partition in (0..40).step_by(2) {
-        world.with(|state| {
-            state.lead(&topic, partition, 2);
+        cluster.with(|state| {
+            state.set_leader(&topic, partition, 2);
             (0..40).for_each(|p| state.append(&topic, p, &["x"]));
         });
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
 
-    let subscribed = world.with(|state| state.subscribed);
+    let subscribed = cluster.with(|state| state.open_subscriptions);
     assert!((1..=4).contains(&subscribed), "{subscribed}");
-    let mut seen = std::mem::take(&mut *seen.lock());
-    seen.sort_unstable();
+    let mut handled = std::mem::take(&mut *handled.lock());
+    handled.sort_unstable();
     assert!(
-        seen.into_iter().eq((0..40).flat_map(|p| (0..20).map(move |offset| (p, offset)))),
+        handled.into_iter().eq((0..40).flat_map(|p| (0..20).map(move |offset| (p, offset)))),
         "each record should be delivered once"
     );
     listening.stop().await.unwrap();
@@ -148,29 +148,29 @@ async fn partitions_that_move_one_by_one_share_subscriptions() {
 
 /// Stops a group member's listener by calling `stop` while the listener handles the second of three records; checks
 /// that the member commits two records and leaves.
-async fn in_a_group(end: impl AsyncFnOnce(Listening)) {
-    let world = World::new(1);
-    let topic = world.topic("t", 1);
-    world.with(|state| state.append(&topic, 0, &["a", "b", "c"]));
-    let client = world.client().await;
+async fn assert_listener_commits_and_leaves(stop: impl AsyncFnOnce(Listening)) {
+    let cluster = FakeCluster::new(1);
+    let topic = cluster.create_topic("t", 1);
+    cluster.with(|state| state.append(&topic, 0, &["a", "b", "c"]));
+    let client = cluster.client().await;
     let group: crate::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
 
-    world.with(|state| {
-        let at = (topic.clone(), state.at(&topic, 0));
+    cluster.with(|state| {
+        let topic_partition = (topic.clone(), state.topic_partition(&topic, 0));
         let group = state.groups.get_mut(&group).unwrap();
-        let assignments = [(group.members[0].clone(), vec![at])].into();
+        let assignments = [(group.members[0].clone(), vec![topic_partition])].into();
         group.assign(assignments);
     });
 
-    let seen = Seen::default();
-    let listening = consumer.listen(Credit::default(), record(&seen, Duration::from_secs(1)));
+    let handled = HandledRecords::default();
+    let listening = consumer.listen(Credit::default(), recording_listener(&handled, Duration::from_secs(1)));
     tokio::time::sleep(Duration::from_millis(1_900)).await;
-    end(listening).await;
+    stop(listening).await;
 
-    assert_eq!(seen.lock().len(), 2, "the record in progress should be finished");
-    world.with(|state| {
+    assert_eq!(handled.lock().len(), 2, "the record in progress should be finished");
+    cluster.with(|state| {
         let group = &state.groups[&group];
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [2]);
         assert_eq!(group.members, [], "the member should have left");
@@ -178,13 +178,13 @@ async fn in_a_group(end: impl AsyncFnOnce(Listening)) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listener_in_a_group_commits_what_it_handled() {
-    in_a_group(async |listening| listening.stop().await.unwrap()).await;
+async fn stopped_listener_commits_handled_records_and_leaves_group() {
+    assert_listener_commits_and_leaves(async |listening| listening.stop().await.unwrap()).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listener_whose_handle_is_dropped_does_so_too() {
-    in_a_group(async |listening| {
+async fn dropped_listener_commits_handled_records_and_leaves_group() {
+    assert_listener_commits_and_leaves(async |listening| {
         drop(listening);
         tokio::time::sleep(Duration::from_secs(1)).await;
     })
@@ -192,29 +192,30 @@ async fn a_listener_whose_handle_is_dropped_does_so_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listener_that_failed_can_be_stopped() {
-    let world = World::new(1);
-    let topic = world.topic("t", 1);
-    world.with(|state| {
-        let at = state.at(&topic, 0);
-        state.parts.get_mut(&at).unwrap().start = 4;
+async fn stopping_failed_listener_returns_its_error() {
+    let cluster = FakeCluster::new(1);
+    let topic = cluster.create_topic("t", 1);
+    cluster.with(|state| {
+        let topic_partition = state.topic_partition(&topic, 0);
+        state.partitions.get_mut(&topic_partition).unwrap().start_offset = 4;
     });
-    let client = world.client().await;
+    let client = cluster.client().await;
     let builder = client.consumer().out_of_range(OutOfRange::Error);
     let consumer = builder.assign([(topic.clone(), 0, Position::Offset(2))]).await.unwrap();
-    let mut listening = consumer.listen(Credit::default(), record(&Seen::default(), Duration::ZERO));
-    let failed = listening.failed().await;
-    assert_eq!(failed.to_string(), "t/0 begins at offset 4, offset 2 is gone");
-    assert_eq!(listening.failed().await, failed);
-    assert_eq!(listening.stop().await, Err(failed));
+    let mut listening =
+        consumer.listen(Credit::default(), recording_listener(&HandledRecords::default(), Duration::ZERO));
+    let error = listening.failed().await;
+    assert_eq!(error.to_string(), "t/0 begins at offset 4, offset 2 is gone");
+    assert_eq!(listening.failed().await, error);
+    assert_eq!(listening.stop().await, Err(error));
 }
 
-fn refuse(world: &World, topic: &crate::types::TopicName, partition: u32, code: Option<Code>) {
-    world.with(|state| {
-        let at = state.at(topic, partition);
+fn set_partition_error(cluster: &FakeCluster, topic: &crate::types::TopicName, partition: u32, code: Option<Code>) {
+    cluster.with(|state| {
+        let topic_partition = state.topic_partition(topic, partition);
         match code {
-            Some(code) => state.refusing.insert(at, code),
-            None => state.refusing.remove(&at),
+            Some(code) => state.failing_partitions.insert(topic_partition, code),
+            None => state.failing_partitions.remove(&topic_partition),
         }
     });
 }
@@ -222,64 +223,68 @@ fn refuse(world: &World, topic: &crate::types::TopicName, partition: u32, code: 
 /// A partition that is offline or unreadable does not block the listener's other partitions, and resumes when it is
 /// back.
 #[tokio::test(start_paused = true)]
-async fn a_listener_outlives_a_partition_that_is_offline() {
-    let world = World::new(2);
-    let topic = world.topic("t", 2);
+async fn listener_survives_offline_partition() {
+    let cluster = FakeCluster::new(2);
+    let topic = cluster.create_topic("t", 2);
     for code in [Code::Offline, Code::Internal] {
-        let client = world.client().await;
-        let seen = Seen::default();
-        let all = (0..2).map(|p| (topic.clone(), p, Position::Latest));
-        let mut listening =
-            client.consumer().assign(all).await.unwrap().listen(Credit::default(), record(&seen, Duration::ZERO));
+        let client = cluster.client().await;
+        let handled = HandledRecords::default();
+        let assignment = (0..2).map(|p| (topic.clone(), p, Position::Latest));
+        let mut listening = client
+            .consumer()
+            .assign(assignment)
+            .await
+            .unwrap()
+            .listen(Credit::default(), recording_listener(&handled, Duration::ZERO));
 
         tokio::time::sleep(Duration::from_secs(1)).await;
-        refuse(&world, &topic, 1, Some(code));
-        world.cut(2);
+        set_partition_error(&cluster, &topic, 1, Some(code));
+        cluster.disconnect(2);
         tokio::time::sleep(Duration::from_secs(60)).await;
-        world.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["x"])));
+        cluster.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["x"])));
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(seen.lock().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0], "{code:?}");
+        assert_eq!(handled.lock().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0], "{code:?}");
 
-        refuse(&world, &topic, 1, None);
+        set_partition_error(&cluster, &topic, 1, None);
         tokio::time::sleep(Duration::from_secs(3)).await;
-        assert_eq!(seen.lock().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0, 1], "{code:?}");
+        assert_eq!(handled.lock().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0, 1], "{code:?}");
 
-        let told = listening.failed().await;
-        assert!(told.goes_on() && matches!(&told, ConsumeError::Refused { partition: 1, .. }), "{told:?}");
-        let more = tokio::time::timeout(Duration::from_secs(60), listening.failed()).await;
-        assert!(more.is_err(), "the listener should keep running: {more:?}");
+        let error = listening.failed().await;
+        assert!(error.is_transient() && matches!(&error, ConsumeError::Refused { partition: 1, .. }), "{error:?}");
+        let next_error = tokio::time::timeout(Duration::from_secs(60), listening.failed()).await;
+        assert!(next_error.is_err(), "the listener should keep running: {next_error:?}");
         listening.stop().await.unwrap();
     }
 }
 
 /// A listener that stops with an error commits the records that it has handled, and leaves its group at once.
 #[tokio::test(start_paused = true)]
-async fn a_listener_that_fails_leaves_its_group() {
-    let world = World::new(1);
-    let topic = world.topic("t", 2);
-    world.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["a"])));
-    let client = world.client().await;
+async fn failed_listener_commits_and_leaves_group() {
+    let cluster = FakeCluster::new(1);
+    let topic = cluster.create_topic("t", 2);
+    cluster.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["a"])));
+    let client = cluster.client().await;
     let group: crate::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest).auto_commit(Some(Duration::from_secs(3_600)));
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
 
-    world.with(|state| {
-        let all = (0..2).map(|p| (topic.clone(), state.at(&topic, p))).collect();
+    cluster.with(|state| {
+        let assignment = (0..2).map(|p| (topic.clone(), state.topic_partition(&topic, p))).collect();
         let group = state.groups.get_mut(&group).unwrap();
-        let assignments = [(group.members[0].clone(), all)].into();
+        let assignments = [(group.members[0].clone(), assignment)].into();
         group.assign(assignments);
     });
 
-    let seen = Seen::default();
-    let mut listening = consumer.listen(Credit::default(), record(&seen, Duration::ZERO));
+    let handled = HandledRecords::default();
+    let mut listening = consumer.listen(Credit::default(), recording_listener(&handled, Duration::ZERO));
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(seen.lock().len(), 2);
+    assert_eq!(handled.lock().len(), 2);
 
-    refuse(&world, &topic, 1, Some(Code::Denied));
-    world.cut(1);
-    let failed = tokio::time::timeout(Duration::from_secs(20), listening.failed()).await.unwrap();
-    assert!(matches!(failed, ConsumeError::Refused { partition: 1, .. }), "{failed:?}");
-    world.with(|state| {
+    set_partition_error(&cluster, &topic, 1, Some(Code::Denied));
+    cluster.disconnect(1);
+    let error = tokio::time::timeout(Duration::from_secs(20), listening.failed()).await.unwrap();
+    assert!(matches!(error, ConsumeError::Refused { partition: 1, .. }), "{error:?}");
+    cluster.with(|state| {
         let group = &state.groups[&group];
         assert_eq!(group.members, [], "the member should have left");
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [1, 1]);
@@ -288,37 +293,40 @@ async fn a_listener_that_fails_leaves_its_group() {
 
 /// A record whose handling fails is not done: the next member gets it.
 #[tokio::test(start_paused = true)]
-async fn a_listener_that_cannot_handle_a_record_ends_before_it() {
+async fn handler_error_stops_listener_without_committing_record() {
     let handle = |delivery: Delivery| std::future::ready(if delivery.offset == 1 { Err("injected") } else { Ok(()) });
-    ends_before_the_second_record(fallible(handle), Duration::ZERO).await;
+    assert_listener_stops_before_second_record(fallible(handle), Duration::ZERO).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_listener_that_panics_leaves_its_group_before_that_record() {
+async fn handler_panic_leaves_group_without_committing_record() {
     let handle = |delivery: Delivery| async move { assert_ne!(delivery.offset, 1, "injected panic") };
-    ends_before_the_second_record(handle, Duration::from_millis(100)).await;
+    assert_listener_stops_before_second_record(handle, Duration::from_millis(100)).await;
 }
 
-async fn ends_before_the_second_record(listener: impl crate::client::consumer::Listener, leaves_within: Duration) {
-    let world = World::new(1);
-    let topic = world.topic("t", 1);
-    world.with(|state| state.append(&topic, 0, &["a", "b", "c"]));
-    let client = world.client().await;
+async fn assert_listener_stops_before_second_record(
+    listener: impl crate::client::consumer::Listener,
+    leave_delay: Duration,
+) {
+    let cluster = FakeCluster::new(1);
+    let topic = cluster.create_topic("t", 1);
+    cluster.with(|state| state.append(&topic, 0, &["a", "b", "c"]));
+    let client = cluster.client().await;
     let group: crate::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
 
-    world.with(|state| {
-        let at = (topic.clone(), state.at(&topic, 0));
+    cluster.with(|state| {
+        let topic_partition = (topic.clone(), state.topic_partition(&topic, 0));
         let group = state.groups.get_mut(&group).unwrap();
-        let assignments = [(group.members[0].clone(), vec![at])].into();
+        let assignments = [(group.members[0].clone(), vec![topic_partition])].into();
         group.assign(assignments);
     });
 
     let mut listening = consumer.listen(Credit::default(), listener);
     assert_eq!(listening.failed().await, ConsumeError::Closed);
-    tokio::time::sleep(leaves_within).await;
-    world.with(|state| {
+    tokio::time::sleep(leave_delay).await;
+    cluster.with(|state| {
         let group = &state.groups[&group];
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [1]);
         assert_eq!(group.members, [], "the member should have left");

@@ -16,22 +16,22 @@ use tokio::time::Instant;
 const COORDINATORS: u64 = 16;
 
 #[test]
-fn a_list_of_groups_says_which_nodes_gave_none() {
+fn list_groups_reports_unreachable_nodes() {
     TestCluster::builder().seed(31).run(|cluster| async move {
         let client = cluster.client().await;
         let builder = client.consumer().start(Position::Earliest);
         let consumer = builder.subscribe("readers".parse().unwrap(), ["orders".parse().unwrap()]).await.unwrap();
-        let found = client.admin().groups().await.unwrap();
-        assert_eq!(found.groups.iter().map(|group| group.group.as_str()).collect::<Vec<_>>(), ["readers"]);
-        assert!(found.missing.is_empty(), "{:?}", found.missing);
+        let listing = client.admin().groups().await.unwrap();
+        assert_eq!(listing.groups.iter().map(|group| group.group.as_str()).collect::<Vec<_>>(), ["readers"]);
+        assert!(listing.missing.is_empty(), "{:?}", listing.missing);
 
         let nodes: Vec<_> = cluster.nodes().collect();
         cluster.kill(nodes[0]);
         // By then the killed node's coordinators have leaders on other nodes.
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let found = client.admin().groups().await.unwrap();
-        assert_eq!(found.groups.len(), 1);
-        assert_eq!(found.missing.keys().copied().collect::<Vec<_>>(), [nodes[0]]);
+        let listing = client.admin().groups().await.unwrap();
+        assert_eq!(listing.groups.len(), 1);
+        assert_eq!(listing.missing.keys().copied().collect::<Vec<_>>(), [nodes[0]]);
 
         cluster.kill(nodes[1]);
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -42,7 +42,7 @@ fn a_list_of_groups_says_which_nodes_gave_none() {
 }
 
 #[test]
-fn a_list_of_groups_says_which_coordinators_are_lost_while_their_nodes_list_others() {
+fn list_groups_reports_lost_coordinators_and_lists_remaining_groups() {
     TestCluster::builder().nodes(5).coordinators(COORDINATORS).seed(37).run(|cluster| async move {
         let client = cluster.client().await;
         let names: Vec<GroupName> = (0..24).map(|n| format!("readers-{n}").parse().unwrap()).collect();
@@ -52,29 +52,29 @@ fn a_list_of_groups_says_which_coordinators_are_lost_while_their_nodes_list_othe
             consumers.push(builder.subscribe(name.clone(), ["orders".parse().unwrap()]).await.unwrap());
         }
 
-        let found = client.admin().groups().await.unwrap();
-        assert_eq!((found.groups.len(), found.homes_missing.len()), (24, 0));
+        let listing = client.admin().groups().await.unwrap();
+        assert_eq!((listing.groups.len(), listing.homes_missing.len()), (24, 0));
 
         let nodes: Vec<_> = cluster.nodes().collect();
         cluster.kill(nodes[0]);
         cluster.kill(nodes[1]);
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let found = client.admin().groups().await.unwrap();
+        let listing = client.admin().groups().await.unwrap();
 
         // A live node may be in `missing` too: it responds with an error if it has lost coordinators and has no groups
         // to list.
-        assert!([nodes[0], nodes[1]].iter().all(|node| found.missing.contains_key(node)), "{:?}", found.missing);
+        assert!([nodes[0], nodes[1]].iter().all(|node| listing.missing.contains_key(node)), "{:?}", listing.missing);
         let is_lost = |name: &GroupName| {
-            found.homes_missing.contains(&(1 + crate::consumer_group::machine::coordinator_of(name, COORDINATORS)))
+            listing.homes_missing.contains(&(1 + crate::consumer_group::machine::coordinator_index(name, COORDINATORS)))
         };
-        assert!(names.iter().any(is_lost), "{:?}", found.homes_missing);
-        assert!(!found.groups.is_empty() && found.groups.iter().all(|group| !is_lost(&group.group)));
+        assert!(names.iter().any(is_lost), "{:?}", listing.homes_missing);
+        assert!(!listing.groups.is_empty() && listing.groups.iter().all(|group| !is_lost(&group.group)));
         drop(consumers);
     });
 }
 
 #[test]
-fn who_changed_a_topic_sees_it_changed() {
+fn admin_reads_its_own_topic_changes() {
     TestCluster::builder().seed(32).run(|cluster| async move {
         let orders: TopicName = "orders".parse().unwrap();
         cluster.client().await.admin().create_topic(NewTopic::new(orders.clone())).await.unwrap();
@@ -86,12 +86,12 @@ fn who_changed_a_topic_sees_it_changed() {
         let mut changed = 0;
         for n in 0..12 {
             let admin = cluster.client().await.admin();
-            let set = vec![("retention.ms".to_owned(), (1_000 + n).to_string())];
-            let asked = set.iter().cloned().map(|(name, value)| (name, Some(value))).collect();
+            let settings = vec![("retention.ms".to_owned(), (1_000 + n).to_string())];
+            let changes = settings.iter().cloned().map(|(name, value)| (name, Some(value))).collect();
             // A change requested of the isolated node does not take effect.
-            if admin.alter_topic(&orders, asked, 0).await.is_ok() {
-                assert_eq!(admin.describe_topic(&orders).await.unwrap().settings, set);
-                assert_eq!(admin.topics().await.unwrap()[0].settings, set);
+            if admin.alter_topic(&orders, changes, 0).await.is_ok() {
+                assert_eq!(admin.describe_topic(&orders).await.unwrap().settings, settings);
+                assert_eq!(admin.topics().await.unwrap()[0].settings, settings);
                 changed += 1;
             }
         }
@@ -100,7 +100,7 @@ fn who_changed_a_topic_sees_it_changed() {
 }
 
 #[test]
-fn partitions_that_another_client_added_are_listed() {
+fn list_offsets_includes_partitions_added_by_another_client() {
     TestCluster::builder().seed(34).run(|cluster| async move {
         let orders: TopicName = "orders".parse().unwrap();
         let client = cluster.client().await;
@@ -117,7 +117,7 @@ fn partitions_that_another_client_added_are_listed() {
 }
 
 #[test]
-fn a_group_is_not_moved_behind_the_end_and_is_told_so_at_once() {
+fn reset_group_past_log_end_fails_immediately() {
     TestCluster::builder().seed(33).run(|cluster| async move {
         let client = cluster.client().await;
         let admin = client.admin();
@@ -131,17 +131,17 @@ fn a_group_is_not_moved_behind_the_end_and_is_told_so_at_once() {
         while consumer.poll(Duration::from_secs(1)).await.unwrap().is_empty() {}
         consumer.close().await.unwrap();
 
-        let begun = Instant::now();
+        let started = Instant::now();
         let error = admin.reset_group(&group, &[], Position::Offset(2)).await.unwrap_err();
         assert_eq!(error.code(), Some(Code::OffsetOutOfRange), "{error}");
         assert!(error.to_string().contains("offset 2 is above the high watermark 1"), "{error}");
-        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+        assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
         assert_eq!(admin.reset_group(&group, &[], Position::Offset(1)).await.unwrap(), [(orders, 0, 1)]);
     });
 }
 
 #[test]
-fn a_reader_above_the_end_is_told_so_and_one_at_the_end_never_is() {
+fn consumer_is_out_of_range_past_log_end_but_never_at_log_end() {
     TestCluster::builder().seed(34).run(|cluster| async move {
         let client = cluster.client().await;
         let orders: TopicName = "orders".parse().unwrap();
@@ -150,17 +150,17 @@ fn a_reader_above_the_end_is_told_so_and_one_at_the_end_never_is() {
         let send = async || producer.send(Record::new(orders.clone(), "one")).await.unwrap().await.unwrap();
         send().await;
 
-        let reader = async |offset| {
+        let consumer_at = async |offset| {
             let builder = client.consumer().out_of_range(OutOfRange::Error);
             builder.assign([(orders.clone(), 0, Position::Offset(offset))]).await.unwrap()
         };
         let minute = Duration::from_secs(60);
-        let said = "orders/0 ends at offset 1, offset 2 is not there yet";
-        assert_eq!(reader(2).await.poll(minute).await.unwrap_err().to_string(), said);
-        let mut listening = reader(2).await.listen(Credit::default(), |_| async {});
-        assert_eq!(listening.failed().await.to_string(), said);
+        let expected = "orders/0 ends at offset 1, offset 2 is not there yet";
+        assert_eq!(consumer_at(2).await.poll(minute).await.unwrap_err().to_string(), expected);
+        let mut listening = consumer_at(2).await.listen(Credit::default(), |_| async {});
+        assert_eq!(listening.failed().await.to_string(), expected);
 
-        let mut at_end = reader(1).await;
+        let mut at_end = consumer_at(1).await;
         for _ in 0..3 {
             let leader = cluster.leader(&orders, 0).await;
             cluster.lose_power(leader);

@@ -3,12 +3,12 @@
 mod closing;
 mod consumer;
 mod credit;
-mod gone;
+mod deleted_topics;
 mod group;
+mod intercepted;
 mod listener;
 mod listing;
 mod nodes;
 mod outcomes;
 mod producer;
-mod reaching;
-mod tapped;
+mod routing;

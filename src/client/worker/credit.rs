@@ -7,49 +7,52 @@ use tokio::sync::watch;
 
 /// Amount of credit: a number of records and a number of bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Room {
+pub(super) struct CreditAmount {
     pub(super) records: usize,
     pub(super) bytes: usize,
 }
 
 /// Credit of one worker. Only its acquirer takes from it, one request at a time, so free credit stays free until the
 /// response arrives.
-pub(super) struct Credit {
-    pub(super) limit: Room,
-    used: watch::Sender<Room>,
+pub(super) struct WorkerCredit {
+    pub(super) limit: CreditAmount,
+    used: watch::Sender<CreditAmount>,
 }
 
 /// Credit that one job holds; dropping the permit frees that credit.
-pub(super) struct Share {
-    of: watch::Sender<Room>,
-    room: Room,
+pub(super) struct CreditPermit {
+    used: watch::Sender<CreditAmount>,
+    amount: CreditAmount,
 }
 
-impl Credit {
-    pub(super) fn new(limit: Room) -> Self {
+impl WorkerCredit {
+    pub(super) fn new(limit: CreditAmount) -> Self {
         Self { limit, used: watch::Sender::default() }
     }
 
     /// Waits until credit for at least one record and one byte is free, and returns all free credit.
-    pub(super) async fn free(&self) -> Room {
-        let Room { records, bytes } = self.limit;
+    pub(super) async fn wait_available(&self) -> CreditAmount {
+        let CreditAmount { records, bytes } = self.limit;
         let mut used = self.used.subscribe();
         let used = used.wait_for(|used| used.records < records && used.bytes < bytes).await;
         let used = *used.expect("`self` should keep the sender alive");
-        Room { records: records - used.records, bytes: bytes - used.bytes }
+        CreditAmount { records: records - used.records, bytes: bytes - used.bytes }
     }
 
     /// Takes the credit for one record of `bytes` bytes that has arrived.
-    pub(super) fn take(&self, bytes: usize) -> Share {
-        let room = Room { records: usize::from(!Bug::JobsTakeNoCredit.is_injected()), bytes };
-        self.used.send_modify(|used| *used = Room { records: used.records + room.records, bytes: used.bytes + bytes });
-        Share { of: self.used.clone(), room }
+    pub(super) fn acquire(&self, bytes: usize) -> CreditPermit {
+        let amount = CreditAmount { records: usize::from(!Bug::JobsTakeNoCredit.is_injected()), bytes };
+        self.used.send_modify(|used| {
+            *used = CreditAmount { records: used.records + amount.records, bytes: used.bytes + bytes }
+        });
+        CreditPermit { used: self.used.clone(), amount }
     }
 }
 
-impl Drop for Share {
+impl Drop for CreditPermit {
     fn drop(&mut self) {
-        let Room { records, bytes } = self.room;
-        self.of.send_modify(|used| *used = Room { records: used.records - records, bytes: used.bytes - bytes });
+        let CreditAmount { records, bytes } = self.amount;
+        self.used
+            .send_modify(|used| *used = CreditAmount { records: used.records - records, bytes: used.bytes - bytes });
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     api::{Code, Refused},
     client::{
         AdminError, ConsumeError, LookupError, RequestError,
-        error::{refusal_advice, refusal_reaction},
+        error::{advice_for_code, reaction_for_code},
     },
     types::{GroupName, TopicName},
 };
@@ -69,14 +69,17 @@ pub enum WorkError {
 
 impl WorkError {
     /// Converts the error of an administrative request.
-    pub(in crate::client) fn asked(error: AdminError) -> Self {
+    pub(in crate::client) fn from_admin_error(error: AdminError) -> Self {
         match error {
             AdminError::Lookup(error) => Self::Lookup(error),
             AdminError::Request(error) => Self::Request(error),
-            AdminError::NoLeader { topic, partition, why } => {
-                Self::Request(RequestError::Unreachable { node: format!("the leader of {topic}/{partition}"), why })
+            AdminError::NoLeader { topic, partition, why: reason } => Self::Request(RequestError::Unreachable {
+                node: format!("the leader of {topic}/{partition}"),
+                why: reason,
+            }),
+            AdminError::Partition { refused: rejection, .. } => {
+                Self::Request(RequestError::Refused { refused: rejection })
             }
-            AdminError::Partition { refused, .. } => Self::Request(RequestError::Refused { refused }),
         }
     }
 
@@ -84,8 +87,8 @@ impl WorkError {
     pub fn code(&self) -> Option<Code> {
         match self {
             Self::Request(error) => error.code(),
-            Self::Refused { refused, .. } => Some(refused.code),
-            Self::Consume(ConsumeError::Refused { refused, .. }) => Some(refused.code),
+            Self::Refused { refused: rejection, .. } => Some(rejection.code),
+            Self::Consume(ConsumeError::Refused { refused: rejection, .. }) => Some(rejection.code),
             Self::Consume(_) => None,
             Self::Lookup(_) | Self::NoQueue { .. } | Self::Lost { .. } | Self::Closed => None,
         }
@@ -98,7 +101,7 @@ impl Advice for WorkError {
             Self::Lookup(error) => error.reaction(),
             Self::Request(error) => error.reaction(),
             Self::Consume(error) => error.reaction(),
-            Self::Refused { refused, .. } => refusal_reaction(refused.code),
+            Self::Refused { refused: rejection, .. } => reaction_for_code(rejection.code),
             Self::NoQueue { .. } | Self::Lost { .. } | Self::Closed => Reaction::Reject,
         }
     }
@@ -108,7 +111,7 @@ impl Advice for WorkError {
             Self::Lookup(error) => error.advice(),
             Self::Request(error) => error.advice(),
             Self::Consume(error) => error.advice(),
-            Self::Refused { refused, .. } => refusal_advice(refused.code).into(),
+            Self::Refused { refused: rejection, .. } => advice_for_code(rejection.code).into(),
             Self::NoQueue { group, topic } => {
                 let topic = topic.as_ref().map_or("TOPIC", |topic| topic.as_str());
                 format!("create it with `highwater topic alter {topic} --set queue.{group}=`, or check its name")
@@ -124,19 +127,19 @@ impl Advice for WorkError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub(super) reason: String,
-    pub(super) is_dead: bool,
+    pub(super) is_permanent: bool,
     pub(super) delay: Option<Duration>,
 }
 
 impl Failure {
     /// Creates a permanent failure: the record goes to the dead-letter topic at once.
     pub fn dead(reason: impl fmt::Display) -> Self {
-        Self { is_dead: true, ..Self::again(reason) }
+        Self { is_permanent: true, ..Self::again(reason) }
     }
 
     /// Creates a retriable failure: the record is redelivered after the queue's backoff.
     pub fn again(reason: impl fmt::Display) -> Self {
-        Self { reason: reason.to_string(), is_dead: false, delay: None }
+        Self { reason: reason.to_string(), is_permanent: false, delay: None }
     }
 
     /// Sets the delay before the record is redelivered, in place of the queue's backoff.
@@ -144,10 +147,10 @@ impl Failure {
         Self { delay: Some(delay), ..self }
     }
 
-    pub(super) fn panicked(panic: &(dyn Any + Send)) -> Self {
-        let words = panic.downcast_ref::<&str>().map(ToString::to_string);
-        let words = words.or_else(|| panic.downcast_ref::<String>().cloned());
-        Self::again(format!("the handler panicked: {}", words.unwrap_or_default()))
+    pub(super) fn from_panic(panic: &(dyn Any + Send)) -> Self {
+        let message = panic.downcast_ref::<&str>().map(ToString::to_string);
+        let message = message.or_else(|| panic.downcast_ref::<String>().cloned());
+        Self::again(format!("the handler panicked: {}", message.unwrap_or_default()))
     }
 }
 

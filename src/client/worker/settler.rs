@@ -4,16 +4,16 @@
 //! A job is a leased record, and its verdict is its outcome: done, failed or returned. Each job holds a part of
 //! the worker's credit, the number of records and bytes that the worker may hold at a time.
 
-use super::{Shared, WorkError, credit::Share};
+use super::{WorkError, WorkerState, credit::CreditPermit};
 use crate::{
     api::{
-        Lease, Message, Refused, Renew, RenewPartition, Settle, SettlePartition, Settled, SettledPartition, Standing,
-        Verdict,
+        Lease, Message, Refused, Renew, RenewPartition, Settle, SettlePartition, SettleResult, Settled,
+        SettledPartition, Verdict,
     },
     client::{
         RequestError,
         cluster::Route,
-        pool::{lock, unexpected},
+        pool::{lock, unexpected_response},
     },
     clock,
     types::{NodeId, TopicPartition},
@@ -34,105 +34,106 @@ use tokio::{
 
 /// Maximum number of verdicts per request: even with the longest failure reasons they fit into the size limit of a
 /// request.
-const RECORDS_MAX: usize = 1_000;
+const VERDICTS_PER_REQUEST_MAX: usize = 1_000;
 /// Delay before a verdict is sent again.
-const PAUSE: Duration = Duration::from_millis(50);
+const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Delay before a renewal that failed is repeated.
-const RENEW_AGAIN: Duration = Duration::from_millis(200);
+const RENEW_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Number of times that a lease is renewed within one lease length.
-pub(super) const RENEWALS: u32 = 3;
+pub(super) const RENEWALS_PER_LEASE: u32 = 3;
 
 /// A verdict on a record, to be sent to its partition.
-pub(super) struct Settling {
+pub(super) struct Settlement {
     pub(super) partition: TopicPartition,
     pub(super) lease: Lease,
     pub(super) verdict: Verdict,
     /// Time after which the verdict is no longer retried; the lease has ended by then anyway.
-    pub(super) until: Instant,
-    pub(super) answer: Option<oneshot::Sender<Result<(), WorkError>>>,
+    pub(super) deadline: Instant,
+    pub(super) result_tx: Option<oneshot::Sender<Result<(), WorkError>>>,
     /// Whether the verdict was sent before, and may have been applied then.
-    pub(super) is_repeated: bool,
+    pub(super) is_retry: bool,
     /// The job's credit, freed once the broker has the verdict.
-    pub(super) _credit: Option<Share>,
+    pub(super) _credit: Option<CreditPermit>,
 }
 
 type Routes = BTreeMap<TopicPartition, Route>;
-type Open = BTreeMap<TopicPartition, Vec<Settling>>;
+type SettlementsByPartition = BTreeMap<TopicPartition, Vec<Settlement>>;
 
-enum Landed {
-    Settled(NodeId, Routes, Open, Result<Settled, RequestError>),
+enum CompletedRequest {
+    Settle(NodeId, Routes, SettlementsByPartition, Result<Settled, RequestError>),
     /// Result of a renewal: the time at which it was sent, its leases, and the response.
-    Renewed(Instant, Vec<(TopicPartition, Vec<Lease>)>, Result<Settled, RequestError>),
+    Renew(Instant, Vec<(TopicPartition, Vec<Lease>)>, Result<Settled, RequestError>),
 }
 
 /// Runs until the worker has no jobs left and all verdicts are sent.
-pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceiver<Settling>) {
-    let mut open = Open::new();
-    let mut is_open = true;
-    let mut flights: FuturesUnordered<BoxFuture<'static, Landed>> = FuturesUnordered::new();
-    let mut busy = BTreeSet::new();
-    let mut came = Vec::new();
+pub(super) async fn run(shared: Arc<WorkerState>, mut settlement_rx: mpsc::UnboundedReceiver<Settlement>) {
+    let mut pending = SettlementsByPartition::new();
+    let mut is_accepting = true;
+    let mut in_flight: FuturesUnordered<BoxFuture<'static, CompletedRequest>> = FuturesUnordered::new();
+    let mut busy_nodes = BTreeSet::new();
+    let mut received = Vec::new();
     let mut renewed_at = clock::now();
-    let mut again_at: Option<Instant> = None;
+    let mut settle_retry_at: Option<Instant> = None;
     // Time at which a failed renewal is retried.
-    let mut retry_at: Option<Instant> = None;
+    let mut renew_retry_at: Option<Instant> = None;
     // Time at which the next lease expires.
-    let mut overdue_at: Option<Instant> = None;
-    let mut shorter = shared.lease_ms.subscribe();
+    let mut next_expiry_at: Option<Instant> = None;
+    let mut lease_changes = shared.lease_ms.subscribe();
 
     loop {
         let now = clock::now();
         if shared.inner.cluster.pool.is_closed() {
-            open.clear();
+            pending.clear();
         }
 
-        again_at = again_at.filter(|at| *at > now);
-        if again_at.is_none() && tell(&shared, &mut open, &mut busy, &flights) {
+        settle_retry_at = settle_retry_at.filter(|at| *at > now);
+        if settle_retry_at.is_none() && send_settlements(&shared, &mut pending, &mut busy_nodes, &in_flight) {
             // Some verdicts are for a partition without a known leader.
-            shared.inner.cluster.ask();
-            again_at = Some(now + PAUSE);
+            shared.inner.cluster.request_refresh();
+            settle_retry_at = Some(now + SETTLE_RETRY_DELAY);
         }
-        if !is_open && open.is_empty() && flights.is_empty() {
+        if !is_accepting && pending.is_empty() && in_flight.is_empty() {
             return;
         }
 
-        let every = Duration::from_millis(*shared.lease_ms.borrow()) / RENEWALS;
-        let renew_at = [retry_at, overdue_at].into_iter().flatten().fold(renewed_at + every, Instant::min);
+        let renew_interval = Duration::from_millis(*shared.lease_ms.borrow()) / RENEWALS_PER_LEASE;
+        let renew_at =
+            [renew_retry_at, next_expiry_at].into_iter().flatten().fold(renewed_at + renew_interval, Instant::min);
         if renew_at <= now {
             renewed_at = now;
-            retry_at = None;
-            overdue_at = shared.end_overdue(now);
-            if !renew(&shared, &flights) {
-                shared.inner.cluster.ask();
-                retry_at = Some(now + RENEW_AGAIN);
+            renew_retry_at = None;
+            next_expiry_at = shared.expire_overdue_leases(now);
+            if !renew_leases(&shared, &in_flight) {
+                shared.inner.cluster.request_refresh();
+                renew_retry_at = Some(now + RENEW_RETRY_DELAY);
             }
             continue;
         }
 
-        let wake_at = again_at.map_or(renew_at, |again_at| again_at.min(renew_at));
+        let wake_at = settle_retry_at.map_or(renew_at, |settle_retry_at| settle_retry_at.min(renew_at));
         tokio::select! {
             biased;
-            Some(landed) = flights.next() => {
-                let is_renewal = matches!(landed, Landed::Renewed(..));
-                match land(&shared, landed, &mut open, &mut busy) {
+            Some(completed) = in_flight.next() => {
+                let is_renewal = matches!(completed, CompletedRequest::Renew(..));
+                match handle_completed_request(&shared, completed, &mut pending, &mut busy_nodes) {
                     true if is_renewal => {
-                        shared.inner.cluster.ask();
-                        retry_at.get_or_insert(clock::now() + RENEW_AGAIN);
+                        shared.inner.cluster.request_refresh();
+                        renew_retry_at.get_or_insert(clock::now() + RENEW_RETRY_DELAY);
                     }
-                    true => again_at = Some(clock::now() + PAUSE),
+                    true => settle_retry_at = Some(clock::now() + SETTLE_RETRY_DELAY),
                     false => {}
                 }
             }
-            count = settles.recv_many(&mut came, RECORDS_MAX), if is_open => {
-                is_open = count > 0;
-                for settling in came.drain(..) {
-                    shared.let_go(settling.partition, &settling.lease);
-                    open.entry(settling.partition).or_default().push(settling);
+            count = settlement_rx.recv_many(&mut received, VERDICTS_PER_REQUEST_MAX), if is_accepting => {
+                is_accepting = count > 0;
+                for settlement in received.drain(..) {
+                    shared.untrack_lease(settlement.partition, &settlement.lease);
+                    pending.entry(settlement.partition).or_default().push(settlement);
                 }
             }
             // A shorter lease was seen: the time of the next renewal is computed again.
-            _ = shorter.changed() => {}
-            () = shared.came_late.notified() => retry_at = Some(clock::now()),
+            _ = lease_changes.changed() => {}
+            () = shared.renewal_needed.notified() => renew_retry_at = Some(clock::now()),
             () = tokio::time::sleep_until(wake_at) => {}
         }
     }
@@ -140,85 +141,86 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
 
 /// Sends waiting verdicts, with at most one request in flight per node. Returns whether some verdict's partition has no
 /// known leader.
-fn tell(
-    shared: &Arc<Shared>,
-    open: &mut Open,
-    busy: &mut BTreeSet<NodeId>,
-    flights: &FuturesUnordered<BoxFuture<'static, Landed>>,
+fn send_settlements(
+    shared: &Arc<WorkerState>,
+    pending: &mut SettlementsByPartition,
+    busy_nodes: &mut BTreeSet<NodeId>,
+    in_flight: &FuturesUnordered<BoxFuture<'static, CompletedRequest>>,
 ) -> bool {
     let now = clock::now();
-    let mut by_node: BTreeMap<NodeId, (Routes, Open)> = BTreeMap::new();
-    let mut is_unled = false;
-    let mut later = Open::new();
+    let mut by_node: BTreeMap<NodeId, (Routes, SettlementsByPartition)> = BTreeMap::new();
+    let mut has_unknown_leader = false;
+    let mut deferred = SettlementsByPartition::new();
 
     // The partition that has waited longest comes first, since a request may not have capacity for all.
-    let mut waiting: Vec<_> = std::mem::take(open).into_iter().collect();
-    waiting.sort_by_key(|(_, settlings)| settlings.first().map(|settling| settling.until));
-    for (partition, mut settlings) in waiting {
-        for late in settlings.extract_if(.., |settling| settling.until <= now) {
-            answer(shared, late, Err(None));
+    let mut waiting: Vec<_> = std::mem::take(pending).into_iter().collect();
+    waiting.sort_by_key(|(_, settlements)| settlements.first().map(|settlement| settlement.deadline));
+    for (partition, mut settlements) in waiting {
+        for expired in settlements.extract_if(.., |settlement| settlement.deadline <= now) {
+            report_result(shared, expired, Err(None));
         }
-        if settlings.is_empty() {
+        if settlements.is_empty() {
             continue;
         }
 
         match shared.inner.cluster.route(partition) {
-            Some(route) if !busy.contains(&route.node) => {
-                let (routes, all) = by_node.entry(route.node).or_default();
+            Some(route) if !busy_nodes.contains(&route.node) => {
+                let (routes, batch) = by_node.entry(route.node).or_default();
                 routes.insert(partition, route);
-                let room = RECORDS_MAX - all.values().map(Vec::len).sum::<usize>();
-                if settlings.len() > room {
-                    later.insert(partition, settlings.split_off(room));
+                let capacity = VERDICTS_PER_REQUEST_MAX - batch.values().map(Vec::len).sum::<usize>();
+                if settlements.len() > capacity {
+                    deferred.insert(partition, settlements.split_off(capacity));
                 }
-                if room > 0 {
-                    all.insert(partition, settlings);
+                if capacity > 0 {
+                    batch.insert(partition, settlements);
                 }
             }
             route => {
-                is_unled |= route.is_none();
-                later.insert(partition, settlings);
+                has_unknown_leader |= route.is_none();
+                deferred.insert(partition, settlements);
             }
         }
     }
-    *open = later;
+    *pending = deferred;
 
-    for (node, (routes, all)) in by_node {
-        let partition = |(partition, settlings): (&TopicPartition, &Vec<Settling>)| SettlePartition {
+    for (node, (routes, batch)) in by_node {
+        let partition = |(partition, settlements): (&TopicPartition, &Vec<Settlement>)| SettlePartition {
             topic: partition.topic,
             partition: partition.partition,
-            settled: settlings.iter().map(|settling| (settling.lease, settling.verdict.clone())).collect(),
+            verdicts: settlements.iter().map(|settlement| (settlement.lease, settlement.verdict.clone())).collect(),
         };
-        let settle = Settle { group: shared.group.clone(), partitions: all.iter().map(partition).collect() };
+        let settle = Settle { group: shared.group.clone(), partitions: batch.iter().map(partition).collect() };
 
         let shared = shared.clone();
-        busy.insert(node);
-        flights.push(Box::pin(async move {
-            let settled =
-                shared.while_leading(node, all.keys().copied().collect(), call(&shared, node, settle.into())).await;
-            Landed::Settled(node, routes, all, settled)
+        busy_nodes.insert(node);
+        in_flight.push(Box::pin(async move {
+            let settled = shared
+                .await_while_leader(node, batch.keys().copied().collect(), call_leader(&shared, node, settle.into()))
+                .await;
+            CompletedRequest::Settle(node, routes, batch, settled)
         }));
     }
 
-    is_unled
+    has_unknown_leader
 }
 
-async fn call(shared: &Shared, node: NodeId, message: Message) -> Result<Settled, RequestError> {
+async fn call_leader(shared: &WorkerState, node: NodeId, message: Message) -> Result<Settled, RequestError> {
     match shared.inner.cluster.call(node, message, shared.inner.request_timeout).await?.message {
         Message::Settled(settled) => Ok(settled),
-        other => Err(unexpected(&format!("node {node}"), "Settle", &other)),
+        other => Err(unexpected_response(&format!("node {node}"), "Settle", &other)),
     }
 }
 
 /// Renews all leases, and returns whether a leader is known for each.
-fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Landed>>) -> bool {
-    let sent = clock::now();
-    let mut is_led = true;
+fn renew_leases(shared: &Arc<WorkerState>, in_flight: &FuturesUnordered<BoxFuture<'static, CompletedRequest>>) -> bool {
+    let sent_at = clock::now();
+    let mut all_leaders_known = true;
     let mut by_node: BTreeMap<NodeId, BTreeMap<TopicPartition, Vec<Lease>>> = BTreeMap::new();
-    for ((partition, _), held) in &*lock(&shared.held) {
+    for ((partition, _), held) in &*lock(&shared.leases) {
         if let Some(route) = shared.inner.cluster.route(*partition) {
             by_node.entry(route.node).or_default().entry(*partition).or_default().push(held.lease);
         } else {
-            is_led = false;
+            all_leaders_known = false;
         }
     }
 
@@ -228,88 +230,97 @@ fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Lan
             partition: partition.partition,
             leases: leases.clone(),
         };
-        let renew = Renew { group: shared.group.clone(), partitions: held.iter().map(partition).collect() };
+        let request = Renew { group: shared.group.clone(), partitions: held.iter().map(partition).collect() };
 
         let shared = shared.clone();
-        flights.push(Box::pin(async move {
-            let renewed =
-                shared.while_leading(node, held.keys().copied().collect(), call(&shared, node, renew.into())).await;
-            Landed::Renewed(sent, held.into_iter().collect(), renewed)
+        in_flight.push(Box::pin(async move {
+            let renewed = shared
+                .await_while_leader(node, held.keys().copied().collect(), call_leader(&shared, node, request.into()))
+                .await;
+            CompletedRequest::Renew(sent_at, held.into_iter().collect(), renewed)
         }));
     }
 
-    is_led
+    all_leaders_known
 }
 
 /// Applies the response to a `Settle` or `Renew` request. Returns whether any part of the request has to be sent again.
-fn land(shared: &Shared, landed: Landed, open: &mut Open, busy: &mut BTreeSet<NodeId>) -> bool {
-    let mut is_again = false;
-    match landed {
-        Landed::Renewed(sent, held, Ok(renewed)) => {
-            for ((partition, leases), said) in held.into_iter().zip(renewed.partitions) {
-                is_again |= said.refused.is_some_and(|refused| refused.code.is_retriable());
-                for (lease, standing) in leases.iter().zip(said.standing) {
-                    match standing {
-                        Standing::Done => shared.renewed(partition, lease, sent),
-                        Standing::Lost => shared.let_go(partition, lease),
-                        Standing::Before => {}
+fn handle_completed_request(
+    shared: &WorkerState,
+    completed: CompletedRequest,
+    pending: &mut SettlementsByPartition,
+    busy_nodes: &mut BTreeSet<NodeId>,
+) -> bool {
+    let mut needs_retry = false;
+    match completed {
+        CompletedRequest::Renew(sent_at, held, Ok(renewed)) => {
+            for ((partition, leases), response) in held.into_iter().zip(renewed.partitions) {
+                needs_retry |= response.error.is_some_and(|rejection| rejection.code.is_retriable());
+                for (lease, result) in leases.iter().zip(response.results) {
+                    match result {
+                        SettleResult::Applied => shared.record_renewal(partition, lease, sent_at),
+                        SettleResult::LeaseLost => shared.untrack_lease(partition, lease),
+                        SettleResult::AlreadySettled => {}
                     }
                 }
             }
         }
-        Landed::Renewed(.., Err(error)) => is_again = error != RequestError::Closed,
-        Landed::Settled(node, routes, all, settled) => {
-            busy.remove(&node);
-            let said = settled.map(|settled| settled.partitions).unwrap_or_default();
-            let mut said = said.into_iter();
+        CompletedRequest::Renew(.., Err(error)) => needs_retry = error != RequestError::Closed,
+        CompletedRequest::Settle(node, routes, batch, settled) => {
+            busy_nodes.remove(&node);
+            let response = settled.map(|settled| settled.partitions).unwrap_or_default();
+            let mut response = response.into_iter();
 
-            for (partition, settlings) in all {
-                match said.next() {
-                    Some(SettledPartition { refused: None, standing }) if standing.len() == settlings.len() => {
-                        for (settling, standing) in settlings.into_iter().zip(standing) {
-                            answer(shared, settling, Ok(standing));
+            for (partition, settlements) in batch {
+                match response.next() {
+                    Some(SettledPartition { error: None, results: result }) if result.len() == settlements.len() => {
+                        for (settlement, result) in settlements.into_iter().zip(result) {
+                            report_result(shared, settlement, Ok(result));
                         }
                     }
-                    Some(SettledPartition { refused: Some(refused), .. }) if !passes(&refused) => {
-                        for settling in settlings {
-                            answer(shared, settling, Err(Some(refused.clone())));
+                    Some(SettledPartition { error: Some(rejection), .. }) if !is_transient(&rejection) => {
+                        for settlement in settlements {
+                            report_result(shared, settlement, Err(Some(rejection.clone())));
                         }
                     }
-                    said => {
-                        is_again = true;
-                        if let Some((refused, route)) = said.and_then(|it| it.refused).zip(routes.get(&partition)) {
-                            shared.inner.cluster.refused(partition, *route, &refused);
+                    response => {
+                        needs_retry = true;
+                        if let Some((rejection, route)) = response.and_then(|it| it.error).zip(routes.get(&partition)) {
+                            shared.inner.cluster.handle_rejection(partition, *route, &rejection);
                         }
-                        let repeated = settlings.into_iter().map(|settling| Settling { is_repeated: true, ..settling });
-                        open.entry(partition).or_default().splice(0..0, repeated);
+                        let retries =
+                            settlements.into_iter().map(|settlement| Settlement { is_retry: true, ..settlement });
+                        pending.entry(partition).or_default().splice(0..0, retries);
                     }
                 }
             }
         }
     }
 
-    is_again
+    needs_retry
 }
 
 /// Whether a rejected request may succeed later, or at another node.
-fn passes(refused: &Refused) -> bool {
+fn is_transient(rejection: &Refused) -> bool {
     use crate::api::Code;
-    refused.code.is_retriable() || matches!(refused.code, Code::UnknownGroup | Code::Offline)
+    rejection.code.is_retriable() || matches!(rejection.code, Code::UnknownGroup | Code::Offline)
 }
 
 /// Reports the result of a verdict to its job. `result` is the leader's result for the record or its rejection;
 /// `Err(None)` means that the verdict timed out.
-fn answer(shared: &Shared, settling: Settling, standing: Result<Standing, Option<Refused>>) {
-    let Some(answer) = settling.answer else { return };
-    let topic = shared.topics.iter().find(|topic| topic.id == settling.partition.topic);
+fn report_result(shared: &WorkerState, settlement: Settlement, result: Result<SettleResult, Option<Refused>>) {
+    let Some(result_tx) = settlement.result_tx else { return };
+    let topic = shared.topics.iter().find(|topic| topic.id == settlement.partition.topic);
     let topic = topic.expect("job should belong to one of the worker's topics").name.clone();
-    let partition = settling.partition.partition;
-    let offset = settling.lease.first;
+    let partition = settlement.partition.partition;
+    let offset = settlement.lease.first;
 
-    let _ = answer.send(match standing {
-        Ok(Standing::Done) => Ok(()),
-        Ok(Standing::Before) if settling.is_repeated => Ok(()),
-        Err(Some(refused)) => Err(WorkError::Refused { topic, partition, refused }),
-        Ok(Standing::Lost | Standing::Before) | Err(None) => Err(WorkError::Lost { topic, partition, offset }),
+    let _ = result_tx.send(match result {
+        Ok(SettleResult::Applied) => Ok(()),
+        Ok(SettleResult::AlreadySettled) if settlement.is_retry => Ok(()),
+        Err(Some(rejection)) => Err(WorkError::Refused { topic, partition, refused: rejection }),
+        Ok(SettleResult::LeaseLost | SettleResult::AlreadySettled) | Err(None) => {
+            Err(WorkError::Lost { topic, partition, offset })
+        }
     });
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     api::{self, Refused},
-    consumer_group::handle::{AnswerSlot, CommittedOffset},
+    consumer_group::handle::{CommittedOffset, ResponseSlot},
     types::{GroupName, TopicPartition},
 };
 use bytes::Bytes;
@@ -10,43 +10,45 @@ use std::time::Duration;
 
 /// The channel for the response to a member's request. The outer error is the coordinator's rejection, the inner one a
 /// protocol error.
-pub(in crate::consumer_group) type Reply<T> = AnswerSlot<Result<T, Wrong>>;
+pub(in crate::consumer_group) type Responder<T> = ResponseSlot<Result<T, GroupError>>;
 
 /// A request to a coordinator's replica on this node.
 #[derive(Debug)]
 pub(in crate::consumer_group) enum Request {
-    Join(Join, Reply<Joined>),
-    Sync(Sync, Reply<Synced>),
-    Heartbeat(Who, Reply<()>),
-    Leave(GroupName, Vec<(String, Option<String>)>, AnswerSlot<Vec<Result<(), Wrong>>>),
-    Commit(Who, Vec<api::CommitOffset>, Reply<api::Committed>),
+    Join(JoinRequest, Responder<JoinResponse>),
+    Sync(SyncRequest, Responder<SyncResponse>),
+    Heartbeat(MemberIdentity, Responder<()>),
+    Leave(GroupName, Vec<(String, Option<String>)>, ResponseSlot<Vec<Result<(), GroupError>>>),
+    Commit(MemberIdentity, Vec<api::CommitOffset>, Responder<api::Committed>),
     /// Deletes committed offsets; allowed whenever the sender may commit.
-    Uncommit(Who, Vec<TopicPartition>, Reply<api::Committed>),
+    DeleteOffsets(MemberIdentity, Vec<TopicPartition>, Responder<api::Committed>),
     /// Requests all committed offsets of a group.
-    Offsets(GroupName, AnswerSlot<Vec<CommittedOffset>>),
-    Describe(GroupName, AnswerSlot<Option<Description>>),
-    Overview(AnswerSlot<Vec<Overview>>),
+    FetchOffsets(GroupName, ResponseSlot<Vec<CommittedOffset>>),
+    Describe(GroupName, ResponseSlot<Option<GroupDescription>>),
+    ListGroups(ResponseSlot<Vec<GroupOverview>>),
 }
 
 impl Request {
     /// Fails the request with `error`, without carrying it out.
-    pub(in crate::consumer_group) fn refuse(self, why: &Refused) {
+    pub(in crate::consumer_group) fn reject(self, error: &Refused) {
         match self {
-            Self::Join(_, reply) => reply.answer(Err(why.clone())),
-            Self::Sync(_, reply) => reply.answer(Err(why.clone())),
-            Self::Heartbeat(_, reply) => reply.answer(Err(why.clone())),
-            Self::Leave(_, _, reply) => reply.answer(Err(why.clone())),
-            Self::Commit(_, _, reply) | Self::Uncommit(_, _, reply) => reply.answer(Err(why.clone())),
-            Self::Offsets(_, reply) => reply.answer(Err(why.clone())),
-            Self::Describe(_, reply) => reply.answer(Err(why.clone())),
-            Self::Overview(reply) => reply.answer(Err(why.clone())),
+            Self::Join(_, responder) => responder.respond(Err(error.clone())),
+            Self::Sync(_, responder) => responder.respond(Err(error.clone())),
+            Self::Heartbeat(_, responder) => responder.respond(Err(error.clone())),
+            Self::Leave(_, _, responder) => responder.respond(Err(error.clone())),
+            Self::Commit(_, _, responder) | Self::DeleteOffsets(_, _, responder) => {
+                responder.respond(Err(error.clone()))
+            }
+            Self::FetchOffsets(_, responder) => responder.respond(Err(error.clone())),
+            Self::Describe(_, responder) => responder.respond(Err(error.clone())),
+            Self::ListGroups(responder) => responder.respond(Err(error.clone())),
         }
     }
 }
 
 /// An error of the classic group protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wrong {
+pub enum GroupError {
     /// The member must rejoin with this id.
     MemberIdRequired(String),
     /// The group does not know the member (any more).
@@ -54,63 +56,64 @@ pub enum Wrong {
     /// The request names a generation other than the group's current one.
     IllegalGeneration,
     /// The group is rebalancing: the member must join again.
-    Rebalancing,
+    RebalanceInProgress,
     /// The members have no assignment protocol in common, or the group has members that speak Highwater's native
     /// protocol.
     InconsistentProtocol,
     /// Another member has taken over this static member's instance id.
     FencedInstance,
     /// The session timeout is too short or too long.
-    SessionTimeout,
+    InvalidSessionTimeout,
     /// The group or its coordinator has no capacity for more members or assignments.
-    Full,
+    CapacityExceeded,
 }
 
 /// A request to join a group, or to rebalance it.
 #[derive(Clone, Debug)]
-pub struct Join {
+pub struct JoinRequest {
     /// The consumer group.
     pub group: GroupName,
     /// The member's id; empty when it has none.
     pub member: String,
     /// An unused member id, which the member gets if it has none.
-    pub fresh: String,
+    pub new_member_id: String,
     /// The instance id of a static member, which survives restarts.
-    pub instance: Option<String>,
+    pub instance_id: Option<String>,
     /// The id that the Kafka client gives itself (`client.id`).
-    pub client: String,
+    pub client_id: String,
     /// The client's host.
-    pub host: String,
+    pub client_host: String,
     /// The session timeout.
-    pub session: Duration,
+    pub session_timeout: Duration,
     /// The time that the member may take to rejoin in a rebalance.
-    pub rebalance: Duration,
+    pub rebalance_timeout: Duration,
     /// The protocol type, such as `consumer`.
-    pub kind: String,
+    pub protocol_type: String,
     /// The supported assignment protocols in order of preference, each with the member's metadata.
     pub protocols: Vec<(String, Bytes)>,
     /// Whether a new member must repeat its join with the id it is given (KIP-394), so that a lost reply leaves no
     /// phantom member.
-    pub is_asked_twice: bool,
+    pub requires_member_id: bool,
     /// Whether the client, if it is the group's leader, can be told to skip computing an assignment because the group
     /// has one (KIP-814).
-    pub may_skip: bool,
+    pub can_skip_assignment: bool,
 }
 
-impl Join {
-    pub(super) fn bytes(&self) -> usize {
-        let named = self.fresh.len() + self.client.len() + self.instance.as_ref().map_or(0, String::len);
-        named + self.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum::<usize>()
+impl JoinRequest {
+    pub(super) fn size_bytes(&self) -> usize {
+        let id_bytes =
+            self.new_member_id.len() + self.client_id.len() + self.instance_id.as_ref().map_or(0, String::len);
+        id_bytes + self.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum::<usize>()
     }
 }
 
 /// The response to a join: the generation as one member sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Joined {
+pub struct JoinResponse {
     /// The generation's number.
     pub generation: i32,
     /// The protocol type.
-    pub kind: String,
+    pub protocol_type: String,
     /// The chosen assignment protocol.
     pub protocol: String,
     /// The id of the group's leader: the member that assigns partitions.
@@ -125,24 +128,24 @@ pub struct Joined {
 
 /// The identity that a member states in a request.
 #[derive(Clone, Debug)]
-pub struct Who {
+pub struct MemberIdentity {
     /// The consumer group.
     pub group: GroupName,
     /// The member's id.
     pub member: String,
     /// The instance id of a static member.
-    pub instance: Option<String>,
+    pub instance_id: Option<String>,
     /// The generation that the member knows; −1 if it knows none.
     pub generation: i32,
 }
 
 /// A member's request for its assignment; the group leader's request carries the assignments of all members.
 #[derive(Clone, Debug)]
-pub struct Sync {
+pub struct SyncRequest {
     /// The requesting member.
-    pub who: Who,
+    pub identity: MemberIdentity,
     /// The protocol type that the member expects.
-    pub kind: Option<String>,
+    pub protocol_type: Option<String>,
     /// The assignment protocol that the member expects.
     pub protocol: Option<String>,
     /// The assignments by member id; only the group's leader sends any.
@@ -151,9 +154,9 @@ pub struct Sync {
 
 /// The response to a sync: the member's assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Synced {
+pub struct SyncResponse {
     /// The protocol type.
-    pub kind: String,
+    pub protocol_type: String,
     /// The assignment protocol.
     pub protocol: String,
     /// The member's assignment, as the leader encoded it.
@@ -162,28 +165,28 @@ pub struct Synced {
 
 /// The description of a group and its members, as Kafka's `DescribeGroups` returns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Description {
+pub struct GroupDescription {
     /// The group's state, by Kafka's name for it.
     pub state: &'static str,
     /// The protocol type.
-    pub kind: String,
+    pub protocol_type: String,
     /// The assignment protocol.
     pub protocol: String,
     /// The group's members.
-    pub members: Vec<Member>,
+    pub members: Vec<MemberDescription>,
 }
 
-/// A member of a [`Description`].
+/// A member of a [`GroupDescription`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Member {
+pub struct MemberDescription {
     /// The member's id.
     pub id: String,
     /// The instance id of a static member.
-    pub instance: Option<String>,
+    pub instance_id: Option<String>,
     /// The id that the member's Kafka client gives itself (`client.id`).
-    pub client: String,
+    pub client_id: String,
     /// The client's host.
-    pub host: String,
+    pub client_host: String,
     /// The member's metadata for the chosen assignment protocol; for a consumer, its subscription.
     pub metadata: Bytes,
     /// The member's assignment, as the group's leader encoded it.
@@ -192,20 +195,20 @@ pub struct Member {
 
 /// An entry in a listing of groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Overview {
+pub struct GroupOverview {
     /// The consumer group.
     pub group: GroupName,
     /// The group's state, by Kafka's name for it.
     pub state: &'static str,
     /// The protocol type.
-    pub kind: String,
+    pub protocol_type: String,
     /// The current number of members.
-    pub members: usize,
+    pub member_count: usize,
 }
 
 /// Parses the subscribed topics from a consumer's protocol metadata, where every version has them first. Returns `None`
 /// for metadata of another shape, which is not an error: only the members need to understand their metadata.
-pub fn subscribed(metadata: &[u8]) -> Option<Vec<&str>> {
+pub fn parse_subscription(metadata: &[u8]) -> Option<Vec<&str>> {
     let (_version, rest) = metadata.split_first_chunk::<2>()?;
     let (count, mut rest) = rest.split_first_chunk::<4>()?;
     let mut topics = Vec::new();

@@ -25,11 +25,14 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-pub use messages::{Description, Join, Joined, Member, Overview, Sync, Synced, Who, Wrong, subscribed};
-pub(super) use messages::{Reply, Request};
+pub use messages::{
+    GroupDescription, GroupError, GroupOverview, JoinRequest, JoinResponse, MemberDescription, MemberIdentity,
+    SyncRequest, SyncResponse, parse_subscription,
+};
+pub(super) use messages::{Request, Responder};
 
 use crate::{limits, types::GroupName};
-use group::Group;
+use group::ClassicGroup;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -38,93 +41,94 @@ use tokio::time::Instant;
 
 /// Limit on the bytes of subscriptions and assignments that a coordinator keeps for the members of all its classic
 /// groups.
-const BYTES_MAX: usize = 64 << 20;
+const MEMBER_DATA_BYTES_MAX: usize = 64 << 20;
 
 /// A coordinator's groups that have members of the classic protocol.
 #[derive(Default)]
-pub(super) struct Classic {
-    groups: BTreeMap<GroupName, Group>,
+pub(super) struct ClassicGroups {
+    groups: BTreeMap<GroupName, ClassicGroup>,
     /// Each group's next deadline.
-    due: BTreeSet<(Instant, GroupName)>,
-    bytes: usize,
+    deadlines: BTreeSet<(Instant, GroupName)>,
+    total_bytes: usize,
     /// Groups that have lost their last member since the last call to `take_emptied`.
-    emptied: Vec<GroupName>,
-    store: store::Store,
+    emptied_groups: Vec<GroupName>,
+    store: store::RosterSync,
 }
 
-impl Classic {
+impl ClassicGroups {
     /// Returns the number of a group's members, including those that were given an id and have not joined with it yet.
-    pub(super) fn members(&self, group: &GroupName) -> usize {
-        self.groups.get(group).map_or(0, Group::len)
+    pub(super) fn member_count(&self, group: &GroupName) -> usize {
+        self.groups.get(group).map_or(0, ClassicGroup::member_count)
     }
 
     /// Returns the number of groups and the total number of members.
-    pub(super) fn count(&self) -> (usize, usize) {
-        (self.groups.len(), self.groups.values().map(Group::len).sum())
+    pub(super) fn group_and_member_counts(&self) -> (usize, usize) {
+        (self.groups.len(), self.groups.values().map(ClassicGroup::member_count).sum())
     }
 
     /// Takes the groups that have lost their last member since the previous call.
     pub(super) fn take_emptied(&mut self) -> Vec<GroupName> {
-        std::mem::take(&mut self.emptied)
+        std::mem::take(&mut self.emptied_groups)
     }
 
     /// Returns the next time at which [`tick`](Self::tick) or [`rosters_to_store`](Self::rosters_to_store) must be
     /// called.
-    pub(super) fn next_due(&self) -> Option<Instant> {
-        self.due.first().map(|(at, _)| *at).into_iter().chain(self.store.paused_until).min()
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline).into_iter().chain(self.store.paused_until).min()
     }
 
     /// Handles deadlines: expires timed-out members and advances groups whose wait is over.
     pub(super) fn tick(&mut self, now: Instant) {
-        while let Some((_, name)) = self.due.first().filter(|(at, _)| *at <= now).cloned() {
-            self.with(&name, now, |group| group.expire(now));
+        while let Some((_, name)) = self.deadlines.first().filter(|(deadline, _)| *deadline <= now).cloned() {
+            self.update_group(&name, now, |group| group.expire_members(now));
         }
     }
 
     /// Restarts every member's session timer at `now`, after a period in which the coordinator could not receive
     /// heartbeats.
-    pub(super) fn hear_all(&mut self, now: Instant) {
+    pub(super) fn restart_session_timers(&mut self, now: Instant) {
         let names: Vec<_> = self.groups.keys().cloned().collect();
         for name in &names {
-            self.with(name, now, |group| group.hear_all(now));
+            self.update_group(name, now, |group| group.restart_session_timers(now));
         }
     }
 
-    pub(super) fn join(&mut self, join: Join, now: Instant, reply: Reply<Joined>) {
+    pub(super) fn join(&mut self, join: JoinRequest, now: Instant, responder: Responder<JoinResponse>) {
         let name = join.group.clone();
-        let bytes = join.bytes();
+        let bytes = join.size_bytes();
         let is_new = !self.groups.contains_key(&name);
-        if bytes + self.bytes > BYTES_MAX
+        if bytes + self.total_bytes > MEMBER_DATA_BYTES_MAX
             || (is_new && self.groups.len() >= limits::GROUPS_PER_COORDINATOR_MAX as usize)
         {
-            return reply.answer(Ok(Err(Wrong::Full)));
+            return responder.respond(Ok(Err(GroupError::CapacityExceeded)));
         }
 
         if is_new {
             if !join.member.is_empty() {
-                return reply.answer(Ok(Err(Wrong::UnknownMember)));
+                return responder.respond(Ok(Err(GroupError::UnknownMember)));
             }
-            self.groups.insert(name.clone(), Group::new(now));
+            self.groups.insert(name.clone(), ClassicGroup::new(now));
         }
 
-        self.with(&name, now, |group| group.join(join, now, reply));
+        self.update_group(&name, now, |group| group.join(join, now, responder));
     }
 
-    pub(super) fn sync(&mut self, sync: Sync, now: Instant, reply: Reply<Synced>) {
-        let name = sync.who.group.clone();
+    pub(super) fn sync(&mut self, sync: SyncRequest, now: Instant, responder: Responder<SyncResponse>) {
+        let name = sync.identity.group.clone();
         let bytes: usize = sync.assignments.iter().map(|(_, assignment)| assignment.len()).sum();
-        if bytes + self.bytes > BYTES_MAX {
-            return reply.answer(Ok(Err(Wrong::Full)));
+        if bytes + self.total_bytes > MEMBER_DATA_BYTES_MAX {
+            return responder.respond(Ok(Err(GroupError::CapacityExceeded)));
         }
 
         match self.groups.contains_key(&name) {
-            true => _ = self.with(&name, now, |group| group.sync(sync, now, reply)),
-            false => reply.answer(Ok(Err(Wrong::UnknownMember))),
+            true => _ = self.update_group(&name, now, |group| group.sync(sync, now, responder)),
+            false => responder.respond(Ok(Err(GroupError::UnknownMember))),
         }
     }
 
-    pub(super) fn heartbeat(&mut self, who: &Who, now: Instant) -> Result<(), Wrong> {
-        self.with(&who.group, now, |group| group.heartbeat(who, now)).unwrap_or(Err(Wrong::UnknownMember))
+    pub(super) fn heartbeat(&mut self, identity: &MemberIdentity, now: Instant) -> Result<(), GroupError> {
+        self.update_group(&identity.group, now, |group| group.heartbeat(identity, now))
+            .unwrap_or(Err(GroupError::UnknownMember))
     }
 
     /// Removes members, each named by its member id or its instance id, and returns a result for each.
@@ -133,75 +137,80 @@ impl Classic {
         name: &GroupName,
         members: &[(String, Option<String>)],
         now: Instant,
-    ) -> Vec<Result<(), Wrong>> {
-        let left = self.with(name, now, |group| {
+    ) -> Vec<Result<(), GroupError>> {
+        let results = self.update_group(name, now, |group| {
             members.iter().map(|(member, instance)| group.leave(member, instance.as_deref(), now)).collect()
         });
-        left.unwrap_or_else(|| members.iter().map(|_| Err(Wrong::UnknownMember)).collect())
+        results.unwrap_or_else(|| members.iter().map(|_| Err(GroupError::UnknownMember)).collect())
     }
 
     /// Checks that the sender may commit offsets now. A client that is not a member may commit only while the group has
     /// no members.
-    pub(super) fn commit(&mut self, who: &Who, now: Instant) -> Result<(), Wrong> {
-        let is_outside = who.generation < 0 && who.member.is_empty() && who.instance.is_none();
-        match self.with(&who.group, now, |group| group.commit(who, is_outside, now)) {
+    pub(super) fn validate_commit(&mut self, identity: &MemberIdentity, now: Instant) -> Result<(), GroupError> {
+        let is_non_member = identity.generation < 0 && identity.member.is_empty() && identity.instance_id.is_none();
+        match self.update_group(&identity.group, now, |group| group.validate_commit(identity, is_non_member, now)) {
             Some(allowed) => allowed,
-            None if is_outside || who.generation < 0 => Ok(()),
-            None => Err(Wrong::UnknownMember),
+            None if is_non_member || identity.generation < 0 => Ok(()),
+            None => Err(GroupError::UnknownMember),
         }
     }
 
     /// Whether a member of the group subscribes to one of the topics, or has a subscription that cannot be parsed.
-    pub(super) fn may_read(&self, name: &GroupName, topics: &BTreeSet<&str>) -> bool {
-        self.groups.get(name).is_some_and(|group| group.may_read(topics))
+    pub(super) fn may_subscribe_to(&self, name: &GroupName, topics: &BTreeSet<&str>) -> bool {
+        self.groups.get(name).is_some_and(|group| group.may_subscribe_to(topics))
     }
 
-    pub(super) fn describe(&self, name: &GroupName) -> Option<Description> {
-        self.groups.get(name).map(Group::describe)
+    pub(super) fn describe(&self, name: &GroupName) -> Option<GroupDescription> {
+        self.groups.get(name).map(ClassicGroup::describe)
     }
 
-    pub(super) fn overview(&self) -> impl Iterator<Item = Overview> {
+    pub(super) fn overview(&self) -> impl Iterator<Item = GroupOverview> {
         self.groups.iter().map(|(name, group)| group.overview(name))
     }
 
     /// Drops a group's classic members because it has native ones, with which they cannot share partitions.
-    pub(super) fn dismiss(&mut self, name: &GroupName) {
+    pub(super) fn evict_group(&mut self, name: &GroupName) {
         if let Some(group) = self.groups.remove(name) {
-            self.bytes -= group.bytes();
-            group.due().into_iter().for_each(|at| _ = self.due.remove(&(at, name.clone())));
-            group.dismiss();
-            self.store.changed.insert(name.clone());
+            self.total_bytes -= group.size_bytes();
+            group.next_deadline().into_iter().for_each(|deadline| _ = self.deadlines.remove(&(deadline, name.clone())));
+            group.reject_pending_requests();
+            self.store.dirty_groups.insert(name.clone());
         }
     }
 
     /// Runs `change` on a group, then updates its deadline and the byte count. A group left without members is removed.
-    fn with<T>(&mut self, name: &GroupName, now: Instant, change: impl FnOnce(&mut Group) -> T) -> Option<T> {
+    fn update_group<T>(
+        &mut self,
+        name: &GroupName,
+        now: Instant,
+        change: impl FnOnce(&mut ClassicGroup) -> T,
+    ) -> Option<T> {
         let group = self.groups.get_mut(name)?;
-        let bytes = group.bytes();
-        let before = group.due();
-        let had_members = group.len() > 0;
+        let bytes = group.size_bytes();
+        let old_deadline = group.next_deadline();
+        let had_members = group.member_count() > 0;
 
-        let done = change(group);
-        group.go_on(now);
+        let result = change(group);
+        group.try_complete_join(now);
 
-        self.bytes = self.bytes - bytes + group.bytes();
-        let after = group.due().filter(|_| group.len() > 0);
-        if before != after {
-            before.into_iter().for_each(|at| _ = self.due.remove(&(at, name.clone())));
-            after.into_iter().for_each(|at| _ = self.due.insert((at, name.clone())));
+        self.total_bytes = self.total_bytes - bytes + group.size_bytes();
+        let new_deadline = group.next_deadline().filter(|_| group.member_count() > 0);
+        if old_deadline != new_deadline {
+            old_deadline.into_iter().for_each(|deadline| _ = self.deadlines.remove(&(deadline, name.clone())));
+            new_deadline.into_iter().for_each(|deadline| _ = self.deadlines.insert((deadline, name.clone())));
         }
 
-        if group.awaits_store() || (had_members && group.len() == 0) {
-            self.store.changed.insert(name.clone());
+        if group.needs_store() || (had_members && group.member_count() == 0) {
+            self.store.dirty_groups.insert(name.clone());
         }
-        if group.len() == 0 {
+        if group.member_count() == 0 {
             self.groups.remove(name);
-            self.emptied.extend(had_members.then(|| name.clone()));
+            self.emptied_groups.extend(had_members.then(|| name.clone()));
         }
 
-        Some(done)
+        Some(result)
     }
 }
 
 /// Initial rebalance delay: the time that a group's first members wait for more, counted from each arrival.
-const GATHER: Duration = Duration::from_millis(500);
+const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(500);

@@ -4,7 +4,7 @@
 //! A roster is not stored if it is too large, or if the cluster's *feature level* (which says what commands all nodes
 //! understand) is too low. The group then has none, and its members join again when the coordinator gets a new leader.
 
-use super::{BYTES_MAX, Classic, Group};
+use super::{ClassicGroup, ClassicGroups, MEMBER_DATA_BYTES_MAX};
 use crate::{
     consumer_group::machine::{CoordinatorMachine, Roster, StoreRoster},
     limits,
@@ -18,19 +18,19 @@ use tokio::time::Instant;
 const ROSTER_BYTES_MAX: usize = limits::BATCH_BYTES_MAX as usize;
 
 #[derive(Default)]
-pub(super) struct Store {
+pub(super) struct RosterSync {
     is_restored: bool,
     /// The cluster's feature level when rosters were last checked.
-    level: u32,
+    feature_level: u32,
     /// Groups that may differ from their rosters.
-    pub(super) changed: BTreeSet<GroupName>,
+    pub(super) dirty_groups: BTreeSet<GroupName>,
     /// Groups with a roster proposal in flight; a group has at most one such proposal at a time.
-    proposed: BTreeSet<GroupName>,
+    in_flight: BTreeSet<GroupName>,
     /// The time until which no roster is proposed, after a failed proposal.
     pub(super) paused_until: Option<Instant>,
 }
 
-impl Classic {
+impl ClassicGroups {
     /// Rebuilds the groups from the stored rosters, on the first call only. The leader must have applied all entries of
     /// earlier terms.
     pub(in crate::consumer_group) fn restore(&mut self, machine: &CoordinatorMachine, now: Instant) {
@@ -39,10 +39,10 @@ impl Classic {
         }
 
         for (name, roster) in machine.rosters() {
-            self.groups.insert(name.clone(), Group::new(now));
-            self.with(name, now, |group| group.restore(roster.clone(), now));
+            self.groups.insert(name.clone(), ClassicGroup::new(now));
+            self.update_group(name, now, |group| group.restore(roster.clone(), now));
             if machine.group(name).is_some_and(|group| !group.members().is_empty()) {
-                self.dismiss(name);
+                self.evict_group(name);
             }
         }
     }
@@ -52,11 +52,11 @@ impl Classic {
     pub(in crate::consumer_group) fn rosters_to_store(
         &mut self,
         machine: &CoordinatorMachine,
-        level: u32,
+        feature_level: u32,
         now: Instant,
     ) -> Vec<StoreRoster> {
-        if std::mem::replace(&mut self.store.level, level) < level {
-            self.store.changed.extend(self.groups.keys().cloned());
+        if std::mem::replace(&mut self.store.feature_level, feature_level) < feature_level {
+            self.store.dirty_groups.extend(self.groups.keys().cloned());
         }
 
         let mut commands = Vec::new();
@@ -65,25 +65,27 @@ impl Classic {
             return commands;
         }
 
-        for name in std::mem::take(&mut self.store.changed) {
-            if self.store.proposed.contains(&name) {
+        for name in std::mem::take(&mut self.store.dirty_groups) {
+            if self.store.in_flight.contains(&name) {
                 continue;
             }
 
             let stored = machine.rosters().get(&name);
-            let room = BYTES_MAX.saturating_sub(machine.roster_bytes() - stored.map_or(0, Roster::bytes));
-            let fits =
-                |roster: &Roster| level >= limits::KAFKA_COMMANDS_SINCE && roster.bytes() <= room.min(ROSTER_BYTES_MAX);
-            let roster = match self.groups.get(&name).map(Group::roster) {
+            let capacity =
+                MEMBER_DATA_BYTES_MAX.saturating_sub(machine.roster_bytes() - stored.map_or(0, Roster::size_bytes));
+            let fits = |roster: &Roster| {
+                feature_level >= limits::KAFKA_COMMANDS_SINCE && roster.size_bytes() <= capacity.min(ROSTER_BYTES_MAX)
+            };
+            let roster = match self.groups.get(&name).map(ClassicGroup::roster) {
                 // The group is rebalancing; it is marked as changed again when the rebalance ends.
                 Some(None) => continue,
                 roster => roster.flatten().filter(fits),
             };
 
             if roster.as_ref() == stored {
-                self.with(&name, now, |group| group.stored(now));
+                self.update_group(&name, now, |group| group.mark_stored(now));
             } else {
-                self.store.proposed.insert(name.clone());
+                self.store.in_flight.insert(name.clone());
                 commands.push(StoreRoster { group: name, roster });
             }
         }
@@ -92,9 +94,9 @@ impl Classic {
 
     /// Records that a group's roster proposal has its outcome. After a failure, `retry_at` is the time until which
     /// proposing is paused.
-    pub(in crate::consumer_group) fn roster_decided(&mut self, name: GroupName, again: Option<Instant>) {
-        self.store.proposed.remove(&name);
-        self.store.changed.insert(name);
-        self.store.paused_until = self.store.paused_until.or(again);
+    pub(in crate::consumer_group) fn on_roster_outcome(&mut self, name: GroupName, retry_at: Option<Instant>) {
+        self.store.in_flight.remove(&name);
+        self.store.dirty_groups.insert(name);
+        self.store.paused_until = self.store.paused_until.or(retry_at);
     }
 }

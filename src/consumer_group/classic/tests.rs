@@ -1,10 +1,10 @@
 //! Tests of the classic group protocol, with time advanced by the test.
 
-use super::{Classic, Join, Joined, Sync, Synced, Who, Wrong};
+use super::{ClassicGroups, GroupError, JoinRequest, JoinResponse, MemberIdentity, SyncRequest, SyncResponse};
 use crate::{
     api::Refused,
     consumer_group::{
-        handle::AnswerSlot,
+        handle::ResponseSlot,
         machine::{Command, CoordinatorMachine, StoreRoster},
     },
     limits,
@@ -12,50 +12,50 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use highwater_raft::{
-    machine::{At, Machine},
+    machine::{EntryContext, Machine},
     testing::golden,
 };
 use std::time::Duration;
 use tokio::time::Instant;
 
-type Told<T> = BoxFuture<'static, Result<Result<T, Wrong>, Refused>>;
+type ResponseFuture<T> = BoxFuture<'static, Result<Result<T, GroupError>, Refused>>;
 
-struct World {
-    classic: Classic,
+struct TestCoordinator {
+    classic: ClassicGroups,
     machine: CoordinatorMachine,
     now: Instant,
 }
 
-fn who(member: &str, generation: i32) -> Who {
-    Who { group: "g".parse().unwrap(), member: member.into(), instance: None, generation }
+fn identity(member: &str, generation: i32) -> MemberIdentity {
+    MemberIdentity { group: "g".parse().unwrap(), member: member.into(), instance_id: None, generation }
 }
 
-impl World {
+impl TestCoordinator {
     fn new() -> Self {
         // The clock is read once; `advance_ms` advances the time from there.
-        Self { classic: Classic::default(), machine: CoordinatorMachine::default(), now: crate::clock::now() }
+        Self { classic: ClassicGroups::default(), machine: CoordinatorMachine::default(), now: crate::clock::now() }
     }
 
-    fn join(&mut self, member: &str, change: impl Fn(&mut Join)) -> Told<Joined> {
-        let mut join = Join {
+    fn join(&mut self, member: &str, configure: impl Fn(&mut JoinRequest)) -> ResponseFuture<JoinResponse> {
+        let mut join = JoinRequest {
             group: "g".parse().unwrap(),
             member: String::new(),
-            fresh: member.into(),
-            instance: None,
-            client: "test".into(),
-            host: "/here".into(),
-            session: Duration::from_secs(10),
-            rebalance: Duration::from_secs(60),
-            kind: "consumer".into(),
+            new_member_id: member.into(),
+            instance_id: None,
+            client_id: "test".into(),
+            client_host: "/here".into(),
+            session_timeout: Duration::from_secs(10),
+            rebalance_timeout: Duration::from_secs(60),
+            protocol_type: "consumer".into(),
             protocols: vec![("range".into(), Bytes::from(format!("of {member}")))],
-            is_asked_twice: false,
-            may_skip: false,
+            requires_member_id: false,
+            can_skip_assignment: false,
         };
-        change(&mut join);
+        configure(&mut join);
 
-        let (reply, told) = AnswerSlot::channel();
-        self.classic.join(join, self.now, reply);
-        told.boxed()
+        let (responder, response) = ResponseSlot::channel();
+        self.classic.join(join, self.now, responder);
+        response.boxed()
     }
 
     fn proposals(&mut self) -> Vec<StoreRoster> {
@@ -63,11 +63,11 @@ impl World {
     }
 
     /// Applies the commands that the coordinator proposes to store its groups' stable generations (rosters).
-    fn store(&mut self) {
+    fn store_rosters(&mut self) {
         for store in self.proposals() {
-            self.classic.roster_decided(store.group.clone(), None);
+            self.classic.on_roster_outcome(store.group.clone(), None);
             self.machine.apply(
-                At { index: 1, term: 1, stamp_ms: 0 },
+                EntryContext { index: 1, term: 1, stamp_ms: 0 },
                 &Command::StoreRoster(store).encode(),
                 &mut Vec::new(),
             );
@@ -76,7 +76,7 @@ impl World {
     }
 
     /// Returns the coordinator as a new leader would have it, restored from this one's checkpoint.
-    fn moved(&self) -> Self {
+    fn after_failover(&self) -> Self {
         let mut next = Self { now: self.now, ..Self::new() };
         next.machine.restore(&self.machine.checkpoint()).unwrap();
         assert_eq!(next.machine, self.machine);
@@ -84,315 +84,388 @@ impl World {
         next
     }
 
-    fn sync(&mut self, who: Who, assignments: &[(&str, &'static str)]) -> Told<Synced> {
-        let told = self.begin_sync(who, assignments);
-        self.store();
-        told
+    fn sync(&mut self, sender: MemberIdentity, assignments: &[(&str, &'static str)]) -> ResponseFuture<SyncResponse> {
+        let response = self.start_sync(sender, assignments);
+        self.store_rosters();
+        response
     }
 
-    fn begin_sync(&mut self, who: Who, assignments: &[(&str, &'static str)]) -> Told<Synced> {
-        let (reply, told) = AnswerSlot::channel();
-        let assignments = assignments.iter().map(|(member, said)| ((*member).to_owned(), Bytes::from(*said))).collect();
-        self.classic.sync(Sync { who, kind: None, protocol: None, assignments }, self.now, reply);
-        told.boxed()
+    fn start_sync(
+        &mut self,
+        sender: MemberIdentity,
+        assignments: &[(&str, &'static str)],
+    ) -> ResponseFuture<SyncResponse> {
+        let (responder, response) = ResponseSlot::channel();
+        let assignments =
+            assignments.iter().map(|(member, assignment)| ((*member).to_owned(), Bytes::from(*assignment))).collect();
+        self.classic.sync(
+            SyncRequest { identity: sender, protocol_type: None, protocol: None, assignments },
+            self.now,
+            responder,
+        );
+        response.boxed()
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn advance_ms(&mut self, ms: u64) {
         let end = self.now + Duration::from_millis(ms);
-        while let Some(due) = self.classic.next_due().filter(|due| *due <= end) {
-            self.now = self.now.max(due);
+        while let Some(deadline) = self.classic.next_deadline().filter(|deadline| *deadline <= end) {
+            self.now = self.now.max(deadline);
             self.classic.tick(self.now);
         }
         self.now = end;
     }
 
     /// Returns a stable group in generation 1, whose members `a` and `b` have their assignments.
-    fn pair() -> Self {
-        let mut world = Self::new();
-        let [a, b] = ["a", "b"].map(|member| world.join(member, |_| ()));
-        world.pass(500);
-        let a = told(a).unwrap();
-        let b = told(b).unwrap();
+    fn with_two_members() -> Self {
+        let mut coordinator = Self::new();
+        let [a, b] = ["a", "b"].map(|member| coordinator.join(member, |_| ()));
+        coordinator.advance_ms(500);
+        let a = expect_response(a).unwrap();
+        let b = expect_response(b).unwrap();
         assert_eq!((a.generation, b.generation, a.leader.as_str(), b.members.len()), (1, 1, "a", 0));
-        let said: Vec<_> = a.members.iter().map(|(id, _, said)| (id.as_str(), said.clone())).collect();
+        let metadata: Vec<_> = a.members.iter().map(|(id, _, metadata)| (id.as_str(), metadata.clone())).collect();
         assert_eq!(
-            said,
+            metadata,
             [("a", "of a".into()), ("b", "of b".into())],
             "the leader must receive every member's metadata"
         );
 
-        let b = world.sync(who("b", 1), &[]);
-        let a = world.sync(who("a", 1), &[("a", "one"), ("b", "two")]);
-        assert_eq!([told(a), told(b)].map(|synced| synced.unwrap().assignment), ["one", "two"]);
-        world
+        let b = coordinator.sync(identity("b", 1), &[]);
+        let a = coordinator.sync(identity("a", 1), &[("a", "one"), ("b", "two")]);
+        assert_eq!([expect_response(a), expect_response(b)].map(|synced| synced.unwrap().assignment), ["one", "two"]);
+        coordinator
     }
 }
 
-fn told<T>(told: Told<T>) -> Result<T, Wrong> {
-    told.now_or_never().expect("response must be ready").expect("coordinator must accept the request")
+fn expect_response<T>(response: ResponseFuture<T>) -> Result<T, GroupError> {
+    response.now_or_never().expect("response must be ready").expect("coordinator must accept the request")
 }
 
-fn waits<T>(told: &mut Told<T>) -> bool {
-    told.now_or_never().is_none()
+fn is_pending<T>(response: &mut ResponseFuture<T>) -> bool {
+    response.now_or_never().is_none()
 }
 
 #[test]
-fn members_come_together_and_share_out() {
-    let mut world = World::pair();
-    assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Ok(()));
-    assert_eq!(world.classic.heartbeat(&who("a", 0), world.now), Err(Wrong::IllegalGeneration));
-    assert_eq!(world.classic.commit(&who("b", 1), world.now), Ok(()));
+fn new_member_triggers_rebalance_into_next_generation() {
+    let mut coordinator = TestCoordinator::with_two_members();
+    assert_eq!(coordinator.classic.heartbeat(&identity("a", 1), coordinator.now), Ok(()));
+    assert_eq!(coordinator.classic.heartbeat(&identity("a", 0), coordinator.now), Err(GroupError::IllegalGeneration));
+    assert_eq!(coordinator.classic.validate_commit(&identity("b", 1), coordinator.now), Ok(()));
     assert_eq!(
-        world.classic.commit(&who("", -1), world.now),
-        Err(Wrong::UnknownMember),
+        coordinator.classic.validate_commit(&identity("", -1), coordinator.now),
+        Err(GroupError::UnknownMember),
         "a non-member cannot commit while the group has members"
     );
 
     // A third member joins: the others learn of the rebalance, and may commit before they rejoin.
-    let mut c = world.join("c", |_| ());
-    assert!(waits(&mut c));
-    assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Err(Wrong::Rebalancing));
-    assert_eq!(world.classic.commit(&who("a", 1), world.now), Ok(()));
-    let mut a = world.join("", |join| join.member = "a".into());
-    assert!(waits(&mut a) && waits(&mut c), "the rebalance must wait for b");
-    let b = world.join("", |join| join.member = "b".into());
-    assert_eq!([told(a), told(b), told(c)].map(|joined| joined.unwrap().generation), [2; 3]);
-    assert_eq!(world.classic.commit(&who("a", 2), world.now), Err(Wrong::Rebalancing));
+    let mut c = coordinator.join("c", |_| ());
+    assert!(is_pending(&mut c));
+    assert_eq!(coordinator.classic.heartbeat(&identity("a", 1), coordinator.now), Err(GroupError::RebalanceInProgress));
+    assert_eq!(coordinator.classic.validate_commit(&identity("a", 1), coordinator.now), Ok(()));
+    let mut a = coordinator.join("", |join| join.member = "a".into());
+    assert!(is_pending(&mut a) && is_pending(&mut c), "the rebalance must wait for b");
+    let b = coordinator.join("", |join| join.member = "b".into());
+    assert_eq!(
+        [expect_response(a), expect_response(b), expect_response(c)].map(|joined| joined.unwrap().generation),
+        [2; 3]
+    );
+    assert_eq!(
+        coordinator.classic.validate_commit(&identity("a", 2), coordinator.now),
+        Err(GroupError::RebalanceInProgress)
+    );
 }
 
 #[test]
-fn who_is_silent_is_left_behind() {
-    let mut world = World::pair();
+fn member_without_heartbeats_expires() {
+    let mut coordinator = TestCoordinator::with_two_members();
     for _ in 0..3 {
-        world.pass(4_000);
-        let _ = world.classic.heartbeat(&who("a", 1), world.now);
+        coordinator.advance_ms(4_000);
+        let _ = coordinator.classic.heartbeat(&identity("a", 1), coordinator.now);
     }
 
-    assert_eq!(world.classic.heartbeat(&who("b", 1), world.now), Err(Wrong::UnknownMember));
-    assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Err(Wrong::Rebalancing));
-    let a = told(world.join("", |join| join.member = "a".into())).unwrap();
+    assert_eq!(coordinator.classic.heartbeat(&identity("b", 1), coordinator.now), Err(GroupError::UnknownMember));
+    assert_eq!(coordinator.classic.heartbeat(&identity("a", 1), coordinator.now), Err(GroupError::RebalanceInProgress));
+    let a = expect_response(coordinator.join("", |join| join.member = "a".into())).unwrap();
     assert_eq!((a.generation, a.members.len()), (2, 1));
 
-    assert_eq!(world.classic.leave(&"g".parse().unwrap(), &[("a".into(), None)], world.now), [Ok(())]);
-    assert_eq!((world.classic.count(), world.classic.next_due()), ((0, 0), None));
-    assert_eq!(world.classic.take_emptied(), ["g".parse().unwrap()]);
-    assert_eq!(world.classic.commit(&who("", -1), world.now), Ok(()), "a non-member may commit to an empty group");
-}
-
-#[test]
-fn a_member_is_told_its_id_before_it_counts() {
-    let mut world = World::new();
-    let twice = |join: &mut Join| join.is_asked_twice = true;
-    assert_eq!(told(world.join("a", twice)), Err(Wrong::MemberIdRequired("a".into())));
-    let a = world.join("", |join| join.member = "a".into());
-    assert_eq!(told(world.join("b", twice)), Err(Wrong::MemberIdRequired("b".into())));
-
-    world.pass(500);
-    assert_eq!(told(a).unwrap().members.len(), 1, "a pending member must not extend the initial rebalance delay");
-    assert_eq!(told(world.join("", |join| join.member = "unknown".into())), Err(Wrong::UnknownMember));
-}
-
-#[test]
-fn a_name_that_stays_keeps_its_partitions_over_a_restart() {
-    let mut world = World::new();
-    let named = |name: &'static str| move |join: &mut Join| join.instance = Some(name.into());
-    let a = world.join("a", named("one"));
-    let b = world.join("b", named("two"));
-    world.pass(500);
-    assert_eq!([told(a), told(b)].map(|joined| joined.unwrap().generation), [1, 1]);
-
-    let b = world.sync(Who { instance: Some("two".into()), ..who("b", 1) }, &[]);
-    let a = world.sync(who("a", 1), &[("a", "one"), ("b", "two")]);
-    assert!(told(a).is_ok() && told(b).is_ok());
-
-    let back = told(world.join("b2", named("two"))).unwrap();
+    assert_eq!(coordinator.classic.leave(&"g".parse().unwrap(), &[("a".into(), None)], coordinator.now), [Ok(())]);
+    assert_eq!((coordinator.classic.group_and_member_counts(), coordinator.classic.next_deadline()), ((0, 0), None));
+    assert_eq!(coordinator.classic.take_emptied(), ["g".parse().unwrap()]);
     assert_eq!(
-        (back.generation, back.member.as_str(), back.leader.as_str()),
+        coordinator.classic.validate_commit(&identity("", -1), coordinator.now),
+        Ok(()),
+        "a non-member may commit to an empty group"
+    );
+}
+
+#[test]
+fn new_member_must_rejoin_with_its_assigned_id() {
+    let mut coordinator = TestCoordinator::new();
+    let require_member_id = |join: &mut JoinRequest| join.requires_member_id = true;
+    assert_eq!(
+        expect_response(coordinator.join("a", require_member_id)),
+        Err(GroupError::MemberIdRequired("a".into()))
+    );
+    let a = coordinator.join("", |join| join.member = "a".into());
+    assert_eq!(
+        expect_response(coordinator.join("b", require_member_id)),
+        Err(GroupError::MemberIdRequired("b".into()))
+    );
+
+    coordinator.advance_ms(500);
+    assert_eq!(
+        expect_response(a).unwrap().members.len(),
+        1,
+        "a pending member must not extend the initial rebalance delay"
+    );
+    assert_eq!(
+        expect_response(coordinator.join("", |join| join.member = "unknown".into())),
+        Err(GroupError::UnknownMember)
+    );
+}
+
+#[test]
+fn static_member_keeps_its_assignment_across_restart() {
+    let mut coordinator = TestCoordinator::new();
+    let with_instance_id = |name: &'static str| move |join: &mut JoinRequest| join.instance_id = Some(name.into());
+    let a = coordinator.join("a", with_instance_id("one"));
+    let b = coordinator.join("b", with_instance_id("two"));
+    coordinator.advance_ms(500);
+    assert_eq!([expect_response(a), expect_response(b)].map(|joined| joined.unwrap().generation), [1, 1]);
+
+    let b = coordinator.sync(MemberIdentity { instance_id: Some("two".into()), ..identity("b", 1) }, &[]);
+    let a = coordinator.sync(identity("a", 1), &[("a", "one"), ("b", "two")]);
+    assert!(expect_response(a).is_ok() && expect_response(b).is_ok());
+
+    let rejoined = expect_response(coordinator.join("b2", with_instance_id("two"))).unwrap();
+    assert_eq!(
+        (rejoined.generation, rejoined.member.as_str(), rejoined.leader.as_str()),
         (1, "b2", "a"),
         "a static member's restart must not trigger a rebalance"
     );
-    assert_eq!(told(world.sync(who("b2", 1), &[])).unwrap().assignment, "two");
+    assert_eq!(expect_response(coordinator.sync(identity("b2", 1), &[])).unwrap().assignment, "two");
 
-    let old = Who { instance: Some("two".into()), ..who("b", 1) };
-    assert_eq!(world.classic.heartbeat(&old, world.now), Err(Wrong::FencedInstance));
-    assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Ok(()));
+    let old = MemberIdentity { instance_id: Some("two".into()), ..identity("b", 1) };
+    assert_eq!(coordinator.classic.heartbeat(&old, coordinator.now), Err(GroupError::FencedInstance));
+    assert_eq!(coordinator.classic.heartbeat(&identity("a", 1), coordinator.now), Ok(()));
 
-    let leader = |join: &mut Join| (join.instance, join.may_skip) = (Some("one".into()), true);
-    let back = told(world.join("a2", leader)).unwrap();
-    assert!(back.skip_assignment && back.leader == "a2" && back.members.len() == 2);
+    let as_leader = |join: &mut JoinRequest| (join.instance_id, join.can_skip_assignment) = (Some("one".into()), true);
+    let rejoined = expect_response(coordinator.join("a2", as_leader)).unwrap();
+    assert!(rejoined.skip_assignment && rejoined.leader == "a2" && rejoined.members.len() == 2);
 }
 
 #[test]
-fn members_agree_on_what_all_of_them_know() {
-    let mut world = World::new();
-    let knows = |names: &'static [&'static str]| {
-        move |join: &mut Join| join.protocols = names.iter().map(|name| ((*name).to_owned(), Bytes::new())).collect()
+fn group_selects_protocol_supported_by_all_members() {
+    let mut coordinator = TestCoordinator::new();
+    let with_protocols = |names: &'static [&'static str]| {
+        move |join: &mut JoinRequest| {
+            join.protocols = names.iter().map(|name| ((*name).to_owned(), Bytes::new())).collect()
+        }
     };
 
-    let a = world.join("a", knows(&["sticky", "range"]));
-    let b = world.join("b", knows(&["range"]));
-    assert_eq!(told(world.join("c", knows(&["sticky"]))), Err(Wrong::InconsistentProtocol));
-    assert_eq!(told(world.join("d", |join| join.kind = "connect".into())), Err(Wrong::InconsistentProtocol));
+    let a = coordinator.join("a", with_protocols(&["sticky", "range"]));
+    let b = coordinator.join("b", with_protocols(&["range"]));
+    assert_eq!(
+        expect_response(coordinator.join("c", with_protocols(&["sticky"]))),
+        Err(GroupError::InconsistentProtocol)
+    );
+    assert_eq!(
+        expect_response(coordinator.join("d", |join| join.protocol_type = "connect".into())),
+        Err(GroupError::InconsistentProtocol)
+    );
 
-    world.pass(500);
-    assert_eq!([told(a), told(b)].map(|joined| joined.unwrap().protocol), ["range", "range"]);
+    coordinator.advance_ms(500);
+    assert_eq!([expect_response(a), expect_response(b)].map(|joined| joined.unwrap().protocol), ["range", "range"]);
 
-    world.classic.dismiss(&"g".parse().unwrap());
-    assert_eq!((world.classic.count(), world.classic.next_due(), world.classic.bytes), ((0, 0), None, 0));
+    coordinator.classic.evict_group(&"g".parse().unwrap());
+    assert_eq!(
+        (
+            coordinator.classic.group_and_member_counts(),
+            coordinator.classic.next_deadline(),
+            coordinator.classic.total_bytes
+        ),
+        ((0, 0), None, 0)
+    );
 }
 
 #[test]
-fn who_asks_for_ids_and_never_comes_takes_no_memory_without_bound() {
-    let mut world = World::new();
-    let twice = |join: &mut Join| join.is_asked_twice = true;
-    let most = limits::MEMBERS_PER_GROUP_MAX;
-    for n in 0..most {
-        assert_eq!(told(world.join(&n.to_string(), twice)), Err(Wrong::MemberIdRequired(n.to_string())));
+fn pending_members_count_towards_group_size_limit() {
+    let mut coordinator = TestCoordinator::new();
+    let require_member_id = |join: &mut JoinRequest| join.requires_member_id = true;
+    let max_members = limits::MEMBERS_PER_GROUP_MAX;
+    for n in 0..max_members {
+        assert_eq!(
+            expect_response(coordinator.join(&n.to_string(), require_member_id)),
+            Err(GroupError::MemberIdRequired(n.to_string()))
+        );
     }
 
-    assert_eq!(told(world.join("more", twice)), Err(Wrong::Full));
-    assert!(world.classic.bytes > 0, "pending member ids must count towards the memory limit");
+    assert_eq!(expect_response(coordinator.join("more", require_member_id)), Err(GroupError::CapacityExceeded));
+    assert!(coordinator.classic.total_bytes > 0, "pending member ids must count towards the memory limit");
 
-    let mut first = world.join("", |join| join.member = "0".into());
-    assert!(waits(&mut first), "a pending member may join a full group");
-    world.pass(10_000);
-    assert!(told(first).is_ok());
+    let mut first = coordinator.join("", |join| join.member = "0".into());
+    assert!(is_pending(&mut first), "a pending member may join a full group");
+    coordinator.advance_ms(10_000);
+    assert!(expect_response(first).is_ok());
 }
 
 #[test]
-fn members_of_the_last_group_that_fits_in_join_again() {
-    let mut world = World::pair();
+fn existing_members_can_rejoin_at_coordinator_group_limit() {
+    let mut coordinator = TestCoordinator::with_two_members();
     for n in 1..limits::GROUPS_PER_COORDINATOR_MAX {
-        drop(world.join("a", |join| join.group = format!("g{n}").parse().unwrap()));
+        drop(coordinator.join("a", |join| join.group = format!("g{n}").parse().unwrap()));
     }
-    assert_eq!(told(world.join("c", |join| join.group = "more".parse().unwrap())), Err(Wrong::Full));
-    assert!(waits(&mut world.join("", |join| join.member = "b".into())), "the rejoin must wait for the other member");
+    assert_eq!(
+        expect_response(coordinator.join("c", |join| join.group = "more".parse().unwrap())),
+        Err(GroupError::CapacityExceeded)
+    );
+    assert!(
+        is_pending(&mut coordinator.join("", |join| join.member = "b".into())),
+        "the rejoin must wait for the other member"
+    );
 }
 
 #[test]
-fn a_leader_that_is_alive_and_never_shares_out_is_not_waited_for_without_end() {
-    let mut world = World::new();
-    let [a, b] = ["a", "b"].map(|member| world.join(member, |_| ()));
-    world.pass(500);
-    assert!(told(a).is_ok() && told(b).is_ok());
+fn group_leader_that_heartbeats_but_never_syncs_is_removed() {
+    let mut coordinator = TestCoordinator::new();
+    let [a, b] = ["a", "b"].map(|member| coordinator.join(member, |_| ()));
+    coordinator.advance_ms(500);
+    assert!(expect_response(a).is_ok() && expect_response(b).is_ok());
 
-    let mut b = world.sync(who("b", 1), &[]);
+    let mut b = coordinator.sync(identity("b", 1), &[]);
     for _ in 0..14 {
-        world.pass(4_000);
-        assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Ok(()));
-        assert!(waits(&mut b));
+        coordinator.advance_ms(4_000);
+        assert_eq!(coordinator.classic.heartbeat(&identity("a", 1), coordinator.now), Ok(()));
+        assert!(is_pending(&mut b));
     }
 
-    world.pass(4_000);
-    assert_eq!(told(b), Err(Wrong::Rebalancing));
-    assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Err(Wrong::UnknownMember));
+    coordinator.advance_ms(4_000);
+    assert_eq!(expect_response(b), Err(GroupError::RebalanceInProgress));
+    assert_eq!(coordinator.classic.heartbeat(&identity("a", 1), coordinator.now), Err(GroupError::UnknownMember));
 }
 
 #[test]
-fn a_member_that_waited_for_a_dead_leader_has_a_whole_session_to_join_again() {
-    let mut world = World::new();
-    let _joined = ["a", "b"].map(|member| world.join(member, |_| ()));
-    world.pass(500);
-    let synced = world.sync(who("b", 1), &[]);
-    world.pass(11_000);
-    assert_eq!(told(synced), Err(Wrong::Rebalancing));
-    assert_eq!(told(world.join("b", |join| join.member = "b".into())).unwrap().generation, 2);
+fn member_gets_full_session_to_rejoin_after_group_leader_expires() {
+    let mut coordinator = TestCoordinator::new();
+    let _joined = ["a", "b"].map(|member| coordinator.join(member, |_| ()));
+    coordinator.advance_ms(500);
+    let synced = coordinator.sync(identity("b", 1), &[]);
+    coordinator.advance_ms(11_000);
+    assert_eq!(expect_response(synced), Err(GroupError::RebalanceInProgress));
+    assert_eq!(expect_response(coordinator.join("b", |join| join.member = "b".into())).unwrap().generation, 2);
 }
 
 #[test]
-fn a_member_has_one_instance_id_and_few_protocols() {
-    let mut world = World::pair();
+fn stale_instance_id_and_too_many_protocols_are_rejected() {
+    let mut coordinator = TestCoordinator::with_two_members();
     for instance in ["old", "new"] {
-        told(world.join("b", |join| (join.member, join.instance) = ("b".into(), Some(instance.into())))).unwrap();
+        expect_response(
+            coordinator.join("b", |join| (join.member, join.instance_id) = ("b".into(), Some(instance.into()))),
+        )
+        .unwrap();
     }
 
-    let stale = Who { instance: Some("old".into()), ..who("b", 1) };
-    assert_eq!(world.classic.heartbeat(&stale, world.now), Err(Wrong::UnknownMember));
+    let stale = MemberIdentity { instance_id: Some("old".into()), ..identity("b", 1) };
+    assert_eq!(coordinator.classic.heartbeat(&stale, coordinator.now), Err(GroupError::UnknownMember));
 
-    let many = world.join("c", |join| join.protocols = vec![("range".into(), Bytes::new()); 33]);
-    assert_eq!(told(many), Err(Wrong::InconsistentProtocol));
+    let many = coordinator.join("c", |join| join.protocols = vec![("range".into(), Bytes::new()); 33]);
+    assert_eq!(expect_response(many), Err(GroupError::InconsistentProtocol));
 }
 
 #[test]
-fn a_new_leader_continues_the_last_stable_generation() {
-    let mut before = World::pair();
+fn failover_restores_last_stable_generation() {
+    let mut before = TestCoordinator::with_two_members();
     let _unfinished = before.join("c", |_| ());
-    before.store();
+    before.store_rosters();
 
-    let mut world = before.moved();
-    assert_eq!(world.classic.commit(&who("a", 1), world.now), Ok(()));
-    assert_eq!(told(world.join("b", |join| join.member = "b".into())).unwrap().generation, 1);
-    assert_eq!(told(world.sync(who("b", 1), &[])).unwrap().assignment, "two");
+    let mut coordinator = before.after_failover();
+    assert_eq!(coordinator.classic.validate_commit(&identity("a", 1), coordinator.now), Ok(()));
+    assert_eq!(expect_response(coordinator.join("b", |join| join.member = "b".into())).unwrap().generation, 1);
+    assert_eq!(expect_response(coordinator.sync(identity("b", 1), &[])).unwrap().assignment, "two");
 
-    world.pass(10_000);
-    world.store();
-    assert_eq!((world.classic.bytes, world.machine.roster_bytes(), world.moved().classic.count()), (0, 0, (0, 0)));
+    coordinator.advance_ms(10_000);
+    coordinator.store_rosters();
+    assert_eq!(
+        (
+            coordinator.classic.total_bytes,
+            coordinator.machine.roster_bytes(),
+            coordinator.after_failover().classic.group_and_member_counts()
+        ),
+        (0, 0, (0, 0))
+    );
 }
 
 #[test]
-fn a_group_from_before_the_feature_level_is_stored_when_it_rises() {
-    let mut world = World::new();
-    let _joined = world.join("a", |_| ());
-    world.pass(500);
-    let synced = world.begin_sync(who("a", 1), &[("a", "one")]);
+fn roster_is_stored_once_feature_level_is_raised() {
+    let mut coordinator = TestCoordinator::new();
+    let _joined = coordinator.join("a", |_| ());
+    coordinator.advance_ms(500);
+    let synced = coordinator.start_sync(identity("a", 1), &[("a", "one")]);
 
     for _ in 0..2 {
-        assert!(world.classic.rosters_to_store(&world.machine, 0, world.now).is_empty());
+        assert!(coordinator.classic.rosters_to_store(&coordinator.machine, 0, coordinator.now).is_empty());
     }
-    assert!(told(synced).is_ok());
-    assert_eq!(world.proposals().len(), 1);
+    assert!(expect_response(synced).is_ok());
+    assert_eq!(coordinator.proposals().len(), 1);
 }
 
 #[test]
-fn assignments_wait_for_the_log_and_a_failed_proposal_is_repeated() {
-    let mut world = World::new();
-    let _joined = world.join("a", |_| ());
-    world.pass(500);
-    let mut synced = world.begin_sync(who("a", 1), &[("a", "one")]);
+fn sync_response_waits_for_retry_of_failed_roster_proposal() {
+    let mut coordinator = TestCoordinator::new();
+    let _joined = coordinator.join("a", |_| ());
+    coordinator.advance_ms(500);
+    let mut synced = coordinator.start_sync(identity("a", 1), &[("a", "one")]);
 
-    let store = world.proposals().remove(0);
-    let again = world.now + Duration::from_millis(200);
-    world.classic.roster_decided(store.group, Some(again));
-    assert!(world.proposals().is_empty() && waits(&mut synced));
-    assert_eq!(world.classic.next_due(), Some(again));
+    let store = coordinator.proposals().remove(0);
+    let retry_at = coordinator.now + Duration::from_millis(200);
+    coordinator.classic.on_roster_outcome(store.group, Some(retry_at));
+    assert!(coordinator.proposals().is_empty() && is_pending(&mut synced));
+    assert_eq!(coordinator.classic.next_deadline(), Some(retry_at));
 
-    world.now = again;
-    world.store();
-    assert_eq!(told(synced).unwrap().assignment, "one");
+    coordinator.now = retry_at;
+    coordinator.store_rosters();
+    assert_eq!(expect_response(synced).unwrap().assignment, "one");
 }
 
 #[test]
-fn a_roster_that_is_too_large_leaves_no_older_one() {
-    let mut world = World::pair();
+fn oversized_roster_removes_previously_stored_roster() {
+    let mut coordinator = TestCoordinator::with_two_members();
     let large = Bytes::from(vec![0; 600 << 10]);
-    let _joined =
-        ["a", "b"].map(|id| world.join(id, |join| (join.member, join.protocols[0].1) = (id.into(), large.clone())));
-    assert!(told(world.sync(who("a", 2), &[])).is_ok());
-    assert_eq!(world.moved().classic.count(), (0, 0));
+    let _joined = ["a", "b"]
+        .map(|id| coordinator.join(id, |join| (join.member, join.protocols[0].1) = (id.into(), large.clone())));
+    assert!(expect_response(coordinator.sync(identity("a", 2), &[])).is_ok());
+    assert_eq!(coordinator.after_failover().classic.group_and_member_counts(), (0, 0));
 }
 
 #[test]
-fn a_static_member_is_not_fenced_by_its_own_stored_id() {
-    let mut world = World::new();
-    let named = |join: &mut Join| join.instance = Some("one".into());
-    let beat =
-        |world: &mut World, id| world.classic.heartbeat(&Who { instance: Some("one".into()), ..who(id, 1) }, world.now);
+fn static_member_is_not_fenced_by_its_old_id_after_failover() {
+    let mut coordinator = TestCoordinator::new();
+    let with_instance_id = |join: &mut JoinRequest| join.instance_id = Some("one".into());
+    let heartbeat = |coordinator: &mut TestCoordinator, id| {
+        coordinator
+            .classic
+            .heartbeat(&MemberIdentity { instance_id: Some("one".into()), ..identity(id, 1) }, coordinator.now)
+    };
 
-    let _joined = world.join("a", named);
-    world.pass(500);
-    told(world.sync(who("a", 1), &[("a", "all")])).unwrap();
+    let _joined = coordinator.join("a", with_instance_id);
+    coordinator.advance_ms(500);
+    expect_response(coordinator.sync(identity("a", 1), &[("a", "all")])).unwrap();
 
-    told(world.join("a2", named)).unwrap();
-    assert_eq!(beat(&mut world.moved(), "a2"), Err(Wrong::UnknownMember), "the new id was not stored yet");
+    expect_response(coordinator.join("a2", with_instance_id)).unwrap();
+    assert_eq!(
+        heartbeat(&mut coordinator.after_failover(), "a2"),
+        Err(GroupError::UnknownMember),
+        "the new id was not stored yet"
+    );
 
-    world.store();
-    let mut world = world.moved();
-    assert_eq!(["a2", "a"].map(|id| beat(&mut world, id)), [Ok(()), Err(Wrong::FencedInstance)]);
+    coordinator.store_rosters();
+    let mut coordinator = coordinator.after_failover();
+    assert_eq!(["a2", "a"].map(|id| heartbeat(&mut coordinator, id)), [Ok(()), Err(GroupError::FencedInstance)]);
 }
 
 #[test]
-fn rosters_keep_their_stored_format() {
-    let machine = World::pair().machine;
+fn roster_encoding_matches_golden_files() {
+    let machine = TestCoordinator::with_two_members().machine;
     let (group, roster) = machine.rosters().clone().pop_first().unwrap();
     let command = Command::StoreRoster(StoreRoster { group, roster: Some(roster) }).encode();
     golden("machines/home-roster-command.hex", &[&[command.kind], &command.body[..]].concat());

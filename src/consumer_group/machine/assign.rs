@@ -17,95 +17,96 @@ type Assignment = BTreeMap<TopicPartition, MemberId>;
 /// Assigns each topic's partitions to its subscribers. `subscriptions` holds each member's topics, `partitions` each
 /// topic's partition count.
 pub fn assign(
-    wants: &BTreeMap<MemberId, BTreeSet<TopicId>>,
+    subscriptions: &BTreeMap<MemberId, BTreeSet<TopicId>>,
     partitions: &BTreeMap<TopicId, u32>,
     previous: &Assignment,
 ) -> Assignment {
-    let mut shares = Shares::new(wants);
-    let mut free = Vec::new();
+    let mut assignor = Assignor::new(subscriptions);
+    let mut unassigned = Vec::new();
     for (topic, count) in partitions {
         for partition in (0..*count).map(|partition| TopicPartition { topic: *topic, partition }) {
-            match previous.get(&partition).and_then(|member| wants.get_key_value(member)) {
-                Some((member, topics)) if topics.contains(topic) => shares.give(partition, member),
-                _ => free.push(partition),
+            match previous.get(&partition).and_then(|member| subscriptions.get_key_value(member)) {
+                Some((member, topics)) if topics.contains(topic) => assignor.assign_to(partition, member),
+                _ => unassigned.push(partition),
             }
         }
     }
 
-    for partition in free {
-        if let Some((_, member)) = shares.emptiest(partition.topic) {
-            shares.give(partition, member);
+    for partition in unassigned {
+        if let Some((_, member)) = assignor.least_loaded(partition.topic) {
+            assignor.assign_to(partition, member);
         }
     }
 
-    while let Some((partition, from, to)) = shares.next_move(previous) {
-        shares.take(partition, from);
-        shares.give(partition, to);
+    while let Some((partition, from, to)) = assignor.next_move(previous) {
+        assignor.unassign_from(partition, from);
+        assignor.assign_to(partition, to);
     }
 
     let mut assignment = Assignment::new();
-    for (member, held) in shares.held {
+    for (member, held) in assignor.held {
         assignment.extend(held.into_iter().map(|partition| (partition, member.clone())));
     }
     assignment
 }
 
-struct Shares<'a> {
-    wants: &'a BTreeMap<MemberId, BTreeSet<TopicId>>,
+struct Assignor<'a> {
+    subscriptions: &'a BTreeMap<MemberId, BTreeSet<TopicId>>,
     held: BTreeMap<&'a MemberId, BTreeSet<TopicPartition>>,
     /// The members with their numbers of partitions, fewest first.
     loads: BTreeSet<(usize, &'a MemberId)>,
     /// Each topic's subscribers with their numbers of partitions, fewest first.
-    wanting: BTreeMap<TopicId, BTreeSet<(usize, &'a MemberId)>>,
+    subscribers: BTreeMap<TopicId, BTreeSet<(usize, &'a MemberId)>>,
 }
 
-impl<'a> Shares<'a> {
-    fn new(wants: &'a BTreeMap<MemberId, BTreeSet<TopicId>>) -> Self {
-        let mut wanting: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for (member, topics) in wants {
+impl<'a> Assignor<'a> {
+    fn new(subscriptions: &'a BTreeMap<MemberId, BTreeSet<TopicId>>) -> Self {
+        let mut subscribers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for (member, topics) in subscriptions {
             for topic in topics {
-                wanting.entry(*topic).or_default().insert((0, member));
+                subscribers.entry(*topic).or_default().insert((0, member));
             }
         }
 
-        let held = wants.keys().map(|member| (member, BTreeSet::new())).collect();
-        let loads = wants.keys().map(|member| (0, member)).collect();
-        Self { wants, held, loads, wanting }
+        let held = subscriptions.keys().map(|member| (member, BTreeSet::new())).collect();
+        let loads = subscriptions.keys().map(|member| (0, member)).collect();
+        Self { subscriptions, held, loads, subscribers }
     }
 
-    fn emptiest(&self, topic: TopicId) -> Option<(usize, &'a MemberId)> {
-        self.wanting.get(&topic)?.first().copied()
+    fn least_loaded(&self, topic: TopicId) -> Option<(usize, &'a MemberId)> {
+        self.subscribers.get(&topic)?.first().copied()
     }
 
-    fn give(&mut self, partition: TopicPartition, member: &'a MemberId) {
-        self.change(member, |held| held.insert(partition));
+    fn assign_to(&mut self, partition: TopicPartition, member: &'a MemberId) {
+        self.update_member(member, |held| held.insert(partition));
     }
 
-    fn take(&mut self, partition: TopicPartition, member: &'a MemberId) {
-        self.change(member, |held| held.remove(&partition));
+    fn unassign_from(&mut self, partition: TopicPartition, member: &'a MemberId) {
+        self.update_member(member, |held| held.remove(&partition));
     }
 
-    fn change(&mut self, member: &'a MemberId, change: impl FnOnce(&mut BTreeSet<TopicPartition>) -> bool) {
+    fn update_member(&mut self, member: &'a MemberId, change: impl FnOnce(&mut BTreeSet<TopicPartition>) -> bool) {
         let held = self.held.get_mut(member).expect("every member has a partition set");
         let before = held.len();
         assert!(change(held), "only a free partition can be assigned, and only a held one unassigned");
         let after = held.len();
 
-        let moved = |set: &mut BTreeSet<(usize, &'a MemberId)>| {
+        let update_load = |set: &mut BTreeSet<(usize, &'a MemberId)>| {
             set.remove(&(before, member));
             set.insert((after, member));
         };
-        moved(&mut self.loads);
-        for topic in &self.wants[member] {
-            self.wanting.get_mut(topic).map(moved);
+        update_load(&mut self.loads);
+        for topic in &self.subscriptions[member] {
+            self.subscribers.get_mut(topic).map(update_load);
         }
     }
 
     fn next_move(&self, previous: &Assignment) -> Option<(TopicPartition, &'a MemberId, &'a MemberId)> {
         self.loads.iter().rev().find_map(|(load, from)| {
             let held = &self.held[from];
-            let better = |topic: &&TopicId| self.emptiest(**topic).is_some_and(|(least, _)| least + 2 <= *load);
-            let gives = |topic: &TopicId| {
+            let is_imbalanced =
+                |topic: &&TopicId| self.least_loaded(**topic).is_some_and(|(min_load, _)| min_load + 2 <= *load);
+            let pick_partition = |topic: &TopicId| {
                 let of_topic = || {
                     let at = |partition| TopicPartition { topic: *topic, partition };
                     held.range(at(0)..=at(u32::MAX)).rev().copied()
@@ -113,8 +114,8 @@ impl<'a> Shares<'a> {
                 of_topic().find(|partition| previous.get(partition) != Some(from)).or_else(|| of_topic().next())
             };
 
-            let partition = self.wants[*from].iter().filter(better).find_map(gives)?;
-            self.emptiest(partition.topic).map(|(_, to)| (partition, *from, to))
+            let partition = self.subscriptions[*from].iter().filter(is_imbalanced).find_map(pick_partition)?;
+            self.least_loaded(partition.topic).map(|(_, to)| (partition, *from, to))
         })
     }
 }

@@ -12,8 +12,8 @@ pub const JOIN: u8 = 1;
 pub const LEAVE: u8 = 2;
 /// Number that identifies the [`Expire`] command in the log.
 pub const EXPIRE: u8 = 3;
-/// Number that identifies the [`Reconciled`] command in the log.
-pub const RECONCILED: u8 = 4;
+/// Number that identifies the [`Reconcile`] command in the log.
+pub const RECONCILE: u8 = 4;
 /// Number that identifies the [`Commit`] command in the log.
 pub const COMMIT: u8 = 5;
 /// Number that identifies the [`Start`] command in the log.
@@ -45,7 +45,7 @@ pub struct Join {
     pub topics: Vec<TopicName>,
     /// The member's session timeout in milliseconds; 0 stands for `limits::SESSION_GRACE_MS_DEFAULT`.
     #[serde(rename = "w", default)]
-    pub session_ms: u32,
+    pub session_timeout_ms: u32,
     /// The way the group tracks its progress. Only `Kind::Offset` is accepted; a join with `Kind::Lease` is rejected.
     #[serde(rename = "k", default)]
     pub kind: Kind,
@@ -78,13 +78,13 @@ pub struct Expire {
     /// The id of the expired session, from [`Effect::Watch`](super::Effect::Watch). A member that has rejoined since is
     /// not removed.
     #[serde(rename = "i", default)]
-    pub session: u64,
+    pub session_id: u64,
 }
 
 /// A member's report of the partitions it consumes. Partitions that the member had revoked, and no longer
 /// lists, go to other members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reconciled {
+pub struct Reconcile {
     /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
@@ -132,7 +132,7 @@ pub struct Commit {
     /// The commit's sequence number, which the member counts from 1. A commit that arrives after a later one is
     /// rejected; 0 skips this check.
     #[serde(rename = "n", default)]
-    pub n: u64,
+    pub sequence: u64,
     /// The offsets to commit.
     #[serde(rename = "o", default)]
     pub offsets: Vec<CommitOffset>,
@@ -201,7 +201,7 @@ pub struct StoreRoster {
 
 /// A topic as a coordinator knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TopicFacts {
+pub struct TopicInfo {
     /// The topic's name.
     #[serde(rename = "n")]
     pub name: TopicName,
@@ -219,10 +219,10 @@ pub struct TopicsChanged {
     pub version: u64,
     /// Topics that are new or have more partitions.
     #[serde(rename = "s", default)]
-    pub set: Vec<(TopicId, TopicFacts)>,
+    pub updated: Vec<(TopicId, TopicInfo)>,
     /// Topics that were deleted; all groups lose their offsets in them.
     #[serde(rename = "g", default)]
-    pub gone: Vec<TopicId>,
+    pub deleted: Vec<TopicId>,
 }
 
 /// Any command of a coordinator.
@@ -234,8 +234,8 @@ pub enum Command {
     Leave(Leave),
     /// Removes a member whose session timed out; see [`Expire`].
     Expire(Expire),
-    /// Records which partitions a member consumes; see [`Reconciled`].
-    Reconciled(Reconciled),
+    /// Records which partitions a member consumes; see [`Reconcile`].
+    Reconcile(Reconcile),
     /// Commits offsets; see [`Commit`].
     Commit(Commit),
     /// Sets start offsets where none is committed; see [`Start`].
@@ -259,7 +259,7 @@ impl Command {
             Self::Join(command) => (JOIN, encode(command)),
             Self::Leave(command) => (LEAVE, encode(command)),
             Self::Expire(command) => (EXPIRE, encode(command)),
-            Self::Reconciled(command) => (RECONCILED, encode(command)),
+            Self::Reconcile(command) => (RECONCILE, encode(command)),
             Self::Commit(command) => (COMMIT, encode(command)),
             Self::Start(command) => (START, encode(command)),
             Self::Reset(command) => (RESET, encode(command)),
@@ -277,7 +277,7 @@ impl Command {
             JOIN => decode(&raw.body).map(Self::Join),
             LEAVE => decode(&raw.body).map(Self::Leave),
             EXPIRE => decode(&raw.body).map(Self::Expire),
-            RECONCILED => decode(&raw.body).map(Self::Reconciled),
+            RECONCILE => decode(&raw.body).map(Self::Reconcile),
             COMMIT => decode(&raw.body).map(Self::Commit),
             START => decode(&raw.body).map(Self::Start),
             RESET => decode(&raw.body).map(Self::Reset),

@@ -35,22 +35,22 @@ pub use assign::assign;
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use command::{
     COMMIT, Command, Commit, CommitOffset, DELETE, DELETE_OFFSETS, Delete, DeleteOffsets, EXPIRE, Expire, JOIN, Join,
-    LEAVE, Leave, RECONCILED, RESET, Reconciled, Reset, START, STORE_ROSTER, Start, StoreRoster, TOPICS_CHANGED,
-    TopicFacts, TopicsChanged,
+    LEAVE, Leave, RECONCILE, RESET, Reconcile, Reset, START, STORE_ROSTER, Start, StoreRoster, TOPICS_CHANGED,
+    TopicInfo, TopicsChanged,
 };
-pub use reply::{Effect, Refusal, Reply};
-pub use roster::{Opaque, Roster, RosterMember};
+pub use reply::{Effect, Rejection, Reply};
+pub use roster::{OpaqueBytes, Roster, RosterMember};
 pub use spec::{GroupSpec, Kind};
-pub use state::{Assigned, Committed, Group, Member};
+pub use state::{AssignedPartition, Group, Member, OffsetAndMetadata};
 
 use crate::types::{Generation, GroupName, TopicId, TopicName};
 use bytes::Bytes;
-use highwater_raft::machine::{At, Command as Raw, Damaged, Machine};
+use highwater_raft::machine::{Command as Raw, Damaged, EntryContext, Machine};
 use std::collections::BTreeMap;
 
 /// Returns the index, 0 to `coordinators` − 1, of a group's coordinator. This mapping must never change, or groups
 /// would lose their offsets.
-pub fn coordinator_of(group: &GroupName, coordinators: u64) -> u64 {
+pub fn coordinator_index(group: &GroupName, coordinators: u64) -> u64 {
     u64::from(crc32c::crc32c(group.as_str().as_bytes())) % coordinators.max(1)
 }
 
@@ -58,13 +58,13 @@ pub fn coordinator_of(group: &GroupName, coordinators: u64) -> u64 {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoordinatorMachine {
     groups: BTreeMap<GroupName, Group>,
-    topics: BTreeMap<TopicId, TopicFacts>,
+    topics: BTreeMap<TopicId, TopicInfo>,
     /// Topic ids by name; derived from `topics`.
-    names: BTreeMap<TopicName, TopicId>,
+    topic_ids: BTreeMap<TopicName, TopicId>,
     topics_version: u64,
-    next_group: u64,
-    next_member: u64,
-    next_session: u64,
+    last_group_id: u64,
+    last_member_id: u64,
+    last_session_id: u64,
     /// The highest generation of any deleted group. New groups start at this generation, so that a group recreated
     /// under the same name accepts no request meant for the old one.
     generation_floor: Generation,
@@ -89,7 +89,7 @@ impl CoordinatorMachine {
 
     /// Returns the topics as this coordinator knows them. The coordinator's leader proposes any differences from the
     /// cluster's metadata.
-    pub fn topics(&self) -> &BTreeMap<TopicId, TopicFacts> {
+    pub fn topics(&self) -> &BTreeMap<TopicId, TopicInfo> {
         &self.topics
     }
 
@@ -104,13 +104,13 @@ impl CoordinatorMachine {
         self.metadata_bytes
     }
 
-    fn step(&mut self, at: At, raw: &Raw, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
-        let command = Command::decode(raw).ok_or(Refusal::UnknownCommand { kind: raw.kind })?;
-        let command = command.map_err(|why| Refusal::Malformed { kind: raw.kind, why })?;
+    fn apply_command(&mut self, at: EntryContext, raw: &Raw, effects: &mut Vec<Effect>) -> Result<Reply, Rejection> {
+        let command = Command::decode(raw).ok_or(Rejection::UnknownCommand { kind: raw.kind })?;
+        let command = command.map_err(|reason| Rejection::Malformed { kind: raw.kind, reason })?;
 
         // A group with members counts as in use, so members' commits need not record a time of use: their leave or
         // expiry does.
-        let used = match &command {
+        let used_group = match &command {
             Command::Join(Join { group, .. })
             | Command::Leave(Leave { group, .. })
             | Command::Expire(Expire { group, .. })
@@ -124,7 +124,7 @@ impl CoordinatorMachine {
             Command::Join(command) => self.join(command, effects),
             Command::Leave(command) => self.leave(&command, effects),
             Command::Expire(command) => self.expire(&command, effects),
-            Command::Reconciled(command) => self.reconcile(&command, effects),
+            Command::Reconcile(command) => self.reconcile(&command, effects),
             Command::Commit(command) => self.commit(command),
             Command::Start(command) => self.start(&command),
             Command::Reset(command) => self.reset(command),
@@ -134,8 +134,8 @@ impl CoordinatorMachine {
             Command::StoreRoster(command) => self.store_roster(command),
         }?;
 
-        if let Some(group) = used.and_then(|name| self.groups.get_mut(&name)) {
-            group.used_ms = group.used_ms.max(at.stamp_ms);
+        if let Some(group) = used_group.and_then(|name| self.groups.get_mut(&name)) {
+            group.last_used_ms = group.last_used_ms.max(at.stamp_ms);
         }
         Ok(reply)
     }
@@ -145,8 +145,8 @@ impl Machine for CoordinatorMachine {
     type Reply = Reply;
     type Effect = Effect;
 
-    fn apply(&mut self, at: At, command: &Raw, effects: &mut Vec<Effect>) -> Reply {
-        self.step(at, command, effects).unwrap_or_else(Reply::Refused)
+    fn apply(&mut self, at: EntryContext, command: &Raw, effects: &mut Vec<Effect>) -> Reply {
+        self.apply_command(at, command, effects).unwrap_or_else(Reply::Rejected)
     }
 
     fn checkpoint(&self) -> Bytes {
@@ -159,15 +159,16 @@ impl Machine for CoordinatorMachine {
     }
 
     fn on_promoted(&self) -> Vec<Effect> {
-        let watch = |group: &GroupName, (member, state): (&crate::types::MemberId, &Member)| Effect::Watch {
-            group: group.clone(),
-            member: member.clone(),
-            session: state.session,
-            session_ms: state.session_ms,
-        };
+        let start_timer =
+            |group: &GroupName, (member, state): (&crate::types::MemberId, &Member)| Effect::StartSessionTimer {
+                group: group.clone(),
+                member: member.clone(),
+                session_id: state.session_id,
+                session_timeout_ms: state.session_timeout_ms,
+            };
         self.groups
             .iter()
-            .flat_map(|(name, group)| group.members.iter().map(move |member| watch(name, member)))
+            .flat_map(|(name, group)| group.members.iter().map(move |member| start_timer(name, member)))
             .collect()
     }
 }

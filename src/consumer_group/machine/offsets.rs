@@ -1,8 +1,8 @@
 //! Commit, start, reset, delete: the commands that change a group's offsets.
 
 use super::{
-    Commit, CommitOffset, Committed, CoordinatorMachine, Delete, DeleteOffsets, Group, Refusal, Reply, Reset, Start,
-    TopicFacts, state::Cursor,
+    Commit, CommitOffset, CoordinatorMachine, Delete, DeleteOffsets, Group, OffsetAndMetadata, Rejection, Reply, Reset,
+    Start, TopicInfo, state::PartitionProgress,
 };
 use crate::{
     limits,
@@ -12,145 +12,153 @@ use highwater_util::Bug;
 use std::collections::BTreeMap;
 
 impl CoordinatorMachine {
-    pub(super) fn commit(&mut self, command: Commit) -> Result<Reply, Refusal> {
-        let Commit { group: name, member, generation, n, offsets } = command;
+    pub(super) fn commit(&mut self, command: Commit) -> Result<Reply, Rejection> {
+        let Commit { group: name, member, generation, sequence, offsets } = command;
         match &member {
-            Some(_) if Bug::GenerationUnchecked.is_injected() => drop(self.make_group(&name, None)?),
+            Some(_) if Bug::GenerationUnchecked.is_injected() => drop(self.ensure_group(&name, None)?),
             Some(member) => {
-                let group = self.group_with(&name, member)?;
-                let last = &mut group.members.get_mut(member).expect("member was found above").commits;
-                if n > 0 && n < *last {
-                    return Err(Refusal::OldCommit { n, last: *last });
+                let group = self.group_with_member(&name, member)?;
+                let last_sequence =
+                    &mut group.members.get_mut(member).expect("member was found above").last_commit_sequence;
+                if sequence > 0 && sequence < *last_sequence {
+                    return Err(Rejection::OutOfOrderCommit { sequence, last_sequence: *last_sequence });
                 }
-                *last = n.max(*last);
+                *last_sequence = sequence.max(*last_sequence);
             }
             None => {
-                self.make_group(&name, None)?;
-                self.without_members(&name)?;
+                self.ensure_group(&name, None)?;
+                self.ensure_empty(&name)?;
             }
         }
 
-        let mut refused = Vec::new();
-        for (place, offset) in (0u32..).zip(offsets) {
-            let sound = self.check(&offset);
+        let mut rejected = Vec::new();
+        for (index, offset) in (0u32..).zip(offsets) {
+            let validated = self.validate_offset(&offset);
             let group = self.groups.get_mut(&name).expect("consumer group was found or created above");
-            let owned =
-                || member.as_ref().map_or(Ok(()), |member| group.may_commit(member, generation, offset.partition));
-            match sound.and_then(|()| owned()) {
+            let check_ownership =
+                || member.as_ref().map_or(Ok(()), |member| group.check_ownership(member, generation, offset.partition));
+            match validated.and_then(|()| check_ownership()) {
                 Ok(()) => {
-                    let cursor = group.cursors.entry(offset.partition).or_default();
-                    self.metadata_bytes -= cursor.metadata_bytes();
-                    cursor.commit(offset);
-                    self.metadata_bytes += cursor.metadata_bytes();
+                    let progress = group.progress.entry(offset.partition).or_default();
+                    self.metadata_bytes -= progress.metadata_bytes();
+                    progress.commit(offset);
+                    self.metadata_bytes += progress.metadata_bytes();
                 }
-                Err(refusal) => refused.push((place, refusal)),
+                Err(rejection) => rejected.push((index, rejection)),
             }
         }
-        Ok(Reply::Committed { refused })
+        Ok(Reply::Committed { rejected })
     }
 
-    pub(super) fn start(&mut self, command: &Start) -> Result<Reply, Refusal> {
-        let sound = |(partition, offset): &(TopicPartition, u64)| {
-            is_known(&self.topics, *partition) && i64::try_from(*offset).is_ok()
+    pub(super) fn start(&mut self, command: &Start) -> Result<Reply, Rejection> {
+        let is_valid = |(partition, offset): &(TopicPartition, u64)| {
+            partition_exists(&self.topics, *partition) && i64::try_from(*offset).is_ok()
         };
-        let mut offsets: Vec<_> = command.offsets.iter().copied().filter(sound).collect();
+        let mut offsets: Vec<_> = command.offsets.iter().copied().filter(is_valid).collect();
 
-        let group = self.group_with(&command.group, &command.member)?;
-        offsets.retain(|(at, _)| group.may_commit(&command.member, command.generation, *at).is_ok());
+        let group = self.group_with_member(&command.group, &command.member)?;
+        offsets.retain(|(at, _)| group.check_ownership(&command.member, command.generation, *at).is_ok());
         for (partition, offset) in &mut offsets {
-            let start = Committed { offset: *offset, leader_epoch: 0, metadata: String::new() };
-            *offset = group.cursors.entry(*partition).or_default().committed.get_or_insert(start).offset;
+            let start = OffsetAndMetadata { offset: *offset, leader_epoch: 0, metadata: String::new() };
+            *offset = group.progress.entry(*partition).or_default().committed.get_or_insert(start).offset;
         }
         Ok(Reply::Started { offsets })
     }
 
-    pub(super) fn reset(&mut self, command: Reset) -> Result<Reply, Refusal> {
-        self.without_members(&command.group)?;
-        command.offsets.iter().try_for_each(|offset| self.check(offset))?;
+    pub(super) fn reset(&mut self, command: Reset) -> Result<Reply, Rejection> {
+        self.ensure_empty(&command.group)?;
+        command.offsets.iter().try_for_each(|offset| self.validate_offset(offset))?;
 
         if let Some(group) = self.groups.get_mut(&command.group) {
             for offset in command.offsets {
-                let cursor = group.cursors.entry(offset.partition).or_default();
-                self.metadata_bytes -= cursor.metadata_bytes();
-                *cursor = Cursor::default();
-                cursor.commit(offset);
-                self.metadata_bytes += cursor.metadata_bytes();
+                let progress = group.progress.entry(offset.partition).or_default();
+                self.metadata_bytes -= progress.metadata_bytes();
+                *progress = PartitionProgress::default();
+                progress.commit(offset);
+                self.metadata_bytes += progress.metadata_bytes();
             }
         }
         Ok(Reply::Reset)
     }
 
-    pub(super) fn delete(&mut self, command: &Delete) -> Result<Reply, Refusal> {
-        self.without_members(&command.group)?;
+    pub(super) fn delete(&mut self, command: &Delete) -> Result<Reply, Rejection> {
+        self.ensure_empty(&command.group)?;
         if let Some(group) = self.groups.remove(&command.group) {
             self.generation_floor = self.generation_floor.max(group.generation);
-            self.metadata_bytes -= group.cursors.values().map(Cursor::metadata_bytes).sum::<u64>();
+            self.metadata_bytes -= group.progress.values().map(PartitionProgress::metadata_bytes).sum::<u64>();
         }
         Ok(Reply::Deleted)
     }
 
-    pub(super) fn delete_offsets(&mut self, command: &DeleteOffsets) -> Result<Reply, Refusal> {
-        self.without_members(&command.group)?;
+    pub(super) fn delete_offsets(&mut self, command: &DeleteOffsets) -> Result<Reply, Rejection> {
+        self.ensure_empty(&command.group)?;
         if let Some(group) = self.groups.get_mut(&command.group) {
             for partition in &command.partitions {
-                let cursor = group.cursors.remove(partition);
-                self.metadata_bytes -= cursor.as_ref().map_or(0, Cursor::metadata_bytes);
+                let progress = group.progress.remove(partition);
+                self.metadata_bytes -= progress.as_ref().map_or(0, PartitionProgress::metadata_bytes);
             }
         }
         Ok(Reply::Reset)
     }
 
-    fn without_members(&self, name: &GroupName) -> Result<(), Refusal> {
-        let group = self.groups.get(name).ok_or_else(|| Refusal::UnknownGroup { group: name.clone() })?;
+    fn ensure_empty(&self, name: &GroupName) -> Result<(), Rejection> {
+        let group = self.groups.get(name).ok_or_else(|| Rejection::UnknownGroup { group: name.clone() })?;
         match u32::try_from(group.members.len()).unwrap_or(u32::MAX) {
             0 => Ok(()),
-            members => Err(Refusal::NotEmpty { group: name.clone(), members }),
+            members => Err(Rejection::NotEmpty { group: name.clone(), members }),
         }
     }
 
-    fn check(&self, offset: &CommitOffset) -> Result<(), Refusal> {
+    fn validate_offset(&self, offset: &CommitOffset) -> Result<(), Rejection> {
         let bytes = offset.metadata.len();
         if bytes > limits::COMMIT_METADATA_BYTES_MAX as usize {
-            return Err(Refusal::MetadataTooLong { bytes });
+            return Err(Rejection::MetadataTooLong { bytes });
         }
         if i64::try_from(offset.offset).is_err() {
-            return Err(Refusal::BadOffset { offset: offset.offset });
+            return Err(Rejection::InvalidOffset { offset: offset.offset });
         }
-        if !is_known(&self.topics, offset.partition) {
-            return Err(Refusal::UnknownPartition { partition: offset.partition });
+        if !partition_exists(&self.topics, offset.partition) {
+            return Err(Rejection::UnknownPartition { partition: offset.partition });
         }
         Ok(())
     }
 }
 
-fn is_known(topics: &BTreeMap<TopicId, TopicFacts>, partition: TopicPartition) -> bool {
-    topics.get(&partition.topic).is_some_and(|facts| partition.partition < facts.partitions)
+fn partition_exists(topics: &BTreeMap<TopicId, TopicInfo>, partition: TopicPartition) -> bool {
+    topics.get(&partition.topic).is_some_and(|info| partition.partition < info.partitions)
 }
 
 impl Group {
     /// Checks that the member owns the partition, and has owned it without a break since `generation`, the generation
     /// that the member states.
-    fn may_commit(&self, member: &MemberId, found: Generation, partition: TopicPartition) -> Result<(), Refusal> {
+    fn check_ownership(
+        &self,
+        member: &MemberId,
+        generation: Generation,
+        partition: TopicPartition,
+    ) -> Result<(), Rejection> {
         match self.owners.get(&partition) {
             _ if Bug::GenerationUnchecked.is_injected() => Ok(()),
-            Some(owner) if owner.member == *member && found >= owner.granted => Ok(()),
-            Some(owner) if owner.member == *member => {
-                Err(Refusal::StaleGeneration { partition, granted: owner.granted, found })
-            }
-            other => Err(Refusal::NotOwner { partition, owner: other.map(|owner| owner.member.clone()) }),
+            Some(owner) if owner.member == *member && generation >= owner.assigned_generation => Ok(()),
+            Some(owner) if owner.member == *member => Err(Rejection::StaleGeneration {
+                partition,
+                assigned_generation: owner.assigned_generation,
+                generation,
+            }),
+            other => Err(Rejection::NotOwner { partition, owner: other.map(|owner| owner.member.clone()) }),
         }
     }
 }
 
-impl Cursor {
+impl PartitionProgress {
     pub(super) fn metadata_bytes(&self) -> u64 {
         self.committed.as_ref().map_or(0, |committed| committed.metadata.len() as u64)
     }
 
     fn commit(&mut self, CommitOffset { offset, leader_epoch, metadata, .. }: CommitOffset) {
-        self.committed = Some(Committed { offset, leader_epoch, metadata });
-        if offset >= self.handed && !self.unsure {
-            (self.handed, self.attempts) = (0, 0);
+        self.committed = Some(OffsetAndMetadata { offset, leader_epoch, metadata });
+        if offset >= self.handover_offset && !self.is_delivered_unknown {
+            (self.handover_offset, self.attempts) = (0, 0);
         }
     }
 }

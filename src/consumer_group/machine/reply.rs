@@ -15,9 +15,9 @@ pub enum Reply {
         /// The member's id.
         member: MemberId,
         /// The id of the session that begins with this join.
-        session: u64,
+        session_id: u64,
         /// The member's session timeout, in milliseconds.
-        session_ms: u32,
+        session_timeout_ms: u32,
         /// The group's generation.
         generation: Generation,
         /// Whether this join created the group.
@@ -30,7 +30,7 @@ pub enum Reply {
     /// The member's session timed out, and it was removed.
     Expired,
     /// The member was not expired, because it has rejoined since the session in the `Expire` command began.
-    Kept,
+    ExpiryIgnored,
     /// The member's report of its partitions was recorded.
     Reconciled {
         /// The group's generation now.
@@ -39,7 +39,7 @@ pub enum Reply {
     /// The offsets were committed, except those in `rejected`.
     Committed {
         /// The rejections, each with its offset's index in the command.
-        refused: Vec<(u32, Refusal)>,
+        rejected: Vec<(u32, Rejection)>,
     },
     /// A `Start` command was applied: each of its partitions that the member owns now has a committed offset.
     Started {
@@ -49,21 +49,21 @@ pub enum Reply {
     /// Offsets were reset or deleted.
     Reset,
     /// The roster (the last stable generation) of a group of Kafka's classic protocol was stored or removed.
-    Stored,
+    RosterStored,
     /// The group was deleted.
     Deleted,
     /// The coordinator's list of topics was updated, or was newer than the command already.
-    TopicsKnown {
+    TopicsUpdated {
         /// The version of the cluster's metadata that the list of topics now reflects.
         version: u64,
     },
     /// The command was rejected and changed nothing.
-    Refused(Refusal),
+    Rejected(Rejection),
 }
 
 /// Why a command, or one offset of it, changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Refusal {
+pub enum Rejection {
     /// No such group.
     #[error("consumer group {group} does not exist")]
     UnknownGroup {
@@ -79,14 +79,16 @@ pub enum Refusal {
         member: MemberId,
     },
     /// The member named a generation from before it was granted the partition.
-    #[error("stale generation {found}: partition {partition} was assigned to the member in generation {granted}")]
+    #[error(
+        "stale generation {generation}: partition {partition} was assigned to the member in generation {assigned_generation}"
+    )]
     StaleGeneration {
         /// The topic and partition.
         partition: TopicPartition,
         /// The generation in which the member got the partition.
-        granted: Generation,
+        assigned_generation: Generation,
         /// The generation that the member named.
-        found: Generation,
+        generation: Generation,
     },
     /// The member does not own the partition.
     #[error("partition {partition} is not assigned to the member")]
@@ -97,12 +99,12 @@ pub enum Refusal {
         owner: Option<MemberId>,
     },
     /// A later commit of the member was applied already.
-    #[error("commit {n} arrived out of order, after the member's commit {last}")]
-    OldCommit {
+    #[error("commit {sequence} arrived out of order, after the member's commit {last_sequence}")]
+    OutOfOrderCommit {
         /// The sequence number of the rejected commit.
-        n: u64,
+        sequence: u64,
         /// The sequence number of the member's last applied commit.
-        last: u64,
+        last_sequence: u64,
     },
     /// The coordinator knows no such topic or partition.
     #[error("unknown partition {partition}")]
@@ -150,17 +152,17 @@ pub enum Refusal {
     },
     /// The offset is too large: offsets end at 2^63.
     #[error("invalid offset {offset}: must be less than 2^63")]
-    BadOffset {
+    InvalidOffset {
         /// The requested offset.
         offset: u64,
     },
     /// The bytes of a command do not decode.
-    #[error("failed to decode command of type {kind}: {why}")]
+    #[error("failed to decode command of type {kind}: {reason}")]
     Malformed {
         /// The number that identifies the command's type in the log.
         kind: u8,
         /// The decoder's error message.
-        why: String,
+        reason: String,
     },
     /// The command is of a kind that this version does not know.
     #[error("command type {kind} is not supported by this version")]
@@ -170,7 +172,7 @@ pub enum Refusal {
     },
 }
 
-impl Advice for Refusal {
+impl Advice for Rejection {
     fn reaction(&self) -> Reaction {
         match self {
             Self::UnknownPartition { .. } => Reaction::Refresh,
@@ -187,7 +189,7 @@ impl Advice for Refusal {
             Self::StaleGeneration { .. } | Self::NotOwner { .. } => {
                 "send a heartbeat to get the current assignment, and commit only assigned partitions".into()
             }
-            Self::OldCommit { .. } => "no action needed: the later commit takes precedence".into(),
+            Self::OutOfOrderCommit { .. } => "no action needed: the later commit takes precedence".into(),
             Self::UnknownPartition { .. } => "refresh the metadata, and check the topic and partition".into(),
             Self::NotEmpty { .. } => {
                 "stop the consumer group's members first, or wait until their sessions expire".into()
@@ -201,7 +203,7 @@ impl Advice for Refusal {
                 "subscribe to fewer topics, or spread them over several consumer groups".into()
             }
             Self::MetadataTooLong { .. } => "store large metadata elsewhere and commit a reference to it".into(),
-            Self::BadOffset { .. } => "commit only offsets returned by a fetch".into(),
+            Self::InvalidOffset { .. } => "commit only offsets returned by a fetch".into(),
             Self::Malformed { .. } | Self::UnknownCommand { .. } => "run the same version on all nodes".into(),
         }
     }
@@ -211,7 +213,7 @@ impl Advice for Refusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The assignments of these members have changed, so the leader responds to their parked heartbeats.
-    Assigned {
+    AssignmentChanged {
         /// The consumer group.
         group: GroupName,
         /// The group's current generation.
@@ -221,18 +223,18 @@ pub enum Effect {
     },
     /// A member's session begins, or continues at a new leader. The leader starts a timer, and proposes
     /// [`Expire`](super::Expire) if the member sends no heartbeat for `session_timeout_ms`.
-    Watch {
+    StartSessionTimer {
         /// The consumer group.
         group: GroupName,
         /// The member's id.
         member: MemberId,
         /// The session's id.
-        session: u64,
+        session_id: u64,
         /// The session timeout in milliseconds.
-        session_ms: u32,
+        session_timeout_ms: u32,
     },
     /// A member was removed, so the leader responds to its parked heartbeat and drops its session timer.
-    Gone {
+    MemberRemoved {
         /// The consumer group.
         group: GroupName,
         /// The member's id.

@@ -1,7 +1,7 @@
 //! Rosters: the last stable generation of each group of Kafka's classic protocol, from which a coordinator's new leader
 //! continues.
 
-use super::{CoordinatorMachine, Refusal, Reply, StoreRoster};
+use super::{CoordinatorMachine, Rejection, Reply, StoreRoster};
 use crate::{limits, types::GroupName};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -16,7 +16,7 @@ pub struct Roster {
     pub generation: i32,
     /// The protocol type, such as `consumer`.
     #[serde(rename = "k")]
-    pub kind: String,
+    pub protocol_type: String,
     /// The chosen assignment protocol.
     #[serde(rename = "p")]
     pub protocol: String,
@@ -34,41 +34,44 @@ pub struct Roster {
 pub struct RosterMember {
     /// The instance id of a static member.
     #[serde(rename = "i")]
-    pub instance: Option<String>,
+    pub instance_id: Option<String>,
     /// The id that the member's Kafka client gives itself (`client.id`).
     #[serde(rename = "c")]
-    pub client: String,
+    pub client_id: String,
     /// The client's host.
     #[serde(rename = "h")]
-    pub host: String,
+    pub client_host: String,
     /// The session timeout, milliseconds.
     #[serde(rename = "w")]
-    pub session_ms: u32,
+    pub session_timeout_ms: u32,
     /// The rebalance timeout, milliseconds.
     #[serde(rename = "r")]
-    pub rebalance_ms: u32,
+    pub rebalance_timeout_ms: u32,
     /// The supported assignment protocols, each with the member's metadata.
     #[serde(rename = "p")]
-    pub protocols: Vec<(String, Opaque)>,
+    pub protocols: Vec<(String, OpaqueBytes)>,
     /// The member's assignment, as the group's leader encoded it.
     #[serde(rename = "a")]
-    pub assignment: Opaque,
+    pub assignment: OpaqueBytes,
 }
 
 impl Roster {
     /// Returns an upper bound on the roster's encoded size, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         /// Upper bound on the bytes that encoding adds to one struct or pair: its keys, lengths and numbers.
-        const FRAMING: usize = 64;
+        const FRAMING_BYTES: usize = 64;
         let member = |(id, member): (&String, &RosterMember)| {
-            let names =
-                id.len() + member.client.len() + member.host.len() + member.instance.as_ref().map_or(0, String::len);
-            let protocols = member.protocols.iter().map(|(name, metadata)| FRAMING + name.len() + metadata.0.len());
-            FRAMING + names + protocols.sum::<usize>() + member.assignment.0.len()
+            let id_bytes = id.len()
+                + member.client_id.len()
+                + member.client_host.len()
+                + member.instance_id.as_ref().map_or(0, String::len);
+            let protocols =
+                member.protocols.iter().map(|(name, metadata)| FRAMING_BYTES + name.len() + metadata.0.len());
+            FRAMING_BYTES + id_bytes + protocols.sum::<usize>() + member.assignment.0.len()
         };
 
-        FRAMING
-            + self.kind.len()
+        FRAMING_BYTES
+            + self.protocol_type.len()
             + self.protocol.len()
             + self.leader.len()
             + self.members.iter().map(member).sum::<usize>()
@@ -86,34 +89,34 @@ impl CoordinatorMachine {
         self.roster_bytes
     }
 
-    pub(super) fn store_roster(&mut self, StoreRoster { group, roster }: StoreRoster) -> Result<Reply, Refusal> {
+    pub(super) fn store_roster(&mut self, StoreRoster { group, roster }: StoreRoster) -> Result<Reply, Rejection> {
         // Create the group so that it outlives its members, as in Kafka; but keep half of the group limit for groups
         // that commit.
         if roster.is_some() && self.groups.len() < limits::GROUPS_PER_COORDINATOR_MAX as usize / 2 {
-            self.make_group(&group, None)?;
+            self.ensure_group(&group, None)?;
         }
 
-        self.roster_bytes -= self.rosters.remove(&group).map_or(0, |old| old.bytes());
+        self.roster_bytes -= self.rosters.remove(&group).map_or(0, |old| old.size_bytes());
         if let Some(roster) = roster {
-            self.roster_bytes += roster.bytes();
+            self.roster_bytes += roster.size_bytes();
             self.rosters.insert(group, roster);
         }
-        Ok(Reply::Stored)
+        Ok(Reply::RosterStored)
     }
 }
 
 /// Bytes that only members understand, encoded as a MessagePack binary.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Opaque(pub Bytes);
+pub struct OpaqueBytes(pub Bytes);
 
-impl Serialize for Opaque {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(&self.0)
+impl Serialize for OpaqueBytes {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.0)
     }
 }
 
-impl<'de> Deserialize<'de> for Opaque {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        <&[u8]>::deserialize(from).map(|bytes| Self(Bytes::copy_from_slice(bytes)))
+impl<'de> Deserialize<'de> for OpaqueBytes {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        <&[u8]>::deserialize(deserializer).map(|bytes| Self(Bytes::copy_from_slice(bytes)))
     }
 }

@@ -36,7 +36,7 @@ pub struct GroupSpec {
 
 impl GroupSpec {
     /// Creates the specification of a group that keeps an offset per partition.
-    pub fn offsets(id: u64, start: Position) -> Self {
+    pub fn offset_based(id: u64, start: Position) -> Self {
         Self { id, epoch: 1, kind: Kind::Offset, start }
     }
 }

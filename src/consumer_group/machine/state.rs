@@ -13,21 +13,21 @@ pub struct Member {
     pub topics: BTreeSet<TopicName>,
     /// The member's session timeout, in milliseconds.
     #[serde(rename = "w", default)]
-    pub session_ms: u32,
+    pub session_timeout_ms: u32,
     /// The id of the member's session; each join gets a new one.
     #[serde(rename = "i", default)]
-    pub session: u64,
+    pub session_id: u64,
     /// The generation in which the member's assignment changed last.
     #[serde(rename = "e", default)]
-    pub changed: Generation,
+    pub changed_generation: Generation,
     /// The sequence number of the member's last commit; commits with a lower number are rejected.
     #[serde(rename = "n", default)]
-    pub commits: u64,
+    pub last_commit_sequence: u64,
 }
 
 /// A committed offset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Committed {
+pub struct OffsetAndMetadata {
     /// The next offset to consume.
     #[serde(rename = "o", default)]
     pub offset: u64,
@@ -47,15 +47,15 @@ pub struct Committed {
 ///                └── `attempts` times ───┘
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Cursor {
+pub(super) struct PartitionProgress {
     #[serde(rename = "c", default)]
-    pub(super) committed: Option<Committed>,
+    pub(super) committed: Option<OffsetAndMetadata>,
     /// The offset after the last record delivered to any member, as far as members have reported.
     #[serde(rename = "d", default)]
     pub(super) delivered: u64,
     /// The value of `delivered` when the current owner took over, while that is above the committed offset; else 0.
     #[serde(rename = "h", default)]
-    pub(super) handed: u64,
+    pub(super) handover_offset: u64,
     /// The number of owners that received the records from `committed` to `handover_offset` and lost the partition
     /// without committing them.
     #[serde(rename = "x", default)]
@@ -63,25 +63,25 @@ pub(super) struct Cursor {
     /// Whether an earlier owner expired without reporting how far it had read. `handover_offset` is meaningless until a
     /// later owner reports.
     #[serde(rename = "u", default)]
-    pub(super) unsure: bool,
+    pub(super) is_delivered_unknown: bool,
 }
 
 /// The member that consumes a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Owner {
+pub(super) struct PartitionOwner {
     #[serde(rename = "m")]
     pub(super) member: MemberId,
     /// The generation in which the member got the partition.
     #[serde(rename = "e", default)]
-    pub(super) granted: Generation,
+    pub(super) assigned_generation: Generation,
     /// The generation in which the partition was revoked; `None` while the member may keep it.
     #[serde(rename = "r", default)]
-    pub(super) revoked: Option<Generation>,
+    pub(super) revoked_generation: Option<Generation>,
 }
 
 /// A partition that a member is to consume now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Assigned {
+pub struct AssignedPartition {
     /// The topic and partition.
     pub partition: TopicPartition,
     /// The committed offset; `None` if there is none, so that the member starts at the group's start position.
@@ -93,7 +93,7 @@ pub struct Assigned {
     pub attempts: u32,
     /// The generation in which the member got the partition. If it changes, other members may have owned the partition
     /// in between.
-    pub granted: Generation,
+    pub assigned_generation: Generation,
 }
 
 /// The state of a consumer group.
@@ -110,17 +110,17 @@ pub struct Group {
     pub(super) target: BTreeMap<TopicPartition, MemberId>,
     /// The current owner of each partition.
     #[serde(rename = "o", default)]
-    pub(super) owners: BTreeMap<TopicPartition, Owner>,
+    pub(super) owners: BTreeMap<TopicPartition, PartitionOwner>,
     #[serde(rename = "c", default)]
-    pub(super) cursors: BTreeMap<TopicPartition, Cursor>,
+    pub(super) progress: BTreeMap<TopicPartition, PartitionProgress>,
     /// The last time that the group had a member, or a commit or reset by a non-member, in milliseconds since 1970; 0
     /// if no entry recorded such a time. Only the coordinator's leader reads it, to remove unused groups.
-    #[serde(rename = "u", default, skip_serializing_if = "is_never")]
-    pub(super) used_ms: u64,
+    #[serde(rename = "u", default, skip_serializing_if = "is_unset")]
+    pub(super) last_used_ms: u64,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if passes a reference")]
-fn is_never(at_ms: &u64) -> bool {
+fn is_unset(at_ms: &u64) -> bool {
     *at_ms == 0
 }
 
@@ -132,15 +132,15 @@ impl Group {
             members: BTreeMap::new(),
             target: BTreeMap::new(),
             owners: BTreeMap::new(),
-            cursors: BTreeMap::new(),
-            used_ms: 0,
+            progress: BTreeMap::new(),
+            last_used_ms: 0,
         }
     }
 
     /// Returns when the group was last used, in milliseconds since 1970: `Some(0)` if no time was recorded, `None`
     /// while it has members.
     pub fn idle_since_ms(&self) -> Option<u64> {
-        self.members.is_empty().then_some(self.used_ms)
+        self.members.is_empty().then_some(self.last_used_ms)
     }
 
     /// Returns the group's id, kind and start position.
@@ -160,31 +160,33 @@ impl Group {
 
     /// Returns a member's assignment: it may consume these partitions at once and must give up all others. `None` for a
     /// non-member.
-    pub fn assigned(&self, member: &MemberId) -> Option<Vec<Assigned>> {
+    pub fn assigned_partitions(&self, member: &MemberId) -> Option<Vec<AssignedPartition>> {
         self.members.get(member)?;
-        let held = self.owners.iter().filter(|(_, owner)| owner.member == *member && owner.revoked.is_none());
-        Some(held.map(|(partition, owner)| self.assignment(*partition, owner.granted)).collect())
+        let held =
+            self.owners.iter().filter(|(_, owner)| owner.member == *member && owner.revoked_generation.is_none());
+        Some(held.map(|(partition, owner)| self.to_assigned_partition(*partition, owner.assigned_generation)).collect())
     }
 
-    fn assignment(&self, partition: TopicPartition, granted: Generation) -> Assigned {
-        let cursor = self.cursors.get(&partition);
-        Assigned {
+    fn to_assigned_partition(&self, partition: TopicPartition, assigned_generation: Generation) -> AssignedPartition {
+        let progress = self.progress.get(&partition);
+        AssignedPartition {
             partition,
-            committed: cursor.and_then(|c| c.committed.as_ref()).map(|c| c.offset),
-            delivered: cursor.map_or(0, |c| if c.unsure { DELIVERED_UNKNOWN } else { c.handed }),
-            attempts: cursor.map_or(0, |c| c.attempts),
-            granted,
+            committed: progress.and_then(|c| c.committed.as_ref()).map(|c| c.offset),
+            delivered: progress
+                .map_or(0, |c| if c.is_delivered_unknown { DELIVERED_UNKNOWN } else { c.handover_offset }),
+            attempts: progress.map_or(0, |c| c.attempts),
+            assigned_generation,
         }
     }
 
     /// Whether a member's assignment has changed since generation `known`; `None` for a non-member.
-    pub fn is_news(&self, member: &MemberId, known: Generation) -> Option<bool> {
-        self.members.get(member).map(|m| m.changed > known)
+    pub fn assignment_changed_since(&self, member: &MemberId, known: Generation) -> Option<bool> {
+        self.members.get(member).map(|m| m.changed_generation > known)
     }
 
     /// The committed offset of a partition.
-    pub fn committed(&self, partition: TopicPartition) -> Option<&Committed> {
-        self.cursors.get(&partition)?.committed.as_ref()
+    pub fn committed(&self, partition: TopicPartition) -> Option<&OffsetAndMetadata> {
+        self.progress.get(&partition)?.committed.as_ref()
     }
 
     /// Returns a partition's current owner, even if the partition was revoked and the owner has not released
@@ -200,6 +202,6 @@ impl Group {
 
     /// Returns all partitions in which the group has recorded progress, a current owner or an intended owner.
     pub fn partitions(&self) -> BTreeSet<TopicPartition> {
-        self.cursors.keys().chain(self.owners.keys()).chain(self.target.keys()).copied().collect()
+        self.progress.keys().chain(self.owners.keys()).chain(self.target.keys()).copied().collect()
     }
 }

@@ -1,7 +1,7 @@
 //! The coordinator's copy of the cluster's topic list. Assignments must follow from the log alone, so partition counts
 //! are in the log too.
 
-use super::{Committed, CoordinatorMachine, Effect, Group, Reply, TopicFacts, TopicsChanged};
+use super::{CoordinatorMachine, Effect, Group, OffsetAndMetadata, Reply, TopicInfo, TopicsChanged};
 use crate::{
     limits,
     types::{GroupName, TopicId, TopicPartition},
@@ -9,7 +9,7 @@ use crate::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A topic that is new or has gained partitions, with its partition counts before (`from`) and after (`to`).
-struct Grown {
+struct TopicGrowth {
     topic: TopicId,
     from: u32,
     to: u32,
@@ -17,67 +17,68 @@ struct Grown {
 
 impl CoordinatorMachine {
     pub(super) fn topics_changed(&mut self, command: TopicsChanged, effects: &mut Vec<Effect>) -> Reply {
-        let TopicsChanged { version, set, gone } = command;
+        let TopicsChanged { version, updated, deleted } = command;
         if version <= self.topics_version {
-            return Reply::TopicsKnown { version: self.topics_version };
+            return Reply::TopicsUpdated { version: self.topics_version };
         }
 
         // Topics in the coordinator's first update are not new: it only did not know them yet.
-        let knows_nothing = self.topics_version == 0;
+        let is_first_update = self.topics_version == 0;
         self.topics_version = version;
 
-        let mut touched = BTreeSet::new();
-        for topic in gone {
-            self.forget(topic, &mut touched);
+        let mut changed_topics = BTreeSet::new();
+        for topic in deleted {
+            self.remove_topic(topic, &mut changed_topics);
         }
-        for (topic, facts) in set {
-            let grown = self.learn(topic, facts, &mut touched);
-            touched.insert(topic);
-            for group in self.groups.values_mut().filter(|_| !knows_nothing) {
-                group.start_added(&grown, &self.topics);
+        for (topic, info) in updated {
+            let growth = self.upsert_topic(topic, info, &mut changed_topics);
+            changed_topics.insert(topic);
+            for group in self.groups.values_mut().filter(|_| !is_first_update) {
+                group.init_added_partitions(&growth, &self.topics);
             }
         }
 
-        let concerned = |group: &Group| {
-            let consumed = group.target.keys().chain(group.owners.keys()).any(|p| touched.contains(&p.topic));
-            let wanted = || group.members.values().flat_map(|m| &m.topics).filter_map(|name| self.names.get(name));
-            consumed || wanted().any(|topic| touched.contains(topic))
+        let is_affected = |group: &Group| {
+            let consumed = group.target.keys().chain(group.owners.keys()).any(|p| changed_topics.contains(&p.topic));
+            let subscribed =
+                || group.members.values().flat_map(|m| &m.topics).filter_map(|name| self.topic_ids.get(name));
+            consumed || subscribed().any(|topic| changed_topics.contains(topic))
         };
         let groups: Vec<GroupName> =
-            self.groups.iter().filter(|(_, group)| concerned(group)).map(|(n, _)| n.clone()).collect();
+            self.groups.iter().filter(|(_, group)| is_affected(group)).map(|(n, _)| n.clone()).collect();
         for name in groups {
             self.reassign(&name, effects);
         }
-        Reply::TopicsKnown { version }
+        Reply::TopicsUpdated { version }
     }
 
-    fn learn(&mut self, topic: TopicId, facts: TopicFacts, touched: &mut BTreeSet<TopicId>) -> Grown {
+    fn upsert_topic(&mut self, topic: TopicId, info: TopicInfo, changed_topics: &mut BTreeSet<TopicId>) -> TopicGrowth {
         let before = self.topics.get(&topic).cloned();
-        if let Some(before) = before.as_ref().filter(|before| before.name != facts.name) {
-            self.names.remove(&before.name);
+        if let Some(before) = before.as_ref().filter(|before| before.name != info.name) {
+            self.topic_ids.remove(&before.name);
         }
-        if let Some(other) = self.names.get(&facts.name).copied().filter(|other| *other != topic) {
-            self.forget(other, touched);
+        if let Some(other) = self.topic_ids.get(&info.name).copied().filter(|other| *other != topic) {
+            self.remove_topic(other, changed_topics);
         }
 
         let from = before.map_or(0, |before| before.partitions);
-        let to = facts.partitions.min(limits::PARTITIONS_PER_TOPIC_MAX).max(from);
-        self.names.insert(facts.name.clone(), topic);
-        self.topics.insert(topic, TopicFacts { name: facts.name, partitions: to });
-        Grown { topic, from, to }
+        let to = info.partitions.min(limits::PARTITIONS_PER_TOPIC_MAX).max(from);
+        self.topic_ids.insert(info.name.clone(), topic);
+        self.topics.insert(topic, TopicInfo { name: info.name, partitions: to });
+        TopicGrowth { topic, from, to }
     }
 
     /// Removes a deleted topic and all groups' offsets in it. A topic's id is never reused, so those offsets cannot be
     /// needed again.
-    fn forget(&mut self, topic: TopicId, touched: &mut BTreeSet<TopicId>) {
-        let Some(facts) = self.topics.remove(&topic) else { return };
-        self.names.remove(&facts.name);
-        touched.insert(topic);
+    fn remove_topic(&mut self, topic: TopicId, changed_topics: &mut BTreeSet<TopicId>) {
+        let Some(info) = self.topics.remove(&topic) else { return };
+        self.topic_ids.remove(&info.name);
+        changed_topics.insert(topic);
 
         for group in self.groups.values_mut() {
-            group.cursors.retain(|partition, cursor| {
+            group.progress.retain(|partition, progress| {
                 let stays = partition.topic != topic;
-                self.metadata_bytes -= if stays { 0 } else { cursor.metadata_bytes() };
+                self.metadata_bytes -= if stays { 0 } else { progress.metadata_bytes() };
                 stays
             });
         }
@@ -87,16 +88,16 @@ impl CoordinatorMachine {
 impl Group {
     /// Commits offset 0 for partitions added to a topic that the group uses, whatever the group's start position: all
     /// their records are newer than the group.
-    fn start_added(&mut self, grown: &Grown, topics: &BTreeMap<TopicId, TopicFacts>) {
-        let Some(facts) = topics.get(&grown.topic) else { return };
-        let wanted = self.members.values().any(|member| member.topics.contains(&facts.name));
-        if !wanted && !self.partitions().iter().any(|partition| partition.topic == grown.topic) {
+    fn init_added_partitions(&mut self, growth: &TopicGrowth, topics: &BTreeMap<TopicId, TopicInfo>) {
+        let Some(info) = topics.get(&growth.topic) else { return };
+        let is_subscribed = self.members.values().any(|member| member.topics.contains(&info.name));
+        if !is_subscribed && !self.partitions().iter().any(|partition| partition.topic == growth.topic) {
             return;
         }
 
-        for partition in (grown.from..grown.to).map(|partition| TopicPartition { topic: grown.topic, partition }) {
-            let cursor = self.cursors.entry(partition).or_default();
-            cursor.committed.get_or_insert(Committed { offset: 0, leader_epoch: 0, metadata: String::new() });
+        for partition in (growth.from..growth.to).map(|partition| TopicPartition { topic: growth.topic, partition }) {
+            let progress = self.progress.entry(partition).or_default();
+            progress.committed.get_or_insert(OffsetAndMetadata { offset: 0, leader_epoch: 0, metadata: String::new() });
         }
     }
 }

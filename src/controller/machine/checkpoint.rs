@@ -12,10 +12,10 @@ use std::{borrow::Cow, sync::Arc};
 pub const CHECKPOINT_VERSION: u8 = 1;
 /// Format version of a checkpoint that has a `feature_level`. Highwater's first release rejects this version; it would
 /// ignore the field.
-const VERSION_WITH_LEVEL: u8 = 2;
+const VERSION_WITH_FEATURE_LEVEL: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
-struct Stored<'a> {
+struct StoredState<'a> {
     #[serde(rename = "m")]
     metadata: Cow<'a, Metadata>,
     #[serde(rename = "g")]
@@ -31,30 +31,30 @@ struct Stored<'a> {
 }
 
 pub(super) fn write(machine: &ControllerMachine) -> Bytes {
-    let stored = Stored {
+    let stored = StoredState {
         metadata: Cow::Borrowed(&machine.metadata),
         next_group: machine.next_group,
         next_replica: machine.next_replica,
         next_producer_block: machine.next_producer_block,
         feature_level: Some(machine.feature_level).filter(|level| *level > 0),
     };
-    let mut out = vec![if machine.feature_level > 0 { VERSION_WITH_LEVEL } else { CHECKPOINT_VERSION }];
+    let mut out = vec![if machine.feature_level > 0 { VERSION_WITH_FEATURE_LEVEL } else { CHECKPOINT_VERSION }];
     rmp_serde::encode::write_named(&mut out, &stored).expect("encoding into a Vec cannot fail");
     out.into()
 }
 
 pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
-    let damaged = |why: String| Damaged { what: "controller checkpoint", why };
+    let damaged = |reason: String| Damaged { what: "controller checkpoint", why: reason };
     let (version, body) = bytes.split_first().ok_or_else(|| damaged("the checkpoint is empty".into()))?;
-    if ![CHECKPOINT_VERSION, VERSION_WITH_LEVEL].contains(version) {
+    if ![CHECKPOINT_VERSION, VERSION_WITH_FEATURE_LEVEL].contains(version) {
         return Err(damaged(format!(
-            "unsupported format version {version} (this release reads up to {VERSION_WITH_LEVEL}): \
+            "unsupported format version {version} (this release reads up to {VERSION_WITH_FEATURE_LEVEL}): \
              run the release that wrote it"
         )));
     }
 
-    let stored: Stored<'_> = crate::types::decode(body).map_err(|e| damaged(e.to_string()))?;
-    let Stored { metadata, next_group, next_replica, next_producer_block, feature_level } = stored;
+    let stored: StoredState<'_> = crate::types::decode(body).map_err(|e| damaged(e.to_string()))?;
+    let StoredState { metadata, next_group, next_replica, next_producer_block, feature_level } = stored;
     let feature_level = feature_level.unwrap_or(0);
     let mut metadata = metadata.into_owned();
 
@@ -73,8 +73,8 @@ pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
         }
     }
 
-    let used = metadata.groups.values().flat_map(|group| group.replicas.iter().map(|r| r.id.0)).max();
-    if metadata.groups.keys().any(|group| group.0 >= next_group) || used >= Some(next_replica) {
+    let max_replica_id = metadata.groups.values().flat_map(|group| group.replicas.iter().map(|r| r.id.0)).max();
+    if metadata.groups.keys().any(|group| group.0 >= next_group) || max_replica_id >= Some(next_replica) {
         return Err(damaged("a Raft group or replica id is in use but was never allocated".into()));
     }
 

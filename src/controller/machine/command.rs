@@ -1,8 +1,8 @@
 //! Commands of the controller. In the log a command is a number (`kind`) and a body: an rmp-serde map with one-letter
 //! field names.
 //!
-//! A *seed* is a node that the config lists as an initial member of the cluster; the seeds are the voters of the controller's
-//! Raft group.
+//! A *seed* is a node that the config lists as an initial member of the cluster; the seeds are the voters of the
+//! controller's Raft group.
 
 use super::metadata::Addresses;
 use crate::types::{NodeId, TopicId, TopicName, decode, encode};
@@ -25,11 +25,11 @@ pub const REPLICA_FAULTY: u8 = 6;
 /// Number of the [`ReplicaCaughtUp`] command in the log.
 pub const REPLICA_CAUGHT_UP: u8 = 7;
 /// Number of the [`VotersChanged`] command in the log.
-pub const SWAPPED: u8 = 8;
+pub const VOTERS_CHANGED: u8 = 8;
 /// Number of the [`AllocateProducerIds`] command in the log.
-pub const TAKE_PRODUCER_BLOCK: u8 = 9;
+pub const ALLOCATE_PRODUCER_IDS: u8 = 9;
 /// Number of the [`RaiseFeatureLevel`] command in the log.
-pub const RAISE_LEVEL: u8 = 10;
+pub const RAISE_FEATURE_LEVEL: u8 = 10;
 
 /// A seed: a founding node of the cluster, as listed in the config.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ pub struct Seed {
 /// A command that raises the cluster's feature level, the number that says which commands and settings may be used. All
 /// nodes must run a release that knows the new level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RaiseLevel {
+pub struct RaiseFeatureLevel {
     /// The new feature level; see [`FEATURE_LEVEL`](crate::limits::FEATURE_LEVEL).
     #[serde(rename = "l")]
     pub level: u32,
@@ -161,7 +161,7 @@ pub struct ReplicaCaughtUp {
 /// A report from a Raft group's leader of the voters that Raft has committed, sent once a replacement has been swapped
 /// in for a lost replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Swapped {
+pub struct VotersChanged {
     /// The Raft group.
     #[serde(rename = "g")]
     pub group: GroupId,
@@ -172,7 +172,7 @@ pub struct Swapped {
 
 /// A node's request for a block of producer ids, which the node then assigns to producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TakeProducerBlock {
+pub struct AllocateProducerIds {
     /// The node's id.
     #[serde(rename = "n")]
     pub node: NodeId,
@@ -196,11 +196,11 @@ pub enum Command {
     /// See [`ReplicaCaughtUp`].
     ReplicaCaughtUp(ReplicaCaughtUp),
     /// See [`VotersChanged`].
-    Swapped(Swapped),
+    VotersChanged(VotersChanged),
     /// See [`AllocateProducerIds`].
-    TakeProducerBlock(TakeProducerBlock),
+    AllocateProducerIds(AllocateProducerIds),
     /// See [`RaiseFeatureLevel`].
-    RaiseLevel(RaiseLevel),
+    RaiseFeatureLevel(RaiseFeatureLevel),
 }
 
 impl Command {
@@ -214,9 +214,9 @@ impl Command {
             Self::DeleteTopic(command) => (DELETE_TOPIC, encode(command)),
             Self::ReplicaFaulty(command) => (REPLICA_FAULTY, encode(command)),
             Self::ReplicaCaughtUp(command) => (REPLICA_CAUGHT_UP, encode(command)),
-            Self::Swapped(command) => (SWAPPED, encode(command)),
-            Self::TakeProducerBlock(command) => (TAKE_PRODUCER_BLOCK, encode(command)),
-            Self::RaiseLevel(command) => (RAISE_LEVEL, encode(command)),
+            Self::VotersChanged(command) => (VOTERS_CHANGED, encode(command)),
+            Self::AllocateProducerIds(command) => (ALLOCATE_PRODUCER_IDS, encode(command)),
+            Self::RaiseFeatureLevel(command) => (RAISE_FEATURE_LEVEL, encode(command)),
         };
         RawCommand { kind, body }
     }
@@ -231,9 +231,9 @@ impl Command {
             DELETE_TOPIC => decode(&raw.body).map(Self::DeleteTopic),
             REPLICA_FAULTY => decode(&raw.body).map(Self::ReplicaFaulty),
             REPLICA_CAUGHT_UP => decode(&raw.body).map(Self::ReplicaCaughtUp),
-            SWAPPED => decode(&raw.body).map(Self::Swapped),
-            TAKE_PRODUCER_BLOCK => decode(&raw.body).map(Self::TakeProducerBlock),
-            RAISE_LEVEL => decode(&raw.body).map(Self::RaiseLevel),
+            VOTERS_CHANGED => decode(&raw.body).map(Self::VotersChanged),
+            ALLOCATE_PRODUCER_IDS => decode(&raw.body).map(Self::AllocateProducerIds),
+            RAISE_FEATURE_LEVEL => decode(&raw.body).map(Self::RaiseFeatureLevel),
             _ => return None,
         };
         Some(decoded.map_err(|error| error.to_string()))

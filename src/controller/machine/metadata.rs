@@ -58,10 +58,10 @@ pub enum ReplicaState {
     Learner,
     /// The replica is a learner that has caught up with the log, and may be made a voter.
     #[serde(rename = "r")]
-    Ready,
+    CaughtUp,
     /// The replica's data is lost or damaged, and it is to be removed from the voters.
     #[serde(rename = "d")]
-    Dying,
+    Faulty,
     /// The replica is a permanent learner: a replica of the controller group on a node that does not vote in that
     /// group.
     #[serde(rename = "o")]
@@ -83,18 +83,18 @@ pub struct Replica {
     /// The former data directory of a faulty replica whose node restarted with a different directory. If the node comes
     /// back with the former one, the replica is intact.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
-    pub left_in: Option<DirectoryId>,
+    pub previous_directory: Option<DirectoryId>,
 }
 
 impl Replica {
     pub(crate) fn new(id: ReplicaId, node: NodeId, state: ReplicaState) -> Self {
-        Self { id, node, state, left_in: None }
+        Self { id, node, state, previous_directory: None }
     }
 }
 
 /// The purpose of a Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Purpose {
+pub enum GroupPurpose {
     /// The controller.
     #[serde(rename = "c")]
     Controller,
@@ -111,11 +111,11 @@ pub enum Purpose {
 pub struct Placement {
     /// The group's purpose.
     #[serde(rename = "p")]
-    pub purpose: Purpose,
+    pub purpose: GroupPurpose,
     /// The group's first replicas and their nodes. Each of them starts its log with this membership, which never
     /// changes here.
     #[serde(rename = "f", default)]
-    pub founders: BTreeMap<ReplicaId, NodeId>,
+    pub initial_voters: BTreeMap<ReplicaId, NodeId>,
     /// The group's replicas, the preferred leader first. A replacement directly follows the replica that it replaces.
     #[serde(rename = "r", default)]
     pub replicas: Vec<Replica>,
@@ -123,28 +123,28 @@ pub struct Placement {
 
 impl Placement {
     /// Counts the intact voters.
-    pub fn voters(&self) -> usize {
+    pub fn voter_count(&self) -> usize {
         self.replicas.iter().filter(|r| r.state == ReplicaState::Voter).count()
     }
 
     /// Returns the number of voters that make a majority of the group.
     pub fn quorum(&self) -> usize {
-        self.founders.len() / 2 + 1
+        self.initial_voters.len() / 2 + 1
     }
 
     /// Whether too few intact voters remain for a majority. Such a group cannot elect a leader, and is not repaired
     /// until a node comes back with a lost data directory.
     pub fn is_offline(&self) -> bool {
-        self.voters() < self.quorum()
+        self.voter_count() < self.quorum()
     }
 
     /// Returns the nodes whose replica of this group is damaged or lost, and has not been replaced.
-    pub fn damaged(&self) -> Vec<NodeId> {
-        self.replicas.iter().filter(|r| r.state == ReplicaState::Dying).map(|r| r.node).collect()
+    pub fn faulty_nodes(&self) -> Vec<NodeId> {
+        self.replicas.iter().filter(|r| r.state == ReplicaState::Faulty).map(|r| r.node).collect()
     }
 
     /// Returns the preferred leader: the node that should lead the group while all replicas are healthy.
-    pub fn preferred(&self) -> Option<NodeId> {
+    pub fn preferred_leader(&self) -> Option<NodeId> {
         self.nodes().first().copied()
     }
 
@@ -169,25 +169,25 @@ impl Placement {
     /// faulty replica is returned only while it has no replacement, and is never created: its remaining data is left
     /// untouched.
     pub fn hosted_by(&self, node: NodeId) -> Option<&Replica> {
-        let mut here = self.replicas.iter().filter(|r| r.node == node);
-        here.clone().find(|r| r.state != ReplicaState::Dying).or_else(|| here.next())
+        let mut on_node = self.replicas.iter().filter(|r| r.node == node);
+        on_node.clone().find(|r| r.state != ReplicaState::Faulty).or_else(|| on_node.next())
     }
 
     /// Returns the voters that the group's leader should set, given Raft's `actual` ones; one membership change always
     /// suffices. A lost voter stays among the voters until its replacement has caught up, so that the quorum never
     /// shrinks.
-    pub fn voters_wanted(&self, actual: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
+    pub fn desired_voters(&self, actual: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
         let in_state = |state| self.replicas.iter().filter(move |r| r.state == state).map(|r| r.id);
-        let mut wanted: BTreeSet<_> = in_state(ReplicaState::Voter).chain(in_state(ReplicaState::Ready)).collect();
-        let dead: Vec<_> = actual.difference(&wanted).copied().collect();
-        let seats = self.founders.len().saturating_sub(wanted.len());
-        wanted.extend(dead.into_iter().take(seats));
-        wanted
+        let mut desired: BTreeSet<_> = in_state(ReplicaState::Voter).chain(in_state(ReplicaState::CaughtUp)).collect();
+        let outgoing: Vec<_> = actual.difference(&desired).copied().collect();
+        let vacancies = self.initial_voters.len().saturating_sub(desired.len());
+        desired.extend(outgoing.into_iter().take(vacancies));
+        desired
     }
 
     /// Returns the replicas that the group's leader should have as members, learners included.
-    pub fn members_wanted(&self) -> impl Iterator<Item = &Replica> {
-        self.replicas.iter().filter(|replica| replica.state != ReplicaState::Dying)
+    pub fn desired_members(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.iter().filter(|replica| replica.state != ReplicaState::Faulty)
     }
 }
 

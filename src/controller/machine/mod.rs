@@ -18,7 +18,7 @@ mod checkpoint;
 mod command;
 mod metadata;
 mod nodes;
-mod objection;
+mod precheck;
 mod replicas;
 mod reply;
 mod settings;
@@ -28,19 +28,21 @@ mod topics;
 
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use command::{
-    ALTER_TOPIC, AlterTopic, BOOTSTRAP, Bootstrap, CREATE_TOPIC, Command, CreateTopic, DELETE_TOPIC, DeleteTopic,
-    RAISE_LEVEL, REGISTER_NODE, REPLICA_CAUGHT_UP, REPLICA_FAULTY, RaiseLevel, RegisterNode, ReplicaCaughtUp,
-    ReplicaFaulty, SWAPPED, Seed, Swapped, TAKE_PRODUCER_BLOCK, TakeProducerBlock,
+    ALLOCATE_PRODUCER_IDS, ALTER_TOPIC, AllocateProducerIds, AlterTopic, BOOTSTRAP, Bootstrap, CREATE_TOPIC, Command,
+    CreateTopic, DELETE_TOPIC, DeleteTopic, RAISE_FEATURE_LEVEL, REGISTER_NODE, REPLICA_CAUGHT_UP, REPLICA_FAULTY,
+    RaiseFeatureLevel, RegisterNode, ReplicaCaughtUp, ReplicaFaulty, Seed, VOTERS_CHANGED, VotersChanged,
 };
-pub use metadata::{Addresses, Metadata, Node, Placement, Purpose, Replica, ReplicaState, Topic};
-pub use reply::{Refusal, Reply};
-pub use settings::{COMPRESSION, MAX_BATCH_BYTES, NAMES, RETENTION_BYTES, RETENTION_MS, SettingError, Settings};
+pub use metadata::{Addresses, GroupPurpose, Metadata, Node, Placement, Replica, ReplicaState, Topic};
+pub use reply::{Rejection, Reply};
+pub use settings::{
+    COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SETTING_NAMES, SettingError, Settings,
+};
 
 use crate::limits;
 use bytes::Bytes;
 use highwater_raft::{
     GroupId, ReplicaId,
-    machine::{At, Command as RawCommand, Damaged, Machine},
+    machine::{Command as RawCommand, Damaged, EntryContext, Machine},
 };
 use std::sync::Arc;
 
@@ -84,43 +86,43 @@ impl ControllerMachine {
     }
 
     /// Increments the metadata's version and returns the metadata for editing.
-    fn change(&mut self) -> &mut Metadata {
+    fn edit_metadata(&mut self) -> &mut Metadata {
         let metadata = Arc::make_mut(&mut self.metadata);
         metadata.version += 1;
         metadata
     }
 
-    fn bootstrapped(&self) -> Result<u64, Refusal> {
-        self.metadata.cluster_id.ok_or(Refusal::NotBootstrapped)
+    fn require_cluster_id(&self) -> Result<u64, Rejection> {
+        self.metadata.cluster_id.ok_or(Rejection::NotBootstrapped)
     }
 
-    fn new_group(&mut self) -> GroupId {
+    fn allocate_group_id(&mut self) -> GroupId {
         let group = GroupId(self.next_group);
         self.next_group += 1;
         group
     }
 
-    fn new_replica(&mut self) -> ReplicaId {
+    fn allocate_replica_id(&mut self) -> ReplicaId {
         let replica = ReplicaId(self.next_replica);
         self.next_replica += 1;
         replica
     }
 
-    fn step(&mut self, raw: &RawCommand) -> Result<Reply, Refusal> {
-        let command = Command::decode(raw).ok_or(Refusal::UnknownCommand { kind: raw.kind })?;
-        match command.map_err(|why| Refusal::Malformed { kind: raw.kind, why })? {
+    fn apply_command(&mut self, raw: &RawCommand) -> Result<Reply, Rejection> {
+        let command = Command::decode(raw).ok_or(Rejection::UnknownCommand { kind: raw.kind })?;
+        match command.map_err(|reason| Rejection::Malformed { kind: raw.kind, reason })? {
             Command::Bootstrap(command) => self.bootstrap(command),
             Command::RegisterNode(command) => self.register_node(command),
             Command::CreateTopic(command) => self.create_topic(command),
             Command::AlterTopic(command) => self.alter_topic(command),
             Command::DeleteTopic(command) => self.delete_topic(&command),
-            Command::ReplicaFaulty(command) => self.replica_faulty(command),
-            Command::ReplicaCaughtUp(command) => self.replica_caught_up(command),
-            Command::Swapped(command) => self.swapped(&command),
-            Command::TakeProducerBlock(command) => self.take_producer_block(command),
-            Command::RaiseLevel(RaiseLevel { level }) => {
+            Command::ReplicaFaulty(command) => self.mark_faulty(command),
+            Command::ReplicaCaughtUp(command) => self.mark_caught_up(command),
+            Command::VotersChanged(command) => self.record_voters(&command),
+            Command::AllocateProducerIds(command) => self.allocate_producer_ids(command),
+            Command::RaiseFeatureLevel(RaiseFeatureLevel { level }) => {
                 self.feature_level = self.feature_level.max(level);
-                Ok(Reply::Noted)
+                Ok(Reply::Recorded)
             }
         }
     }
@@ -130,8 +132,8 @@ impl Machine for ControllerMachine {
     type Reply = Reply;
     type Effect = Effect;
 
-    fn apply(&mut self, _at: At, command: &RawCommand, _effects: &mut Vec<Effect>) -> Reply {
-        self.step(command).unwrap_or_else(Reply::Refused)
+    fn apply(&mut self, _at: EntryContext, command: &RawCommand, _effects: &mut Vec<Effect>) -> Reply {
+        self.apply_command(command).unwrap_or_else(Reply::Rejected)
     }
 
     fn checkpoint(&self) -> Bytes {

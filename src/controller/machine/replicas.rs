@@ -18,122 +18,122 @@
 //! **Invariant:** a node gets a lost replica's id back only together with the data directory that holds that replica.
 
 use super::{
-    ControllerMachine, Placement, Refusal, Replica, ReplicaCaughtUp, ReplicaFaulty, ReplicaState, Reply, Swapped,
-    nodes::CONTROLLER,
+    ControllerMachine, Placement, Rejection, Replica, ReplicaCaughtUp, ReplicaFaulty, ReplicaState, Reply,
+    VotersChanged, nodes::CONTROLLER_GROUP,
 };
 use crate::types::NodeId;
 use highwater_raft::{DirectoryId, GroupId, ReplicaId};
 
 impl ControllerMachine {
-    pub(super) fn replica_faulty(&mut self, command: ReplicaFaulty) -> Result<Reply, Refusal> {
+    pub(super) fn mark_faulty(&mut self, command: ReplicaFaulty) -> Result<Reply, Rejection> {
         let ReplicaFaulty { group, replica } = command;
-        if self.find(group, replica)?.state != ReplicaState::Dying {
-            self.lose(group, replica, None);
+        if self.find_replica(group, replica)?.state != ReplicaState::Faulty {
+            self.mark_lost(group, replica, None);
         }
-        Ok(Reply::Noted)
+        Ok(Reply::Recorded)
     }
 
-    pub(super) fn replica_caught_up(&mut self, command: ReplicaCaughtUp) -> Result<Reply, Refusal> {
+    pub(super) fn mark_caught_up(&mut self, command: ReplicaCaughtUp) -> Result<Reply, Rejection> {
         let ReplicaCaughtUp { group, replica } = command;
-        if self.find(group, replica)?.state == ReplicaState::Learner {
-            self.edit(group, |placement| {
+        if self.find_replica(group, replica)?.state == ReplicaState::Learner {
+            self.edit_placement(group, |placement| {
                 for learner in placement.replicas.iter_mut().filter(|r| r.id == replica) {
-                    learner.state = ReplicaState::Ready;
+                    learner.state = ReplicaState::CaughtUp;
                 }
             });
         }
-        Ok(Reply::Noted)
+        Ok(Reply::Recorded)
     }
 
-    pub(super) fn swapped(&mut self, command: &Swapped) -> Result<Reply, Refusal> {
-        let Swapped { group, voters } = command;
-        let placement = self.metadata.groups.get(group).ok_or(Refusal::UnknownGroup { group: *group })?;
+    pub(super) fn record_voters(&mut self, command: &VotersChanged) -> Result<Reply, Rejection> {
+        let VotersChanged { group, voters } = command;
+        let placement = self.metadata.groups.get(group).ok_or(Rejection::UnknownRaftGroup { group: *group })?;
 
-        let is_in = |r: &Replica| r.state == ReplicaState::Ready && voters.contains(&r.id);
+        let is_promoted = |r: &Replica| r.state == ReplicaState::CaughtUp && voters.contains(&r.id);
         // A faulty replica is removed only once Raft's voters exclude it. A report that names no replica of this
         // placement is ignored.
-        let named = placement.replicas.iter().any(|r| voters.contains(&r.id));
-        let is_out = |r: &Replica| named && r.state == ReplicaState::Dying && !voters.contains(&r.id);
+        let names_any_replica = placement.replicas.iter().any(|r| voters.contains(&r.id));
+        let is_removed = |r: &Replica| names_any_replica && r.state == ReplicaState::Faulty && !voters.contains(&r.id);
 
-        if placement.replicas.iter().any(|r| is_in(r) || is_out(r)) {
-            self.edit(*group, |placement| {
-                placement.replicas.retain(|r| !is_out(r));
-                for replica in placement.replicas.iter_mut().filter(|r| is_in(r)) {
+        if placement.replicas.iter().any(|r| is_promoted(r) || is_removed(r)) {
+            self.edit_placement(*group, |placement| {
+                placement.replicas.retain(|r| !is_removed(r));
+                for replica in placement.replicas.iter_mut().filter(|r| is_promoted(r)) {
                     replica.state = ReplicaState::Voter;
                 }
             });
-            self.succeed(*group);
+            self.add_replacements(*group);
         }
-        Ok(Reply::Noted)
+        Ok(Reply::Recorded)
     }
 
     /// Marks all replicas of a node as lost, because the node no longer has the data directory `previous_directory`.
     /// Returns their number.
-    pub(super) fn lose_replicas_of(&mut self, node: NodeId, left_in: DirectoryId) -> u32 {
-        let alive = |r: &&Replica| r.node == node && r.state != ReplicaState::Dying;
-        let of = |(id, group): (&GroupId, &Placement)| {
-            group.replicas.iter().filter(alive).map(|r| (*id, r.id)).collect::<Vec<_>>()
+    pub(super) fn mark_node_replicas_lost(&mut self, node: NodeId, previous_directory: DirectoryId) -> u32 {
+        let is_live = |r: &&Replica| r.node == node && r.state != ReplicaState::Faulty;
+        let live_replicas = |(id, group): (&GroupId, &Placement)| {
+            group.replicas.iter().filter(is_live).map(|r| (*id, r.id)).collect::<Vec<_>>()
         };
-        let lost: Vec<_> = self.metadata.groups.iter().flat_map(of).collect();
+        let lost: Vec<_> = self.metadata.groups.iter().flat_map(live_replicas).collect();
         for (group, replica) in &lost {
-            self.lose(*group, *replica, Some(left_in));
+            self.mark_lost(*group, *replica, Some(previous_directory));
         }
         u32::try_from(lost.len()).unwrap_or(u32::MAX)
     }
 
     /// Restores a node's replicas of offline Raft groups when the node returns with the data directory that holds them.
-    pub(super) fn regain_replicas_of(&mut self, node: NodeId, directory: DirectoryId) {
-        let regains = |(id, group): (&GroupId, &Placement)| {
-            let here = || group.replicas.iter().filter(|r| r.node == node);
-            let replica = here().find(|r| r.left_in == Some(directory))?;
+    pub(super) fn restore_node_replicas(&mut self, node: NodeId, directory: DirectoryId) {
+        let restorable = |(id, group): (&GroupId, &Placement)| {
+            let on_node = || group.replicas.iter().filter(|r| r.node == node);
+            let replica = on_node().find(|r| r.previous_directory == Some(directory))?;
             // A replacement that has caught up may already have taken this replica's place among Raft's voters.
-            let votes = here().all(|r| r.id == replica.id || r.state == ReplicaState::Learner);
-            (votes && group.is_offline() && *id != CONTROLLER).then_some((*id, replica.id))
+            let is_still_voter = on_node().all(|r| r.id == replica.id || r.state == ReplicaState::Learner);
+            (is_still_voter && group.is_offline() && *id != CONTROLLER_GROUP).then_some((*id, replica.id))
         };
 
-        let regained: Vec<_> = self.metadata.groups.iter().filter_map(regains).collect();
-        for (group, regained) in regained {
-            self.edit(group, |placement| {
-                placement.replicas.retain(|r| r.node != node || r.id == regained);
-                for replica in placement.replicas.iter_mut().filter(|r| r.id == regained) {
+        let restored: Vec<_> = self.metadata.groups.iter().filter_map(restorable).collect();
+        for (group, restored) in restored {
+            self.edit_placement(group, |placement| {
+                placement.replicas.retain(|r| r.node != node || r.id == restored);
+                for replica in placement.replicas.iter_mut().filter(|r| r.id == restored) {
                     replica.state = ReplicaState::Voter;
-                    replica.left_in = None;
+                    replica.previous_directory = None;
                 }
             });
-            self.succeed(group);
+            self.add_replacements(group);
         }
     }
 
     /// Marks a replica as lost. If Raft may count it as a voter, it stays as faulty until Raft removes it; a learner or
     /// observer gets a new id at once.
-    fn lose(&mut self, group: GroupId, lost: ReplicaId, left_in: Option<DirectoryId>) {
-        let Ok(&Replica { state, .. }) = self.find(group, lost) else { return };
-        let left_in = left_in.filter(|_| state == ReplicaState::Voter);
+    fn mark_lost(&mut self, group: GroupId, lost: ReplicaId, previous_directory: Option<DirectoryId>) {
+        let Ok(&Replica { state, .. }) = self.find_replica(group, lost) else { return };
+        let previous_directory = previous_directory.filter(|_| state == ReplicaState::Voter);
         let (id, state) = match state {
-            ReplicaState::Learner | ReplicaState::Observer => (self.new_replica(), state),
-            ReplicaState::Voter | ReplicaState::Ready | ReplicaState::Dying => (lost, ReplicaState::Dying),
+            ReplicaState::Learner | ReplicaState::Observer => (self.allocate_replica_id(), state),
+            ReplicaState::Voter | ReplicaState::CaughtUp | ReplicaState::Faulty => (lost, ReplicaState::Faulty),
         };
 
-        self.edit(group, |placement| {
+        self.edit_placement(group, |placement| {
             for replica in placement.replicas.iter_mut().filter(|r| r.id == lost) {
-                *replica = Replica { id, state, left_in, ..*replica };
+                *replica = Replica { id, state, previous_directory, ..*replica };
             }
         });
-        self.succeed(group);
+        self.add_replacements(group);
     }
 
     /// Adds a replacement for each faulty replica that has none, unless the majority is lost.
-    fn succeed(&mut self, group: GroupId) {
+    fn add_replacements(&mut self, group: GroupId) {
         let Some(placement) = self.metadata.groups.get(&group) else { return };
-        if placement.is_offline() && group != CONTROLLER {
+        if placement.is_offline() && group != CONTROLLER_GROUP {
             return;
         }
 
-        let alone = |r: &&Replica| placement.hosted_by(r.node) == Some(*r) && r.state == ReplicaState::Dying;
-        let alone: Vec<_> = placement.replicas.iter().filter(alone).map(|r| r.node).collect();
-        for node in alone {
-            let id = self.new_replica();
-            self.edit(group, |placement| {
+        let unreplaced = |r: &&Replica| placement.hosted_by(r.node) == Some(*r) && r.state == ReplicaState::Faulty;
+        let unreplaced: Vec<_> = placement.replicas.iter().filter(unreplaced).map(|r| r.node).collect();
+        for node in unreplaced {
+            let id = self.allocate_replica_id();
+            self.edit_placement(group, |placement| {
                 let last =
                     placement.replicas.iter().rposition(|r| r.node == node).expect("the node has a faulty replica");
                 placement.replicas.insert(last + 1, Replica::new(id, node, ReplicaState::Learner));
@@ -141,13 +141,13 @@ impl ControllerMachine {
         }
     }
 
-    fn find(&self, group: GroupId, replica: ReplicaId) -> Result<&Replica, Refusal> {
-        let placement = self.metadata.groups.get(&group).ok_or(Refusal::UnknownGroup { group })?;
-        placement.replica(replica).ok_or(Refusal::UnknownReplica { group, replica })
+    fn find_replica(&self, group: GroupId, replica: ReplicaId) -> Result<&Replica, Rejection> {
+        let placement = self.metadata.groups.get(&group).ok_or(Rejection::UnknownRaftGroup { group })?;
+        placement.replica(replica).ok_or(Rejection::UnknownReplica { group, replica })
     }
 
-    fn edit(&mut self, group: GroupId, edit: impl FnOnce(&mut Placement)) {
-        if let Some(placement) = self.change().groups.get_mut(&group) {
+    fn edit_placement(&mut self, group: GroupId, edit: impl FnOnce(&mut Placement)) {
+        if let Some(placement) = self.edit_metadata().groups.get_mut(&group) {
             edit(placement);
         }
     }

@@ -43,7 +43,7 @@ pub enum Reply {
         id: TopicId,
     },
     /// The report about a replica or Raft group was recorded, or was already known.
-    Noted,
+    Recorded,
     /// A block of producer ids, `first .. first + count`, was reserved for the requesting node.
     ProducerBlock {
         /// The first id of the block.
@@ -52,30 +52,30 @@ pub enum Reply {
         count: u64,
     },
     /// The command was rejected, and changed nothing.
-    Refused(Refusal),
+    Rejected(Rejection),
 }
 
 /// The reason why a command was rejected. A rejected command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Refusal {
+pub enum Rejection {
     /// The cluster is not bootstrapped yet, so only the bootstrap command is accepted.
     #[error("the cluster is not bootstrapped yet")]
     NotBootstrapped,
     /// The cluster was already bootstrapped with a different cluster id.
     #[error("the cluster is already bootstrapped with id {cluster_id:016x}")]
-    Bootstrapped {
+    AlreadyBootstrapped {
         /// The existing cluster's id.
         cluster_id: u64,
     },
     /// The bootstrap's parameters are invalid.
-    #[error("invalid bootstrap parameters: {why}")]
-    BadBootstrap {
+    #[error("invalid bootstrap parameters: {reason}")]
+    InvalidBootstrap {
         /// A description of the problem.
-        why: &'static str,
+        reason: &'static str,
     },
     /// The node id is outside `1..2^16`.
     #[error("invalid node id {node}: expected 1 to {}", limits::NODE_ID_END - 1)]
-    BadNode {
+    InvalidNodeId {
         /// The node's id.
         node: NodeId,
     },
@@ -119,7 +119,7 @@ pub enum Refusal {
     },
     /// The replication factor is above the limit.
     #[error("replication factor {replication_factor} exceeds the limit of {}", limits::REPLICATION_FACTOR_MAX)]
-    TooManyCopies {
+    ReplicationFactorTooHigh {
         /// The requested replication factor.
         replication_factor: u32,
     },
@@ -130,32 +130,32 @@ pub enum Refusal {
         partitions: u32,
     },
     /// The number of a topic's partitions cannot be reduced.
-    #[error("cannot reduce the partitions of topic {name} from {partitions} to {wanted}")]
-    FewerPartitions {
+    #[error("cannot reduce the partitions of topic {name} from {partitions} to {requested}")]
+    PartitionCountDecrease {
         /// The topic's name.
         name: TopicName,
         /// The current number of partitions.
         partitions: u32,
         /// The requested number of partitions.
-        wanted: u32,
+        requested: u32,
     },
     /// A node would host more replicas than the fixed limit per node, `limits::REPLICAS_PER_NODE_MAX`.
     #[error("node {node} would host more than {} replicas", limits::REPLICAS_PER_NODE_MAX)]
-    NodesFull {
+    NodeReplicaLimit {
         /// The first node that would host too many replicas.
         node: NodeId,
     },
     /// A node has reported too little memory for the replicas of the topic that it would host.
-    #[error("node {node} would exceed its capacity of {room} replicas")]
-    NoMemory {
+    #[error("node {node} would exceed its capacity of {replica_capacity} replicas")]
+    InsufficientMemory {
         /// The first node that lacks the memory.
         node: NodeId,
         /// The number of replicas that the node has memory for.
-        room: u32,
+        replica_capacity: u32,
     },
     /// A node's release does not know a setting, or the node has not reported its release yet.
     #[error("node {node} has not reported support for the setting {setting}")]
-    OlderNode {
+    UnsupportedByNode {
         /// The first node that is not known to support the setting.
         node: NodeId,
         /// The setting's name.
@@ -163,7 +163,7 @@ pub enum Refusal {
     },
     /// The data directory belongs to another node.
     #[error("the data directory belongs to node {owner}, but the config has node id {node}")]
-    OtherNodesDirectory {
+    DirectoryMismatch {
         /// The node that owns the directory.
         owner: NodeId,
         /// The node that tried to register with it.
@@ -171,10 +171,10 @@ pub enum Refusal {
     },
     /// An unknown setting, or an invalid value.
     #[error(transparent)]
-    BadSetting(#[from] SettingError),
+    InvalidSetting(#[from] SettingError),
     /// The Raft group does not exist, or no longer does.
     #[error("Raft group {group} does not exist or was deleted")]
-    UnknownGroup {
+    UnknownRaftGroup {
         /// The Raft group.
         group: GroupId,
     },
@@ -188,14 +188,14 @@ pub enum Refusal {
     },
     /// All producer ids of the cluster have been allocated.
     #[error("the cluster's producer ids are exhausted")]
-    NoProducerIds,
+    ProducerIdsExhausted,
     /// The bytes of a command do not decode.
-    #[error("failed to decode controller command of type {kind}: {why}")]
+    #[error("failed to decode controller command of type {kind}: {reason}")]
     Malformed {
         /// The number that identifies the command's type in the log.
         kind: u8,
         /// A description of the problem.
-        why: String,
+        reason: String,
     },
     /// The command is of a type that this release does not know.
     #[error("controller command type {kind} is not supported by this release")]
@@ -205,7 +205,7 @@ pub enum Refusal {
     },
 }
 
-impl Advice for Refusal {
+impl Advice for Rejection {
     fn reaction(&self) -> Reaction {
         match self {
             Self::NotBootstrapped => Reaction::Retry { after_ms: 200 },
@@ -216,9 +216,11 @@ impl Advice for Refusal {
     fn advice(&self) -> String {
         match self {
             Self::NotBootstrapped => "wait until all configured seed nodes are running".into(),
-            Self::Bootstrapped { .. } => "start the node with an empty data directory to join this cluster".into(),
-            Self::BadBootstrap { .. } => "correct the [cluster] section of the config".into(),
-            Self::BadNode { .. } => "correct the id in the [node] section of the config".into(),
+            Self::AlreadyBootstrapped { .. } => {
+                "start the node with an empty data directory to join this cluster".into()
+            }
+            Self::InvalidBootstrap { .. } => "correct the [cluster] section of the config".into(),
+            Self::InvalidNodeId { .. } => "correct the id in the [node] section of the config".into(),
             Self::UnknownNode { .. } => "start the node: it registers itself".into(),
             Self::TopicExists { .. } => "choose another name, or alter the topic".into(),
             Self::TopicIdExists { .. } => "generate a new topic id".into(),
@@ -227,26 +229,30 @@ impl Advice for Refusal {
             Self::TooFewNodes { nodes, .. } => {
                 format!("use a replication factor of {nodes} or less, or start more nodes")
             }
-            Self::TooManyCopies { .. } => {
+            Self::ReplicationFactorTooHigh { .. } => {
                 format!("use a replication factor of {} or less", limits::REPLICATION_FACTOR_MAX)
             }
             Self::TooManyPartitions { .. } => {
                 format!("use {} partitions or fewer", limits::PARTITIONS_PER_TOPIC_MAX)
             }
-            Self::FewerPartitions { .. } => "create a new topic with fewer partitions and copy the records".into(),
-            Self::NodesFull { .. } => "add nodes, or delete unused topics".into(),
-            Self::NoMemory { .. } => "use fewer partitions, delete unused topics, add nodes or memory, \
+            Self::PartitionCountDecrease { .. } => {
+                "create a new topic with fewer partitions and copy the records".into()
+            }
+            Self::NodeReplicaLimit { .. } => "add nodes, or delete unused topics".into(),
+            Self::InsufficientMemory { .. } => "use fewer partitions, delete unused topics, add nodes or memory, \
                  or raise topics.replicas_max in the node's config"
                 .into(),
-            Self::OlderNode { node, .. } => {
+            Self::UnsupportedByNode { node, .. } => {
                 format!("make sure that node {node} is running and upgraded to this release, then retry")
             }
-            Self::OtherNodesDirectory { .. } => {
+            Self::DirectoryMismatch { .. } => {
                 "set node.data_dir to this node's own directory, or correct node.id in the config".into()
             }
-            Self::BadSetting(error) => error.advice(),
-            Self::UnknownGroup { .. } | Self::UnknownReplica { .. } => "refresh the metadata: it has changed".into(),
-            Self::NoProducerIds => "create a new cluster: producer ids are never reused".into(),
+            Self::InvalidSetting(error) => error.advice(),
+            Self::UnknownRaftGroup { .. } | Self::UnknownReplica { .. } => {
+                "refresh the metadata: it has changed".into()
+            }
+            Self::ProducerIdsExhausted => "create a new cluster: producer ids are never reused".into(),
             Self::Malformed { .. } | Self::UnknownCommand { .. } => "upgrade all nodes to the same release".into(),
         }
     }

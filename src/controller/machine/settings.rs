@@ -32,7 +32,7 @@ const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 const LOG_APPEND_TIME: &str = "LogAppendTime";
 /// Prefix of settings that only the Kafka gateway reads. The gateway checks their names and values.
 const KAFKA_PREFIX: &str = "kafka.";
-const KAFKA: &str = "kafka.NAME";
+const KAFKA_NAME_PATTERN: &str = "kafka.NAME";
 /// Maximum number of `kafka.` settings per topic.
 const KAFKA_SETTINGS_MAX: usize = 32;
 /// Maximum length in bytes of the name and value of a `kafka.` setting together.
@@ -44,7 +44,7 @@ const RETENTION_HOLD: &str = "retention.hold";
 /// `unlimited` (also `-1`).
 const RETENTION_HOLD_BYTES: &str = "retention.hold.bytes";
 /// Names of all settings except `queue.GROUP` and `kafka.NAME`.
-pub const NAMES: &[&str] = &[
+pub const SETTING_NAMES: &[&str] = &[
     COMPRESSION,
     MAX_BATCH_BYTES,
     TIMESTAMP_AFTER_MAX_MS,
@@ -56,22 +56,22 @@ pub const NAMES: &[&str] = &[
 ];
 
 /// Settings that replicas of an older release reject, each with the lowest [`limits::FEATURE_LEVEL`] that knows it.
-const LATER: &[(&str, u32)] =
+const GATED_SETTINGS: &[(&str, u32)] =
     &[(TIMESTAMP_AFTER_MAX_MS, 1), (TIMESTAMP_TYPE, 2), (RETENTION_HOLD, 2), (RETENTION_HOLD_BYTES, 2)];
 /// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
-const QUEUE: &str = "queue.GROUP";
+const QUEUE_NAME_PATTERN: &str = "queue.GROUP";
 
 const UNLIMITED: &str = "unlimited";
 
 /// Returns a setting's name and required feature level if older releases reject it.
-pub(super) fn later(name: &str) -> Option<(&'static str, u32)> {
+pub(super) fn feature_gate(name: &str) -> Option<(&'static str, u32)> {
     if name.starts_with(QUEUE_SETTING) {
-        return Some((QUEUE, 2));
+        return Some((QUEUE_NAME_PATTERN, 2));
     }
     if name.starts_with(KAFKA_PREFIX) {
-        return Some((KAFKA, 2));
+        return Some((KAFKA_NAME_PATTERN, 2));
     }
-    LATER.iter().find(|(later, _)| *later == name).copied()
+    GATED_SETTINGS.iter().find(|(gated, _)| *gated == name).copied()
 }
 
 /// The reason why a setting was rejected.
@@ -87,21 +87,21 @@ pub enum SettingError {
     },
     /// The setting cannot have this value.
     #[error("invalid value {value:?} for {name}")]
-    Value {
+    InvalidValue {
         /// The setting's name.
         name: &'static str,
         /// The value.
         value: String,
         /// A description of the valid values.
-        wanted: String,
+        expected: String,
     },
 }
 
 impl Advice for SettingError {
     fn advice(&self) -> String {
         match self {
-            Self::Unknown { .. } => format!("use one of {}", NAMES.join(", ")),
-            Self::Value { wanted, .. } => format!("use {wanted}"),
+            Self::Unknown { .. } => format!("use one of {}", SETTING_NAMES.join(", ")),
+            Self::InvalidValue { expected, .. } => format!("use {expected}"),
         }
     }
 }
@@ -120,23 +120,23 @@ impl Settings {
     /// Returns how long records are kept, in milliseconds; `None` is forever. `default`, from the node's config,
     /// applies if the topic has no such setting.
     pub fn retention_ms(&self, default: Option<u64>) -> Option<u64> {
-        self.limit(RETENTION_MS, default)
+        self.get_limit(RETENTION_MS, default)
     }
 
     /// Returns how many bytes of a partition are kept; `None` is unlimited. `default`, from the node's config, applies
     /// if the topic has no such setting.
     pub fn retention_bytes(&self, default: Option<u64>) -> Option<u64> {
-        self.limit(RETENTION_BYTES, default)
+        self.get_limit(RETENTION_BYTES, default)
     }
 
     /// Whether records that a queue has not settled are kept past their retention.
-    pub fn holds_for_queues(&self) -> bool {
+    pub fn retains_unsettled_records(&self) -> bool {
         self.0.get(RETENTION_HOLD).is_none_or(|value| value != "none")
     }
 
     /// Returns the partition size in bytes up to which unsettled records outlast their retention; `None` is unlimited.
     pub fn retention_hold_bytes(&self) -> Option<u64> {
-        self.limit(RETENTION_HOLD_BYTES, None)
+        self.get_limit(RETENTION_HOLD_BYTES, None)
     }
 
     /// The maximum size of a batch, in bytes.
@@ -146,7 +146,7 @@ impl Settings {
 
     /// How far a record's timestamp may be ahead of the broker's clock, milliseconds; `None` is unlimited.
     pub fn timestamp_after_max_ms(&self) -> Option<u64> {
-        self.limit(TIMESTAMP_AFTER_MAX_MS, Some(limits::TIMESTAMP_AFTER_MS_DEFAULT))
+        self.get_limit(TIMESTAMP_AFTER_MAX_MS, Some(limits::TIMESTAMP_AFTER_MS_DEFAULT))
     }
 
     /// Returns the codec for producers that choose none themselves.
@@ -166,25 +166,29 @@ impl Settings {
 
     /// Iterates over the topic's queues, each with the name of its group of workers.
     pub fn queues(&self) -> impl Iterator<Item = (GroupName, QueueSpec)> {
-        let of_queues = self.0.iter().skip_while(|(name, _)| name.as_str() < QUEUE_SETTING);
+        let from_first_queue = self.0.iter().skip_while(|(name, _)| name.as_str() < QUEUE_SETTING);
         let queue = |(name, spec): (&String, &String)| {
             Some((name.strip_prefix(QUEUE_SETTING)?.parse().ok()?, spec.parse().ok()?))
         };
-        of_queues.take_while(|(name, _)| name.starts_with(QUEUE_SETTING)).filter_map(queue)
+        from_first_queue.take_while(|(name, _)| name.starts_with(QUEUE_SETTING)).filter_map(queue)
     }
 
     /// Assigns each new queue an unused id, derived from the metadata `version` that adds it. Existing queues keep
     /// their ids.
-    pub(super) fn identify_queues(&mut self, before: &Self, version: u64) {
+    pub(super) fn assign_queue_ids(&mut self, before: &Self, version: u64) {
         for (n, (group, mut queue)) in (0..).zip(self.queues().collect::<Vec<_>>()) {
-            let fresh = version.wrapping_mul(limits::QUEUES_PER_TOPIC_MAX as u64).wrapping_add(n);
-            queue.id = before.queue(&group).map_or(fresh, |known| known.id);
+            let new_id = version.wrapping_mul(limits::QUEUES_PER_TOPIC_MAX as u64).wrapping_add(n);
+            queue.id = before.queue(&group).map_or(new_id, |known| known.id);
             self.0.insert(format!("{QUEUE_SETTING}{group}"), queue.to_string());
         }
     }
 
     fn set_queue(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
-        let refused = |value: &str, wanted: String| SettingError::Value { name: QUEUE, value: value.into(), wanted };
+        let invalid = |value: &str, expected: String| SettingError::InvalidValue {
+            name: QUEUE_NAME_PATTERN,
+            value: value.into(),
+            expected,
+        };
         let Some(value) = value else {
             self.0.remove(name);
             return Ok(());
@@ -193,19 +197,19 @@ impl Settings {
         let group = name.strip_prefix(QUEUE_SETTING).unwrap_or_default();
         match group.parse::<GroupName>() {
             Ok(group) if !group.as_str().starts_with(limits::RESERVED_PREFIX) => {}
-            _ => return Err(refused(value, format!("a valid, unreserved consumer group name instead of {group:?}"))),
+            _ => return Err(invalid(value, format!("a valid, unreserved consumer group name instead of {group:?}"))),
         }
 
-        let spec = value.parse::<QueueSpec>().map_err(|wanted| refused(value, wanted))?;
+        let spec = value.parse::<QueueSpec>().map_err(|expected| invalid(value, expected))?;
         if !self.0.contains_key(name) && self.queues().count() >= limits::QUEUES_PER_TOPIC_MAX {
-            let wanted = format!("another topic: this one already has {} queues", limits::QUEUES_PER_TOPIC_MAX);
-            return Err(refused(value, wanted));
+            let expected = format!("another topic: this one already has {} queues", limits::QUEUES_PER_TOPIC_MAX);
+            return Err(invalid(value, expected));
         }
         self.0.insert(name.into(), spec.to_string());
         Ok(())
     }
 
-    fn set_for_kafka(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
+    fn set_kafka_setting(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
         let Some(value) = value else {
             self.0.remove(name);
             return Ok(());
@@ -213,11 +217,11 @@ impl Settings {
 
         let others = self.0.keys().filter(|other| other.starts_with(KAFKA_PREFIX) && *other != name).count();
         if others >= KAFKA_SETTINGS_MAX || name.len() + value.len() > KAFKA_SETTING_BYTES_MAX {
-            let wanted = format!(
+            let expected = format!(
                 "at most {KAFKA_SETTING_BYTES_MAX} bytes for name and value together, \
                  and at most {KAFKA_SETTINGS_MAX} such settings per topic"
             );
-            return Err(SettingError::Value { name: KAFKA, value: value.into(), wanted });
+            return Err(SettingError::InvalidValue { name: KAFKA_NAME_PATTERN, value: value.into(), expected });
         }
         self.0.insert(name.into(), value.into());
         Ok(())
@@ -229,12 +233,12 @@ impl Settings {
             return self.set_queue(name, value);
         }
         if name.starts_with(KAFKA_PREFIX) {
-            return self.set_for_kafka(name, value);
+            return self.set_kafka_setting(name, value);
         }
 
-        let name = *NAMES.iter().find(|known| **known == name).ok_or_else(|| unknown(name))?;
+        let name = *SETTING_NAMES.iter().find(|known| **known == name).ok_or_else(|| unknown_setting(name))?;
         match value {
-            Some(value) => self.0.insert(name.into(), checked(name, value)?),
+            Some(value) => self.0.insert(name.into(), validate_value(name, value)?),
             None => self.0.remove(name),
         };
         Ok(())
@@ -242,56 +246,56 @@ impl Settings {
 
     /// Sets a setting as the cluster's feature `level` allows. A setting that needs a higher level is rejected as
     /// unknown, just as replicas of an older release reject it.
-    pub(super) fn apply(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
-        match later(name) {
-            Some((_, since)) if since > level => Err(unknown(name)),
+    pub(super) fn set_at_level(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
+        match feature_gate(name) {
+            Some((_, required_level)) if required_level > level => Err(unknown_setting(name)),
             _ => self.set(name, value),
         }
     }
 
-    fn limit(&self, name: &str, default: Option<u64>) -> Option<u64> {
+    fn get_limit(&self, name: &str, default: Option<u64>) -> Option<u64> {
         self.0.get(name).map_or(default, |value| value.parse().ok())
     }
 }
 
 /// Validates a value and returns its stored form.
-fn checked(name: &'static str, value: &str) -> Result<String, SettingError> {
-    let refused = |wanted: String| SettingError::Value { name, value: value.into(), wanted };
+fn validate_value(name: &'static str, value: &str) -> Result<String, SettingError> {
+    let invalid = |expected: String| SettingError::InvalidValue { name, value: value.into(), expected };
     let number = value.parse::<u64>().ok();
 
     match name {
         COMPRESSION => match value.parse::<Compression>() {
             Ok(codec) => Ok(codec.to_string()),
-            Err(_) => Err(refused(format!("one of {}", Compression::ALL.map(Compression::name).join(", ")))),
+            Err(_) => Err(invalid(format!("one of {}", Compression::ALL.map(Compression::name).join(", ")))),
         },
         MAX_BATCH_BYTES => {
-            match number.filter(|n| (BATCH_BYTES_LEAST..=u64::from(limits::BATCH_BYTES_MAX)).contains(n)) {
+            match number.filter(|n| (BATCH_BYTES_MIN..=u64::from(limits::BATCH_BYTES_MAX)).contains(n)) {
                 Some(n) => Ok(n.to_string()),
                 None => {
-                    Err(refused(format!("a number of bytes from {BATCH_BYTES_LEAST} to {}", limits::BATCH_BYTES_MAX)))
+                    Err(invalid(format!("a number of bytes from {BATCH_BYTES_MIN} to {}", limits::BATCH_BYTES_MAX)))
                 }
             }
         }
         TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
-        TIMESTAMP_TYPE => Err(refused(format!("CreateTime or {LOG_APPEND_TIME}"))),
+        TIMESTAMP_TYPE => Err(invalid(format!("CreateTime or {LOG_APPEND_TIME}"))),
         RETENTION_HOLD if ["groups", "none"].contains(&value) => Ok(value.into()),
-        RETENTION_HOLD => Err(refused("groups or none".into())),
+        RETENTION_HOLD => Err(invalid("groups or none".into())),
         _ if value == UNLIMITED || value == "-1" => Ok(UNLIMITED.into()),
         _ => match number.filter(|n| *n > 0) {
             Some(n) => Ok(n.to_string()),
             None => {
                 let unit = if name.ends_with(".bytes") { "bytes" } else { "milliseconds" };
-                Err(refused(format!("a positive number of {unit}, or {UNLIMITED}")))
+                Err(invalid(format!("a positive number of {unit}, or {UNLIMITED}")))
             }
         },
     }
 }
 
 /// The lowest allowed `max.batch.bytes`, in bytes; a smaller batch would hold no record of useful size.
-const BATCH_BYTES_LEAST: u64 = 1_024;
+const BATCH_BYTES_MIN: u64 = 1_024;
 
-fn unknown(name: &str) -> SettingError {
-    let similar = |known: &&str| (strsim::jaro_winkler(name, known) * 1_000.0).round();
-    let nearest = NAMES.iter().copied().max_by(|a, b| similar(a).total_cmp(&similar(b)));
-    SettingError::Unknown { name: name.into(), nearest: nearest.filter(|known| similar(known) >= 700.0) }
+fn unknown_setting(name: &str) -> SettingError {
+    let similarity = |known: &&str| (strsim::jaro_winkler(name, known) * 1_000.0).round();
+    let nearest = SETTING_NAMES.iter().copied().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    SettingError::Unknown { name: name.into(), nearest: nearest.filter(|known| similarity(known) >= 700.0) }
 }

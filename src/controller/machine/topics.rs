@@ -1,10 +1,10 @@
 //! Creation, alteration and deletion of topics.
 
 use super::{
-    AlterTopic, ControllerMachine, CreateTopic, DeleteTopic, Placement, Purpose, Refusal, Reply, Settings, Topic,
+    AlterTopic, ControllerMachine, CreateTopic, DeleteTopic, GroupPurpose, Placement, Rejection, Reply, Settings, Topic,
 };
 use crate::{
-    controller::placement::{loads, place},
+    controller::placement::{node_loads, place},
     limits,
     types::{NodeId, QueueMode, TopicId, TopicName, TopicPartition},
 };
@@ -12,63 +12,63 @@ use highwater_raft::GroupId;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl ControllerMachine {
-    pub(super) fn create_topic(&mut self, command: CreateTopic) -> Result<Reply, Refusal> {
+    pub(super) fn create_topic(&mut self, command: CreateTopic) -> Result<Reply, Rejection> {
         let CreateTopic { name, id, partitions, replication_factor, settings, avoid } = command;
-        self.bootstrapped()?;
+        self.require_cluster_id()?;
         match self.metadata.topics.get(&name) {
-            Some(topic) if topic.id == id => return Ok(created(topic)),
-            Some(_) => return Err(Refusal::TopicExists { name }),
-            None if self.metadata.names.contains_key(&id) => return Err(Refusal::TopicIdExists { id }),
+            Some(topic) if topic.id == id => return Ok(created_reply(topic)),
+            Some(_) => return Err(Rejection::TopicExists { name }),
+            None if self.metadata.names.contains_key(&id) => return Err(Rejection::TopicIdExists { id }),
             None => {}
         }
 
         let partitions = if partitions == 0 { limits::PARTITIONS_DEFAULT } else { partitions };
-        let replication_factor = self.copies(replication_factor)?;
-        let mut checked = Settings::default();
-        settings.iter().try_for_each(|(name, value)| checked.apply(name, Some(value), self.feature_level))?;
-        checked.identify_queues(&Settings::default(), self.metadata.version + 1);
+        let replication_factor = self.resolve_replication_factor(replication_factor)?;
+        let mut validated = Settings::default();
+        settings.iter().try_for_each(|(name, value)| validated.set_at_level(name, Some(value), self.feature_level))?;
+        validated.assign_queue_ids(&Settings::default(), self.metadata.version + 1);
 
-        let groups = self.place(id, 0..partitions, replication_factor, &avoid)?;
-        let topic = Topic { id, replication_factor, settings: checked, partitions: groups.keys().copied().collect() };
-        let reply = created(&topic);
+        let groups = self.place_partitions(id, 0..partitions, replication_factor, &avoid)?;
+        let topic = Topic { id, replication_factor, settings: validated, partitions: groups.keys().copied().collect() };
+        let reply = created_reply(&topic);
 
-        let metadata = self.change();
+        let metadata = self.edit_metadata();
         metadata.names.insert(id, name.clone());
         metadata.topics.insert(name, topic);
         metadata.groups.extend(groups);
         Ok(reply)
     }
 
-    pub(super) fn alter_topic(&mut self, command: AlterTopic) -> Result<Reply, Refusal> {
+    pub(super) fn alter_topic(&mut self, command: AlterTopic) -> Result<Reply, Rejection> {
         let AlterTopic { name, settings, partitions, avoid } = command;
-        let topic = self.metadata.topics.get(&name).ok_or_else(|| Refusal::UnknownTopic { name: name.clone() })?;
+        let topic = self.metadata.topics.get(&name).ok_or_else(|| Rejection::UnknownTopic { name: name.clone() })?;
 
         let mut altered = topic.clone();
         settings
             .iter()
-            .try_for_each(|(name, value)| altered.settings.apply(name, value.as_deref(), self.feature_level))?;
-        altered.settings.identify_queues(&topic.settings, self.metadata.version + 1);
+            .try_for_each(|(name, value)| altered.settings.set_at_level(name, value.as_deref(), self.feature_level))?;
+        altered.settings.assign_queue_ids(&topic.settings, self.metadata.version + 1);
 
-        let has = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
-        let wanted = if partitions == 0 { has } else { partitions };
-        if wanted < has {
-            return Err(Refusal::FewerPartitions { name, partitions: has, wanted });
+        let current = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
+        let requested = if partitions == 0 { current } else { partitions };
+        if requested < current {
+            return Err(Rejection::PartitionCountDecrease { name, partitions: current, requested });
         }
 
-        let groups = self.place(altered.id, has..wanted, altered.replication_factor, &avoid)?;
+        let groups = self.place_partitions(altered.id, current..requested, altered.replication_factor, &avoid)?;
         altered.partitions.extend(groups.keys());
         if self.metadata.topics.get(&name) != Some(&altered) {
-            let metadata = self.change();
+            let metadata = self.edit_metadata();
             metadata.topics.insert(name, altered);
             metadata.groups.extend(groups);
         }
         Ok(Reply::TopicAltered)
     }
 
-    pub(super) fn delete_topic(&mut self, command: &DeleteTopic) -> Result<Reply, Refusal> {
-        let meant = |topic: &Topic| command.id.is_none_or(|id| id == topic.id);
-        if !self.metadata.topics.get(&command.name).is_some_and(meant) {
-            return Err(Refusal::UnknownTopic { name: command.name.clone() });
+    pub(super) fn delete_topic(&mut self, command: &DeleteTopic) -> Result<Reply, Rejection> {
+        let id_matches = |topic: &Topic| command.id.is_none_or(|id| id == topic.id);
+        if !self.metadata.topics.get(&command.name).is_some_and(id_matches) {
+            return Err(Rejection::UnknownTopic { name: command.name.clone() });
         }
 
         // The topic's schedule (the topic of its delayed records) is deleted with it, or a new topic of this name would
@@ -77,7 +77,7 @@ impl ControllerMachine {
             let mut queues = topic.settings.queues().map(|(_, queue)| queue);
             queues.any(|queue| queue.mode == QueueMode::Schedule && queue.dead_letter.as_ref() == Some(&command.name))
         };
-        if let Ok(schedule) = command.name.schedule()
+        if let Ok(schedule) = command.name.schedule_topic()
             && self.metadata.topics.get(&schedule).is_some_and(is_schedule)
         {
             self.remove_topic(&schedule);
@@ -86,7 +86,7 @@ impl ControllerMachine {
     }
 
     fn remove_topic(&mut self, name: &TopicName) -> TopicId {
-        let metadata = self.change();
+        let metadata = self.edit_metadata();
         let topic = metadata.topics.remove(name).expect("the caller checked that the topic exists");
         metadata.names.remove(&topic.id);
         for group in &topic.partitions {
@@ -95,35 +95,35 @@ impl ControllerMachine {
         topic.id
     }
 
-    fn copies(&self, asked: u32) -> Result<u32, Refusal> {
+    fn resolve_replication_factor(&self, requested: u32) -> Result<u32, Rejection> {
         let nodes = self.metadata.nodes.len();
         let default = || limits::REPLICATION_FACTOR_DEFAULT.min(u32::try_from(nodes).unwrap_or(u32::MAX));
-        let replication_factor = if asked == 0 { default() } else { asked };
+        let replication_factor = if requested == 0 { default() } else { requested };
         if replication_factor > limits::REPLICATION_FACTOR_MAX {
-            return Err(Refusal::TooManyCopies { replication_factor });
+            return Err(Rejection::ReplicationFactorTooHigh { replication_factor });
         }
         if replication_factor as usize > nodes {
-            return Err(Refusal::TooFewNodes { replication_factor, nodes });
+            return Err(Rejection::TooFewNodes { replication_factor, nodes });
         }
         Ok(replication_factor)
     }
 
     /// Places new Raft groups for these partitions of a topic. Ids are allocated only if the nodes have capacity for
     /// all the groups.
-    fn place(
+    fn place_partitions(
         &mut self,
         topic: TopicId,
         partitions: std::ops::Range<u32>,
         replication_factor: u32,
         avoid: &BTreeSet<NodeId>,
-    ) -> Result<BTreeMap<GroupId, Placement>, Refusal> {
+    ) -> Result<BTreeMap<GroupId, Placement>, Rejection> {
         if partitions.end > limits::PARTITIONS_PER_TOPIC_MAX {
-            return Err(Refusal::TooManyPartitions { partitions: partitions.end });
+            return Err(Rejection::TooManyPartitions { partitions: partitions.end });
         }
 
-        let loads = loads(&self.metadata, avoid);
+        let loads = node_loads(&self.metadata, avoid);
         let count = partitions.end - partitions.start;
-        let too_few = Refusal::TooFewNodes { replication_factor, nodes: loads.len() };
+        let too_few = Rejection::TooFewNodes { replication_factor, nodes: loads.len() };
         let placed = place(&loads, count, replication_factor).ok_or(too_few)?;
 
         let mut hosted: BTreeMap<NodeId, u32> = loads.iter().map(|(node, load)| (*node, load.replicas)).collect();
@@ -131,19 +131,19 @@ impl ControllerMachine {
             let replicas = hosted.entry(*node).or_default();
             *replicas += 1;
             if *replicas > limits::REPLICAS_PER_NODE_MAX {
-                return Err(Refusal::NodesFull { node: *node });
+                return Err(Rejection::NodeReplicaLimit { node: *node });
             }
         }
 
-        let found = |(partition, nodes): (u32, Vec<NodeId>)| {
-            let group = self.new_group();
-            (group, self.found(Purpose::Partition(TopicPartition { topic, partition }), &nodes))
+        let create_group = |(partition, nodes): (u32, Vec<NodeId>)| {
+            let group = self.allocate_group_id();
+            (group, self.new_placement(GroupPurpose::Partition(TopicPartition { topic, partition }), &nodes))
         };
-        Ok(partitions.zip(placed).map(found).collect())
+        Ok(partitions.zip(placed).map(create_group).collect())
     }
 }
 
-fn created(topic: &Topic) -> Reply {
+fn created_reply(topic: &Topic) -> Reply {
     let partitions = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
     Reply::TopicCreated { id: topic.id, partitions, replication_factor: topic.replication_factor }
 }

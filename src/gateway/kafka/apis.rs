@@ -1,18 +1,18 @@
 //! The table of supported Kafka requests and versions.
 
 use super::{
-    answer::{Api, Call, PendingReply, failed},
     client::Client,
+    handler::{PendingResponse, RawRequest, RequestHandler, close_with},
     wire,
 };
-use crate::{api::Kind, auth::Right, limits};
+use crate::{api::Kind, auth::Permission, limits};
 use std::rc::Rc;
 
 /// A Kafka API that clients may use, with its range of versions.
-pub(in crate::gateway) struct Served {
+pub(in crate::gateway) struct ApiSpec {
     pub(in crate::gateway) key: i16,
-    pub(super) oldest: i16,
-    pub(super) newest: i16,
+    pub(super) min_version: i16,
+    pub(super) max_version: i16,
     /// The kind of native request that needs the same access right as this Kafka request.
     pub(in crate::gateway) kind: Kind,
 }
@@ -20,13 +20,13 @@ pub(in crate::gateway) struct Served {
 macro_rules! apis {
     ($($(#[$doc:meta])* $list:ident { $($key:literal $request:ident $oldest:literal $newest:literal as $kind:ident,)* })*) => {
         $($(#[$doc])*
-        pub(in crate::gateway) const $list: &[Served] =
-            &[$(Served { key: $key, oldest: $oldest, newest: $newest, kind: Kind::$kind }),*];)*
+        pub(in crate::gateway) const $list: &[ApiSpec] =
+            &[$(ApiSpec { key: $key, min_version: $oldest, max_version: $newest, kind: Kind::$kind }),*];)*
 
-        async fn dispatch_by_key(client: &Rc<Client>, call: Call) -> PendingReply {
-            match call.key {
-                $($($key => <wire::$request as Api>::begin(client, call).await,)*)*
-                key => failed(format!("unsupported API key {key}")),
+        async fn dispatch_by_key(client: &Rc<Client>, call: RawRequest) -> PendingResponse {
+            match call.api_key {
+                $($($key => <wire::$request as RequestHandler>::start(client, call).await,)*)*
+                key => close_with(format!("unsupported API key {key}")),
             }
         }
 
@@ -39,7 +39,7 @@ macro_rules! apis {
 
 apis! {
     /// Requests that are advertised, in the versions of Kafka 4.2.
-    SERVED {
+    SUPPORTED {
         0 ProduceRequest 0 13 as Produce,
         1 FetchRequest 4 18 as Fetch,
         2 ListOffsetsRequest 1 11 as ListOffsets,
@@ -74,7 +74,7 @@ apis! {
         75 DescribeTopicPartitionsRequest 0 0 as Metadata,
     }
     /// Requests that are not advertised, and get an error response.
-    REFUSED {
+    UNSUPPORTED {
         17 SaslHandshakeRequest 0 1 as Hello,
         25 AddOffsetsToTxnRequest 0 4 as Hello,
         26 EndTxnRequest 0 5 as Hello,
@@ -95,17 +95,17 @@ const API_VERSIONS: i16 = 18;
 const SASL_AUTHENTICATE: i16 = 36;
 /// The oldest accepted version of Produce. Version 0 is advertised, because clients infer from it that they may
 /// compress.
-const PRODUCE_OLDEST: i16 = 3;
+const PRODUCE_MIN_VERSION: i16 = 3;
 /// Size limit of handshake requests and unknown requests, in bytes. A client id alone may have 32 KiB.
 const SMALL_FRAME_BYTES_MAX: u32 = 64 << 10;
 
 /// Finds an API in `SUPPORTED` or `UNSUPPORTED`, if the gateway responds to this version of it.
-fn find(key: i16, version: i16) -> Option<&'static Served> {
-    SERVED.iter().chain(REFUSED).find(|served| served.key == key).filter(|served| match key {
-        PRODUCE => (PRODUCE_OLDEST..=served.newest).contains(&version),
+fn find_api(key: i16, version: i16) -> Option<&'static ApiSpec> {
+    SUPPORTED.iter().chain(UNSUPPORTED).find(|spec| spec.key == key).filter(|spec| match key {
+        PRODUCE => (PRODUCE_MIN_VERSION..=spec.max_version).contains(&version),
         // A version that is too new also gets a response, with the list of supported versions.
-        API_VERSIONS => version >= served.oldest,
-        _ => (served.oldest..=served.newest).contains(&version),
+        API_VERSIONS => version >= spec.min_version,
+        _ => (spec.min_version..=spec.max_version).contains(&version),
     })
 }
 
@@ -113,23 +113,23 @@ fn find(key: i16, version: i16) -> Option<&'static Served> {
 /// knows the versions from another connection may start with any request, and would retry a rejected one forever.
 pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
     match key {
-        _ if find(key, version).is_none() => SMALL_FRAME_BYTES_MAX,
+        _ if find_api(key, version).is_none() => SMALL_FRAME_BYTES_MAX,
         API_VERSIONS | SASL_HANDSHAKE | SASL_AUTHENTICATE => SMALL_FRAME_BYTES_MAX,
         PRODUCE => limits::FRAME_BODY_BYTES_MAX,
-        _ => limits::FRAME_HEAD_BYTES_MAX,
+        _ => limits::FRAME_MESSAGE_BYTES_MAX,
     }
 }
 
 /// Checks the caller's access right and dispatches a request to its handler.
-pub(super) async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
-    let Call { key, version, .. } = call;
-    let Some(served) = find(key, version) else {
-        return failed(format!("unsupported request: API key {key}, version {version}"));
+pub(super) async fn dispatch(client: &Rc<Client>, raw: RawRequest) -> PendingResponse {
+    let RawRequest { api_key: key, version, .. } = raw;
+    let Some(spec) = find_api(key, version) else {
+        return close_with(format!("unsupported request: API key {key}, version {version}"));
     };
-    match client.broker.caller().may(served.kind) {
+    match client.broker.caller().check_permission(spec.kind) {
         // An administrative request is denied item by item, in `Client::call_broker`: its client expects a code for
         // each topic or consumer group.
-        Err(refused) if Right::needed_for(served.kind) != Some(Right::Manage) => failed(refused.message),
-        _ => dispatch_by_key(client, call).await,
+        Err(error) if Permission::required_for(spec.kind) != Some(Permission::Manage) => close_with(error.message),
+        _ => dispatch_by_key(client, raw).await,
     }
 }

@@ -1,9 +1,9 @@
 //! State shared by the requests of one Kafka connection.
 
 use super::{
-    error::{About, ErrorCode, Refusal},
+    error::{ApiError, ErrorCode, ErrorScope},
     group_id,
-    produce::sequences::Sequences,
+    produce::sequences::SequenceTracker,
     wire::StrBytes,
 };
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     auth,
     broker::{
         Broker,
-        classic::{Who, Wrong},
+        classic::{GroupError, MemberIdentity},
     },
     runtime::Env,
     session::Session,
@@ -24,16 +24,16 @@ use std::{
 };
 
 /// Timeout of a broker request about topics or consumer groups.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
+const BROKER_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// State of one Kafka connection, which its request handlers share.
 pub(super) struct Client {
     pub(super) broker: Broker,
     pub(super) env: Env,
-    pub(super) sequences: RefCell<Sequences>,
+    pub(super) sequences: RefCell<SequenceTracker>,
     /// The index of the Kafka listener that the client connected to. For other nodes, the client is given the listener
     /// with the same index.
-    listener: usize,
+    listener_index: usize,
     /// The actor that holds the connection's waiting fetches; started by the first fetch.
     session: OnceCell<Session>,
 }
@@ -46,8 +46,8 @@ pub(super) struct Endpoint {
 }
 
 impl Client {
-    pub(super) fn new(broker: Broker, env: Env, listener: usize) -> Self {
-        Self { broker, env, sequences: RefCell::default(), listener, session: OnceCell::new() }
+    pub(super) fn new(broker: Broker, env: Env, listener_index: usize) -> Self {
+        Self { broker, env, sequences: RefCell::default(), listener_index, session: OnceCell::new() }
     }
 
     /// Returns the connection's consumer session, starting it on first use.
@@ -56,76 +56,83 @@ impl Client {
     }
 
     /// Returns the consumer session, if a fetch has started it.
-    pub(super) fn has_session(&self) -> Option<&Session> {
+    pub(super) fn existing_session(&self) -> Option<&Session> {
         self.session.get()
     }
 
     /// Returns the endpoints of the reachable nodes that serve Kafka clients.
-    pub(super) fn nodes(&self) -> BTreeMap<NodeId, Endpoint> {
-        let endpoint = |(node, address): (NodeId, String)| {
+    pub(super) fn live_brokers(&self) -> BTreeMap<NodeId, Endpoint> {
+        let parse_endpoint = |(node, address): (NodeId, String)| {
             let (host, port) = address.rsplit_once(':')?;
             let host = host.trim_start_matches('[').trim_end_matches(']');
             Some((node, Endpoint { host: host.into(), port: port.parse().ok()? }))
         };
-        self.broker.kafka_nodes(self.listener).into_iter().filter_map(endpoint).collect()
+        self.broker.kafka_addresses(self.listener_index).into_iter().filter_map(parse_endpoint).collect()
     }
 
     /// Sends a native request to the broker, with the same authorisation and logging as for native clients.
-    pub(super) async fn ask(&self, message: impl Into<Message>) -> Result<Message, Refused> {
-        let answer = tokio::time::timeout(ANSWER_WAIT_MAX, self.broker.clone().ask(message.into())).await;
-        answer.unwrap_or_else(|_| Err(Refused::new(Code::TimedOut, "request timed out; try again")))
+    pub(super) async fn call_broker(&self, message: impl Into<Message>) -> Result<Message, Refused> {
+        let response =
+            tokio::time::timeout(BROKER_REQUEST_TIMEOUT, self.broker.clone().handle_request(message.into())).await;
+        response.unwrap_or_else(|_| Err(Refused::new(Code::TimedOut, "request timed out; try again")))
     }
 
     /// Authorises a native request without sending it, for a dry run.
-    pub(super) fn may(&self, message: impl Into<Message>) -> Result<(), Refusal> {
-        auth::allow(self.broker.caller(), &message.into()).map_err(|refused| Refusal::of(refused, About::Cluster))
+    pub(super) fn authorize(&self, message: impl Into<Message>) -> Result<(), ApiError> {
+        auth::authorize(self.broker.caller(), &message.into())
+            .map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))
     }
 
     /// Finds a topic's id by its name, and pairs it with a partition's index.
-    pub(super) fn partition(&self, topic: &str, index: i32) -> Result<TopicPartition, ErrorCode> {
-        let found = self.broker.topic_named(topic).zip(u32::try_from(index).ok());
+    pub(super) fn resolve_partition(&self, topic: &str, index: i32) -> Result<TopicPartition, ErrorCode> {
+        let found = self.broker.topic_id(topic).zip(u32::try_from(index).ok());
         found.map(|(topic, partition)| TopicPartition { topic, partition }).ok_or(ErrorCode::UnknownTopicOrPartition)
     }
 
     /// Generates a random UUID.
-    pub(super) fn fresh_id(&self) -> uuid::Uuid {
+    pub(super) fn random_uuid(&self) -> uuid::Uuid {
         uuid::Builder::from_random_bytes(self.env.random_bytes()).into_uuid()
     }
 
     /// Returns the metadata of the named topics, or of all; topics that do not exist are left out.
-    pub(super) async fn topics(
+    pub(super) async fn topic_metadata(
         &self,
         names: Option<Vec<crate::types::TopicName>>,
     ) -> Result<Vec<api::TopicMetadata>, Refused> {
-        match self.ask(api::Metadata { topics: names, ..api::Metadata::default() }).await? {
-            Message::MetadataAnswer(answer) => Ok(answer.topics),
+        match self.call_broker(api::Metadata { topics: names, ..api::Metadata::default() }).await? {
+            Message::MetadataAnswer(response) => Ok(response.topics),
             other => Err(Refused::new(Code::Internal, format!("unexpected response to Metadata: {:?}", other.kind()))),
         }
     }
 }
 
 /// Builds the identity of the member that sends a consumer group request.
-pub(super) fn who(
+pub(super) fn member_identity(
     client: &Client,
     group: &str,
     member: &StrBytes,
     instance: Option<StrBytes>,
     generation: i32,
-) -> Result<Who, ErrorCode> {
+) -> Result<MemberIdentity, ErrorCode> {
     let group = group_id::parse(group).map_err(|_| ErrorCode::InvalidGroupId)?;
     if !client.broker.may_act_as(member) {
         // On this code a client whose certificate was replaced rejoins.
         return Err(ErrorCode::UnknownMemberId);
     }
-    Ok(Who { group, member: member.to_string(), instance: instance.map(StrBytes::into_string), generation })
+    Ok(MemberIdentity {
+        group,
+        member: member.to_string(),
+        instance_id: instance.map(StrBytes::into_string),
+        generation,
+    })
 }
 
 /// Converts the outcome of a consumer group request to Kafka's error code.
-pub(super) fn group_code<T>(outcome: Result<Result<T, Wrong>, Refused>) -> ErrorCode {
+pub(super) fn group_error_code<T>(outcome: Result<Result<T, GroupError>, Refused>) -> ErrorCode {
     match outcome {
         Ok(Ok(_)) => ErrorCode::None,
-        Ok(Err(wrong)) => ErrorCode::from(&wrong),
-        Err(refused) => match ErrorCode::of(&refused, About::Group) {
+        Ok(Err(error)) => ErrorCode::from(&error),
+        Err(refused) => match ErrorCode::from_broker(&refused, ErrorScope::Group) {
             // The group has native members, so a Kafka client cannot be a member.
             ErrorCode::NonEmptyGroup => ErrorCode::UnknownMemberId,
             // A coordinator that is isolated from its peers may never become ready: its members must look for the new
@@ -137,16 +144,16 @@ pub(super) fn group_code<T>(outcome: Result<Result<T, Wrong>, Refused>) -> Error
 }
 
 /// Converts a node's id to Kafka's type; −1 if it does not fit.
-pub(super) fn id_of(node: NodeId) -> i32 {
+pub(super) fn to_broker_id(node: NodeId) -> i32 {
     i32::try_from(node.0).unwrap_or(-1)
 }
 
 /// Converts a leader epoch to Kafka's type; −1 if it does not fit.
-pub(super) fn epoch_of(epoch: u64) -> i32 {
+pub(super) fn to_kafka_epoch(epoch: u64) -> i32 {
     i32::try_from(epoch).unwrap_or(-1)
 }
 
-/// Converts an offset to Kafka's signed type, saturating at `i64::MAX`.
-pub(super) fn offset_of(offset: u64) -> i64 {
+/// Converts an offset to Kafka's signed type, saturating at `read_i64::MAX`.
+pub(super) fn to_kafka_offset(offset: u64) -> i64 {
     i64::try_from(offset).unwrap_or(i64::MAX)
 }

@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 
 /// How a Kafka topic config maps to Highwater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(super) enum ConfigMapping {
     /// The config maps to the Highwater topic setting that the variant names.
-    Ours(&'static str),
+    Native(&'static str),
     /// Only the default is supported; other values are rejected.
-    Only,
+    DefaultOnly,
     /// The config tunes a feature that Highwater lacks. The topic stores the value as `kafka.NAME`, since tools read
     /// it back and compare it with what they set.
-    Kept,
+    StoredOnly,
 }
 
 /// Types of values, as DescribeConfigs numbers them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i8)]
-pub(super) enum Type {
+pub(super) enum ConfigType {
     Boolean = 1,
     String = 2,
     Int = 3,
@@ -27,134 +27,147 @@ pub(super) enum Type {
     List = 7,
 }
 
-impl From<Type> for i8 {
-    fn from(kind: Type) -> Self {
-        kind as Self
+impl From<ConfigType> for i8 {
+    fn from(config_type: ConfigType) -> Self {
+        config_type as Self
     }
 }
 
 /// The definition of a Kafka topic config.
-pub(super) struct Setting {
+pub(super) struct ConfigDef {
     pub(super) name: &'static str,
-    pub(super) kind: Type,
+    pub(super) config_type: ConfigType,
     /// The value for a topic that does not set this config.
     pub(super) default: &'static str,
-    pub(super) effect: Effect,
+    pub(super) mapping: ConfigMapping,
 }
 
-const fn setting(name: &'static str, kind: Type, default: &'static str, effect: Effect) -> Setting {
-    Setting { name, kind, default, effect }
+const fn define(
+    name: &'static str,
+    config_type: ConfigType,
+    default: &'static str,
+    mapping: ConfigMapping,
+) -> ConfigDef {
+    ConfigDef { name, config_type, default, mapping }
 }
 
-const LONGEST: &str = "9223372036854775807";
+const LONG_MAX: &str = "9223372036854775807";
 
 /// All topic configs of Kafka 4.2.
-pub(super) const SETTINGS: &[Setting] = &[
-    setting("cleanup.policy", Type::List, "delete", Effect::Only),
-    setting("compression.gzip.level", Type::Int, "-1", Effect::Kept),
-    setting("compression.lz4.level", Type::Int, "9", Effect::Kept),
-    setting("compression.type", Type::String, "producer", Effect::Ours("compression")),
-    setting("compression.zstd.level", Type::Int, "3", Effect::Kept),
-    setting("delete.retention.ms", Type::Long, "86400000", Effect::Kept),
-    setting("file.delete.delay.ms", Type::Long, "60000", Effect::Kept),
-    setting("flush.messages", Type::Long, "1", Effect::Kept),
-    setting("flush.ms", Type::Long, LONGEST, Effect::Kept),
-    setting("follower.replication.throttled.replicas", Type::List, "", Effect::Kept),
-    setting("index.interval.bytes", Type::Int, "4096", Effect::Kept),
-    setting("leader.replication.throttled.replicas", Type::List, "", Effect::Kept),
-    setting("local.retention.bytes", Type::Long, "-2", Effect::Kept),
-    setting("local.retention.ms", Type::Long, "-2", Effect::Kept),
-    setting("max.compaction.lag.ms", Type::Long, LONGEST, Effect::Kept),
-    setting("max.message.bytes", Type::Int, "1048576", Effect::Ours("max.batch.bytes")),
-    setting("message.timestamp.after.max.ms", Type::Long, "3600000", Effect::Ours("message.timestamp.after.max.ms")),
-    setting("message.timestamp.before.max.ms", Type::Long, LONGEST, Effect::Kept),
-    setting("message.timestamp.type", Type::String, "CreateTime", Effect::Ours("message.timestamp.type")),
-    setting("min.cleanable.dirty.ratio", Type::Double, "0.5", Effect::Kept),
-    setting("min.compaction.lag.ms", Type::Long, "0", Effect::Kept),
+pub(super) const TOPIC_CONFIGS: &[ConfigDef] = &[
+    define("cleanup.policy", ConfigType::List, "delete", ConfigMapping::DefaultOnly),
+    define("compression.gzip.level", ConfigType::Int, "-1", ConfigMapping::StoredOnly),
+    define("compression.lz4.level", ConfigType::Int, "9", ConfigMapping::StoredOnly),
+    define("compression.type", ConfigType::String, "producer", ConfigMapping::Native("compression")),
+    define("compression.zstd.level", ConfigType::Int, "3", ConfigMapping::StoredOnly),
+    define("delete.retention.ms", ConfigType::Long, "86400000", ConfigMapping::StoredOnly),
+    define("file.delete.delay.ms", ConfigType::Long, "60000", ConfigMapping::StoredOnly),
+    define("flush.messages", ConfigType::Long, "1", ConfigMapping::StoredOnly),
+    define("flush.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define("follower.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
+    define("index.interval.bytes", ConfigType::Int, "4096", ConfigMapping::StoredOnly),
+    define("leader.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
+    define("local.retention.bytes", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
+    define("local.retention.ms", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
+    define("max.compaction.lag.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define("max.message.bytes", ConfigType::Int, "1048576", ConfigMapping::Native("max.batch.bytes")),
+    define(
+        "message.timestamp.after.max.ms",
+        ConfigType::Long,
+        "3600000",
+        ConfigMapping::Native("message.timestamp.after.max.ms"),
+    ),
+    define("message.timestamp.before.max.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define("message.timestamp.type", ConfigType::String, "CreateTime", ConfigMapping::Native("message.timestamp.type")),
+    define("min.cleanable.dirty.ratio", ConfigType::Double, "0.5", ConfigMapping::StoredOnly),
+    define("min.compaction.lag.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
     // A majority has each record before it is acknowledged, whatever this says.
-    setting("min.insync.replicas", Type::Int, "2", Effect::Kept),
-    setting("preallocate", Type::Boolean, "false", Effect::Kept),
-    setting("remote.log.copy.disable", Type::Boolean, "false", Effect::Kept),
-    setting("remote.log.delete.on.disable", Type::Boolean, "false", Effect::Kept),
-    setting("remote.storage.enable", Type::Boolean, "false", Effect::Only),
-    setting("retention.bytes", Type::Long, "-1", Effect::Ours("retention.bytes")),
-    setting("retention.ms", Type::Long, "604800000", Effect::Ours("retention.ms")),
-    setting("segment.bytes", Type::Int, "134217728", Effect::Kept),
-    setting("segment.index.bytes", Type::Int, "10485760", Effect::Kept),
-    setting("segment.jitter.ms", Type::Long, "0", Effect::Kept),
-    setting("segment.ms", Type::Long, "604800000", Effect::Kept),
-    setting("unclean.leader.election.enable", Type::Boolean, "false", Effect::Kept),
+    define("min.insync.replicas", ConfigType::Int, "2", ConfigMapping::StoredOnly),
+    define("preallocate", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define("remote.log.copy.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define("remote.log.delete.on.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define("remote.storage.enable", ConfigType::Boolean, "false", ConfigMapping::DefaultOnly),
+    define("retention.bytes", ConfigType::Long, "-1", ConfigMapping::Native("retention.bytes")),
+    define("retention.ms", ConfigType::Long, "604800000", ConfigMapping::Native("retention.ms")),
+    define("segment.bytes", ConfigType::Int, "134217728", ConfigMapping::StoredOnly),
+    define("segment.index.bytes", ConfigType::Int, "10485760", ConfigMapping::StoredOnly),
+    define("segment.jitter.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
+    define("segment.ms", ConfigType::Long, "604800000", ConfigMapping::StoredOnly),
+    define("unclean.leader.election.enable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
 ];
 
 /// The value that means "no limit" in [`ConfigMapping::Native`] settings; Kafka writes it as −1.
 const UNLIMITED: &str = "unlimited";
 /// Kafka's default for `max.message.bytes`, which tools send unchanged: this broker's limit of 1 MiB plus 12 bytes for
 /// Kafka's log overhead.
-const MESSAGE_BYTES_OF_KAFKA: &str = "1048588";
+const KAFKA_MAX_MESSAGE_BYTES_DEFAULT: &str = "1048588";
 
 /// Stored name of the only `ConfigMapping::StoredOnly` config that has an effect: Produce rejects records that are
 /// older than it allows.
 pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "kafka.message.timestamp.before.max.ms";
 
 /// Changes of a topic's settings, keyed by this broker's setting names; `None` restores the default.
-pub(super) type Changes = BTreeMap<String, Option<String>>;
+pub(super) type SettingChanges = BTreeMap<String, Option<String>>;
 
 /// Finds a topic config by its Kafka name.
-pub(super) fn named(name: &str) -> Result<&'static Setting, String> {
-    SETTINGS
+pub(super) fn find_config(name: &str) -> Result<&'static ConfigDef, String> {
+    TOPIC_CONFIGS
         .iter()
-        .find(|setting| setting.name == name)
+        .find(|config| config.name == name)
         .ok_or_else(|| format!("Unknown topic config name: {name:.100}"))
 }
 
 /// Validates a value for the setting that this broker calls `name`. The error message uses Kafka's name for the
 /// setting.
-pub(super) fn check(broker: &Broker, name: &str, value: Option<&str>) -> Result<(), String> {
-    let theirs = SETTINGS.iter().find(|setting| matches!(setting.effect, Effect::Ours(ours) if ours == name));
-    broker.check_setting(name, value).map_err(|said| said.replace(name, theirs.map_or(name, |setting| setting.name)))
+pub(super) fn validate_native_setting(broker: &Broker, name: &str, value: Option<&str>) -> Result<(), String> {
+    let kafka_config =
+        TOPIC_CONFIGS.iter().find(|config| matches!(config.mapping, ConfigMapping::Native(native) if native == name));
+    broker
+        .check_setting(name, value)
+        .map_err(|message| message.replace(name, kafka_config.map_or(name, |config| config.name)))
 }
 
-impl Setting {
-    fn kept_as(&self) -> String {
+impl ConfigDef {
+    fn stored_name(&self) -> String {
         format!("kafka.{}", self.name)
     }
 
     /// Validates a value for this config, and adds to `changes` the topic settings that store it; `None` restores the
     /// default.
-    pub(super) fn change(&self, value: Option<&str>, changes: &mut Changes) -> Result<(), String> {
+    pub(super) fn add_change(&self, value: Option<&str>, changes: &mut SettingChanges) -> Result<(), String> {
         let value = value.map(str::trim);
-        value.map_or(Ok(()), |value| self.check(value))?;
+        value.map_or(Ok(()), |value| self.validate(value))?;
 
-        let (ours, kept) = match (self.effect, self.name, value) {
+        let (native, stored) = match (self.mapping, self.name, value) {
             // Values that the broker's own setting lacks leave it at its default.
-            (Effect::Only | Effect::Kept, ..)
+            (ConfigMapping::DefaultOnly | ConfigMapping::StoredOnly, ..)
             | (_, "compression.type", Some("producer" | "gzip" | "snappy"))
-            | (_, "max.message.bytes", Some(MESSAGE_BYTES_OF_KAFKA)) => (None, value),
+            | (_, "max.message.bytes", Some(KAFKA_MAX_MESSAGE_BYTES_DEFAULT)) => (None, value),
             (_, "compression.type", Some("uncompressed")) => (Some("none"), None),
-            (Effect::Ours(_), ..) => (value, None),
+            (ConfigMapping::Native(_), ..) => (value, None),
         };
 
-        if let Effect::Ours(name) = self.effect {
-            changes.insert(name.into(), ours.map(str::to_owned));
+        if let ConfigMapping::Native(name) = self.mapping {
+            changes.insert(name.into(), native.map(str::to_owned));
         }
-        changes.insert(self.kept_as(), kept.map(str::to_owned));
+        changes.insert(self.stored_name(), stored.map(str::to_owned));
         Ok(())
     }
 
-    fn check(&self, value: &str) -> Result<(), String> {
-        let Self { name, kind, default, effect } = self;
-        let is_of_type = match kind {
-            Type::Boolean => value.to_ascii_lowercase().parse::<bool>().is_ok(),
-            Type::Int => value.parse::<i32>().is_ok(),
-            Type::Long => value.parse::<i64>().is_ok(),
-            Type::Double => value.parse::<f64>().is_ok(),
-            Type::String | Type::List => true,
+    fn validate(&self, value: &str) -> Result<(), String> {
+        let Self { name, config_type, default, mapping } = self;
+        let has_valid_type = match config_type {
+            ConfigType::Boolean => value.to_ascii_lowercase().parse::<bool>().is_ok(),
+            ConfigType::Int => value.parse::<i32>().is_ok(),
+            ConfigType::Long => value.parse::<i64>().is_ok(),
+            ConfigType::Double => value.parse::<f64>().is_ok(),
+            ConfigType::String | ConfigType::List => true,
         };
 
-        if !is_of_type {
-            return Err(format!("Invalid value {value:.100} for configuration {name}: not of type {kind:?}"));
+        if !has_valid_type {
+            return Err(format!("Invalid value {value:.100} for configuration {name}: not of type {config_type:?}"));
         }
-        if *effect == Effect::Only && value != *default {
+        if *mapping == ConfigMapping::DefaultOnly && value != *default {
             return Err(format!("Invalid value {value:.100} for configuration {name}: only {default} is supported"));
         }
         Ok(())
@@ -163,12 +176,12 @@ impl Setting {
     /// Returns this config's value among a topic's `settings`, in Kafka's notation; `None` if the topic does not set
     /// it.
     pub(super) fn value_in<'a>(&self, settings: &'a [(String, String)]) -> Option<&'a str> {
-        let find = |name: &str| settings.iter().find(|(set, _)| set == name).map(|(_, value)| value.as_str());
-        let ours = if let Effect::Ours(name) = self.effect { find(name) } else { None };
-        match ours {
+        let find = |name: &str| settings.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
+        let native = if let ConfigMapping::Native(name) = self.mapping { find(name) } else { None };
+        match native {
             Some(UNLIMITED) => Some("-1"),
             Some("none") => Some("uncompressed"),
-            _ => ours.or_else(|| find(&self.kept_as())),
+            _ => native.or_else(|| find(&self.stored_name())),
         }
     }
 }

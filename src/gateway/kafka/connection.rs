@@ -1,15 +1,15 @@
 //! Serving of one Kafka connection: reads its requests, and writes their responses in order.
 
 use super::{
-    answer::{Ended, PendingReply, Reply},
     apis,
     client::Client,
-    frames::Frames,
+    frames::FrameReader,
+    handler::{CloseReason, EncodedResponse, PendingResponse},
     wire,
 };
 use crate::{
     auth::Caller,
-    gateway::{Gateway, clients::Seat},
+    gateway::{Gateway, clients::ConnectionSlot},
     limits,
     runtime::Phase,
 };
@@ -23,171 +23,185 @@ use tokio::{
 };
 
 /// Maximum in-flight requests of a connection; at the limit the connection is not read.
-const REQUESTS_MAX: usize = 128;
+const IN_FLIGHT_REQUESTS_MAX: usize = 128;
 /// Longest time for which a write to the client may make no progress.
-const TAKES_NOTHING_MAX: Duration = Duration::from_secs(30);
+const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for sending the remaining responses once no more requests come.
-const GOODBYE_WAIT: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest time that a new connection waits for this node to learn the cluster's topics, which it does not know just
 /// after its start.
-const INFORMED_WAIT_MAX: Duration = Duration::from_secs(10);
+const METADATA_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum buffers in one vectored write: Linux's `IOV_MAX`. A fetched batch takes two.
-const PIECES_MAX: usize = 1_024;
+const IO_SLICES_MAX: usize = 1_024;
 
 impl Gateway {
     /// Serves a connection on the current thread until it closes. `slot` counts it against the node's connection limit,
     /// and `listener_index` is the index of its listener among the node's Kafka listeners.
-    pub(in crate::gateway) async fn serve_kafka<S>(self, stream: S, seat: Seat, caller: Caller, listener: usize)
-    where
+    pub(in crate::gateway) async fn serve_kafka<S>(
+        self,
+        stream: S,
+        slot: ConnectionSlot,
+        caller: Caller,
+        listener_index: usize,
+    ) where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
         let from = caller.address.clone();
-        let Ended(reason) = self.converse(stream, seat, caller, listener).await;
+        let CloseReason(reason) = self.run_kafka_connection(stream, slot, caller, listener_index).await;
         tracing::debug!(from, reason, "Kafka connection closed");
     }
 
-    async fn converse<S>(self, stream: S, mut seat: Seat, mut caller: Caller, listener: usize) -> Ended
+    async fn run_kafka_connection<S>(
+        self,
+        stream: S,
+        mut slot: ConnectionSlot,
+        mut caller: Caller,
+        listener_index: usize,
+    ) -> CloseReason
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let (from, to) = tokio::io::split(stream);
-        let mut frames = Frames::new(from, self.0.pools.of_connection());
-        let first = match frames.next().await {
+        let (reader, writer) = tokio::io::split(stream);
+        let mut frames = FrameReader::new(reader, self.0.pools.for_connection());
+        let first = match frames.read_request().await {
             Ok(first) => first,
-            Err(ended) => return ended,
+            Err(reason) => return reason,
         };
 
         match wire::client_id(first.frame.clone()) {
             Ok(name) => caller.client = name.unwrap_or_default().to_string(),
             Err(error) => return format!("failed to decode the header of the first request: {error}").into(),
         }
-        if let Err(refused) = seat.name(&caller.client) {
-            self.0.clients.refused("hello", &caller.address, &refused.message);
+        if let Err(refused) = slot.set_client_name(&caller.client) {
+            self.0.clients.record_rejection("hello", &caller.address, &refused.message);
             return refused.message.into();
         }
 
         // A client that is told its topics do not exist forgets them and its positions, so wait for metadata first.
-        if timeout(INFORMED_WAIT_MAX, self.0.broker.informed()).await.is_err() {
+        if timeout(METADATA_WAIT_TIMEOUT, self.0.broker.wait_for_metadata()).await.is_err() {
             return "timed out waiting for cluster metadata".into();
         }
 
-        let client = Rc::new(Client::new(self.0.broker.for_caller(caller), self.0.env.clone(), listener));
-        let (pending, answers) = mpsc::channel(REQUESTS_MAX);
-        let asking = client.clone();
+        let client = Rc::new(Client::new(self.0.broker.for_caller(caller), self.0.env.clone(), listener_index));
+        let (response_sender, responses) = mpsc::channel(IN_FLIGHT_REQUESTS_MAX);
+        let reader_client = client.clone();
         let reading = async move {
-            let mut call = first;
+            let mut request = first;
             loop {
-                if pending.send(apis::begin(&asking, call).await).await.is_err() {
-                    return Ended("response writer stopped".into());
+                if response_sender.send(apis::dispatch(&reader_client, request).await).await.is_err() {
+                    return CloseReason("response writer stopped".into());
                 }
-                call = match frames.next().await {
-                    Ok(call) => call,
-                    Err(ended) => return ended,
+                request = match frames.read_request().await {
+                    Ok(request) => request,
+                    Err(reason) => return reason,
                 };
             }
         };
-        let mut writing = std::pin::pin!(write(to, answers));
+        let mut writing = std::pin::pin!(write_responses(writer, responses));
 
-        let ended = tokio::select! {
+        let reason = tokio::select! {
             biased;
-            () = self.0.phases.reached(Phase::Closing) => {
-                client.has_session().inspect(|session| session.drain());
-                Ended("this node is shutting down".into())
+            () = self.0.phases.wait_for(Phase::Closing) => {
+                client.existing_session().inspect(|session| session.drain());
+                CloseReason("this node is shutting down".into())
             }
-            ended = &mut writing => return close(&client, ended),
-            ended = reading => ended,
+            reason = &mut writing => return close_session(&client, reason),
+            reason = reading => reason,
         };
 
         // Pending requests get their responses even if the client has stopped sending.
-        let _ = timeout(GOODBYE_WAIT, writing).await;
-        close(&client, ended)
+        let _ = timeout(CLOSE_TIMEOUT, writing).await;
+        close_session(&client, reason)
     }
 }
 
-fn close(client: &Client, ended: Ended) -> Ended {
-    client.has_session().inspect(|session| session.close());
-    ended
+fn close_session(client: &Client, reason: CloseReason) -> CloseReason {
+    client.existing_session().inspect(|session| session.close());
+    reason
 }
 
 /// Responses that are sent together in one write.
 #[derive(Default)]
-struct Outgoing {
-    replies: Vec<Reply>,
+struct WriteBatch {
+    responses: Vec<EncodedResponse>,
     bytes: usize,
 }
 
-impl Outgoing {
-    fn add(&mut self, reply: Option<Reply>) {
-        self.bytes += reply.iter().flat_map(|reply| &reply.pieces).map(Bytes::len).sum::<usize>();
-        self.replies.extend(reply);
+impl WriteBatch {
+    fn add(&mut self, response: Option<EncodedResponse>) {
+        self.bytes += response.iter().flat_map(|response| &response.chunks).map(Bytes::len).sum::<usize>();
+        self.responses.extend(response);
     }
 }
 
 /// Sends responses in the order of their requests, until there are no more or one of them closes the connection.
-async fn write(mut to: impl AsyncWrite + Unpin, mut answers: mpsc::Receiver<PendingReply>) -> Ended {
-    let mut next: Option<PendingReply> = None;
+async fn write_responses(
+    mut writer: impl AsyncWrite + Unpin,
+    mut responses: mpsc::Receiver<PendingResponse>,
+) -> CloseReason {
+    let mut next: Option<PendingResponse> = None;
     loop {
-        let answer = match next.take() {
-            Some(answer) => answer,
-            None => match answers.recv().await {
-                Some(answer) => answer,
-                None => return Ended("request reader stopped".into()),
+        let response = match next.take() {
+            Some(response) => response,
+            None => match responses.recv().await {
+                Some(response) => response,
+                None => return CloseReason("request reader stopped".into()),
             },
         };
 
-        let mut outgoing = Outgoing::default();
-        let mut ended = None;
-        match answer.await {
-            Ok(reply) => outgoing.add(reply),
-            Err(why) => ended = Some(why),
+        let mut batch = WriteBatch::default();
+        let mut reason = None;
+        match response.await {
+            Ok(reply) => batch.add(reply),
+            Err(error) => reason = Some(error),
         }
 
-        while ended.is_none() && outgoing.bytes < limits::WRITER_YIELD_BYTES {
-            let Ok(mut more) = answers.try_recv() else { break };
-            match (&mut more).now_or_never() {
-                Some(Ok(reply)) => outgoing.add(reply),
-                Some(Err(why)) => ended = Some(why),
+        while reason.is_none() && batch.bytes < limits::WRITER_YIELD_BYTES {
+            let Ok(mut pending) = responses.try_recv() else { break };
+            match (&mut pending).now_or_never() {
+                Some(Ok(reply)) => batch.add(reply),
+                Some(Err(error)) => reason = Some(error),
                 None => {
-                    next = Some(more);
+                    next = Some(pending);
                     break;
                 }
             }
         }
 
-        let pieces = outgoing.replies.iter_mut().flat_map(|reply| std::mem::take(&mut reply.pieces)).collect();
-        if let Err(why) = send(&mut to, pieces).await {
-            return why;
+        let chunks = batch.responses.iter_mut().flat_map(|reply| std::mem::take(&mut reply.chunks)).collect();
+        if let Err(error) = write_chunks(&mut writer, chunks).await {
+            return error;
         }
-        if let Some(ended) = ended {
-            let _ = timeout(GOODBYE_WAIT, to.shutdown()).await;
-            return ended;
+        if let Some(reason) = reason {
+            let _ = timeout(CLOSE_TIMEOUT, writer.shutdown()).await;
+            return reason;
         }
     }
 }
 
-async fn send(to: &mut (impl AsyncWrite + Unpin), mut pieces: VecDeque<Bytes>) -> Result<(), Ended> {
-    pieces.retain(|piece| !piece.is_empty());
-    while !pieces.is_empty() {
-        let slices: Vec<_> = pieces.iter().take(PIECES_MAX).map(|piece| IoSlice::new(piece)).collect();
-        let mut sent = match timeout(TAKES_NOTHING_MAX, to.write_vectored(&slices)).await {
+async fn write_chunks(writer: &mut (impl AsyncWrite + Unpin), mut chunks: VecDeque<Bytes>) -> Result<(), CloseReason> {
+    chunks.retain(|chunk| !chunk.is_empty());
+    while !chunks.is_empty() {
+        let slices: Vec<_> = chunks.iter().take(IO_SLICES_MAX).map(|chunk| IoSlice::new(chunk)).collect();
+        let mut sent = match timeout(WRITE_STALL_TIMEOUT, writer.write_vectored(&slices)).await {
             Ok(Ok(0)) => return Err("connection closed by client".into()),
             Ok(Ok(sent)) => sent,
             Ok(Err(error)) => return Err(format!("failed to write response: {error}").into()),
             Err(_) => return Err("write timed out: client is not reading responses".into()),
         };
 
-        while let Some(piece) = pieces.front_mut().filter(|_| sent > 0) {
-            let part = sent.min(piece.len());
-            sent -= part;
-            piece.advance(part);
-            if piece.is_empty() {
-                pieces.pop_front();
+        while let Some(chunk) = chunks.front_mut().filter(|_| sent > 0) {
+            let consumed = sent.min(chunk.len());
+            sent -= consumed;
+            chunk.advance(consumed);
+            if chunk.is_empty() {
+                chunks.pop_front();
             }
         }
     }
 
     // TLS buffers the last bytes until they are flushed.
-    match timeout(TAKES_NOTHING_MAX, to.flush()).await {
+    match timeout(WRITE_STALL_TIMEOUT, writer.flush()).await {
         Ok(flushed) => flushed.map_err(|error| format!("failed to flush responses: {error}").into()),
         Err(_) => Err("write timed out: client is not reading responses".into()),
     }
@@ -203,9 +217,9 @@ mod tests {
     };
 
     /// Writer that buffers bytes, as TLS does, and never manages to flush them.
-    struct Stuck;
+    struct StalledWriter;
 
-    impl AsyncWrite for Stuck {
+    impl AsyncWrite for StalledWriter {
         fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
             Poll::Ready(Ok(bytes.len()))
         }
@@ -218,11 +232,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_takes_nothing_is_let_go_also_when_only_the_last_bytes_are_left() {
-        let (pending, answers) = mpsc::channel::<PendingReply>(1);
-        let reply = Reply { pieces: vec![Bytes::from_static(b"answer")], _permit: None };
-        pending.try_send(std::future::ready(Ok(Some(reply))).boxed_local()).ok().unwrap();
-        let ended = timeout(Duration::from_secs(3_600), write(Stuck, answers)).await;
-        assert_eq!(ended.unwrap().0, "write timed out: client is not reading responses");
+    async fn connection_closes_when_final_flush_stalls() {
+        let (pending, responses) = mpsc::channel::<PendingResponse>(1);
+        let response = EncodedResponse { chunks: vec![Bytes::from_static(b"answer")], _permit: None };
+        pending.try_send(std::future::ready(Ok(Some(response))).boxed_local()).ok().unwrap();
+        let reason = timeout(Duration::from_secs(3_600), write_responses(StalledWriter, responses)).await;
+        assert_eq!(reason.unwrap().0, "write timed out: client is not reading responses");
     }
 }

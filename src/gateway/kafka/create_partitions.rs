@@ -1,10 +1,10 @@
 //! CreatePartitions: adds partitions to topics. Their number never shrinks.
 
 use super::{
-    answer::Serve,
     client::Client,
     create_topics::check_assignments,
-    error::{About, ErrorCode, Refusal},
+    error::{ApiError, ErrorCode, ErrorScope},
+    handler::SimpleHandler,
     wire::{
         CreatePartitionsRequest, CreatePartitionsResponse, StrBytes, create_partitions_request::CreatePartitionsTopic,
         create_partitions_response::CreatePartitionsTopicResult, message,
@@ -12,50 +12,53 @@ use super::{
 };
 use crate::{api, limits};
 
-impl Serve for CreatePartitionsRequest {
-    async fn serve(self, client: &Client, _: i16) -> CreatePartitionsResponse {
+impl SimpleHandler for CreatePartitionsRequest {
+    async fn handle(self, client: &Client, _: i16) -> CreatePartitionsResponse {
         let mut results = Vec::new();
         for topic in self.topics {
-            let (code, said) = match create(client, &topic, self.validate_only).await {
+            let (code, message) = match add_partitions(client, &topic, self.validate_only).await {
                 Ok(()) => (ErrorCode::None, None),
-                Err(Refusal(code, said)) => (code, Some(StrBytes::from(said))),
+                Err(ApiError(code, message)) => (code, Some(StrBytes::from(message))),
             };
             results.push(message!(CreatePartitionsTopicResult {
                 name: topic.name,
                 error_code: code.into(),
-                error_message: said,
+                error_message: message,
             }));
         }
         message!(CreatePartitionsResponse { results })
     }
 }
 
-async fn create(client: &Client, topic: &CreatePartitionsTopic, only_checks: bool) -> Result<(), Refusal> {
-    let unknown = || Refusal(ErrorCode::UnknownTopicOrPartition, "topic does not exist".into());
+async fn add_partitions(client: &Client, topic: &CreatePartitionsTopic, validate_only: bool) -> Result<(), ApiError> {
+    let unknown = || ApiError(ErrorCode::UnknownTopicOrPartition, "topic does not exist".into());
     let name: crate::types::TopicName = topic.name.parse().map_err(|_| unknown())?;
-    let found =
-        client.topics(Some(vec![name.clone()])).await.map_err(|refused| Refusal::of(refused, About::Cluster))?;
-    let there = found.first().map(|topic| topic.partitions.len()).ok_or_else(unknown)?;
+    let found = client
+        .topic_metadata(Some(vec![name.clone()]))
+        .await
+        .map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))?;
+    let current = found.first().map(|topic| topic.partitions.len()).ok_or_else(unknown)?;
 
-    let assigned = topic.assignments.iter().flatten().map(|one| one.broker_ids.as_slice()).collect::<Vec<_>>();
+    let assigned =
+        topic.assignments.iter().flatten().map(|assignment| assignment.broker_ids.as_slice()).collect::<Vec<_>>();
     check_assignments(client, &assigned)?;
 
-    let wanted = u32::try_from(topic.count).ok().filter(|n| *n as usize > there);
-    let Some(partitions) = wanted.filter(|n| *n <= limits::PARTITIONS_PER_TOPIC_MAX) else {
+    let requested = u32::try_from(topic.count).ok().filter(|n| *n as usize > current);
+    let Some(partitions) = requested.filter(|n| *n <= limits::PARTITIONS_PER_TOPIC_MAX) else {
         let max = limits::PARTITIONS_PER_TOPIC_MAX;
         let count = topic.count;
-        let said = format!("invalid partition count {count}: must be above the current {there} and at most {max}");
-        return Err(Refusal(ErrorCode::InvalidPartitions, said));
+        let message = format!("invalid partition count {count}: must be above the current {current} and at most {max}");
+        return Err(ApiError(ErrorCode::InvalidPartitions, message));
     };
-    if !assigned.is_empty() && assigned.len() != partitions as usize - there {
-        let added = partitions as usize - there;
-        let said = format!("expected {added} replica assignments, one per new partition, got {}", assigned.len());
-        return Err(Refusal(ErrorCode::InvalidReplicaAssignment, said));
+    if !assigned.is_empty() && assigned.len() != partitions as usize - current {
+        let added = partitions as usize - current;
+        let message = format!("expected {added} replica assignments, one per new partition, got {}", assigned.len());
+        return Err(ApiError(ErrorCode::InvalidReplicaAssignment, message));
     }
 
     let alter = api::AlterTopic { name, settings: Vec::new(), partitions };
-    if only_checks {
-        return client.may(alter);
+    if validate_only {
+        return client.authorize(alter);
     }
-    client.ask(alter).await.map(drop).map_err(|refused| Refusal::of(refused, About::Cluster))
+    client.call_broker(alter).await.map(drop).map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))
 }

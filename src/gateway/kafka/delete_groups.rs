@@ -1,22 +1,22 @@
 //! DeleteGroups: deletes consumer groups that have no members.
 
 use super::{
-    answer::Serve,
     client::Client,
-    error::{About, ErrorCode},
+    error::{ErrorCode, ErrorScope},
     group_id,
+    handler::SimpleHandler,
     wire::{DeleteGroupsRequest, DeleteGroupsResponse, delete_groups_response::DeletableGroupResult, message},
 };
 use crate::api;
 
-impl Serve for DeleteGroupsRequest {
-    async fn serve(self, client: &Client, _: i16) -> DeleteGroupsResponse {
+impl SimpleHandler for DeleteGroupsRequest {
+    async fn handle(self, client: &Client, _: i16) -> DeleteGroupsResponse {
         let mut results = Vec::new();
         for group_id in self.groups_names {
             let code = match group_id::parse(&group_id) {
-                Ok(group) => match client.ask(api::DeleteGroup { group }).await {
+                Ok(group) => match client.call_broker(api::DeleteGroup { group }).await {
                     Ok(_) => ErrorCode::None,
-                    Err(refused) => ErrorCode::of(&refused, About::Group),
+                    Err(error) => ErrorCode::from_broker(&error, ErrorScope::Group),
                 },
                 Err(_) => ErrorCode::InvalidGroupId,
             };

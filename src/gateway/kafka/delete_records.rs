@@ -1,9 +1,9 @@
 //! DeleteRecords: advances the log start of partitions.
 
 use super::{
-    answer::Serve,
-    client::{Client, offset_of},
-    error::{About, ErrorCode},
+    client::{Client, to_kafka_offset},
+    error::{ErrorCode, ErrorScope},
+    handler::SimpleHandler,
     wire::{
         DeleteRecordsRequest, DeleteRecordsResponse,
         delete_records_request::DeleteRecordsPartition,
@@ -14,19 +14,19 @@ use super::{
 use crate::api;
 
 /// Offset that stands for the high watermark, and so deletes all records.
-const ALL: i64 = -1;
+const HIGH_WATERMARK: i64 = -1;
 
-impl Serve for DeleteRecordsRequest {
-    async fn serve(self, client: &Client, _: i16) -> DeleteRecordsResponse {
+impl SimpleHandler for DeleteRecordsRequest {
+    async fn handle(self, client: &Client, _: i16) -> DeleteRecordsResponse {
         let mut topics = Vec::new();
         for topic in self.topics {
             let mut partitions = Vec::new();
-            for asked in &topic.partitions {
-                let (code, low_watermark) = match delete(client, &topic.name, asked).await {
-                    Ok(start) => (ErrorCode::None, offset_of(start)),
+            for requested in &topic.partitions {
+                let (code, low_watermark) = match delete_records(client, &topic.name, requested).await {
+                    Ok(log_start) => (ErrorCode::None, to_kafka_offset(log_start)),
                     Err(code) => (code, -1),
                 };
-                let partition_index = asked.partition_index;
+                let partition_index = requested.partition_index;
                 partitions.push(message!(DeleteRecordsPartitionResult {
                     partition_index,
                     low_watermark,
@@ -39,19 +39,22 @@ impl Serve for DeleteRecordsRequest {
     }
 }
 
-async fn delete(client: &Client, topic: &str, asked: &DeleteRecordsPartition) -> Result<u64, ErrorCode> {
-    let said = |refused| ErrorCode::of(&refused, About::Partition);
-    let at = client.partition(topic, asked.partition_index)?;
-    let marks = client.broker.led(at).map_err(said)?;
+async fn delete_records(client: &Client, topic: &str, requested: &DeleteRecordsPartition) -> Result<u64, ErrorCode> {
+    let to_code = |error| ErrorCode::from_broker(&error, ErrorScope::Partition);
+    let partition = client.resolve_partition(topic, requested.partition_index)?;
+    let watermarks = client.broker.leader_watermarks(partition).map_err(to_code)?;
 
-    let offset = match asked.offset {
-        ALL => marks.high_watermark,
+    let offset = match requested.offset {
+        HIGH_WATERMARK => watermarks.high_watermark,
         offset => u64::try_from(offset).map_err(|_| ErrorCode::OffsetOutOfRange)?,
     };
-    if offset > marks.high_watermark {
+    if offset > watermarks.high_watermark {
         return Err(ErrorCode::OffsetOutOfRange);
     }
 
-    client.ask(api::DeleteRecords { topic: at.topic, partition: at.partition, offset }).await.map_err(said)?;
-    Ok(client.broker.led(at).map_err(said)?.log_start)
+    client
+        .call_broker(api::DeleteRecords { topic: partition.topic, partition: partition.partition, offset })
+        .await
+        .map_err(to_code)?;
+    Ok(client.broker.leader_watermarks(partition).map_err(to_code)?.log_start)
 }

@@ -1,9 +1,9 @@
 //! DescribeCluster: the nodes, and the node to send administrative requests to.
 
 use super::{
-    answer::Serve,
-    client::{Client, id_of},
+    client::{Client, to_broker_id},
     error::ErrorCode,
+    handler::SimpleHandler,
     metadata, operations,
     wire::{
         DescribeClusterRequest, DescribeClusterResponse, describe_cluster_response::DescribeClusterBroker, message,
@@ -11,11 +11,11 @@ use super::{
 };
 
 /// Kafka's code for the endpoint type of brokers; the other type is for tools that talk to KRaft controllers.
-const BROKERS: i8 = 1;
+const ENDPOINT_TYPE_BROKER: i8 = 1;
 
-impl Serve for DescribeClusterRequest {
-    async fn serve(self, client: &Client, _: i16) -> DescribeClusterResponse {
-        if self.endpoint_type != BROKERS {
+impl SimpleHandler for DescribeClusterRequest {
+    async fn handle(self, client: &Client, _: i16) -> DescribeClusterResponse {
+        if self.endpoint_type != ENDPOINT_TYPE_BROKER {
             let error_message =
                 Some("this is a broker endpoint, not a controller endpoint; use --bootstrap-server".into());
             let error_code = ErrorCode::MismatchedEndpointType.into();
@@ -23,13 +23,13 @@ impl Serve for DescribeClusterRequest {
         }
 
         let cluster_authorized_operations =
-            operations::allowed(client, operations::CLUSTER, self.include_cluster_authorized_operations);
-        let nodes = client.nodes();
-        let controller_id = metadata::controller(client, &nodes);
+            operations::authorized(client, operations::CLUSTER, self.include_cluster_authorized_operations);
+        let nodes = client.live_brokers();
+        let controller_id = metadata::advertised_controller(client, &nodes);
         let broker = |(node, endpoint)| {
             let super::client::Endpoint { host, port } = endpoint;
             let rack = client.broker.rack_of(node).map(Into::into);
-            message!(DescribeClusterBroker { broker_id: id_of(node), host, port, rack })
+            message!(DescribeClusterBroker { broker_id: to_broker_id(node), host, port, rack })
         };
 
         message!(DescribeClusterResponse {

@@ -1,48 +1,52 @@
 //! DescribeGroups: the state of consumer groups, and their members with metadata and assignments.
 
 use super::{
-    answer::{Serve, distinct},
     client::Client,
-    error::{About, ErrorCode},
-    group_id, operations,
+    error::{ErrorCode, ErrorScope},
+    group_id,
+    handler::{SimpleHandler, dedup_by_key},
+    operations,
     wire::{
         DescribeGroupsRequest, DescribeGroupsResponse, StrBytes,
         describe_groups_response::{DescribedGroup, DescribedGroupMember},
         message,
     },
 };
-use crate::broker::classic::Member;
+use crate::broker::classic::MemberDescription;
 
 /// The first version that reports an unknown group with an error code, rather than only by the state `Dead`.
-const TELLS_UNKNOWN: i16 = 6;
+const GROUP_NOT_FOUND_MIN_VERSION: i16 = 6;
 
-impl Serve for DescribeGroupsRequest {
-    async fn serve(self, client: &Client, version: i16) -> DescribeGroupsResponse {
+impl SimpleHandler for DescribeGroupsRequest {
+    async fn handle(self, client: &Client, version: i16) -> DescribeGroupsResponse {
         let mut groups = Vec::new();
-        for group in distinct(self.groups, StrBytes::clone) {
-            let mut described = describe(client, version, group).await;
+        for group in dedup_by_key(self.groups, StrBytes::clone) {
+            let mut described = describe_group(client, version, group).await;
             described.authorized_operations =
-                operations::allowed(client, operations::GROUP, self.include_authorized_operations);
+                operations::authorized(client, operations::GROUP, self.include_authorized_operations);
             groups.push(described);
         }
         message!(DescribeGroupsResponse { groups })
     }
 }
 
-async fn describe(client: &Client, version: i16, group_id: StrBytes) -> DescribedGroup {
+async fn describe_group(client: &Client, version: i16, group_id: StrBytes) -> DescribedGroup {
     let found = match group_id::parse(&group_id) {
-        Ok(group) => {
-            client.broker.groups().describe_classic(group).await.map_err(|error| ErrorCode::of(&error, About::Group))
-        }
+        Ok(group) => client
+            .broker
+            .groups()
+            .describe_classic(group)
+            .await
+            .map_err(|error| ErrorCode::from_broker(&error, ErrorScope::Group)),
         Err(_) => Err(ErrorCode::InvalidGroupId),
     };
 
-    let member = |member: Member| {
+    let member = |member: MemberDescription| {
         message!(DescribedGroupMember {
             member_id: member.id.into(),
-            group_instance_id: member.instance.filter(|_| version >= 4).map(StrBytes::from),
-            client_id: member.client.into(),
-            client_host: member.host.into(),
+            group_instance_id: member.instance_id.filter(|_| version >= 4).map(StrBytes::from),
+            client_id: member.client_id.into(),
+            client_host: member.client_host.into(),
             member_metadata: member.metadata,
             member_assignment: member.assignment,
         })
@@ -52,13 +56,15 @@ async fn describe(client: &Client, version: i16, group_id: StrBytes) -> Describe
         Ok(Some(found)) => message!(DescribedGroup {
             group_id,
             group_state: found.state.into(),
-            protocol_type: found.kind.into(),
+            protocol_type: found.protocol_type.into(),
             protocol_data: found.protocol.into(),
             members: found.members.into_iter().map(member).collect(),
         }),
         Ok(None) => {
-            let code = if version >= TELLS_UNKNOWN { ErrorCode::GroupIdNotFound } else { ErrorCode::None };
-            let error_message = (version >= TELLS_UNKNOWN).then(|| format!("Group {group_id} not found.").into());
+            let code =
+                if version >= GROUP_NOT_FOUND_MIN_VERSION { ErrorCode::GroupIdNotFound } else { ErrorCode::None };
+            let error_message =
+                (version >= GROUP_NOT_FOUND_MIN_VERSION).then(|| format!("Group {group_id} not found.").into());
             message!(DescribedGroup { error_code: code.into(), error_message, group_id, group_state: "Dead".into() })
         }
         Err(code) => message!(DescribedGroup { error_code: code.into(), group_id }),

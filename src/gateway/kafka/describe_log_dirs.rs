@@ -1,8 +1,8 @@
 //! DescribeLogDirs: the bytes that each partition takes on this node's disk.
 
 use super::{
-    answer::Serve,
     client::Client,
+    handler::SimpleHandler,
     wire::{
         DescribeLogDirsRequest, DescribeLogDirsResponse, StrBytes,
         describe_log_dirs_response::{DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic},
@@ -11,22 +11,24 @@ use super::{
 };
 use std::collections::BTreeMap;
 
-impl Serve for DescribeLogDirsRequest {
-    async fn serve(self, client: &Client, _: i16) -> DescribeLogDirsResponse {
-        let is_wanted = |topic: &str, partition: i32| {
-            let of = |one: &super::wire::describe_log_dirs_request::DescribableLogDirTopic| {
-                *one.topic == *topic && (one.partitions.is_empty() || one.partitions.contains(&partition))
+impl SimpleHandler for DescribeLogDirsRequest {
+    async fn handle(self, client: &Client, _: i16) -> DescribeLogDirsResponse {
+        let is_requested = |topic: &str, partition: i32| {
+            let includes = |requested: &super::wire::describe_log_dirs_request::DescribableLogDirTopic| {
+                *requested.topic == *topic
+                    && (requested.partitions.is_empty() || requested.partitions.contains(&partition))
             };
-            self.topics.as_ref().is_none_or(|topics| topics.iter().any(of))
+            self.topics.as_ref().is_none_or(|topics| topics.iter().any(includes))
         };
 
         let mut topics: BTreeMap<StrBytes, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
-        for (at, bytes) in client.broker.sizes().await {
-            let (Some(name), Ok(partition_index)) = (client.broker.name_of(at.topic), i32::try_from(at.partition))
+        for (replica, bytes) in client.broker.replica_sizes().await {
+            let (Some(name), Ok(partition_index)) =
+                (client.broker.topic_name(replica.topic), i32::try_from(replica.partition))
             else {
                 continue;
             };
-            if is_wanted(name.as_str(), partition_index) {
+            if is_requested(name.as_str(), partition_index) {
                 let partition_size = i64::try_from(bytes).unwrap_or(i64::MAX);
                 let partition = message!(DescribeLogDirsPartition { partition_index, partition_size });
                 topics.entry(name.as_str().into()).or_default().push(partition);

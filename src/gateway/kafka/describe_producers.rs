@@ -1,9 +1,9 @@
 //! DescribeProducers: the idempotent producers that a partition remembers.
 
 use super::{
-    answer::Serve,
     client::Client,
-    error::{About, ErrorCode},
+    error::{ErrorCode, ErrorScope},
+    handler::SimpleHandler,
     wire::{
         DescribeProducersRequest, DescribeProducersResponse,
         describe_producers_response::{PartitionResponse, ProducerState, TopicResponse},
@@ -12,15 +12,15 @@ use super::{
 };
 use std::collections::BTreeSet;
 
-impl Serve for DescribeProducersRequest {
-    async fn serve(self, client: &Client, _: i16) -> DescribeProducersResponse {
+impl SimpleHandler for DescribeProducersRequest {
+    async fn handle(self, client: &Client, _: i16) -> DescribeProducersResponse {
         let mut topics = Vec::new();
         let mut seen = BTreeSet::new();
         for mut topic in self.topics {
             topic.partition_indexes.retain(|index| seen.insert((topic.name.clone(), *index)));
             let mut partitions = Vec::new();
             for partition_index in topic.partition_indexes {
-                let found = producers(client, &topic.name, partition_index).await;
+                let found = active_producers_of(client, &topic.name, partition_index).await;
                 partitions.push(match found {
                     Ok(active_producers) => message!(PartitionResponse { partition_index, active_producers }),
                     Err(code) => message!(PartitionResponse { partition_index, error_code: code.into() }),
@@ -32,20 +32,20 @@ impl Serve for DescribeProducersRequest {
     }
 }
 
-async fn producers(client: &Client, topic: &str, partition: i32) -> Result<Vec<ProducerState>, ErrorCode> {
-    let at = client.partition(topic, partition)?;
-    let found = client.broker.producers(at).await;
-    let found = found.map_err(|refused| ErrorCode::of(&refused, About::Partition))?;
+async fn active_producers_of(client: &Client, topic: &str, partition: i32) -> Result<Vec<ProducerState>, ErrorCode> {
+    let topic_partition = client.resolve_partition(topic, partition)?;
+    let found = client.broker.producers(topic_partition).await;
+    let found = found.map_err(|error| ErrorCode::from_broker(&error, ErrorScope::Partition))?;
 
-    let state = |(producer, last): (crate::batch::Producer, u64)| {
+    let to_state = |(producer, last_timestamp_ms): (crate::batch::Producer, u64)| {
         message!(ProducerState {
             producer_id: producer.id.0,
             producer_epoch: i32::from(producer.epoch),
             last_sequence: producer.sequence.cast_signed(),
-            last_timestamp: i64::try_from(last).unwrap_or(i64::MAX),
+            last_timestamp: i64::try_from(last_timestamp_ms).unwrap_or(i64::MAX),
             coordinator_epoch: -1,
             current_txn_start_offset: -1,
         })
     };
-    Ok(found.into_iter().map(state).collect())
+    Ok(found.into_iter().map(to_state).collect())
 }

@@ -1,17 +1,17 @@
 //! DescribeTopicPartitions: paginated descriptions of topics.
 
 use super::{
-    answer::Serve,
-    client::{Client, epoch_of},
+    client::{Client, to_kafka_epoch},
     error::ErrorCode,
-    metadata::{Nodes, Replicas},
+    handler::SimpleHandler,
+    metadata::{BrokerEndpoints, PartitionReplicas},
     operations,
     wire::{
         DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, StrBytes,
         describe_topic_partitions_response::{
             Cursor, DescribeTopicPartitionsResponsePartition, DescribeTopicPartitionsResponseTopic,
         },
-        message, uuid,
+        message, topic_uuid,
     },
 };
 use crate::{
@@ -23,10 +23,10 @@ use std::collections::BTreeMap;
 /// Maximum partitions in one response, as in Kafka.
 const PARTITIONS_MAX: usize = 2_000;
 
-impl Serve for DescribeTopicPartitionsRequest {
-    async fn serve(self, client: &Client, _: i16) -> DescribeTopicPartitionsResponse {
-        let nodes = client.nodes();
-        let found = client.topics(None).await.unwrap_or_default();
+impl SimpleHandler for DescribeTopicPartitionsRequest {
+    async fn handle(self, client: &Client, _: i16) -> DescribeTopicPartitionsResponse {
+        let nodes = client.live_brokers();
+        let found = client.topic_metadata(None).await.unwrap_or_default();
         let found: BTreeMap<&str, &TopicMetadata> = found.iter().map(|topic| (topic.name.as_str(), topic)).collect();
 
         let mut names: Vec<StrBytes> = match self.topics.is_empty() {
@@ -36,16 +36,16 @@ impl Serve for DescribeTopicPartitionsRequest {
         names.sort();
         names.dedup();
 
-        let (first, mut from) = match self.cursor {
+        let (first_topic, mut first_partition) = match self.cursor {
             Some(cursor) => (cursor.topic_name, usize::try_from(cursor.partition_index).unwrap_or(0)),
             None => (StrBytes::default(), 0),
         };
-        let mut left = usize::try_from(self.response_partition_limit).unwrap_or(0).clamp(1, PARTITIONS_MAX);
+        let mut remaining = usize::try_from(self.response_partition_limit).unwrap_or(0).clamp(1, PARTITIONS_MAX);
         let mut topics = Vec::new();
         let mut next_cursor = None;
 
-        for name in names.into_iter().filter(|name| *name >= first) {
-            let from = if name == first { std::mem::take(&mut from) } else { 0 };
+        for name in names.into_iter().filter(|name| *name >= first_topic) {
+            let first_partition = if name == first_topic { std::mem::take(&mut first_partition) } else { 0 };
             let Some(topic) = found.get(name.as_str()) else {
                 let code = match name.parse::<crate::types::TopicName>() {
                     Ok(_) => ErrorCode::UnknownTopicOrPartition,
@@ -56,21 +56,24 @@ impl Serve for DescribeTopicPartitionsRequest {
                 continue;
             };
 
-            if left == 0 {
+            if remaining == 0 {
                 next_cursor = Some(message!(Cursor { topic_name: name, partition_index: 0 }));
                 break;
             }
 
-            let all = (0..).zip(&topic.partitions).skip(from);
-            let partitions: Vec<_> = all.take(left).map(|(index, one)| of_partition(index, one, &nodes)).collect();
-            left -= partitions.len();
-            let end = from + partitions.len();
+            let indexed = (0..).zip(&topic.partitions).skip(first_partition);
+            let partitions: Vec<_> = indexed
+                .take(remaining)
+                .map(|(index, partition)| describe_partition(index, partition, &nodes))
+                .collect();
+            remaining -= partitions.len();
+            let end = first_partition + partitions.len();
             topics.push(message!(DescribeTopicPartitionsResponseTopic {
                 name: Some(name.clone()),
-                topic_id: uuid(topic.id),
+                topic_id: topic_uuid(topic.id),
                 is_internal: name.starts_with(RESERVED_PREFIX),
                 partitions,
-                topic_authorized_operations: operations::allowed(client, operations::TOPIC, true),
+                topic_authorized_operations: operations::authorized(client, operations::TOPIC, true),
             }));
 
             if end < topic.partitions.len() {
@@ -83,20 +86,20 @@ impl Serve for DescribeTopicPartitionsRequest {
     }
 }
 
-fn of_partition(
+fn describe_partition(
     partition_index: i32,
-    one: &PartitionMetadata,
-    nodes: &Nodes,
+    partition: &PartitionMetadata,
+    nodes: &BrokerEndpoints,
 ) -> DescribeTopicPartitionsResponsePartition {
-    let Replicas { leader, all, sound, offline } = Replicas::of(one, nodes);
+    let PartitionReplicas { leader, all, isr, offline } = PartitionReplicas::new(partition, nodes);
     let code = if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable };
     message!(DescribeTopicPartitionsResponsePartition {
         error_code: code.into(),
         partition_index,
         leader_id: leader.unwrap_or(-1),
-        leader_epoch: epoch_of(one.leader_epoch),
+        leader_epoch: to_kafka_epoch(partition.leader_epoch),
         replica_nodes: all,
-        isr_nodes: sound,
+        isr_nodes: isr,
         offline_replicas: offline,
         // Java's admin client fails on null here.
         eligible_leader_replicas: Some(Vec::new()),

@@ -2,9 +2,9 @@
 //! themselves. The response reports the partitions that do not have the requested leader yet.
 
 use super::{
-    answer::Serve,
     client::Client,
     error::ErrorCode,
+    handler::SimpleHandler,
     wire::{
         ElectLeadersRequest, ElectLeadersResponse, StrBytes,
         elect_leaders_response::{PartitionResult, ReplicaElectionResult},
@@ -18,33 +18,39 @@ use std::collections::BTreeMap;
 /// leader.
 const PREFERRED: i8 = 0;
 
-impl Serve for ElectLeadersRequest {
-    async fn serve(self, client: &Client, _: i16) -> ElectLeadersResponse {
-        let topics = client.topics(None).await.unwrap_or_default();
+impl SimpleHandler for ElectLeadersRequest {
+    async fn handle(self, client: &Client, _: i16) -> ElectLeadersResponse {
+        let topics = client.topic_metadata(None).await.unwrap_or_default();
         let topics: BTreeMap<_, _> = topics.iter().map(|topic| (topic.name.as_str(), &topic.partitions)).collect();
-        let asks_all = self.topic_partitions.is_none();
-        let asked: Vec<(StrBytes, Vec<i32>)> = match self.topic_partitions {
-            Some(asked) => asked.into_iter().map(|one| (one.topic, one.partitions)).collect(),
-            None => topics.iter().map(|(name, all)| ((*name).into(), (0..).take(all.len()).collect())).collect(),
+        let all_requested = self.topic_partitions.is_none();
+        let requested: Vec<(StrBytes, Vec<i32>)> = match self.topic_partitions {
+            Some(requested) => requested.into_iter().map(|entry| (entry.topic, entry.partitions)).collect(),
+            None => topics
+                .iter()
+                .map(|(name, partitions)| ((*name).into(), (0..).take(partitions.len()).collect()))
+                .collect(),
         };
 
-        let of_topic = |(topic, indexes): (StrBytes, Vec<i32>)| {
+        let topic_result = |(topic, indexes): (StrBytes, Vec<i32>)| {
             let result = |partition_id| {
-                let found = topics.get(topic.as_str()).and_then(|all| all.get(usize::try_from(partition_id).ok()?));
-                let code = found.map_or(ErrorCode::UnknownTopicOrPartition, |one| outcome(one, self.election_type));
+                let found = topics
+                    .get(topic.as_str())
+                    .and_then(|partitions| partitions.get(usize::try_from(partition_id).ok()?));
+                let code = found
+                    .map_or(ErrorCode::UnknownTopicOrPartition, |entry| election_result(entry, self.election_type));
                 let result = message!(PartitionResult { partition_id, error_code: code.into(), error_message: None });
-                (!asks_all || code != ErrorCode::ElectionNotNeeded).then_some(result)
+                (!all_requested || code != ErrorCode::ElectionNotNeeded).then_some(result)
             };
             let partition_result = indexes.into_iter().filter_map(result).collect();
             message!(ReplicaElectionResult { topic, partition_result })
         };
 
-        message!(ElectLeadersResponse { replica_election_results: asked.into_iter().map(of_topic).collect() })
+        message!(ElectLeadersResponse { replica_election_results: requested.into_iter().map(topic_result).collect() })
     }
 }
 
-fn outcome(partition: &PartitionMetadata, election: i8) -> ErrorCode {
-    match (election, partition.leader.as_ref()) {
+fn election_result(partition: &PartitionMetadata, election_type: i8) -> ErrorCode {
+    match (election_type, partition.leader.as_ref()) {
         (PREFERRED, leader) if leader != partition.replicas.first() => ErrorCode::PreferredLeaderNotAvailable,
         (_, None) => ErrorCode::EligibleLeadersNotAvailable,
         (_, Some(_)) => ErrorCode::ElectionNotNeeded,

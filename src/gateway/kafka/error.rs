@@ -2,7 +2,7 @@
 
 use crate::{
     api::{Code, Refused},
-    broker::classic::Wrong,
+    broker::classic::GroupError,
 };
 
 /// The Kafka error codes that this gateway sends.
@@ -75,35 +75,35 @@ impl From<ErrorCode> for i16 {
     }
 }
 
-impl From<&Wrong> for ErrorCode {
-    fn from(wrong: &Wrong) -> Self {
-        match wrong {
-            Wrong::MemberIdRequired(_) => Self::MemberIdRequired,
-            Wrong::UnknownMember => Self::UnknownMemberId,
-            Wrong::IllegalGeneration => Self::IllegalGeneration,
-            Wrong::Rebalancing => Self::RebalanceInProgress,
-            Wrong::InconsistentProtocol => Self::InconsistentGroupProtocol,
-            Wrong::FencedInstance => Self::FencedInstanceId,
-            Wrong::SessionTimeout => Self::InvalidSessionTimeout,
-            Wrong::Full => Self::GroupMaxSizeReached,
+impl From<&GroupError> for ErrorCode {
+    fn from(error: &GroupError) -> Self {
+        match error {
+            GroupError::MemberIdRequired(_) => Self::MemberIdRequired,
+            GroupError::UnknownMember => Self::UnknownMemberId,
+            GroupError::IllegalGeneration => Self::IllegalGeneration,
+            GroupError::RebalanceInProgress => Self::RebalanceInProgress,
+            GroupError::InconsistentProtocol => Self::InconsistentGroupProtocol,
+            GroupError::FencedInstance => Self::FencedInstanceId,
+            GroupError::InvalidSessionTimeout => Self::InvalidSessionTimeout,
+            GroupError::CapacityExceeded => Self::GroupMaxSizeReached,
         }
     }
 }
 
 /// Requests whose responses may carry only certain error codes: Java clients fail on a code that they do not expect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum RestrictedApi {
     OffsetFetch,
     InitProducerId,
 }
 
 impl ErrorCode {
     /// Maps this code to an equivalent that clients expect in a response of `api`.
-    pub(super) fn for_who(self, asked: Asked) -> Self {
-        match (self, asked) {
-            (Self::CoordinatorNotAvailable, Asked::OffsetFetch) => Self::CoordinatorLoadInProgress,
+    pub(super) fn for_api(self, api: RestrictedApi) -> Self {
+        match (self, api) {
+            (Self::CoordinatorNotAvailable, RestrictedApi::OffsetFetch) => Self::CoordinatorLoadInProgress,
             // On these two codes a producer would look for a transaction coordinator, and there is none.
-            (Self::NotCoordinator | Self::CoordinatorNotAvailable, Asked::InitProducerId) => {
+            (Self::NotCoordinator | Self::CoordinatorNotAvailable, RestrictedApi::InitProducerId) => {
                 Self::CoordinatorLoadInProgress
             }
             (code, _) => code,
@@ -113,18 +113,18 @@ impl ErrorCode {
 
 /// A Kafka error code with a human-readable message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Refusal(pub(super) ErrorCode, pub(super) String);
+pub(super) struct ApiError(pub(super) ErrorCode, pub(super) String);
 
-impl Refusal {
-    pub(super) fn of(refused: Refused, about: About) -> Self {
-        Self(ErrorCode::of(&refused, about), refused.message)
+impl ApiError {
+    pub(super) fn from_broker(error: Refused, scope: ErrorScope) -> Self {
+        Self(ErrorCode::from_broker(&error, scope), error.message)
     }
 }
 
 /// The subject of a request. It selects the error code, and so whether the client looks again for a leader, a
 /// coordinator or the controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum About {
+pub(super) enum ErrorScope {
     Partition,
     Group,
     Cluster,
@@ -132,22 +132,22 @@ pub(super) enum About {
 
 impl ErrorCode {
     /// Maps a broker error to Kafka's error code.
-    pub(super) fn of(refused: &Refused, about: About) -> Self {
-        let by = |partition, group, cluster| match about {
-            About::Partition => partition,
-            About::Group => group,
-            About::Cluster => cluster,
+    pub(super) fn from_broker(error: &Refused, scope: ErrorScope) -> Self {
+        let by_scope = |partition, group, cluster| match scope {
+            ErrorScope::Partition => partition,
+            ErrorScope::Group => group,
+            ErrorScope::Cluster => cluster,
         };
-        match refused.code {
+        match error.code {
             Code::BadRequest => Self::InvalidRequest,
             Code::UnsupportedVersion => Self::UnsupportedVersion,
             Code::NotLeader | Code::ShuttingDown => {
-                by(Self::NotLeaderOrFollower, Self::NotCoordinator, Self::NotController)
+                by_scope(Self::NotLeaderOrFollower, Self::NotCoordinator, Self::NotController)
             }
-            Code::NotReady => by(Self::NotLeaderOrFollower, Self::CoordinatorLoadInProgress, Self::NotController),
+            Code::NotReady => by_scope(Self::NotLeaderOrFollower, Self::CoordinatorLoadInProgress, Self::NotController),
             Code::UnknownTopic | Code::UnknownPartition => Self::UnknownTopicOrPartition,
             Code::TopicExists => Self::TopicAlreadyExists,
-            Code::BadName => by(Self::InvalidTopicException, Self::InvalidGroupId, Self::InvalidTopicException),
+            Code::BadName => by_scope(Self::InvalidTopicException, Self::InvalidGroupId, Self::InvalidTopicException),
             Code::OffsetOutOfRange => Self::OffsetOutOfRange,
             Code::BatchTooLarge => Self::MessageTooLarge,
             Code::BadBatch => Self::InvalidRecord,
@@ -155,25 +155,27 @@ impl ErrorCode {
             Code::ProducerFenced => Self::InvalidProducerEpoch,
             Code::UnknownProducer => Self::UnknownProducerId,
             Code::Overloaded | Code::NoQuorum => {
-                by(Self::NotEnoughReplicas, Self::CoordinatorNotAvailable, Self::RequestTimedOut)
+                by_scope(Self::NotEnoughReplicas, Self::CoordinatorNotAvailable, Self::RequestTimedOut)
             }
             // The write may be in the log: `RequestTimedOut` is the code that producers read as an unknown outcome.
             Code::TimedOut | Code::OutcomeUnknown => {
-                by(Self::RequestTimedOut, Self::CoordinatorNotAvailable, Self::RequestTimedOut)
+                by_scope(Self::RequestTimedOut, Self::CoordinatorNotAvailable, Self::RequestTimedOut)
             }
             Code::UnknownGroup => Self::GroupIdNotFound,
             Code::UnknownMember => Self::UnknownMemberId,
             Code::StaleGeneration => Self::IllegalGeneration,
             Code::GroupNotEmpty => Self::NonEmptyGroup,
             Code::Unsupported => Self::UnsupportedVersion,
-            Code::BadSetting => by(Self::InvalidRequest, Self::GroupMaxSizeReached, Self::InvalidConfig),
+            Code::BadSetting => by_scope(Self::InvalidRequest, Self::GroupMaxSizeReached, Self::InvalidConfig),
             // The client refreshes its metadata, finds no leader there, and waits.
             Code::Offline => Self::NotLeaderOrFollower,
             Code::DiskFull => Self::KafkaStorageError,
             Code::Internal => Self::UnknownServerError,
-            Code::Denied => {
-                by(Self::TopicAuthorizationFailed, Self::GroupAuthorizationFailed, Self::ClusterAuthorizationFailed)
-            }
+            Code::Denied => by_scope(
+                Self::TopicAuthorizationFailed,
+                Self::GroupAuthorizationFailed,
+                Self::ClusterAuthorizationFailed,
+            ),
             Code::NotCoordinator => Self::NotCoordinator,
         }
     }
@@ -184,30 +186,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_told_what_ends_its_client_while_a_coordinator_is_elected() {
-        use {Asked as A, Code as C, ErrorCode as E};
-        let told = |code, asked| ErrorCode::of(&Refused::new(code, ""), About::Group).for_who(asked);
+    fn coordinator_election_returns_only_retriable_error_codes() {
+        use {Code as C, ErrorCode as E, RestrictedApi as A};
+        let client_code = |code, api| ErrorCode::from_broker(&Refused::new(code, ""), ErrorScope::Group).for_api(api);
         assert_eq!(
-            [C::NotReady, C::NoQuorum].map(|code| told(code, A::OffsetFetch)),
+            [C::NotReady, C::NoQuorum].map(|code| client_code(code, A::OffsetFetch)),
             [E::CoordinatorLoadInProgress; 2]
         );
-        let member = |code| crate::gateway::kafka::client::group_code::<()>(Err(Refused::new(code, "")));
-        assert_eq!([C::NotReady, C::NoQuorum].map(member), [E::NotCoordinator, E::CoordinatorNotAvailable]);
+        let member_code = |code| crate::gateway::kafka::client::group_error_code::<()>(Err(Refused::new(code, "")));
+        assert_eq!([C::NotReady, C::NoQuorum].map(member_code), [E::NotCoordinator, E::CoordinatorNotAvailable]);
         let no_controller = [C::NotLeader, C::NotReady, C::NoQuorum, C::TimedOut, C::OutcomeUnknown, C::Overloaded];
-        assert_eq!(no_controller.map(|code| told(code, A::InitProducerId)), [E::CoordinatorLoadInProgress; 6]);
+        assert_eq!(no_controller.map(|code| client_code(code, A::InitProducerId)), [E::CoordinatorLoadInProgress; 6]);
     }
 
     #[test]
-    fn each_refusal_has_a_code_of_kafka() {
-        let said = |code: &Code| {
-            let refused = Refused::new(*code, "");
-            let [partition, group, cluster] =
-                [About::Partition, About::Group, About::Cluster].map(|about| ErrorCode::of(&refused, about));
+    fn every_broker_error_maps_to_a_kafka_error_code() {
+        let describe = |code: &Code| {
+            let error = Refused::new(*code, "");
+            let [partition, group, cluster] = [ErrorScope::Partition, ErrorScope::Group, ErrorScope::Cluster]
+                .map(|scope| ErrorCode::from_broker(&error, scope));
             match partition == group && group == cluster {
                 true => format!("{}: {partition:?}", code.name()),
                 false => format!("{}: {partition:?} / {group:?} / {cluster:?}", code.name()),
             }
         };
-        insta::assert_snapshot!("error_codes", Code::ALL.iter().map(said).collect::<Vec<_>>().join("\n"));
+        insta::assert_snapshot!("error_codes", Code::ALL.iter().map(describe).collect::<Vec<_>>().join("\n"));
     }
 }

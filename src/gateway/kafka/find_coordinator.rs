@@ -1,10 +1,10 @@
 //! FindCoordinator: the node that coordinates a consumer group.
 
 use super::{
-    answer::Serve,
-    client::{Client, Endpoint, id_of},
-    error::{About, ErrorCode, Refusal},
+    client::{Client, Endpoint, to_broker_id},
+    error::{ApiError, ErrorCode, ErrorScope},
     group_id,
+    handler::SimpleHandler,
     wire::{
         FindCoordinatorRequest, FindCoordinatorResponse, StrBytes, find_coordinator_response::Coordinator, message,
     },
@@ -12,19 +12,19 @@ use super::{
 use crate::api::{FindGroup, Message};
 
 /// Kafka's codes for the type of a coordinator key.
-const GROUP: i8 = 0;
-const TRANSACTION: i8 = 1;
+const KEY_TYPE_GROUP: i8 = 0;
+const KEY_TYPE_TRANSACTION: i8 = 1;
 /// The first version that asks for several coordinators at a time.
-const MANY: i16 = 4;
+const BATCHING_MIN_VERSION: i16 = 4;
 
-impl Serve for FindCoordinatorRequest {
-    async fn serve(self, client: &Client, version: i16) -> FindCoordinatorResponse {
-        if version < MANY {
-            return match find(client, self.key_type, &self.key).await {
+impl SimpleHandler for FindCoordinatorRequest {
+    async fn handle(self, client: &Client, version: i16) -> FindCoordinatorResponse {
+        if version < BATCHING_MIN_VERSION {
+            return match find_coordinator(client, self.key_type, &self.key).await {
                 Ok((node_id, Endpoint { host, port })) => message!(FindCoordinatorResponse { node_id, host, port }),
-                Err(Refusal(code, said)) => message!(FindCoordinatorResponse {
+                Err(ApiError(code, message)) => message!(FindCoordinatorResponse {
                     error_code: code.into(),
-                    error_message: Some(said.into()),
+                    error_message: Some(message.into()),
                     node_id: -1,
                     port: -1,
                 }),
@@ -33,12 +33,12 @@ impl Serve for FindCoordinatorRequest {
 
         let mut coordinators = Vec::new();
         for key in self.coordinator_keys {
-            coordinators.push(match find(client, self.key_type, &key).await {
+            coordinators.push(match find_coordinator(client, self.key_type, &key).await {
                 Ok((node_id, Endpoint { host, port })) => message!(Coordinator { key, node_id, host, port }),
-                Err(Refusal(code, said)) => message!(Coordinator {
+                Err(ApiError(code, message)) => message!(Coordinator {
                     key,
                     error_code: code.into(),
-                    error_message: Some(StrBytes::from(said)),
+                    error_message: Some(StrBytes::from(message)),
                     node_id: -1,
                     port: -1,
                 }),
@@ -48,27 +48,27 @@ impl Serve for FindCoordinatorRequest {
     }
 }
 
-async fn find(client: &Client, kind: i8, key: &str) -> Result<(i32, Endpoint), Refusal> {
-    match kind {
-        GROUP => {}
+async fn find_coordinator(client: &Client, key_type: i8, key: &str) -> Result<(i32, Endpoint), ApiError> {
+    match key_type {
+        KEY_TYPE_GROUP => {}
         // Clients treat this code as fatal and show the message; they would retry on others.
-        TRANSACTION => {
+        KEY_TYPE_TRANSACTION => {
             let message = "transactions are not supported; unset transactional.id";
-            return Err(Refusal(ErrorCode::TransactionalIdAuthorizationFailed, message.into()));
+            return Err(ApiError(ErrorCode::TransactionalIdAuthorizationFailed, message.into()));
         }
-        _ => return Err(Refusal(ErrorCode::InvalidRequest, "only consumer groups have a coordinator".into())),
+        _ => return Err(ApiError(ErrorCode::InvalidRequest, "only consumer groups have a coordinator".into())),
     }
 
-    let group = group_id::parse(key).map_err(|error| Refusal(ErrorCode::InvalidGroupId, format!("{error}")))?;
-    let to_api_error = |refused| Refusal::of(refused, About::Group);
-    let found = match client.ask(FindGroup { group }).await.map_err(to_api_error)? {
+    let group = group_id::parse(key).map_err(|error| ApiError(ErrorCode::InvalidGroupId, format!("{error}")))?;
+    let to_api_error = |refused| ApiError::from_broker(refused, ErrorScope::Group);
+    let found = match client.call_broker(FindGroup { group }).await.map_err(to_api_error)? {
         Message::GroupFound(found) => found.node,
         _ => None,
     };
 
-    let nowhere =
-        || Refusal(ErrorCode::CoordinatorNotAvailable, "group coordinator election in progress; try again".into());
-    let node = found.ok_or_else(nowhere)?;
-    let endpoint = client.nodes().remove(&node).ok_or_else(nowhere)?;
-    Ok((id_of(node), endpoint))
+    let unavailable =
+        || ApiError(ErrorCode::CoordinatorNotAvailable, "group coordinator election in progress; try again".into());
+    let node = found.ok_or_else(unavailable)?;
+    let endpoint = client.live_brokers().remove(&node).ok_or_else(unavailable)?;
+    Ok((to_broker_id(node), endpoint))
 }

@@ -15,9 +15,9 @@ pub(crate) struct RequestDecoder {
     pub(crate) versions: RangeInclusive<i16>,
     /// Encodes the frame of a default (empty) request, given API key and version; `None` if the codec lacks that
     /// version.
-    pub(crate) empty: fn(i16, i16) -> Option<Bytes>,
+    pub(crate) encode_default: fn(i16, i16) -> Option<Bytes>,
     /// Decodes a frame and encodes it again; `None` if it does not decode.
-    pub(crate) recode: fn(i16, i16, Bytes) -> Option<Bytes>,
+    pub(crate) reencode: fn(i16, i16, Bytes) -> Option<Bytes>,
 }
 
 impl RequestDecoder {
@@ -25,14 +25,16 @@ impl RequestDecoder {
         Self {
             key,
             versions,
-            empty: |key, version| R::supports(ApiVersion::new(version)).then(|| frame(key, version, &R::default())),
-            recode: |key, version, bytes| Some(frame(key, version, &wire::decode::<R>(bytes, version).ok()?)),
+            encode_default: |key, version| {
+                R::supports(ApiVersion::new(version)).then(|| encode_frame(key, version, &R::default()))
+            },
+            reencode: |key, version, bytes| Some(encode_frame(key, version, &wire::decode::<R>(bytes, version).ok()?)),
         }
     }
 }
 
 /// Encodes a request with its header, without the length in front.
-pub(crate) fn frame<R: KafkaRequest>(key: i16, version: i16, request: &R) -> Bytes {
+pub(crate) fn encode_frame<R: KafkaRequest>(key: i16, version: i16, request: &R) -> Bytes {
     let mut frame = BytesMut::new();
     frame.put_i16(key);
     frame.put_i16(version);
@@ -49,25 +51,26 @@ pub(crate) fn frame<R: KafkaRequest>(key: i16, version: i16, request: &R) -> Byt
 /// Fuzzes one frame, given without its length prefix. Asserts that a decoded request survives encoding and decoding
 /// unchanged, that the gateway's Produce decoder agrees with the codec's, and that native clients can read every batch
 /// that Produce accepts.
-pub(crate) fn request(data: &[u8]) {
+pub(crate) fn fuzz_request(data: &[u8]) {
     let [_, key, _, version, ..] = *data else { return };
     let key = i16::from(key);
     let version = i16::from(version);
     let bytes = Bytes::copy_from_slice(data);
     let Some(decoder) = DECODERS.iter().find(|one| one.key == key && one.versions.contains(&version)) else { return };
 
-    if let Some(again) = (decoder.recode)(key, version, bytes.clone()) {
-        assert_eq!((decoder.recode)(key, version, again.clone()), Some(again));
+    if let Some(reencoded) = (decoder.reencode)(key, version, bytes.clone()) {
+        assert_eq!((decoder.reencode)(key, version, reencoded.clone()), Some(reencoded));
     }
 
-    if key == PRODUCE && (decoder.empty)(key, version).is_some() {
-        let parts = |request: ProduceRequest| -> Vec<_> {
-            let parts = request.topic_data.into_iter().flat_map(|topic| topic.partition_data);
-            parts.map(|part| (part.index, part.records)).collect()
+    if key == PRODUCE && (decoder.encode_default)(key, version).is_some() {
+        let partition_records = |request: ProduceRequest| -> Vec<_> {
+            let partition_records = request.topic_data.into_iter().flat_map(|topic| topic.partition_data);
+            partition_records.map(|part| (part.index, part.records)).collect()
         };
-        let ours = produce::decode::request(bytes.clone(), version).ok().map(parts);
-        assert_eq!(ours, wire::decode(bytes, version).ok().map(parts));
-        for batch in ours.into_iter().flatten().filter_map(|(_, bytes)| records::checked(bytes, version).ok()) {
+        let decoded = produce::decode::decode_request(bytes.clone(), version).ok().map(partition_records);
+        assert_eq!(decoded, wire::decode(bytes, version).ok().map(partition_records));
+        for batch in decoded.into_iter().flatten().filter_map(|(_, bytes)| records::validate_batch(bytes, version).ok())
+        {
             assert!(batch.records().all(|record| record.is_ok()));
         }
     }
@@ -75,6 +78,8 @@ pub(crate) fn request(data: &[u8]) {
 
 /// Returns the fuzzer's seed inputs: an empty request of each kind and version.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let of = |one: &'static RequestDecoder| one.versions.clone().filter_map(|version| (one.empty)(one.key, version));
-    DECODERS.iter().flat_map(of).map(Vec::from).collect()
+    let default_frames = |decoder: &'static RequestDecoder| {
+        decoder.versions.clone().filter_map(|version| (decoder.encode_default)(decoder.key, version))
+    };
+    DECODERS.iter().flat_map(default_frames).map(Vec::from).collect()
 }

@@ -10,20 +10,20 @@ const PREFIX: &str = "kafka--";
 
 /// Converts a Kafka group id to a native group name. Fails for an id that is empty or too long.
 pub(super) fn parse(id: &str) -> Result<GroupName, NameError> {
-    let escaped = |byte: u8| match byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-') {
+    let escape = |byte: u8| match byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-') {
         true => char::from(byte).to_string(),
         false => format!("_{byte:02x}"),
     };
     match id.parse() {
         Err(NameError::Character { .. } | NameError::Reserved { .. }) => {
-            format!("{PREFIX}{}", id.bytes().map(escaped).collect::<String>()).parse()
+            format!("{PREFIX}{}", id.bytes().map(escape).collect::<String>()).parse()
         }
         parsed => parsed,
     }
 }
 
 /// Returns the Kafka group id that [`parse`] turns into this name.
-pub(super) fn show(name: &GroupName) -> String {
+pub(super) fn from_group_name(name: &GroupName) -> String {
     let id = unescape(name.as_str()).filter(|id| parse(id).is_ok_and(|parsed| parsed == *name));
     id.unwrap_or_else(|| name.to_string())
 }
@@ -44,9 +44,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_id_comes_back_as_it_was() {
+    fn group_id_round_trips_through_native_name() {
         for id in ["a_b", "a b_c", "zähler/1", "..", "kafka--a", "kafka--_4", "kafka--_41", "kafka--_ff", "kafka--"] {
-            assert_eq!(show(&parse(id).unwrap()), id);
+            assert_eq!(from_group_name(&parse(id).unwrap()), id);
         }
         assert_eq!(parse("a_b").unwrap().as_str(), "a_b");
         assert_eq!(parse("billing:eu").unwrap().as_str(), "kafka--billing_3aeu");

@@ -1,27 +1,31 @@
 //! ListConfigResources: the resources that have configs.
 
 use super::{
-    answer::Serve,
     client::Client,
-    describe_configs::{BROKER, TOPIC},
+    describe_configs::{RESOURCE_BROKER, RESOURCE_TOPIC},
+    handler::SimpleHandler,
     wire::{
         ListConfigResourcesRequest, ListConfigResourcesResponse, StrBytes,
         list_config_resources_response::ConfigResource, message,
     },
 };
 
-impl Serve for ListConfigResourcesRequest {
-    async fn serve(self, client: &Client, version: i16) -> ListConfigResourcesResponse {
+impl SimpleHandler for ListConfigResourcesRequest {
+    async fn handle(self, client: &Client, version: i16) -> ListConfigResourcesResponse {
         // The oldest version asks for client metrics resources only, of which there are none.
-        let is_wanted = |kind| version > 0 && (self.resource_types.is_empty() || self.resource_types.contains(&kind));
-        let resource = |name: StrBytes, kind| message!(ConfigResource { resource_name: name, resource_type: kind });
+        let is_requested = |resource_type| {
+            version > 0 && (self.resource_types.is_empty() || self.resource_types.contains(&resource_type))
+        };
+        let resource = |name: StrBytes, resource_type| message!(ConfigResource { resource_name: name, resource_type });
         let mut config_resources = Vec::new();
-        if is_wanted(TOPIC) {
-            let topics = client.topics(None).await.unwrap_or_default();
-            config_resources.extend(topics.iter().map(|topic| resource(topic.name.as_str().into(), TOPIC)));
+        if is_requested(RESOURCE_TOPIC) {
+            let topics = client.topic_metadata(None).await.unwrap_or_default();
+            config_resources.extend(topics.iter().map(|topic| resource(topic.name.as_str().into(), RESOURCE_TOPIC)));
         }
-        if is_wanted(BROKER) {
-            config_resources.extend(client.nodes().into_keys().map(|node| resource(node.to_string().into(), BROKER)));
+        if is_requested(RESOURCE_BROKER) {
+            config_resources.extend(
+                client.live_brokers().into_keys().map(|node| resource(node.to_string().into(), RESOURCE_BROKER)),
+            );
         }
         message!(ListConfigResourcesResponse { config_resources })
     }

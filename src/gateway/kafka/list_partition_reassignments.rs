@@ -2,13 +2,13 @@
 //! list is empty.
 
 use super::{
-    answer::Serve,
     client::Client,
+    handler::SimpleHandler,
     wire::{ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse, message},
 };
 
-impl Serve for ListPartitionReassignmentsRequest {
-    async fn serve(self, _: &Client, _: i16) -> ListPartitionReassignmentsResponse {
+impl SimpleHandler for ListPartitionReassignmentsRequest {
+    async fn handle(self, _: &Client, _: i16) -> ListPartitionReassignmentsResponse {
         message!(ListPartitionReassignmentsResponse { error_message: None })
     }
 }

@@ -2,9 +2,9 @@
 //! valid frame starts like a TLS handshake.
 
 use crate::{
-    auth::{Admission, Caller, admission},
+    auth::{AdmissionPolicy, Caller, admission_policy},
     config::Listener,
-    gateway::{Certificates, Gateway, ListenError, clients::Seat},
+    gateway::{Certificates, Gateway, ListenError, clients::ConnectionSlot},
     runtime::{Phase, run_critical},
     tls,
 };
@@ -18,21 +18,21 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 /// The first byte of a TLS handshake. As the first byte of a frame it would announce a length of at least 369 MB.
-const HANDSHAKE: u8 = 22;
+const TLS_HANDSHAKE_BYTE: u8 = 22;
 /// Timeout for a client's first byte, and for its TLS handshake.
-const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after a failed accept, for example when file descriptors run out.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// State shared by a listener's connections.
 #[derive(Clone)]
-struct Shared {
+struct ListenerState {
     /// The listener's TLS config; absent on a node without certificates.
     tls: Arc<ArcSwapOption<ServerConfig>>,
     needs_tls: bool,
     caller: Caller,
     /// The index of this listener among the node's Kafka listeners.
-    listener: usize,
+    listener_index: usize,
 }
 
 impl Gateway {
@@ -41,49 +41,50 @@ impl Gateway {
     pub async fn listen_kafka(
         &self,
         listener: &Listener,
-        place: usize,
+        listener_index: usize,
         certificates: &Certificates,
     ) -> Result<SocketAddr, ListenError> {
-        let needs_tls = admission(listener)? == Admission::Certificate;
-        let answer = |mut tls: ServerConfig| {
+        let needs_tls = admission_policy(listener)? == AdmissionPolicy::ClientCertificate;
+        let without_alpn = |mut tls: ServerConfig| {
             // The config's ALPN name is that of the native protocol, which Kafka clients do not offer.
             tls.alpn_protocols.clear();
             Some(Arc::new(tls))
         };
 
         let tls = Arc::new(ArcSwapOption::empty());
-        match certificates.identity().and_then(|own| Ok((certificates.answer(&own, listener)?, own))) {
+        match certificates.identity().and_then(|own| Ok((certificates.server_config(&own, listener)?, own))) {
             Ok((config, identity)) => {
-                tls.store(answer(config));
-                self.note_end(listener, &identity);
-                let renewed = tls.clone();
-                let take = move |config| renewed.store(answer(config));
-                let renewal = self.clone().renew(certificates.clone(), listener.clone(), take);
-                self.0.env.spawn(run_critical(self.0.env.clone(), "the certificate reload task", renewal));
+                tls.store(without_alpn(config));
+                self.record_certificate_expiry(listener, &identity);
+                let current_tls = tls.clone();
+                let install = move |config| current_tls.store(without_alpn(config));
+                let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), install);
+                self.0.env.spawn(run_critical(self.0.env.clone(), "the certificate reload task", reload));
             }
             Err(error) if needs_tls => return Err(error.into()),
             Err(error) => tracing::debug!(%error, "no usable certificate: Kafka listener accepts plaintext only"),
         }
 
-        let refused = |error: std::io::Error| ListenError::Bind { bind: listener.bind, why: error.to_string() };
-        let socket = TcpListener::bind(listener.bind).await.map_err(refused)?;
-        let address = socket.local_addr().map_err(refused)?;
+        let bind_error = |error: std::io::Error| ListenError::Bind { bind: listener.bind, reason: error.to_string() };
+        let socket = TcpListener::bind(listener.bind).await.map_err(bind_error)?;
+        let address = socket.local_addr().map_err(bind_error)?;
 
         let auth = if needs_tls { "client certificate" } else { "none" };
         tracing::info!(listener = %address, auth, manage = listener.manage, "listening for Kafka clients");
         self.0.broker.announce_rack();
 
-        let shared = Shared { tls, needs_tls, caller: Caller::at(address, listener.manage), listener: place };
+        let state =
+            ListenerState { tls, needs_tls, caller: Caller::for_listener(address, listener.manage), listener_index };
         self.0.env.spawn(run_critical(
             self.0.env.clone(),
             "the Kafka listener",
-            self.clone().accept_kafka(socket, shared),
+            self.clone().accept_kafka(socket, state),
         ));
         Ok(address)
     }
 
-    async fn accept_kafka(self, socket: TcpListener, shared: Shared) {
-        let mut draining = std::pin::pin!(self.0.phases.reached(Phase::Draining));
+    async fn accept_kafka(self, socket: TcpListener, state: ListenerState) {
+        let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -94,52 +95,58 @@ impl Gateway {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::debug!(%error, "failed to accept Kafka connection");
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
 
             match self.0.clients.admit(Some(address.ip())) {
-                Ok(seat) => {
+                Ok(slot) => {
                     let gateway = self.clone();
-                    let shared = shared.clone();
+                    let state = state.clone();
                     // Detached from this runtime, so that only the connection's arbiter polls the socket.
                     let Ok(stream) = stream.into_std() else { continue };
-                    self.start(move || gateway.greet_kafka(stream, address, seat, shared));
+                    self.spawn_on_arbiter(move || gateway.handshake_kafka(stream, address, slot, state));
                 }
-                Err(why) => self.0.clients.refused("too_many", &address.to_string(), why),
+                Err(reason) => self.0.clients.record_rejection("too_many", &address.to_string(), reason),
             }
         }
     }
 
-    async fn greet_kafka(self, stream: std::net::TcpStream, address: SocketAddr, seat: Seat, shared: Shared) {
+    async fn handshake_kafka(
+        self,
+        stream: std::net::TcpStream,
+        address: SocketAddr,
+        slot: ConnectionSlot,
+        state: ListenerState,
+    ) {
         let address = address.to_string();
         let Ok(stream) = TcpStream::from_std(stream) else { return };
         // Each response is written in one go, so Nagle's algorithm would only delay them.
         let _ = stream.set_nodelay(true);
 
-        let mut first = [0];
-        let Ok(Ok(1)) = timeout(HANDSHAKE_WAIT_MAX, stream.peek(&mut first)).await else { return };
+        let mut first_byte = [0];
+        let Ok(Ok(1)) = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await else { return };
 
-        let caller = Caller { address, ..shared.caller };
-        match (shared.tls.load_full(), first[0] == HANDSHAKE) {
-            (Some(tls), true) => match timeout(HANDSHAKE_WAIT_MAX, TlsAcceptor::from(tls).accept(stream)).await {
+        let caller = Caller { address, ..state.caller };
+        match (state.tls.load_full(), first_byte[0] == TLS_HANDSHAKE_BYTE) {
+            (Some(tls), true) => match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
                 Ok(Ok(stream)) => {
-                    let shown = stream.get_ref().1.peer_certificates().and_then(|shown| shown.first());
-                    let caller = Caller { certificate: shown.and_then(tls::name_in), ..caller };
-                    self.serve_kafka(stream, seat, caller, shared.listener).await;
+                    let presented = stream.get_ref().1.peer_certificates().and_then(|presented| presented.first());
+                    let caller = Caller { certificate: presented.and_then(tls::name_in), ..caller };
+                    self.serve_kafka(stream, slot, caller, state.listener_index).await;
                 }
-                Ok(Err(error)) => self.0.clients.refused("handshake", &caller.address, &error.to_string()),
+                Ok(Err(error)) => self.0.clients.record_rejection("handshake", &caller.address, &error.to_string()),
                 Err(_) => tracing::debug!(from = caller.address, "TLS handshake timed out"),
             },
-            (_, false) if shared.needs_tls => {
-                let why =
+            (_, false) if state.needs_tls => {
+                let reason =
                     "plaintext connection to a listener that requires client certificates; set security.protocol=SSL";
-                self.0.clients.refused("handshake", &caller.address, why);
+                self.0.clients.record_rejection("handshake", &caller.address, reason);
             }
-            (_, false) => self.serve_kafka(stream, seat, caller, shared.listener).await,
+            (_, false) => self.serve_kafka(stream, slot, caller, state.listener_index).await,
             (None, true) => {
-                self.0.clients.refused(
+                self.0.clients.record_rejection(
                     "handshake",
                     &caller.address,
                     "client started a TLS handshake, but this node has no certificate",

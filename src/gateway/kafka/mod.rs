@@ -16,7 +16,6 @@
 //! Not supported: transactions, SASL, share groups, quotas. `README.md` in this directory is the manual.
 
 mod alter_configs;
-mod answer;
 mod api_versions;
 pub(super) mod apis;
 mod client;
@@ -41,6 +40,7 @@ mod frames;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzz;
 mod group_id;
+mod handler;
 mod heartbeat;
 mod init_producer_id;
 mod join_group;
@@ -59,5 +59,5 @@ mod operations;
 mod produce;
 mod records;
 mod sync_group;
-mod unserved;
+mod unsupported;
 pub(super) mod wire;

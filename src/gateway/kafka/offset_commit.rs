@@ -4,9 +4,9 @@
 //! offset is out of range.
 
 use super::{
-    answer::Serve,
-    client::{Client, group_code, who},
-    error::{About, ErrorCode},
+    client::{Client, group_error_code, member_identity},
+    error::{ErrorCode, ErrorScope},
+    handler::SimpleHandler,
     wire::{
         OffsetCommitRequest, OffsetCommitResponse, message,
         offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic},
@@ -18,38 +18,46 @@ use crate::{
 };
 
 /// The first version that names topics by their ids.
-const BY_ID: i16 = 10;
+const TOPIC_ID_MIN_VERSION: i16 = 10;
 
-impl Serve for OffsetCommitRequest {
-    async fn serve(self, client: &Client, version: i16) -> OffsetCommitResponse {
+impl SimpleHandler for OffsetCommitRequest {
+    async fn handle(self, client: &Client, version: i16) -> OffsetCommitResponse {
         let mut topics = Vec::new();
         let mut offsets = Vec::new();
-        let mut places = Vec::new();
+        let mut commit_indexes = Vec::new();
         let mut deleted = Vec::new();
-        let mut deleted_places = Vec::new();
-        let who =
-            who(client, &self.group_id, &self.member_id, self.group_instance_id, self.generation_id_or_member_epoch);
+        let mut delete_indexes = Vec::new();
+        let identity = member_identity(
+            client,
+            &self.group_id,
+            &self.member_id,
+            self.group_instance_id,
+            self.generation_id_or_member_epoch,
+        );
 
         for topic in self.topics {
-            let (id, unknown) = match version {
-                ..BY_ID => (client.broker.topic_named(&topic.name), ErrorCode::UnknownTopicOrPartition),
-                BY_ID.. => {
+            let (id, not_found_code) = match version {
+                ..TOPIC_ID_MIN_VERSION => (client.broker.topic_id(&topic.name), ErrorCode::UnknownTopicOrPartition),
+                TOPIC_ID_MIN_VERSION.. => {
                     let id = TopicId(topic.topic_id.to_bytes());
-                    (client.broker.name_of(id).map(|_| id), ErrorCode::UnknownTopicId)
+                    (client.broker.topic_name(id).map(|_| id), ErrorCode::UnknownTopicId)
                 }
             };
-            let is_queue = id.zip(who.as_ref().ok()).is_some_and(|(id, who)| client.broker.has_queue(id, &who.group));
+            let is_queue = id
+                .zip(identity.as_ref().ok())
+                .is_some_and(|(id, identity)| client.broker.has_queue(id, &identity.group));
 
             let mut partitions = Vec::new();
             for partition in topic.partitions {
                 let metadata = partition.committed_metadata.unwrap_or_default();
-                let numbers = (u32::try_from(partition.partition_index), u64::try_from(partition.committed_offset));
-                let code = match (id, numbers) {
-                    (None, _) => unknown,
+                let index_and_offset =
+                    (u32::try_from(partition.partition_index), u64::try_from(partition.committed_offset));
+                let code = match (id, index_and_offset) {
+                    (None, _) => not_found_code,
                     (_, (Err(_), _)) => ErrorCode::UnknownTopicOrPartition,
                     _ if is_queue => ErrorCode::InvalidGroupId,
                     (Some(topic), (Ok(index), Err(_))) => {
-                        deleted_places.push((topics.len(), partitions.len()));
+                        delete_indexes.push((topics.len(), partitions.len()));
                         deleted.push(TopicPartition { topic, partition: index });
                         ErrorCode::None
                     }
@@ -57,7 +65,7 @@ impl Serve for OffsetCommitRequest {
                         ErrorCode::OffsetMetadataTooLarge
                     }
                     (Some(topic), (Ok(index), Ok(offset))) => {
-                        places.push((topics.len(), partitions.len()));
+                        commit_indexes.push((topics.len(), partitions.len()));
                         let leader_epoch = u64::try_from(partition.committed_leader_epoch).unwrap_or(0);
                         let metadata = metadata.into_string();
                         offsets.push(api::CommitOffset { topic, partition: index, offset, leader_epoch, metadata });
@@ -70,36 +78,36 @@ impl Serve for OffsetCommitRequest {
             topics.push(message!(OffsetCommitResponseTopic { name: topic.name, topic_id: topic.topic_id, partitions }));
         }
 
-        if places.is_empty() && deleted_places.is_empty() {
+        if commit_indexes.is_empty() && delete_indexes.is_empty() {
             // An empty commit would create the group.
             return message!(OffsetCommitResponse { topics });
         }
 
         let _ = client.broker.enable_kafka_commands().await;
-        let committed = match who {
-            Ok(who) => match client.broker.groups().commit_classic(who.clone(), offsets).await {
-                Ok(Ok(committed)) => Ok((who, committed)),
-                other => Err(group_code(other)),
+        let committed = match identity {
+            Ok(identity) => match client.broker.groups().commit_classic(identity.clone(), offsets).await {
+                Ok(Ok(committed)) => Ok((identity, committed)),
+                other => Err(group_error_code(other)),
             },
             Err(code) => Err(code),
         };
 
-        let mut tell = |(topic, partition): (usize, usize), code: ErrorCode| {
+        let mut set_error_code = |(topic, partition): (usize, usize), code: ErrorCode| {
             topics[topic].partitions[partition].error_code = code.into();
         };
         match committed {
-            Ok((who, committed)) => {
+            Ok((identity, committed)) => {
                 if !deleted.is_empty() {
-                    let code = group_code(client.broker.uncommit(who, deleted).await);
-                    deleted_places.into_iter().for_each(|place| tell(place, code));
+                    let code = group_error_code(client.broker.delete_offsets_classic(identity, deleted).await);
+                    delete_indexes.into_iter().for_each(|place| set_error_code(place, code));
                 }
-                for (place, refused) in committed.refused {
-                    if let Some(place) = places.get(place as usize) {
-                        tell(*place, ErrorCode::of(&refused, About::Partition));
+                for (place, error) in committed.errors {
+                    if let Some(place) = commit_indexes.get(place as usize) {
+                        set_error_code(*place, ErrorCode::from_broker(&error, ErrorScope::Partition));
                     }
                 }
             }
-            Err(code) => places.into_iter().chain(deleted_places).for_each(|place| tell(place, code)),
+            Err(code) => commit_indexes.into_iter().chain(delete_indexes).for_each(|place| set_error_code(place, code)),
         }
         message!(OffsetCommitResponse { topics })
     }

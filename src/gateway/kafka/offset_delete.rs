@@ -2,10 +2,10 @@
 //! them.
 
 use super::{
-    answer::Serve,
     client::Client,
-    error::{About, ErrorCode},
+    error::{ErrorCode, ErrorScope},
     group_id,
+    handler::SimpleHandler,
     wire::{
         OffsetDeleteRequest, OffsetDeleteResponse, message,
         offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic},
@@ -17,33 +17,33 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-impl Serve for OffsetDeleteRequest {
-    async fn serve(self, client: &Client, _: i16) -> OffsetDeleteResponse {
-        let refused = |code: ErrorCode| message!(OffsetDeleteResponse { error_code: code.into() });
-        let Ok(group) = group_id::parse(&self.group_id) else { return refused(ErrorCode::InvalidGroupId) };
+impl SimpleHandler for OffsetDeleteRequest {
+    async fn handle(self, client: &Client, _: i16) -> OffsetDeleteResponse {
+        let error_response = |code: ErrorCode| message!(OffsetDeleteResponse { error_code: code.into() });
+        let Ok(group) = group_id::parse(&self.group_id) else { return error_response(ErrorCode::InvalidGroupId) };
 
         let find = |topic: &str, index: i32| {
-            let at = TopicPartition { topic: client.broker.topic_named(topic)?, partition: index.try_into().ok()? };
-            client.broker.has_partition(at).then_some(at)
+            let partition = TopicPartition { topic: client.broker.topic_id(topic)?, partition: index.try_into().ok()? };
+            client.broker.has_partition(partition).then_some(partition)
         };
-        let mut wanted: BTreeMap<TopicId, Vec<_>> = BTreeMap::new();
+        let mut requested: BTreeMap<TopicId, Vec<_>> = BTreeMap::new();
         for topic in &self.topics {
-            for at in topic.partitions.iter().filter_map(|asked| find(&topic.name, asked.partition_index)) {
-                wanted.entry(at.topic).or_default().push((at.topic, at.partition));
+            for partition in topic.partitions.iter().filter_map(|entry| find(&topic.name, entry.partition_index)) {
+                requested.entry(partition.topic).or_default().push((partition.topic, partition.partition));
             }
         }
 
-        let read = match delete(client, group, wanted).await {
-            Ok(read) => read,
-            Err(code) => return refused(code),
+        let subscribed = match delete_offsets(client, group, requested).await {
+            Ok(subscribed) => subscribed,
+            Err(code) => return error_response(code),
         };
 
         let topics = self.topics.iter().map(|topic| {
-            let partitions = topic.partitions.iter().map(|asked| {
-                let partition_index = asked.partition_index;
+            let partitions = topic.partitions.iter().map(|entry| {
+                let partition_index = entry.partition_index;
                 let code = match find(&topic.name, partition_index) {
                     None => ErrorCode::UnknownTopicOrPartition,
-                    Some(at) if read.contains(&at.topic) => ErrorCode::GroupSubscribedToTopic,
+                    Some(partition) if subscribed.contains(&partition.topic) => ErrorCode::GroupSubscribedToTopic,
                     Some(_) => ErrorCode::None,
                 };
                 message!(OffsetDeleteResponsePartition { partition_index, error_code: code.into() })
@@ -56,26 +56,26 @@ impl Serve for OffsetDeleteRequest {
 
 /// Deletes committed offsets. Returns the topics whose offsets were kept because members of the group may be subscribed
 /// to them.
-async fn delete(
+async fn delete_offsets(
     client: &Client,
     group: GroupName,
-    wanted: BTreeMap<TopicId, Vec<(TopicId, u32)>>,
+    requested: BTreeMap<TopicId, Vec<(TopicId, u32)>>,
 ) -> Result<BTreeSet<TopicId>, ErrorCode> {
-    let is_deleted = async |partitions| match client.ask(api::DeleteOffsets { group: group.clone(), partitions }).await
-    {
-        Ok(_) => Ok(true),
-        Err(refused) if refused.code == api::Code::GroupNotEmpty => Ok(false),
-        Err(refused) => Err(ErrorCode::of(&refused, About::Group)),
-    };
+    let try_delete =
+        async |partitions| match client.call_broker(api::DeleteOffsets { group: group.clone(), partitions }).await {
+            Ok(_) => Ok(true),
+            Err(error) if error.code == api::Code::GroupNotEmpty => Ok(false),
+            Err(error) => Err(ErrorCode::from_broker(&error, ErrorScope::Group)),
+        };
 
-    let mut read = BTreeSet::new();
+    let mut subscribed = BTreeSet::new();
     // The coordinator accepts or rejects a request as a whole.
-    if !is_deleted(wanted.values().flatten().copied().collect()).await? {
-        for (topic, partitions) in wanted {
-            if !is_deleted(partitions).await? {
-                read.insert(topic);
+    if !try_delete(requested.values().flatten().copied().collect()).await? {
+        for (topic, partitions) in requested {
+            if !try_delete(partitions).await? {
+                subscribed.insert(topic);
             }
         }
     }
-    Ok(read)
+    Ok(subscribed)
 }

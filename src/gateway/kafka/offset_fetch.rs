@@ -1,10 +1,10 @@
 //! OffsetFetch: a consumer group's committed offsets, from native and Kafka members alike.
 
 use super::{
-    answer::{Serve, distinct},
-    client::{Client, offset_of},
-    error::{About, Asked, ErrorCode},
+    client::{Client, to_kafka_offset},
+    error::{ErrorCode, ErrorScope, RestrictedApi},
     group_id,
+    handler::{SimpleHandler, dedup_by_key},
     wire::{
         OffsetFetchRequest, OffsetFetchResponse, StrBytes, message,
         offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics},
@@ -12,7 +12,7 @@ use super::{
             OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
             OffsetFetchResponseTopic, OffsetFetchResponseTopics,
         },
-        uuid,
+        topic_uuid,
     },
 };
 use crate::{
@@ -22,16 +22,16 @@ use crate::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The first version that asks for many groups.
-const MANY: i16 = 8;
+const BATCHING_MIN_VERSION: i16 = 8;
 /// The first version that names topics by their ids.
-const BY_ID: i16 = 10;
+const TOPIC_ID_MIN_VERSION: i16 = 10;
 
-impl Serve for OffsetFetchRequest {
-    async fn serve(self, client: &Client, version: i16) -> OffsetFetchResponse {
-        if version >= MANY {
+impl SimpleHandler for OffsetFetchRequest {
+    async fn handle(self, client: &Client, version: i16) -> OffsetFetchResponse {
+        if version >= BATCHING_MIN_VERSION {
             let mut groups = Vec::new();
-            for group in distinct(self.groups, |group| group.group_id.clone()) {
-                groups.push(of_group(client, version, group).await);
+            for group in dedup_by_key(self.groups, |group| group.group_id.clone()) {
+                groups.push(fetch_group_offsets(client, version, group).await);
             }
             return message!(OffsetFetchResponse { groups });
         }
@@ -40,8 +40,8 @@ impl Serve for OffsetFetchRequest {
             message!(OffsetFetchRequestTopics { name: topic.name, partition_indexes: topic.partition_indexes })
         };
         let topics = self.topics.map(|topics| topics.into_iter().map(topic).collect());
-        let asked = message!(OffsetFetchRequestGroup { group_id: self.group_id, topics });
-        let answer = of_group(client, version, asked).await;
+        let request = message!(OffsetFetchRequestGroup { group_id: self.group_id, topics });
+        let response = fetch_group_offsets(client, version, request).await;
 
         let partition = |one: OffsetFetchResponsePartitions| {
             message!(OffsetFetchResponsePartition {
@@ -58,42 +58,55 @@ impl Serve for OffsetFetchRequest {
         };
 
         // Version 1 has no top-level error code.
-        let error_code = if version < 2 { 0 } else { answer.error_code };
-        message!(OffsetFetchResponse { topics: answer.topics.into_iter().map(topic).collect(), error_code })
+        let error_code = if version < 2 { 0 } else { response.error_code };
+        message!(OffsetFetchResponse { topics: response.topics.into_iter().map(topic).collect(), error_code })
     }
 }
 
 /// Returns the committed offsets, or a retriable error if a requested topic may be one whose name this node does not
 /// know yet. A consumer that is told it has no committed offset applies its reset policy, and could skip records.
-fn told(
+fn check_topic_names_known(
     committed: Vec<CommittedOffset>,
-    asks_unknown: bool,
+    requests_unknown_topic: bool,
     has_name: impl Fn(TopicId) -> bool,
 ) -> Result<Vec<CommittedOffset>, ErrorCode> {
-    match asks_unknown && !committed.iter().all(|one| has_name(one.at.topic)) {
+    match requests_unknown_topic && !committed.iter().all(|offset| has_name(offset.partition.topic)) {
         true => Err(ErrorCode::CoordinatorLoadInProgress),
         false => Ok(committed),
     }
 }
 
-async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup) -> OffsetFetchResponseGroup {
-    let committed = match group_id::parse(&asked.group_id) {
-        Ok(group) => client.broker.groups().committed(group).await.map_err(|error| ErrorCode::of(&error, About::Group)),
+async fn fetch_group_offsets(
+    client: &Client,
+    version: i16,
+    request: OffsetFetchRequestGroup,
+) -> OffsetFetchResponseGroup {
+    let committed = match group_id::parse(&request.group_id) {
+        Ok(group) => client
+            .broker
+            .groups()
+            .committed_offsets(group)
+            .await
+            .map_err(|error| ErrorCode::from_broker(&error, ErrorScope::Group)),
         Err(_) => Err(ErrorCode::InvalidGroupId),
     };
 
-    let names = asked.topics.iter().flatten().filter(|_| version < BY_ID);
-    let is_unknown = |name: &StrBytes| client.broker.topic_named(name).is_none();
-    let asks_unknown = asked.topics.is_none() || names.map(|topic| &topic.name).any(is_unknown);
+    let names = request.topics.iter().flatten().filter(|_| version < TOPIC_ID_MIN_VERSION);
+    let is_unknown = |name: &StrBytes| client.broker.topic_id(name).is_none();
+    let requests_unknown_topic = request.topics.is_none() || names.map(|topic| &topic.name).any(is_unknown);
     let committed = committed
-        .and_then(|committed| told(committed, asks_unknown, |topic| client.broker.name_of(topic).is_some()))
-        .map_err(|code| code.for_who(Asked::OffsetFetch));
+        .and_then(|committed| {
+            check_topic_names_known(committed, requests_unknown_topic, |topic| {
+                client.broker.topic_name(topic).is_some()
+            })
+        })
+        .map_err(|code| code.for_api(RestrictedApi::OffsetFetch));
     let (committed, code) = match committed {
         Ok(committed) => (committed, ErrorCode::None),
         Err(code) => (Vec::new(), code),
     };
 
-    let committed: BTreeMap<_, _> = committed.into_iter().map(|one| (one.at, one)).collect();
+    let committed: BTreeMap<_, _> = committed.into_iter().map(|offset| (offset.partition, offset)).collect();
     let partition = |topic: Option<TopicId>, index: i32| {
         let at = topic.zip(u32::try_from(index).ok()).map(|(topic, partition)| TopicPartition { topic, partition });
         let found = at.and_then(|at| committed.get(&at));
@@ -101,24 +114,24 @@ async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup)
             partition_index: index,
             // Some clients read only this code, and take −1 without it for "nothing committed".
             error_code: code.into(),
-            committed_offset: found.map_or(-1, |one| offset_of(one.offset)),
+            committed_offset: found.map_or(-1, |offset| to_kafka_offset(offset.offset)),
             // Leader epochs begin at 1, so 0 means that none was committed.
             committed_leader_epoch: found
-                .and_then(|one| i32::try_from(one.leader_epoch).ok())
+                .and_then(|offset| i32::try_from(offset.leader_epoch).ok())
                 .filter(|it| *it > 0)
                 .unwrap_or(-1),
-            metadata: Some(found.map(|one| StrBytes::from(one.metadata.as_str())).unwrap_or_default()),
+            metadata: Some(found.map(|offset| StrBytes::from(offset.metadata.as_str())).unwrap_or_default()),
         })
     };
 
     let mut seen = BTreeSet::new();
-    let topics = match asked.topics {
+    let topics = match request.topics {
         Some(topics) => topics
             .into_iter()
             .map(|topic| {
                 let id = match version {
-                    ..BY_ID => client.broker.topic_named(&topic.name),
-                    BY_ID.. => Some(TopicId(topic.topic_id.to_bytes())),
+                    ..TOPIC_ID_MIN_VERSION => client.broker.topic_id(&topic.name),
+                    TOPIC_ID_MIN_VERSION.. => Some(TopicId(topic.topic_id.to_bytes())),
                 };
                 let indexes =
                     topic.partition_indexes.into_iter().filter(|index| id.is_none() || seen.insert((id, *index)));
@@ -132,17 +145,21 @@ async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup)
                 by_topic.entry(at.topic).or_default().extend(i32::try_from(at.partition));
             }
             let topic = |(id, indexes): (TopicId, Vec<i32>)| {
-                let name = client.broker.name_of(id)?;
+                let name = client.broker.topic_name(id)?;
                 let partitions = indexes.into_iter().map(|index| partition(Some(id), index)).collect();
                 Some(match version {
-                    ..BY_ID => message!(OffsetFetchResponseTopics { name: name.as_str().into(), partitions }),
-                    BY_ID.. => message!(OffsetFetchResponseTopics { topic_id: uuid(id), partitions }),
+                    ..TOPIC_ID_MIN_VERSION => {
+                        message!(OffsetFetchResponseTopics { name: name.as_str().into(), partitions })
+                    }
+                    TOPIC_ID_MIN_VERSION.. => {
+                        message!(OffsetFetchResponseTopics { topic_id: topic_uuid(id), partitions })
+                    }
                 })
             };
             by_topic.into_iter().filter_map(topic).collect()
         }
     };
-    message!(OffsetFetchResponseGroup { group_id: asked.group_id, topics, error_code: code.into() })
+    message!(OffsetFetchResponseGroup { group_id: request.group_id, topics, error_code: code.into() })
 }
 
 #[cfg(test)]
@@ -150,12 +167,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offset_is_not_denied_because_its_topic_has_no_name_here_yet() {
+    fn offset_of_topic_missing_from_local_metadata_returns_retriable_error() {
         let at = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
-        let committed = vec![CommittedOffset { at, offset: 7, leader_epoch: 1, metadata: String::new() }];
-        let told = |asks_unknown, has_name| told(committed.clone(), asks_unknown, |_| has_name);
-        assert_eq!(told(true, false), Err(ErrorCode::CoordinatorLoadInProgress));
-        assert_eq!(told(true, true), Ok(committed.clone()), "the requested topic does not exist");
-        assert_eq!(told(false, false), Ok(committed.clone()));
+        let committed = vec![CommittedOffset { partition: at, offset: 7, leader_epoch: 1, metadata: String::new() }];
+        let check = |requests_unknown_topic, has_name| {
+            check_topic_names_known(committed.clone(), requests_unknown_topic, |_| has_name)
+        };
+        assert_eq!(check(true, false), Err(ErrorCode::CoordinatorLoadInProgress));
+        assert_eq!(check(true, true), Ok(committed.clone()), "the requested topic does not exist");
+        assert_eq!(check(false, false), Ok(committed.clone()));
     }
 }

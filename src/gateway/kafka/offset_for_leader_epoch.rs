@@ -1,10 +1,10 @@
 //! OffsetForLeaderEpoch: the end offset of an epoch, by which clients detect a diverged log (KIP-320).
 
 use super::{
-    answer::Serve,
-    client::{Client, epoch_of, offset_of},
-    error::{About, ErrorCode},
+    client::{Client, to_kafka_epoch, to_kafka_offset},
+    error::{ErrorCode, ErrorScope},
     fetch::check_epoch,
+    handler::SimpleHandler,
     wire::{
         OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, message,
         offset_for_leader_epoch_request::OffsetForLeaderPartition,
@@ -16,19 +16,19 @@ use crate::{
     types::{Position, TopicPartition},
 };
 
-impl Serve for OffsetForLeaderEpochRequest {
-    async fn serve(self, client: &Client, _: i16) -> OffsetForLeaderEpochResponse {
+impl SimpleHandler for OffsetForLeaderEpochRequest {
+    async fn handle(self, client: &Client, _: i16) -> OffsetForLeaderEpochResponse {
         let mut topics = Vec::new();
         for topic in self.topics {
             let mut partitions = Vec::new();
-            for asked in &topic.partitions {
-                let (code, leader_epoch, end_offset) = match end(client, &topic.topic, asked).await {
+            for requested in &topic.partitions {
+                let (code, leader_epoch, end_offset) = match look_up_end_offset(client, &topic.topic, requested).await {
                     Ok((epoch, end)) => (ErrorCode::None, epoch, end),
                     Err(code) => (code, -1, -1),
                 };
                 partitions.push(message!(EpochEndOffset {
                     error_code: code.into(),
-                    partition: asked.partition,
+                    partition: requested.partition,
                     leader_epoch,
                     end_offset,
                 }));
@@ -39,33 +39,37 @@ impl Serve for OffsetForLeaderEpochRequest {
     }
 }
 
-async fn end(client: &Client, topic: &str, asked: &OffsetForLeaderPartition) -> Result<(i32, i64), ErrorCode> {
-    let at = client.partition(topic, asked.partition)?;
-    let said = |refused| ErrorCode::of(&refused, About::Partition);
-    check_epoch(asked.current_leader_epoch, client.broker.led(at).map_err(said)?.epoch)?;
-    Ok(end_of_epoch(client, at, asked.leader_epoch).await.map_err(said)?.unwrap_or((-1, -1)))
+async fn look_up_end_offset(
+    client: &Client,
+    topic: &str,
+    requested: &OffsetForLeaderPartition,
+) -> Result<(i32, i64), ErrorCode> {
+    let partition = client.resolve_partition(topic, requested.partition)?;
+    let to_code = |error| ErrorCode::from_broker(&error, ErrorScope::Partition);
+    check_epoch(requested.current_leader_epoch, client.broker.leader_watermarks(partition).map_err(to_code)?.epoch)?;
+    Ok(end_of_epoch(client, partition, requested.leader_epoch).await.map_err(to_code)?.unwrap_or((-1, -1)))
 }
 
 /// Finds the newest leader epoch at or below `requested_epoch`, and the offset at which that epoch ended. Returns
 /// `None` if `requested_epoch` is negative or has not started.
 pub(super) async fn end_of_epoch(
     client: &Client,
-    at: TopicPartition,
-    asked: i32,
+    partition: TopicPartition,
+    requested_epoch: i32,
 ) -> Result<Option<(i32, i64)>, Refused> {
-    let marks = client.broker.led(at)?;
-    let Ok(epoch) = u64::try_from(asked) else { return Ok(None) };
+    let watermarks = client.broker.leader_watermarks(partition)?;
+    let Ok(epoch) = u64::try_from(requested_epoch) else { return Ok(None) };
 
-    if epoch > marks.epoch {
+    if epoch > watermarks.epoch {
         // This node may have been deposed without learning of the newer epoch: confirm its leadership with a quorum
         // first.
-        let query = OffsetQuery { topic: at.topic, partition: at.partition, at: Position::Latest };
+        let query = OffsetQuery { topic: partition.topic, partition: partition.partition, position: Position::Latest };
         let listed = client.broker.list_offsets(ListOffsets { partitions: vec![query] }).await;
-        return listed.partitions.into_iter().find_map(|found| found.refused).map_or(Ok(None), Err);
+        return listed.partitions.into_iter().find_map(|found| found.error).map_or(Ok(None), Err);
     }
 
-    let found = if epoch < marks.epoch { client.broker.end_of_epoch(at, epoch).await? } else { None };
+    let found = if epoch < watermarks.epoch { client.broker.end_of_epoch(partition, epoch).await? } else { None };
     // The current epoch ends with the log, whether it wrote or not; so does any epoch of a log that retention emptied.
-    let (epoch, end) = found.unwrap_or((epoch, marks.high_watermark));
-    Ok(Some((epoch_of(epoch), offset_of(end))))
+    let (epoch, end) = found.unwrap_or((epoch, watermarks.high_watermark));
+    Ok(Some((to_kafka_epoch(epoch), to_kafka_offset(end))))
 }

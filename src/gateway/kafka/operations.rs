@@ -1,7 +1,7 @@
 //! Authorized operations (KIP-430): what the connection's listener allows, as a bit for each of Kafka's ACL operations.
 
 use super::client::Client;
-use crate::auth::Right;
+use crate::auth::Permission;
 
 const READ: i32 = 1 << 3;
 const WRITE: i32 = 1 << 4;
@@ -14,7 +14,7 @@ const DESCRIBE_CONFIGS: i32 = 1 << 10;
 const ALTER_CONFIGS: i32 = 1 << 11;
 const IDEMPOTENT_WRITE: i32 = 1 << 12;
 /// Operations that are allowed only on a listener whose config sets `manage`.
-const MANAGING: i32 = CREATE | DELETE | ALTER | CLUSTER_ACTION | ALTER_CONFIGS;
+const ADMIN_OPERATIONS: i32 = CREATE | DELETE | ALTER | CLUSTER_ACTION | ALTER_CONFIGS;
 
 /// Operations that apply to each kind of resource: topic, group and cluster.
 pub(super) const TOPIC: i32 = READ | WRITE | CREATE | DELETE | ALTER | DESCRIBE | DESCRIBE_CONFIGS | ALTER_CONFIGS;
@@ -22,11 +22,11 @@ pub(super) const GROUP: i32 = READ | DELETE | DESCRIBE;
 pub(super) const CLUSTER: i32 =
     CREATE | ALTER | DESCRIBE | CLUSTER_ACTION | DESCRIBE_CONFIGS | ALTER_CONFIGS | IDEMPOTENT_WRITE;
 
-/// Returns those of `operations` that the client may use; `i32::MIN` if the request did not ask for them.
-pub(super) fn allowed(client: &Client, operations: i32, is_asked: bool) -> i32 {
-    match (is_asked, client.broker.caller().has(Right::Manage)) {
+/// Returns those of `operations` that the client may use; `read_i32::MIN` if the request did not ask for them.
+pub(super) fn authorized(client: &Client, operations: i32, is_requested: bool) -> i32 {
+    match (is_requested, client.broker.caller().has_permission(Permission::Manage)) {
         (false, _) => i32::MIN,
         (true, true) => operations,
-        (true, false) => operations & !MANAGING,
+        (true, false) => operations & !ADMIN_OPERATIONS,
     }
 }

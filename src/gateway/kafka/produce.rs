@@ -1,10 +1,10 @@
 //! Produce: one batch for each partition. Nothing is appended unless the entire request decodes.
 
 use super::{
-    answer::{Api, Call, Ended, PendingReply, failed, reply},
-    client::{Client, offset_of},
+    client::{Client, to_kafka_offset},
     configs::TIMESTAMP_BEFORE_MAX_MS,
-    error::{About, ErrorCode, Refusal},
+    error::{ApiError, ErrorCode, ErrorScope},
+    handler::{CloseReason, PendingResponse, RawRequest, RequestHandler, close_with, encode_response},
     records,
     wire::{
         ProduceRequest, ProduceResponse, StrBytes, Uuid, message,
@@ -26,49 +26,49 @@ pub(super) mod decode;
 pub(super) mod sequences;
 
 /// The first version that names topics by their ids.
-const BY_ID: i16 = 13;
+const TOPIC_ID_MIN_VERSION: i16 = 13;
 /// Kafka's value for an unknown offset or timestamp.
 const UNKNOWN: i64 = -1;
 
 /// A batch that was handed to its partition and awaits its acknowledgement.
-struct Pending {
+struct PendingBatch {
     partition: TopicPartition,
     producer: Option<Producer>,
     log_append_time: Option<i64>,
     produced: BoxFuture<'static, Result<api::Produced, Refused>>,
 }
 
-struct Topic {
+struct PendingTopic {
     name: StrBytes,
     id: Uuid,
-    parts: Vec<(i32, Result<Pending, Refusal>)>,
+    partitions: Vec<(i32, Result<PendingBatch, ApiError>)>,
 }
 
-impl Api for ProduceRequest {
+impl RequestHandler for ProduceRequest {
     /// Hands the batches to their partitions before returning, so that pipelined requests keep their order.
-    async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
-        let Call { version, correlation, frame, mut permit, .. } = call;
-        let mut request = match decode::request(frame, version) {
+    async fn start(client: &Rc<Client>, raw: RawRequest) -> PendingResponse {
+        let RawRequest { version, correlation_id, frame, mut permit, .. } = raw;
+        let mut request = match decode::decode_request(frame, version) {
             Ok(request) => request,
-            Err(error) => return failed(format!("failed to decode Produce v{version}: {error}")),
+            Err(error) => return close_with(format!("failed to decode Produce v{version}: {error}")),
         };
 
         let mut topics = Vec::new();
-        for asked in std::mem::take(&mut request.topic_data) {
-            topics.push(topic(client, version, &request, asked, &mut permit).await);
+        for topic_data in std::mem::take(&mut request.topic_data) {
+            topics.push(produce_topic(client, version, &request, topic_data, &mut permit).await);
         }
 
         let client = client.clone();
         let acks = request.acks;
         async move {
             let mut responses = Vec::new();
-            let mut failed = false;
-            for Topic { name, id, parts } in topics {
+            let mut has_errors = false;
+            for PendingTopic { name, id, partitions } in topics {
                 let mut partition_responses = Vec::new();
-                for (index, part) in parts {
-                    let answer = answer(&client, version, index, part).await;
-                    failed |= answer.error_code != 0;
-                    partition_responses.push(answer);
+                for (index, pending) in partitions {
+                    let response = partition_response(&client, version, index, pending).await;
+                    has_errors |= response.error_code != 0;
+                    partition_responses.push(response);
                 }
                 responses.push(message!(TopicProduceResponse { name, topic_id: id, partition_responses }));
             }
@@ -77,66 +77,68 @@ impl Api for ProduceRequest {
             drop(permit);
             match acks {
                 // With acks=0 there is no response, so closing the connection is the only way to report an error.
-                0 if failed => Err(Ended("Produce with acks=0 failed".into())),
+                0 if has_errors => Err(CloseReason("Produce with acks=0 failed".into())),
                 0 => Ok(None),
-                _ => reply::<Self>(correlation, version, &message!(ProduceResponse { responses })),
+                _ => encode_response::<Self>(correlation_id, version, &message!(ProduceResponse { responses })),
             }
         }
         .boxed_local()
     }
 }
 
-async fn topic(
+async fn produce_topic(
     client: &Client,
     version: i16,
     request: &ProduceRequest,
-    asked: TopicProduceData,
+    topic_data: TopicProduceData,
     permit: &mut BytePermit,
-) -> Topic {
-    let id = TopicId(asked.topic_id.to_bytes());
+) -> PendingTopic {
+    let id = TopicId(topic_data.topic_id.to_bytes());
     let found = match version {
-        ..BY_ID => client.broker.topic_named(&asked.name).ok_or(ErrorCode::UnknownTopicOrPartition),
-        BY_ID.. => client.broker.name_of(id).map(|_| id).ok_or(ErrorCode::UnknownTopicId),
+        ..TOPIC_ID_MIN_VERSION => client.broker.topic_id(&topic_data.name).ok_or(ErrorCode::UnknownTopicOrPartition),
+        TOPIC_ID_MIN_VERSION.. => client.broker.topic_name(id).map(|_| id).ok_or(ErrorCode::UnknownTopicId),
     };
 
     let found = match (&request.transactional_id, request.acks) {
         (Some(_), _) => {
-            Err(Refusal(ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not supported".into()))
+            Err(ApiError(ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not supported".into()))
         }
-        (None, -1..=1) => found.map_err(|code| Refusal(code, "topic does not exist".into())),
+        (None, -1..=1) => found.map_err(|code| ApiError(code, "topic does not exist".into())),
         (None, acks) => {
-            Err(Refusal(ErrorCode::InvalidRequiredAcks, format!("invalid acks {acks}: expected 0, 1 or -1")))
+            Err(ApiError(ErrorCode::InvalidRequiredAcks, format!("invalid acks {acks}: expected 0, 1 or -1")))
         }
     };
 
-    let mut parts = Vec::new();
-    for part in asked.partition_data {
-        let is_compressed = part.records.as_deref().is_some_and(records::is_compressed);
-        parts
-            .push((part.index, found.clone().and_then(|topic| produce(client, version, request, topic, part, permit))));
+    let mut partitions = Vec::new();
+    for data in topic_data.partition_data {
+        let is_compressed = data.records.as_deref().is_some_and(records::is_compressed);
+        partitions.push((
+            data.index,
+            found.clone().and_then(|topic| produce_partition(client, version, request, topic, data, permit)),
+        ));
         if is_compressed {
             // A small request can decompress to gigabytes, and replicas run on this thread too.
             tokio::task::yield_now().await;
         }
     }
-    Topic { name: asked.name, id: asked.topic_id, parts }
+    PendingTopic { name: topic_data.name, id: topic_data.topic_id, partitions }
 }
 
-fn produce(
+fn produce_partition(
     client: &Client,
     version: i16,
     request: &ProduceRequest,
     topic: TopicId,
-    part: PartitionProduceData,
+    data: PartitionProduceData,
     permit: &mut BytePermit,
-) -> Result<Pending, Refusal> {
-    let unknown = |_| Refusal(ErrorCode::UnknownTopicOrPartition, "partition does not exist".into());
-    let partition = u32::try_from(part.index).map_err(unknown)?;
-    let batch = records::checked(part.records, version)?;
+) -> Result<PendingBatch, ApiError> {
+    let unknown = |_| ApiError(ErrorCode::UnknownTopicOrPartition, "partition does not exist".into());
+    let partition = u32::try_from(data.index).map_err(unknown)?;
+    let batch = records::validate_batch(data.records, version)?;
 
     let log_append_time = client.broker.log_append_time(topic);
     if log_append_time.is_none() {
-        check_timestamps(client, topic, &batch).map_err(|said| Refusal(ErrorCode::InvalidTimestamp, said))?;
+        check_timestamps(client, topic, &batch).map_err(|message| ApiError(ErrorCode::InvalidTimestamp, message))?;
     }
 
     // A response to acks=1 has an offset, which is final only when a majority has the records.
@@ -146,18 +148,18 @@ fn produce(
 
     let partition = TopicPartition { topic, partition };
     let producer = batch.producer();
-    let resumes = |producer| client.sequences.borrow_mut().arrived(partition, producer, clock::now());
+    let resumes = |producer| client.sequences.borrow_mut().record_arrival(partition, producer, clock::now());
     let produced = match producer.is_some_and(resumes) {
-        true => client.broker.resume(&produce, batch, permit, log_append_time),
+        true => client.broker.resume_producer(&produce, batch, permit, log_append_time),
         false => client.broker.produce_at(&produce, vec![batch], permit, log_append_time),
     };
-    Ok(Pending { partition, producer, log_append_time, produced })
+    Ok(PendingBatch { partition, producer, log_append_time, produced })
 }
 
 /// Checks a producer's timestamps against the topic's bounds (KIP-937).
 fn check_timestamps(client: &Client, topic: TopicId, batch: &Batch) -> Result<(), String> {
-    client.broker.check_timestamp(topic, batch.header().max_timestamp).map_err(|refused| refused.message)?;
-    let age_max = client.broker.setting(topic, TIMESTAMP_BEFORE_MAX_MS).and_then(|ms| ms.parse().ok());
+    client.broker.check_timestamp(topic, batch.header().max_timestamp).map_err(|error| error.message)?;
+    let age_max = client.broker.topic_setting(topic, TIMESTAMP_BEFORE_MAX_MS).and_then(|ms| ms.parse().ok());
     let Some(oldest) = age_max.and_then(|ms| client.env.now_ms().checked_sub(ms)) else { return Ok(()) };
     match batch
         .records()
@@ -171,17 +173,23 @@ fn check_timestamps(client: &Client, topic: TopicId, batch: &Batch) -> Result<()
     }
 }
 
-async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending, Refusal>) -> PartitionProduceResponse {
-    let (wrong, log_start) = match part {
-        Err(wrong) => (wrong, None),
-        Ok(Pending { partition, producer, log_append_time, produced }) => {
+async fn partition_response(
+    client: &Client,
+    version: i16,
+    index: i32,
+    pending: Result<PendingBatch, ApiError>,
+) -> PartitionProduceResponse {
+    let (error, log_start) = match pending {
+        Err(error) => (error, None),
+        Ok(PendingBatch { partition, producer, log_append_time, produced }) => {
             let produced = produced.await;
             // A producer that the partition has forgotten compares the log start with the offset of its last batch.
-            let log_start = client.broker.led(partition).ok().map(|marks| offset_of(marks.log_start));
+            let log_start =
+                client.broker.leader_watermarks(partition).ok().map(|watermarks| to_kafka_offset(watermarks.log_start));
             match produced {
                 Ok(produced) => {
                     if let Some(producer) = producer {
-                        client.sequences.borrow_mut().acknowledged(partition, producer);
+                        client.sequences.borrow_mut().record_ack(partition, producer);
                     }
                     let time = match log_append_time.and(produced.base_offset) {
                         // A retry gets the time of the first attempt.
@@ -190,39 +198,46 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
                     };
                     return message!(PartitionProduceResponse {
                         index,
-                        base_offset: produced.base_offset.map_or(UNKNOWN, offset_of),
+                        base_offset: produced.base_offset.map_or(UNKNOWN, to_kafka_offset),
                         log_append_time_ms: time.unwrap_or(UNKNOWN),
                         log_start_offset: log_start.unwrap_or(UNKNOWN),
                     });
                 }
-                Err(refused) => (refusal(client, partition, producer, refused).await, log_start),
+                Err(refused) => (to_api_error(client, partition, producer, refused).await, log_start),
             }
         }
     };
 
-    let Refusal(code, said) = wrong;
+    let ApiError(code, message) = error;
     message!(PartitionProduceResponse {
         index,
         error_code: code.into(),
         base_offset: UNKNOWN,
         log_append_time_ms: UNKNOWN,
         log_start_offset: log_start.unwrap_or(UNKNOWN),
-        error_message: (version >= 8).then(|| said.into()),
+        error_message: (version >= 8).then(|| message.into()),
     })
 }
 
 /// Translates a partition's error to Kafka's error code. For a producer that the partition does not know, see
 /// [`sequences`].
-async fn refusal(client: &Client, at: TopicPartition, producer: Option<Producer>, refused: Refused) -> Refusal {
+async fn to_api_error(
+    client: &Client,
+    partition: TopicPartition,
+    producer: Option<Producer>,
+    error: Refused,
+) -> ApiError {
     if let Some(producer) = producer
-        && refused.code == Code::UnknownProducer
+        && error.code == Code::UnknownProducer
         && client.broker.enable_kafka_commands().await.is_ok()
     {
-        return match client.sequences.borrow_mut().unknown(at, producer) {
-            true => Refusal(ErrorCode::OutOfOrderSequenceNumber, "an earlier batch of this producer is missing".into()),
+        return match client.sequences.borrow_mut().record_unknown_producer(partition, producer) {
+            true => {
+                ApiError(ErrorCode::OutOfOrderSequenceNumber, "an earlier batch of this producer is missing".into())
+            }
             // All clients retry on this code, and assume that nothing was appended.
-            false => Refusal(ErrorCode::NotEnoughReplicas, "producer id is unknown to the partition; retry".into()),
+            false => ApiError(ErrorCode::NotEnoughReplicas, "producer id is unknown to the partition; retry".into()),
         };
     }
-    Refusal(ErrorCode::of(&refused, About::Partition), refused.message)
+    ApiError(ErrorCode::from_broker(&error, ErrorScope::Partition), error.message)
 }

@@ -1,38 +1,44 @@
 //! SyncGroup: returns to each member the assignment that the group leader computed for it.
 
 use super::{
-    answer::Serve,
-    client::{Client, group_code, who},
+    client::{Client, group_error_code, member_identity},
     error::ErrorCode,
+    handler::SimpleHandler,
     wire::{StrBytes, SyncGroupRequest, SyncGroupResponse, message},
 };
-use crate::broker::classic::Sync;
+use crate::broker::classic::SyncRequest;
 
-impl Serve for SyncGroupRequest {
-    const WAITS: bool = true;
+impl SimpleHandler for SyncGroupRequest {
+    const WAITS_FOR_OTHER_CLIENTS: bool = true;
 
-    async fn serve(self, client: &Client, version: i16) -> SyncGroupResponse {
-        let refused = |code: ErrorCode| message!(SyncGroupResponse { error_code: code.into() });
-        let who = match who(client, &self.group_id, &self.member_id, self.group_instance_id, self.generation_id) {
-            Ok(who) => who,
-            Err(code) => return refused(code),
+    async fn handle(self, client: &Client, version: i16) -> SyncGroupResponse {
+        let error_response = |code: ErrorCode| message!(SyncGroupResponse { error_code: code.into() });
+        let identity = match member_identity(
+            client,
+            &self.group_id,
+            &self.member_id,
+            self.group_instance_id,
+            self.generation_id,
+        ) {
+            Ok(identity) => identity,
+            Err(code) => return error_response(code),
         };
 
-        let assignments = self.assignments.into_iter().map(|one| (one.member_id.into_string(), one.assignment));
-        let sync = Sync {
-            who,
-            kind: self.protocol_type.map(StrBytes::into_string),
+        let assignments = self.assignments.into_iter().map(|entry| (entry.member_id.into_string(), entry.assignment));
+        let sync = SyncRequest {
+            identity,
+            protocol_type: self.protocol_type.map(StrBytes::into_string),
             protocol: self.protocol_name.map(StrBytes::into_string),
             assignments: assignments.collect(),
         };
 
         match client.broker.groups().sync_classic(sync).await {
             Ok(Ok(synced)) => message!(SyncGroupResponse {
-                protocol_type: (version >= 5).then(|| synced.kind.into()),
+                protocol_type: (version >= 5).then(|| synced.protocol_type.into()),
                 protocol_name: (version >= 5).then(|| synced.protocol.into()),
                 assignment: synced.assignment,
             }),
-            other => refused(group_code(other)),
+            other => error_response(group_error_code(other)),
         }
     }
 }

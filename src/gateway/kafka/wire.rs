@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 pub(in crate::gateway) use kafka_wire_core::{KafkaDecode, KafkaEncode};
 
 /// Maximum entries in one list of a request. The smallest entry takes 2 bytes in a frame and 100 in memory.
-const ENTRIES_MAX: usize = 50_000;
+const ARRAY_ELEMENTS_MAX: usize = 50_000;
 
 /// Builds a codec message, whose types allow no struct literals: `Type { field, other: value }`.
 macro_rules! message {
@@ -26,7 +26,7 @@ pub(in crate::gateway) use message;
 /// Creates a decoder for a request's frame, with limits on list lengths and tagged fields.
 pub(super) fn decoder(frame: Bytes) -> Result<Decoder, DecodeError> {
     let mut limits = DecodeLimits::default();
-    limits.max_array_elements = ENTRIES_MAX;
+    limits.max_array_elements = ARRAY_ELEMENTS_MAX;
     limits.max_tagged_fields = 64;
     Decoder::new(frame, limits)
 }
@@ -35,12 +35,12 @@ pub(super) fn decoder(frame: Bytes) -> Result<Decoder, DecodeError> {
 pub(super) fn decode<R: KafkaRequest>(frame: Bytes, version: i16) -> Result<R, DecodeError> {
     let version = ApiVersion::new(version);
     let mut decoder = decoder(frame)?;
-    pass_header(&mut decoder, R::is_flexible(version))?;
+    skip_header(&mut decoder, R::is_flexible(version))?;
     R::decode(&mut decoder, version)
 }
 
 /// Skips a request's header.
-pub(super) fn pass_header(decoder: &mut Decoder, flexible: bool) -> Result<(), DecodeError> {
+pub(super) fn skip_header(decoder: &mut Decoder, flexible: bool) -> Result<(), DecodeError> {
     let version = ApiVersion::new(request_header_version(flexible));
     RequestHeader::decode(decoder, version).map(drop)
 }
@@ -53,21 +53,21 @@ pub(super) fn client_id(frame: Bytes) -> Result<Option<StrBytes>, DecodeError> {
 
 /// Encodes a response with its length prefix and header.
 pub(super) fn encode<R: RequestResponsePair>(
-    correlation: i32,
+    correlation_id: i32,
     version: i16,
-    answer: &R::Response,
+    response: &R::Response,
 ) -> Result<Bytes, String> {
     let version = ApiVersion::new(version);
-    let header = response_header_version(R::API_KEY, version, R::is_flexible(version));
+    let header_version = response_header_version(R::API_KEY, version, R::is_flexible(version));
     let mut out = BytesMut::with_capacity(256);
     out.put_i32(0);
-    out.put_i32(correlation);
-    if header > 0 {
+    out.put_i32(correlation_id);
+    if header_version > 0 {
         // No tagged fields.
         out.put_u8(0);
     }
 
-    answer
+    response
         .encode(&mut Encoder::new(&mut out), version)
         .map_err(|error| format!("failed to encode response: {error}"))?;
     let len = i32::try_from(out.len() - 4).map_err(|_| "response is too large".to_owned())?;
@@ -76,6 +76,6 @@ pub(super) fn encode<R: RequestResponsePair>(
 }
 
 /// Converts a topic's id to the UUID that Kafka clients see.
-pub(super) fn uuid(topic: TopicId) -> Uuid {
+pub(super) fn topic_uuid(topic: TopicId) -> Uuid {
     Uuid::from_bytes(topic.0)
 }

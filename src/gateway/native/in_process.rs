@@ -10,10 +10,10 @@ use std::sync::Arc;
 impl Gateway {
     /// Opens an in-process connection to this node.
     pub fn connect(&self) -> MemoryConnection {
-        let (here, there) = memory_connection();
+        let (server, client) = memory_connection();
         let gateway = self.clone();
-        let seat = self.0.clients.admit(None).expect("in-process clients are exempt from the connection limit");
-        self.start(move || gateway.serve(Arc::new(here), seat, Caller::in_process()));
-        there
+        let slot = self.0.clients.admit(None).expect("in-process clients are exempt from the connection limit");
+        self.spawn_on_arbiter(move || gateway.serve_native(Arc::new(server), slot, Caller::in_process()));
+        client
     }
 }

@@ -1,49 +1,57 @@
 //! Listener for the native protocol over QUIC.
 
 use crate::{
-    auth::{Admission, Caller, admission},
+    auth::{AdmissionPolicy, Caller, admission_policy},
     config::Listener,
-    gateway::{Certificates, Gateway, ListenError, clients::Seat},
+    gateway::{Certificates, Gateway, ListenError, clients::ConnectionSlot},
     limits,
     runtime::{Env, Phase, run_critical},
     tls::{self, Identity},
-    wire::quic::{self, QuicConnection, Way, server_config},
+    wire::quic::{self, NetworkPath, QuicConnection, server_config},
 };
 use arc_swap::ArcSwap;
-use highwater_raft::env::AnyId;
+use highwater_raft::env::RandomConnectionIdGenerator;
 use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig, VarInt};
 use rustls::pki_types::CertificateDer;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 /// Timeout for a connection's QUIC handshake.
-const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A QUIC listener for the native protocol.
-pub struct Native {
+pub struct NativeListener {
     endpoint: Endpoint,
 }
 
 impl Gateway {
     /// Accepts native clients until the node starts to shut down. Must be called within a tokio runtime, which drives
     /// the socket.
-    pub fn listen(&self, listener: &Listener, certificates: &Certificates) -> Result<Native, ListenError> {
-        let auth = match admission(listener)? {
-            Admission::Anybody => "none",
-            Admission::Certificate => "client certificate",
+    pub fn listen_native(
+        &self,
+        listener: &Listener,
+        certificates: &Certificates,
+    ) -> Result<NativeListener, ListenError> {
+        let auth = match admission_policy(listener)? {
+            AdmissionPolicy::Anonymous => "none",
+            AdmissionPolicy::ClientCertificate => "client certificate",
         };
-        let refused = |error: &dyn std::fmt::Display| ListenError::Bind { bind: listener.bind, why: error.to_string() };
+        let bind_error =
+            |error: &dyn std::fmt::Display| ListenError::Bind { bind: listener.bind, reason: error.to_string() };
 
         let identity = &certificates.identity()?;
-        let configs = |tls: rustls::ServerConfig| {
+        let quic_configs = |tls: rustls::ServerConfig| {
             let config = |way| server_config(tls.clone(), way).map(Arc::new);
-            Ok::<_, quinn::crypto::rustls::NoInitialCipherSuite>((config(Way::Loopback)?, config(Way::Network)?))
+            Ok::<_, quinn::crypto::rustls::NoInitialCipherSuite>((
+                config(NetworkPath::Loopback)?,
+                config(NetworkPath::Remote)?,
+            ))
         };
-        let tls = certificates.answer(identity, listener)?;
-        let (loopback, network) = configs(tls).map_err(|error| refused(&error))?;
+        let tls = certificates.server_config(identity, listener)?;
+        let (loopback, network) = quic_configs(tls).map_err(|error| bind_error(&error))?;
 
         let env = &self.0.env;
-        let (socket, granted) = env.bind_udp(listener.bind, quic::bind).map_err(|error| refused(&error))?;
+        let (socket, granted) = env.bind_udp(listener.bind, quic::bind).map_err(|error| bind_error(&error))?;
         if granted < quic::SOCKET_BUFFER_BYTES {
             tracing::warn!(
                 bytes = granted,
@@ -54,40 +62,42 @@ impl Gateway {
         }
 
         let endpoint = env.endpoint(endpoint_config(identity, env), Some((*network).clone()), socket);
-        let endpoint = endpoint.map_err(|error| refused(&error))?;
-        self.note_end(listener, identity);
+        let endpoint = endpoint.map_err(|error| bind_error(&error))?;
+        self.record_certificate_expiry(listener, identity);
 
         let loopback = Arc::new(ArcSwap::new(loopback));
-        let renewed = loopback.clone();
+        let current_loopback = loopback.clone();
         let listening = endpoint.clone();
-        let take = move |tls| {
-            if let Ok((loopback, network)) = configs(tls) {
-                renewed.store(loopback);
+        let install = move |tls| {
+            if let Ok((loopback, network)) = quic_configs(tls) {
+                current_loopback.store(loopback);
                 listening.set_server_config(Some((*network).clone()));
             }
         };
-        let renewal = self.clone().renew(certificates.clone(), listener.clone(), take);
-        env.spawn(run_critical(env.clone(), "the certificate reload task", renewal));
+        let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), install);
+        env.spawn(run_critical(env.clone(), "the certificate reload task", reload));
 
         tracing::info!(listener = %listener.bind, auth, manage = listener.manage, "listening for clients");
         let gateway = self.clone();
         let listening = endpoint.clone();
-        let caller = Caller::at(listener.bind, listener.manage);
+        let caller = Caller::for_listener(listener.bind, listener.manage);
         let env = env.clone();
-        self.start(move || run_critical(env, "the native listener", gateway.accept(listening, loopback, caller)));
-        Ok(Native { endpoint })
+        self.spawn_on_arbiter(move || {
+            run_critical(env, "the native listener", gateway.accept_native(listening, loopback, caller))
+        });
+        Ok(NativeListener { endpoint })
     }
 
-    async fn accept(self, endpoint: Endpoint, loopback: Arc<ArcSwap<ServerConfig>>, caller: Caller) {
-        let mut draining = std::pin::pin!(self.0.phases.reached(Phase::Draining));
+    async fn accept_native(self, endpoint: Endpoint, loopback: Arc<ArcSwap<ServerConfig>>, caller: Caller) {
+        let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
         loop {
             tokio::select! {
                 biased;
                 () = &mut draining => return endpoint.set_server_config(None),
                 incoming = endpoint.accept() => match incoming {
                     Some(incoming) => {
-                        let from_here = Way::to(incoming.remote_address()) == Way::Loopback;
-                        self.admit(incoming, from_here.then(|| loopback.load_full()), caller.clone());
+                        let is_loopback = NetworkPath::for_address(incoming.remote_address()) == NetworkPath::Loopback;
+                        self.admit(incoming, is_loopback.then(|| loopback.load_full()), caller.clone());
                     }
                     // The node would keep leading partitions that no client can reach.
                     None => return self.0.env.fail("the native listener stopped: socket failed".into()),
@@ -100,39 +110,45 @@ impl Gateway {
     /// connection.
     fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, caller: Caller) {
         let clients = &self.0.clients;
-        if clients.are_many() && !incoming.remote_address_validated() {
+        if clients.is_half_full() && !incoming.remote_address_validated() {
             // An error means that it was validated meanwhile.
             let _ = incoming.retry();
             return;
         }
 
         let address = incoming.remote_address();
-        let seat = match clients.admit(Some(address.ip())) {
-            Ok(seat) => seat,
-            Err(why) => {
-                clients.refused("too_many", &address.to_string(), why);
+        let slot = match clients.admit(Some(address.ip())) {
+            Ok(slot) => slot,
+            Err(reason) => {
+                clients.record_rejection("too_many", &address.to_string(), reason);
                 return incoming.refuse();
             }
         };
 
         let gateway = self.clone();
         // Accepted on the connection's arbiter, so that its packets are built on that thread too.
-        self.start(move || gateway.greet(incoming, config, seat, caller));
+        self.spawn_on_arbiter(move || gateway.handshake_native(incoming, config, slot, caller));
     }
 
-    async fn greet(self, incoming: Incoming, config: Option<Arc<ServerConfig>>, seat: Seat, caller: Caller) {
+    async fn handshake_native(
+        self,
+        incoming: Incoming,
+        config: Option<Arc<ServerConfig>>,
+        slot: ConnectionSlot,
+        caller: Caller,
+    ) {
         let address = incoming.remote_address().to_string();
         match handshake(incoming, config).await {
             Ok(connection) => {
                 let window = window_bytes(self.connections());
                 connection.set_send_window(window.into());
                 connection.set_receive_window(VarInt::from_u32(window));
-                let certificate = certificate_of(&connection);
+                let certificate = client_certificate_name(&connection);
                 let caller = Caller { address, certificate, ..caller };
-                self.serve(Arc::new(QuicConnection::new(connection)), seat, caller).await;
+                self.serve_native(Arc::new(QuicConnection::new(connection)), slot, caller).await;
             }
-            Err(NoHandshake::Refused(reason)) => self.0.clients.refused("handshake", &address, &reason),
-            Err(NoHandshake::GivenUp(reason)) => tracing::debug!(address, reason, "QUIC handshake abandoned"),
+            Err(HandshakeError::Rejected(reason)) => self.0.clients.record_rejection("handshake", &address, &reason),
+            Err(HandshakeError::Abandoned(reason)) => tracing::debug!(address, reason, "QUIC handshake abandoned"),
         }
     }
 }
@@ -145,9 +161,9 @@ fn window_bytes(connections: u32) -> u32 {
 }
 
 /// Returns the name in the certificate that the client presented, if it presented one.
-fn certificate_of(connection: &quinn::Connection) -> Option<String> {
-    let shown = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
-    tls::name_in(shown.first()?)
+fn client_certificate_name(connection: &quinn::Connection) -> Option<String> {
+    let presented = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
+    tls::name_in(presented.first()?)
 }
 
 /// Builds an endpoint config that resets connections from before a restart at once, sparing their clients a timeout:
@@ -155,42 +171,44 @@ fn certificate_of(connection: &quinn::Connection) -> Option<String> {
 fn endpoint_config(identity: &Identity, env: &Env) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(identity.derived_key("stateless reset")));
     let env = env.clone();
-    config.cid_generator(move || Box::new(AnyId(env.clone())));
-    quic::take_large_packets(&mut config);
+    config.cid_generator(move || Box::new(RandomConnectionIdGenerator(env.clone())));
+    quic::allow_large_packets(&mut config);
     config
 }
 
 /// The reason why a QUIC handshake did not complete.
-enum NoHandshake {
+enum HandshakeError {
     /// The handshake was rejected by either side.
-    Refused(String),
+    Rejected(String),
     /// The client disconnected or timed out.
-    GivenUp(String),
+    Abandoned(String),
 }
 
-async fn handshake(incoming: Incoming, config: Option<Arc<ServerConfig>>) -> Result<quinn::Connection, NoHandshake> {
+async fn handshake(incoming: Incoming, config: Option<Arc<ServerConfig>>) -> Result<quinn::Connection, HandshakeError> {
     use quinn::ConnectionError as E;
-    let failed = |error: E| match &error {
+    let classify = |error: E| match &error {
         // A client dials several addresses in parallel, and closes all but the first to respond.
         E::ConnectionClosed(close) if close.error_code == quinn::TransportErrorCode::APPLICATION_ERROR => {
-            NoHandshake::GivenUp(error.to_string())
+            HandshakeError::Abandoned(error.to_string())
         }
-        E::TransportError(_) | E::ConnectionClosed(_) | E::VersionMismatch => NoHandshake::Refused(error.to_string()),
-        _ => NoHandshake::GivenUp(error.to_string()),
+        E::TransportError(_) | E::ConnectionClosed(_) | E::VersionMismatch => {
+            HandshakeError::Rejected(error.to_string())
+        }
+        _ => HandshakeError::Abandoned(error.to_string()),
     };
 
     let connecting = match config {
         Some(config) => incoming.accept_with(config),
         None => incoming.accept(),
     };
-    let connecting = connecting.map_err(failed)?;
-    match timeout(HANDSHAKE_WAIT_MAX, connecting).await {
-        Ok(connection) => connection.map_err(failed),
-        Err(_) => Err(NoHandshake::GivenUp(format!("timed out after {} s", HANDSHAKE_WAIT_MAX.as_secs()))),
+    let connecting = connecting.map_err(classify)?;
+    match timeout(HANDSHAKE_TIMEOUT, connecting).await {
+        Ok(connection) => connection.map_err(classify),
+        Err(_) => Err(HandshakeError::Abandoned(format!("timed out after {} s", HANDSHAKE_TIMEOUT.as_secs()))),
     }
 }
 
-impl Native {
+impl NativeListener {
     /// Returns the address that the listener is bound to.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.endpoint.local_addr()
@@ -206,7 +224,7 @@ impl Native {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn windows_shrink_as_connections_become_many() {
+    fn flow_control_window_shrinks_as_connection_count_grows() {
         assert_eq!([0, 16, 64, 256, 10_000].map(|open| super::window_bytes(open) >> 20), [16, 16, 4, 1, 1]);
     }
 }

@@ -2,8 +2,8 @@
 
 mod connection;
 mod in_process;
-mod link;
 mod listener;
 mod requests;
+mod stream;
 
-pub use listener::Native;
+pub use listener::NativeListener;

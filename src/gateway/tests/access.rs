@@ -6,51 +6,52 @@ use parking_lot::{Mutex, MutexGuard};
 use std::io::Write;
 
 /// QUIC client endpoint that connects to one native listener of the test cluster.
-struct Dial {
+struct Dialer {
     endpoint: quinn::Endpoint,
     address: std::net::SocketAddr,
 }
 
-impl Dial {
-    fn to(native: &super::super::native::Native) -> Self {
+impl Dialer {
+    fn new(native: &super::super::native::NativeListener) -> Self {
         let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
         Self { endpoint, address: native.local_addr().unwrap() }
     }
 
     async fn connect(&self, roots: &tls::Roots, identity: Option<&tls::Identity>) -> Result<QuicConnection, String> {
-        let config = quic::client_config(tls::client_config(roots, identity).unwrap(), quic::Way::Loopback).unwrap();
+        let config =
+            quic::client_config(tls::client_config(roots, identity).unwrap(), quic::NetworkPath::Loopback).unwrap();
         quic::connect(&self.endpoint, config, self.address, "localhost").await.map_err(|closed| closed.0)
     }
 
     /// Connects and sends `Hello`; returns the client, or the reason why it was rejected.
-    async fn client(&self, roots: &tls::Roots, name: &str) -> Result<Client, String> {
+    async fn client(&self, roots: &tls::Roots, name: &str) -> Result<NativeClient, String> {
         let connection = Arc::new(self.connect(roots, None).await?);
-        let mut client = Client { link: connection.open().await.unwrap(), next: 0, connection };
-        let hello = Hello { version_min: 1, version_max: 1, client: name.into() };
-        match client.ask(hello, None).await.message {
+        let mut client = NativeClient { stream: connection.open().await.unwrap(), last_correlation_id: 0, connection };
+        let hello = Hello { version_min: 1, version_max: 1, client_name: name.into() };
+        match client.request(hello, None).await.message {
             Message::Welcome(_) => Ok(client),
-            Message::Refused(refused) => Err(refused.message),
+            Message::Refused(error) => Err(error.message),
             other => panic!("unexpected response to Hello: {other:?}"),
         }
     }
 }
 
-async fn real() -> (World, tls::Authority) {
-    let world = World::new(Env::real(), config::Pools::default()).await;
-    (world, tls::Authority::create("test", 100, Env::real().now_ms()).unwrap())
+async fn node_with_ca() -> (TestNode, tls::Authority) {
+    let node = TestNode::new(Env::real(), config::Pools::default()).await;
+    (node, tls::Authority::create("test", 100, Env::real().now_ms()).unwrap())
 }
 
 /// The captured log output of this thread.
 #[derive(Clone, Default)]
-struct Log(Arc<Mutex<Vec<u8>>>);
+struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
-impl Log {
+impl CapturedLog {
     fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
         self.0.lock()
     }
 }
 
-impl Write for Log {
+impl Write for CapturedLog {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         Write::write(&mut *self.bytes(), bytes)
     }
@@ -60,34 +61,34 @@ impl Write for Log {
 }
 
 #[tokio::test]
-async fn the_log_says_who_administers_and_a_listener_may_deny_it() {
+async fn admin_requests_are_logged_with_caller_and_denied_without_manage() {
     // With one subscriber alone, tracing lets the first thread that reaches a line decide for all whether it is logged.
     let silent = tracing_subscriber::fmt().with_max_level(tracing::level_filters::LevelFilter::OFF).finish();
     let _second = tracing::Dispatch::new(silent);
-    let log = Log::default();
+    let log = CapturedLog::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
     let _logging = tracing::subscriber::set_default(subscriber);
 
-    local(async {
-        let (world, authority) = real().await;
+    run_local(async {
+        let (node, authority) = node_with_ca().await;
         let certificates = certificates(&authority);
         let roots = authority.roots().unwrap();
-        let with = |manage| Listener { manage, ..listener(ListenerKind::Native, [127, 0, 0, 1]) };
+        let with_manage = |manage| Listener { manage, ..listener(ListenerKind::Native, [127, 0, 0, 1]) };
         let [applications, administrators] =
-            [false, true].map(|manage| world.gateway.listen(&with(manage), &certificates).unwrap());
+            [false, true].map(|manage| node.gateway.listen_native(&with_manage(manage), &certificates).unwrap());
         let delete = || api::DeleteTopic { name: "orders".parse().unwrap(), id: Some(TopicId([9; 16])) };
 
-        let mut shop = Dial::to(&applications).client(&roots, "shop").await.unwrap();
-        assert_eq!(shop.ask(world.produce(0), Some(batch(1))).await.message.kind(), Kind::Produced);
-        let (code, said) = shop.refused(delete(), None).await;
-        assert!(code == Code::Denied && said.contains("manage = false"), "{code:?} {said}");
+        let mut shop = Dialer::new(&applications).client(&roots, "shop").await.unwrap();
+        assert_eq!(shop.request(node.produce_request(0), Some(batch(1))).await.message.kind(), Kind::Produced);
+        let (code, message) = shop.request_error(delete(), None).await;
+        assert!(code == Code::Denied && message.contains("manage = false"), "{code:?} {message}");
 
-        let mut operator = Dial::to(&administrators).client(&roots, "ada").await.unwrap();
-        assert_eq!(operator.refused(delete(), None).await.0, Code::UnknownTopic);
+        let mut operator = Dialer::new(&administrators).client(&roots, "ada").await.unwrap();
+        assert_eq!(operator.request_error(delete(), None).await.0, Code::UnknownTopic);
         let name = "__audit".parse().unwrap();
         let create = api::CreateTopic { name, id: None, partitions: 1, replication_factor: 1, settings: Vec::new() };
-        assert_eq!(operator.refused(create, None).await.0, Code::BadName);
+        assert_eq!(operator.request_error(create, None).await.0, Code::BadName);
 
         let text = String::from_utf8(log.bytes().clone()).unwrap();
         for client in ["shop", "ada"] {
@@ -99,22 +100,27 @@ async fn the_log_says_who_administers_and_a_listener_may_deny_it() {
 }
 
 #[tokio::test]
-async fn producers_behind_slow_lines_hold_what_they_sent_and_no_more() {
-    local(async {
-        let (world, authority) = real().await;
+async fn slow_producers_reserve_memory_only_for_bytes_sent() {
+    run_local(async {
+        let (node, authority) = node_with_ca().await;
         let roots = authority.roots().unwrap();
-        let native = world.gateway.listen(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates(&authority));
-        let dial = Dial::to(&native.unwrap());
+        let native =
+            node.gateway.listen_native(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates(&authority));
+        let dialer = Dialer::new(&native.unwrap());
 
         let mut clients = Vec::new();
         let mut slow = Vec::new();
-        let announced = Frame::new(1, world.produce(0)).encode_head();
+        let announced = Frame::new(1, node.produce_request(0)).encode_without_body();
         for _ in 0..4 {
-            let connection = Arc::new(dial.connect(&roots, None).await.unwrap());
-            let mut client = Client { link: connection.open().await.unwrap(), next: 0, connection: connection.clone() };
-            client.ask(Hello { version_min: 1, version_max: 1, client: "edge".into() }, None).await;
+            let connection = Arc::new(dialer.connect(&roots, None).await.unwrap());
+            let mut client = NativeClient {
+                stream: connection.open().await.unwrap(),
+                last_correlation_id: 0,
+                connection: connection.clone(),
+            };
+            client.request(Hello { version_min: 1, version_max: 1, client_name: "edge".into() }, None).await;
             for _ in 0..20 {
-                let (mut send, receive) = connection.quinn().open_bi().await.unwrap();
+                let (mut send, receive) = connection.quinn_connection().open_bi().await.unwrap();
                 let mut partial_frame = announced.to_vec();
                 partial_frame[12..16].copy_from_slice(&(1_u32 << 20).to_be_bytes());
                 partial_frame.resize(1 << 10, 0);
@@ -124,156 +130,162 @@ async fn producers_behind_slow_lines_hold_what_they_sent_and_no_more() {
             clients.push(client);
         }
 
-        let mut other = dial.client(&roots, "centre").await.unwrap();
-        let begun = |bytes: u64| bytes >= 80 * u64::from(crate::limits::REQUEST_BYTES_MIN);
-        while !begun(world.gateway.pools().produce.taken()) {
-            other.ask(api::Metadata::default(), None).await;
+        let mut other = dialer.client(&roots, "centre").await.unwrap();
+        let all_admitted = |bytes: u64| bytes >= 80 * u64::from(crate::limits::REQUEST_BYTES_MIN);
+        while !all_admitted(node.gateway.pools().produce.used()) {
+            other.request(api::Metadata::default(), None).await;
         }
-        assert_eq!(other.ask(world.produce(0), Some(batch(1))).await.message.kind(), Kind::Produced);
-        assert!(world.gateway.pools().produce.taken() <= 80 * (16 << 10));
+        assert_eq!(other.request(node.produce_request(0), Some(batch(1))).await.message.kind(), Kind::Produced);
+        assert!(node.gateway.pools().produce.used() <= 80 * (16 << 10));
     })
     .await;
 }
 
 #[tokio::test]
-async fn before_its_hello_a_stranger_says_little() {
-    local(async {
-        let (world, authority) = real().await;
+async fn oversized_hello_is_rejected() {
+    run_local(async {
+        let (node, authority) = node_with_ca().await;
         let roots = authority.roots().unwrap();
-        let native = world.gateway.listen(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates(&authority));
-        let refused = Dial::to(&native.unwrap()).client(&roots, &"x".repeat(5_000)).await.err().unwrap();
-        assert!(refused.contains("a Hello of at most 4096 bytes"), "{refused}");
+        let native =
+            node.gateway.listen_native(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates(&authority));
+        let error = Dialer::new(&native.unwrap()).client(&roots, &"x".repeat(5_000)).await.err().unwrap();
+        assert!(error.contains("a Hello of at most 4096 bytes"), "{error}");
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_link_has_one_subscription_at_a_time() {
-    local(async {
-        let world = world().await;
-        let mut client = world.client().await;
-        let subscribe = || api::Subscribe { partitions: vec![world.want(0, 0)], records: 1, bytes: 1 << 20 };
+async fn stream_allows_one_subscription_at_a_time() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        let subscribe = || api::Subscribe { partitions: vec![node.fetch_partition(0, 0)], records: 1, bytes: 1 << 20 };
         client.send(subscribe(), None).await;
-        client.ask(api::Unsubscribe::default(), None).await;
+        client.request(api::Unsubscribe::default(), None).await;
         client.send(subscribe(), None).await;
         client.send(subscribe(), None).await;
-        let why = timeout(Duration::from_secs(100), client.link.receiver.receive()).await.unwrap().unwrap_err();
-        assert!(why.0.starts_with("stream already has a subscription"), "{why}");
+        let closed = timeout(Duration::from_secs(100), client.stream.receiver.receive()).await.unwrap().unwrap_err();
+        assert!(closed.0.starts_with("stream already has a subscription"), "{closed}");
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_certificate_is_warned_of_before_it_ends_and_renewed_without_a_restart() {
-    local(async {
-        let (world, authority) = real().await;
-        let folder = tempfile::tempdir().unwrap();
+async fn expiring_certificate_warns_and_is_reloaded_without_restart() {
+    run_local(async {
+        let (node, authority) = node_with_ca().await;
+        let directory = tempfile::tempdir().unwrap();
         let mut config = config::Config::default();
-        config.tls.certificate = folder.path().join("node-1.pem");
-        config.tls.key = folder.path().join("node-1.key");
+        config.tls.certificate = directory.path().join("node-1.pem");
+        config.tls.key = directory.path().join("node-1.key");
         let write = |authority: &tls::Authority, days| {
-            authority.issue_node(NodeId(1), &[], days).unwrap().write(folder.path(), "node-1").unwrap();
+            authority.issue_node(NodeId(1), &[], days).unwrap().write(directory.path(), "node-1").unwrap();
         };
 
         write(&authority, 20);
-        let native =
-            world.gateway.listen(&listener(ListenerKind::Native, [127, 0, 0, 1]), &Certificates::new(&config, None));
-        let dial = Dial::to(&native.unwrap());
+        let native = node
+            .gateway
+            .listen_native(&listener(ListenerKind::Native, [127, 0, 0, 1]), &Certificates::new(&config, None));
+        let dialer = Dialer::new(&native.unwrap());
         let days_left = || {
-            let ends = world.gateway.0.certificate_ends_s.load(Ordering::Relaxed);
-            (ends - Env::real().now_ms() / 1_000).div_ceil(86_400)
+            let expires_at_s = node.gateway.0.certificate_expires_at_s.load(Ordering::Relaxed);
+            (expires_at_s - Env::real().now_ms() / 1_000).div_ceil(86_400)
         };
-        assert_eq!((days_left(), world.gateway.warn_of_end()), (20, true));
+        assert_eq!((days_left(), node.gateway.warn_if_certificate_expiring()), (20, true));
 
         // Issued by another CA, so that a client that trusts only this CA connects only once the new certificate is in
         // use.
-        let next = tls::Authority::create("test", 100, Env::real().now_ms()).unwrap();
-        let roots = next.roots().unwrap();
-        assert!(dial.connect(&roots, None).await.is_err());
+        let new_authority = tls::Authority::create("test", 100, Env::real().now_ms()).unwrap();
+        let roots = new_authority.roots().unwrap();
+        assert!(dialer.connect(&roots, None).await.is_err());
 
-        write(&next, 90);
-        timeout(Duration::from_secs(60), async { while dial.connect(&roots, None).await.is_err() {} }).await.unwrap();
-        settle().await;
-        assert_eq!((days_left(), world.gateway.warn_of_end()), (90, false));
-        assert_eq!(world.gateway.certificate_over(), None);
+        write(&new_authority, 90);
+        timeout(Duration::from_secs(60), async { while dialer.connect(&roots, None).await.is_err() {} }).await.unwrap();
+        run_pending_tasks().await;
+        assert_eq!((days_left(), node.gateway.warn_if_certificate_expiring()), (90, false));
+        assert_eq!(node.gateway.certificate_expiry_error(), None);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_more_clients_wait_for_news_the_longer_they_are_gathered() {
-    local(async {
-        let world = world().await;
-        let answers = Rc::new(std::cell::Cell::new(0));
+async fn metadata_changes_are_coalesced_when_many_clients_long_poll() {
+    run_local(async {
+        let node = test_node().await;
+        let responses = Rc::new(std::cell::Cell::new(0));
         for _ in 0..1_000 {
-            let broker = world.gateway.0.broker.clone();
-            let answers = answers.clone();
+            let broker = node.gateway.0.broker.clone();
+            let responses = responses.clone();
             tokio::task::spawn_local(async move {
                 let mut after = 0;
                 loop {
-                    let asked = api::Metadata { topics: Some(Vec::new()), wait_ms: 2_000, after };
-                    let Ok(Message::MetadataAnswer(answer)) = broker.clone().ask(asked.into()).await else { return };
-                    after = answer.news;
-                    answers.set(answers.get() + 1);
+                    let request = api::Metadata { topics: Some(Vec::new()), wait_ms: 2_000, last_change_count: after };
+                    let Ok(Message::MetadataAnswer(response)) = broker.clone().handle_request(request.into()).await
+                    else {
+                        return;
+                    };
+                    after = response.change_count;
+                    responses.set(responses.get() + 1);
                 }
             });
         }
 
-        settle().await;
-        assert_eq!(answers.replace(0), 1_000);
+        run_pending_tasks().await;
+        assert_eq!(responses.replace(0), 1_000);
 
         for term in 2..102 {
-            set_role(&world.replica_handles[0], term, true);
+            set_role(&node.replica_handles[0], term, true);
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
-        assert!((1_000..=6_000).contains(&answers.get()), "{} responses", answers.get());
+        assert!((1_000..=6_000).contains(&responses.get()), "{} responses", responses.get());
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_refused_handshake_is_counted_and_one_that_the_client_drops_is_not() {
-    local(async {
-        let (world, authority) = real().await;
-        let native = world.gateway.listen(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates(&authority));
-        let dial = Dial::to(&native.unwrap());
-        let open = async |count| {
+async fn rejected_handshake_is_counted_but_abandoned_handshake_is_not() {
+    run_local(async {
+        let (node, authority) = node_with_ca().await;
+        let native =
+            node.gateway.listen_native(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates(&authority));
+        let dialer = Dialer::new(&native.unwrap());
+        let wait_for_connections = async |count| {
             let reached = async {
-                while world.gateway.connections() != count {
+                while node.gateway.connections() != count {
                     tokio::task::yield_now().await;
                 }
             };
             timeout(Duration::from_secs(60), reached).await.unwrap();
         };
-        let reason = crate::metrics::Reason { reason: "handshake" };
-        let rejected_count = || world.gateway.0.broker.metrics().connections_refused.get_or_create(&reason).get();
+        let reason = crate::metrics::ReasonLabel { reason: "handshake" };
+        let rejected_count = || node.gateway.0.broker.metrics().connections_rejected.get_or_create(&reason).get();
 
         let tls = tls::client_config(&authority.roots().unwrap(), None).unwrap();
-        let config = quic::client_config(tls, quic::Way::Loopback).unwrap();
-        let begun = dial.endpoint.connect_with(config, dial.address, "localhost").unwrap();
-        open(1).await;
-        drop(begun);
-        open(0).await;
+        let config = quic::client_config(tls, quic::NetworkPath::Loopback).unwrap();
+        let connecting = dialer.endpoint.connect_with(config, dialer.address, "localhost").unwrap();
+        wait_for_connections(1).await;
+        drop(connecting);
+        wait_for_connections(0).await;
         assert_eq!(rejected_count(), 0);
 
         let other = tls::Authority::create("test", 100, Env::real().now_ms()).unwrap();
-        assert!(dial.connect(&other.roots().unwrap(), None).await.is_err());
-        open(0).await;
+        assert!(dialer.connect(&other.roots().unwrap(), None).await.is_err());
+        wait_for_connections(0).await;
         assert_eq!(rejected_count(), 1);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_request_looks_up_a_bounded_number_of_offsets() {
-    local(async {
-        let world = world().await;
-        let query = |_| api::OffsetQuery { topic: world.topic, partition: 0, at: Position::Latest };
+async fn list_offsets_rejects_partitions_beyond_request_limit() {
+    run_local(async {
+        let node = test_node().await;
+        let query = |_| api::OffsetQuery { topic: node.topic, partition: 0, position: Position::Latest };
         let partitions = (0..=crate::limits::PARTITIONS_PER_SESSION_MAX).map(query).collect();
-        let mut found = world.gateway.0.broker.list_offsets(api::ListOffsets { partitions }).await.partitions;
-        assert_eq!(found.pop().unwrap().refused.unwrap().code, Code::BadRequest);
-        assert!(found.iter().all(|found| found.refused.is_none()));
+        let mut found = node.gateway.0.broker.list_offsets(api::ListOffsets { partitions }).await.partitions;
+        assert_eq!(found.pop().unwrap().error.unwrap().code, Code::BadRequest);
+        assert!(found.iter().all(|found| found.error.is_none()));
     })
     .await;
 }

@@ -4,13 +4,13 @@ use super::*;
 use crate::gateway::http::{Admin, Health};
 use tokio::io::AsyncReadExt;
 
-struct Fixed;
+struct FixedHealth;
 
-impl Health for Fixed {
-    fn live(&self) -> Result<(), String> {
+impl Health for FixedHealth {
+    fn liveness(&self) -> Result<(), String> {
         Ok(())
     }
-    fn ready(&self) -> Result<(), String> {
+    fn readiness(&self) -> Result<(), String> {
         Err("the controller is not known yet".into())
     }
     fn metrics(&self) -> String {
@@ -19,22 +19,22 @@ impl Health for Fixed {
 }
 
 #[tokio::test]
-async fn health_and_metrics_over_http() {
+async fn http_listener_serves_health_and_metrics() {
     let (stop, stopped) = oneshot::channel::<()>();
-    let until = async {
+    let shutdown = async {
         let _ = stopped.await;
     };
     let http = listener(ListenerKind::Http, [127, 0, 0, 1]);
-    let admin = Admin::listen(&http, Arc::new(Fixed), &Env::real(), until).await.unwrap();
+    let admin = Admin::listen(&http, Arc::new(FixedHealth), &Env::real(), shutdown).await.unwrap();
     let address = admin.local_addr();
 
     let get = |path: &'static str| async move {
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
     };
 
     assert!(get("/health/live").await.starts_with("HTTP/1.1 200"));

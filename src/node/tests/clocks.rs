@@ -6,10 +6,10 @@ use crate::{
     wire::{Connection as _, Frame},
 };
 
-const DAY: i64 = 86_400_000;
+const DAY_MS: i64 = 86_400_000;
 
 /// A batch with one record of this timestamp.
-fn stamped(timestamp: i64, value: &str) -> Batch {
+fn batch_with_timestamp(timestamp: i64, value: &str) -> Batch {
     let mut builder = BatchBuilder::new(Compression::None);
     builder.push(timestamp, None, Some(value.as_bytes()), &[]).unwrap();
     builder.build().unwrap()
@@ -17,50 +17,50 @@ fn stamped(timestamp: i64, value: &str) -> Batch {
 
 /// Sends a batch to partition 0 in a raw produce request, bypassing the client, and returns the code and message if it
 /// is rejected.
-async fn ask(node: &Node, topic: TopicId, batch: Batch) -> Result<(), (Code, String)> {
+async fn produce_raw(node: &Node, topic: TopicId, batch: Batch) -> Result<(), (Code, String)> {
     let connection = node.local();
-    let mut link = connection.open().await.unwrap();
-    let hello = Hello { version_min: 1, version_max: 1, client: "test".into() };
+    let mut stream = connection.open().await.unwrap();
+    let hello = Hello { version_min: 1, version_max: 1, client_name: "test".into() };
     let produce = api::Produce { topic, partition: 0, ack: AckLevel::Quorum, timeout_ms: 10_000 };
-    link.sender.send(vec![Frame::new(1, hello)]).await.unwrap();
-    link.sender.send(vec![Frame::new(2, produce).with_body(vec![batch.into_bytes()])]).await.unwrap();
+    stream.sender.send(vec![Frame::new(1, hello)]).await.unwrap();
+    stream.sender.send(vec![Frame::new(2, produce).with_body(vec![batch.into_bytes()])]).await.unwrap();
 
     loop {
-        match within(20, link.receiver.receive()).await.unwrap().message {
+        match within_secs(20, stream.receiver.receive()).await.unwrap().message {
             Message::Welcome(_) => {}
             Message::Produced(_) => return Ok(()),
-            Message::Refused(refused) => return Err((refused.code, refused.message)),
+            Message::Refused(rejection) => return Err((rejection.code, rejection.message)),
             other => panic!("{other:?}"),
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_clock_is_wrong_removes_nothing_and_forgets_nobody() {
-    local(async {
-        let mut world = World::with(3, 71, |config| config.retention.check_ms = 1_000).await;
-        let topic = world.topic("alpha", 1, 3).await;
+async fn leader_with_wrong_clock_deletes_no_records() {
+    run_local(async {
+        let mut world = World::with_config(3, 71, |config| config.retention.check_ms = 1_000).await;
+        let topic = world.create_topic("alpha", 1, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
         for n in 0..10 {
-            produce_surely(&world, partition, &n.to_string()).await;
+            produce_with_retry(&world, partition, &n.to_string()).await;
         }
-        let (n, leader) = world.leader(partition).await;
+        let (n, leader) = world.wait_for_leader(partition).await;
 
         // The records have timestamps of 1970, but retention counts from their arrival.
         tokio::time::sleep(secs(3)).await;
-        assert_eq!(leader.marks().log_start, 0);
-        world.slots[n].env.jump_clock(30 * DAY);
+        assert_eq!(leader.watermarks().log_start, 0);
+        world.servers[n].env.jump_clock(30 * DAY_MS);
         tokio::time::sleep(secs(5)).await;
-        assert_eq!((leader.marks().log_start, leader.marks().role), (0, Role::Leader));
+        assert_eq!((leader.watermarks().log_start, leader.watermarks().role), (0, Role::Leader));
 
         // The leader removes nothing after a restart either, when it sees no jump and can only compare its clock with
         // the others'.
         world.crash(n);
         world.start(n).await;
-        world.slots[n].env.jump_clock(30 * DAY);
-        within(30, world.node(n).serving()).await;
-        let back = world.node(n).partitions().find(partition);
-        let back = match back {
+        world.servers[n].env.jump_clock(30 * DAY_MS);
+        within_secs(30, world.node(n).serving()).await;
+        let restarted = world.node(n).partitions().find(partition);
+        let restarted = match restarted {
             Some(handle) => handle,
             None => {
                 tokio::time::sleep(secs(3)).await;
@@ -68,94 +68,99 @@ async fn a_leader_whose_clock_is_wrong_removes_nothing_and_forgets_nobody() {
             }
         };
 
-        let (_, leader) = world.leader(partition).await;
-        let _ = leader.transfer(back.replica()).await;
+        let (_, leader) = world.wait_for_leader(partition).await;
+        let _ = leader.transfer_leadership(restarted.replica()).await;
         tokio::time::sleep(secs(5)).await;
-        let (_, leader) = world.leader(partition).await;
-        assert_eq!(leader.replica(), back.replica(), "the node with the wrong clock must be the leader");
+        let (_, leader) = world.wait_for_leader(partition).await;
+        assert_eq!(leader.replica(), restarted.replica(), "the node with the wrong clock must be the leader");
         assert_eq!(values(&read(&leader, 0).await).len(), 10);
 
         // Once all nodes have that time, it is trusted.
-        for slot in world.slots.iter().enumerate().filter(|(other, _)| *other != n).map(|(_, slot)| slot) {
-            slot.env.jump_clock(30 * DAY);
+        for server in world.servers.iter().enumerate().filter(|(other, _)| *other != n).map(|(_, server)| server) {
+            server.env.jump_clock(30 * DAY_MS);
         }
         tokio::time::sleep(secs(5)).await;
-        assert_eq!(leader.marks().log_start, 10);
+        assert_eq!(leader.watermarks().log_start, 10);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wrong_clock_is_not_believed_when_the_nodes_that_contradict_it_are_gone() {
-    local(async {
-        let mut world = World::with(3, 73, |config| config.retention.check_ms = 1_000).await;
-        let partition = TopicPartition { topic: world.topic("alpha", 1, 1).await, partition: 0 };
-        produce_surely(&world, partition, "kept").await;
-        let (n, _) = world.leader(partition).await;
+async fn wrong_clock_stays_distrusted_after_peers_crash() {
+    run_local(async {
+        let mut world = World::with_config(3, 73, |config| config.retention.check_ms = 1_000).await;
+        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 1).await, partition: 0 };
+        produce_with_retry(&world, partition, "kept").await;
+        let (n, _) = world.wait_for_leader(partition).await;
 
         // The clock is wrong from the start, so the node sees no jump.
         world.crash(n);
         world.start(n).await;
-        world.slots[n].env.jump_clock(30 * DAY);
-        let (_, leader) = world.leader(partition).await;
+        world.servers[n].env.jump_clock(30 * DAY_MS);
+        let (_, leader) = world.wait_for_leader(partition).await;
         tokio::time::sleep(secs(5)).await;
 
         (0..3).filter(|other| *other != n).for_each(|other| world.crash(other));
         tokio::time::sleep(secs(10)).await;
-        assert_eq!((leader.marks().log_start, leader.marks().role), (0, Role::Leader));
+        assert_eq!((leader.watermarks().log_start, leader.watermarks().role), (0, Role::Leader));
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_stay_by_when_they_came_whatever_their_producers_clock_said() {
-    local(async {
-        let world = World::with(1, 72, |config| config.retention.check_ms = 1_000).await;
+async fn retention_uses_append_time_not_producer_timestamp() {
+    run_local(async {
+        let world = World::with_config(1, 72, |config| config.retention.check_ms = 1_000).await;
         let settings = [("retention.ms", "20000"), ("message.timestamp.after.max.ms", "-1")];
-        let topic = world.topic_with("alpha", 1, 1, &settings).await;
+        let topic = world.create_topic_with_settings("alpha", 1, 1, &settings).await;
         let partition = TopicPartition { topic, partition: 0 };
-        let (_, leader) = world.leader(partition).await;
+        let (_, leader) = world.wait_for_leader(partition).await;
 
         let now = i64::try_from(EPOCH_MS).unwrap();
-        for timestamp in [now + 365 * DAY, now - 10 * DAY, 0, now] {
-            ask(world.node(0), topic, stamped(timestamp, "x")).await.unwrap();
+        for timestamp in [now + 365 * DAY_MS, now - 10 * DAY_MS, 0, now] {
+            produce_raw(world.node(0), topic, batch_with_timestamp(timestamp, "x")).await.unwrap();
         }
 
         tokio::time::sleep(secs(15)).await;
-        ask(world.node(0), topic, stamped(now, "later")).await.unwrap();
-        assert_eq!(leader.marks().log_start, 0);
+        produce_raw(world.node(0), topic, batch_with_timestamp(now, "later")).await.unwrap();
+        assert_eq!(leader.watermarks().log_start, 0);
         assert_eq!(
-            leader.offset_at(Position::Time(now + DAY)).await.unwrap().offset,
+            leader.resolve_position(Position::Time(now + DAY_MS)).await.unwrap().offset,
             0,
             "lookup by time must use the records' timestamps"
         );
 
         tokio::time::sleep(secs(10)).await;
-        assert_eq!(leader.marks().log_start, 4, "a future timestamp must not delay retention");
+        assert_eq!(leader.watermarks().log_start, 4, "a future timestamp must not delay retention");
         tokio::time::sleep(secs(15)).await;
-        assert_eq!(leader.marks().log_start, 5);
+        assert_eq!(leader.watermarks().log_start, 5);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timestamp_far_ahead_and_a_batch_over_the_topics_limit_are_refused_by_name() {
-    local(async {
+async fn future_timestamp_and_oversized_batch_errors_name_the_setting() {
+    run_local(async {
         let world = World::new(1, 73).await;
-        let topic = world.topic_with("alpha", 1, 1, &[("max.batch.bytes", "2048")]).await;
-        world.leader(TopicPartition { topic, partition: 0 }).await;
+        let topic = world.create_topic_with_settings("alpha", 1, 1, &[("max.batch.bytes", "2048")]).await;
+        world.wait_for_leader(TopicPartition { topic, partition: 0 }).await;
         let now = i64::try_from(EPOCH_MS).unwrap();
         let hour = 3_600_000;
 
-        ask(world.node(0), topic, stamped(now + hour / 2, "somewhat ahead")).await.unwrap();
+        produce_raw(world.node(0), topic, batch_with_timestamp(now + hour / 2, "somewhat ahead")).await.unwrap();
         for timestamp in [now + 2 * hour, now * 1_000_000] {
-            let (code, why) = ask(world.node(0), topic, stamped(timestamp, "x")).await.unwrap_err();
-            assert!(code == Code::BadBatch && why.contains("message.timestamp.after.max.ms of 3600000"), "{why}");
+            let (code, message) =
+                produce_raw(world.node(0), topic, batch_with_timestamp(timestamp, "x")).await.unwrap_err();
+            assert!(
+                code == Code::BadBatch && message.contains("message.timestamp.after.max.ms of 3600000"),
+                "{message}"
+            );
         }
 
-        let (code, why) = ask(world.node(0), topic, stamped(now, &"x".repeat(4_096))).await.unwrap_err();
-        assert!(code == Code::BatchTooLarge && why.contains("max.batch.bytes of 2048"), "{why}");
-        ask(world.node(0), topic, stamped(now, &"x".repeat(1_024))).await.unwrap();
+        let (code, message) =
+            produce_raw(world.node(0), topic, batch_with_timestamp(now, &"x".repeat(4_096))).await.unwrap_err();
+        assert!(code == Code::BatchTooLarge && message.contains("max.batch.bytes of 2048"), "{message}");
+        produce_raw(world.node(0), topic, batch_with_timestamp(now, &"x".repeat(1_024))).await.unwrap();
     })
     .await;
 }

@@ -2,45 +2,45 @@
 //! for a while. A replica's *successor* is the new replica that replaces it.
 
 use super::{
-    repair::{flip, replicas_of, seal, whole, wipe},
+    repair::{flip_wal_bit, replicas_of, restart_with_empty_disk, wait_until_healthy, wait_until_sealed},
     *,
 };
 use crate::controller::{
-    GROUP,
+    CONTROLLER_GROUP,
     machine::{DeleteTopic, ReplicaFaulty},
 };
 use highwater_raft::ReplicaId;
 
-fn replica(world: &World, n: usize) -> Option<ReplicaId> {
-    world.node(n).0.manager.all().get(&GROUP).map(|hosted| hosted.replica)
+fn controller_replica(world: &World, n: usize) -> Option<ReplicaId> {
+    world.node(n).0.manager.hosted_replicas().get(&CONTROLLER_GROUP).map(|hosted| hosted.replica)
 }
 
 /// The first seed wrote the group's initial membership once, and must not write it again for the successor replica.
 #[tokio::test(start_paused = true)]
-async fn a_seed_whose_controller_replica_is_damaged_gets_another() {
-    local(async {
+async fn damaged_controller_replica_of_seed_is_replaced() {
+    run_local(async {
         for n in [0, 1] {
             let mut world = World::new(3, 61).await;
             // The retention value marks the place to damage: unlike the topic's name, it appears only in the
             // controller's log.
-            world.topic_with("alpha", 1, 3, &[("retention.ms", "123456789")]).await;
-            seal().await;
+            world.create_topic_with_settings("alpha", 1, 3, &[("retention.ms", "123456789")]).await;
+            wait_until_sealed().await;
 
-            let before = replicas_of(&world, n)[&GROUP];
+            let before = replicas_of(&world, n)[&CONTROLLER_GROUP];
             world.crash(n);
-            flip(&world, n, b"123456789");
+            flip_wal_bit(&world, n, b"123456789");
             world.start(n).await;
             let node = world.node(n);
             tokio::select! {
                 biased;
-                ended = node.run() => panic!("{ended:?}"),
-                () = within(60, node.serving()) => {}
+                result = node.run() => panic!("{result:?}"),
+                () = within_secs(60, node.serving()) => {}
             }
 
-            whole(&world).await;
-            let after = replicas_of(&world, n)[&GROUP];
+            wait_until_healthy(&world).await;
+            let after = replicas_of(&world, n)[&CONTROLLER_GROUP];
             assert_ne!(after, before);
-            assert_eq!(replica(&world, n), Some(after));
+            assert_eq!(controller_replica(&world, n), Some(after));
         }
     })
     .await;
@@ -49,22 +49,22 @@ async fn a_seed_whose_controller_replica_is_damaged_gets_another() {
 /// Removing a replica and creating its successor take two flushes. After a crash between them, the removed replica must
 /// not come back empty and vote again.
 #[tokio::test(start_paused = true)]
-async fn a_seed_that_ends_between_its_controller_replicas_does_not_take_the_first_again() {
-    local(async {
+async fn seed_that_crashes_during_replacement_does_not_reuse_old_replica_id() {
+    run_local(async {
         for n in [0, 1] {
             let mut world = World::new(3, 67).await;
             let other = (n + 1) % 3;
 
-            world.node(n).0.manager.close(GROUP).await;
-            world.node(n).0.host.remove(GROUP).await.unwrap();
+            world.node(n).0.manager.close(CONTROLLER_GROUP).await;
+            world.node(n).0.host.remove(CONTROLLER_GROUP).await.unwrap();
             world.crash(n);
-            let lost = ReplicaFaulty { group: GROUP, replica: ReplicaId(n as u64 + 1) };
+            let lost = ReplicaFaulty { group: CONTROLLER_GROUP, replica: ReplicaId(n as u64 + 1) };
             world.node(other).controller().execute(Command::ReplicaFaulty(lost), secs(20)).await.unwrap();
 
             world.start(n).await;
-            let opened = within(60, async {
+            let opened = within_secs(60, async {
                 loop {
-                    match replica(&world, n) {
+                    match controller_replica(&world, n) {
                         Some(replica) => return replica,
                         None => tokio::time::sleep(Duration::from_millis(1)).await,
                     }
@@ -73,8 +73,8 @@ async fn a_seed_that_ends_between_its_controller_replicas_does_not_take_the_firs
             .await;
             assert_ne!(opened, ReplicaId(n as u64 + 1));
 
-            within(60, world.node(n).serving()).await;
-            whole(&world).await;
+            within_secs(60, world.node(n).serving()).await;
+            wait_until_healthy(&world).await;
         }
     })
     .await;
@@ -83,13 +83,13 @@ async fn a_seed_that_ends_between_its_controller_replicas_does_not_take_the_firs
 /// A node loses its disk just after it has asked for votes as the first candidate of some new Raft groups, before it
 /// has written anything. Those groups must recover.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_wiped_as_it_founds_leaves_no_group_without_a_leader() {
+async fn raft_groups_recover_when_first_candidate_is_wiped_during_bootstrap() {
     for seed in 71..75 {
-        local(async move {
+        run_local(async move {
             let mut world = World::new(3, seed).await;
-            wipe(&mut world, 2).await;
-            within(60, world.node(2).serving()).await;
-            whole(&world).await;
+            restart_with_empty_disk(&mut world, 2).await;
+            within_secs(60, world.node(2).serving()).await;
+            wait_until_healthy(&world).await;
         })
         .await;
     }
@@ -98,30 +98,30 @@ async fn a_node_that_is_wiped_as_it_founds_leaves_no_group_without_a_leader() {
 /// The seed starts once with an empty directory, as when its disk was not mounted, and then with its original one. It
 /// must receive new metadata again.
 #[tokio::test(start_paused = true)]
-async fn a_seed_that_is_back_with_its_directory_hears_of_the_metadata_again() {
-    local(async {
+async fn seed_restarted_with_original_directory_receives_metadata_again() {
+    run_local(async {
         let mut world = World::new(3, 71).await;
         tokio::time::sleep(secs(8)).await;
 
-        let kept = world.slots[2].disk.clone();
-        wipe(&mut world, 2).await;
-        within(60, world.node(2).serving()).await;
-        whole(&world).await;
+        let original_disk = world.servers[2].disk.clone();
+        restart_with_empty_disk(&mut world, 2).await;
+        within_secs(60, world.node(2).serving()).await;
+        wait_until_healthy(&world).await;
 
         world.crash(2);
-        world.slots[2].disk = kept;
+        world.servers[2].disk = original_disk;
         world.start(2).await;
-        within(60, world.node(2).serving()).await;
+        within_secs(60, world.node(2).serving()).await;
 
         tokio::time::sleep(secs(10)).await;
-        let id = world.topic("late", 1, 3).await;
-        within(60, async {
+        let id = world.create_topic("late", 1, 3).await;
+        within_secs(60, async {
             while world.node(2).controller().metadata().topic(id).is_none() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         })
         .await;
-        whole(&world).await;
+        wait_until_healthy(&world).await;
     })
     .await;
 }
@@ -129,27 +129,28 @@ async fn a_seed_that_is_back_with_its_directory_hears_of_the_metadata_again() {
 /// A failed partition replica is reopened while the controller group has no leader: one of the controller's three
 /// replicas is down, and another is damaged and cannot be replaced without a leader.
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_failed_does_not_wait_for_the_controllers() {
-    local(async {
+async fn failed_partition_replica_reopens_without_controller_leader() {
+    run_local(async {
         let mut world = World::new(3, 73).await;
-        let topic = world.topic("alpha", 1, 3).await;
+        let topic = world.create_topic("alpha", 1, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
-        produce_surely(&world, partition, "before").await;
+        produce_with_retry(&world, partition, "before").await;
 
-        let (n, _) = world.leader(partition).await;
+        let (n, _) = world.wait_for_leader(partition).await;
         world.crash((n + 1) % 3);
-        world.node(n).0.directory.group(GROUP).unwrap().mark_faulty("a test");
-        within(10, async {
-            while replica(&world, n).is_some() {
+        world.node(n).0.directory.group(CONTROLLER_GROUP).unwrap().mark_faulty("a test");
+        within_secs(10, async {
+            while controller_replica(&world, n).is_some() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         })
         .await;
 
         world.node(n).partitions().find(partition).unwrap().panic();
-        within(30, produce_surely(&world, partition, "after")).await;
-        within(30, async {
-            while world.node(n).partitions().find(partition).is_none_or(|here| here.marks().high_watermark < 2) {
+        within_secs(30, produce_with_retry(&world, partition, "after")).await;
+        within_secs(30, async {
+            while world.node(n).partitions().find(partition).is_none_or(|handle| handle.watermarks().high_watermark < 2)
+            {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         })
@@ -161,8 +162,8 @@ async fn a_replica_that_failed_does_not_wait_for_the_controllers() {
 /// A client that gets no response retries at another node, so its first request may be executed long after the retry
 /// completed.
 #[tokio::test(start_paused = true)]
-async fn a_creation_that_comes_late_brings_back_no_deleted_topic() {
-    local(async {
+async fn delayed_create_request_does_not_restore_deleted_topic() {
+    run_local(async {
         let world = World::new(3, 71).await;
         let name: crate::types::TopicName = "alpha".parse().unwrap();
         let create = |id| {
@@ -177,31 +178,32 @@ async fn a_creation_that_comes_late_brings_back_no_deleted_topic() {
                 avoid,
             })
         };
-        let ask = async |node: usize, command| world.node(node).controller().execute(command, secs(20)).await.map(drop);
+        let execute =
+            async |node: usize, command| world.node(node).controller().execute(command, secs(20)).await.map(drop);
 
-        let [first, second, refused] = [1, 2, 3].map(|byte| TopicId([byte; 16]));
-        ask(0, create(first)).await.unwrap();
+        let [first, second, rejected] = [1, 2, 3].map(|byte| TopicId([byte; 16]));
+        execute(0, create(first)).await.unwrap();
         for node in [1, 2] {
             assert!(
-                ask(node, create(refused)).await.unwrap_err().to_string().contains("exists"),
+                execute(node, create(rejected)).await.unwrap_err().to_string().contains("exists"),
                 "every retry must be rejected"
             );
         }
 
-        ask(1, Command::DeleteTopic(DeleteTopic { name: name.clone(), id: Some(first) })).await.unwrap();
-        assert!(ask(2, create(first)).await.unwrap_err().to_string().contains("deleted"));
-        assert!(ask(2, create(refused)).await.is_err(), "a rejected creation must stay rejected");
-        ask(2, create(second)).await.unwrap();
+        execute(1, Command::DeleteTopic(DeleteTopic { name: name.clone(), id: Some(first) })).await.unwrap();
+        assert!(execute(2, create(first)).await.unwrap_err().to_string().contains("deleted"));
+        assert!(execute(2, create(rejected)).await.is_err(), "a rejected creation must stay rejected");
+        execute(2, create(second)).await.unwrap();
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_meets_a_higher_feature_level_stops() {
-    local(async {
+async fn controller_replica_stops_at_unsupported_feature_level() {
+    run_local(async {
         let world = World::new(1, 91).await;
         let raise = |level| {
-            let command = Command::RaiseLevel(crate::controller::machine::RaiseLevel { level });
+            let command = Command::RaiseFeatureLevel(crate::controller::machine::RaiseFeatureLevel { level });
             world.node(0).controller().execute(command, secs(5))
         };
         raise(crate::limits::FEATURE_LEVEL).await.unwrap();

@@ -6,176 +6,178 @@ use crate::api;
 
 const PARTITIONS: u32 = 6;
 
-async fn leaders(world: &World, topic: TopicId) -> Vec<usize> {
+async fn leader_nodes(world: &World, topic: TopicId) -> Vec<usize> {
     let mut leaders = Vec::new();
     for partition in 0..PARTITIONS {
-        leaders.push(world.leader(TopicPartition { topic, partition }).await.0);
+        leaders.push(world.wait_for_leader(TopicPartition { topic, partition }).await.0);
     }
     leaders
 }
 
 #[tokio::test(start_paused = true)]
-async fn leaderships_return_when_a_node_is_back() {
-    local(async {
+async fn leaderships_return_to_restarted_node() {
+    run_local(async {
         let mut world = World::new(3, 23).await;
-        let topic = world.topic("alpha", PARTITIONS, 3).await;
+        let topic = world.create_topic("alpha", PARTITIONS, 3).await;
         tokio::time::sleep(secs(8)).await;
-        let coordinator = leaders(&world, topic).await;
-        assert_eq!([0, 1, 2].map(|n| coordinator.iter().filter(|leader| **leader == n).count()), [2, 2, 2]);
+        let balanced = leader_nodes(&world, topic).await;
+        assert_eq!([0, 1, 2].map(|n| balanced.iter().filter(|leader| **leader == n).count()), [2, 2, 2]);
 
         world.crash(1);
         tokio::time::sleep(secs(3)).await;
-        assert!(!leaders(&world, topic).await.contains(&1));
+        assert!(!leader_nodes(&world, topic).await.contains(&1));
 
         world.start(1).await;
         tokio::time::sleep(secs(4)).await;
-        assert!(!leaders(&world, topic).await.contains(&1), "leaderships must wait for the rebalance delay");
+        assert!(!leader_nodes(&world, topic).await.contains(&1), "leaderships must wait for the rebalance delay");
         tokio::time::sleep(secs(8)).await;
-        assert_eq!(leaders(&world, topic).await, coordinator);
+        assert_eq!(leader_nodes(&world, topic).await, balanced);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_ends_hands_its_leaderships_over_first() {
-    local(async {
+async fn shutdown_transfers_leaderships_before_stopping() {
+    run_local(async {
         let world = World::new(3, 29).await;
-        let topic = world.topic("alpha", PARTITIONS, 3).await;
+        let topic = world.create_topic("alpha", PARTITIONS, 3).await;
         tokio::time::sleep(secs(8)).await;
         let partition = TopicPartition { topic, partition: 0 };
-        produce_surely(&world, partition, "before").await;
+        produce_with_retry(&world, partition, "before").await;
 
-        let (first, handle) = world.leader(partition).await;
+        let (first, handle) = world.wait_for_leader(partition).await;
         let node = world.node(first).clone();
-        let ends = tokio::task::spawn_local(async move { node.shutdown().await });
-        let mut follows = false;
-        while !ends.is_finished() {
-            follows |= handle.marks().role == Role::Follower;
+        let shutdown = tokio::task::spawn_local(async move { node.shutdown().await });
+        let mut became_follower = false;
+        while !shutdown.is_finished() {
+            became_follower |= handle.watermarks().role == Role::Follower;
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
 
-        assert!(follows, "the node stayed leader until it stopped");
-        assert_ne!(world.leader(partition).await.0, first);
+        assert!(became_follower, "the node stayed leader until it stopped");
+        assert_ne!(world.wait_for_leader(partition).await.0, first);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_whose_first_replica_never_came_is_founded_by_another() {
-    local(async {
+async fn raft_group_elects_leader_when_preferred_node_is_down_at_creation() {
+    run_local(async {
         let mut world = World::new(3, 31).await;
         tokio::time::sleep(secs(8)).await;
         world.crash(1);
 
         // The crash is not noticed yet, so some partitions get that node as their first candidate and preferred leader.
-        let topic = world.topic("alpha", PARTITIONS, 3).await;
+        let topic = world.create_topic("alpha", PARTITIONS, 3).await;
         let placements = world.node(0).controller().metadata();
-        let firsts = placements.groups.values().filter(|group| group.preferred() == Some(NodeId(2))).count();
-        assert!(firsts >= 2, "{placements:?}");
+        let preferred_count =
+            placements.groups.values().filter(|group| group.preferred_leader() == Some(NodeId(2))).count();
+        assert!(preferred_count >= 2, "{placements:?}");
 
-        assert!(!within(20, leaders(&world, topic)).await.contains(&1));
+        assert!(!within_secs(20, leader_nodes(&world, topic)).await.contains(&1));
         for partition in 0..PARTITIONS {
-            produce_surely(&world, TopicPartition { topic, partition }, "without it").await;
+            produce_with_retry(&world, TopicPartition { topic, partition }, "without it").await;
         }
 
         world.start(1).await;
         tokio::time::sleep(secs(20)).await;
-        let coordinator = leaders(&world, topic).await;
-        assert_eq!([0, 1, 2].map(|n| coordinator.iter().filter(|leader| **leader == n).count()), [2, 2, 2]);
+        let balanced = leader_nodes(&world, topic).await;
+        assert_eq!([0, 1, 2].map(|n| balanced.iter().filter(|leader| **leader == n).count()), [2, 2, 2]);
     })
     .await;
 }
 
 /// A draining node looks alive to the others while it completes requests in flight, but must get no leadership back.
 #[tokio::test(start_paused = true)]
-async fn leaderships_do_not_return_to_a_node_that_ends() {
-    local(async {
+async fn leaderships_do_not_return_to_draining_node() {
+    run_local(async {
         let world = World::new(3, 41).await;
-        let topic = world.topic("alpha", PARTITIONS, 3).await;
+        let topic = world.create_topic("alpha", PARTITIONS, 3).await;
         tokio::time::sleep(secs(8)).await;
 
         let node = world.node(1).clone();
-        let in_flight = node.pools().produce.take(100).unwrap();
-        let ends = tokio::task::spawn_local(async move { node.shutdown().await });
+        let in_flight = node.pools().produce.try_acquire(100).unwrap();
+        let shutdown = tokio::task::spawn_local(async move { node.shutdown().await });
         tokio::time::sleep(secs(2)).await;
 
         for _ in 0..40 {
-            assert!(!leaders(&world, topic).await.contains(&1));
+            assert!(!leader_nodes(&world, topic).await.contains(&1));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
 
         drop(in_flight);
-        within(20, ends).await.unwrap().unwrap();
+        within_secs(20, shutdown).await.unwrap().unwrap();
     })
     .await;
 }
 
 /// After a topic is deleted, none of its replicas is reported as failed.
 #[tokio::test(start_paused = true)]
-async fn a_replica_that_failed_is_forgotten_with_its_topic() {
-    local(async {
+async fn deleting_topic_clears_failed_replica_state() {
+    run_local(async {
         let world = World::new(3, 43).await;
-        let topic = world.topic("alpha", 1, 3).await;
+        let topic = world.create_topic("alpha", 1, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
 
         let mut n = 0;
         for _ in 0..2 {
-            let (leader, handle) = world.leader(partition).await;
+            let (leader, handle) = world.wait_for_leader(partition).await;
             n = leader;
             handle.panic();
             tokio::time::sleep(secs(7)).await;
         }
 
         let node = world.node(n);
-        assert!(!node.0.manager.failed().is_empty());
+        assert!(!node.0.manager.groups_in_backoff().is_empty());
         let name = "alpha".parse().unwrap();
         let delete = crate::controller::machine::DeleteTopic { name, id: Some(topic) };
         node.controller().execute(Command::DeleteTopic(delete), secs(5)).await.unwrap();
 
         tokio::time::sleep(secs(2)).await;
-        assert!(node.0.manager.failed().is_empty());
-        assert!(world.alive().all(|node| node.controller().replica_health().all().is_empty()));
+        assert!(node.0.manager.groups_in_backoff().is_empty());
+        assert!(world.running_nodes().all(|node| node.controller().replica_health().all_problems().is_empty()));
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_hears_no_majority_sends_its_readers_away() {
-    local(async {
+async fn isolated_leader_rejects_fetches_and_reports_no_leader() {
+    run_local(async {
         let world = World::new(3, 83).await;
-        let topic = world.topic("alpha", 1, 3).await;
+        let topic = world.create_topic("alpha", 1, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
-        produce_surely(&world, partition, "before").await;
-        let (n, handle) = world.leader(partition).await;
+        produce_with_retry(&world, partition, "before").await;
+        let (n, handle) = world.wait_for_leader(partition).await;
         let node = world.node(n);
 
-        let want = api::FetchPartition { topic, partition: 0, offset: 1, bytes_max: 0, from_follower: false };
-        let mut reader = super::metrics::link(node).await;
-        let fetch = api::Fetch { wait_ms_max: 30_000, partitions: vec![want], ..api::Fetch::default() };
+        let fetch_partition =
+            api::FetchPartition { topic, partition: 0, offset: 1, bytes_max: 0, from_follower: false };
+        let mut reader = super::metrics::connect_raw(node).await;
+        let fetch = api::Fetch { wait_ms_max: 30_000, partitions: vec![fetch_partition], ..api::Fetch::default() };
         super::metrics::send(&mut reader, fetch, None).await;
         tokio::time::sleep(secs(1)).await;
 
         world.hub.isolate(node.id().into());
-        let answer = within(2, reader.link.receiver.receive()).await.unwrap().message;
-        let api::Message::Fetched(fetched) = answer else { panic!("{answer:?}") };
-        assert_eq!(fetched.partitions[0].refused.as_ref().map(|refused| refused.code), Some(api::Code::NotReady));
+        let response = within_secs(2, reader.stream.receiver.receive()).await.unwrap().message;
+        let api::Message::Fetched(fetched) = response else { panic!("{response:?}") };
+        assert_eq!(fetched.partitions[0].error.as_ref().map(|rejection| rejection.code), Some(api::Code::NotReady));
 
         // The isolated node's responses name no leader or coordinator, so clients are not sent back to it.
         super::metrics::send(&mut reader, api::Metadata::default(), None).await;
-        let answer = within(2, reader.link.receiver.receive()).await.unwrap().message;
-        let api::Message::MetadataAnswer(metadata) = answer else { panic!("{answer:?}") };
+        let response = within_secs(2, reader.stream.receiver.receive()).await.unwrap().message;
+        let api::Message::MetadataAnswer(metadata) = response else { panic!("{response:?}") };
         assert_eq!(metadata.topics[0].partitions[0].leader, None);
         for n in 0..32 {
             let group = format!("group-{n}").parse().unwrap();
             super::metrics::send(&mut reader, api::FindGroup { group }, None).await;
-            let answer = within(2, reader.link.receiver.receive()).await.unwrap().message;
-            assert!(matches!(&answer, api::Message::GroupFound(found) if found.node.is_none()), "{answer:?}");
+            let response = within_secs(2, reader.stream.receiver.receive()).await.unwrap().message;
+            assert!(matches!(&response, api::Message::GroupFound(found) if found.node.is_none()), "{response:?}");
         }
 
         world.hub.heal();
-        produce_surely(&world, partition, "after").await;
-        within(10, async {
-            while !(handle.marks().ready && handle.marks().high_watermark == 2) {
+        produce_with_retry(&world, partition, "after").await;
+        within_secs(10, async {
+            while !(handle.watermarks().ready && handle.watermarks().high_watermark == 2) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         })
@@ -185,13 +187,13 @@ async fn a_leader_that_hears_no_majority_sends_its_readers_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_was_told_of_silence_hears_of_its_end_though_the_membership_task_failed_meanwhile() {
-    local(async {
+async fn leader_isolation_is_cleared_after_membership_task_restart() {
+    run_local(async {
         let world = World::new(1, 85).await;
-        let topic = world.topic("alpha", 1, 1).await;
+        let topic = world.create_topic("alpha", 1, 1).await;
         let partition = TopicPartition { topic, partition: 0 };
-        produce_surely(&world, partition, "before").await;
-        let (_, handle) = world.leader(partition).await;
+        produce_with_retry(&world, partition, "before").await;
+        let (_, handle) = world.wait_for_leader(partition).await;
         let node = world.node(0);
         let group = node.controller().metadata().group_of(partition).unwrap();
 
@@ -199,14 +201,14 @@ async fn a_leader_that_was_told_of_silence_hears_of_its_end_though_the_membershi
         tokio::time::sleep(Duration::from_millis(10)).await;
 
         // Sets up the state that the killed task would have left: the leader is marked as isolated.
-        let term = handle.marks().epoch;
-        node.0.manager.all()[&group].replica_handle.deaf(term, true);
-        node.controller().leaders().doubt(&[(group, term)].into());
+        let term = handle.watermarks().epoch;
+        node.0.manager.hosted_replicas()[&group].replica_handle.set_isolated(term, true);
+        node.controller().leaders().set_isolated(&[(group, term)].into());
         tokio::time::sleep(Duration::from_millis(10)).await;
-        assert!(!handle.marks().ready);
+        assert!(!handle.watermarks().ready);
 
-        within(5, async {
-            while !handle.marks().ready {
+        within_secs(5, async {
+            while !handle.watermarks().ready {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         })
@@ -218,33 +220,39 @@ async fn a_leader_that_was_told_of_silence_hears_of_its_end_though_the_membershi
 /// A shutdown responds to every produce request, including those that the leader had accepted but not proposed when it
 /// stepped down.
 #[tokio::test(start_paused = true)]
-async fn an_orderly_stop_answers_everybody_who_writes() {
-    local(async {
+async fn graceful_shutdown_responds_to_every_produce_request() {
+    run_local(async {
         let world = World::new(3, 89).await;
-        let topic = world.topic("alpha", 1, 3).await;
+        let topic = world.create_topic("alpha", 1, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
-        produce_surely(&world, partition, "before").await;
-        let (n, _) = world.leader(partition).await;
+        produce_with_retry(&world, partition, "before").await;
+        let (n, _) = world.wait_for_leader(partition).await;
         let node = world.node(n);
 
         let mut writers = Vec::new();
         let stop = std::rc::Rc::new(std::cell::Cell::new(false));
         for n in 0..50 {
-            let mut writer = super::metrics::link(node).await;
+            let mut writer = super::metrics::connect_raw(node).await;
             let stop = stop.clone();
             writers.push(tokio::task::spawn_local(async move {
                 let produce = api::Produce { topic, partition: 0, ack: AckLevel::Quorum, timeout_ms: 0 };
-                let mut asked = 0;
+                let mut sent = 0;
                 // The writer does not wait for responses, so some request is in flight at every moment.
                 while !stop.get() {
                     tokio::time::sleep(Duration::from_micros(1_000 + 37 * n)).await;
                     super::metrics::send(&mut writer, produce.clone(), Some(batch("x").into_bytes())).await;
-                    asked += 1;
+                    sent += 1;
                 }
 
                 let mut acknowledged = 0;
-                for _ in 0..asked {
-                    match writer.link.receiver.receive().await.expect("a response before the connection closes").message
+                for _ in 0..sent {
+                    match writer
+                        .stream
+                        .receiver
+                        .receive()
+                        .await
+                        .expect("a response before the connection closes")
+                        .message
                     {
                         api::Message::Produced(_) => acknowledged += 1,
                         api::Message::Refused(_) => {}
@@ -258,25 +266,25 @@ async fn an_orderly_stop_answers_everybody_who_writes() {
         tokio::time::sleep(Duration::from_millis(50)).await;
         let stopping = async {
             // The writers continue until this node no longer leads.
-            while node.partitions().find(partition).is_some_and(|handle| handle.marks().role == Role::Leader) {
+            while node.partitions().find(partition).is_some_and(|handle| handle.watermarks().role == Role::Leader) {
                 tokio::time::sleep(Duration::from_micros(100)).await;
             }
             stop.set(true);
         };
-        let (stopped, ()) = within(20, async { tokio::join!(node.shutdown(), stopping) }).await;
+        let (stopped, ()) = within_secs(20, async { tokio::join!(node.shutdown(), stopping) }).await;
         stopped.unwrap();
 
         let mut acknowledged = 1;
         for writer in writers {
-            acknowledged += within(1, writer).await.unwrap();
+            acknowledged += within_secs(1, writer).await.unwrap();
         }
 
-        let next = async {
+        let new_leader = async {
             loop {
-                let mut others = world.slots.iter().enumerate().filter(|(other, _)| *other != n);
-                let handle = others.find_map(|(_, slot)| {
-                    let handle = slot.node.as_ref()?.partitions().find(partition)?;
-                    (handle.marks().role == Role::Leader && handle.marks().ready).then_some(handle)
+                let mut others = world.servers.iter().enumerate().filter(|(other, _)| *other != n);
+                let handle = others.find_map(|(_, server)| {
+                    let handle = server.node.as_ref()?.partitions().find(partition)?;
+                    (handle.watermarks().role == Role::Leader && handle.watermarks().ready).then_some(handle)
                 });
                 match handle {
                     Some(handle) => return handle,
@@ -285,8 +293,8 @@ async fn an_orderly_stop_answers_everybody_who_writes() {
             }
         };
 
-        let there = within(10, next).await.marks().high_watermark;
-        assert!(acknowledged > 50 && there >= acknowledged, "{acknowledged} acknowledged, {there} stored");
+        let stored = within_secs(10, new_leader).await.watermarks().high_watermark;
+        assert!(acknowledged > 50 && stored >= acknowledged, "{acknowledged} acknowledged, {stored} stored");
     })
     .await;
 }

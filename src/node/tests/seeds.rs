@@ -5,8 +5,8 @@ use super::*;
 use highwater_raft::BootId;
 
 #[tokio::test(start_paused = true)]
-async fn a_majority_of_seeds_founds_nothing_and_the_last_one_does() {
-    local(async {
+async fn bootstrap_waits_for_all_seeds() {
+    run_local(async {
         let mut world = World::stopped(3, 47, |_| ());
         world.start(0).await;
         world.start(1).await;
@@ -18,33 +18,37 @@ async fn a_majority_of_seeds_founds_nothing_and_the_last_one_does() {
 
         world.start(2).await;
         for n in 0..3 {
-            within(30, world.node(n).serving()).await;
+            within_secs(30, world.node(n).serving()).await;
         }
-        let ids: Vec<_> = world.alive().map(|node| node.controller().metadata().cluster_id).collect();
+        let ids: Vec<_> = world.running_nodes().map(|node| node.controller().metadata().cluster_id).collect();
         assert!(ids[0].is_some() && ids.iter().all(|id| *id == ids[0]), "{ids:?}");
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn seeds_that_disagree_about_the_cluster_say_so_and_end() {
-    local(async {
+async fn seeds_with_different_cluster_config_stop_with_error() {
+    run_local(async {
         let mut world = World::stopped(3, 53, |_| ());
-        world.slots[2].config.cluster.home_groups = 4;
+        world.servers[2].config.cluster.home_groups = 4;
         for n in 0..3 {
             world.start(n).await;
         }
 
         // A node keeps responding to its peers until its program has seen the failure.
         tokio::time::sleep(secs(5)).await;
-        let ended = within(30, world.node(2).run()).await;
+        let result = within_secs(30, world.node(2).run()).await;
         assert!(
-            matches!(ended, Err(NodeError::OtherConfig { node: NodeId(1 | 2), sections: "[cluster]" })),
-            "{ended:?}"
+            matches!(result, Err(NodeError::OtherConfig { node: NodeId(1 | 2), sections: "[cluster]" })),
+            "{result:?}"
         );
         for n in 0..2 {
-            let ended = within(30, world.node(n).run()).await;
-            assert!(matches!(ended, Err(NodeError::OtherConfig { node: NodeId(3), .. })), "node {}: {ended:?}", n + 1);
+            let result = within_secs(30, world.node(n).run()).await;
+            assert!(
+                matches!(result, Err(NodeError::OtherConfig { node: NodeId(3), .. })),
+                "node {}: {result:?}",
+                n + 1
+            );
             assert_eq!(world.node(n).controller().metadata().cluster_id, None);
         }
     })
@@ -53,10 +57,10 @@ async fn seeds_that_disagree_about_the_cluster_say_so_and_end() {
 
 /// The `[raft]` section must match, because a leader's lease relies on the other nodes' election timeouts.
 #[tokio::test(start_paused = true)]
-async fn seeds_with_another_lease_say_so_and_end() {
-    local(async {
+async fn seeds_with_different_raft_config_stop_with_error() {
+    run_local(async {
         let mut world = World::stopped(3, 59, |_| ());
-        world.slots[2].config.raft.election_ms_max = 1_000;
+        world.servers[2].config.raft.election_ms_max = 1_000;
         for n in 0..3 {
             world.start(n).await;
         }
@@ -64,8 +68,8 @@ async fn seeds_with_another_lease_say_so_and_end() {
         // A node keeps responding to its peers until its program has seen the failure.
         tokio::time::sleep(secs(5)).await;
         for n in 0..3 {
-            let ended = within(30, world.node(n).run()).await.unwrap_err();
-            let message = ended.to_string();
+            let error = within_secs(30, world.node(n).run()).await.unwrap_err();
+            let message = error.to_string();
             assert!(
                 message.starts_with("config mismatch") && message.ends_with("in [raft]"),
                 "node {}: {message}",
@@ -77,23 +81,23 @@ async fn seeds_with_another_lease_say_so_and_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_with_the_disk_of_another_says_whose_it_is_and_ends() {
-    local(async {
+async fn node_with_another_nodes_directory_fails_and_names_owner() {
+    run_local(async {
         let mut world = World::new(3, 61).await;
         for n in 0..3 {
             world.node(n).stop().await.unwrap();
         }
 
-        let disk = world.slots[1].disk.restart_losing_unsynced(world.slots[0].env.clone());
-        let config = world.slots[0].config.clone();
-        world.slots.clear();
+        let disk = world.servers[1].disk.restart_losing_unsynced(world.servers[0].env.clone());
+        let config = world.servers[0].config.clone();
+        world.servers.clear();
         let env = Env::simulated(9, EPOCH_MS, TaskSet::default());
         let boot = BootId(9);
         let network = world.hub.join(config.node.id.into(), boot, &env);
         let started = Node::builder(config).env(env).boot(boot).disk(disk).network(network).start().await;
 
-        let said = started.err().map(|error| error.to_string());
-        assert!(said.unwrap().contains("the data directory belongs to node 2, and the config says node 1; give"));
+        let message = started.err().map(|error| error.to_string());
+        assert!(message.unwrap().contains("the data directory belongs to node 2, and the config says node 1; give"));
     })
     .await;
 }

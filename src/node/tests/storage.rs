@@ -1,7 +1,7 @@
 //! Tests of nodes whose disk is full, hangs, or fails.
 
 use super::{
-    metrics::{link, send},
+    metrics::{connect_raw, send},
     *,
 };
 use crate::{
@@ -10,25 +10,25 @@ use crate::{
 };
 
 #[tokio::test(start_paused = true)]
-async fn a_full_disk_refuses_produce_in_time_and_takes_it_again_with_room() {
-    local(async {
+async fn full_disk_rejects_produce_until_space_is_freed() {
+    run_local(async {
         let world = World::new(1, 41).await;
-        let topic = world.topic("alpha", 1, 1).await;
-        let (_, handle) = world.leader(TopicPartition { topic, partition: 0 }).await;
+        let topic = world.create_topic("alpha", 1, 1).await;
+        let (_, handle) = world.wait_for_leader(TopicPartition { topic, partition: 0 }).await;
         produce(&handle, AckLevel::Quorum, "before").await.unwrap();
 
-        world.slots[0].disk.fill_up(true);
+        world.servers[0].disk.fill_up(true);
         tokio::time::sleep(secs(2)).await;
-        let refused = produce(&handle, AckLevel::Quorum, "full").await.unwrap_err();
-        assert_eq!(refused, ProduceError::DiskFull);
-        assert_eq!(refused.refused().code, Code::DiskFull);
-        assert!(refused.refused().code.is_retriable() && matches!(refused.reaction(), Reaction::Retry { .. }));
-        assert!(refused.advice().contains("free space"), "{}", refused.advice());
+        let error = produce(&handle, AckLevel::Quorum, "full").await.unwrap_err();
+        assert_eq!(error, ProduceError::DiskFull);
+        assert_eq!(error.to_error_response().code, Code::DiskFull);
+        assert!(error.to_error_response().code.is_retriable() && matches!(error.reaction(), Reaction::Retry { .. }));
+        assert!(error.advice().contains("free space"), "{}", error.advice());
         assert_eq!(values(&read(&handle, 0).await), ["before"], "reads must still be served");
 
         // Nothing is written meanwhile: the node must notice the free space by itself.
         tokio::time::sleep(secs(30)).await;
-        world.slots[0].disk.fill_up(false);
+        world.servers[0].disk.fill_up(false);
         tokio::time::sleep(secs(2)).await;
         assert_eq!(produce(&handle, AckLevel::Quorum, "after").await.unwrap().base_offset, Some(1));
     })
@@ -36,109 +36,109 @@ async fn a_full_disk_refuses_produce_in_time_and_takes_it_again_with_room() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_storage_error_of_one_node_leaves_the_others_serving() {
-    local(async {
+async fn storage_error_on_one_node_leaves_others_serving() {
+    run_local(async {
         let mut world = World::new(3, 47).await;
-        let topic = world.topic("alpha", 1, 3).await;
+        let topic = world.create_topic("alpha", 1, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
-        produce_surely(&world, partition, "before").await;
+        produce_with_retry(&world, partition, "before").await;
 
-        let (failing, handle) = world.leader(partition).await;
-        world.slots[failing].disk.fail_next_sync();
+        let (failing, handle) = world.wait_for_leader(partition).await;
+        world.servers[failing].disk.fail_next_sync();
         let _ = produce(&handle, AckLevel::Quorum, "maybe").await;
-        let ended = within(30, world.node(failing).run()).await.unwrap_err();
-        assert!(matches!(ended, NodeError::Storage(_)), "{ended:?}");
-        assert!(ended.advice().contains("check the disk"), "{}", ended.advice());
+        let error = within_secs(30, world.node(failing).run()).await.unwrap_err();
+        assert!(matches!(error, NodeError::Storage(_)), "{error:?}");
+        assert!(error.advice().contains("check the disk"), "{}", error.advice());
 
         world.crash(failing);
-        produce_surely(&world, partition, "after").await;
-        let (_, leader) = world.leader(partition).await;
+        produce_with_retry(&world, partition, "after").await;
+        let (_, leader) = world.wait_for_leader(partition).await;
         assert!(values(&read(&leader, 0).await).ends_with(&["after".to_owned()]));
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disk_that_fails_on_the_way_out_is_told() {
-    local(async {
+async fn disk_failure_during_shutdown_is_reported() {
+    run_local(async {
         for drains in [false, true] {
             let world = World::new(1, 71).await;
-            let topic = world.topic("alpha", 1, 1).await;
-            let (_, handle) = world.leader(TopicPartition { topic, partition: 0 }).await;
+            let topic = world.create_topic("alpha", 1, 1).await;
+            let (_, handle) = world.wait_for_leader(TopicPartition { topic, partition: 0 }).await;
             produce(&handle, AckLevel::Quorum, "before").await.unwrap();
             // The next flush is the one that seals the log at shutdown.
-            world.slots[0].disk.fail_next_sync();
+            world.servers[0].disk.fail_next_sync();
             let node = world.node(0);
-            let ended = if drains { node.shutdown().await } else { node.stop().await };
-            assert!(matches!(ended, Err(NodeError::Storage(_))), "{ended:?}");
-            assert_eq!(node.phases().now(), Phase::Stopped);
+            let result = if drains { node.shutdown().await } else { node.stop().await };
+            assert!(matches!(result, Err(NodeError::Storage(_))), "{result:?}");
+            assert_eq!(node.phases().current(), Phase::Stopped);
         }
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_hanging_disk_holds_up_is_bounded_in_bytes_and_refused_above() {
-    local(async {
-        const POOL: u64 = 1 << 20;
-        let world = World::with(1, 53, |config| config.pools.produce_bytes = POOL).await;
-        let topic = world.topic("alpha", 1, 1).await;
-        let (_, handle) = world.leader(TopicPartition { topic, partition: 0 }).await;
+async fn stalled_disk_rejects_produce_beyond_pool_size() {
+    run_local(async {
+        const POOL_BYTES: u64 = 1 << 20;
+        let world = World::with_config(1, 53, |config| config.pools.produce_bytes = POOL_BYTES).await;
+        let topic = world.create_topic("alpha", 1, 1).await;
+        let (_, handle) = world.wait_for_leader(TopicPartition { topic, partition: 0 }).await;
         let node = world.node(0);
-        let mut producer = link(node).await;
+        let mut producer = connect_raw(node).await;
 
-        world.slots[0].disk.stall(secs(20));
+        world.servers[0].disk.stall(secs(20));
         let produce = api::Produce { topic, partition: 0, ack: AckLevel::Leader, timeout_ms: 60_000 };
         for _ in 0..64 {
             send(&mut producer, produce.clone(), Some(batch(&"v".repeat(100 << 10)).into_bytes())).await;
         }
 
         tokio::time::sleep(secs(5)).await;
-        let taken = node.pools().produce.taken();
-        assert!(taken <= POOL && taken > POOL / 2, "{taken} bytes in flight");
+        let taken = node.pools().produce.used();
+        assert!(taken <= POOL_BYTES && taken > POOL_BYTES / 2, "{taken} bytes in flight");
 
         let mut acknowledged = 0;
-        let mut refused = 0;
+        let mut rejected = 0;
         for _ in 0..64 {
-            match within(60, producer.link.receiver.receive()).await.unwrap().message {
+            match within_secs(60, producer.stream.receiver.receive()).await.unwrap().message {
                 Message::Produced(_) => acknowledged += 1,
-                Message::Refused(why) => {
-                    assert_eq!(why.code, Code::Overloaded);
-                    refused += 1;
+                Message::Refused(rejection) => {
+                    assert_eq!(rejection.code, Code::Overloaded);
+                    rejected += 1;
                 }
                 other => panic!("{other:?}"),
             }
         }
 
-        assert!(acknowledged >= 5 && refused > acknowledged, "{acknowledged} acknowledged, {refused} rejected");
+        assert!(acknowledged >= 5 && rejected > acknowledged, "{acknowledged} acknowledged, {rejected} rejected");
         tokio::time::sleep(secs(1)).await;
-        assert_eq!((node.pools().produce.taken(), handle.marks().high_watermark), (0, acknowledged));
+        assert_eq!((node.pools().produce.used(), handle.watermarks().high_watermark), (0, acknowledged));
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_whose_disk_hangs_is_replaced_and_follows_once_it_moves_again() {
-    local(async {
-        const HANGS: u64 = 30;
+async fn leader_with_stalled_disk_is_replaced_and_catches_up_after_recovery() {
+    run_local(async {
+        const STALL_SECS: u64 = 30;
         let world = World::new(3, 59).await;
-        let topic = world.topic_with("alpha", 1, 3, &[("retention.ms", "-1")]).await;
+        let topic = world.create_topic_with_settings("alpha", 1, 3, &[("retention.ms", "-1")]).await;
         let partition = TopicPartition { topic, partition: 0 };
-        produce_surely(&world, partition, "before").await;
-        let (stuck, old) = world.leader(partition).await;
-        let epoch = old.marks().epoch;
+        produce_with_retry(&world, partition, "before").await;
+        let (stuck, old_leader) = world.wait_for_leader(partition).await;
+        let epoch = old_leader.watermarks().epoch;
 
-        world.slots[stuck].disk.stall(secs(HANGS));
-        let hung = tokio::time::Instant::now();
+        world.servers[stuck].disk.stall(secs(STALL_SECS));
+        let stalled_at = tokio::time::Instant::now();
         // This write starts a flush that hangs. The other two nodes are a majority, so it is acknowledged anyway.
-        produce(&old, AckLevel::Quorum, "under way").await.unwrap();
+        produce(&old_leader, AckLevel::Quorum, "under way").await.unwrap();
 
         let next = async {
             loop {
-                let others = world.slots.iter().enumerate().filter(|(n, _)| *n != stuck);
-                let mut handles = others.filter_map(|(_, slot)| slot.node.as_ref()?.partitions().find(partition));
+                let others = world.servers.iter().enumerate().filter(|(n, _)| *n != stuck);
+                let mut handles = others.filter_map(|(_, server)| server.node.as_ref()?.partitions().find(partition));
                 let leads = |handle: &Handle| {
-                    let marks = handle.marks();
+                    let marks = handle.watermarks();
                     marks.role == Role::Leader && marks.ready && marks.epoch > epoch
                 };
                 if let Some(handle) = handles.find(leads) {
@@ -147,37 +147,39 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_follows_once_it_moves_again()
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let leader = within(5, next).await;
-        assert!(hung.elapsed() < secs(3), "failover took {:?}", hung.elapsed());
+        let leader = within_secs(5, next).await;
+        assert!(stalled_at.elapsed() < secs(3), "failover took {:?}", stalled_at.elapsed());
 
         for n in 0..50 {
             produce(&leader, AckLevel::Quorum, &format!("after {n}")).await.unwrap();
         }
-        assert!(hung.elapsed() < secs(5), "the new leader must not be slowed: {:?}", hung.elapsed());
+        assert!(stalled_at.elapsed() < secs(5), "the new leader must not be slowed: {:?}", stalled_at.elapsed());
 
         // When its disk recovers, the old leader learns of the new term and catches up.
-        tokio::time::sleep_until(hung + secs(HANGS)).await;
+        tokio::time::sleep_until(stalled_at + secs(STALL_SECS)).await;
         let caught_up = async {
-            while old.marks().role == Role::Leader && old.marks().epoch == epoch || old.marks().high_watermark < 52 {
+            while old_leader.watermarks().role == Role::Leader && old_leader.watermarks().epoch == epoch
+                || old_leader.watermarks().high_watermark < 52
+            {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        within(10, caught_up).await;
+        within_secs(10, caught_up).await;
 
         let expected: Vec<String> =
             ["before".into(), "under way".into()].into_iter().chain((0..50).map(|n| format!("after {n}"))).collect();
-        assert_eq!(values(&read(&old, 0).await), expected);
-        within(20, world.node(stuck).serving()).await;
+        assert_eq!(values(&read(&old_leader, 0).await), expected);
+        within_secs(20, world.node(stuck).serving()).await;
     })
     .await;
 }
 
 /// Polls a future up to `polls` times, a virtual millisecond apart, then drops it. Returns its output if it finished.
-async fn given_up<T>(polls: usize, future: impl Future<Output = T>) -> Option<T> {
+async fn poll_then_drop<T>(polls: usize, future: impl Future<Output = T>) -> Option<T> {
     let mut future = std::pin::pin!(future);
     for _ in 0..polls {
-        if let std::task::Poll::Ready(ended) = futures_util::poll!(future.as_mut()) {
-            return Some(ended);
+        if let std::task::Poll::Ready(output) = futures_util::poll!(future.as_mut()) {
+            return Some(output);
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -185,25 +187,25 @@ async fn given_up<T>(polls: usize, future: impl Future<Output = T>) -> Option<T>
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_gives_up_a_close_leaves_it_to_the_next_who_asks() {
-    local(async {
+async fn cancelled_close_is_finished_by_next_caller() {
+    run_local(async {
         for (polls, fails) in [(1, true), (2, true), (4, true), (1, false), (2, false), (4, false), (9, false)] {
             let world = World::new(1, 73).await;
-            world.topic("alpha", 4, 1).await;
+            world.create_topic("alpha", 4, 1).await;
             let node = world.node(0);
             if fails {
-                world.slots[0].disk.fail_next_sync();
-                let _ = node.directory().note("a-note", bytes::Bytes::from_static(b"x")).await;
+                world.servers[0].disk.fail_next_sync();
+                let _ = node.directory().set_metadata("a-note", bytes::Bytes::from_static(b"x")).await;
             }
 
             let first = match fails {
-                true => given_up(polls, node.run()).await,
-                false => given_up(polls, node.shutdown()).await,
+                true => poll_then_drop(polls, node.run()).await,
+                false => poll_then_drop(polls, node.shutdown()).await,
             };
-            let second = within(10, node.stop()).await;
-            assert_eq!(node.phases().now(), Phase::Stopped, "after {polls} polls");
-            let told = [first, Some(second)].into_iter().flatten().any(|ended| ended.is_err());
-            assert_eq!(told, fails, "the failure must be reported after {polls} polls");
+            let second = within_secs(10, node.stop()).await;
+            assert_eq!(node.phases().current(), Phase::Stopped, "after {polls} polls");
+            let reported = [first, Some(second)].into_iter().flatten().any(|result| result.is_err());
+            assert_eq!(reported, fails, "the failure must be reported after {polls} polls");
         }
     })
     .await;

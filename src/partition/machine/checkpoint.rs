@@ -2,9 +2,9 @@
 //! equal bytes.
 
 use super::{
-    Cursor, PartitionMachine,
-    epochs::Epochs,
-    producers::{Appended, ProducerState, Producers},
+    PartitionMachine, QueueCursor,
+    epochs::EpochHistory,
+    producers::{AppendedBatch, ProducerState, ProducerTable},
 };
 use crate::{limits, types::ProducerId};
 use bytes::Bytes;
@@ -19,19 +19,19 @@ pub const CHECKPOINT_VERSION: u8 = 1;
 pub const CHECKPOINT_VERSION_QUEUES: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredPartition {
     #[serde(rename = "s", default)]
     log_start: u64,
     #[serde(rename = "n", default)]
     next_offset: u64,
     #[serde(rename = "t", default)]
-    stamp_ms: u64,
+    timestamp_ms: u64,
     #[serde(rename = "e", default)]
     epochs: Vec<(u64, u64)>,
     #[serde(rename = "p", default)]
     producers: BTreeMap<ProducerId, StoredProducer>,
     #[serde(rename = "q", default, skip_serializing_if = "BTreeMap::is_empty")]
-    queues: BTreeMap<u64, Cursor>,
+    queues: BTreeMap<u64, QueueCursor>,
     #[serde(rename = "v", default, skip_serializing_if = "crate::types::is_zero")]
     queues_version: u64,
 }
@@ -41,24 +41,24 @@ struct StoredProducer {
     #[serde(rename = "e", default)]
     epoch: u16,
     #[serde(rename = "t", default)]
-    stamp_ms: u64,
+    timestamp_ms: u64,
     /// The producer's last batches as (first sequence number, record count, base offset), oldest first.
     #[serde(rename = "b", default)]
     batches: Vec<(u32, u32, u64)>,
 }
 
-pub(super) fn write(machine: &PartitionMachine) -> Bytes {
-    let producer = |state: &ProducerState| StoredProducer {
+pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
+    let store_producer = |state: &ProducerState| StoredProducer {
         epoch: state.epoch,
-        stamp_ms: state.stamp_ms,
+        timestamp_ms: state.timestamp_ms,
         batches: state.batches.iter().map(|b| (b.sequence, b.records, b.base_offset)).collect(),
     };
-    let stored = Stored {
+    let stored = StoredPartition {
         log_start: machine.log_start,
         next_offset: machine.next_offset,
-        stamp_ms: machine.stamp_ms,
-        epochs: machine.epochs.list().to_vec(),
-        producers: machine.producers.map().iter().map(|(id, state)| (*id, producer(state))).collect(),
+        timestamp_ms: machine.timestamp_ms,
+        epochs: machine.epochs.entries().to_vec(),
+        producers: machine.producers.states().iter().map(|(id, state)| (*id, store_producer(state))).collect(),
         queues: machine.queues.clone(),
         queues_version: machine.queues_version,
     };
@@ -68,8 +68,8 @@ pub(super) fn write(machine: &PartitionMachine) -> Bytes {
     out.into()
 }
 
-pub(super) fn read(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
-    let damaged = |why: String| Damaged { what: "partition checkpoint", why };
+pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
+    let damaged = |reason: String| Damaged { what: "partition checkpoint", why: reason };
     let (version, body) = bytes.split_first().ok_or_else(|| damaged("no data".into()))?;
     if ![CHECKPOINT_VERSION, CHECKPOINT_VERSION_QUEUES].contains(version) {
         return Err(damaged(format!(
@@ -78,8 +78,9 @@ pub(super) fn read(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
         )));
     }
 
-    let stored: Stored = crate::types::decode(body).map_err(|e| damaged(e.to_string()))?;
-    let Stored { log_start, next_offset, stamp_ms, epochs, producers, queues, queues_version } = stored;
+    let stored: StoredPartition = crate::types::decode(body).map_err(|e| damaged(e.to_string()))?;
+    let StoredPartition { log_start, next_offset, timestamp_ms: stamp_ms, epochs, producers, queues, queues_version } =
+        stored;
 
     if i64::try_from(next_offset).is_err() {
         return Err(damaged(format!("next offset {next_offset} is out of range")));
@@ -93,26 +94,29 @@ pub(super) fn read(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
     {
         return Err(damaged(format!("a leader epoch starts outside offsets {log_start}..{next_offset}")));
     }
-    let epochs = Epochs::from_list(epochs).ok_or_else(|| damaged("leader epochs are not ascending".into()))?;
+    let epochs = EpochHistory::from_list(epochs).ok_or_else(|| damaged("leader epochs are not ascending".into()))?;
 
-    let mut known = BTreeMap::new();
-    for (id, StoredProducer { epoch, stamp_ms, batches }) in producers {
+    let mut states = BTreeMap::new();
+    for (id, StoredProducer { epoch, timestamp_ms: stamp_ms, batches }) in producers {
         if batches.len() > limits::PRODUCER_BATCHES_REMEMBERED as usize {
             return Err(damaged(format!("producer {id} has too many batches ({})", batches.len())));
         }
-        let ends = |(_, records, base): &(u32, u32, u64)| base.checked_add(u64::from(*records));
-        if batches.iter().any(|batch| ends(batch).is_none_or(|end| end > next_offset)) {
+        let end_offset = |(_, records, base): &(u32, u32, u64)| base.checked_add(u64::from(*records));
+        if batches.iter().any(|batch| end_offset(batch).is_none_or(|end| end > next_offset)) {
             return Err(damaged(format!("producer {id} has a batch beyond the next offset {next_offset}")));
         }
-        let batches =
-            batches.into_iter().map(|(sequence, records, base_offset)| Appended { sequence, records, base_offset });
-        known.insert(id, ProducerState { epoch, stamp_ms, batches: batches.collect() });
+        let batches = batches.into_iter().map(|(sequence, records, base_offset)| AppendedBatch {
+            sequence,
+            records,
+            base_offset,
+        });
+        states.insert(id, ProducerState { epoch, timestamp_ms: stamp_ms, batches: batches.collect() });
     }
-    let producers = Producers::from_map(known)
+    let producers = ProducerTable::from_map(states)
         .ok_or_else(|| damaged("a producer has no batches, or two share the same last batch".into()))?;
 
-    let queues = queues.into_iter().map(|(queue, cursor)| Ok((queue, cursor.checked(log_start, next_offset)?)));
+    let queues = queues.into_iter().map(|(queue, cursor)| Ok((queue, cursor.validate(log_start, next_offset)?)));
     let queues = queues.collect::<Result<_, _>>().map_err(damaged)?;
 
-    Ok(PartitionMachine { log_start, next_offset, stamp_ms, epochs, producers, queues, queues_version })
+    Ok(PartitionMachine { log_start, next_offset, timestamp_ms: stamp_ms, epochs, producers, queues, queues_version })
 }

@@ -4,7 +4,7 @@
 //! A work queue leases the partition's records to workers. A record that the queue *gives up* on, after too many failed
 //! attempts or a rejection, is *dead*: it is delivered no more, and is copied to the queue's dead-letter topic.
 
-use super::cursor::Burial;
+use super::cursor::DeadLetterProducer;
 use crate::types::{Position, QueueMode, QueueSpec, encode};
 use bytes::Bytes;
 use highwater_raft::machine::Command;
@@ -18,13 +18,13 @@ pub const TRIM: u8 = 2;
 pub const EXPIRE_PRODUCERS: u8 = 3;
 
 /// Number that identifies the [`AttachQueue`] command in the log.
-pub const ATTACH: u8 = 4;
+pub const ATTACH_QUEUE: u8 = 4;
 /// Number that identifies the [`DetachQueue`] command in the log.
-pub const DETACH: u8 = 5;
+pub const DETACH_QUEUE: u8 = 5;
 /// Number that identifies the [`UpdateRecords`] command in the log.
-pub const STEPS: u8 = 6;
+pub const UPDATE_RECORDS: u8 = 6;
 /// Number that identifies the [`SetDeadLetterProducer`] command in the log.
-pub const BURY_BY: u8 = 7;
+pub const SET_DEAD_LETTER_PRODUCER: u8 = 7;
 
 /// Returns the command that appends one record batch. The caller has checked `batch` with `Batch::parse` and
 /// `check_produced`.
@@ -65,7 +65,7 @@ impl ExpireProducers {
 
 /// Adds a work queue to the partition, or changes its mode and limits. For a queue that exists, `start` is ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attach {
+pub struct AttachQueue {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
@@ -90,7 +90,7 @@ pub struct Attach {
     pub version: u64,
 }
 
-impl From<&QueueSpec> for Attach {
+impl From<&QueueSpec> for AttachQueue {
     fn from(queue: &QueueSpec) -> Self {
         let QueueSpec { id, mode, attempts_max, backoff_ms, lease_ms, start, ttl_ms: _, dead_letter: _ } = queue;
         let start = match start {
@@ -110,16 +110,16 @@ impl From<&QueueSpec> for Attach {
     }
 }
 
-impl Attach {
+impl AttachQueue {
     /// Encodes the command for the log.
     pub fn command(&self) -> Command {
-        Command { kind: ATTACH, body: encode(self) }
+        Command { kind: ATTACH_QUEUE, body: encode(self) }
     }
 }
 
 /// Removes a work queue from the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Detach {
+pub struct DetachQueue {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
@@ -129,35 +129,35 @@ pub struct Detach {
     pub version: u64,
 }
 
-impl Detach {
+impl DetachQueue {
     /// Encodes the command for the log.
     pub fn command(&self) -> Command {
-        Command { kind: DETACH, body: encode(self) }
+        Command { kind: DETACH_QUEUE, body: encode(self) }
     }
 }
 
 /// Changes the states of a work queue's records, range by range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Steps {
+pub struct UpdateRecords {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
     /// The changes, applied in order.
     #[serde(rename = "s", default)]
-    pub steps: Vec<Step>,
+    pub updates: Vec<RangeUpdate>,
 }
 
-impl Steps {
+impl UpdateRecords {
     /// Encodes the command for the log.
     pub fn command(&self) -> Command {
-        Command { kind: STEPS, body: encode(self) }
+        Command { kind: UPDATE_RECORDS, body: encode(self) }
     }
 }
 
 /// A change to the records at offsets `first .. end`. Records that do not exist, or whose state does not allow the
 /// change, are left out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Step {
+pub struct RangeUpdate {
     /// The offset of the first record.
     #[serde(rename = "f")]
     pub first: u64,
@@ -166,12 +166,12 @@ pub struct Step {
     pub end: u64,
     /// The change to apply.
     #[serde(rename = "c")]
-    pub change: Change,
+    pub change: RecordChange,
 }
 
 /// A state change of records in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum RecordChange {
     /// A worker completed the records.
     #[serde(rename = "a")]
     Accept,
@@ -207,7 +207,7 @@ pub enum Change {
     Return,
     /// The records were copied to the dead-letter topic, and so leave the queue.
     #[serde(rename = "d")]
-    Buried,
+    DeadLettered,
     /// An operator removes the records from the queue.
     #[serde(rename = "p")]
     Purge,
@@ -221,18 +221,18 @@ pub enum Change {
 
 /// Sets the producer that copies a queue's dead records to its dead-letter topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BuryBy {
+pub struct SetDeadLetterProducer {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
     /// The producer's id, and the partition of the dead-letter topic that it writes to.
     #[serde(rename = "b")]
-    pub burial: Burial,
+    pub producer: DeadLetterProducer,
 }
 
-impl BuryBy {
+impl SetDeadLetterProducer {
     /// Encodes the command for the log.
     pub fn command(&self) -> Command {
-        Command { kind: BURY_BY, body: encode(self) }
+        Command { kind: SET_DEAD_LETTER_PRODUCER, body: encode(self) }
     }
 }

@@ -19,7 +19,7 @@
 //! records just their outcomes. In the other, *ordered* modes the cursor has the leases too.
 
 use super::{
-    command::{Attach, Change, Step},
+    command::{AttachQueue, RangeUpdate, RecordChange},
     runs::{Run, Runs},
 };
 use crate::{
@@ -47,20 +47,20 @@ pub struct Failures {
 }
 
 impl Failures {
-    fn and(self, reason: &str, stamp_ms: u64) -> Self {
-        let first_ms = if self.attempts == 0 { stamp_ms } else { self.first_ms };
+    fn with_failure(self, reason: &str, timestamp_ms: u64) -> Self {
+        let first_ms = if self.attempts == 0 { timestamp_ms } else { self.first_ms };
         let mut end = reason.len().min(limits::QUEUE_REASON_BYTES_MAX);
         while !reason.is_char_boundary(end) {
             end -= 1;
         }
         let reason = reason[..end].into();
-        Self { attempts: self.attempts.saturating_add(1), first_ms, last_ms: stamp_ms, reason }
+        Self { attempts: self.attempts.saturating_add(1), first_ms, last_ms: timestamp_ms, reason }
     }
 }
 
 /// The state of a delivered record. A record without a state was never delivered, or was returned unprocessed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum State {
+pub enum DeliveryState {
     /// The record was accepted, dead-lettered, expired or purged.
     #[serde(rename = "s")]
     Settled,
@@ -89,22 +89,24 @@ pub enum State {
     },
     /// The record was given up, and is to be copied to the dead-letter topic.
     #[serde(rename = "d")]
-    Dying {
+    PendingDeadLetter {
         /// The failed attempts.
         #[serde(rename = "f")]
         failures: Failures,
         /// The ordinal of the run's first record: the number of records that the queue gave up before that one.
         #[serde(rename = "n", default)]
-        n: u64,
+        ordinal: u64,
     },
 }
 
-impl State {
+impl DeliveryState {
     /// Returns the state of a run's second part when the run is split after `records` records. Only the ordinal of
     /// `PendingDeadLetter` differs.
-    fn behind(&self, records: u64) -> Self {
+    fn after_split(&self, records: u64) -> Self {
         match self.clone() {
-            Self::Dying { failures, n } => Self::Dying { failures, n: n.wrapping_add(records) },
+            Self::PendingDeadLetter { failures, ordinal } => {
+                Self::PendingDeadLetter { failures, ordinal: ordinal.wrapping_add(records) }
+            }
             same => same,
         }
     }
@@ -112,13 +114,13 @@ impl State {
 
 /// Counts of records by the way they left the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counts {
+pub struct OutcomeCounts {
     /// Records that a worker completed.
     #[serde(rename = "a", default)]
     pub accepted: u64,
     /// Records copied to the dead-letter topic.
     #[serde(rename = "d", default)]
-    pub dead: u64,
+    pub dead_lettered: u64,
     /// Records removed by retention or by the queue's time to live.
     #[serde(rename = "e", default)]
     pub expired: u64,
@@ -127,12 +129,12 @@ pub struct Counts {
     pub purged: u64,
     /// The number of records given up so far, which is also the ordinal of the next such record.
     #[serde(rename = "n", default)]
-    pub dying: u64,
+    pub next_dead_letter_ordinal: u64,
 }
 
 /// The idempotent producer, used by this cursor alone, that copies dead records to the dead-letter topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Burial {
+pub struct DeadLetterProducer {
     /// The producer's id.
     #[serde(rename = "i")]
     pub producer: ProducerId,
@@ -144,23 +146,23 @@ pub struct Burial {
     pub partition: u32,
     /// The ordinal of the pending dead letter that the producer sends with sequence number 0.
     #[serde(rename = "n", default)]
-    pub first: u64,
+    pub first_ordinal: u64,
 }
 
 /// A record that is to be copied to the dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dying {
+pub struct PendingDeadLetter {
     /// The record's offset.
     pub offset: u64,
     /// The record's ordinal: the number of records that the queue gave up before it.
-    pub n: u64,
+    pub ordinal: u64,
     /// The record's failed attempts.
     pub failures: Failures,
 }
 
 /// The new state of records, for updating the leader's lease table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Became {
+pub enum NewState {
     /// The records are settled.
     Settled,
     /// The records are due for redelivery from this time on, in milliseconds since 1970.
@@ -168,12 +170,12 @@ pub enum Became {
     /// The records are leased to a worker.
     Leased,
     /// The records were given up, and are to be dead-lettered.
-    Dying,
+    PendingDeadLetter,
 }
 
 /// The replicated state of one work queue in one partition; see the module docs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cursor {
+pub struct QueueCursor {
     #[serde(rename = "m", default)]
     mode: QueueMode,
     #[serde(rename = "a", default)]
@@ -185,49 +187,49 @@ pub struct Cursor {
     #[serde(rename = "s", default)]
     start: u64,
     #[serde(rename = "c", default)]
-    counts: Counts,
+    counts: OutcomeCounts,
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
-    burial: Option<Burial>,
+    dead_letter_producer: Option<DeadLetterProducer>,
     #[serde(rename = "r", default)]
     runs: Runs,
     /// The number of records in settled runs; derived from `runs`.
     #[serde(skip)]
-    settled: u64,
+    settled_count: u64,
     /// The number of records in `PendingDeadLetter` runs; derived from `runs`.
     #[serde(skip)]
-    dying: u64,
+    pending_dead_letters: u64,
     /// The first offset of each `PendingDeadLetter` run, by the ordinal of the run's first record; derived from `runs`.
     #[serde(skip)]
-    deaths: BTreeMap<u64, u64>,
+    dead_letter_runs: BTreeMap<u64, u64>,
 }
 
-impl Cursor {
-    pub(super) fn new(attach: &Attach, log_start: u64, next_offset: u64) -> Self {
+impl QueueCursor {
+    pub(super) fn new(attach: &AttachQueue, log_start: u64, next_offset: u64) -> Self {
         let mut cursor = Self {
             mode: QueueMode::Any,
             attempts_max: 0,
             backoff_ms: 0,
             lease_ms: 0,
             start: attach.start.clamp(log_start, next_offset),
-            counts: Counts::default(),
-            burial: None,
+            counts: OutcomeCounts::default(),
+            dead_letter_producer: None,
             runs: Runs::default(),
-            settled: 0,
-            dying: 0,
-            deaths: BTreeMap::new(),
+            settled_count: 0,
+            pending_dead_letters: 0,
+            dead_letter_runs: BTreeMap::new(),
         };
-        cursor.set(attach);
+        cursor.apply_settings(attach);
         cursor
     }
 
     /// Takes the queue's mode and limits from `attach`; `start` stays unchanged.
-    pub(super) fn set(&mut self, attach: &Attach) {
+    pub(super) fn apply_settings(&mut self, attach: &AttachQueue) {
         (self.mode, self.attempts_max) = (attach.mode, attach.attempts_max.max(1));
         (self.backoff_ms, self.lease_ms) = (attach.backoff_ms, attach.lease_ms);
     }
 
     /// Whether the cursor already has the mode and limits of `attach`.
-    pub fn is_as(&self, attach: &Attach) -> bool {
+    pub fn has_settings(&self, attach: &AttachQueue) -> bool {
         (self.mode, self.attempts_max, self.backoff_ms, self.lease_ms)
             == (attach.mode, attach.attempts_max.max(1), attach.backoff_ms, attach.lease_ms)
     }
@@ -258,38 +260,43 @@ impl Cursor {
     }
 
     /// Returns the counts of records by the way they left the queue.
-    pub fn counts(&self) -> Counts {
+    pub fn counts(&self) -> OutcomeCounts {
         self.counts
     }
 
     /// Returns the dead-letter producer, once one is set.
-    pub fn burial(&self) -> Option<Burial> {
-        self.burial
+    pub fn dead_letter_producer(&self) -> Option<DeadLetterProducer> {
+        self.dead_letter_producer
     }
 
     /// Returns the number of runs, settled and unsettled.
-    pub fn runs_len(&self) -> usize {
+    pub fn run_count(&self) -> usize {
         self.runs.len()
     }
 
     /// Returns the number of unsettled records below `next_offset`.
-    pub fn unsettled(&self, next_offset: u64) -> u64 {
-        next_offset.saturating_sub(self.start).saturating_sub(self.settled)
+    pub fn unsettled_count(&self, next_offset: u64) -> u64 {
+        next_offset.saturating_sub(self.start).saturating_sub(self.settled_count)
     }
 
     /// Returns the number of records that were given up and are not in the dead-letter topic yet.
-    pub fn dying_len(&self) -> u64 {
-        self.dying
+    pub fn pending_dead_letter_count(&self) -> u64 {
+        self.pending_dead_letters
     }
 
     /// The state of a record; `None` for one that was not delivered yet.
-    pub fn state(&self, offset: u64) -> Option<&State> {
+    pub fn state(&self, offset: u64) -> Option<&DeliveryState> {
         if offset < self.start {
-            return Some(&State::Settled);
+            return Some(&DeliveryState::Settled);
         }
-        match self.runs.open.range(..=offset).next_back() {
+        match self.runs.unsettled.range(..=offset).next_back() {
             Some((_, run)) if offset < run.end => Some(&run.state),
-            _ => self.runs.settled.at_or_after(offset).filter(|(first, _)| *first <= offset).map(|_| &State::Settled),
+            _ => self
+                .runs
+                .settled
+                .at_or_after(offset)
+                .filter(|(first, _)| *first <= offset)
+                .map(|_| &DeliveryState::Settled),
         }
     }
 
@@ -298,19 +305,21 @@ impl Cursor {
     pub fn next_attempt(&self, offset: u64) -> Option<(u32, u64)> {
         match self.state(offset) {
             None => Some((1, 0)),
-            Some(State::Waiting { failures, not_before_ms }) => {
+            Some(DeliveryState::Waiting { failures, not_before_ms }) => {
                 Some((failures.attempts.saturating_add(1), *not_before_ms))
             }
-            Some(State::Settled | State::Leased { .. } | State::Dying { .. }) => None,
+            Some(DeliveryState::Settled | DeliveryState::Leased { .. } | DeliveryState::PendingDeadLetter { .. }) => {
+                None
+            }
         }
     }
 
     /// Returns the first range of undelivered records at or above `offset` and below `end`, half-open.
-    pub fn fresh(&self, offset: u64, end: u64) -> Option<(u64, u64)> {
+    pub fn next_undelivered_range(&self, offset: u64, end: u64) -> Option<(u64, u64)> {
         let mut first = offset.max(self.start);
         let until = loop {
             match self.runs.at_or_after(first) {
-                Some((next, behind)) if next <= first => first = behind,
+                Some((next, run_end)) if next <= first => first = run_end,
                 next => break next.map_or(end, |(next, _)| end.min(next)),
             }
         };
@@ -318,15 +327,15 @@ impl Cursor {
     }
 
     /// Iterates over all runs in offset order, as `(first, end, state)`.
-    pub fn runs(&self) -> impl Iterator<Item = (u64, u64, &State)> {
+    pub fn runs(&self) -> impl Iterator<Item = (u64, u64, &DeliveryState)> {
         self.runs.iter()
     }
 
     /// Whether the records from `offset` on have to wait: the unsettled runs number `limits::QUEUE_RUNS_MAX` or more,
     /// and all lie below `offset`.
     pub fn is_full_at(&self, offset: u64) -> bool {
-        self.runs.open.len() >= limits::QUEUE_RUNS_MAX
-            && self.runs.open.last_key_value().is_some_and(|(_, run)| run.end <= offset)
+        self.runs.unsettled.len() >= limits::QUEUE_RUNS_MAX
+            && self.runs.unsettled.last_key_value().is_some_and(|(_, run)| run.end <= offset)
     }
 
     /// Whether all records `first .. end` are settled.
@@ -338,124 +347,137 @@ impl Cursor {
     /// Estimates the heap bytes of the cursor's runs, assuming that B-tree nodes are half full.
     #[cfg(test)]
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.runs.settled.heap_bytes() + 2 * self.runs.open.len() * size_of::<(u64, Run)>()
+        self.runs.settled.heap_bytes() + 2 * self.runs.unsettled.len() * size_of::<(u64, Run)>()
     }
 
     /// Iterates over the unsettled runs in offset order, as `(first, end, state)`.
-    pub fn open_runs(&self) -> impl Iterator<Item = (u64, u64, &State)> {
-        self.runs.open.iter().map(|(first, run)| (*first, run.end, &run.state))
+    pub fn unsettled_runs(&self) -> impl Iterator<Item = (u64, u64, &DeliveryState)> {
+        self.runs.unsettled.iter().map(|(first, run)| (*first, run.end, &run.state))
     }
 
     /// Returns the next record to copy to the dead-letter topic: the pending dead letter with the lowest ordinal.
-    pub fn dying(&self) -> Option<Dying> {
-        let (n, offset) = self.deaths.first_key_value()?;
-        match &self.runs.open.get(offset)?.state {
-            State::Dying { failures, .. } => Some(Dying { offset: *offset, n: *n, failures: failures.clone() }),
+    pub fn next_dead_letter(&self) -> Option<PendingDeadLetter> {
+        let (ordinal, offset) = self.dead_letter_runs.first_key_value()?;
+        match &self.runs.unsettled.get(offset)?.state {
+            DeliveryState::PendingDeadLetter { failures, .. } => {
+                Some(PendingDeadLetter { offset: *offset, ordinal: *ordinal, failures: failures.clone() })
+            }
             _ => None,
         }
     }
 
-    pub(super) fn bury_by(&mut self, burial: Burial) {
-        self.burial = Some(burial);
+    pub(super) fn set_dead_letter_producer(&mut self, producer: DeadLetterProducer) {
+        self.dead_letter_producer = Some(producer);
     }
 
     /// Applies an update to the records whose state allows it. Returns the changed ranges with their new states.
-    pub(super) fn step(&mut self, step: &Step, next_offset: u64, stamp_ms: u64) -> Vec<(u64, u64, Became)> {
+    pub(super) fn apply_update(
+        &mut self,
+        update: &RangeUpdate,
+        next_offset: u64,
+        timestamp_ms: u64,
+    ) -> Vec<(u64, u64, NewState)> {
         let attempts_max = self.attempts_max;
-        self.change(step.first.max(self.start), step.end.min(next_offset), |counts, records, old| {
+        self.transition_range(update.first.max(self.start), update.end.min(next_offset), |counts, records, old| {
             let failures = match &old {
                 None => Failures::default(),
-                Some(State::Waiting { failures, .. } | State::Leased { failures, .. }) => failures.clone(),
+                Some(DeliveryState::Waiting { failures, .. } | DeliveryState::Leased { failures, .. }) => {
+                    failures.clone()
+                }
                 // A record that was given up takes no update but dead-lettering or a purge.
-                Some(State::Dying { .. }) if matches!(step.change, Change::Buried) => {
-                    counts.dead = counts.dead.saturating_add(records);
-                    return Some(State::Settled);
+                Some(DeliveryState::PendingDeadLetter { .. })
+                    if matches!(update.change, RecordChange::DeadLettered) =>
+                {
+                    counts.dead_lettered = counts.dead_lettered.saturating_add(records);
+                    return Some(DeliveryState::Settled);
                 }
-                Some(State::Dying { .. }) if matches!(step.change, Change::Purge) => {
+                Some(DeliveryState::PendingDeadLetter { .. }) if matches!(update.change, RecordChange::Purge) => {
                     counts.purged = counts.purged.saturating_add(records);
-                    return Some(State::Settled);
+                    return Some(DeliveryState::Settled);
                 }
-                Some(State::Dying { .. } | State::Settled) => return old,
+                Some(DeliveryState::PendingDeadLetter { .. } | DeliveryState::Settled) => return old,
             };
 
-            let die = |counts: &mut Counts, failures| {
-                let n = counts.dying;
-                counts.dying = n.wrapping_add(records);
-                Some(State::Dying { failures, n })
+            let mark_dead_letter = |counts: &mut OutcomeCounts, failures| {
+                let ordinal = counts.next_dead_letter_ordinal;
+                counts.next_dead_letter_ordinal = ordinal.wrapping_add(records);
+                Some(DeliveryState::PendingDeadLetter { failures, ordinal })
             };
 
-            match &step.change {
-                Change::Accept => {
+            match &update.change {
+                RecordChange::Accept => {
                     counts.accepted = counts.accepted.saturating_add(records);
-                    Some(State::Settled)
+                    Some(DeliveryState::Settled)
                 }
-                Change::Expire => {
+                RecordChange::Expire => {
                     counts.expired = counts.expired.saturating_add(records);
-                    Some(State::Settled)
+                    Some(DeliveryState::Settled)
                 }
-                Change::Purge | Change::Cancel => {
+                RecordChange::Purge | RecordChange::Cancel => {
                     counts.purged = counts.purged.saturating_add(records);
-                    Some(State::Settled)
+                    Some(DeliveryState::Settled)
                 }
-                Change::Release { not_before_ms, reason } => {
-                    let failures = failures.and(reason, stamp_ms);
+                RecordChange::Release { not_before_ms, reason } => {
+                    let failures = failures.with_failure(reason, timestamp_ms);
                     if failures.attempts >= attempts_max {
-                        return die(counts, failures);
+                        return mark_dead_letter(counts, failures);
                     }
-                    Some(State::Waiting { failures, not_before_ms: *not_before_ms })
+                    Some(DeliveryState::Waiting { failures, not_before_ms: *not_before_ms })
                 }
-                Change::Reject { reason } => die(counts, failures.and(reason, stamp_ms)),
+                RecordChange::Reject { reason } => {
+                    mark_dead_letter(counts, failures.with_failure(reason, timestamp_ms))
+                }
                 // A leased record cannot go to another lease; only its own lease can be renewed.
-                Change::Lease { lease, .. }
-                    if !matches!(&old, None | Some(State::Waiting { .. })) && !has(&old, *lease) =>
+                RecordChange::Lease { lease, .. }
+                    if !matches!(&old, None | Some(DeliveryState::Waiting { .. })) && !is_leased_as(&old, *lease) =>
                 {
                     old
                 }
-                Change::Lease { lease, until_ms } => {
-                    Some(State::Leased { failures, lease: *lease, until_ms: *until_ms })
+                RecordChange::Lease { lease, until_ms } => {
+                    Some(DeliveryState::Leased { failures, lease: *lease, until_ms: *until_ms })
                 }
-                Change::Return => match failures.attempts {
+                RecordChange::Return => match failures.attempts {
                     0 => None,
-                    _ => Some(State::Waiting { failures, not_before_ms: 0 }),
+                    _ => Some(DeliveryState::Waiting { failures, not_before_ms: 0 }),
                 },
-                Change::Buried => old,
+                RecordChange::DeadLettered => old,
             }
         })
     }
 
     /// Expires the records below `log_start`, which retention removed.
-    pub(super) fn trim(&mut self, log_start: u64) -> Vec<(u64, u64, Became)> {
-        self.change(self.start, log_start, |counts, records, _| {
+    pub(super) fn trim(&mut self, log_start: u64) -> Vec<(u64, u64, NewState)> {
+        self.transition_range(self.start, log_start, |counts, records, _| {
             counts.expired = counts.expired.saturating_add(records);
-            Some(State::Settled)
+            Some(DeliveryState::Settled)
         })
     }
 
     /// Gives the unsettled records in `first .. end` the states that `transition` returns. Returns the changed ranges
     /// with their new states.
-    fn change(
+    fn transition_range(
         &mut self,
         first: u64,
         end: u64,
-        mut to: impl FnMut(&mut Counts, u64, Option<State>) -> Option<State>,
-    ) -> Vec<(u64, u64, Became)> {
-        let mut became = Vec::new();
+        mut transition: impl FnMut(&mut OutcomeCounts, u64, Option<DeliveryState>) -> Option<DeliveryState>,
+    ) -> Vec<(u64, u64, NewState)> {
+        let mut changed = Vec::new();
         if first >= end {
-            return became;
+            return changed;
         }
 
         let mut counts = self.counts;
-        self.split(first);
-        self.split(end);
+        self.split_run_at(first);
+        self.split_run_at(end);
 
-        let mut at = first;
-        while at < end {
-            let old = self.runs.open.remove(&at);
+        let mut offset = first;
+        while offset < end {
+            let old = self.runs.unsettled.remove(&offset);
             let until = match &old {
                 Some(run) => run.end,
-                None => match self.runs.at_or_after(at) {
-                    Some((settled, behind)) if settled <= at => {
-                        at = behind;
+                None => match self.runs.at_or_after(offset) {
+                    Some((settled, run_end)) if settled <= offset => {
+                        offset = run_end;
                         continue;
                     }
                     next => next.map_or(end, |(next, _)| end.min(next)),
@@ -463,120 +485,122 @@ impl Cursor {
             };
 
             let old = old.map(|run| run.state);
-            if let Some(State::Dying { n, .. }) = old {
-                self.dying -= until - at;
-                self.deaths.remove(&n);
+            if let Some(DeliveryState::PendingDeadLetter { ordinal, .. }) = old {
+                self.pending_dead_letters -= until - offset;
+                self.dead_letter_runs.remove(&ordinal);
             }
 
-            let new = to(&mut counts, until - at, old.clone());
+            let new = transition(&mut counts, until - offset, old.clone());
             if new != old {
-                became.push((at, until, became_of(new.as_ref())));
+                changed.push((offset, until, to_new_state(new.as_ref())));
             }
             if let Some(state) = new {
-                self.put(at, until, state);
+                self.insert_run(offset, until, state);
             }
-            at = until;
+            offset = until;
         }
 
-        self.join(end);
+        self.merge_runs_at(end);
         self.counts = counts;
 
-        if let Some(end) = self.runs.settled.pop_at(self.start) {
-            self.settled -= end - self.start;
+        if let Some(end) = self.runs.settled.pop_first_at(self.start) {
+            self.settled_count -= end - self.start;
             self.start = end;
         }
-        became
+        changed
     }
 
     /// Splits the unsettled run that spans `offset`, if there is one, so that a run begins there.
-    fn split(&mut self, at: u64) {
-        let Some((first, run)) = self.runs.open.range_mut(..at).next_back().filter(|(_, run)| run.end > at) else {
+    fn split_run_at(&mut self, offset: u64) {
+        let Some((first, run)) =
+            self.runs.unsettled.range_mut(..offset).next_back().filter(|(_, run)| run.end > offset)
+        else {
             return;
         };
 
-        let behind = Run { end: run.end, state: run.state.behind(at - first) };
-        run.end = at;
-        if let State::Dying { n, .. } = behind.state {
-            self.deaths.insert(n, at);
+        let second = Run { end: run.end, state: run.state.after_split(offset - first) };
+        run.end = offset;
+        if let DeliveryState::PendingDeadLetter { ordinal, .. } = second.state {
+            self.dead_letter_runs.insert(ordinal, offset);
         }
-        self.runs.open.insert(at, behind);
+        self.runs.unsettled.insert(offset, second);
     }
 
-    fn put(&mut self, first: u64, end: u64, state: State) {
+    fn insert_run(&mut self, first: u64, end: u64, state: DeliveryState) {
         match state {
-            State::Settled => {
-                self.settled += end - first;
+            DeliveryState::Settled => {
+                self.settled_count += end - first;
                 return self.runs.settled.insert(first, end);
             }
-            State::Dying { n, .. } => {
-                self.dying += end - first;
-                self.deaths.insert(n, first);
+            DeliveryState::PendingDeadLetter { ordinal, .. } => {
+                self.pending_dead_letters += end - first;
+                self.dead_letter_runs.insert(ordinal, first);
             }
-            State::Waiting { .. } | State::Leased { .. } => {}
+            DeliveryState::Waiting { .. } | DeliveryState::Leased { .. } => {}
         }
 
-        self.runs.open.insert(first, Run { end, state });
-        self.join(first);
+        self.runs.unsettled.insert(first, Run { end, state });
+        self.merge_runs_at(first);
     }
 
     /// Merges two runs that meet at `offset` if their states match.
-    fn join(&mut self, at: u64) {
-        let Some(behind) = self.runs.open.get(&at) else { return };
-        let Some((first, before)) = self.runs.open.range(..at).next_back() else { return };
-        if before.end == at && before.state.behind(at - first) == behind.state {
+    fn merge_runs_at(&mut self, offset: u64) {
+        let Some(next) = self.runs.unsettled.get(&offset) else { return };
+        let Some((first, previous)) = self.runs.unsettled.range(..offset).next_back() else { return };
+        if previous.end == offset && previous.state.after_split(offset - first) == next.state {
             let first = *first;
-            let end = behind.end;
-            if let State::Dying { n, .. } = behind.state {
-                self.deaths.remove(&n);
+            let end = next.end;
+            if let DeliveryState::PendingDeadLetter { ordinal, .. } = next.state {
+                self.dead_letter_runs.remove(&ordinal);
             }
-            self.runs.open.remove(&at);
-            self.runs.open.entry(first).and_modify(|run| run.end = end);
+            self.runs.unsettled.remove(&offset);
+            self.runs.unsettled.entry(first).and_modify(|run| run.end = end);
         }
     }
 
     /// Validates a cursor read from a checkpoint and rebuilds its derived fields.
-    pub(super) fn checked(mut self, log_start: u64, next_offset: u64) -> Result<Self, String> {
+    pub(super) fn validate(mut self, log_start: u64, next_offset: u64) -> Result<Self, String> {
         if self.start < log_start || self.start > next_offset {
             return Err(format!("queue start {} is outside offsets {log_start}..{next_offset}", self.start));
         }
 
         let mut end = self.start;
-        for (first, run) in &self.runs.open {
-            let is_settled = run.state == State::Settled;
+        for (first, run) in &self.runs.unsettled {
+            let is_settled = run.state == DeliveryState::Settled;
             if *first < end || run.end <= *first || run.end > next_offset || (is_settled && *first == self.start) {
                 return Err(format!("invalid queue run {first}..{} after offset {end}", run.end));
             }
             end = run.end;
             match run.state {
-                State::Settled => {
-                    self.settled += run.end - first;
+                DeliveryState::Settled => {
+                    self.settled_count += run.end - first;
                     self.runs.settled.insert(*first, run.end);
                 }
-                State::Dying { n, .. } => {
-                    self.dying += run.end - first;
-                    self.deaths.insert(n, *first);
+                DeliveryState::PendingDeadLetter { ordinal, .. } => {
+                    self.pending_dead_letters += run.end - first;
+                    self.dead_letter_runs.insert(ordinal, *first);
                 }
-                State::Waiting { .. } | State::Leased { .. } => {}
+                DeliveryState::Waiting { .. } | DeliveryState::Leased { .. } => {}
             }
         }
 
-        self.runs.open.retain(|_, run| run.state != State::Settled);
+        self.runs.unsettled.retain(|_, run| run.state != DeliveryState::Settled);
         Ok(self)
     }
 }
 
-fn has(state: &Option<State>, by: u64) -> bool {
-    matches!(state, Some(State::Leased { lease, .. }) if *lease == by)
+fn is_leased_as(state: &Option<DeliveryState>, lease_id: u64) -> bool {
+    matches!(state, Some(DeliveryState::Leased { lease, .. }) if *lease == lease_id)
 }
 
 /// Converts a record's state to the form that the leader's lease table needs. A record without a state may be delivered
 /// at once.
-fn became_of(state: Option<&State>) -> Became {
+fn to_new_state(state: Option<&DeliveryState>) -> NewState {
     match state {
-        None => Became::Waiting(0),
-        Some(State::Settled) => Became::Settled,
-        Some(State::Waiting { not_before_ms, .. }) => Became::Waiting(*not_before_ms),
-        Some(State::Leased { .. }) => Became::Leased,
-        Some(State::Dying { .. }) => Became::Dying,
+        None => NewState::Waiting(0),
+        Some(DeliveryState::Settled) => NewState::Settled,
+        Some(DeliveryState::Waiting { not_before_ms, .. }) => NewState::Waiting(*not_before_ms),
+        Some(DeliveryState::Leased { .. }) => NewState::Leased,
+        Some(DeliveryState::PendingDeadLetter { .. }) => NewState::PendingDeadLetter,
     }
 }

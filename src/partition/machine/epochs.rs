@@ -3,21 +3,21 @@
 
 /// The `(epoch, first offset)` of each epoch that wrote records. Both the epochs and the offsets ascend.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Epochs(Vec<(u64, u64)>);
+pub(super) struct EpochHistory(Vec<(u64, u64)>);
 
-impl Epochs {
+impl EpochHistory {
     /// Builds the epoch history from a list; `None` if the list is not ascending.
     pub(super) fn from_list(list: Vec<(u64, u64)>) -> Option<Self> {
         let ascending = list.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1);
         ascending.then_some(Self(list))
     }
 
-    pub(super) fn list(&self) -> &[(u64, u64)] {
+    pub(super) fn entries(&self) -> &[(u64, u64)] {
         &self.0
     }
 
     /// Records that a batch of `epoch` is appended at `offset`.
-    pub(super) fn note(&mut self, epoch: u64, offset: u64) {
+    pub(super) fn record_append(&mut self, epoch: u64, offset: u64) {
         if self.0.last().is_none_or(|last| last.0 < epoch) {
             self.0.push((epoch, offset));
         }
@@ -37,7 +37,7 @@ impl Epochs {
 
     /// Returns the newest epoch at or below `epoch`, with its end offset. If all epochs are newer, returns `epoch` with
     /// the first offset of the oldest epoch. `None` if the history is empty.
-    pub(super) fn end_of(&self, epoch: u64, next_offset: u64) -> Option<(u64, u64)> {
+    pub(super) fn end_of_epoch(&self, epoch: u64, next_offset: u64) -> Option<(u64, u64)> {
         let later = self.0.partition_point(|entry| entry.0 <= epoch);
         let end = self.0.get(later).map_or(next_offset, |entry| entry.1);
         match later.checked_sub(1) {

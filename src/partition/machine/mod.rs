@@ -31,12 +31,14 @@ mod tests;
 
 pub use checkpoint::{CHECKPOINT_VERSION, CHECKPOINT_VERSION_QUEUES};
 pub use command::{
-    ATTACH, Attach, BURY_BY, BuryBy, Change, DETACH, Detach, EXPIRE_PRODUCERS, ExpireProducers, PRODUCE, STEPS, Step,
-    Steps, TRIM, Trim, produce,
+    ATTACH_QUEUE, AttachQueue, DETACH_QUEUE, DetachQueue, EXPIRE_PRODUCERS, ExpireProducers, PRODUCE, RangeUpdate,
+    RecordChange, SET_DEAD_LETTER_PRODUCER, SetDeadLetterProducer, TRIM, Trim, UPDATE_RECORDS, UpdateRecords, produce,
 };
-pub use cursor::{Became, Burial, Counts, Cursor, Dying, Failures, State};
-pub use producers::{RESUME, resume};
-pub use reply::{Refusal, Reply};
+pub use cursor::{
+    DeadLetterProducer, DeliveryState, Failures, NewState, OutcomeCounts, PendingDeadLetter, QueueCursor,
+};
+pub use producers::{RESUME_PRODUCE, resume_produce};
+pub use reply::{CommandRejection, Reply};
 
 use crate::{
     batch::{Batch, BatchError, Header, Producer},
@@ -44,17 +46,17 @@ use crate::{
     types::decode,
 };
 use bytes::Bytes;
-use epochs::Epochs;
-use highwater_raft::machine::{At, Command, Damaged, Machine};
+use epochs::EpochHistory;
+use highwater_raft::machine::{Command, Damaged, EntryContext, Machine};
 use highwater_util::Bug;
-use producers::{Producers, Standing};
+use producers::{ProducerTable, SequenceCheck};
 use std::collections::BTreeMap;
 
 /// A side effect of an entry that the leader acts on: records of a work queue changed state. It is the only kind of
 /// effect, because every replica derives watermarks, acknowledgements and readable batches from the replies and the
 /// state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Effect {
+pub struct QueueEffect {
     /// The queue's id.
     pub queue: u64,
     /// The offset of the first record.
@@ -62,7 +64,7 @@ pub struct Effect {
     /// The offset after the last record.
     pub end: u64,
     /// The records' new state.
-    pub became: Became,
+    pub new_state: NewState,
 }
 
 /// The replicated state machine of one partition.
@@ -71,18 +73,18 @@ pub struct PartitionMachine {
     log_start: u64,
     next_offset: u64,
     /// The highest entry timestamp applied, in milliseconds since 1970.
-    stamp_ms: u64,
-    epochs: Epochs,
-    producers: Producers,
+    timestamp_ms: u64,
+    epochs: EpochHistory,
+    producers: ProducerTable,
     /// The cursor of each work queue, which holds the states of its records, by queue id.
-    queues: BTreeMap<u64, Cursor>,
+    queues: BTreeMap<u64, QueueCursor>,
     /// The highest version of the cluster's metadata that attached, changed or detached a work queue.
     queues_version: u64,
 }
 
 impl PartitionMachine {
     /// Returns the cursors of the partition's work queues, by queue id.
-    pub fn queues(&self) -> &BTreeMap<u64, Cursor> {
+    pub fn queues(&self) -> &BTreeMap<u64, QueueCursor> {
         &self.queues
     }
 
@@ -104,12 +106,12 @@ impl PartitionMachine {
 
     /// Epochs that still have records in the log, each with its first offset; ascending.
     pub fn epochs(&self) -> &[(u64, u64)] {
-        self.epochs.list()
+        self.epochs.entries()
     }
 
     /// The newest epoch at or below `epoch` and the offset at which it ended. `None` while the log is empty.
     pub fn end_of_epoch(&self, epoch: u64) -> Option<(u64, u64)> {
-        self.epochs.end_of(epoch, self.next_offset)
+        self.epochs.end_of_epoch(epoch, self.next_offset)
     }
 
     /// The epoch whose leader wrote `offset`. `None` for an offset outside the log.
@@ -117,12 +119,12 @@ impl PartitionMachine {
         if offset < self.log_start || offset >= self.next_offset {
             return None;
         }
-        let later = self.epochs.list().partition_point(|entry| entry.1 <= offset);
-        later.checked_sub(1).map(|found| self.epochs.list()[found].0)
+        let later = self.epochs.entries().partition_point(|entry| entry.1 <= offset);
+        later.checked_sub(1).map(|found| self.epochs.entries()[found].0)
     }
 
     /// Returns the number of idempotent producers that the partition remembers.
-    pub fn producers_len(&self) -> usize {
+    pub fn producer_count(&self) -> usize {
         self.producers.len()
     }
 
@@ -134,148 +136,161 @@ impl PartitionMachine {
 
     /// Returns when the longest-idle producer last appended, in milliseconds since 1970. A leader uses this to decide
     /// whether to propose [`ExpireProducers`].
-    pub fn oldest_producer_stamp_ms(&self) -> Option<u64> {
-        self.producers.oldest_stamp_ms()
+    pub fn oldest_producer_timestamp_ms(&self) -> Option<u64> {
+        self.producers.oldest_timestamp_ms()
     }
 
     /// Returns the highest entry timestamp applied, in milliseconds since 1970. No later entry gets a lower timestamp.
-    pub fn stamp_ms(&self) -> u64 {
-        self.stamp_ms
+    pub fn timestamp_ms(&self) -> u64 {
+        self.timestamp_ms
     }
 
     /// Rejects, before it is proposed, a batch whose producer is fenced by a newer epoch. Sequence numbers are not
     /// checked here: they depend on entries in flight, so apply checks them.
-    pub fn check(&self, batch: &Header) -> Result<(), Refusal> {
-        batch.producer().map_or(Ok(()), |producer| self.producers.fence(producer))
+    pub fn check_fencing(&self, batch: &Header) -> Result<(), CommandRejection> {
+        batch.producer().map_or(Ok(()), |producer| self.producers.check_epoch(producer))
     }
 
-    fn append(&mut self, at: At, command: &Command) -> Result<Reply, Refusal> {
-        let batch = checked(&command.body)?;
+    fn append(&mut self, at: EntryContext, command: &Command) -> Result<Reply, CommandRejection> {
+        let batch = parse_batch(&command.body)?;
         let records = batch.count();
         let max_timestamp = batch.header().max_timestamp;
 
-        let standing = match batch.producer() {
-            _ if Bug::ProducersDropped.is_injected() && self.forget_producers(at.term, &batch) => Standing::Next,
-            Some(producer) if command.kind == RESUME && !self.producers.map().contains_key(&producer.id) => {
-                Standing::Next
+        let sequence_check = match batch.producer() {
+            _ if Bug::ProducersDropped.is_injected() && self.forget_producers(at.term, &batch) => SequenceCheck::Next,
+            Some(producer) if command.kind == RESUME_PRODUCE && !self.producers.states().contains_key(&producer.id) => {
+                SequenceCheck::Next
             }
-            Some(producer) => self.producers.standing(producer, records)?,
-            None => Standing::Next,
+            Some(producer) => self.producers.check_sequence(producer, records)?,
+            None => SequenceCheck::Next,
         };
-        if let Standing::Duplicate(base_offset) = standing {
+        if let SequenceCheck::Duplicate(base_offset) = sequence_check {
             return Ok(Reply::Produced { base_offset, records, max_timestamp, duplicate: true });
         }
 
         let base_offset = self.next_offset;
         let next_offset = base_offset.checked_add(u64::from(records)).filter(|next| i64::try_from(*next).is_ok());
-        self.next_offset = next_offset.ok_or(Refusal::NoOffsets { next_offset: base_offset, records })?;
+        self.next_offset = next_offset.ok_or(CommandRejection::OffsetOverflow { next_offset: base_offset, records })?;
 
-        self.epochs.note(at.term, base_offset);
+        self.epochs.record_append(at.term, base_offset);
         if let Some(producer) = batch.producer() {
-            self.producers.note(producer, records, base_offset, self.stamp_ms);
+            self.producers.record_append(producer, records, base_offset, self.timestamp_ms);
         }
         Ok(Reply::Produced { base_offset, records, max_timestamp, duplicate: false })
     }
 
-    fn trim(&mut self, Trim { offset }: Trim, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
+    fn trim(&mut self, Trim { offset }: Trim, effects: &mut Vec<QueueEffect>) -> Result<Reply, CommandRejection> {
         if offset > self.next_offset {
-            return Err(Refusal::TrimBeyondEnd { offset, next_offset: self.next_offset });
+            return Err(CommandRejection::TrimBeyondEnd { offset, next_offset: self.next_offset });
         }
         if offset > self.log_start {
             self.log_start = offset;
             self.epochs.trim(offset, self.next_offset);
             for (queue, cursor) in &mut self.queues {
-                effects.extend(cursor.trim(offset).into_iter().map(|became| effect(*queue, became)));
+                effects.extend(cursor.trim(offset).into_iter().map(|range| queue_effect(*queue, range)));
             }
         }
         Ok(Reply::Trimmed { log_start: self.log_start })
     }
 
-    fn attach(&mut self, attach: &Attach) -> Result<Reply, Refusal> {
+    fn attach_queue(&mut self, attach: &AttachQueue) -> Result<Reply, CommandRejection> {
         if attach.version < self.queues_version {
-            return Ok(Reply::Noted);
+            return Ok(Reply::Applied);
         }
 
-        let queues = self.queues.len();
+        let queue_count = self.queues.len();
         match self.queues.get_mut(&attach.queue) {
-            Some(cursor) => cursor.set(attach),
+            Some(cursor) => cursor.apply_settings(attach),
             // Twice the topic's limit: removed queues may be detached a little later than new ones are attached.
-            None if queues >= 2 * limits::QUEUES_PER_TOPIC_MAX => return Err(Refusal::TooManyQueues { queues }),
+            None if queue_count >= 2 * limits::QUEUES_PER_TOPIC_MAX => {
+                return Err(CommandRejection::TooManyQueues { queues: queue_count });
+            }
             None => {
-                self.queues.insert(attach.queue, Cursor::new(attach, self.log_start, self.next_offset));
+                self.queues.insert(attach.queue, QueueCursor::new(attach, self.log_start, self.next_offset));
             }
         }
 
         self.queues_version = attach.version;
-        Ok(Reply::Noted)
+        Ok(Reply::Applied)
     }
 
-    fn queue(&mut self, queue: u64) -> Result<&mut Cursor, Refusal> {
-        self.queues.get_mut(&queue).ok_or(Refusal::UnknownQueue { queue })
+    fn cursor_mut(&mut self, queue: u64) -> Result<&mut QueueCursor, CommandRejection> {
+        self.queues.get_mut(&queue).ok_or(CommandRejection::UnknownQueue { queue })
     }
 
-    fn steps(&mut self, Steps { queue, steps }: &Steps, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
+    fn update_records(
+        &mut self,
+        UpdateRecords { queue, updates }: &UpdateRecords,
+        effects: &mut Vec<QueueEffect>,
+    ) -> Result<Reply, CommandRejection> {
         let next_offset = self.next_offset;
-        let stamp_ms = self.stamp_ms;
-        let cursor = self.queue(*queue)?;
+        let timestamp_ms = self.timestamp_ms;
+        let cursor = self.cursor_mut(*queue)?;
 
         let mut records = 0_u64;
-        let mut missed = Vec::new();
-        for step in steps {
-            let became = cursor.step(step, next_offset, stamp_ms);
+        let mut skipped = Vec::new();
+        for update in updates {
+            let changed = cursor.apply_update(update, next_offset, timestamp_ms);
             // Leases are never reported as skipped: a renewal within the same millisecond changes nothing, yet has
             // succeeded.
-            if !matches!(step.change, Change::Lease { .. }) {
-                let firsts = [step.first].into_iter().chain(became.iter().map(|(_, end, _)| *end));
-                let ends = became.iter().map(|(first, ..)| *first).chain([step.end]);
-                missed.extend(firsts.zip(ends).filter(|(first, end)| first < end));
+            if !matches!(update.change, RecordChange::Lease { .. }) {
+                let firsts = [update.first].into_iter().chain(changed.iter().map(|(_, end, _)| *end));
+                let ends = changed.iter().map(|(first, ..)| *first).chain([update.end]);
+                skipped.extend(firsts.zip(ends).filter(|(first, end)| first < end));
             }
-            records = became.iter().fold(records, |records, (first, end, _)| records.saturating_add(end - first));
-            effects.extend(became.into_iter().map(|became| effect(*queue, became)));
+            records = changed.iter().fold(records, |records, (first, end, _)| records.saturating_add(end - first));
+            effects.extend(changed.into_iter().map(|changed| queue_effect(*queue, changed)));
         }
 
-        Ok(Reply::Stepped { records, missed })
+        Ok(Reply::RecordsUpdated { records, skipped })
     }
 
-    fn step(&mut self, at: At, command: &Command, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
-        self.stamp_ms = self.stamp_ms.max(at.stamp_ms);
-        let malformed =
-            |error: rmp_serde::decode::Error| Refusal::Malformed { kind: command.kind, why: error.to_string() };
+    fn try_apply(
+        &mut self,
+        at: EntryContext,
+        command: &Command,
+        effects: &mut Vec<QueueEffect>,
+    ) -> Result<Reply, CommandRejection> {
+        self.timestamp_ms = self.timestamp_ms.max(at.stamp_ms);
+        let malformed = |error: rmp_serde::decode::Error| CommandRejection::Malformed {
+            kind: command.kind,
+            reason: error.to_string(),
+        };
 
         match command.kind {
-            PRODUCE | RESUME => self.append(at, command),
+            PRODUCE | RESUME_PRODUCE => self.append(at, command),
             TRIM => self.trim(decode(&command.body).map_err(malformed)?, effects),
-            ATTACH => self.attach(&decode(&command.body).map_err(malformed)?),
-            DETACH => {
-                let Detach { queue, version } = decode(&command.body).map_err(malformed)?;
+            ATTACH_QUEUE => self.attach_queue(&decode(&command.body).map_err(malformed)?),
+            DETACH_QUEUE => {
+                let DetachQueue { queue, version } = decode(&command.body).map_err(malformed)?;
                 if version >= self.queues_version {
                     self.queues_version = version;
                     self.queues.remove(&queue);
                 }
-                Ok(Reply::Noted)
+                Ok(Reply::Applied)
             }
-            STEPS => self.steps(&decode(&command.body).map_err(malformed)?, effects),
-            BURY_BY => {
-                let BuryBy { queue, burial } = decode(&command.body).map_err(malformed)?;
-                self.queue(queue)?.bury_by(burial);
-                Ok(Reply::Noted)
+            UPDATE_RECORDS => self.update_records(&decode(&command.body).map_err(malformed)?, effects),
+            SET_DEAD_LETTER_PRODUCER => {
+                let SetDeadLetterProducer { queue, producer } = decode(&command.body).map_err(malformed)?;
+                self.cursor_mut(queue)?.set_dead_letter_producer(producer);
+                Ok(Reply::Applied)
             }
             EXPIRE_PRODUCERS => {
                 let ExpireProducers { before_ms } = decode(&command.body).map_err(malformed)?;
                 Ok(Reply::Expired { producers: self.producers.expire(before_ms) })
             }
-            kind => Err(Refusal::UnknownCommand { kind }),
+            kind => Err(CommandRejection::UnknownCommand { kind }),
         }
     }
 }
 
-fn effect(queue: u64, (first, end, became): (u64, u64, Became)) -> Effect {
-    Effect { queue, first, end, became }
+fn queue_effect(queue: u64, (first, end, new_state): (u64, u64, NewState)) -> QueueEffect {
+    QueueEffect { queue, first, end, new_state }
 }
 
 /// Parses a command's batch, which the leader checked before proposing it. Apply must cope with any bytes, so the
 /// structure is checked again. The checksum is not, because the log and the network have checksums of their own.
-fn checked(body: &Bytes) -> Result<Batch, BatchError> {
+fn parse_batch(body: &Bytes) -> Result<Batch, BatchError> {
     let batch = Batch::trusted(body.clone())?;
     let header = batch.header();
     let count = header.records_count;
@@ -289,22 +304,22 @@ fn checked(body: &Bytes) -> Result<Batch, BatchError> {
 
 impl Machine for PartitionMachine {
     type Reply = Reply;
-    type Effect = Effect;
+    type Effect = QueueEffect;
 
-    fn apply(&mut self, at: At, command: &Command, effects: &mut Vec<Effect>) -> Reply {
-        self.step(at, command, effects).unwrap_or_else(Reply::Refused)
+    fn apply(&mut self, at: EntryContext, command: &Command, effects: &mut Vec<QueueEffect>) -> Reply {
+        self.try_apply(at, command, effects).unwrap_or_else(Reply::Rejected)
     }
 
     fn checkpoint(&self) -> Bytes {
-        checkpoint::write(self)
+        checkpoint::encode(self)
     }
 
     fn restore(&mut self, checkpoint: &Bytes) -> Result<(), Damaged> {
-        *self = checkpoint::read(checkpoint)?;
+        *self = checkpoint::decode(checkpoint)?;
         Ok(())
     }
 
-    fn on_promoted(&self) -> Vec<Effect> {
+    fn on_promoted(&self) -> Vec<QueueEffect> {
         Vec::new()
     }
 }

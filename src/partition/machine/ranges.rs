@@ -9,21 +9,21 @@
 use std::{collections::BTreeMap, fmt};
 
 /// Maximum number of ranges in a leaf: a look-up decodes one leaf.
-const LEAF_MAX: usize = 48;
+const LEAF_RANGES_MAX: usize = 48;
 
 /// The half-open range of offsets `first .. end`.
 type Range = (u64, u64);
 
 /// A compact set of offsets, stored as disjoint ranges.
 #[derive(Clone, Default)]
-pub(super) struct Ranges {
+pub(super) struct RangeSet {
     /// The leaves by their first offset. A leaf encodes the bounds of its ranges, each as the LEB128 distance from the
     /// previous bound.
     leaves: BTreeMap<u64, Box<[u8]>>,
     len: usize,
 }
 
-impl Ranges {
+impl RangeSet {
     /// Number of ranges.
     pub(super) fn len(&self) -> usize {
         self.len
@@ -35,7 +35,7 @@ impl Ranges {
 
     /// Finds the range that holds `offset`, or else the next one.
     pub(super) fn at_or_after(&self, offset: u64) -> Option<Range> {
-        let leaves = self.leaves.range(self.leaf_of(offset).unwrap_or(0)..);
+        let leaves = self.leaves.range(self.find_leaf(offset).unwrap_or(0)..);
         leaves.flat_map(|(first, leaf)| decode(*first, leaf)).find(|(_, end)| *end > offset)
     }
 
@@ -43,9 +43,9 @@ impl Ranges {
     pub(super) fn insert(&mut self, first: u64, end: u64) {
         // Rebuild the leaf at or before `first` (or else the first leaf), together with a leaf that starts at `end`, if
         // there is one.
-        let before = self.leaf_of(first).or_else(|| self.leaves.keys().next().copied());
-        let mut ranges = before.map(|leaf| self.take(leaf)).unwrap_or_default();
-        ranges.extend(self.take(end));
+        let before = self.find_leaf(first).or_else(|| self.leaves.keys().next().copied());
+        let mut ranges = before.map(|leaf| self.remove_leaf(leaf)).unwrap_or_default();
+        ranges.extend(self.remove_leaf(end));
 
         ranges.insert(ranges.partition_point(|range| range.0 < first), (first, end));
         ranges.dedup_by(|next, range| {
@@ -56,14 +56,14 @@ impl Ranges {
             touches
         });
 
-        self.put(&ranges);
+        self.insert_leaves(&ranges);
     }
 
     /// Removes the first range if it begins at `first`, and returns its end.
-    pub(super) fn pop_at(&mut self, first: u64) -> Option<u64> {
-        let ranges = self.take(first);
+    pub(super) fn pop_first_at(&mut self, first: u64) -> Option<u64> {
+        let ranges = self.remove_leaf(first);
         let ((_, end), rest) = ranges.split_first()?;
-        self.put(rest);
+        self.insert_leaves(rest);
         Some(*end)
     }
 
@@ -73,21 +73,21 @@ impl Ranges {
         self.leaves.values().map(|leaf| leaf.len() + 64).sum()
     }
 
-    fn leaf_of(&self, offset: u64) -> Option<u64> {
+    fn find_leaf(&self, offset: u64) -> Option<u64> {
         self.leaves.range(..=offset).next_back().map(|(first, _)| *first)
     }
 
-    fn take(&mut self, first: u64) -> Vec<Range> {
+    fn remove_leaf(&mut self, first: u64) -> Vec<Range> {
         let ranges: Vec<_> = self.leaves.remove(&first).map(|leaf| decode(first, &leaf).collect()).unwrap_or_default();
         self.len -= ranges.len();
         ranges
     }
 
-    fn put(&mut self, ranges: &[Range]) {
-        if ranges.len() > LEAF_MAX {
+    fn insert_leaves(&mut self, ranges: &[Range]) {
+        if ranges.len() > LEAF_RANGES_MAX {
             let (left, right) = ranges.split_at(ranges.len() / 2);
-            self.put(left);
-            self.put(right);
+            self.insert_leaves(left);
+            self.insert_leaves(right);
         } else if let Some((first, _)) = ranges.first() {
             self.len += ranges.len();
             self.leaves.insert(*first, encode(*first, ranges));
@@ -95,24 +95,24 @@ impl Ranges {
     }
 }
 
-impl PartialEq for Ranges {
+impl PartialEq for RangeSet {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl Eq for Ranges {}
+impl Eq for RangeSet {}
 
-impl fmt::Debug for Ranges {
+impl fmt::Debug for RangeSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.iter()).finish()
     }
 }
 
-fn encode(mut at: u64, ranges: &[Range]) -> Box<[u8]> {
+fn encode(mut previous_bound: u64, ranges: &[Range]) -> Box<[u8]> {
     let mut bytes = Vec::with_capacity(2 * ranges.len());
     let mut push = |bound: u64| {
-        let mut distance = bound - std::mem::replace(&mut at, bound);
+        let mut distance = bound - std::mem::replace(&mut previous_bound, bound);
         while distance >= 0x80 {
             bytes.push(distance.to_le_bytes()[0] | 0x80);
             distance >>= 7;
@@ -127,15 +127,15 @@ fn encode(mut at: u64, ranges: &[Range]) -> Box<[u8]> {
     bytes.into()
 }
 
-fn decode(mut at: u64, leaf: &[u8]) -> impl Iterator<Item = Range> {
+fn decode(mut previous_bound: u64, leaf: &[u8]) -> impl Iterator<Item = Range> {
     let mut bytes = leaf.iter();
     let mut bound = move || {
         let mut shift = 0;
         loop {
             let byte = *bytes.next()?;
-            at += u64::from(byte & 0x7f) << shift;
+            previous_bound += u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
-                return Some(at);
+                return Some(previous_bound);
             }
             shift += 7;
         }
@@ -152,17 +152,17 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn any_order_of_insertions_gives_the_same_ranges(
+        fn ranges_are_independent_of_insertion_order(
             order in Just((0..600_u64).collect::<Vec<_>>()).prop_shuffle(),
             count in 0..=600_usize,
             width in prop::sample::select(vec![1, 127, 128, 1_u64 << 53]),
         ) {
-            let mut ranges = Ranges::default();
-            let mut taken = order[..count].to_vec();
-            taken.iter().for_each(|n| ranges.insert(n * width, (n + 1) * width));
+            let mut ranges = RangeSet::default();
+            let mut inserted = order[..count].to_vec();
+            inserted.iter().for_each(|n| ranges.insert(n * width, (n + 1) * width));
 
-            taken.sort_unstable();
-            let runs = taken.chunk_by(|a, b| a + 1 == *b);
+            inserted.sort_unstable();
+            let runs = inserted.chunk_by(|a, b| a + 1 == *b);
             let expected: Vec<_> = runs.map(|run| (run[0] * width, (run[run.len() - 1] + 1) * width)).collect();
             prop_assert_eq!((ranges.len(), &ranges.iter().collect::<Vec<_>>()), (expected.len(), &expected));
             for offset in order.iter().map(|n| n * width) {
@@ -170,7 +170,7 @@ mod tests {
             }
 
             for (first, end) in expected {
-                prop_assert_eq!(ranges.pop_at(first), Some(end));
+                prop_assert_eq!(ranges.pop_first_at(first), Some(end));
             }
             prop_assert_eq!((ranges.len(), ranges.heap_bytes()), (0, 0));
         }

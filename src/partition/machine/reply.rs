@@ -33,22 +33,22 @@ pub enum Reply {
     },
     /// A work queue was attached, changed or detached, or got its dead-letter producer. Also the reply if the command
     /// was outdated.
-    Noted,
+    Applied,
     /// A `UpdateRecords` command, which changes the states of ranges of a work queue's records, was applied.
-    Stepped {
+    RecordsUpdated {
         /// The number of records that changed state.
         records: u64,
         /// The offset ranges `first .. end` whose state did not allow the requested change, in the command's order.
         /// Updates that grant or renew a lease are never listed.
-        missed: Vec<(u64, u64)>,
+        skipped: Vec<(u64, u64)>,
     },
     /// Nothing was changed.
-    Refused(Refusal),
+    Rejected(CommandRejection),
 }
 
 /// Why a command changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Refusal {
+pub enum CommandRejection {
     /// The batch's first sequence number does not follow the producer's last batch.
     #[error("out-of-order sequence number {found} from producer {producer}, expected {expected}")]
     OutOfOrder {
@@ -80,9 +80,9 @@ pub enum Refusal {
     /// The bytes are not a batch that a producer may send.
     #[error(transparent)]
     BadBatch(#[from] BatchError),
-    /// The batch's offsets would exceed `i64::MAX`.
+    /// The batch's offsets would exceed `read_i64::MAX`.
     #[error("appending {records} records at offset {next_offset} would exceed the maximum offset")]
-    NoOffsets {
+    OffsetOverflow {
         /// The offset that the batch's first record would get.
         next_offset: u64,
         /// The number of records in the batch.
@@ -109,12 +109,12 @@ pub enum Refusal {
         queues: usize,
     },
     /// The bytes of a command do not decode.
-    #[error("failed to decode command of type {kind}: {why}")]
+    #[error("failed to decode command of type {kind}: {reason}")]
     Malformed {
         /// The number that identifies the command's type in the log.
         kind: u8,
         /// The decoder's error message.
-        why: String,
+        reason: String,
     },
     /// The command is of a type that this release does not know.
     #[error("command type {kind} is not supported by this version")]
@@ -124,7 +124,7 @@ pub enum Refusal {
     },
 }
 
-impl Advice for Refusal {
+impl Advice for CommandRejection {
     fn reaction(&self) -> Reaction {
         match self {
             Self::BadBatch(error) => error.reaction(),
@@ -143,7 +143,7 @@ impl Advice for Refusal {
                 "resend after the earlier batches; if all are acknowledged, get a new producer id".into()
             }
             Self::BadBatch(error) => error.advice(),
-            Self::NoOffsets { .. } => "create another topic: this partition has run out of offsets".into(),
+            Self::OffsetOverflow { .. } => "create another topic: this partition has run out of offsets".into(),
             Self::TrimBeyondEnd { next_offset, .. } => format!("use an offset of at most {next_offset}"),
             Self::UnknownQueue { .. } => "check that the queue still exists with `highwater topic describe`".into(),
             Self::TooManyQueues { .. } => "wait until removed queues are cleaned up, or use another topic".into(),

@@ -3,7 +3,7 @@
 //! Most runs are *settled* (their records have left the queue) and carry no data, so memory holds those in a compact
 //! set of their own. A checkpoint has all runs in one map.
 
-use super::{State, ranges::Ranges};
+use super::{DeliveryState, ranges::RangeSet};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeMap as _};
 use std::collections::BTreeMap;
 
@@ -13,37 +13,38 @@ pub(super) struct Run {
     #[serde(rename = "e")]
     pub(super) end: u64,
     #[serde(rename = "s")]
-    pub(super) state: State,
+    pub(super) state: DeliveryState,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Runs {
     /// The unsettled runs, by their first offset. After decoding it holds the settled ones too, until
     /// `QueueCursor::validate` moves them out.
-    pub(super) open: BTreeMap<u64, Run>,
-    pub(super) settled: Ranges,
+    pub(super) unsettled: BTreeMap<u64, Run>,
+    pub(super) settled: RangeSet,
 }
 
 impl Runs {
     pub(super) fn len(&self) -> usize {
-        self.open.len() + self.settled.len()
+        self.unsettled.len() + self.settled.len()
     }
 
     /// Iterates over all runs in offset order, as `(first, end, state)`.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64, &State)> {
-        let mut open = self.open.iter().peekable();
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64, &DeliveryState)> {
+        let mut unsettled = self.unsettled.iter().peekable();
         let mut settled = self.settled.iter().peekable();
-        std::iter::from_fn(move || match settled.next_if(|range| open.peek().is_none_or(|run| range.0 < *run.0)) {
-            Some((first, end)) => Some((first, end, &State::Settled)),
-            None => open.next().map(|(first, run)| (*first, run.end, &run.state)),
+        std::iter::from_fn(move || match settled.next_if(|range| unsettled.peek().is_none_or(|run| range.0 < *run.0)) {
+            Some((first, end)) => Some((first, end, &DeliveryState::Settled)),
+            None => unsettled.next().map(|(first, run)| (*first, run.end, &run.state)),
         })
     }
 
     /// Returns the offsets `first .. end` of the run that holds `offset`, or else of the next run.
     pub(super) fn at_or_after(&self, offset: u64) -> Option<(u64, u64)> {
-        let holding = self.open.range(..=offset).next_back().filter(|(_, run)| run.end > offset);
-        let open = holding.or_else(|| self.open.range(offset..).next()).map(|(first, run)| (*first, run.end));
-        open.into_iter().chain(self.settled.at_or_after(offset)).min()
+        let containing = self.unsettled.range(..=offset).next_back().filter(|(_, run)| run.end > offset);
+        let unsettled =
+            containing.or_else(|| self.unsettled.range(offset..).next()).map(|(first, run)| (*first, run.end));
+        unsettled.into_iter().chain(self.settled.at_or_after(offset)).min()
     }
 }
 
@@ -59,6 +60,6 @@ impl Serialize for Runs {
 
 impl<'de> Deserialize<'de> for Runs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Self { open: BTreeMap::deserialize(deserializer)?, settled: Ranges::default() })
+        Ok(Self { unsettled: BTreeMap::deserialize(deserializer)?, settled: RangeSet::default() })
     }
 }

@@ -1,55 +1,55 @@
 //! State of a queue and of single records, as operators see them.
 
-use super::leases::Leases;
+use super::leases::LeaseTable;
 use crate::{
     api::{QueuePartition, RecordState, Stage},
-    partition::machine::{Cursor, Failures, PartitionMachine, State},
+    partition::machine::{DeliveryState, Failures, PartitionMachine, QueueCursor},
 };
 
 pub(super) fn describe(
-    leases: &Leases,
-    cursor: &Cursor,
+    leases: &LeaseTable,
+    cursor: &QueueCursor,
     machine: &PartitionMachine,
     record: Option<u64>,
 ) -> QueuePartition {
     let end = machine.next_offset();
     let counts = cursor.counts();
-    let mut said = QueuePartition {
+    let mut description = QueuePartition {
         start: cursor.start(),
         end,
-        unsettled: cursor.unsettled(end),
+        unsettled: cursor.unsettled_count(end),
         leased: leases.len() as u64,
         accepted: counts.accepted,
-        dead: counts.dead,
+        dead: counts.dead_lettered,
         expired: counts.expired,
         purged: counts.purged,
-        blocked: leases.keys().blocked(cursor),
+        blocked: leases.keys().count_blocked(cursor),
         record: record.map(|offset| record_state(leases, cursor, end, offset)),
         ..QueuePartition::default()
     };
 
-    for (first, end, state) in cursor.open_runs() {
+    for (first, end, state) in cursor.unsettled_runs() {
         let failures = match state {
-            State::Waiting { failures, .. } => {
-                said.failed += end - first;
+            DeliveryState::Waiting { failures, .. } => {
+                description.failed += end - first;
                 failures
             }
-            State::Dying { failures, .. } => {
-                said.dying += end - first;
+            DeliveryState::PendingDeadLetter { failures, .. } => {
+                description.dying += end - first;
                 failures
             }
-            State::Leased { failures, .. } => failures,
-            State::Settled => continue,
+            DeliveryState::Leased { failures, .. } => failures,
+            DeliveryState::Settled => continue,
         };
-        said.attempts = said.attempts.max(failures.attempts);
+        description.attempts = description.attempts.max(failures.attempts);
     }
 
-    said
+    description
 }
 
-fn record_state(leases: &Leases, cursor: &Cursor, end: u64, offset: u64) -> RecordState {
-    let of = |stage, failures: &Failures, not_before_ms| RecordState {
-        stage: if leases.has(offset) { Stage::Leased } else { stage },
+fn record_state(leases: &LeaseTable, cursor: &QueueCursor, end: u64, offset: u64) -> RecordState {
+    let with_stage = |stage, failures: &Failures, not_before_ms| RecordState {
+        stage: if leases.is_leased(offset) { Stage::Leased } else { stage },
         attempts: failures.attempts,
         first_ms: failures.first_ms,
         last_ms: failures.last_ms,
@@ -60,10 +60,12 @@ fn record_state(leases: &Leases, cursor: &Cursor, end: u64, offset: u64) -> Reco
 
     match cursor.state(offset) {
         _ if offset >= end => RecordState { stage: Stage::Unborn, ..RecordState::default() },
-        None => of(Stage::Fresh, &Default::default(), 0),
-        Some(State::Settled) => RecordState::default(),
-        Some(State::Waiting { failures, not_before_ms }) => of(Stage::Failed, failures, *not_before_ms),
-        Some(State::Leased { failures, .. }) => of(Stage::Leased, failures, 0),
-        Some(State::Dying { failures, .. }) => RecordState { stage: Stage::Dying, ..of(Stage::Dying, failures, 0) },
+        None => with_stage(Stage::Fresh, &Default::default(), 0),
+        Some(DeliveryState::Settled) => RecordState::default(),
+        Some(DeliveryState::Waiting { failures, not_before_ms }) => with_stage(Stage::Failed, failures, *not_before_ms),
+        Some(DeliveryState::Leased { failures, .. }) => with_stage(Stage::Leased, failures, 0),
+        Some(DeliveryState::PendingDeadLetter { failures, .. }) => {
+            RecordState { stage: Stage::Dying, ..with_stage(Stage::Dying, failures, 0) }
+        }
     }
 }

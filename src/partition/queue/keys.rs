@@ -5,35 +5,35 @@
 
 use crate::{
     api::Blocked,
-    partition::machine::{Cursor, State},
+    partition::machine::{DeliveryState, QueueCursor},
 };
 use std::collections::{BTreeMap, VecDeque};
 
 /// The order of the records still to be processed, within each key. Keys are identified by their hashes.
 #[derive(Default)]
-pub(super) struct Keys {
+pub(super) struct KeyOrder {
     /// The key hash of each head, by the head's offset.
     heads: BTreeMap<u64, u64>,
     /// The offsets parked behind each key's head, ascending, by key hash.
     parked: BTreeMap<u64, VecDeque<u64>>,
-    parked_len: usize,
+    parked_count: usize,
     /// The key hash of each parked record that is leased, by the record's offset.
-    strays: BTreeMap<u64, u64>,
+    leased_parked: BTreeMap<u64, u64>,
     /// The keys that have leased parked records, by key hash.
-    withheld: BTreeMap<u64, Withheld>,
+    withheld: BTreeMap<u64, WithheldKey>,
 }
 
 /// A key whose head is not delivered until the leases of its parked records have ended.
 #[derive(Default)]
-struct Withheld {
-    strays: usize,
+struct WithheldKey {
+    leased_parked: usize,
     /// The offset of the key's head, once it has become due for delivery.
     head: Option<u64>,
 }
 
-impl Keys {
-    pub(super) fn parked_len(&self) -> usize {
-        self.parked_len
+impl KeyOrder {
+    pub(super) fn parked_count(&self) -> usize {
+        self.parked_count
     }
 
     /// Adds the next record of a key, and returns whether it is the head.
@@ -49,44 +49,44 @@ impl Keys {
             parked.reserve_exact(parked.len() / 8 + 2);
         }
         parked.push_back(offset);
-        self.parked_len += 1;
+        self.parked_count += 1;
         false
     }
 
     /// Records that a parked record is still leased to a worker.
-    pub(super) fn add_stray(&mut self, key: u64, offset: u64) {
-        self.strays.insert(offset, key);
-        self.withheld.entry(key).or_default().strays += 1;
+    pub(super) fn add_leased_parked(&mut self, key: u64, offset: u64) {
+        self.leased_parked.insert(offset, key);
+        self.withheld.entry(key).or_default().leased_parked += 1;
     }
 
-    pub(super) fn is_stray(&self, offset: u64) -> bool {
-        self.strays.contains_key(&offset)
+    pub(super) fn is_leased_parked(&self, offset: u64) -> bool {
+        self.leased_parked.contains_key(&offset)
     }
 
     /// Records that the lease of a parked record has ended. If it was the last such lease of its key, returns the
     /// offset of the head that was held back for it, if any.
-    pub(super) fn end_stray(&mut self, offset: u64) -> Option<u64> {
-        let key = self.strays.remove(&offset)?;
+    pub(super) fn remove_leased_parked(&mut self, offset: u64) -> Option<u64> {
+        let key = self.leased_parked.remove(&offset)?;
         let withheld = self.withheld.get_mut(&key)?;
-        withheld.strays -= 1;
-        if withheld.strays > 0 { None } else { self.withheld.remove(&key)?.head }
+        withheld.leased_parked -= 1;
+        if withheld.leased_parked > 0 { None } else { self.withheld.remove(&key)?.head }
     }
 
     /// Holds a head back from delivery if its key has leased parked records. Returns whether the head is held back.
-    pub(super) fn withhold(&mut self, head: u64) -> bool {
+    pub(super) fn withhold_head(&mut self, head: u64) -> bool {
         let Some(withheld) = self.heads.get(&head).and_then(|key| self.withheld.get_mut(key)) else { return false };
         withheld.head = Some(head);
         true
     }
 
     /// Removes a head that has left the queue or is to be dead-lettered, and returns the offset of the key's next head.
-    pub(super) fn advance(&mut self, cursor: &Cursor, head: u64) -> Option<u64> {
+    pub(super) fn advance_head(&mut self, cursor: &QueueCursor, head: u64) -> Option<u64> {
         let key = self.heads.remove(&head)?;
         let parked = self.parked.get_mut(&key)?;
         while let Some(next) = parked.pop_front() {
-            self.parked_len -= 1;
-            if !matches!(cursor.state(next), Some(State::Settled | State::Dying { .. })) {
-                self.end_stray(next);
+            self.parked_count -= 1;
+            if !matches!(cursor.state(next), Some(DeliveryState::Settled | DeliveryState::PendingDeadLetter { .. })) {
+                self.remove_leased_parked(next);
                 self.heads.insert(next, key);
                 return Some(next);
             }
@@ -102,25 +102,26 @@ impl Keys {
 
     /// Returns the offset of the head behind which the record at `offset` is parked.
     pub(super) fn head_before(&self, offset: u64) -> Option<u64> {
-        let has = |key: &u64| self.parked.get(key).is_some_and(|parked| parked.binary_search(&offset).is_ok());
-        self.heads.range(..offset).find(|(_, key)| has(key)).map(|(head, _)| *head)
+        let is_parked_under =
+            |key: &u64| self.parked.get(key).is_some_and(|parked| parked.binary_search(&offset).is_ok());
+        self.heads.range(..offset).find(|(_, key)| is_parked_under(key)).map(|(head, _)| *head)
     }
 
     /// Counts the keys whose head has had a failed attempt, and the records parked behind those heads. `None` if no
     /// record is blocked.
-    pub(super) fn blocked(&self, cursor: &Cursor) -> Option<Blocked> {
-        let failed = cursor.open_runs().filter(|(.., state)| {
-            matches!(state, State::Waiting { failures, .. } | State::Leased { failures, .. } if failures.attempts > 0)
+    pub(super) fn count_blocked(&self, cursor: &QueueCursor) -> Option<Blocked> {
+        let failed = cursor.unsettled_runs().filter(|(.., state)| {
+            matches!(state, DeliveryState::Waiting { failures, .. } | DeliveryState::Leased { failures, .. } if failures.attempts > 0)
         });
 
         let mut blocked = Blocked::default();
-        let mut most = 0;
+        let mut records_max = 0;
         for (head, key) in failed.flat_map(|(first, end, _)| self.heads.range(first..end)) {
             let records = self.parked.get(key).map_or(0, VecDeque::len) as u64;
             blocked.keys += u64::from(records > 0);
             blocked.records += records;
-            if records > most {
-                (most, blocked.worst) = (records, *head);
+            if records > records_max {
+                (records_max, blocked.worst) = (records, *head);
             }
         }
         (blocked.keys > 0).then_some(blocked)
@@ -129,7 +130,7 @@ impl Keys {
     /// Estimates the heap bytes, assuming that B-tree nodes are half full.
     #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
-        let of_key = 2 * (size_of::<(u64, u64)>() + size_of::<(u64, VecDeque<u64>)>());
-        self.parked.values().map(|parked| of_key + parked.capacity() * size_of::<u64>()).sum()
+        let bytes_per_key = 2 * (size_of::<(u64, u64)>() + size_of::<(u64, VecDeque<u64>)>());
+        self.parked.values().map(|parked| bytes_per_key + parked.capacity() * size_of::<u64>()).sum()
     }
 }

@@ -15,11 +15,11 @@
 //!
 //! State that outlives the term is in the machine's cursor, from which this table is rebuilt.
 
-use super::keys::Keys;
+use super::keys::KeyOrder;
 use crate::{
-    api::{Lease, Standing},
+    api::{Lease, SettleResult},
     limits,
-    partition::machine::{Became, Change, Cursor, State, Step},
+    partition::machine::{DeliveryState, NewState, QueueCursor, RangeUpdate, RecordChange},
     types::QueueMode,
 };
 use highwater_util::Bug;
@@ -31,7 +31,7 @@ use tokio::time::{Duration, Instant};
 
 /// A record leased to a worker.
 #[derive(Clone, Debug)]
-struct Held {
+struct RecordLease {
     lease: u64,
     /// The connection that holds the lease; 0 if an earlier leader granted it.
     owner: u64,
@@ -39,13 +39,13 @@ struct Held {
     until: Instant,
     /// The lease's duration when it was granted, in milliseconds. The worker keeps renewing at that pace, so renewals
     /// grant this duration even if the queue's setting was shortened since.
-    length_ms: u64,
-    busy: Option<Busy>,
+    duration_ms: u64,
+    busy: Option<PendingChange>,
 }
 
 /// The change that an entry in flight makes to a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Busy {
+enum PendingChange {
     Granting,
     Ending,
 }
@@ -53,7 +53,7 @@ enum Busy {
 /// A connection's request for records: the connection's id, the id of the lease to grant, and the maximum number of
 /// records to lease.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked {
+pub(super) struct AcquireParams {
     pub(super) owner: u64,
     pub(super) lease: u64,
     pub(super) records_max: usize,
@@ -61,70 +61,76 @@ pub(super) struct Asked {
 
 /// The active connection, which gets all records in mode `failover`.
 #[derive(Clone, Copy)]
-struct Active {
+struct ActiveConnection {
     owner: u64,
     /// Deadline for the connection to take the record that is reserved for it.
     until: Option<Instant>,
 }
 
 /// Whether a queue's leases are written to the log, and so outlive their leader.
-pub(super) fn are_logged(cursor: &Cursor) -> bool {
+pub(super) fn are_leases_logged(cursor: &QueueCursor) -> bool {
     cursor.mode() != QueueMode::Any && !Bug::LeasesNotLogged.is_injected()
 }
 
 /// The leader's lease table for one queue; see the module docs.
-pub(super) struct Leases {
+pub(super) struct LeaseTable {
     /// The queue mode that this table was built for.
     mode: QueueMode,
     /// Whether the mode has changed in this term, so that entries of another mode may be in flight.
     pub(super) has_changed_mode: bool,
     /// The first offset that this table has not yet considered for delivery.
-    seen: u64,
+    scan_offset: u64,
     /// Records awaiting delivery, as (earliest time in milliseconds since 1970, offset).
     ready: BTreeSet<(u64, u64)>,
-    leased: BTreeMap<u64, Held>,
+    leased: BTreeMap<u64, RecordLease>,
     deadlines: BTreeSet<(Instant, u64)>,
-    keys: Keys,
+    keys: KeyOrder,
     /// The pause token: deliveries are paused while a clone of it exists.
-    pauses: Arc<()>,
-    active: Option<Active>,
+    pause_token: Arc<()>,
+    active: Option<ActiveConnection>,
     /// The time of the last search for deliverable records, in milliseconds since 1970. A record that becomes the first
     /// of its key enters `ready` with this time, so that it neither overtakes nor starves redeliveries that are due.
-    looked_ms: u64,
+    last_scan_ms: u64,
 }
 
-impl Leases {
+impl LeaseTable {
     /// Builds a new leader's table from the cursor. An earlier leader's leases continue if they are in the log.
-    pub(super) fn new(cursor: &Cursor, now: Instant) -> Self {
+    pub(super) fn new(cursor: &QueueCursor, now: Instant) -> Self {
         let mut leases = Self {
             mode: cursor.mode(),
             has_changed_mode: false,
-            seen: cursor.start(),
+            scan_offset: cursor.start(),
             ready: BTreeSet::new(),
             leased: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            keys: Keys::default(),
-            pauses: Arc::default(),
+            keys: KeyOrder::default(),
+            pause_token: Arc::default(),
             active: None,
-            looked_ms: 0,
+            last_scan_ms: 0,
         };
 
-        for (first, end, state) in cursor.open_runs() {
+        for (first, end, state) in cursor.unsettled_runs() {
             match state {
-                State::Waiting { not_before_ms, .. } if cursor.mode() == QueueMode::Any => {
+                DeliveryState::Waiting { not_before_ms, .. } if cursor.mode() == QueueMode::Any => {
                     leases.ready.extend((first..end).map(|offset| (*not_before_ms, offset)));
                 }
-                State::Leased { failures, lease, .. } => {
+                DeliveryState::Leased { failures, lease, .. } => {
                     // The lease restarts with its full length: this node's wall clock may differ from that of the
                     // leader that granted it.
                     let until = now + Duration::from_millis(cursor.lease_ms());
                     let attempt = failures.attempts.saturating_add(1);
-                    let held =
-                        Held { lease: *lease, owner: 0, attempt, until, length_ms: cursor.lease_ms(), busy: None };
-                    leases.leased.extend((first..end).map(|offset| (offset, held.clone())));
+                    let record_lease = RecordLease {
+                        lease: *lease,
+                        owner: 0,
+                        attempt,
+                        until,
+                        duration_ms: cursor.lease_ms(),
+                        busy: None,
+                    };
+                    leases.leased.extend((first..end).map(|offset| (offset, record_lease.clone())));
                     leases.deadlines.extend((first..end).map(|offset| (until, offset)));
                 }
-                State::Waiting { .. } | State::Settled | State::Dying { .. } => {}
+                DeliveryState::Waiting { .. } | DeliveryState::Settled | DeliveryState::PendingDeadLetter { .. } => {}
             }
         }
 
@@ -132,10 +138,10 @@ impl Leases {
     }
 
     /// Rebuilds the table if the queue's mode has changed. Existing leases and pauses stay.
-    pub(super) fn follow(&mut self, cursor: &Cursor, now: Instant) {
+    pub(super) fn sync_mode(&mut self, cursor: &QueueCursor, now: Instant) {
         if self.mode != cursor.mode() {
             let before = std::mem::replace(self, Self::new(cursor, now));
-            (self.leased, self.deadlines, self.pauses) = (before.leased, before.deadlines, before.pauses);
+            (self.leased, self.deadlines, self.pause_token) = (before.leased, before.deadlines, before.pause_token);
             self.has_changed_mode = true;
         }
     }
@@ -145,21 +151,21 @@ impl Leases {
         self.leased.len()
     }
 
-    pub(super) fn keys(&self) -> &Keys {
+    pub(super) fn keys(&self) -> &KeyOrder {
         &self.keys
     }
 
     /// Estimates the heap bytes, assuming that B-tree nodes are half full.
     #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
-        let of_lease = size_of::<(u64, Held)>() + size_of::<(Instant, u64)>();
-        self.keys.heap_bytes() + 2 * (self.ready.len() * size_of::<(u64, u64)>() + self.leased.len() * of_lease)
+        let bytes_per_lease = size_of::<(u64, RecordLease)>() + size_of::<(Instant, u64)>();
+        self.keys.heap_bytes() + 2 * (self.ready.len() * size_of::<(u64, u64)>() + self.leased.len() * bytes_per_lease)
     }
 
     /// Reserves a ready record for the active connection of mode `failover`, for the duration of a lease. Returns that
     /// connection and the end of the reservation; `None` if there is no active connection or the reservation has run
     /// out.
-    pub(super) fn offer(&mut self, cursor: &Cursor, now: Instant) -> Option<(u64, Instant)> {
+    pub(super) fn reserve_for_active(&mut self, cursor: &QueueCursor, now: Instant) -> Option<(u64, Instant)> {
         let active = self.active.as_mut()?;
         let until = *active.until.get_or_insert(now + Duration::from_millis(cursor.lease_ms()));
         (now < until).then_some((active.owner, until))
@@ -167,7 +173,7 @@ impl Leases {
 
     /// Makes `owner` the active connection, which gets all records in mode `failover`.
     fn activate(&mut self, owner: u64) {
-        self.active = (self.mode == QueueMode::Failover).then_some(Active { owner, until: None });
+        self.active = (self.mode == QueueMode::Failover).then_some(ActiveConnection { owner, until: None });
     }
 
     /// Ends a connection's role as the active connection of mode `failover`, if it has that role.
@@ -176,44 +182,44 @@ impl Leases {
     }
 
     /// Whether the record at `offset` is leased to a worker.
-    pub(super) fn has(&self, offset: u64) -> bool {
+    pub(super) fn is_leased(&self, offset: u64) -> bool {
         self.leased.contains_key(&offset)
     }
 
     /// Returns the parts of `first .. end` that are not leased, as half-open ranges.
-    pub(super) fn free(&self, mut first: u64, end: u64) -> Vec<(u64, u64)> {
-        let mut free = Vec::new();
+    pub(super) fn unleased_ranges(&self, mut first: u64, end: u64) -> Vec<(u64, u64)> {
+        let mut ranges = Vec::new();
         for offset in self.leased.range(first..end.max(first)).map(|(offset, _)| *offset) {
             if first < offset {
-                free.push((first, offset));
+                ranges.push((first, offset));
             }
             first = offset + 1;
         }
         if first < end {
-            free.push((first, end));
+            ranges.push((first, end));
         }
-        free
+        ranges
     }
 
     /// In modes `exclusive` and `failover`, makes the next record ready if none is leased or ready.
-    fn look(&mut self, cursor: &Cursor, end: u64, now_ms: u64) {
-        self.looked_ms = now_ms;
+    fn scan(&mut self, cursor: &QueueCursor, end: u64, now_ms: u64) {
+        self.last_scan_ms = now_ms;
         if !matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover) || !self.leased.is_empty() {
             return;
         }
 
         // Records waiting for their time may have been purged or have expired. Records leased in another mode are found
         // again in their order.
-        self.ready.retain(|(_, offset)| *offset < self.seen && cursor.next_attempt(*offset).is_some());
+        self.ready.retain(|(_, offset)| *offset < self.scan_offset && cursor.next_attempt(*offset).is_some());
         if !self.ready.is_empty() {
             return;
         }
 
         // Find the first record that can still be delivered.
-        self.seen = self.seen.max(cursor.start());
-        while self.seen < end {
-            let offset = self.seen;
-            self.seen += 1;
+        self.scan_offset = self.scan_offset.max(cursor.start());
+        while self.scan_offset < end {
+            let offset = self.scan_offset;
+            self.scan_offset += 1;
             if let Some((_, not_before_ms)) = cursor.next_attempt(offset) {
                 self.ready.insert((not_before_ms, offset));
                 return;
@@ -223,41 +229,47 @@ impl Leases {
 
     /// Returns the first range of never-delivered records from `scan_offset` on, and advances `scan_offset` to its
     /// start. `None` in the ordered modes.
-    fn fresh(&mut self, cursor: &Cursor, end: u64) -> Option<(u64, u64)> {
+    fn next_undelivered_range(&mut self, cursor: &QueueCursor, end: u64) -> Option<(u64, u64)> {
         if cursor.mode() != QueueMode::Any {
             return None;
         }
-        let found = cursor.fresh(self.seen, end);
-        self.seen = self.seen.max(found.map_or(end, |(first, _)| first));
+        let found = cursor.next_undelivered_range(self.scan_offset, end);
+        self.scan_offset = self.scan_offset.max(found.map_or(end, |(first, _)| first));
         // Gaps between runs are delivered even at the limit of runs: only settling those records lets the runs merge.
-        found.filter(|(_, until)| *until < end || cursor.runs_len() < limits::QUEUE_RUNS_MAX)
+        found.filter(|(_, until)| *until < end || cursor.run_count() < limits::QUEUE_RUNS_MAX)
     }
 
     /// Pauses deliveries until the returned token is dropped.
     pub(super) fn pause(&self) -> Arc<()> {
-        self.pauses.clone()
+        self.pause_token.clone()
     }
 
-    fn is_paused(&self, cursor: &Cursor) -> bool {
-        let is_single = matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover);
-        let leased_max = if is_single { 1 } else { limits::QUEUE_LEASED_MAX };
-        Arc::strong_count(&self.pauses) > 1
+    fn is_paused(&self, cursor: &QueueCursor) -> bool {
+        let is_serial = matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover);
+        let leased_max = if is_serial { 1 } else { limits::QUEUE_LEASED_MAX };
+        Arc::strong_count(&self.pause_token) > 1
             || self.leased.len() >= leased_max
-            || cursor.dying_len() >= limits::QUEUE_DYING_MAX
+            || cursor.pending_dead_letter_count() >= limits::QUEUE_PENDING_DEAD_LETTERS_MAX
     }
 
     /// Counts the records that can be delivered now, up to `records_max`.
-    pub(super) fn count(&mut self, cursor: &Cursor, end: u64, now_ms: u64, most: usize) -> usize {
-        self.look(cursor, end, now_ms);
+    pub(super) fn count_deliverable(
+        &mut self,
+        cursor: &QueueCursor,
+        end: u64,
+        now_ms: u64,
+        records_max: usize,
+    ) -> usize {
+        self.scan(cursor, end, now_ms);
         // A leased record whose key is not read yet may share it with any other.
-        let has_unknown_keys = self.mode == QueueMode::Keyed && self.leased.range(self.seen..).next().is_some();
+        let has_unknown_keys = self.mode == QueueMode::Keyed && self.leased.range(self.scan_offset..).next().is_some();
         if has_unknown_keys || self.is_paused(cursor) {
             return 0;
         }
 
-        let ready = self.ready.range(..=(now_ms, u64::MAX)).take(most).count();
-        let fresh = self.fresh(cursor, end).map_or(0, |(first, until)| until - first);
-        ready.saturating_add(usize::try_from(fresh).unwrap_or(usize::MAX)).min(most)
+        let ready = self.ready.range(..=(now_ms, u64::MAX)).take(records_max).count();
+        let undelivered = self.next_undelivered_range(cursor, end).map_or(0, |(first, until)| until - first);
+        ready.saturating_add(usize::try_from(undelivered).unwrap_or(usize::MAX)).min(records_max)
     }
 
     /// Returns the time at which the next delayed record becomes ready, in milliseconds since 1970.
@@ -272,125 +284,140 @@ impl Leases {
 
     /// Returns the offset from which record keys must be read from the log before more records can be delivered, in
     /// mode `keyed`.
-    pub(super) fn wants_keys(&self, cursor: &Cursor, end: u64) -> Option<u64> {
-        let wants = cursor.mode() == QueueMode::Keyed
-            && self.keys.parked_len() < limits::QUEUE_PARKED_MAX
+    pub(super) fn keys_needed_from(&self, cursor: &QueueCursor, end: u64) -> Option<u64> {
+        let needs_keys = cursor.mode() == QueueMode::Keyed
+            && self.keys.parked_count() < limits::QUEUE_PARKED_MAX
             && !self.is_paused(cursor);
-        let from = self.seen.max(cursor.start());
-        (wants && from < end && !cursor.is_full_at(from)).then_some(from)
+        let from = self.scan_offset.max(cursor.start());
+        (needs_keys && from < end && !cursor.is_full_at(from)).then_some(from)
     }
 
     /// Puts the records from `first` on into their keys' order, given their key hashes. Records without a key are ready
     /// at once.
-    pub(super) fn learn(&mut self, cursor: &Cursor, first: u64, keys: &[Option<u64>]) {
+    pub(super) fn add_keys(&mut self, cursor: &QueueCursor, first: u64, keys: &[Option<u64>]) {
         // The mode may have changed while the keys were read.
         if self.mode != QueueMode::Keyed {
             return;
         }
 
-        self.seen = self.seen.max(cursor.start());
+        self.scan_offset = self.scan_offset.max(cursor.start());
         for (offset, key) in (first..).zip(keys) {
-            if offset != self.seen {
+            if offset != self.scan_offset {
                 continue;
             }
-            self.seen += 1;
+            self.scan_offset += 1;
 
             if cursor.next_attempt(offset).is_none() && !self.leased.contains_key(&offset) {
                 continue;
             }
 
             if key.is_none_or(|key| self.keys.push(key, offset)) {
-                self.be_ready(cursor, offset);
-            } else if let Some(key) = key.filter(|_| self.has(offset)) {
-                self.keys.add_stray(key, offset);
+                self.mark_ready(cursor, offset);
+            } else if let Some(key) = key.filter(|_| self.is_leased(offset)) {
+                self.keys.add_leased_parked(key, offset);
             }
         }
     }
 
-    fn be_ready(&mut self, cursor: &Cursor, offset: u64) {
+    fn mark_ready(&mut self, cursor: &QueueCursor, offset: u64) {
         if let Some((_, not_before_ms)) = cursor.next_attempt(offset).filter(|_| !self.leased.contains_key(&offset)) {
-            self.ready.insert((not_before_ms.max(self.looked_ms), offset));
+            self.ready.insert((not_before_ms.max(self.last_scan_ms), offset));
         }
     }
 
     /// Leases records to the requesting connection: first those awaiting redelivery, then new ones. Each lease carries
     /// its attempt number.
-    pub(super) fn take(&mut self, cursor: &Cursor, end: u64, asked: Asked, now: Instant, now_ms: u64) -> Vec<Lease> {
-        if self.count(cursor, end, now_ms, 1) == 0 || self.offer(cursor, now).is_some_and(|(to, _)| to != asked.owner) {
+    pub(super) fn acquire(
+        &mut self,
+        cursor: &QueueCursor,
+        end: u64,
+        params: AcquireParams,
+        now: Instant,
+        now_ms: u64,
+    ) -> Vec<Lease> {
+        if self.count_deliverable(cursor, end, now_ms, 1) == 0
+            || self.reserve_for_active(cursor, now).is_some_and(|(active_owner, _)| active_owner != params.owner)
+        {
             return Vec::new();
         }
-        self.activate(asked.owner);
+        self.activate(params.owner);
 
-        let most = asked.records_max.min(limits::QUEUE_LEASED_MAX - self.leased.len());
-        let mut taken: Vec<(u64, u32)> = Vec::new();
-        while taken.len() < most
+        let records_max = params.records_max.min(limits::QUEUE_LEASED_MAX - self.leased.len());
+        let mut selected: Vec<(u64, u32)> = Vec::new();
+        while selected.len() < records_max
             && let Some((at, offset)) = self.ready.first().copied().filter(|(at, _)| *at <= now_ms)
         {
             self.ready.remove(&(at, offset));
             // The record may have been settled, or released again, since it entered `ready`.
             let attempt = cursor.next_attempt(offset).filter(|(_, not_before_ms)| at == 0 || *not_before_ms <= at);
             if let Some((attempt, _)) = attempt
-                && !self.has(offset)
-                && !self.keys.withhold(offset)
+                && !self.is_leased(offset)
+                && !self.keys.withhold_head(offset)
             {
-                taken.push((offset, attempt));
+                selected.push((offset, attempt));
             }
         }
 
-        while taken.len() < most
-            && let Some((first, until)) = self.fresh(cursor, end)
+        while selected.len() < records_max
+            && let Some((first, until)) = self.next_undelivered_range(cursor, end)
         {
-            let until = until.min(first + (most - taken.len()) as u64);
-            taken.extend((first..until).filter(|offset| !self.leased.contains_key(offset)).map(|offset| (offset, 1)));
-            self.seen = until;
+            let until = until.min(first + (records_max - selected.len()) as u64);
+            selected
+                .extend((first..until).filter(|offset| !self.leased.contains_key(offset)).map(|offset| (offset, 1)));
+            self.scan_offset = until;
         }
 
-        taken.sort_unstable();
+        selected.sort_unstable();
         // A record returned by a worker of an earlier term may be both in `ready` and among the undelivered records.
-        taken.dedup_by_key(|(offset, _)| *offset);
+        selected.dedup_by_key(|(offset, _)| *offset);
 
         let until = now + Duration::from_millis(cursor.lease_ms());
-        let busy = are_logged(cursor).then_some(Busy::Granting);
-        let mut given: Vec<Lease> = Vec::new();
-        for (offset, attempt) in taken {
-            let Asked { owner, lease, .. } = asked;
-            self.leased.insert(offset, Held { lease, owner, attempt, until, length_ms: cursor.lease_ms(), busy });
+        let busy = are_leases_logged(cursor).then_some(PendingChange::Granting);
+        let mut granted: Vec<Lease> = Vec::new();
+        for (offset, attempt) in selected {
+            let AcquireParams { owner, lease, .. } = params;
+            self.leased
+                .insert(offset, RecordLease { lease, owner, attempt, until, duration_ms: cursor.lease_ms(), busy });
             self.deadlines.insert((until, offset));
-            match given.last_mut() {
+            match granted.last_mut() {
                 Some(last) if last.end == offset && last.attempt == attempt => last.end += 1,
-                _ => given.push(Lease { first: offset, end: offset + 1, lease, attempt }),
+                _ => granted.push(Lease { first: offset, end: offset + 1, id: lease, attempt }),
             }
         }
 
-        given
+        granted
     }
 
     /// Whether an entry about the records of the lease `claimed` is in flight, so that their state is unknown until the
     /// entry is applied.
-    pub(super) fn is_busy(&self, said: &Lease, owner: u64) -> bool {
-        let mut held = self.leased.range(said.first..said.end.max(said.first)).map(|(_, held)| held);
-        held.any(|held| {
-            held.busy.is_some() && if said.lease == 0 { held.owner == owner } else { held.lease == said.lease }
+    pub(super) fn is_busy(&self, claimed: &Lease, owner: u64) -> bool {
+        let mut record_lease =
+            self.leased.range(claimed.first..claimed.end.max(claimed.first)).map(|(_, record_lease)| record_lease);
+        record_lease.any(|record_lease| {
+            record_lease.busy.is_some()
+                && if claimed.id == 0 { record_lease.owner == owner } else { record_lease.lease == claimed.id }
         })
     }
 
     /// Checks whether the lease `claimed`, which a worker settles or renews, still covers the record at `offset`. A
     /// lease from before `term` is recognised by its attempt number.
-    fn standing(&self, cursor: &Cursor, offset: u64, said: &Lease, term: u64) -> Standing {
+    fn check_lease(&self, cursor: &QueueCursor, offset: u64, claimed: &Lease, term: u64) -> SettleResult {
         match self.leased.get(&offset) {
-            Some(held) if held.lease == said.lease && held.busy.is_some() => Standing::Before,
-            Some(held) if held.lease == said.lease => Standing::Done,
-            Some(_) => Standing::Lost,
-            None if cursor.state(offset) == Some(&State::Settled) => Standing::Before,
+            Some(record_lease) if record_lease.lease == claimed.id && record_lease.busy.is_some() => {
+                SettleResult::AlreadySettled
+            }
+            Some(record_lease) if record_lease.lease == claimed.id => SettleResult::Applied,
+            Some(_) => SettleResult::LeaseLost,
+            None if cursor.state(offset) == Some(&DeliveryState::Settled) => SettleResult::AlreadySettled,
             // An earlier term's lease counts if the record is not leased and has not changed since. Ordered modes go by
             // the log alone.
-            None if said.lease >> 32 < term
-                && !are_logged(cursor)
-                && cursor.next_attempt(offset).is_some_and(|(attempt, _)| attempt == said.attempt) =>
+            None if claimed.id >> 32 < term
+                && !are_leases_logged(cursor)
+                && cursor.next_attempt(offset).is_some_and(|(attempt, _)| attempt == claimed.attempt) =>
             {
-                Standing::Done
+                SettleResult::Applied
             }
-            None => Standing::Lost,
+            None => SettleResult::LeaseLost,
         }
     }
 
@@ -398,49 +425,51 @@ impl Leases {
     /// verdict is not taken.
     pub(super) fn settle(
         &mut self,
-        cursor: &Cursor,
-        said: &Lease,
+        cursor: &QueueCursor,
+        claimed: &Lease,
         (owner, term, end): (u64, u64, u64),
         now: Instant,
-    ) -> Result<Vec<u64>, Standing> {
-        let offsets: Vec<u64> = if said.lease == 0 {
-            let all = self.leased.range(said.first..said.end);
-            all.filter(|(_, held)| held.owner == owner && held.busy.is_none()).map(|(offset, _)| *offset).collect()
+    ) -> Result<Vec<u64>, SettleResult> {
+        let offsets: Vec<u64> = if claimed.id == 0 {
+            let all = self.leased.range(claimed.first..claimed.end);
+            all.filter(|(_, record_lease)| record_lease.owner == owner && record_lease.busy.is_none())
+                .map(|(offset, _)| *offset)
+                .collect()
         } else {
-            let until = said.end.min(end);
-            if until < said.end {
-                return Err(Standing::Lost);
+            let until = claimed.end.min(end);
+            if until < claimed.end {
+                return Err(SettleResult::LeaseLost);
             }
-            let mut statuses = (said.first..until).map(|offset| self.standing(cursor, offset, said, term));
-            if let Some(status) = statuses.find(|status| *status != Standing::Done) {
+            let mut statuses = (claimed.first..until).map(|offset| self.check_lease(cursor, offset, claimed, term));
+            if let Some(status) = statuses.find(|status| *status != SettleResult::Applied) {
                 return Err(status);
             }
-            (said.first..until).collect()
+            (claimed.first..until).collect()
         };
 
         if offsets.is_empty() {
             // The connection holds none of these records here: an earlier leader may have leased them, or the leases
             // have ended.
-            return Err(if cursor.is_settled(said.first, said.end.min(end)) {
-                Standing::Before
+            return Err(if cursor.is_settled(claimed.first, claimed.end.min(end)) {
+                SettleResult::AlreadySettled
             } else {
-                Standing::Lost
+                SettleResult::LeaseLost
             });
         }
 
         // Settling an earlier leader's lease shows which connection is the active one of mode `failover`.
-        if self.leased.get(&offsets[0]).is_some_and(|held| held.owner != owner) {
+        if self.leased.get(&offsets[0]).is_some_and(|record_lease| record_lease.owner != owner) {
             self.activate(owner);
         }
 
         for offset in &offsets {
-            let lease = said.lease;
-            let attempt = said.attempt;
-            let held = self.leased.entry(*offset).or_insert_with(|| {
+            let lease = claimed.id;
+            let attempt = claimed.attempt;
+            let record_lease = self.leased.entry(*offset).or_insert_with(|| {
                 self.deadlines.insert((now, *offset));
-                Held { lease, owner, attempt, until: now, length_ms: 0, busy: Some(Busy::Ending) }
+                RecordLease { lease, owner, attempt, until: now, duration_ms: 0, busy: Some(PendingChange::Ending) }
             });
-            held.busy = Some(Busy::Ending);
+            record_lease.busy = Some(PendingChange::Ending);
         }
         Ok(offsets)
     }
@@ -449,38 +478,38 @@ impl Leases {
     /// lease's end would create a lease that no worker holds.
     pub(super) fn renew(
         &mut self,
-        cursor: &Cursor,
-        said: &Lease,
+        cursor: &QueueCursor,
+        claimed: &Lease,
         (owner, term, end): (u64, u64, u64),
         until: Instant,
-    ) -> Result<(), Standing> {
-        if said.end > end {
-            return Err(Standing::Lost);
+    ) -> Result<(), SettleResult> {
+        if claimed.end > end {
+            return Err(SettleResult::LeaseLost);
         }
 
-        for offset in said.first..said.end {
-            match self.standing(cursor, offset, said, term) {
+        for offset in claimed.first..claimed.end {
+            match self.check_lease(cursor, offset, claimed, term) {
                 // In mode `any` a new leader learns of leases from their renewals; in the other modes it has them from
                 // the log.
-                Standing::Done if cursor.mode() == QueueMode::Any || self.leased.contains_key(&offset) => {}
-                Standing::Before => return Err(Standing::Before),
-                Standing::Done | Standing::Lost => return Err(Standing::Lost),
+                SettleResult::Applied if cursor.mode() == QueueMode::Any || self.leased.contains_key(&offset) => {}
+                SettleResult::AlreadySettled => return Err(SettleResult::AlreadySettled),
+                SettleResult::Applied | SettleResult::LeaseLost => return Err(SettleResult::LeaseLost),
             }
 
-            let lease = said.lease;
-            let attempt = said.attempt;
-            let held = self.leased.entry(offset).or_insert(Held {
+            let lease = claimed.id;
+            let attempt = claimed.attempt;
+            let record_lease = self.leased.entry(offset).or_insert(RecordLease {
                 lease,
                 owner,
                 attempt,
                 until,
-                length_ms: cursor.lease_ms(),
+                duration_ms: cursor.lease_ms(),
                 busy: None,
             });
 
-            self.deadlines.remove(&(held.until, offset));
-            let until = until + Duration::from_millis(held.length_ms.saturating_sub(cursor.lease_ms()));
-            (held.until, held.owner) = (until, owner);
+            self.deadlines.remove(&(record_lease.until, offset));
+            let until = until + Duration::from_millis(record_lease.duration_ms.saturating_sub(cursor.lease_ms()));
+            (record_lease.until, record_lease.owner) = (until, owner);
             self.deadlines.insert((until, offset));
         }
 
@@ -489,12 +518,13 @@ impl Leases {
     }
 
     /// Marks the records whose leases have expired as `busy`, and returns them.
-    pub(super) fn expired(&mut self, now: Instant) -> Vec<u64> {
+    pub(super) fn expire_leases(&mut self, now: Instant) -> Vec<u64> {
         let mut offsets = Vec::new();
         while let Some((until, offset)) = self.deadlines.first().copied().filter(|(until, _)| *until <= now) {
             self.deadlines.remove(&(until, offset));
-            if let Some(held) = self.leased.get_mut(&offset).filter(|held| held.busy.is_none()) {
-                held.busy = Some(Busy::Ending);
+            if let Some(record_lease) = self.leased.get_mut(&offset).filter(|record_lease| record_lease.busy.is_none())
+            {
+                record_lease.busy = Some(PendingChange::Ending);
                 offsets.push(offset);
                 self.active = None;
             }
@@ -504,32 +534,39 @@ impl Leases {
     }
 
     /// Marks the records leased to a connection as `busy`, and returns them in offset order.
-    pub(super) fn forsaken(&mut self, owner: u64) -> Vec<u64> {
-        let mine = self.leased.iter_mut().filter(|(_, held)| held.owner == owner && held.busy.is_none());
-        let busy = |(offset, held): (&u64, &mut Held)| {
-            held.busy = Some(Busy::Ending);
+    pub(super) fn release_owner(&mut self, owner: u64) -> Vec<u64> {
+        let owned = self
+            .leased
+            .iter_mut()
+            .filter(|(_, record_lease)| record_lease.owner == owner && record_lease.busy.is_none());
+        let mark_busy = |(offset, record_lease): (&u64, &mut RecordLease)| {
+            record_lease.busy = Some(PendingChange::Ending);
             *offset
         };
-        mine.map(busy).collect()
+        owned.map(mark_busy).collect()
     }
 
     /// Builds the updates that apply `change` to these records: one update for each range of consecutive records with
     /// the same attempt number.
-    pub(super) fn steps(&self, offsets: &[u64], mut change: impl FnMut(u32) -> Change) -> Vec<Step> {
-        let mut steps: Vec<(u32, Step)> = Vec::new();
+    pub(super) fn build_updates(
+        &self,
+        offsets: &[u64],
+        mut change: impl FnMut(u32) -> RecordChange,
+    ) -> Vec<RangeUpdate> {
+        let mut updates: Vec<(u32, RangeUpdate)> = Vec::new();
         for offset in offsets {
-            let attempt = self.leased.get(offset).map_or(1, |held| held.attempt);
-            match steps.last_mut() {
-                Some((same, step)) if step.end == *offset && *same == attempt => step.end += 1,
-                _ => steps.push((attempt, Step { first: *offset, end: offset + 1, change: change(attempt) })),
+            let attempt = self.leased.get(offset).map_or(1, |record_lease| record_lease.attempt);
+            match updates.last_mut() {
+                Some((last_attempt, update)) if update.end == *offset && *last_attempt == attempt => update.end += 1,
+                _ => updates.push((attempt, RangeUpdate { first: *offset, end: offset + 1, change: change(attempt) })),
             }
         }
-        steps.into_iter().map(|(_, step)| step).collect()
+        updates.into_iter().map(|(_, update)| update).collect()
     }
 
     /// Ends the leases of records that a worker returned or never received, and makes the records ready again. No entry
     /// is needed, because the log does not have these leases.
-    pub(super) fn give_back(&mut self, cursor: &Cursor, offsets: &[u64]) {
+    pub(super) fn return_records(&mut self, cursor: &QueueCursor, offsets: &[u64]) {
         for offset in offsets {
             if self.drop_lease(cursor, *offset) && cursor.next_attempt(*offset).is_some() {
                 self.ready.insert((0, *offset));
@@ -538,52 +575,57 @@ impl Leases {
     }
 
     /// Rolls back a failed proposal: the records stay with their workers, and their deadlines apply again.
-    pub(super) fn undo(&mut self, offsets: &[u64]) {
+    pub(super) fn roll_back(&mut self, offsets: &[u64]) {
         for offset in offsets {
-            if let Some(held) = self.leased.get_mut(offset) {
-                held.busy = None;
-                self.deadlines.insert((held.until, *offset));
+            if let Some(record_lease) = self.leased.get_mut(offset) {
+                record_lease.busy = None;
+                self.deadlines.insert((record_lease.until, *offset));
             }
         }
     }
 
     /// Ends a record's lease. Returns whether the record was leased and may go to `ready` now. In mode `keyed` it may
     /// not if its key is not read yet or it is parked behind another record: it then becomes ready in its key's order.
-    fn drop_lease(&mut self, cursor: &Cursor, offset: u64) -> bool {
-        let Some(held) = self.leased.remove(&offset) else { return false };
-        self.deadlines.remove(&(held.until, offset));
-        let is_next = self.mode != QueueMode::Keyed || (offset < self.seen && !self.keys.is_stray(offset));
-        if let Some(head) = self.keys.end_stray(offset) {
-            self.be_ready(cursor, head);
+    fn drop_lease(&mut self, cursor: &QueueCursor, offset: u64) -> bool {
+        let Some(record_lease) = self.leased.remove(&offset) else { return false };
+        self.deadlines.remove(&(record_lease.until, offset));
+        let is_next =
+            self.mode != QueueMode::Keyed || (offset < self.scan_offset && !self.keys.is_leased_parked(offset));
+        if let Some(head) = self.keys.remove_leased_parked(offset) {
+            self.mark_ready(cursor, head);
         }
         is_next
     }
 
     /// Updates the table with a state change from an applied entry.
-    pub(super) fn became(&mut self, cursor: &Cursor, first: u64, end: u64, became: Became) {
-        let held = self.leased.range(first..end).map(|(offset, _)| *offset);
+    pub(super) fn apply_state_change(&mut self, cursor: &QueueCursor, first: u64, end: u64, new_state: NewState) {
+        let record_lease = self.leased.range(first..end).map(|(offset, _)| *offset);
         let heads = self.keys.heads(first, end).filter(|head| !self.leased.contains_key(head));
-        let touched: Vec<u64> = held.chain(heads).collect();
+        let touched: Vec<u64> = record_lease.chain(heads).collect();
 
         for offset in touched {
-            match became {
-                Became::Leased => {
+            match new_state {
+                NewState::Leased => {
                     // A renewal has this effect too, and may be applied while the lease's end is in flight.
-                    if let Some(held) = self.leased.get_mut(&offset).filter(|held| held.busy == Some(Busy::Granting)) {
-                        held.busy = None;
+                    if let Some(record_lease) = self
+                        .leased
+                        .get_mut(&offset)
+                        .filter(|record_lease| record_lease.busy == Some(PendingChange::Granting))
+                    {
+                        record_lease.busy = None;
                         // Restore the deadline: `expire_leases` drops it if it passes while the grant is in flight.
-                        self.deadlines.insert((held.until, offset));
+                        self.deadlines.insert((record_lease.until, offset));
                     }
                 }
-                Became::Waiting(not_before_ms) => {
+                NewState::Waiting(not_before_ms) => {
                     if self.drop_lease(cursor, offset) {
                         self.ready.insert((not_before_ms, offset));
                     }
                 }
-                Became::Settled | Became::Dying => {
+                NewState::Settled | NewState::PendingDeadLetter => {
                     self.drop_lease(cursor, offset);
-                    if let Some(next) = self.keys.advance(cursor, offset) {
-                        self.be_ready(cursor, next);
+                    if let Some(next) = self.keys.advance_head(cursor, offset) {
+                        self.mark_ready(cursor, next);
                     }
                 }
             }

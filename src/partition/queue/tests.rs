@@ -3,15 +3,17 @@
 mod modes;
 mod scale;
 
-use super::leases::{Asked, Leases};
+use super::leases::{AcquireParams, LeaseTable};
 use crate::{
-    api::{Lease, Standing},
+    api::{Lease, SettleResult},
     batch::{Builder, Compression},
     clock,
-    partition::machine::{Attach, Change, Effect, PartitionMachine, State, Step, Steps, produce},
+    partition::machine::{
+        AttachQueue, DeliveryState, PartitionMachine, QueueEffect, RangeUpdate, RecordChange, UpdateRecords, produce,
+    },
     types::QueueMode,
 };
-use highwater_raft::machine::{At, Command, Machine};
+use highwater_raft::machine::{Command, EntryContext, Machine};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use tokio::time::{Duration, Instant};
@@ -20,36 +22,36 @@ const QUEUE: u64 = 64;
 const LEASE: Duration = Duration::from_secs(10);
 
 /// A leader's machine and lease table, with the leases that its workers hold.
-struct World {
+struct QueueHarness {
     mode: QueueMode,
     /// The queue mode whose ordering rules the test asserts; some tests set it apart from `mode`.
-    judge: QueueMode,
+    asserted_mode: QueueMode,
     machine: PartitionMachine,
-    leases: Leases,
+    leases: LeaseTable,
     term: u64,
-    given: u64,
+    lease_counter: u64,
     now: Instant,
     now_ms: u64,
     /// The leases that workers hold, one per record.
     held: Vec<Lease>,
 }
 
-impl World {
+impl QueueHarness {
     fn new(mode: QueueMode) -> Self {
         let mut machine = PartitionMachine::default();
         let lease_ms = u64::try_from(LEASE.as_millis()).unwrap();
-        let attach = Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms, version: 0 };
-        let at = At { index: 1, term: 1, stamp_ms: 1_000 };
+        let attach = AttachQueue { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms, version: 0 };
+        let at = EntryContext { index: 1, term: 1, stamp_ms: 1_000 };
         machine.apply(at, &attach.command(), &mut Vec::new());
 
-        let leases = Leases::new(&machine.queues()[&QUEUE], clock::now());
+        let leases = LeaseTable::new(&machine.queues()[&QUEUE], clock::now());
         Self {
             mode,
-            judge: mode,
+            asserted_mode: mode,
             machine,
             leases,
             term: 1,
-            given: 0,
+            lease_counter: 0,
             now: clock::now(),
             now_ms: 1_000,
             held: Vec::new(),
@@ -58,9 +60,9 @@ impl World {
 
     fn apply(&mut self, command: &Command) {
         let mut effects = Vec::new();
-        self.machine.apply(At { index: 1, term: self.term, stamp_ms: self.now_ms }, command, &mut effects);
-        for Effect { first, end, became, .. } in effects {
-            self.leases.became(&self.machine.queues()[&QUEUE], first, end, became);
+        self.machine.apply(EntryContext { index: 1, term: self.term, stamp_ms: self.now_ms }, command, &mut effects);
+        for QueueEffect { first, end, new_state: became, .. } in effects {
+            self.leases.apply_state_change(&self.machine.queues()[&QUEUE], first, end, became);
         }
     }
 
@@ -77,40 +79,40 @@ impl World {
 
     /// Returns the record's ordering key: a number shared by records that must not be leased at the same time. `None`
     /// if no order applies.
-    fn chain(&self, offset: u64) -> Option<u64> {
-        match self.judge {
+    fn ordering_key(&self, offset: u64) -> Option<u64> {
+        match self.asserted_mode {
             QueueMode::Any | QueueMode::Schedule => None,
             QueueMode::Keyed => Self::key(offset),
             QueueMode::Exclusive | QueueMode::Failover => Some(0),
         }
     }
 
-    fn take(&mut self, records_max: usize) -> usize {
-        self.given += 1;
-        let asked = Asked { owner: 5, lease: (self.term << 32) | self.given, records_max };
+    fn acquire(&mut self, records_max: usize) -> usize {
+        self.lease_counter += 1;
+        let params = AcquireParams { owner: 5, lease: (self.term << 32) | self.lease_counter, records_max };
         loop {
             let cursor = &self.machine.queues()[&QUEUE];
             let end = self.machine.next_offset();
-            let given = self.leases.take(cursor, end, asked, self.now, self.now_ms);
-            if given.is_empty() {
-                let Some(from) = self.leases.wants_keys(cursor, end) else { return 0 };
+            let granted = self.leases.acquire(cursor, end, params, self.now, self.now_ms);
+            if granted.is_empty() {
+                let Some(from) = self.leases.keys_needed_from(cursor, end) else { return 0 };
                 let keys: Vec<_> = (from..end.min(from + 3)).map(Self::key).collect();
-                self.leases.learn(cursor, from, &keys);
+                self.leases.add_keys(cursor, from, &keys);
                 continue;
             }
 
             if self.mode != QueueMode::Any {
                 let until_ms = self.now_ms + u64::try_from(LEASE.as_millis()).unwrap();
-                let change = Change::Lease { lease: asked.lease, until_ms };
-                let step = |it: &Lease| Step { first: it.first, end: it.end, change: change.clone() };
-                self.apply(&Steps { queue: QUEUE, steps: given.iter().map(step).collect() }.command());
+                let change = RecordChange::Lease { lease: params.lease, until_ms };
+                let update = |lease: &Lease| RangeUpdate { first: lease.first, end: lease.end, change: change.clone() };
+                self.apply(&UpdateRecords { queue: QUEUE, updates: granted.iter().map(update).collect() }.command());
             }
 
             let mut count = 0;
-            for it in given {
-                for first in it.first..it.end {
-                    self.begins(first);
-                    self.held.push(Lease { first, end: first + 1, ..it });
+            for lease in granted {
+                for first in lease.first..lease.end {
+                    self.assert_deliverable(first);
+                    self.held.push(Lease { first, end: first + 1, ..lease });
                     count += 1;
                 }
             }
@@ -120,52 +122,59 @@ impl World {
 
     /// Asserts that a record may be delivered: no record that it is ordered with is leased, and the earlier ones among
     /// those have left the queue or are due for the dead-letter topic.
-    fn begins(&self, offset: u64) {
+    fn assert_deliverable(&self, offset: u64) {
         assert!(!self.held.iter().any(|held| held.first == offset), "record {offset} delivered to two workers");
-        let Some(chain) = self.chain(offset) else { return };
-        let same = |other: u64| self.chain(other) == Some(chain);
+        let Some(key) = self.ordering_key(offset) else { return };
+        let has_same_key = |other: u64| self.ordering_key(other) == Some(key);
         assert!(
-            !self.held.iter().any(|held| same(held.first)),
+            !self.held.iter().any(|held| has_same_key(held.first)),
             "record {offset} delivered while another of its key is leased"
         );
 
         let cursor = &self.machine.queues()[&QUEUE];
-        let is_left = |other: u64| !matches!(cursor.state(other), Some(State::Settled | State::Dying { .. }));
-        assert!(!(0..offset).any(|other| same(other) && is_left(other)), "record {offset} delivered out of key order");
+        let is_outstanding = |other: u64| {
+            !matches!(cursor.state(other), Some(DeliveryState::Settled | DeliveryState::PendingDeadLetter { .. }))
+        };
+        assert!(
+            !(0..offset).any(|other| has_same_key(other) && is_outstanding(other)),
+            "record {offset} delivered out of key order"
+        );
     }
 
     /// Ends the lease of the `nth` leased record with `change`, as its worker's verdict would.
-    fn settle(&mut self, nth: usize, change: Change) {
+    fn settle(&mut self, nth: usize, change: RecordChange) {
         if self.held.is_empty() {
             return;
         }
-        let said = self.held.swap_remove(nth % self.held.len());
+        let lease = self.held.swap_remove(nth % self.held.len());
         let cursor = &self.machine.queues()[&QUEUE];
         let end = self.machine.next_offset();
         let offsets =
-            self.leases.settle(cursor, &said, (5, self.term, end), self.now).expect("the worker holds the lease");
-        let steps = self.leases.steps(&offsets, |_| change.clone());
-        match (&change, cursor.state(said.first)) {
-            (Change::Return, None | Some(State::Waiting { .. })) => self.leases.give_back(cursor, &offsets),
-            _ => self.apply(&Steps { queue: QUEUE, steps }.command()),
+            self.leases.settle(cursor, &lease, (5, self.term, end), self.now).expect("the worker holds the lease");
+        let updates = self.leases.build_updates(&offsets, |_| change.clone());
+        match (&change, cursor.state(lease.first)) {
+            (RecordChange::Return, None | Some(DeliveryState::Waiting { .. })) => {
+                self.leases.return_records(cursor, &offsets)
+            }
+            _ => self.apply(&UpdateRecords { queue: QUEUE, updates }.command()),
         }
     }
 
-    fn wait(&mut self, ms: u64) {
+    fn advance_time(&mut self, ms: u64) {
         (self.now, self.now_ms) = (self.now + Duration::from_millis(ms), self.now_ms + ms);
-        let offsets: BTreeSet<u64> = self.leases.expired(self.now).into_iter().collect();
+        let offsets: BTreeSet<u64> = self.leases.expire_leases(self.now).into_iter().collect();
         self.held.retain(|held| !offsets.contains(&held.first));
         let offsets: Vec<u64> = offsets.into_iter().collect();
-        let change = Change::Release { not_before_ms: self.now_ms, reason: "lease expired".into() };
-        let steps = self.leases.steps(&offsets, |_| change.clone());
-        self.apply(&Steps { queue: QUEUE, steps }.command());
+        let change = RecordChange::Release { not_before_ms: self.now_ms, reason: "lease expired".into() };
+        let updates = self.leases.build_updates(&offsets, |_| change.clone());
+        self.apply(&UpdateRecords { queue: QUEUE, updates }.command());
     }
 
     /// Starts a new term, whose leader rebuilds the lease table from the replicated state alone.
-    fn elect(&mut self) {
+    fn elect_new_leader(&mut self) {
         self.term += 1;
-        self.given = 0;
-        self.leases = Leases::new(&self.machine.queues()[&QUEUE], self.now);
+        self.lease_counter = 0;
+        self.leases = LeaseTable::new(&self.machine.queues()[&QUEUE], self.now);
         if self.mode == QueueMode::Any {
             // The new leader does not know the old leases and may give these records to a second worker.
             self.held.clear();
@@ -176,24 +185,24 @@ impl World {
 #[derive(Clone, Debug)]
 enum Operation {
     Produce(u64),
-    Take(usize),
-    Settle(usize, Change),
-    Wait(u64),
+    Acquire(usize),
+    Settle(usize, RecordChange),
+    AdvanceTime(u64),
     Elect,
 }
 
 fn operations() -> impl Strategy<Value = Vec<Operation>> {
     let change = prop_oneof![
-        6 => Just(Change::Accept),
-        3 => (0..9_000_u64).prop_map(|later| Change::Release { not_before_ms: 1_000 + later, reason: "x".into() }),
-        1 => Just(Change::Reject { reason: "x".into() }),
-        1 => Just(Change::Return),
+        6 => Just(RecordChange::Accept),
+        3 => (0..9_000_u64).prop_map(|delay_ms| RecordChange::Release { not_before_ms: 1_000 + delay_ms, reason: "x".into() }),
+        1 => Just(RecordChange::Reject { reason: "x".into() }),
+        1 => Just(RecordChange::Return),
     ];
     let operation = prop_oneof![
         2 => (1..12_u64).prop_map(Operation::Produce),
-        5 => (1..6_usize).prop_map(Operation::Take),
+        5 => (1..6_usize).prop_map(Operation::Acquire),
         6 => (any::<usize>(), change).prop_map(|(nth, change)| Operation::Settle(nth, change)),
-        1 => (0..12_000_u64).prop_map(Operation::Wait),
+        1 => (0..12_000_u64).prop_map(Operation::AdvanceTime),
         1 => Just(Operation::Elect),
     ];
     prop::collection::vec(operation, 1..80)
@@ -203,214 +212,222 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn each_record_is_given_until_it_is_settled_and_those_of_a_key_one_by_one(
+    fn records_are_redelivered_until_settled_and_one_at_a_time_per_key(
         mode in prop::sample::select(vec![QueueMode::Any, QueueMode::Keyed, QueueMode::Exclusive, QueueMode::Failover]),
         operations in operations(),
     ) {
-        let mut world = World::new(mode);
-        operations.into_iter().for_each(|operation| world.run(operation));
-        world.drain();
+        let mut harness = QueueHarness::new(mode);
+        operations.into_iter().for_each(|operation| harness.run(operation));
+        harness.drain();
     }
 }
 
-impl World {
+impl QueueHarness {
     fn run(&mut self, operation: Operation) {
         match operation {
             Operation::Produce(records) => self.produce(records),
-            Operation::Take(records) => drop(self.take(records)),
+            Operation::Acquire(records) => drop(self.acquire(records)),
             Operation::Settle(nth, change) => self.settle(nth, change),
-            Operation::Wait(ms) => self.wait(ms),
-            Operation::Elect => self.elect(),
+            Operation::AdvanceTime(ms) => self.advance_time(ms),
+            Operation::Elect => self.elect_new_leader(),
         }
     }
 
     /// Accepts every record that is delivered, and checks that none is left undelivered.
     fn drain(&mut self) {
         for _ in 0..2_000 {
-            if self.take(3) == 0 && self.held.is_empty() {
-                self.wait(20_000);
-                if self.take(3) == 0 {
+            if self.acquire(3) == 0 && self.held.is_empty() {
+                self.advance_time(20_000);
+                if self.acquire(3) == 0 {
                     break;
                 }
             }
-            self.settle(0, Change::Accept);
+            self.settle(0, RecordChange::Accept);
         }
 
         let cursor = &self.machine.queues()[&QUEUE];
-        assert_eq!(cursor.unsettled(self.machine.next_offset()), cursor.dying_len());
+        assert_eq!(cursor.unsettled_count(self.machine.next_offset()), cursor.pending_dead_letter_count());
     }
 
     /// Submits a worker's verdict to the lease table only, without applying an entry.
-    fn says(&mut self, said: &Lease) -> Result<Vec<u64>, Standing> {
+    fn submit_verdict(&mut self, lease: &Lease) -> Result<Vec<u64>, SettleResult> {
         let cursor = &self.machine.queues()[&QUEUE];
         let end = self.machine.next_offset();
-        self.leases.settle(cursor, said, (5, self.term, end), self.now)
+        self.leases.settle(cursor, lease, (5, self.term, end), self.now)
     }
 
-    fn renew(&mut self, said: &Lease) -> Result<(), Standing> {
+    fn renew(&mut self, lease: &Lease) -> Result<(), SettleResult> {
         let cursor = &self.machine.queues()[&QUEUE];
         let end = self.machine.next_offset();
-        self.leases.renew(cursor, said, (5, self.term, end), self.now + LEASE)
+        self.leases.renew(cursor, lease, (5, self.term, end), self.now + LEASE)
     }
 
-    fn step(&mut self, first: u64, change: Change) {
-        let steps = vec![Step { first, end: first + 1, change }];
-        self.apply(&Steps { queue: QUEUE, steps }.command());
+    fn update_record(&mut self, first: u64, change: RecordChange) {
+        let updates = vec![RangeUpdate { first, end: first + 1, change }];
+        self.apply(&UpdateRecords { queue: QUEUE, updates }.command());
     }
 
     fn release(&mut self, first: u64, not_before_ms: u64) {
-        self.step(first, Change::Release { not_before_ms, reason: "x".into() });
+        self.update_record(first, RecordChange::Release { not_before_ms, reason: "x".into() });
     }
 }
 
 #[test]
-fn a_lease_that_is_renewed_behind_its_end_is_nobodys() {
-    let mut world = World::new(QueueMode::Exclusive);
-    world.produce(2);
-    world.take(1);
-    let said = world.held.pop().unwrap();
-    assert_eq!(world.renew(&said), Ok(()));
-    world.says(&said).unwrap();
-    assert_eq!(world.renew(&said), Err(Standing::Before), "an entry in flight ends the lease");
-    world.release(0, 0);
-    assert_eq!(world.renew(&said), Err(Standing::Lost));
-    assert_eq!(world.take(1), 1);
-    assert_eq!((world.held[0].first, world.held[0].attempt), (0, 2));
+fn renewal_after_settle_does_not_revive_the_lease() {
+    let mut harness = QueueHarness::new(QueueMode::Exclusive);
+    harness.produce(2);
+    harness.acquire(1);
+    let lease = harness.held.pop().unwrap();
+    assert_eq!(harness.renew(&lease), Ok(()));
+    harness.submit_verdict(&lease).unwrap();
+    assert_eq!(harness.renew(&lease), Err(SettleResult::AlreadySettled), "an entry in flight ends the lease");
+    harness.release(0, 0);
+    assert_eq!(harness.renew(&lease), Err(SettleResult::LeaseLost));
+    assert_eq!(harness.acquire(1), 1);
+    assert_eq!((harness.held[0].first, harness.held[0].attempt), (0, 2));
 }
 
 #[test]
-fn a_lease_whose_time_ran_out_before_its_entry_was_applied_ends_all_the_same() {
-    let mut world = World::new(QueueMode::Exclusive);
-    world.produce(1);
-    let asked = Asked { owner: 5, lease: 1 << 32, records_max: 1 };
-    let given = world.leases.take(&world.machine.queues()[&QUEUE], 1, asked, world.now, world.now_ms);
-    world.now += 2 * LEASE;
-    assert!(world.leases.expired(world.now).is_empty());
-    world.step(0, Change::Lease { lease: given[0].lease, until_ms: 0 });
-    assert_eq!(world.leases.expired(world.now), [0]);
+fn lease_expires_even_if_deadline_passed_before_grant_was_applied() {
+    let mut harness = QueueHarness::new(QueueMode::Exclusive);
+    harness.produce(1);
+    let params = AcquireParams { owner: 5, lease: 1 << 32, records_max: 1 };
+    let granted = harness.leases.acquire(&harness.machine.queues()[&QUEUE], 1, params, harness.now, harness.now_ms);
+    harness.now += 2 * LEASE;
+    assert!(harness.leases.expire_leases(harness.now).is_empty());
+    harness.update_record(0, RecordChange::Lease { lease: granted[0].id, until_ms: 0 });
+    assert_eq!(harness.leases.expire_leases(harness.now), [0]);
 }
 
 #[test]
-fn a_lease_ends_once_though_its_renewal_is_applied_late() {
-    let mut world = World::new(QueueMode::Exclusive);
-    world.produce(1);
-    world.take(1);
-    let said = world.held[0];
-    world.renew(&said).unwrap();
-    world.now += 2 * LEASE;
-    assert_eq!(world.leases.expired(world.now), [0]);
-    world.step(0, Change::Lease { lease: said.lease, until_ms: 99_000 });
-    assert!(world.leases.expired(world.now).is_empty(), "a second release would cost a second attempt");
+fn lease_expires_only_once_when_renewal_is_applied_late() {
+    let mut harness = QueueHarness::new(QueueMode::Exclusive);
+    harness.produce(1);
+    harness.acquire(1);
+    let lease = harness.held[0];
+    harness.renew(&lease).unwrap();
+    harness.now += 2 * LEASE;
+    assert_eq!(harness.leases.expire_leases(harness.now), [0]);
+    harness.update_record(0, RecordChange::Lease { lease: lease.id, until_ms: 99_000 });
+    assert!(harness.leases.expire_leases(harness.now).is_empty(), "a second release would cost a second attempt");
 }
 
 #[test]
-fn a_new_leader_learns_from_workers_who_has_what() {
-    let mut world = World::new(QueueMode::Any);
-    world.produce(4);
-    world.take(3);
-    let before = std::mem::take(&mut world.held);
+fn new_leader_recovers_leases_from_renewals() {
+    let mut harness = QueueHarness::new(QueueMode::Any);
+    harness.produce(4);
+    harness.acquire(3);
+    let before = std::mem::take(&mut harness.held);
 
-    world.elect();
-    assert_eq!(world.renew(&before[0]), Ok(()));
-    let unborn = Lease { first: 4, end: 5, ..before[0] };
-    assert_eq!(world.renew(&unborn), Err(Standing::Lost));
+    harness.elect_new_leader();
+    assert_eq!(harness.renew(&before[0]), Ok(()));
+    let beyond_end = Lease { first: 4, end: 5, ..before[0] };
+    assert_eq!(harness.renew(&beyond_end), Err(SettleResult::LeaseLost));
 
     // A second worker returns a record that the new leader has not delivered yet.
-    let back = world.says(&before[1]).unwrap();
-    world.leases.give_back(&world.machine.queues()[&QUEUE], &back);
+    let returned = harness.submit_verdict(&before[1]).unwrap();
+    harness.leases.return_records(&harness.machine.queues()[&QUEUE], &returned);
 
-    world.take(9);
-    let given: Vec<_> = world.held.iter().map(|held| held.first).collect();
-    assert_eq!(given, [1, 2, 3], "each record once, except the renewed one");
-    assert_eq!(world.renew(&before[2]), Err(Standing::Lost), "the record is leased to another worker");
+    harness.acquire(9);
+    let granted: Vec<_> = harness.held.iter().map(|held| held.first).collect();
+    assert_eq!(granted, [1, 2, 3], "each record once, except the renewed one");
+    assert_eq!(harness.renew(&before[2]), Err(SettleResult::LeaseLost), "the record is leased to another worker");
 }
 
 #[test]
-fn what_waits_for_its_time_and_is_purged_holds_up_nothing() {
-    let mut world = World::new(QueueMode::Exclusive);
-    world.produce(2);
-    world.take(1);
-    world.held.clear();
-    world.release(0, 3_600_000);
-    assert_eq!(world.take(1), 0, "the delayed first record blocks the second");
-    world.step(0, Change::Purge);
-    assert_eq!((world.take(1), world.held[0].first), (1, 1));
+fn purging_a_delayed_record_unblocks_exclusive_queue() {
+    let mut harness = QueueHarness::new(QueueMode::Exclusive);
+    harness.produce(2);
+    harness.acquire(1);
+    harness.held.clear();
+    harness.release(0, 3_600_000);
+    assert_eq!(harness.acquire(1), 0, "the delayed first record blocks the second");
+    harness.update_record(0, RecordChange::Purge);
+    assert_eq!((harness.acquire(1), harness.held[0].first), (1, 1));
 }
 
 #[test]
-fn what_failed_is_given_again_by_the_rules_that_came_since() {
-    let mut world = World::new(QueueMode::Any);
-    let alter = |world: &mut World, mode| {
+fn failed_records_are_redelivered_under_the_new_mode() {
+    let mut harness = QueueHarness::new(QueueMode::Any);
+    let set_mode = |harness: &mut QueueHarness, mode| {
         let attach =
-            Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 10_000, version: 0 };
-        world.apply(&attach.command());
-        (world.mode, world.judge) = (mode, QueueMode::Any);
+            AttachQueue { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 10_000, version: 0 };
+        harness.apply(&attach.command());
+        (harness.mode, harness.asserted_mode) = (mode, QueueMode::Any);
     };
 
-    world.produce(3);
-    world.take(3);
-    (0..3).for_each(|_| world.settle(0, Change::Release { not_before_ms: 0, reason: "x".into() }));
+    harness.produce(3);
+    harness.acquire(3);
+    (0..3).for_each(|_| harness.settle(0, RecordChange::Release { not_before_ms: 0, reason: "x".into() }));
 
-    alter(&mut world, QueueMode::Exclusive);
-    world.elect();
-    alter(&mut world, QueueMode::Any);
-    world.leases.follow(&world.machine.queues()[&QUEUE], world.now);
-    assert_eq!(world.take(9), 3);
+    set_mode(&mut harness, QueueMode::Exclusive);
+    harness.elect_new_leader();
+    set_mode(&mut harness, QueueMode::Any);
+    harness.leases.sync_mode(&harness.machine.queues()[&QUEUE], harness.now);
+    assert_eq!(harness.acquire(9), 3);
 }
 
 #[test]
-fn records_outlive_a_change_of_mode() {
+fn records_and_leases_survive_mode_change() {
     for (from, to) in [(QueueMode::Keyed, QueueMode::Any), (QueueMode::Any, QueueMode::Exclusive)] {
-        let mut world = World::new(from);
-        world.produce(20);
-        assert_eq!(world.take(2), 2);
-        world.settle(0, Change::Release { not_before_ms: 0, reason: "x".into() });
+        let mut harness = QueueHarness::new(from);
+        harness.produce(20);
+        assert_eq!(harness.acquire(2), 2);
+        harness.settle(0, RecordChange::Release { not_before_ms: 0, reason: "x".into() });
 
-        let attach =
-            Attach { queue: QUEUE, start: 0, mode: to, attempts_max: 3, backoff_ms: 0, lease_ms: 10_000, version: 0 };
-        world.apply(&attach.command());
-        (world.mode, world.judge) = (to, QueueMode::Any);
-        world.leases.follow(&world.machine.queues()[&QUEUE], world.now);
+        let attach = AttachQueue {
+            queue: QUEUE,
+            start: 0,
+            mode: to,
+            attempts_max: 3,
+            backoff_ms: 0,
+            lease_ms: 10_000,
+            version: 0,
+        };
+        harness.apply(&attach.command());
+        (harness.mode, harness.asserted_mode) = (to, QueueMode::Any);
+        harness.leases.sync_mode(&harness.machine.queues()[&QUEUE], harness.now);
 
-        let said = world.held[0];
-        assert!(world.leases.has(said.first), "the lease must survive the mode change");
+        let lease = harness.held[0];
+        assert!(harness.leases.is_leased(lease.first), "the lease must survive the mode change");
 
         for _ in 0..30 {
-            world.settle(0, Change::Accept);
-            world.take(1);
+            harness.settle(0, RecordChange::Accept);
+            harness.acquire(1);
         }
-        assert_eq!(world.machine.queues()[&QUEUE].unsettled(20), 0, "{from} to {to}");
+        assert_eq!(harness.machine.queues()[&QUEUE].unsettled_count(20), 0, "{from} to {to}");
     }
 }
 
 #[test]
 #[should_panic(expected = "delivered while another of its key is leased")]
-fn a_queue_without_an_order_is_caught() {
-    let mut world = World::new(QueueMode::Any);
-    world.judge = QueueMode::Keyed;
-    world.produce(12);
-    world.take(12);
+fn harness_detects_key_order_violation() {
+    let mut harness = QueueHarness::new(QueueMode::Any);
+    harness.asserted_mode = QueueMode::Keyed;
+    harness.produce(12);
+    harness.acquire(12);
 }
 
 #[test]
-fn records_that_are_out_keep_the_length_of_their_lease_and_come_back_in_the_order_of_a_new_mode() {
-    let mut world = World::new(QueueMode::Any);
-    world.produce(3);
-    world.take(3);
+fn leases_keep_duration_after_mode_change_and_redelivery_follows_new_mode() {
+    let mut harness = QueueHarness::new(QueueMode::Any);
+    harness.produce(3);
+    harness.acquire(3);
 
     let mode = QueueMode::Exclusive;
-    world.apply(
-        &Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 1_000, version: 0 }.command(),
+    harness.apply(
+        &AttachQueue { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 1_000, version: 0 }
+            .command(),
     );
-    (world.mode, world.judge) = (mode, mode);
+    (harness.mode, harness.asserted_mode) = (mode, mode);
 
-    let cursor = &world.machine.queues()[&QUEUE];
-    world.leases.follow(cursor, world.now);
-    world.leases.renew(cursor, &world.held[0], (5, 1, 3), world.now + Duration::from_secs(1)).unwrap();
-    assert_eq!(world.leases.next_deadline(), Some(world.now + LEASE));
+    let cursor = &harness.machine.queues()[&QUEUE];
+    harness.leases.sync_mode(cursor, harness.now);
+    harness.leases.renew(cursor, &harness.held[0], (5, 1, 3), harness.now + Duration::from_secs(1)).unwrap();
+    assert_eq!(harness.leases.next_deadline(), Some(harness.now + LEASE));
 
-    for given in [0, 0, 1] {
-        world.settle(0, Change::Release { not_before_ms: 0, reason: "x".into() });
-        assert_eq!(world.take(9), given);
+    for granted in [0, 0, 1] {
+        harness.settle(0, RecordChange::Release { not_before_ms: 0, reason: "x".into() });
+        assert_eq!(harness.acquire(9), granted);
     }
 }

@@ -19,47 +19,47 @@ use crate::{
 use bytes::Bytes;
 use highwater_raft::{
     DirectoryId, GroupId, ReplicaId,
-    machine::{At, Command, Machine},
+    machine::{Command, EntryContext, Machine},
 };
 use std::{any::Any, cell::OnceCell, collections::BTreeSet, fmt::Debug};
 
 pub(super) const TARGETS: &[Target] = &[
     Target {
         name: "partition_apply",
-        run: apply::<PartitionMachine>,
-        seeds: programs::<PartitionMachine>,
+        run: fuzz_apply::<PartitionMachine>,
+        seeds: apply_seeds::<PartitionMachine>,
         allocates_max: 256 * KIB,
     },
     Target {
         name: "partition_checkpoint",
-        run: checkpoint::<PartitionMachine>,
-        seeds: checkpoints::<PartitionMachine>,
+        run: fuzz_checkpoint::<PartitionMachine>,
+        seeds: checkpoint_seeds::<PartitionMachine>,
         allocates_max: 256 * KIB,
     },
     Target {
         name: "controller_apply",
-        run: apply::<ControllerMachine>,
-        seeds: programs::<ControllerMachine>,
+        run: fuzz_apply::<ControllerMachine>,
+        seeds: apply_seeds::<ControllerMachine>,
         // A thousand partitions, three replicas each, and two machines.
         allocates_max: 16 * MIB,
     },
     Target {
         name: "controller_checkpoint",
-        run: checkpoint::<ControllerMachine>,
-        seeds: checkpoints::<ControllerMachine>,
+        run: fuzz_checkpoint::<ControllerMachine>,
+        seeds: checkpoint_seeds::<ControllerMachine>,
         allocates_max: 16 * MIB,
     },
     Target {
         name: "group_apply",
-        run: apply::<CoordinatorMachine>,
-        seeds: programs::<CoordinatorMachine>,
+        run: fuzz_apply::<CoordinatorMachine>,
+        seeds: apply_seeds::<CoordinatorMachine>,
         // Some thousand partitions, assigned in two machines.
         allocates_max: 32 * MIB,
     },
     Target {
         name: "group_checkpoint",
-        run: checkpoint::<CoordinatorMachine>,
-        seeds: checkpoints::<CoordinatorMachine>,
+        run: fuzz_checkpoint::<CoordinatorMachine>,
+        seeds: checkpoint_seeds::<CoordinatorMachine>,
         allocates_max: 32 * MIB,
     },
 ];
@@ -67,63 +67,65 @@ pub(super) const TARGETS: &[Target] = &[
 /// Maximum commands in one fuzz input.
 const COMMANDS_MAX: usize = 20;
 
-trait Fuzzed: Machine<Reply: PartialEq + Debug, Effect: PartialEq + Debug> + Default + Clone + PartialEq + Debug {
+trait FuzzedMachine:
+    Machine<Reply: PartialEq + Debug, Effect: PartialEq + Debug> + Default + Clone + PartialEq + Debug
+{
     const VERSION: u8;
     /// Returns set-up commands, which lead to a state that most other commands can act on.
-    fn usual() -> Vec<Command>;
+    fn setup_commands() -> Vec<Command>;
     /// Returns the state after the `setup_commands`.
-    fn begun() -> Self;
+    fn after_setup() -> Self;
     /// Builds a well-formed command for this state, with its type and fields chosen by bytes of the fuzz input.
-    fn command(&self, input: &mut Input<'_>) -> Command;
+    fn generate_command(&self, input: &mut Input<'_>) -> Command;
     /// Asserts the invariants between a state and the next.
-    fn check(before: &Self, after: &Self, reply: &Self::Reply);
+    fn check_invariants(before: &Self, after: &Self, reply: &Self::Reply);
 }
 
-fn apply<M: Fuzzed>(data: &[u8]) {
+fn fuzz_apply<M: FuzzedMachine>(data: &[u8]) {
     let mut input = Input::new(data);
     let mut machine = M::default();
-    let mut at = At { index: 100, term: 1, stamp_ms: 100 };
+    let mut at = EntryContext { index: 100, term: 1, stamp_ms: 100 };
     if input.u8() % 2 == 1 {
-        machine = M::begun();
+        machine = M::after_setup();
     }
-    let mut other = machine.clone();
+    let mut replica = machine.clone();
 
     for _ in 0..COMMANDS_MAX {
         if input.is_empty() {
             break;
         }
         let choice = input.u8();
-        at = At {
+        at = EntryContext {
             index: at.index + 1,
             term: at.term + u64::from(choice & 7 == 7),
             stamp_ms: at.stamp_ms.saturating_add(if choice & 8 == 0 { 0 } else { input.u64() }),
         };
-        let command = if choice & 16 == 0 { machine.command(&mut input) } else { raw(&mut input) };
+        let command = if choice & 16 == 0 { machine.generate_command(&mut input) } else { raw_command(&mut input) };
 
         let before = (choice & 64 != 0).then(|| machine.clone());
         let mut effects = Vec::new();
-        let mut others = Vec::new();
+        let mut replica_effects = Vec::new();
         let reply = machine.apply(at, &command, &mut effects);
         if let Some(before) = before {
-            M::check(&before, &machine, &reply);
+            M::check_invariants(&before, &machine, &reply);
         }
 
         if choice & 32 != 0 {
-            other = restored(&other);
+            replica = round_trip_checkpoint(&replica);
         }
-        assert_eq!(other.apply(at, &command, &mut others), reply);
-        assert_eq!(others, effects);
+        assert_eq!(replica.apply(at, &command, &mut replica_effects), reply);
+        assert_eq!(replica_effects, effects);
     }
 
-    assert_eq!(other.checkpoint(), machine.checkpoint());
-    assert_eq!(restored(&other).on_promoted(), machine.on_promoted());
+    assert_eq!(replica.checkpoint(), machine.checkpoint());
+    assert_eq!(round_trip_checkpoint(&replica).on_promoted(), machine.on_promoted());
 }
 
 /// Returns a new machine with `commands` applied.
-fn after<M: Fuzzed>(commands: Vec<Command>) -> M {
+fn machine_after<M: FuzzedMachine>(commands: Vec<Command>) -> M {
     let mut machine = M::default();
     for (index, command) in (1..).zip(commands) {
-        machine.apply(At { index, term: 1, stamp_ms: index }, &command, &mut Vec::new());
+        machine.apply(EntryContext { index, term: 1, stamp_ms: index }, &command, &mut Vec::new());
     }
     machine
 }
@@ -131,13 +133,13 @@ fn after<M: Fuzzed>(commands: Vec<Command>) -> M {
 /// Implements `after_setup` with a cache, since half of all fuzz inputs start from that state.
 macro_rules! impl_after_setup {
     () => {
-        fn begun() -> Self {
+        fn after_setup() -> Self {
             thread_local! {
-                static CACHE: OnceCell<Box<dyn Any>> = const { OnceCell::new() };
+                static CACHE_BYTES: OnceCell<Box<dyn Any>> = const { OnceCell::new() };
             }
-            CACHE.with(|cache| {
+            CACHE_BYTES.with(|cache| {
                 let machine = cache.get_or_init(|| {
-                    let machine: Self = after(Self::usual());
+                    let machine: Self = machine_after(Self::setup_commands());
                     Box::new(machine)
                 });
                 machine.downcast_ref::<Self>().expect("each machine type should have its own cache").clone()
@@ -146,28 +148,28 @@ macro_rules! impl_after_setup {
     };
 }
 
-fn raw(input: &mut Input<'_>) -> Command {
+fn raw_command(input: &mut Input<'_>) -> Command {
     let kind = input.u8();
     let len = usize::from(input.u8());
     Command { kind, body: Bytes::copy_from_slice(input.bytes(len)) }
 }
 
-fn restored<M: Fuzzed>(machine: &M) -> M {
+fn round_trip_checkpoint<M: FuzzedMachine>(machine: &M) -> M {
     let stored = machine.checkpoint();
-    let mut read = M::default();
-    read.restore(&stored).expect("the checkpoint should restore");
-    assert_eq!(&read, machine);
-    assert_eq!(read.checkpoint(), stored);
-    read
+    let mut decoded = M::default();
+    decoded.restore(&stored).expect("the checkpoint should restore");
+    assert_eq!(&decoded, machine);
+    assert_eq!(decoded.checkpoint(), stored);
+    decoded
 }
 
-fn checkpoint<M: Fuzzed>(data: &[u8]) {
+fn fuzz_checkpoint<M: FuzzedMachine>(data: &[u8]) {
     let mut input = Input::new(data);
     let choice = input.u8();
     let rest = input.rest();
     let bytes = if choice & 1 == 0 { [&[M::VERSION], rest].concat() } else { rest.to_vec() };
-    if let Ok((sequence, behind)) = ProposalSequence::unwrap(Bytes::copy_from_slice(rest)) {
-        assert_eq!(sequence.wrap(&behind), rest, "the proposal sequence should round-trip");
+    if let Ok((sequence, payload)) = ProposalSequence::split_from(Bytes::copy_from_slice(rest)) {
+        assert_eq!(sequence.prepend_to(&payload), rest, "the proposal sequence should round-trip");
     }
 
     let mut machine = M::default();
@@ -175,50 +177,50 @@ fn checkpoint<M: Fuzzed>(data: &[u8]) {
         assert_eq!(machine, M::default(), "a rejected checkpoint changed the state");
         return;
     }
-    restored(&machine);
+    round_trip_checkpoint(&machine);
 
-    let at = At { index: 1, term: 1, stamp_ms: 5 };
+    let at = EntryContext { index: 1, term: 1, stamp_ms: 5 };
     let choices = [choice, choice / 2, 0, 1, choice / 3, 2, 0, 3, 1, choice];
     for n in 0..24 {
-        let command = machine.command(&mut Input::new(&[&[n], &choices[..]].concat()));
+        let command = machine.generate_command(&mut Input::new(&[&[n], &choices[..]].concat()));
         machine.apply(at, &command, &mut Vec::new());
     }
 
-    M::usual().iter().for_each(|command| drop(machine.apply(at, command, &mut Vec::new())));
+    M::setup_commands().iter().for_each(|command| drop(machine.apply(at, command, &mut Vec::new())));
     machine.on_promoted();
-    restored(&machine);
+    round_trip_checkpoint(&machine);
 }
 
 /// Returns the initial corpus: each setup command as raw bytes, all of them in sequence, and two byte runs that
 /// select generated commands.
-fn programs<M: Fuzzed>() -> Vec<Vec<u8>> {
-    let raw = |command: &Command| {
+fn apply_seeds<M: FuzzedMachine>() -> Vec<Vec<u8>> {
+    let encode_raw = |command: &Command| {
         let len = u8::try_from(command.body.len()).unwrap_or(u8::MAX);
         [&[16, command.kind, len], &command.body[..usize::from(len)]].concat()
     };
-    let commands: Vec<_> = M::usual().iter().map(raw).collect();
+    let commands: Vec<_> = M::setup_commands().iter().map(encode_raw).collect();
     let all = [vec![0], commands.concat()].concat();
     let choices: Vec<u8> = (0..=240).collect();
-    let each = commands.into_iter().map(|command| [vec![1], command].concat());
-    each.chain([all, choices.clone(), choices.into_iter().rev().collect()]).collect()
+    let single_commands = commands.into_iter().map(|command| [vec![1], command].concat());
+    single_commands.chain([all, choices.clone(), choices.into_iter().rev().collect()]).collect()
 }
 
-fn checkpoints<M: Fuzzed>() -> Vec<Vec<u8>> {
+fn checkpoint_seeds<M: FuzzedMachine>() -> Vec<Vec<u8>> {
     let mut machine = M::default();
     let mut seeds = Vec::new();
-    for (index, command) in (1..).zip(M::usual()) {
-        machine.apply(At { index, term: 1, stamp_ms: index }, &command, &mut Vec::new());
+    for (index, command) in (1..).zip(M::setup_commands()) {
+        machine.apply(EntryContext { index, term: 1, stamp_ms: index }, &command, &mut Vec::new());
         seeds.push([&[1], &machine.checkpoint()[..]].concat());
     }
     let last = seeds.pop().map(|last| [&[0], &last[2..]].concat());
     seeds.into_iter().step_by(3).chain(last).collect()
 }
 
-impl Fuzzed for PartitionMachine {
+impl FuzzedMachine for PartitionMachine {
     const VERSION: u8 = partition::CHECKPOINT_VERSION;
     impl_after_setup!();
 
-    fn usual() -> Vec<Command> {
+    fn setup_commands() -> Vec<Command> {
         vec![
             partition::produce(header_only(None, 2)),
             partition::produce(header_only(Some((1, 0, 0)), 3)),
@@ -230,7 +232,7 @@ impl Fuzzed for PartitionMachine {
         ]
     }
 
-    fn command(&self, input: &mut Input<'_>) -> Command {
+    fn generate_command(&self, input: &mut Input<'_>) -> Command {
         let choice = input.u8();
         match choice % 8 {
             0 => partition::Trim { offset: self.next_offset().saturating_sub(input.u64()) }.command(),
@@ -239,15 +241,16 @@ impl Fuzzed for PartitionMachine {
             _ => {
                 let id = i64::from(choice >> 6);
                 let epoch = i16::from(input.u8() % 3);
-                let near = i32::from(input.u8());
-                let sequence = if near < 192 { near / 8 } else { i32::MAX - (near - 192) / 4 };
+                let sequence_choice = i32::from(input.u8());
+                let sequence =
+                    if sequence_choice < 192 { sequence_choice / 8 } else { i32::MAX - (sequence_choice - 192) / 4 };
                 let records = [1, 2, 3, i32::MAX][input.below(4)];
                 partition::produce(header_only(Some((id, epoch, sequence)), records))
             }
         }
     }
 
-    fn check(before: &Self, after: &Self, reply: &partition::Reply) {
+    fn check_invariants(before: &Self, after: &Self, reply: &partition::Reply) {
         assert!(before.log_start() <= after.log_start() && after.log_start() <= after.next_offset());
         let appended = after.next_offset() - before.next_offset();
         match reply {
@@ -260,7 +263,7 @@ impl Fuzzed for PartitionMachine {
             _ => assert_eq!(appended, 0),
         }
         assert!(after.epochs().iter().all(|(epoch, first)| after.epoch_of(*first) == Some(*epoch)));
-        assert_eq!(after.oldest_producer_stamp_ms().is_some(), after.producers_len() > 0);
+        assert_eq!(after.oldest_producer_timestamp_ms().is_some(), after.producer_count() > 0);
     }
 }
 
@@ -291,11 +294,11 @@ fn topic_name(n: usize) -> TopicName {
     TOPICS[n % TOPICS.len()].parse().expect("valid topic name")
 }
 
-impl Fuzzed for ControllerMachine {
+impl FuzzedMachine for ControllerMachine {
     const VERSION: u8 = controller::CHECKPOINT_VERSION;
     impl_after_setup!();
 
-    fn usual() -> Vec<Command> {
+    fn setup_commands() -> Vec<Command> {
         use controller::Command as C;
 
         let seed = |node| controller::Seed {
@@ -332,16 +335,16 @@ impl Fuzzed for ControllerMachine {
                 directory: DirectoryId(77),
                 addresses: controller::Addresses::default(),
             }),
-            C::TakeProducerBlock(controller::TakeProducerBlock { node: NodeId(2) }),
+            C::AllocateProducerIds(controller::AllocateProducerIds { node: NodeId(2) }),
             C::DeleteTopic(controller::DeleteTopic { name: topic_name(1), id: None }),
             C::ReplicaFaulty(controller::ReplicaFaulty { group, replica: ReplicaId(65_542) }),
             C::ReplicaCaughtUp(controller::ReplicaCaughtUp { group, replica: ReplicaId(65_560) }),
-            C::Swapped(controller::Swapped { group, voters: [ReplicaId(65_560)].into() }),
+            C::VotersChanged(controller::VotersChanged { group, voters: [ReplicaId(65_560)].into() }),
         ];
         commands.iter().map(C::encode).collect()
     }
 
-    fn command(&self, input: &mut Input<'_>) -> Command {
+    fn generate_command(&self, input: &mut Input<'_>) -> Command {
         use controller::Command as C;
 
         let choice = input.u8();
@@ -357,15 +360,15 @@ impl Fuzzed for ControllerMachine {
         let command = match choice % 10 {
             0 | 1 => {
                 let id = TopicId([choice >> 4; 16]);
-                let many = u32::from(input.u8());
+                let count_choice = u32::from(input.u8());
                 let replication_factor = u32::from(input.u8() % 9);
-                let partitions = if many < 252 { many % 12 } else { many + 747 };
+                let partitions = if count_choice < 252 { count_choice % 12 } else { count_choice + 747 };
                 let settings = Vec::new();
                 C::CreateTopic(controller::CreateTopic { name, id, partitions, replication_factor, settings, avoid })
             }
             2 => {
                 let value = std::str::from_utf8(input.bytes(4)).ok().map(str::to_owned);
-                let setting = controller::NAMES[input.below(controller::NAMES.len())].to_owned();
+                let setting = controller::SETTING_NAMES[input.below(controller::SETTING_NAMES.len())].to_owned();
                 let settings = vec![(setting, value)];
                 let partitions = u32::from(input.u8() % 16);
                 C::AlterTopic(controller::AlterTopic { name, settings, partitions, avoid })
@@ -381,9 +384,9 @@ impl Fuzzed for ControllerMachine {
             7 => {
                 let voters =
                     replicas.iter().filter(|_| input.u8().is_multiple_of(2)).map(|replica| replica.id).collect();
-                C::Swapped(controller::Swapped { group, voters })
+                C::VotersChanged(controller::VotersChanged { group, voters })
             }
-            8 => C::TakeProducerBlock(controller::TakeProducerBlock { node }),
+            8 => C::AllocateProducerIds(controller::AllocateProducerIds { node }),
             _ => {
                 let seed = |node| controller::Seed {
                     node: NodeId(node),
@@ -397,7 +400,7 @@ impl Fuzzed for ControllerMachine {
         command.encode()
     }
 
-    fn check(before: &Self, after: &Self, _: &controller::Reply) {
+    fn check_invariants(before: &Self, after: &Self, _: &controller::Reply) {
         let before = before.metadata();
         let after = after.metadata();
         assert!(before.version <= after.version);
@@ -416,123 +419,138 @@ impl Fuzzed for ControllerMachine {
     }
 }
 
-impl Fuzzed for CoordinatorMachine {
+impl FuzzedMachine for CoordinatorMachine {
     const VERSION: u8 = group::CHECKPOINT_VERSION;
     impl_after_setup!();
 
-    fn usual() -> Vec<Command> {
+    fn setup_commands() -> Vec<Command> {
         use group::Command as C;
 
         let topics = |version, partitions| {
-            let facts = |n| (TopicId([u8::try_from(n).unwrap_or(0); 16]), fact(n, partitions));
-            C::TopicsChanged(group::TopicsChanged { version, set: vec![facts(0), facts(1)], gone: Vec::new() })
+            let topic_entry = |n| (TopicId([u8::try_from(n).unwrap_or(0); 16]), topic_info(n, partitions));
+            C::TopicsChanged(group::TopicsChanged {
+                version,
+                updated: vec![topic_entry(0), topic_entry(1)],
+                deleted: Vec::new(),
+            })
         };
-        let join = |who: Option<usize>| {
+        let join = |member_index: Option<usize>| {
             C::Join(group::Join {
                 group: group_name(0),
-                member: who.map(member),
+                member: member_index.map(member_id_at),
                 topics: vec![topic_name(0), topic_name(1)],
-                session_ms: 500,
+                session_timeout_ms: 500,
                 kind: group::Kind::Offset,
                 start: Some(Position::Earliest),
             })
         };
         let at = |partition| TopicPartition { topic: TopicId([0; 16]), partition };
         let offset = group::CommitOffset { partition: at(0), offset: 7, leader_epoch: 1, metadata: "m".into() };
-        let g = group_name(0);
-        let m = member(0);
+        let name = group_name(0);
+        let first_member = member_id_at(0);
 
         let commands = [
             topics(1, 2),
             join(Some(0)),
             C::Start(group::Start {
-                group: g.clone(),
-                member: m.clone(),
+                group: name.clone(),
+                member: first_member.clone(),
                 generation: Generation(2),
                 offsets: vec![(at(1), 4)],
             }),
             C::Commit(group::Commit {
-                group: g.clone(),
-                member: Some(m.clone()),
+                group: name.clone(),
+                member: Some(first_member.clone()),
                 generation: Generation(2),
-                n: 1,
+                sequence: 1,
                 offsets: vec![offset.clone()],
             }),
             join(Some(1)),
-            C::Reconciled(group::Reconciled {
-                group: g.clone(),
-                member: m.clone(),
+            C::Reconcile(group::Reconcile {
+                group: name.clone(),
+                member: first_member.clone(),
                 generation: Generation(5),
                 owned: vec![(at(0), 9)],
             }),
             topics(2, 4),
             join(None),
-            C::Expire(group::Expire { group: g.clone(), member: m, session: 1 }),
-            C::Leave(group::Leave { group: g.clone(), member: member(1) }),
-            C::Reset(group::Reset { group: g, offsets: vec![offset] }),
+            C::Expire(group::Expire { group: name.clone(), member: first_member, session_id: 1 }),
+            C::Leave(group::Leave { group: name.clone(), member: member_id_at(1) }),
+            C::Reset(group::Reset { group: name, offsets: vec![offset] }),
             C::Delete(group::Delete { group: group_name(1) }),
         ];
         commands.iter().map(C::encode).collect()
     }
 
-    fn command(&self, input: &mut Input<'_>) -> Command {
+    fn generate_command(&self, input: &mut Input<'_>) -> Command {
         use group::Command as C;
 
         let choice = input.u8();
         let name = group_name(usize::from(choice >> 7));
-        let who = member(input.below(4));
-        let now = self.group(&name).map(group::Group::generation).unwrap_or_default();
+        let member_id = member_id_at(input.below(4));
+        let current_generation = self.group(&name).map(group::Group::generation).unwrap_or_default();
 
         let command = match choice % 12 {
             0 | 1 => {
-                let wants = input.u8();
+                let flags = input.u8();
                 C::Join(group::Join {
                     group: name,
-                    member: (wants & 8 == 0).then_some(who),
-                    topics: (0..3).filter(|n| wants & (1 << n) != 0).map(topic_name).collect(),
-                    session_ms: u32::from(input.u8()),
-                    kind: if wants & 16 == 0 { group::Kind::Offset } else { group::Kind::Lease },
+                    member: (flags & 8 == 0).then_some(member_id),
+                    topics: (0..3).filter(|n| flags & (1 << n) != 0).map(topic_name).collect(),
+                    session_timeout_ms: u32::from(input.u8()),
+                    kind: if flags & 16 == 0 { group::Kind::Offset } else { group::Kind::Lease },
                     start: None,
                 })
             }
-            2 => C::Leave(group::Leave { group: name, member: who }),
+            2 => C::Leave(group::Leave { group: name, member: member_id }),
             3 => {
-                let known = self.group(&name).and_then(|group| group.members().get(&who)).map(|member| member.session);
-                let session = known.unwrap_or_default().saturating_sub(input.u64());
-                C::Expire(group::Expire { group: name, member: who, session })
+                let current_session =
+                    self.group(&name).and_then(|group| group.members().get(&member_id)).map(|member| member.session_id);
+                let session = current_session.unwrap_or_default().saturating_sub(input.u64());
+                C::Expire(group::Expire { group: name, member: member_id, session_id: session })
             }
             4..=6 => {
-                let generation = Generation(now.0.saturating_sub(u64::from(input.u8() % 3)));
-                let keeps = input.u8();
-                let owned = (0..8).filter(|bit| keeps & (1 << bit) != 0).map(|bit| (place(bit), input.u64())).collect();
-                C::Reconciled(group::Reconciled { group: name, member: who, generation, owned })
+                let generation = Generation(current_generation.0.saturating_sub(u64::from(input.u8() % 3)));
+                let owned_mask = input.u8();
+                let owned = (0..8)
+                    .filter(|bit| owned_mask & (1 << bit) != 0)
+                    .map(|bit| (topic_partition(bit), input.u64()))
+                    .collect();
+                C::Reconcile(group::Reconcile { group: name, member: member_id, generation, owned })
             }
             7 | 8 => {
-                let generation = Generation(now.0.saturating_sub(u64::from(input.u8() % 3)));
+                let generation = Generation(current_generation.0.saturating_sub(u64::from(input.u8() % 3)));
                 let n = input.u64();
-                let member = (choice & 64 == 0).then_some(who);
-                C::Commit(group::Commit { group: name, member, generation, n, offsets: vec![commit(input)] })
+                let member = (choice & 64 == 0).then_some(member_id);
+                C::Commit(group::Commit {
+                    group: name,
+                    member,
+                    generation,
+                    sequence: n,
+                    offsets: vec![commit_offset(input)],
+                })
             }
             9 => {
-                let offsets = vec![(place(input.u8()), input.u64())];
-                C::Start(group::Start { group: name, member: who, generation: now, offsets })
+                let offsets = vec![(topic_partition(input.u8()), input.u64())];
+                C::Start(group::Start { group: name, member: member_id, generation: current_generation, offsets })
             }
-            10 if choice & 64 == 0 => C::Reset(group::Reset { group: name, offsets: vec![commit(input)] }),
+            10 if choice & 64 == 0 => C::Reset(group::Reset { group: name, offsets: vec![commit_offset(input)] }),
             10 => C::Delete(group::Delete { group: name }),
             _ => {
                 let version = self.topics_version().saturating_add(u64::from(input.u8() % 3));
                 let n = input.below(4);
-                let facts = (TopicId([input.u8() % 4; 16]), fact(n, u32::from(input.u8() % 12)));
-                let gone = if choice & 32 == 0 { Vec::new() } else { vec![TopicId([input.u8() % 4; 16])] };
-                C::TopicsChanged(group::TopicsChanged { version, set: vec![facts], gone })
+                let topic_entry = (TopicId([input.u8() % 4; 16]), topic_info(n, u32::from(input.u8() % 12)));
+                let deleted = if choice & 32 == 0 { Vec::new() } else { vec![TopicId([input.u8() % 4; 16])] };
+                C::TopicsChanged(group::TopicsChanged { version, updated: vec![topic_entry], deleted })
             }
         };
         command.encode()
     }
 
-    fn check(before: &Self, after: &Self, reply: &group::Reply) {
+    fn check_invariants(before: &Self, after: &Self, reply: &group::Reply) {
         assert!(before.topics_version() <= after.topics_version());
-        if matches!(reply, group::Reply::Refused(refusal) if !matches!(refusal, group::Refusal::NotEmpty { .. })) {
+        if matches!(reply, group::Reply::Rejected(rejection) if !matches!(rejection, group::Rejection::NotEmpty { .. }))
+        {
             assert_eq!(before.groups(), after.groups(), "{reply:?} changed the state");
         }
 
@@ -541,9 +559,9 @@ impl Fuzzed for CoordinatorMachine {
                 assert!(earlier.generation() <= group.generation());
             }
             for member in group.members().keys() {
-                let assigned = group.assigned(member).expect("a member should have an assignment");
-                assert!(assigned.iter().all(|place| group.owner(place.partition) == Some(member)));
-                assert!(assigned.iter().all(|place| place.granted <= group.generation()));
+                let assigned = group.assigned_partitions(member).expect("a member should have an assignment");
+                assert!(assigned.iter().all(|assignment| group.owner(assignment.partition) == Some(member)));
+                assert!(assigned.iter().all(|assignment| assignment.assigned_generation <= group.generation()));
             }
         }
     }
@@ -553,19 +571,19 @@ fn group_name(n: usize) -> GroupName {
     ["g", "h"][n % 2].parse().expect("valid consumer group name")
 }
 
-fn member(n: usize) -> MemberId {
+fn member_id_at(n: usize) -> MemberId {
     ["a", "b", "c", "member-1"][n % 4].parse().expect("valid member id")
 }
 
-fn fact(n: usize, partitions: u32) -> group::TopicFacts {
-    group::TopicFacts { name: topic_name(n), partitions }
+fn topic_info(n: usize, partitions: u32) -> group::TopicInfo {
+    group::TopicInfo { name: topic_name(n), partitions }
 }
 
-fn place(n: u8) -> TopicPartition {
+fn topic_partition(n: u8) -> TopicPartition {
     TopicPartition { topic: TopicId([n & 1; 16]), partition: u32::from(n >> 1) }
 }
 
-fn commit(input: &mut Input<'_>) -> group::CommitOffset {
-    let (partition, offset) = (place(input.u8()), input.u64());
+fn commit_offset(input: &mut Input<'_>) -> group::CommitOffset {
+    let (partition, offset) = (topic_partition(input.u8()), input.u64());
     group::CommitOffset { partition, offset, leader_epoch: 1, metadata: String::new() }
 }

@@ -26,7 +26,7 @@ pub fn targets() -> Vec<Target> {
         Target { name: "wire_frame", run: wire_frame, seeds: wire_seeds, allocates_max: 256 * KIB },
         // The limit covers a batch's decompressed records, in a buffer that grows by doubling.
         Target { name: "record_batch", run: record_batch, seeds: batch_seeds, allocates_max: 80 * MIB },
-        Target { name: "kafka_request", run: kafka::fuzz::request, seeds: kafka::fuzz::seeds, allocates_max: MIB },
+        Target { name: "kafka_request", run: kafka::fuzz::fuzz_request, seeds: kafka::fuzz::seeds, allocates_max: MIB },
         Target { name: "config", run: config, seeds: config_seeds, allocates_max: MIB },
     ];
     own.into_iter().chain(machines::TARGETS.iter().copied()).chain([services::TARGET]).chain(raft_targets()).collect()
@@ -48,11 +48,13 @@ pub fn target(name: &str) -> Target {
 /// encoded message, and that a length above the limits is rejected before any allocation.
 pub fn wire_frame(data: &[u8]) {
     if let Ok(header) = Header::decode(data) {
-        assert!(header.head_len <= limits::FRAME_HEAD_BYTES_MAX && header.body_len <= limits::FRAME_BODY_BYTES_MAX);
+        assert!(
+            header.message_len <= limits::FRAME_MESSAGE_BYTES_MAX && header.body_len <= limits::FRAME_BODY_BYTES_MAX
+        );
         let rest = Bytes::copy_from_slice(&data[wire::HEADER_LEN..]);
         if let Ok(frame) = Frame::decode(header, rest.clone()) {
-            assert_eq!(frame.body(), rest.slice(header.head_len as usize..));
-            assert_eq!(again(&frame), frame);
+            assert_eq!(frame.body(), rest.slice(header.message_len as usize..));
+            assert_eq!(round_trip_frame(&frame), frame);
         }
     }
 
@@ -66,27 +68,27 @@ pub fn wire_frame(data: &[u8]) {
     }
 }
 
-fn again(frame: &Frame) -> Frame {
-    let head = frame.encode_head();
-    let header = Header::decode(&head).expect("an encoded header should decode");
-    let rest = [&head[wire::HEADER_LEN..], &frame.body()].concat();
+fn round_trip_frame(frame: &Frame) -> Frame {
+    let encoded = frame.encode_without_body();
+    let header = Header::decode(&encoded).expect("an encoded header should decode");
+    let rest = [&encoded[wire::HEADER_LEN..], &frame.body()].concat();
     Frame::decode(header, rest.into()).expect("an encoded frame should decode")
 }
 
 fn wire_seeds() -> Vec<Vec<u8>> {
     // These seeds are bare messages: the index of the kind, then the encoded message.
-    let golden = |message: Message| {
-        let mut head = BytesMut::new();
-        message.encode(&mut head);
+    let bare_message = |message: Message| {
+        let mut encoded = BytesMut::new();
+        message.encode(&mut encoded);
         let kind = Kind::ALL.iter().position(|kind| *kind == message.kind()).unwrap_or_default();
-        [&[u8::try_from(kind).unwrap_or_default()], &head[..]].concat()
+        [&[u8::try_from(kind).unwrap_or_default()], &encoded[..]].concat()
     };
     let produce = api::Produce { topic: TopicId([7; 16]), partition: 3, ack: AckLevel::Leader, timeout_ms: 500 };
     let group: GroupName = "billing".parse().expect("valid consumer group name");
-    let refused = api::GroupFound { node: Some(NodeId(2)), address: "host:7420".into() };
-    let whole = Frame::new(7, produce.clone()).with_body(vec![Bytes::from_static(b"body")]);
-    let whole = [whole.encode_head(), whole.body()].concat();
-    vec![whole, golden(produce.into()), golden(api::FindGroup { group }.into()), golden(refused.into())]
+    let found = api::GroupFound { node: Some(NodeId(2)), address: "host:7420".into() };
+    let frame = Frame::new(7, produce.clone()).with_body(vec![Bytes::from_static(b"body")]);
+    let frame = [frame.encode_without_body(), frame.body()].concat();
+    vec![frame, bare_message(produce.into()), bare_message(api::FindGroup { group }.into()), bare_message(found.into())]
 }
 
 /// Fuzzes a producer's batches. Checks that accepted batches are consecutive slices of the input, that reading records
@@ -96,24 +98,24 @@ pub fn record_batch(data: &[u8]) {
     let mut input = Input::new(data);
     let mut bytes = match input.u8() % 4 {
         0 => input.rest().to_vec(),
-        1 => sealed(input.rest().to_vec()),
+        1 => fix_up_header(input.rest().to_vec()),
         // A valid header with a compression codec, followed by arbitrary bytes for the decompressor.
         choice => {
             let codec = [Compression::Lz4, Compression::Zstd][usize::from(choice) % 2];
             let count = u32::from(input.u16()).max(1);
-            let last = input.u8();
-            let header = header(codec, count.cast_signed(), last);
-            sealed([&header[..], input.rest()].concat())
+            let base_timestamp = input.u8();
+            let header = batch_header(codec, count.cast_signed(), base_timestamp);
+            fix_up_header([&header[..], input.rest()].concat())
         }
     };
 
-    let mut left = bytes.len();
+    let mut remaining = bytes.len();
     for batch in batch::split(std::mem::take(&mut bytes).into()) {
         let Ok(batch) = batch else { return };
-        left = left.checked_sub(batch.bytes().len()).expect("batches should lie within the input");
+        remaining = remaining.checked_sub(batch.bytes().len()).expect("batches should lie within the input");
         check_batch(&batch);
     }
-    assert_eq!(left, 0, "trailing bytes should be reported as an invalid batch");
+    assert_eq!(remaining, 0, "trailing bytes should be reported as an invalid batch");
 }
 
 fn check_batch(batch: &Batch) {
@@ -134,24 +136,24 @@ fn check_batch(batch: &Batch) {
     assert!(bytes <= limits::RECORDS_BYTES_MAX as usize && records.len() <= batch.count() as usize);
 
     let producer = Producer { id: ProducerId(9), epoch: 2, sequence: 77 };
-    let other = batch.with_producer(producer);
-    assert_eq!(other.producer(), Some(producer));
-    assert_eq!(Batch::parse(other.bytes().clone()).as_ref(), Ok(&other));
+    let with_producer = batch.with_producer(producer);
+    assert_eq!(with_producer.producer(), Some(producer));
+    assert_eq!(Batch::parse(with_producer.bytes().clone()).as_ref(), Ok(&with_producer));
 
-    let (prefix, rest) = batch::place(batch.bytes(), 1 << 40, 5);
+    let (prefix, rest) = batch::patch_offset_and_epoch(batch.bytes(), 1 << 40, 5);
     let placed = Batch::parse([prefix, rest].concat().into()).expect("the checksum should not cover offset and epoch");
     assert_eq!((placed.header().base_offset, placed.header().partition_leader_epoch), (1 << 40, 5));
 
     if produced && !records.is_empty() && bytes < 64 * KIB {
         let base = batch.header().base_offset.max(0).unsigned_abs();
-        let built = rebuilt(&records, batch);
+        let built = rebuild_batch(&records, batch);
         let placed = built.records().map(|record| record.expect("a rebuilt record should decode"));
         let placed = placed.map(|record| Record { offset: record.offset + base, ..record });
         assert!(placed.eq(records), "records should round-trip");
     }
 }
 
-fn rebuilt(records: &[Record], batch: &Batch) -> Batch {
+fn rebuild_batch(records: &[Record], batch: &Batch) -> Batch {
     let mut builder = Builder::new(batch.header().compression().unwrap_or_default());
     builder.producer(batch.producer());
     for Record { timestamp, key, value, headers, .. } in records {
@@ -162,7 +164,7 @@ fn rebuilt(records: &[Record], batch: &Batch) -> Batch {
     builder.build().expect("the batch should be within the limits")
 }
 
-fn header(codec: Compression, count: i32, last: u8) -> [u8; HEADER_LEN] {
+fn batch_header(codec: Compression, count: i32, base_timestamp: u8) -> [u8; HEADER_LEN] {
     batch::Header {
         base_offset: 0,
         batch_length: 0,
@@ -171,7 +173,7 @@ fn header(codec: Compression, count: i32, last: u8) -> [u8; HEADER_LEN] {
         crc: 0,
         attributes: codec.id().into(),
         last_offset_delta: count - 1,
-        base_timestamp: i64::from(last),
+        base_timestamp: i64::from(base_timestamp),
         max_timestamp: 9,
         producer_id: -1,
         producer_epoch: -1,
@@ -182,13 +184,13 @@ fn header(codec: Compression, count: i32, last: u8) -> [u8; HEADER_LEN] {
 }
 
 /// Corrects the length, format version and checksum of a batch.
-fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
-    const CHECKED_FROM: usize = 21;
+fn fix_up_header(mut bytes: Vec<u8>) -> Vec<u8> {
+    const CRC_START: usize = 21;
     if bytes.len() >= HEADER_LEN {
         let len = u32::try_from(bytes.len() - 12).unwrap_or(u32::MAX);
         bytes[8..12].copy_from_slice(&len.to_be_bytes());
         bytes[16] = 2;
-        let crc = crc32c::crc32c(&bytes[CHECKED_FROM..]).to_be_bytes();
+        let crc = crc32c::crc32c(&bytes[CRC_START..]).to_be_bytes();
         bytes[17..21].copy_from_slice(&crc);
     }
     bytes
@@ -206,18 +208,18 @@ fn batch_seeds() -> Vec<Vec<u8>> {
                 .expect("the record should be within the limits");
         }
         builder.producer(Some(Producer { id: ProducerId(7), epoch: 0, sequence: 3 }));
-        let whole = builder.build().expect("the batch should be within the limits").into_bytes();
+        let batch = builder.build().expect("the batch should be within the limits").into_bytes();
 
-        seeds.push([&[0], &whole[..]].concat());
-        seeds.push([&[0], &whole[..], &whole].concat());
-        seeds.push([&[1], &whole[..]].concat());
+        seeds.push([&[0], &batch[..]].concat());
+        seeds.push([&[0], &batch[..], &batch].concat());
+        seeds.push([&[1], &batch[..]].concat());
 
         let mode = match codec {
             Compression::None => continue,
             Compression::Lz4 => 2,
             Compression::Zstd => 3,
         };
-        seeds.push([&[mode, 3, 0, 1], &whole[HEADER_LEN..]].concat());
+        seeds.push([&[mode, 3, 0, 1], &batch[HEADER_LEN..]].concat());
     }
     seeds
 }
@@ -247,6 +249,6 @@ fn config_seeds() -> Vec<Vec<u8>> {
         .filter(|line| !line.starts_with('#'))
         .fold(String::new(), |out, line| out + line.split(" #").next().unwrap_or_default().trim_end() + "\n");
     let broken = "[node]\nid = 0\ndata_dirr = \"x\"\n[cluster]\nseeds = [{ id = 1, peer = \"a\" }]\n";
-    let dup = "[[listener]]\nkind = \"native\"\nbind = \"0.0.0.0:7420\"\n[[listener]]\nkind = \"http\"\nbind = \"127.0.0.1:7420\"\n";
-    vec![plain.into(), Config::local(2, 3).to_toml().into(), broken.into(), dup.into()]
+    let duplicate_port = "[[listener]]\nkind = \"native\"\nbind = \"0.0.0.0:7420\"\n[[listener]]\nkind = \"http\"\nbind = \"127.0.0.1:7420\"\n";
+    vec![plain.into(), Config::local(2, 3).to_toml().into(), broken.into(), duplicate_port.into()]
 }

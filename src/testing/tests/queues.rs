@@ -1,35 +1,35 @@
 //! Tests of work queues on a simulated cluster, mostly of three nodes whose leaders are killed.
 
 mod credit;
+mod invalid_input;
 mod leaders;
-mod nonsense;
 
-use super::{BOUND, TestCluster};
+use super::{TIMEOUT, TestCluster};
 use crate::{
     api::{
-        Acquire, Acquired, Code, DeleteRecords, Hello, Lease, Message, Refused, Settle, SettlePartition, Settled,
-        Standing, Verdict,
+        Acquire, Acquired, Code, DeleteRecords, Hello, Lease, Message, Refused, Settle, SettlePartition, SettleResult,
+        Settled, Verdict,
     },
     client::{Client, Delivery, Failure, Job, Jobs, NewTopic, QueuePartition, Record, WorkError},
     types::{GroupName, Position, TopicId, TopicName},
-    wire::{Connection as _, Frame, Link},
+    wire::{Connection as _, Frame, FrameStream},
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
-fn jobs() -> TopicName {
+fn jobs_topic() -> TopicName {
     "jobs".parse().unwrap()
 }
 
-fn workers() -> GroupName {
+fn workers_group() -> GroupName {
     "workers".parse().unwrap()
 }
 
 /// Creates a topic with a queue, produces `records` records to it, and returns the client.
-async fn begin(cluster: &TestCluster, partitions: u32, queue: &str, records: u32) -> Client {
+async fn setup(cluster: &TestCluster, partitions: u32, queue: &str, records: u32) -> Client {
     let client = cluster.client().await;
-    let topic = NewTopic::new(jobs()).partitions(partitions).setting("queue.workers", queue);
+    let topic = NewTopic::new(jobs_topic()).partitions(partitions).setting("queue.workers", queue);
     client.admin().create_topic(topic).await.unwrap();
     produce(&client, 0..records).await;
     client
@@ -38,33 +38,33 @@ async fn begin(cluster: &TestCluster, partitions: u32, queue: &str, records: u32
 async fn produce(client: &Client, records: std::ops::Range<u32>) {
     let producer = client.producer().build();
     for n in records {
-        drop(producer.send(Record::new(jobs(), n.to_string()).key((n % 7).to_string())).await.unwrap());
+        drop(producer.send(Record::new(jobs_topic(), n.to_string()).key((n % 7).to_string())).await.unwrap());
     }
     producer.close().await.unwrap();
 }
 
-fn number(record: &Delivery) -> u32 {
+fn record_number(record: &Delivery) -> u32 {
     std::str::from_utf8(record.value.as_deref().unwrap()).unwrap().parse().unwrap()
 }
 
 /// Kills the leader of the first partition, and starts it again once another node leads.
 async fn replace_leader(cluster: &TestCluster) {
-    let leader = cluster.leader(&jobs(), 0).await;
+    let leader = cluster.leader(&jobs_topic(), 0).await;
     cluster.kill(leader);
-    cluster.leader(&jobs(), 0).await;
+    cluster.leader(&jobs_topic(), 0).await;
     cluster.start(leader).await;
 }
 
-async fn worker(client: &Client, concurrency: usize) -> Jobs {
-    client.worker(workers()).concurrency(concurrency).jobs().await.unwrap()
+async fn start_worker(client: &Client, concurrency: usize) -> Jobs {
+    client.worker(workers_group()).concurrency(concurrency).jobs().await.unwrap()
 }
 
-async fn next(jobs: &mut Jobs) -> Job {
-    timeout(BOUND, jobs.next()).await.expect("a job should arrive").unwrap().unwrap()
+async fn next_job(jobs: &mut Jobs) -> Job {
+    timeout(TIMEOUT, jobs.next()).await.expect("a job should arrive").unwrap().unwrap()
 }
 
 /// Takes jobs (records leased to the worker) until none has arrived for a second, and returns them.
-async fn all_there(jobs: &mut Jobs) -> Vec<Job> {
+async fn drain_jobs(jobs: &mut Jobs) -> Vec<Job> {
     let mut all = Vec::new();
     while let Ok(batch) = timeout(Duration::from_secs(1), jobs.batch(usize::MAX)).await {
         all.extend(batch.unwrap().unwrap());
@@ -73,110 +73,110 @@ async fn all_there(jobs: &mut Jobs) -> Vec<Job> {
 }
 
 /// Returns the queue's state in the first partition.
-async fn state(client: &Client) -> QueuePartition {
-    client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap().remove(0).state
+async fn queue_state(client: &Client) -> QueuePartition {
+    client.admin().describe_queue(&workers_group(), &[jobs_topic()], None).await.unwrap().remove(0).state
 }
 
-async fn state_when(client: &Client, is_so: impl Fn(&QueuePartition) -> bool) -> QueuePartition {
-    let until = crate::clock::now() + BOUND;
+async fn wait_for_state(client: &Client, condition: impl Fn(&QueuePartition) -> bool) -> QueuePartition {
+    let deadline = crate::clock::now() + TIMEOUT;
     loop {
-        let state = state(client).await;
-        if is_so(&state) {
+        let state = queue_state(client).await;
+        if condition(&state) {
             return state;
         }
-        assert!(crate::clock::now() < until, "{state:?}");
+        assert!(crate::clock::now() < deadline, "{state:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 async fn dead_letters(client: &Client) -> Vec<Delivery> {
-    let mut all = client.read_all(&"jobs.workers.dead".parse().unwrap()).await.unwrap();
+    let mut reader = client.read_all(&"jobs.workers.dead".parse().unwrap()).await.unwrap();
     let mut letters = Vec::new();
-    while let Some(records) = all.next().await.unwrap() {
+    while let Some(records) = reader.next().await.unwrap() {
         letters.extend(records);
     }
     letters
 }
 
 #[test]
-fn every_record_is_done_though_some_fail_and_leaders_die() {
+fn every_record_is_processed_despite_failures_and_leader_crash() {
     TestCluster::builder().seed(21).run(|cluster| async move {
-        let client = begin(&cluster, 3, "backoff=100ms attempts=10", 300).await;
+        let client = setup(&cluster, 3, "backoff=100ms attempts=10", 300).await;
 
-        let done: Arc<Mutex<BTreeMap<u32, Vec<u32>>>> = Arc::default();
-        let seen = done.clone();
+        let attempts_by_record: Arc<Mutex<BTreeMap<u32, Vec<u32>>>> = Arc::default();
+        let shared_attempts = attempts_by_record.clone();
         let work = move |record: Delivery| {
-            let seen = seen.clone();
+            let shared_attempts = shared_attempts.clone();
             async move {
                 tokio::time::sleep(Duration::from_millis(20)).await;
-                let n = number(&record);
-                seen.lock().entry(n).or_default().push(record.attempt);
+                let n = record_number(&record);
+                shared_attempts.lock().entry(n).or_default().push(record.attempt);
                 if n.is_multiple_of(10) && record.attempt == 1 {
                     Err("first attempt fails")?
                 }
                 Ok(())
             }
         };
-        let worker = client.worker(workers()).concurrency(8).run(work);
+        let worker = client.worker(workers_group()).concurrency(8).run(work);
 
-        let count = |of: fn(&[u32]) -> bool| done.lock().values().filter(|attempts| of(attempts)).count();
-        let until = async |good: &dyn Fn() -> bool| {
-            while !good() {
+        let count = |predicate: fn(&[u32]) -> bool| attempts_by_record.lock().values().filter(|attempts| predicate(attempts)).count();
+        let wait_until = async |condition: &dyn Fn() -> bool| {
+            while !condition() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
 
-        let all = async {
-            until(&|| count(|_| true) >= 50).await;
-            let leader = cluster.leader(&jobs(), 0).await;
+        let scenario = async {
+            wait_until(&|| count(|_| true) >= 50).await;
+            let leader = cluster.leader(&jobs_topic(), 0).await;
             cluster.kill(leader);
-            until(&|| count(|_| true) >= 200).await;
+            wait_until(&|| count(|_| true) >= 200).await;
             cluster.start(leader).await;
-            until(&|| count(|_| true) == 300 && count(|attempts| attempts.iter().any(|n| *n > 1)) >= 30).await;
+            wait_until(&|| count(|_| true) == 300 && count(|attempts| attempts.iter().any(|n| *n > 1)) >= 30).await;
         };
 
         tokio::select! {
-            ended = worker => panic!("{ended:?}"),
-            all = timeout(BOUND, all) => all.unwrap_or_else(|_| panic!("{:?}", done.lock())),
+            result = worker => panic!("{result:?}"),
+            scenario = timeout(TIMEOUT, scenario) => scenario.unwrap_or_else(|_| panic!("{:?}", attempts_by_record.lock())),
         }
     });
 }
 
 /// Returns the values of the record's `dead-letter-` headers with these names.
-fn facts(record: &Delivery, names: &[&str]) -> Vec<String> {
-    let fact = |name: &&str| {
+fn dead_letter_headers(record: &Delivery, names: &[&str]) -> Vec<String> {
+    let header_value = |name: &&str| {
         let header = record.headers.iter().find(|header| header.name == format!("dead-letter-{name}")).unwrap();
         String::from_utf8(header.value.clone().unwrap().to_vec()).unwrap()
     };
-    names.iter().map(fact).collect()
+    names.iter().map(header_value).collect()
 }
 
 #[test]
-fn what_always_fails_is_a_dead_letter_once_though_its_leaders_die() {
+fn failing_record_is_dead_lettered_once_despite_leader_crashes() {
     TestCluster::builder().seed(24).run(|cluster| async move {
-        let client = begin(&cluster, 2, "backoff=20ms attempts=2", 40).await;
+        let client = setup(&cluster, 2, "backoff=20ms attempts=2", 40).await;
 
         let work = |record: Delivery| async move {
-            match number(&record) {
+            match record_number(&record) {
                 n if n.is_multiple_of(10) => Err(Failure::dead("permanent failure")),
                 n if n.is_multiple_of(5) => Err("retryable failure".into()),
                 _ => Ok(()),
             }
         };
-        let worker = client.worker(workers()).concurrency(4).run(work);
+        let worker = client.worker(workers_group()).concurrency(4).run(work);
 
         let settled = async {
             for partition in [0, 1, 0] {
-                let leader = cluster.leader(&jobs(), partition).await;
+                let leader = cluster.leader(&jobs_topic(), partition).await;
                 cluster.kill(leader);
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 cluster.start(leader).await;
             }
 
             loop {
-                let states = client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap();
-                let left: u64 = states.iter().map(|it| it.state.unsettled).sum();
-                if left == 0 {
+                let states = client.admin().describe_queue(&workers_group(), &[jobs_topic()], None).await.unwrap();
+                let unsettled: u64 = states.iter().map(|it| it.state.unsettled).sum();
+                if unsettled == 0 {
                     break states
                         .iter()
                         .map(|it| (it.state.accepted, it.state.dead))
@@ -187,31 +187,31 @@ fn what_always_fails_is_a_dead_letter_once_though_its_leaders_die() {
         };
 
         let counts = tokio::select! {
-            ended = worker => panic!("{ended:?}"),
-            counts = timeout(BOUND, settled) => counts.expect("all records should be settled"),
+            result = worker => panic!("{result:?}"),
+            counts = timeout(TIMEOUT, settled) => counts.expect("all records should be settled"),
         };
         assert_eq!(counts, (32, 8), "each record should be either accepted or dead-lettered");
 
         let letters = dead_letters(&client).await;
-        let mut found: Vec<_> = letters.iter().map(number).collect();
+        let mut found: Vec<_> = letters.iter().map(record_number).collect();
         found.sort_unstable();
         assert_eq!(found, [0, 5, 10, 15, 20, 25, 30, 35], "each record should be dead-lettered once");
 
-        let letter = |n| letters.iter().find(|letter| number(letter) == n).unwrap();
+        let letter = |n| letters.iter().find(|letter| record_number(letter) == n).unwrap();
         assert_eq!(
-            facts(letter(5), &["topic", "group", "attempts", "reason"]),
+            dead_letter_headers(letter(5), &["topic", "group", "attempts", "reason"]),
             ["jobs", "workers", "2", "retryable failure"]
         );
-        assert_eq!(facts(letter(10), &["reason"]), ["permanent failure"]);
+        assert_eq!(dead_letter_headers(letter(10), &["reason"]), ["permanent failure"]);
         assert_eq!(letter(5).key.as_deref(), Some(&b"5"[..]));
     });
 }
 
 #[test]
-fn a_queue_that_is_not_there_is_named() {
+fn worker_for_unknown_queue_fails_with_no_queue() {
     TestCluster::builder().nodes(1).seed(22).run(|cluster| async move {
-        let client = begin(&cluster, 1, "", 1).await;
-        let error = client.worker("nobody".parse().unwrap()).topics([jobs()]).jobs().await.unwrap_err();
+        let client = setup(&cluster, 1, "", 1).await;
+        let error = client.worker("nobody".parse().unwrap()).topics([jobs_topic()]).jobs().await.unwrap_err();
         assert!(matches!(error, WorkError::NoQueue { topic: Some(_), .. }), "{error}");
         let error = client.worker("nobody".parse().unwrap()).jobs().await.unwrap_err();
         assert!(matches!(error, WorkError::NoQueue { topic: None, .. }), "{error}");
@@ -219,30 +219,30 @@ fn a_queue_that_is_not_there_is_named() {
 }
 
 #[test]
-fn no_more_records_are_out_than_the_worker_may_have_and_what_is_dropped_comes_again() {
+fn leases_are_limited_by_concurrency_and_dropped_jobs_are_redelivered() {
     TestCluster::builder().seed(23).run(|cluster| async move {
-        let client = begin(&cluster, 12, "backoff=0 attempts=3", 100).await;
-        let mut jobs = client.worker(workers()).concurrency(10).jobs().await.unwrap();
+        let client = setup(&cluster, 12, "backoff=0 attempts=3", 100).await;
+        let mut jobs = client.worker(workers_group()).concurrency(10).jobs().await.unwrap();
 
-        let mut out = Vec::new();
+        let mut held = Vec::new();
         while let Ok(job) = timeout(Duration::from_secs(2), jobs.next()).await {
-            out.push(job.unwrap().unwrap());
+            held.push(job.unwrap().unwrap());
         }
-        assert_eq!(out.len(), 10);
-        assert!(out.iter().all(|job| job.record.attempt == 1 && !job.record.redelivered));
+        assert_eq!(held.len(), 10);
+        assert!(held.iter().all(|job| job.record.attempt == 1 && !job.record.redelivered));
 
-        let first = number(&out.remove(0).record);
-        let again = loop {
-            let job = timeout(BOUND, jobs.next()).await.expect("the worker should have capacity").unwrap().unwrap();
-            if number(&job.record) == first {
+        let first = record_number(&held.remove(0).record);
+        let redelivered = loop {
+            let job = timeout(TIMEOUT, jobs.next()).await.expect("the worker should have capacity").unwrap().unwrap();
+            if record_number(&job.record) == first {
                 break job;
             }
             job.done().await.unwrap();
         };
-        assert_eq!((again.record.attempt, again.record.redelivered), (2, true));
+        assert_eq!((redelivered.record.attempt, redelivered.record.redelivered), (2, true));
 
-        again.fail(Failure::again("no").after(Duration::from_secs(3_600))).await.unwrap();
-        drop(out);
+        redelivered.fail(Failure::again("no").after(Duration::from_secs(3_600))).await.unwrap();
+        drop(held);
 
         let mut done = 0;
         while let Ok(job) = timeout(Duration::from_secs(2), jobs.next()).await {
@@ -256,39 +256,44 @@ fn no_more_records_are_out_than_the_worker_may_have_and_what_is_dropped_comes_ag
 
 /// The workers' actions, in order: the key, the record's number, and `false` for the start of the work or `true` for
 /// its end.
-type Diary = Arc<Mutex<Vec<(u32, u32, bool)>>>;
+type WorkLog = Arc<Mutex<Vec<(u32, u32, bool)>>>;
 
 /// Processes all records (keyed by `n % 7`) while a leader dies, and returns the `WorkLog` of the workers' actions.
 /// Records whose number `n` is a multiple of `fail_every` fail their first attempt.
-async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures: u32) -> Vec<(u32, u32, bool)> {
-    let diary = Diary::default();
-    let written = diary.clone();
+async fn process_with_leader_crash(
+    cluster: &TestCluster,
+    client: &Client,
+    records: u32,
+    fail_every: u32,
+) -> Vec<(u32, u32, bool)> {
+    let work_log = WorkLog::default();
+    let shared_log = work_log.clone();
     let work = move |record: Delivery| {
-        let diary = written.clone();
+        let work_log = shared_log.clone();
         async move {
-            let n = number(&record);
-            diary.lock().push((n % 7, n, false));
+            let n = record_number(&record);
+            work_log.lock().push((n % 7, n, false));
             tokio::time::sleep(Duration::from_millis(15)).await;
-            diary.lock().push((n % 7, n, true));
-            if n.is_multiple_of(failures) && record.attempt == 1 {
+            work_log.lock().push((n % 7, n, true));
+            if n.is_multiple_of(fail_every) && record.attempt == 1 {
                 Err("first attempt fails")?
             }
             Ok(())
         }
     };
 
-    let first = client.worker(workers()).concurrency(4).run(work.clone());
-    let second = client.worker(workers()).concurrency(4).run(work);
+    let first = client.worker(workers_group()).concurrency(4).run(work.clone());
+    let second = client.worker(workers_group()).concurrency(4).run(work);
 
     let settled = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
-        let leader = cluster.leader(&jobs(), 0).await;
+        let leader = cluster.leader(&jobs_topic(), 0).await;
         cluster.kill(leader);
         tokio::time::sleep(Duration::from_secs(3)).await;
         cluster.start(leader).await;
 
         loop {
-            let states = client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap();
+            let states = client.admin().describe_queue(&workers_group(), &[jobs_topic()], None).await.unwrap();
             let done: u64 = states.iter().map(|it| it.state.accepted).sum();
             if done == u64::from(records) {
                 return;
@@ -298,158 +303,163 @@ async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures
     };
 
     tokio::select! {
-        ended = first => panic!("{ended:?}"),
-        ended = second => panic!("{ended:?}"),
-        settled = timeout(2 * BOUND, settled) => settled.unwrap_or_else(|_| panic!("{:?}", diary.lock())),
+        result = first => panic!("{result:?}"),
+        result = second => panic!("{result:?}"),
+        settled = timeout(2 * TIMEOUT, settled) => settled.unwrap_or_else(|_| panic!("{:?}", work_log.lock())),
     }
-    Arc::try_unwrap(diary).map_or_else(|diary| diary.lock().clone(), |diary| diary.into_inner())
+    Arc::try_unwrap(work_log).map_or_else(|work_log| work_log.lock().clone(), |work_log| work_log.into_inner())
 }
 
 /// Asserts that records are processed one at a time and in order.
-fn assert_one_by_one(diary: &[(u32, u32, bool)]) {
-    for pair in diary.windows(2) {
-        let (_, before, is_done) = pair[0];
-        let (_, n, ends) = pair[1];
-        assert!(if is_done { !ends && n >= before } else { ends && n == before }, "{diary:?}");
+fn assert_sequential(work_log: &[(u32, u32, bool)]) {
+    for pair in work_log.windows(2) {
+        let (_, previous, previous_is_end) = pair[0];
+        let (_, n, is_end) = pair[1];
+        assert!(if previous_is_end { !is_end && n >= previous } else { is_end && n == previous }, "{work_log:?}");
     }
 }
 
 #[test]
-fn records_of_a_key_are_done_one_by_one_and_in_order() {
+fn keyed_queue_processes_each_key_sequentially_in_order() {
     TestCluster::builder().seed(25).run(|cluster| async move {
-        let client = begin(&cluster, 2, "mode=keyed backoff=50ms lease=5s attempts=9", 140).await;
-        let diary = in_order(&cluster, &client, 140, 10).await;
+        let client = setup(&cluster, 2, "mode=keyed backoff=50ms lease=5s attempts=9", 140).await;
+        let work_log = process_with_leader_crash(&cluster, &client, 140, 10).await;
         for key in 0..7 {
-            let of_key: Vec<_> = diary.iter().filter(|(of, ..)| *of == key).copied().collect();
-            assert_one_by_one(&of_key);
+            let key_events: Vec<_> = work_log.iter().filter(|(event_key, ..)| *event_key == key).copied().collect();
+            assert_sequential(&key_events);
         }
-        let at_once = diary.windows(2).filter(|pair| !pair[0].2 && !pair[1].2).count();
-        assert!(at_once > 20, "different keys should run concurrently: {at_once} overlaps");
+        let overlaps = work_log.windows(2).filter(|pair| !pair[0].2 && !pair[1].2).count();
+        assert!(overlaps > 20, "different keys should run concurrently: {overlaps} overlaps");
     });
 }
 
 #[test]
-fn an_exclusive_queue_is_done_in_the_order_of_its_partition() {
+fn exclusive_queue_processes_records_in_partition_order() {
     TestCluster::builder().seed(26).run(|cluster| async move {
-        let client = begin(&cluster, 1, "mode=exclusive backoff=50ms lease=5s attempts=9", 60).await;
-        assert_one_by_one(&in_order(&cluster, &client, 60, 10).await);
+        let client = setup(&cluster, 1, "mode=exclusive backoff=50ms lease=5s attempts=9", 60).await;
+        assert_sequential(&process_with_leader_crash(&cluster, &client, 60, 10).await);
     });
 }
 
-async fn ask(link: &mut Link, message: impl Into<Message>) -> Message {
-    link.sender.send(vec![Frame::new(1, message)]).await.unwrap();
-    timeout(BOUND, link.receiver.receive()).await.expect("every request should get a response").unwrap().message
+async fn send_request(stream: &mut FrameStream, message: impl Into<Message>) -> Message {
+    stream.sender.send(vec![Frame::new(1, message)]).await.unwrap();
+    timeout(TIMEOUT, stream.receiver.receive()).await.expect("every request should get a response").unwrap().message
 }
 
 #[test]
-fn records_that_somebody_deletes_leave_the_queue() {
+fn deleted_records_are_removed_from_queue() {
     TestCluster::builder().nodes(1).seed(28).run(|cluster| async move {
-        let client = begin(&cluster, 1, "", 5).await;
-        let topic = client.topic(&jobs()).await.unwrap().id;
-        let connection = cluster.node(cluster.leader(&jobs(), 0).await).unwrap().local();
-        let mut link = connection.open().await.unwrap();
-        ask(&mut link, Hello { version_min: 1, version_max: 2, client: "test".into() }).await;
+        let client = setup(&cluster, 1, "", 5).await;
+        let topic = client.topic(&jobs_topic()).await.unwrap().id;
+        let connection = cluster.node(cluster.leader(&jobs_topic(), 0).await).unwrap().local();
+        let mut stream = connection.open().await.unwrap();
+        send_request(&mut stream, Hello { version_min: 1, version_max: 2, client_name: "test".into() }).await;
 
-        let below = |offset| DeleteRecords { topic, partition: 0, offset };
-        let Message::Refused(refused) = ask(&mut link, below(9)).await else {
+        let delete_below = |offset| DeleteRecords { topic, partition: 0, offset };
+        let Message::Refused(refused) = send_request(&mut stream, delete_below(9)).await else {
             panic!("deleting past the log end should fail")
         };
         assert_eq!(refused.code, Code::OffsetOutOfRange);
-        let Message::Done(_) = ask(&mut link, below(3)).await else {
+        let Message::Done(_) = send_request(&mut stream, delete_below(3)).await else {
             panic!("deleting existing records should succeed")
         };
 
-        let begins = client.admin().list_offsets(&jobs(), Position::Earliest).await.unwrap();
-        assert_eq!(begins[&0], 3, "the records should be deleted before the response");
-        assert_eq!(take(&client, 2).await, [3, 4]);
+        let start_offsets = client.admin().list_offsets(&jobs_topic(), Position::Earliest).await.unwrap();
+        assert_eq!(start_offsets[&0], 3, "the records should be deleted before the response");
+        assert_eq!(accept_jobs(&client, 2).await, [3, 4]);
     });
 }
 
 #[test]
-fn a_worker_that_is_closed_at_any_moment_keeps_no_record() {
+fn worker_closed_at_any_moment_releases_all_leases() {
     TestCluster::builder().nodes(1).seed(28).run(|cluster| async move {
-        let client = begin(&cluster, 1, "", 1).await;
-        for (ms, turns) in (0..4).flat_map(|ms| (0..12).map(move |turns| (ms, turns))) {
-            let jobs = worker(&client, 1).await;
+        let client = setup(&cluster, 1, "", 1).await;
+        for (ms, yields) in (0..4).flat_map(|ms| (0..12).map(move |yields| (ms, yields))) {
+            let jobs = start_worker(&client, 1).await;
             tokio::time::sleep(Duration::from_millis(ms)).await;
-            for _ in 0..turns {
+            for _ in 0..yields {
                 tokio::task::yield_now().await;
             }
             jobs.close().await;
-            assert_eq!(state(&client).await.leased, 0, "after {ms} ms and {turns} yields");
+            assert_eq!(queue_state(&client).await.leased, 0, "after {ms} ms and {yields} yields");
         }
     });
 }
 
 /// Takes and accepts `records` jobs with a new worker, and returns their numbers, sorted.
-async fn take(client: &Client, records: usize) -> Vec<u32> {
-    let mut jobs = client.worker(workers()).concurrency(20).jobs().await.unwrap();
-    let mut taken = Vec::new();
-    while taken.len() < records {
-        let job = timeout(BOUND, jobs.next()).await;
-        let job = job.unwrap_or_else(|_| panic!("expected {records} jobs, got only {taken:?}")).unwrap().unwrap();
-        taken.push(number(&job.record));
+async fn accept_jobs(client: &Client, records: usize) -> Vec<u32> {
+    let mut jobs = client.worker(workers_group()).concurrency(20).jobs().await.unwrap();
+    let mut accepted = Vec::new();
+    while accepted.len() < records {
+        let job = timeout(TIMEOUT, jobs.next()).await;
+        let job = job.unwrap_or_else(|_| panic!("expected {records} jobs, got only {accepted:?}")).unwrap().unwrap();
+        accepted.push(record_number(&job.record));
         job.done().await.unwrap();
     }
     jobs.close().await;
-    taken.sort_unstable();
-    taken
+    accepted.sort_unstable();
+    accepted
 }
 
 #[test]
-fn partitions_that_are_added_belong_to_the_queue_and_one_that_is_made_again_begins_anew() {
+fn queue_covers_added_partitions_and_resets_when_recreated() {
     TestCluster::builder().seed(28).run(|cluster| async move {
-        let client = begin(&cluster, 1, "", 10).await;
+        let client = setup(&cluster, 1, "", 10).await;
         let admin = client.admin();
-        let queue = async |spec: Option<&str>| {
-            admin.alter_topic(&jobs(), vec![("queue.workers".into(), spec.map(Into::into))], 0).await.unwrap();
+        let set_queue = async |spec: Option<&str>| {
+            admin.alter_topic(&jobs_topic(), vec![("queue.workers".into(), spec.map(Into::into))], 0).await.unwrap();
         };
         let unsettled = async || -> u64 {
-            let states = admin.describe_queue(&workers(), &[jobs()], None).await.unwrap();
+            let states = admin.describe_queue(&workers_group(), &[jobs_topic()], None).await.unwrap();
             states.iter().map(|it| it.state.unsettled).sum()
         };
 
-        assert_eq!(take(&client, 10).await, (0..10).collect::<Vec<_>>());
-        admin.alter_topic(&jobs(), Vec::new(), 4).await.unwrap();
+        assert_eq!(accept_jobs(&client, 10).await, (0..10).collect::<Vec<_>>());
+        admin.alter_topic(&jobs_topic(), Vec::new(), 4).await.unwrap();
         replace_leader(&cluster).await;
         // A new client knows the added partitions.
         let client = cluster.client().await;
         produce(&client, 10..60).await;
-        assert_eq!(take(&client, 50).await, (10..60).collect::<Vec<_>>());
+        assert_eq!(accept_jobs(&client, 50).await, (10..60).collect::<Vec<_>>());
 
         // Changing the queue's limits keeps its progress.
-        queue(Some("attempts=2 lease=5s")).await;
+        set_queue(Some("attempts=2 lease=5s")).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(unsettled().await, 0);
 
-        queue(None).await;
+        set_queue(None).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
-        queue(Some("attempts=2")).await;
+        set_queue(Some("attempts=2")).await;
         replace_leader(&cluster).await;
-        assert_eq!(take(&client, 60).await, (0..60).collect::<Vec<_>>(), "a recreated queue should start over");
+        assert_eq!(accept_jobs(&client, 60).await, (0..60).collect::<Vec<_>>(), "a recreated queue should start over");
 
-        queue(None).await;
+        set_queue(None).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
-        queue(Some("start=latest")).await;
+        set_queue(Some("start=latest")).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         produce(&client, 60..65).await;
         replace_leader(&cluster).await;
-        assert_eq!(take(&client, 5).await, (60..65).collect::<Vec<_>>(), "start=latest should skip older records");
+        assert_eq!(
+            accept_jobs(&client, 5).await,
+            (60..65).collect::<Vec<_>>(),
+            "start=latest should skip older records"
+        );
     });
 }
 
 #[test]
-fn a_queue_holds_its_records_against_retention_until_they_expire() {
+fn queue_holds_records_against_retention_until_they_expire() {
     TestCluster::builder().seed(29).run(|cluster| async move {
-        let client = begin(&cluster, 1, "ttl=90s", 20).await;
+        let client = setup(&cluster, 1, "ttl=90s", 20).await;
         let admin = client.admin();
         let set = async |name: &str, value: &str| {
-            admin.alter_topic(&jobs(), vec![(name.into(), Some(value.into()))], 0).await.unwrap();
+            admin.alter_topic(&jobs_topic(), vec![(name.into(), Some(value.into()))], 0).await.unwrap();
         };
-        let state = async || admin.describe_queue(&workers(), &[jobs()], None).await.unwrap()[0].state.clone();
-        let start = async || admin.list_offsets(&jobs(), crate::types::Position::Earliest).await.unwrap()[&0];
+        let state =
+            async || admin.describe_queue(&workers_group(), &[jobs_topic()], None).await.unwrap()[0].state.clone();
+        let start = async || admin.list_offsets(&jobs_topic(), crate::types::Position::Earliest).await.unwrap()[&0];
 
-        take(&client, 5).await;
+        accept_jobs(&client, 5).await;
         let settled = state().await.start;
         set("retention.ms", "1000").await;
         replace_leader(&cluster).await;
@@ -469,29 +479,30 @@ fn a_queue_holds_its_records_against_retention_until_they_expire() {
 }
 
 #[test]
-fn what_is_scheduled_comes_once_when_it_is_due_though_leaders_die() {
+fn scheduled_records_are_delivered_once_when_due_despite_leader_crashes() {
     TestCluster::builder().seed(30).run(|cluster| async move {
-        let client = begin(&cluster, 2, "", 0).await;
+        let client = setup(&cluster, 2, "", 0).await;
         let admin = client.admin();
-        let schedule = admin.ensure_schedule(&jobs()).await.unwrap();
-        let begun = cluster.now_ms();
+        let schedule = admin.ensure_schedule(&jobs_topic()).await.unwrap();
+        let started_ms = cluster.now_ms();
 
         let producer = client.producer().build();
         let mut receipts = Vec::new();
         for n in 0..30_u32 {
-            let record = Record::new(jobs(), n.to_string()).key((n % 5).to_string());
-            let record = record.deliver_at(&schedule, begun + 10_000 + u64::from(n % 10) * 500);
+            let record = Record::new(jobs_topic(), n.to_string()).key((n % 5).to_string());
+            let record = record.deliver_at(&schedule, started_ms + 10_000 + u64::from(n % 10) * 500);
             receipts.push(producer.send(record).await.unwrap().await.unwrap());
         }
 
-        let ended =
-            async || admin.list_offsets(&jobs(), crate::types::Position::Latest).await.unwrap().values().sum::<u64>();
+        let delivered_count = async || {
+            admin.list_offsets(&jobs_topic(), crate::types::Position::Latest).await.unwrap().values().sum::<u64>()
+        };
         let first = &receipts[0];
         assert!(admin.cancel(&schedule, first.partition, first.offset.unwrap()).await.unwrap());
         assert!(!admin.cancel(&schedule, first.partition, first.offset.unwrap()).await.unwrap(), "already cancelled");
 
         tokio::time::sleep(Duration::from_secs(8)).await;
-        assert_eq!(ended().await, 0, "no record should be delivered before it is due");
+        assert_eq!(delivered_count().await, 0, "no record should be delivered before it is due");
         for partition in [0, 1] {
             let leader = cluster.leader(&schedule, partition).await;
             cluster.kill(leader);
@@ -499,9 +510,9 @@ fn what_is_scheduled_comes_once_when_it_is_due_though_leaders_die() {
             cluster.start(leader).await;
         }
 
-        assert_eq!(take(&client, 29).await, (1..30).collect::<Vec<_>>());
+        assert_eq!(accept_jobs(&client, 29).await, (1..30).collect::<Vec<_>>());
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert_eq!(ended().await, 29, "each record should be delivered once");
+        assert_eq!(delivered_count().await, 29, "each record should be delivered once");
 
         let late = &receipts[9];
         assert!(!admin.cancel(&schedule, late.partition, late.offset.unwrap()).await.unwrap(), "already delivered");
@@ -510,45 +521,47 @@ fn what_is_scheduled_comes_once_when_it_is_due_though_leaders_die() {
 }
 
 #[test]
-fn a_schedule_goes_with_its_topic_and_a_plain_topic_of_that_name_stays() {
+fn deleting_topic_deletes_its_schedule_but_not_plain_topic_of_same_name() {
     TestCluster::builder().seed(33).run(|cluster| async move {
-        let client = begin(&cluster, 1, "", 0).await;
+        let client = setup(&cluster, 1, "", 0).await;
         let admin = client.admin();
         let names = async || admin.topics().await.unwrap().into_iter().map(|topic| topic.name).collect::<Vec<_>>();
-        let schedule = admin.ensure_schedule(&jobs()).await.unwrap();
-        admin.delete_topic(&jobs()).await.unwrap();
+        let schedule = admin.ensure_schedule(&jobs_topic()).await.unwrap();
+        admin.delete_topic(&jobs_topic()).await.unwrap();
         assert_eq!(names().await, [], "the schedule should be deleted with its topic");
 
-        admin.create_topic(NewTopic::new(jobs())).await.unwrap();
-        admin.ensure_schedule(&jobs()).await.expect("the schedule should be recreated");
+        admin.create_topic(NewTopic::new(jobs_topic())).await.unwrap();
+        admin.ensure_schedule(&jobs_topic()).await.expect("the schedule should be recreated");
         admin.delete_topic(&schedule).await.unwrap();
         admin.create_topic(NewTopic::new(schedule.clone()).setting("queue.w", "dead=jobs")).await.unwrap();
-        admin.delete_topic(&jobs()).await.unwrap();
+        admin.delete_topic(&jobs_topic()).await.unwrap();
         assert_eq!(names().await, [schedule]);
     });
 }
 
 #[test]
-fn long_work_is_done_once_though_its_leader_dies() {
+fn long_job_runs_once_despite_leader_crash() {
     TestCluster::builder().seed(31).run(|cluster| async move {
-        let client = begin(&cluster, 1, "lease=3s", 1).await;
+        let client = setup(&cluster, 1, "lease=3s", 1).await;
 
-        let begun: Arc<Mutex<Vec<u32>>> = Arc::default();
-        let seen = begun.clone();
+        let attempts: Arc<Mutex<Vec<u32>>> = Arc::default();
+        let shared_attempts = attempts.clone();
         let work = move |record: Delivery| {
-            seen.lock().push(record.attempt);
+            shared_attempts.lock().push(record.attempt);
             async {
                 tokio::time::sleep(Duration::from_secs(15)).await;
                 Ok(())
             }
         };
-        let worker = client.worker(workers()).run(work);
+        let worker = client.worker(workers_group()).run(work);
 
-        let state = async || client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap()[0].state.clone();
+        let state = async || {
+            client.admin().describe_queue(&workers_group(), &[jobs_topic()], None).await.unwrap()[0].state.clone()
+        };
         let settled = async {
             tokio::time::sleep(Duration::from_secs(5)).await;
             assert_eq!(state().await.failed, 0, "the lease should be renewed in time");
-            let leader = cluster.leader(&jobs(), 0).await;
+            let leader = cluster.leader(&jobs_topic(), 0).await;
             cluster.kill(leader);
             while state().await.accepted == 0 {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -556,25 +569,25 @@ fn long_work_is_done_once_though_its_leader_dies() {
         };
 
         tokio::select! {
-            ended = worker => panic!("{ended:?}"),
-            settled = timeout(BOUND, settled) => settled.unwrap_or_else(|_| panic!("{:?}", begun.lock())),
+            result = worker => panic!("{result:?}"),
+            settled = timeout(TIMEOUT, settled) => settled.unwrap_or_else(|_| panic!("{:?}", attempts.lock())),
         }
-        assert_eq!(*begun.lock(), [1]);
+        assert_eq!(*attempts.lock(), [1]);
     });
 }
 
 #[test]
-fn the_dead_wait_for_a_majority() {
+fn dead_lettering_resumes_after_quorum_is_restored() {
     TestCluster::builder().seed(32).run(|cluster| async move {
-        let client = begin(&cluster, 1, "", 50).await;
-        let mut jobs_of = client.worker(workers()).concurrency(50).jobs().await.unwrap();
-        let mut told = Vec::new();
+        let client = setup(&cluster, 1, "", 50).await;
+        let mut job_stream = client.worker(workers_group()).concurrency(50).jobs().await.unwrap();
+        let mut rejections = Vec::new();
         for _ in 0..50 {
-            told.push(jobs_of.next().await.unwrap().unwrap().fail(Failure::dead("permanent failure")));
+            rejections.push(job_stream.next().await.unwrap().unwrap().fail(Failure::dead("permanent failure")));
         }
-        futures_util::future::join_all(told).await;
+        futures_util::future::join_all(rejections).await;
 
-        let leader = cluster.leader(&jobs(), 0).await;
+        let leader = cluster.leader(&jobs_topic(), 0).await;
         let others: Vec<_> = (1..=3).map(crate::types::NodeId).filter(|node| *node != leader).collect();
         others.iter().for_each(|node| cluster.kill(*node));
         tokio::time::sleep(Duration::from_secs(30)).await;
@@ -583,10 +596,12 @@ fn the_dead_wait_for_a_majority() {
         }
 
         let dead = async {
-            while client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap()[0].state.dead < 50 {
+            while client.admin().describe_queue(&workers_group(), &[jobs_topic()], None).await.unwrap()[0].state.dead
+                < 50
+            {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        timeout(BOUND, dead).await.expect("all records should be dead-lettered");
+        timeout(TIMEOUT, dead).await.expect("all records should be dead-lettered");
     });
 }

@@ -1,45 +1,45 @@
 //! Tests of membership changes, leadership transfers, and checkpoints for followers behind the log start.
 
-use super::world::{World, sim};
+use super::world::{World, simulate};
 use crate::{NodeId, ReplicaId};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;
 
 #[test]
-fn leadership_is_handed_over() {
-    sim(40, async {
+fn transfer_moves_leadership_to_target() {
+    simulate(40, async {
         let world = World::start(40, 3).await;
-        let leader = world.leader().await;
+        let leader = world.wait_for_leader().await;
         world.propose(leader, 0..10);
-        world.all_applied(10).await;
+        world.wait_all_applied(10).await;
 
         let target = if leader == 3 { 2 } else { 3 };
         let to = world.node(target).replica;
         world.node(leader).group().transfer(to).await.unwrap();
-        assert_eq!(world.leader().await, target);
+        assert_eq!(world.wait_for_leader().await, target);
 
         world.propose(target, 10..20);
-        world.all_applied(20).await;
-        world.check_equal();
+        world.wait_all_applied(20).await;
+        world.assert_converged();
     });
 }
 
 #[test]
-fn nobody_runs_against_the_one_who_is_handed_the_lead() {
-    sim(43, async {
+fn transfer_target_is_elected_unopposed() {
+    simulate(43, async {
         let world = World::start(43, 3).await;
         for round in 0..30u64 {
-            let leader = world.leader().await;
+            let leader = world.wait_for_leader().await;
             world.propose(leader, round * 10..round * 10 + 10);
-            world.all_applied(round * 10 + 10).await;
+            world.wait_all_applied(round * 10 + 10).await;
 
             let group = world.node(leader).group();
             let term = group.role().borrow().term;
             let target = 1 + (leader + u32::try_from(round % 2).unwrap()) % 3;
             group.transfer(world.node(target).replica).await.unwrap();
-            world.pass(400).await;
+            world.sleep_ms(400).await;
 
-            assert_eq!(world.leader().await, target, "round {round}");
+            assert_eq!(world.wait_for_leader().await, target, "round {round}");
             assert_eq!(
                 world.node(target).group().role().borrow().term,
                 term + 1,
@@ -50,29 +50,29 @@ fn nobody_runs_against_the_one_who_is_handed_the_lead() {
 }
 
 #[test]
-fn a_new_replica_takes_the_place_of_a_wiped_one() {
-    sim(41, async {
+fn new_replica_replaces_wiped_replica() {
+    simulate(41, async {
         let mut world = World::start(41, 3).await;
-        let leader = world.leader().await;
+        let leader = world.wait_for_leader().await;
         world.propose(leader, 0..200);
-        world.all_applied(200).await;
+        world.wait_all_applied(200).await;
 
         let wiped = if leader == 1 { 2 } else { 1 };
         world.crash(wiped);
         // Its disk is gone: the node comes back empty, under a new replica id.
         world.start_empty(wiped, 65_536).await;
 
-        let leader = world.leader().await;
+        let leader = world.wait_for_leader().await;
         let group = world.node(leader).group().clone();
         group.add_learner(ReplicaId(65_536), NodeId(wiped)).await.unwrap();
-        world.all_applied(200).await;
-        let kept = (1..=3).filter(|id| *id != wiped).map(|id| ReplicaId(u64::from(id)));
-        let voters: BTreeSet<_> = kept.chain([ReplicaId(65_536)]).collect();
+        world.wait_all_applied(200).await;
+        let remaining = (1..=3).filter(|id| *id != wiped).map(|id| ReplicaId(u64::from(id)));
+        let voters: BTreeSet<_> = remaining.chain([ReplicaId(65_536)]).collect();
         group.set_voters(voters.clone(), true).await.unwrap();
 
         world.propose(leader, 200..300);
-        world.all_applied(300).await;
-        world.check_equal();
+        world.wait_all_applied(300).await;
+        world.assert_converged();
         let role = world.node(wiped).owner.role();
         assert_eq!(role.members.keys().copied().collect::<BTreeSet<_>>(), voters);
         assert!(role.members.values().all(|member| member.voter));
@@ -80,38 +80,38 @@ fn a_new_replica_takes_the_place_of_a_wiped_one() {
 }
 
 #[test]
-fn a_follower_behind_the_start_installs_a_checkpoint() {
-    sim(42, async {
+fn follower_behind_log_start_installs_checkpoint() {
+    simulate(42, async {
         let mut world = World::start(42, 3).await;
-        let leader = world.leader().await;
+        let leader = world.wait_for_leader().await;
         world.propose(leader, 0..100);
-        world.all_applied(100).await;
+        world.wait_all_applied(100).await;
 
         let follower = if leader == 1 { 2 } else { 1 };
         world.crash(follower);
-        let leader = world.leader().await;
-        let count = purge_past_a_follower(&world, leader).await;
+        let leader = world.wait_for_leader().await;
+        let count = purge_past_follower(&world, leader).await;
 
         world.restart(follower).await;
-        world.all_applied(count).await;
-        world.check_equal();
-        assert!(world.node(follower).owner.restored() > 0);
+        world.wait_all_applied(count).await;
+        world.assert_converged();
+        assert!(world.node(follower).owner.restore_count() > 0);
 
         world.propose(leader, count..count + 100);
-        world.all_applied(count + 100).await;
+        world.wait_all_applied(count + 100).await;
         world.restart_all().await;
-        world.leader().await;
-        world.all_applied(count + 100).await;
-        world.check_equal();
+        world.wait_for_leader().await;
+        world.wait_all_applied(count + 100).await;
+        world.assert_converged();
     });
 }
 
 /// Proposes commands from number 100 on until the leader has purged entries that the crashed follower lacks; returns
 /// how many commands are applied by then.
-async fn purge_past_a_follower(world: &World, leader: u32) -> u64 {
+async fn purge_past_follower(world: &World, leader: u32) -> u64 {
     for step in 1..20 {
         world.propose(leader, step * 100..(step + 1) * 100);
-        world.all_applied((step + 1) * 100).await;
+        world.wait_all_applied((step + 1) * 100).await;
     }
 
     // A segment can be dropped only once the log has written the checkpoint that replaces it.
@@ -121,127 +121,127 @@ async fn purge_past_a_follower(world: &World, leader: u32) -> u64 {
         assert!(count < 60_000, "the leader never purged its log");
         world.propose(leader, count..count + 100);
         count += 100;
-        world.all_applied(count).await;
-        for (_, node) in world.living() {
+        world.wait_all_applied(count).await;
+        for (_, node) in world.live_nodes() {
             node.group().compact(1_500).await.unwrap();
         }
-        world.pass(100).await;
+        world.sleep_ms(100).await;
     }
     count
 }
 
 #[test]
-fn a_follower_behind_the_start_gets_its_checkpoint_as_soon_as_it_is_back() {
-    sim(46, async {
+fn follower_behind_log_start_receives_checkpoint_promptly_after_restart() {
+    simulate(46, async {
         let mut world = World::start(46, 3).await;
-        let leader = world.leader().await;
+        let leader = world.wait_for_leader().await;
         world.propose(leader, 0..100);
-        world.all_applied(100).await;
+        world.wait_all_applied(100).await;
 
         let follower = if leader == 1 { 2 } else { 1 };
         world.crash(follower);
-        let count = purge_past_a_follower(&world, leader).await;
+        let count = purge_past_follower(&world, leader).await;
         // By then the leader has found the entries purged, has tried the checkpoint, and waits to retry it.
-        world.pass(40_000).await;
+        world.sleep_ms(40_000).await;
 
         world.restart(follower).await;
-        let back = Instant::now();
-        world.all_applied(count).await;
-        assert!(world.node(follower).owner.restored() > 0);
-        assert!(back.elapsed() < Duration::from_secs(3), "{:?}", back.elapsed());
+        let restarted = Instant::now();
+        world.wait_all_applied(count).await;
+        assert!(world.node(follower).owner.restore_count() > 0);
+        assert!(restarted.elapsed() < Duration::from_secs(3), "{:?}", restarted.elapsed());
     });
 }
 
 /// Starts four nodes, the last with a learner. Returns the world, the leader, and a voter set with the learner in the
 /// leader's place.
-async fn with_a_learner(seed: u64) -> (World, u32, BTreeSet<ReplicaId>) {
+async fn start_with_learner(seed: u64) -> (World, u32, BTreeSet<ReplicaId>) {
     let world = World::start(seed, 4).await;
-    let leader = world.leader().await;
+    let leader = world.wait_for_leader().await;
     world.node(leader).group().add_learner(ReplicaId(4), NodeId(4)).await.unwrap();
     world.propose(leader, 0..10);
-    world.all_applied(10).await;
+    world.wait_all_applied(10).await;
     let voters = (1..=4).filter(|id| *id != leader).map(|id| ReplicaId(u64::from(id))).collect();
     (world, leader, voters)
 }
 
 #[test]
-fn a_leader_that_took_itself_out_is_followed_by_another_though_its_heir_is_dead() {
-    sim(44, async {
-        let (mut world, leader, voters) = with_a_learner(44).await;
+fn removed_leader_is_replaced_even_if_its_successor_crashes() {
+    simulate(44, async {
+        let (mut world, leader, voters) = start_with_learner(44).await;
         world.node(leader).group().set_voters(voters, true).await.unwrap();
-        world.pass(20).await;
+        world.sleep_ms(20).await;
 
         // Node 4 is the successor: the last of the replicas that have all entries. It is not yet suspected when the
         // leader hands over.
         world.crash(4);
-        world.pass(2_000).await;
+        world.sleep_ms(2_000).await;
 
-        let next = world.leader().await;
+        let next = world.wait_for_leader().await;
         assert_ne!(next, leader);
         world.propose(next, 10..20);
-        let left: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();
-        for id in left {
-            world.applied(id, 20).await;
+        let remaining: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();
+        for id in remaining {
+            world.wait_applied(id, 20).await;
         }
     });
 }
 
 #[test]
-fn a_leader_that_was_taking_itself_out_stands_when_it_alone_can_be_elected() {
-    sim(45, async {
-        let (mut world, leader, voters) = with_a_learner(45).await;
+fn leader_removing_itself_campaigns_if_no_other_replica_can_win() {
+    simulate(45, async {
+        let (mut world, leader, voters) = start_with_learner(45).await;
         let others: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();
         let second = others[0];
         let third = others[1];
 
         let group = world.node(leader).group().clone();
         let mut role = group.role();
-        let changing = tokio::task::spawn_local(async move { group.set_voters(voters, true).await });
-        let me = world.node(leader).replica;
-        role.wait_for(|role| !role.members.contains_key(&me)).await.unwrap();
+        let change_task = tokio::task::spawn_local(async move { group.set_voters(voters, true).await });
+        let leader_replica = world.node(leader).replica;
+        role.wait_for(|role| !role.members.contains_key(&leader_replica)).await.unwrap();
 
         // The change's last entry is only in the leader's log. Another of the three former voters goes down with the
         // leader.
         world.hub.isolate(NodeId(leader));
         world.crash(third);
-        world.pass(50).await;
-        changing.abort();
+        world.sleep_ms(50).await;
+        change_task.abort();
         world.crash(leader);
 
         // Messages in flight are lost with the connections.
-        world.pass(6_000).await;
+        world.sleep_ms(6_000).await;
         world.hub.heal();
         world.restart(leader).await;
-        world.leader().await;
+        world.wait_for_leader().await;
 
         // The old leader, elected again, completes the change and hands over.
-        world.pass(2_000).await;
-        let next = world.leader().await;
+        world.sleep_ms(2_000).await;
+        let next = world.wait_for_leader().await;
         assert_ne!(next, leader);
         world.propose(next, 10..20);
         for id in [second, 4] {
-            world.applied(id, 20).await;
+            world.wait_applied(id, 20).await;
         }
     });
 }
 
 #[test]
-fn what_only_the_leader_and_a_learner_have_is_not_committed() {
-    sim(50, async {
-        let (world, leader, _) = with_a_learner(50).await;
+fn learner_does_not_count_toward_commit_quorum() {
+    simulate(50, async {
+        let (world, leader, _) = start_with_learner(50).await;
         let learner = 4;
         for voter in (1..=3).filter(|id| *id != leader) {
             world.hub.partition(NodeId(leader), NodeId(voter));
         }
 
-        let last = || world.node(learner).group().log().last().unwrap().index;
-        let before = last();
+        let learner_last_index = || world.node(learner).group().log().last().unwrap().index;
+        let before = learner_last_index();
         world.propose(leader, 10..20);
-        world.pass(300).await;
-        assert_eq!(last(), before + 10, "the learner must have received the entries");
-        assert_eq!((world.node(leader).owner.count(), world.node(learner).owner.count()), (10, 10));
+        world.sleep_ms(300).await;
+        assert_eq!(learner_last_index(), before + 10, "the learner must have received the entries");
+        assert_eq!((world.node(leader).owner.applied_count(), world.node(learner).owner.applied_count()), (10, 10));
 
-        world.pass(5_000).await;
-        assert_eq!((world.node(leader).owner.count(), world.node(learner).owner.count()), (10, 10));
+        world.sleep_ms(5_000).await;
+        assert_eq!((world.node(leader).owner.applied_count(), world.node(learner).owner.applied_count()), (10, 10));
     });
 }

@@ -1,6 +1,6 @@
 //! Tests of the append stream to a follower: pipelined, bounded, restarted after an error.
 
-use super::world::{World, sim};
+use super::world::{World, simulate};
 use crate::{
     NodeId, log,
     testing::network::Timing,
@@ -9,20 +9,20 @@ use crate::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-fn small() -> log::Options {
+fn small_log_options() -> log::Options {
     log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() }
 }
 
 /// Proposes 50 entries, 2 ms apart, over a network with 20 ms of delay and with at most `window` appends in flight.
 /// Returns the longest time from proposing an entry to applying it, and the time until all are applied.
-async fn spaced(window: usize) -> (Duration, Duration) {
+async fn measure_commit_latency(window: usize) -> (Duration, Duration) {
     const ENTRIES: u64 = 50;
-    let world = World::start_tuned(57, 3, small(), |options| options.append_window = window).await;
-    let leader = world.leader().await;
+    let world = World::start_with_options(57, 3, small_log_options(), |options| options.append_window = window).await;
+    let leader = world.wait_for_leader().await;
     world.hub.set_timing(Timing { delay: Duration::from_millis(20), jitter: Duration::ZERO, ..Timing::default() });
-    world.pass(1_000).await;
+    world.sleep_ms(1_000).await;
 
-    let began = Instant::now();
+    let started = Instant::now();
     let mut proposed = Vec::new();
     let mut longest = Duration::ZERO;
     let owner = &world.node(leader).owner;
@@ -32,71 +32,71 @@ async fn spaced(window: usize) -> (Duration, Duration) {
             proposed.push(Instant::now());
         }
 
-        let applied = usize::try_from(owner.count()).unwrap();
-        proposed.iter().skip(applied).for_each(|at| longest = longest.max(at.elapsed()));
-        if owner.count() == ENTRIES {
+        let applied = usize::try_from(owner.applied_count()).unwrap();
+        proposed.iter().skip(applied).for_each(|proposed_at| longest = longest.max(proposed_at.elapsed()));
+        if owner.applied_count() == ENTRIES {
             break;
         }
         assert!(ms < 5_000, "{applied} of {ENTRIES} applied");
-        world.pass(1).await;
+        world.sleep_ms(1).await;
     }
 
-    (longest, began.elapsed())
+    (longest, started.elapsed())
 }
 
 #[test]
-fn entries_do_not_wait_for_the_answers_to_those_before_them() {
-    const ROUND: Duration = Duration::from_millis(40);
-    let (longest, all) = sim(57, spaced(64));
-    let (alone, all_alone) = sim(57, spaced(1));
-    eprintln!("window 64: max latency {longest:?}, total {all:?}");
-    eprintln!("window 1: max latency {alone:?}, total {all_alone:?}");
+fn appends_are_pipelined() {
+    const ROUND_TRIP: Duration = Duration::from_millis(40);
+    let (pipelined_max, pipelined_total) = simulate(57, measure_commit_latency(64));
+    let (serial_max, serial_total) = simulate(57, measure_commit_latency(1));
+    eprintln!("window 64: max latency {pipelined_max:?}, total {pipelined_total:?}");
+    eprintln!("window 1: max latency {serial_max:?}, total {serial_total:?}");
 
     // One round trip and two flushes.
-    assert!(longest < ROUND * 3 / 2, "{longest:?}");
-    assert!(all < 4 * ROUND, "50 entries in {all:?}");
+    assert!(pipelined_max < ROUND_TRIP * 3 / 2, "{pipelined_max:?}");
+    assert!(pipelined_total < 4 * ROUND_TRIP, "50 entries in {pipelined_total:?}");
     // With a window of one, each append waits for the response to the previous one.
-    assert!(alone > ROUND * 3 / 2, "{alone:?}");
+    assert!(serial_max > ROUND_TRIP * 3 / 2, "{serial_max:?}");
 }
 
 /// Measures the appends to a paused follower while the other two replicas commit 300 entries. Returns their number,
 /// their total bytes, and the bytes of the largest.
-async fn unanswered(window: usize, bytes: usize) -> (u64, usize, usize) {
-    let world = World::start_tuned(58, 3, small(), |options| {
-        (options.append_window, options.append_window_bytes) = (window, bytes);
+async fn measure_in_flight_appends(window: usize, window_bytes: usize) -> (u64, usize, usize) {
+    let world = World::start_with_options(58, 3, small_log_options(), |options| {
+        (options.append_window, options.append_window_bytes) = (window, window_bytes);
         // A follower that is not suspected is sent as much as fits the window.
         options.timing.suspicion = Duration::from_secs(60);
     })
     .await;
-    let leader = world.leader().await;
+    let leader = world.wait_for_leader().await;
     let follower = if leader == 1 { 2 } else { 1 };
     world.propose(leader, 0..10);
-    world.all_applied(10).await;
-    world.pass(100).await;
+    world.wait_all_applied(10).await;
+    world.sleep_ms(100).await;
 
-    let before = world.sent.count(leader, follower, APPEND);
+    let before = world.request_counts.stats(leader, follower, APPEND);
     world.node(follower).tasks.pause();
     for number in 10..310 {
         world.propose(leader, number..number + 1);
-        world.pass(3).await;
+        world.sleep_ms(3).await;
     }
     let third = 6 - leader - follower;
-    world.applied(third, 310).await;
-    let after = world.sent.count(leader, follower, APPEND);
-    assert_eq!(after.streams, before.streams, "the append stream must not restart");
+    world.wait_applied(third, 310).await;
+    let after = world.request_counts.stats(leader, follower, APPEND);
+    assert_eq!(after.stream_ids, before.stream_ids, "the append stream must not restart");
 
     world.node(follower).tasks.resume();
-    world.all_applied(310).await;
-    world.check_equal();
-    (after.streamed - before.streamed, after.bytes - before.bytes, after.largest)
+    world.wait_all_applied(310).await;
+    world.assert_converged();
+    (after.pipelined_appends - before.pipelined_appends, after.bytes - before.bytes, after.largest_bytes)
 }
 
 #[test]
-fn what_is_under_way_to_a_follower_that_does_not_answer_is_bounded() {
-    let (messages, ..) = sim(58, unanswered(8, 1 << 20));
+fn in_flight_appends_to_unresponsive_follower_are_bounded() {
+    let (messages, ..) = simulate(58, measure_in_flight_appends(8, 1 << 20));
     assert_eq!(messages, 8, "the window must limit the number of requests");
 
-    let (messages, bytes, largest) = sim(58, unanswered(1_000, 4 << 10));
+    let (messages, bytes, largest) = simulate(58, measure_in_flight_appends(1_000, 4 << 10));
     eprintln!("{messages} messages, {bytes} bytes, largest message {largest} bytes");
     assert!(
         messages > 8 && bytes < 3 * (4 << 10) + largest,
@@ -105,52 +105,52 @@ fn what_is_under_way_to_a_follower_that_does_not_answer_is_bounded() {
 }
 
 #[test]
-fn an_error_ends_a_stream_and_the_next_one_goes_on_from_what_arrived() {
-    sim(59, async {
+fn append_stream_restarts_after_connection_error() {
+    simulate(59, async {
         let world = World::start(59, 3).await;
-        let leader = world.leader().await;
+        let leader = world.wait_for_leader().await;
         let follower = if leader == 1 { 2 } else { 1 };
         world.propose(leader, 0..10);
-        world.all_applied(10).await;
+        world.wait_all_applied(10).await;
 
-        let before = world.sent.count(leader, follower, APPEND).streams;
+        let before = world.request_counts.stats(leader, follower, APPEND).stream_ids;
         for number in 10..100 {
             world.propose(leader, number..number + 1);
             if number == 50 {
                 world.hub.break_connection(NodeId(leader), NodeId(follower), Lane::Data);
             }
-            world.pass(1).await;
+            world.sleep_ms(1).await;
         }
-        world.all_applied(100).await;
-        world.check_equal();
+        world.wait_all_applied(100).await;
+        world.assert_converged();
 
-        let streams = world.sent.count(leader, follower, APPEND).streams;
+        let streams = world.request_counts.stats(leader, follower, APPEND).stream_ids;
         assert!(streams.len() > before.len() && streams.starts_with(&before), "{before:?}, {streams:?}");
         assert!(streams.is_sorted(), "an append was sent on a closed stream: {streams:?}");
-        assert_eq!(world.node(leader).owner.refused(), 0);
+        assert_eq!(world.node(leader).owner.rejection_count(), 0);
     });
 }
 
 /// In production, other groups fill the connection's send queue; this test gets a full queue by making its limit small.
 #[test]
-fn a_connection_without_room_is_waited_for_and_ends_no_stream() {
-    sim(64, async {
+fn full_send_queue_does_not_restart_append_stream() {
+    simulate(64, async {
         let world = World::start(64, 3).await;
-        let leader = world.leader().await;
+        let leader = world.wait_for_leader().await;
         let follower = if leader == 1 { 2 } else { 1 };
         world.propose(leader, 0..10);
-        world.all_applied(10).await;
+        world.wait_all_applied(10).await;
 
-        let before = world.sent.count(leader, follower, APPEND).streams;
-        let narrow = Timing { delay: Duration::from_millis(10), waiting_max: 2 << 10, ..Timing::default() };
-        world.hub.set_timing(narrow);
+        let before = world.request_counts.stats(leader, follower, APPEND).stream_ids;
+        let small_queue = Timing { delay: Duration::from_millis(10), waiting_max: 2 << 10, ..Timing::default() };
+        world.hub.set_timing(small_queue);
         for number in 10..500 {
             world.propose(leader, number..number + 1);
-            world.pass(1).await;
+            world.sleep_ms(1).await;
         }
 
-        world.all_applied(500).await;
-        world.check_equal();
-        assert_eq!(world.sent.count(leader, follower, APPEND).streams, before);
+        world.wait_all_applied(500).await;
+        world.assert_converged();
+        assert_eq!(world.request_counts.stats(leader, follower, APPEND).stream_ids, before);
     });
 }

@@ -7,15 +7,15 @@ pub(crate) use recovery::{recovery, seeds as recovery_seeds};
 
 use super::{
     Applied, Checkpoint, Entry, LogId, Stamp, checkpoint as files,
-    entry::{self, EntryHead, HEAD, INDEX_END, Owner},
-    frame::{self, ALIGN, Front, HEADER, ITEM, Piece, Seed},
+    entry::{self, ENTRY_HEADER_LEN, EntryHeader, INDEX_END, ReplicaKey},
+    frame::{self, CrcSeed, DESCRIPTOR_LEN, FRAME_ALIGN, FRAME_HEADER_LEN, FrameRecord, ParsedHeader},
     index::{self, SparseIndex},
     open,
-    record::{Hard, Moved, Record, Table, kind},
+    record::{HardState, Record, SegmentProgress, StateTable, kind},
     replay::Replay,
-    scan::{Element, Frame, Parsed, scan},
-    segment::{self, Cursor, Segment},
-    walfiles,
+    scan::{ParsedRecord, ScanElement, ScannedFrame, scan_frames},
+    segment::{self, Segment, SegmentCursor},
+    wal_files,
 };
 use crate::{
     DirectoryId, GroupId, ReplicaId,
@@ -29,137 +29,145 @@ use bytes::Bytes;
 use std::{collections::BTreeMap, sync::Arc};
 
 pub(super) const DIRECTORY: DirectoryId = DirectoryId(0x1234);
-pub(super) const OWNER: Owner = Owner { group: GroupId(1024), replica: ReplicaId(65_536) };
+pub(super) const OWNER: ReplicaKey = ReplicaKey { group: GroupId(1024), replica: ReplicaId(65_536) };
 
 /// Fuzzes a file of the write-ahead log. Checks that frames do not overlap, records lie within their frame and match
 /// its list of records, entries lie within their records, and the replay of a file is deterministic.
 pub(crate) fn wal_frame(data: &[u8]) {
     let mut input = Input::new(data);
-    let reseals = input.u8() % 2 == 1;
-    let seed = Seed::new(DIRECTORY, 3);
+    let fix_crcs = input.u8() % 2 == 1;
+    let seed = CrcSeed::new(DIRECTORY, 3);
     let mut bytes = input.rest().to_vec();
-    if reseals {
-        reseal(seed, &mut bytes);
+    if fix_crcs {
+        fix_wal_crcs(seed, &mut bytes);
     }
 
-    if let Front::Good(header) = frame::parse(seed, &bytes) {
+    if let ParsedHeader::Valid(header) = frame::parse(seed, &bytes) {
         assert!(header.records().all(|(item, start)| start + item.len <= header.size()));
     }
 
     let bytes = Bytes::from(bytes);
-    let scanned = scan(seed, 3, &bytes);
+    let scanned = scan_frames(seed, 3, &bytes);
     let mut end = 0;
     for element in &scanned.elements {
-        assert!(element.at() >= end && element.at() < bytes.len() as u64);
-        if let Element::Frame(frame) = element {
+        assert!(element.position() >= end && element.position() < bytes.len() as u64);
+        if let ScanElement::Frame(frame) = element {
             end = frame.end;
             check_frame(frame, &bytes);
         }
     }
 
-    let replayed = || {
+    let replay_file = || {
         let mut replay = Replay::default();
-        replay.file(&scanned, Some(end));
+        replay.replay_file(&scanned, Some(end));
         replay.finish(|| DIRECTORY);
-        let groups =
-            replay.groups.iter().map(|(id, known)| (*id, known.hard.clone(), known.entries.len(), known.hole()));
-        (groups.collect::<Vec<_>>(), replay.notes, replay.damages, replay.all_faulty)
+        let groups = replay
+            .groups
+            .iter()
+            .map(|(id, group)| (*id, group.hard_state.clone(), group.entries.len(), group.first_missing_index()));
+        (groups.collect::<Vec<_>>(), replay.metadata, replay.new_damage, replay.directory_fault)
     };
-    assert_eq!(replayed(), replayed());
+    assert_eq!(replay_file(), replay_file());
 }
 
-fn check_frame(frame: &Frame, file: &Bytes) {
-    for (i, (item, _)) in frame.items.iter().enumerate() {
-        let known = frame.bytes.get(&i).or(frame.entries.get(&i));
-        assert_eq!(known.is_none(), frame.bad.contains(&i));
-        if let Some(known) = known {
-            assert_eq!(known.len() as u64, item.len);
+fn check_frame(frame: &ScannedFrame, file: &Bytes) {
+    for (i, (item, _)) in frame.descriptors.iter().enumerate() {
+        let content = frame.control_records.get(&i).or(frame.entry_records.get(&i));
+        assert_eq!(content.is_none(), frame.invalid_records.contains(&i));
+        if let Some(content) = content {
+            assert_eq!(content.len() as u64, item.len);
         }
-        match frame.parsed(i, Some(OWNER.replica)) {
-            Some(Parsed::Entries { entries, .. }) => {
+        match frame.parse_record(i, Some(OWNER.replica)) {
+            Some(ParsedRecord::Entries { entries, .. }) => {
                 assert_eq!(entries.len() as u64, item.end - item.first);
-                assert!(entries.iter().all(|(head, at)| at + head.size() <= file.len() as u64));
+                assert!(entries.iter().all(|(header, position)| position + header.size() <= file.len() as u64));
             }
-            Some(Parsed::Record(record)) => decodes_again(&record),
+            Some(ParsedRecord::Record(record)) => assert_round_trip(&record),
             None => {}
         }
     }
 }
 
-fn decodes_again(record: &Record) {
+fn assert_round_trip(record: &Record) {
     assert_eq!(Record::decode(record.kind(), record.encode()).as_ref(), Some(record));
 }
 
 /// Corrects the checksums of all frames in a WAL file whose stated lengths fit into `bytes`, so that fuzzed content
 /// passes the CRC checks.
-pub(super) fn reseal(seed: Seed, bytes: &mut [u8]) {
-    let page = usize::try_from(ALIGN).expect("the page size fits in usize");
-    for at in (0..bytes.len()).step_by(page) {
-        reseal_frame(seed, &mut bytes[at..]);
+pub(super) fn fix_wal_crcs(seed: CrcSeed, bytes: &mut [u8]) {
+    let page = usize::try_from(FRAME_ALIGN).expect("the page size fits in usize");
+    for position in (0..bytes.len()).step_by(page) {
+        fix_frame_crcs(seed, &mut bytes[position..]);
     }
 }
 
-fn reseal_frame(seed: Seed, bytes: &mut [u8]) -> Option<()> {
+fn fix_frame_crcs(seed: CrcSeed, bytes: &mut [u8]) -> Option<()> {
     let count = u32::from_le_bytes(bytes.get(20..24)?.try_into().ok()?) as usize;
-    let covered = count.checked_mul(ITEM)?.checked_add(HEADER)?;
-    bytes.get(covered..covered + 4)?;
+    let header_len = count.checked_mul(DESCRIPTOR_LEN)?.checked_add(FRAME_HEADER_LEN)?;
+    bytes.get(header_len..header_len + 4)?;
 
-    let mut at = covered + 4;
+    let mut position = header_len + 4;
     for i in 0..count {
-        let item = HEADER + i * ITEM;
+        let item = FRAME_HEADER_LEN + i * DESCRIPTOR_LEN;
         let len = usize::try_from(u64::from_le_bytes(bytes[item + 24..item + 32].try_into().ok()?)).ok()?;
-        let Some(end) = at.checked_add(len).filter(|end| *end <= bytes.len()) else { break };
+        let Some(end) = position.checked_add(len).filter(|end| *end <= bytes.len()) else { break };
         if matches!(bytes[item + 36], kind::APPEND | kind::CARRY) {
-            reseal_entries(&mut bytes[at..end]);
+            fix_entry_crcs(&mut bytes[position..end]);
         }
-        let crc = seed.crc(&bytes[at..end]).to_le_bytes();
+        let crc = seed.crc(&bytes[position..end]).to_le_bytes();
         bytes[item + 32..item + 36].copy_from_slice(&crc);
-        at = end;
+        position = end;
     }
 
-    let sum = seed.crc(&bytes[..covered]).to_le_bytes();
-    bytes[covered..covered + 4].copy_from_slice(&sum);
+    let header_crc = seed.crc(&bytes[..header_len]).to_le_bytes();
+    bytes[header_len..header_len + 4].copy_from_slice(&header_crc);
 
-    let Front::Good(header) = frame::parse(seed, bytes) else { return None };
-    let (footer, _) = frame::footer(seed, header.sync_seq, header.before, u32::from_le_bytes(sum));
-    let footed = bytes.get_mut(at..at + footer.len())?;
-    footed.copy_from_slice(&footer);
+    let ParsedHeader::Valid(header) = frame::parse(seed, bytes) else { return None };
+    let (footer, _) = frame::encode_footer(seed, header.sync_seq, header.prev_digest, u32::from_le_bytes(header_crc));
+    let footer_bytes = bytes.get_mut(position..position + footer.len())?;
+    footer_bytes.copy_from_slice(&footer);
     Some(())
 }
 
-fn reseal_entries(mut record: &mut [u8]) {
-    while record.len() >= HEAD {
+fn fix_entry_crcs(mut record: &mut [u8]) {
+    while record.len() >= ENTRY_HEADER_LEN {
         let len = u32::from_le_bytes([record[0], record[1], record[2], record[3]]) as usize;
-        let Some(payload) = record.get(HEAD..HEAD.saturating_add(len)) else { return };
+        let Some(payload) = record.get(ENTRY_HEADER_LEN..ENTRY_HEADER_LEN.saturating_add(len)) else { return };
         let payload = crc32c::crc32c(payload).to_le_bytes();
-        record[HEAD - 8..HEAD - 4].copy_from_slice(&payload);
-        let head = crc32c::crc32c_append(OWNER.seed(), &record[..HEAD - 4]).to_le_bytes();
-        record[HEAD - 4..HEAD].copy_from_slice(&head);
-        record = &mut record[HEAD + len..];
+        record[ENTRY_HEADER_LEN - 8..ENTRY_HEADER_LEN - 4].copy_from_slice(&payload);
+        let header_crc = crc32c::crc32c_append(OWNER.crc_seed(), &record[..ENTRY_HEADER_LEN - 4]).to_le_bytes();
+        record[ENTRY_HEADER_LEN - 4..ENTRY_HEADER_LEN].copy_from_slice(&header_crc);
+        record = &mut record[ENTRY_HEADER_LEN + len..];
     }
 }
 
 pub(crate) fn wal_frame_seeds() -> Vec<Vec<u8>> {
-    let seed = Seed::new(DIRECTORY, 3);
-    let records = samples();
+    let seed = CrcSeed::new(DIRECTORY, 3);
+    let records = sample_records();
     let encoded: Vec<Bytes> = records.iter().map(Record::encode).collect();
     let appended = entry::encode(OWNER, vec![sample_entry(7, 2, 20), sample_entry(8, 3, 0)]);
 
-    let mut pieces: Vec<Piece<'_>> = records
+    let mut pieces: Vec<FrameRecord<'_>> = records
         .iter()
         .zip(&encoded)
         .map(|(record, bytes)| {
-            let group = if matches!(record.kind(), kind::NOTE | kind::RETIRED | kind::TABLE) {
+            let group = if matches!(record.kind(), kind::METADATA | kind::RETIRED | kind::TABLE) {
                 super::record::NO_GROUP
             } else {
                 OWNER.group.0
             };
             let parts = std::slice::from_ref(bytes);
-            Piece { group, kind: record.kind(), first: 7, end: 9, parts, len: bytes.len() as u64 }
+            FrameRecord { group, kind: record.kind(), first: 7, end: 9, parts, len: bytes.len() as u64 }
         })
         .collect();
-    let append =
-        Piece { group: OWNER.group.0, kind: kind::APPEND, first: 7, end: 9, parts: &appended.parts, len: appended.len };
+    let append = FrameRecord {
+        group: OWNER.group.0,
+        kind: kind::APPEND,
+        first: 7,
+        end: 9,
+        parts: &appended.parts,
+        len: appended.len,
+    };
     pieces.push(append);
 
     let first = frame::encode(seed, 5, 0xabcd, &pieces);
@@ -176,54 +184,56 @@ pub(crate) fn wal_frame_seeds() -> Vec<Vec<u8>> {
 /// decoding again.
 pub(crate) fn wal_record(data: &[u8]) {
     let mut input = Input::new(data);
-    let what = input.u8();
-    if !matches!(what, kind::APPEND | kind::CARRY) {
-        if let Some(record) = Record::decode(what, Bytes::copy_from_slice(input.rest())) {
-            decodes_again(&record);
-            let mut hard = Hard::default();
-            hard.apply(&record);
-            hard.apply(&Record::Purge { upto: LogId { term: 1, index: 5 }, skip: true });
+    let record_kind = input.u8();
+    if !matches!(record_kind, kind::APPEND | kind::CARRY) {
+        if let Some(record) = Record::decode(record_kind, Bytes::copy_from_slice(input.rest())) {
+            assert_round_trip(&record);
+            let mut hard_state = HardState::default();
+            hard_state.apply(&record);
+            hard_state.apply(&Record::Purge { upto: LogId { term: 1, index: 5 }, skip: true });
         }
         return;
     }
 
     let mut bytes = input.rest().to_vec();
-    if what == kind::APPEND {
-        reseal_entries(&mut bytes);
+    if record_kind == kind::APPEND {
+        fix_entry_crcs(&mut bytes);
     }
     let bytes = Bytes::from(bytes);
 
-    let Some(heads) = entry::decode(OWNER, &bytes) else { return };
-    let end = heads.iter().fold(0, |end, (head, at)| {
-        assert_eq!(end, *at, "entries must be contiguous");
-        end + head.size()
+    let Some(headers) = entry::decode(OWNER, &bytes) else { return };
+    let end = headers.iter().fold(0, |end, (header, position)| {
+        assert_eq!(end, *position, "entries must be contiguous");
+        end + header.size()
     });
     assert_eq!(end, bytes.len() as u64);
 
-    let entry = |(head, at): &(EntryHead, u64)| {
-        let start = usize::try_from(*at).expect("the position is within the input") + HEAD;
-        head.entry(bytes.slice(start..start + head.len as usize).into()).expect("the checksum was already verified")
+    let entry = |(header, position): &(EntryHeader, u64)| {
+        let start = usize::try_from(*position).expect("the position is within the input") + ENTRY_HEADER_LEN;
+        header
+            .to_entry(bytes.slice(start..start + header.len as usize).into())
+            .expect("the checksum was already verified")
     };
-    let entries: Vec<Entry> = heads.iter().map(entry).collect();
-    let again = entry::encode(OWNER, entries);
-    assert_eq!(entry::decode(OWNER, &again.parts.concat().into()), Some(heads));
+    let entries: Vec<Entry> = headers.iter().map(entry).collect();
+    let reencoded = entry::encode(OWNER, entries);
+    assert_eq!(entry::decode(OWNER, &reencoded.parts.concat().into()), Some(headers));
 }
 
 pub(crate) fn wal_record_seeds() -> Vec<Vec<u8>> {
-    let records = samples().into_iter().map(|record| [&[record.kind()], &record.encode()[..]].concat());
+    let records = sample_records().into_iter().map(|record| [&[record.kind()], &record.encode()[..]].concat());
     let entries = entry::encode(OWNER, vec![sample_entry(7, 2, 20), sample_entry(8, 3, 0)]).parts.concat();
-    records.chain([kind::APPEND, kind::CARRY].map(|what| [&[what], &entries[..]].concat())).collect()
+    records.chain([kind::APPEND, kind::CARRY].map(|record_kind| [&[record_kind], &entries[..]].concat())).collect()
 }
 
 /// Fuzzes a segment and its index. Checks that the entries read do not overlap and survive encoding and reading again,
 /// and that a decoded index encodes to the same bytes.
 pub(crate) fn segment(data: &[u8]) {
     let mut input = Input::new(data);
-    let what = input.u8();
-    let segment = Segment::behind(Some(LogId { term: 2, index: 6 }), 40);
+    let mode = input.u8();
+    let segment = Segment::starting_after(Some(LogId { term: 2, index: 6 }), 40);
 
-    if what % 4 == 3 {
-        let bytes = sealed(input.rest(), what & 4 != 0);
+    if mode % 4 == 3 {
+        let bytes = with_optional_crc(input.rest(), mode & 4 != 0);
         if let Some(index) = SparseIndex::decode(&bytes, 7, 152) {
             assert_eq!(index.encode(7, 152), bytes);
             let _ = (index.position_of_index(9), index.position_of_offset(50), index.position_of_time(0));
@@ -233,111 +243,128 @@ pub(crate) fn segment(data: &[u8]) {
     }
 
     let mut body = input.rest().to_vec();
-    if what % 4 == 1 {
-        reseal_segment(&mut body);
+    if mode % 4 == 1 {
+        fix_segment_crcs(&mut body);
     }
-    let bytes = if what % 4 == 2 { body } else { [&segment::header(OWNER, &segment)[..], &body].concat() };
+    let bytes = if mode % 4 == 2 { body } else { [&segment::encode_header(OWNER, &segment)[..], &body].concat() };
 
-    let read = read_segment(&segment, bytes.clone());
-    let mut end = index::HEADER;
-    for (applied, at) in &read {
-        assert!(end <= *at, "entries must not overlap");
+    let decoded = read_segment(&segment, bytes.clone());
+    let mut end = index::SEGMENT_HEADER_LEN;
+    for (applied, position) in &decoded {
+        assert!(end <= *position, "entries must not overlap");
         let mut parts = Vec::new();
-        end = at + segment::encode(OWNER, applied, &mut parts);
+        end = position + segment::encode_entry(OWNER, applied, &mut parts);
     }
     assert!(end <= bytes.len().max(64) as u64);
 
-    let mut parts = vec![segment::header(OWNER, &segment)];
-    for (applied, _) in &read {
-        segment::encode(OWNER, applied, &mut parts);
+    let mut parts = vec![segment::encode_header(OWNER, &segment)];
+    for (applied, _) in &decoded {
+        segment::encode_entry(OWNER, applied, &mut parts);
     }
-    let entries = |read: Vec<(Applied, u64)>| read.into_iter().map(|(applied, _)| applied).collect::<Vec<_>>();
-    assert_eq!(entries(read_segment(&segment, parts.concat())), entries(read));
+    let entries = |decoded: Vec<(Applied, u64)>| decoded.into_iter().map(|(applied, _)| applied).collect::<Vec<_>>();
+    assert_eq!(entries(read_segment(&segment, parts.concat())), entries(decoded));
 }
 
 fn read_segment(segment: &Segment, bytes: Vec<u8>) -> Vec<(Applied, u64)> {
-    on_disk([(segment.path(OWNER), bytes)].into(), |disk, _| async move {
-        let mut read = Vec::new();
-        let Ok(mut cursor) = Cursor::open(&*disk, OWNER, segment, false, 0).await else { return read };
-        while let Ok(Some(found)) = cursor.next().await {
-            read.push(found);
+    run_on_sim_disk([(segment.path(OWNER), bytes)].into(), |disk, _| async move {
+        let mut entries = Vec::new();
+        let Ok(mut cursor) = SegmentCursor::open(&*disk, OWNER, segment, false, 0).await else { return entries };
+        while let Ok(Some(entry)) = cursor.next().await {
+            entries.push(entry);
         }
-        read
+        entries
     })
 }
 
 /// Fuzzes the replacement of the segment that starts at index 5 and offset 40 by a peer's entries; the next segment
 /// starts after the last of them. Checks that accepted entries are read back from the written segment, with
 /// contiguous indexes and offsets. Returns whether they were accepted.
-pub(crate) fn replacement(entries: &[Applied]) -> bool {
-    let segment = Segment::behind(Some(LogId { term: 2, index: 4 }), 40);
+pub(crate) fn segment_replacement(entries: &[Applied]) -> bool {
+    let segment = Segment::starting_after(Some(LogId { term: 2, index: 4 }), 40);
     let Some(last) = entries.last().filter(|last| last.entry.index < INDEX_END) else { return false };
     let id = LogId { term: last.entry.term, index: last.entry.index };
-    let next = Segment::behind(Some(id), last.stamp.offset_end);
-    if !segment.is_whole(&next, entries) {
+    let next = Segment::starting_after(Some(id), last.stamp.offset_end);
+    if !segment.is_covered_by(&next, entries) {
         return false;
     }
 
-    let mut parts = vec![segment::header(OWNER, &segment)];
+    let mut parts = vec![segment::encode_header(OWNER, &segment)];
     for applied in entries {
-        segment::encode(OWNER, applied, &mut parts);
+        segment::encode_entry(OWNER, applied, &mut parts);
     }
 
-    let read: Vec<Applied> = read_segment(&segment, parts.concat()).into_iter().map(|(applied, _)| applied).collect();
-    assert_eq!(read, entries);
-    assert!(read.iter().map(|applied| applied.entry.index).eq(segment.first..next.first));
-    let end = read.iter().fold(segment.offset, |at, applied| {
-        assert!(applied.stamp.offset == at && at <= applied.stamp.offset_end);
+    let read_back: Vec<Applied> =
+        read_segment(&segment, parts.concat()).into_iter().map(|(applied, _)| applied).collect();
+    assert_eq!(read_back, entries);
+    assert!(read_back.iter().map(|applied| applied.entry.index).eq(segment.first..next.first));
+    let end = read_back.iter().fold(segment.offset, |offset, applied| {
+        assert!(applied.stamp.offset == offset && offset <= applied.stamp.offset_end);
         applied.stamp.offset_end
     });
     assert_eq!(end, next.offset);
     true
 }
 
-fn reseal_segment(mut bytes: &mut [u8]) {
-    const HEAD: usize = 64;
-    while bytes.len() >= HEAD {
-        let number = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]) as usize;
-        let len = number(0);
-        let note = number(4);
-        let Some(payload) = bytes.get(HEAD + note..(HEAD + note).saturating_add(len)) else { return };
-        let crc = crc32c::crc32c(payload).to_le_bytes();
-        bytes[HEAD - 8..HEAD - 4].copy_from_slice(&crc);
-        let head = crc32c::crc32c_append(OWNER.seed(), &bytes[..HEAD - 4]);
-        let head = crc32c::crc32c_append(head, &bytes[HEAD..HEAD + note]).to_le_bytes();
-        bytes[HEAD - 4..HEAD].copy_from_slice(&head);
-        bytes = &mut bytes[HEAD + note + len..];
+fn fix_segment_crcs(mut bytes: &mut [u8]) {
+    const ENTRY_HEADER_LEN: usize = 64;
+    while bytes.len() >= ENTRY_HEADER_LEN {
+        let read_u32 =
+            |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]) as usize;
+        let len = read_u32(0);
+        let note_len = read_u32(4);
+        let Some(payload) = bytes.get(ENTRY_HEADER_LEN + note_len..(ENTRY_HEADER_LEN + note_len).saturating_add(len))
+        else {
+            return;
+        };
+        let payload_crc = crc32c::crc32c(payload).to_le_bytes();
+        bytes[ENTRY_HEADER_LEN - 8..ENTRY_HEADER_LEN - 4].copy_from_slice(&payload_crc);
+        let header_crc = crc32c::crc32c_append(OWNER.crc_seed(), &bytes[..ENTRY_HEADER_LEN - 4]);
+        let header_crc =
+            crc32c::crc32c_append(header_crc, &bytes[ENTRY_HEADER_LEN..ENTRY_HEADER_LEN + note_len]).to_le_bytes();
+        bytes[ENTRY_HEADER_LEN - 4..ENTRY_HEADER_LEN].copy_from_slice(&header_crc);
+        bytes = &mut bytes[ENTRY_HEADER_LEN + note_len + len..];
     }
 }
 
 pub(crate) fn segment_seeds() -> Vec<Vec<u8>> {
     let mut parts = Vec::new();
     let mut index = SparseIndex::default();
-    for at in 7..10 {
+    for entry_index in 7..10 {
         let note = Bytes::from_static(b"note");
-        let stamp = Stamp { index: at, offset: 33 + at, offset_end: 34 + at, max_timestamp: 1_700_000, note };
-        index.add(&stamp, 64 + (at - 7) * 40_000);
-        segment::encode(OWNER, &Applied { entry: sample_entry(at, 2, 20), stamp }, &mut parts);
+        let stamp = Stamp {
+            index: entry_index,
+            offset: 33 + entry_index,
+            offset_end: 34 + entry_index,
+            max_timestamp: 1_700_000,
+            note,
+        };
+        index.add(&stamp, 64 + (entry_index - 7) * 40_000);
+        segment::encode_entry(OWNER, &Applied { entry: sample_entry(entry_index, 2, 20), stamp }, &mut parts);
     }
 
     let entries = parts.concat();
     let index = index.encode(7, 152);
     let name = b"0000000000000007-0000000000000028-0000000000000002.seg";
-    let cut = &index[..index.len() - 4];
-    vec![[&[1], &entries[..]].concat(), [&[0], &entries[..]].concat(), [&[7], cut].concat(), [&[3], &name[..]].concat()]
+    let without_crc = &index[..index.len() - 4];
+    vec![
+        [&[1], &entries[..]].concat(),
+        [&[0], &entries[..]].concat(),
+        [&[7], without_crc].concat(),
+        [&[3], &name[..]].concat(),
+    ]
 }
 
 /// Fuzzes the small files of a data directory: checkpoints, the identity file and `wal/newest`. Checks that a decoded
 /// value encodes to the same bytes.
 pub(crate) fn checkpoint(data: &[u8]) {
     let mut input = Input::new(data);
-    let what = input.u8();
-    let bytes = sealed(input.rest(), what & 4 != 0);
+    let mode = input.u8();
+    let bytes = with_optional_crc(input.rest(), mode & 4 != 0);
 
-    match what % 4 {
+    match mode % 4 {
         0 | 1 => {
-            if let Some(found) = files::decode(OWNER, &bytes) {
-                assert_eq!(files::encode(OWNER, &found), bytes);
+            if let Some(decoded) = files::decode(OWNER, &bytes) {
+                assert_eq!(files::encode(OWNER, &decoded), bytes);
             }
         }
         2 => {
@@ -346,11 +373,12 @@ pub(crate) fn checkpoint(data: &[u8]) {
             }
         }
         _ => {
-            let noted = on_disk([(walfiles::NEWEST.into(), bytes.to_vec())].into(), |disk, _| async move {
-                walfiles::newest(&*disk, DIRECTORY).await.expect("no disk faults are injected")
-            });
-            if let Some(noted) = noted {
-                assert_eq!(walfiles::encode_newest(DIRECTORY, noted), bytes);
+            let newest =
+                run_on_sim_disk([(wal_files::NEWEST_PATH.into(), bytes.to_vec())].into(), |disk, _| async move {
+                    wal_files::newest_sequence(&*disk, DIRECTORY).await.expect("no disk faults are injected")
+                });
+            if let Some(newest) = newest {
+                assert_eq!(wal_files::encode_newest(DIRECTORY, newest), bytes);
             }
         }
     }
@@ -360,36 +388,36 @@ pub(crate) fn checkpoint_seeds() -> Vec<Vec<u8>> {
     let id = LogId { term: 2, index: 6 };
     let membership = Bytes::from_static(b"members");
     let machine = Bytes::from_static(b"machine");
-    let whole = files::encode(OWNER, &Checkpoint { last: id, offset: 40, membership, machine });
-    let cut = |bytes: &Bytes| bytes[..bytes.len() - 4].to_vec();
+    let encoded = files::encode(OWNER, &Checkpoint { last: id, offset: 40, membership, machine });
+    let strip_crc = |bytes: &Bytes| bytes[..bytes.len() - 4].to_vec();
     let identity = open::encode_identity(DIRECTORY);
-    let newest = walfiles::encode_newest(DIRECTORY, 7);
+    let newest = wal_files::encode_newest(DIRECTORY, 7);
     vec![
-        [&[0], &whole[..]].concat(),
-        [&[4], &cut(&whole)[..]].concat(),
-        [&[6], &cut(&identity)[..]].concat(),
-        [&[7], &cut(&newest)[..]].concat(),
+        [&[0], &encoded[..]].concat(),
+        [&[4], &strip_crc(&encoded)[..]].concat(),
+        [&[6], &strip_crc(&identity)[..]].concat(),
+        [&[7], &strip_crc(&newest)[..]].concat(),
     ]
 }
 
 /// Copies the bytes and, with `append_crc`, appends the checksum that matches them.
-fn sealed(bytes: &[u8], seals: bool) -> Bytes {
+fn with_optional_crc(bytes: &[u8], append_crc: bool) -> Bytes {
     let crc = crc32c::crc32c(bytes).to_le_bytes();
-    if seals { [bytes, &crc].concat().into() } else { Bytes::copy_from_slice(bytes) }
+    if append_crc { [bytes, &crc].concat().into() } else { Bytes::copy_from_slice(bytes) }
 }
 
 /// Calls `run` with a simulated disk that holds `files`, and drives its future to the end in virtual time.
-pub(super) fn on_disk<T, F: Future<Output = T>>(
+pub(super) fn run_on_sim_disk<T, F: Future<Output = T>>(
     files: BTreeMap<String, Vec<u8>>,
     run: impl FnOnce(Arc<SimDisk>, Env) -> F,
 ) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let tasks = TaskSet::default();
     let env = Env::simulated(7, 1_700_000_000_000, tasks.clone());
-    let disk = SimDisk::holding(env.clone(), SimLimits::instant(), files);
-    let out = tokio::task::LocalSet::new().block_on(&runtime.expect("failed to build the runtime"), run(disk, env));
+    let disk = SimDisk::with_files(env.clone(), SimLimits::instant(), files);
+    let output = tokio::task::LocalSet::new().block_on(&runtime.expect("failed to build the runtime"), run(disk, env));
     tasks.crash();
-    out
+    output
 }
 
 pub(super) fn sample_entry(index: u64, term: u64, len: usize) -> Entry {
@@ -399,10 +427,17 @@ pub(super) fn sample_entry(index: u64, term: u64, len: usize) -> Entry {
 }
 
 /// Returns a sample WAL record of each kind, except the kinds that hold entries.
-pub(super) fn samples() -> Vec<Record> {
+pub(super) fn sample_records() -> Vec<Record> {
     let id = LogId { term: 3, index: 9 };
-    let moved = Moved { upto: id, offset: 40, segment: 5, segment_len: 4096, segment_offset: 20, terms: vec![id] };
-    let hard = Hard {
+    let moved = SegmentProgress {
+        upto: id,
+        offset: 40,
+        segment_first: 5,
+        segment_len: 4096,
+        segment_offset: 20,
+        terms: vec![id],
+    };
+    let hard_state = HardState {
         replica: OWNER.replica,
         vote: Some(Bytes::from_static(b"vote")),
         faulty: Some("why".into()),
@@ -414,11 +449,11 @@ pub(super) fn samples() -> Vec<Record> {
     let machine = Bytes::from_static(b"state");
 
     vec![
-        Record::Table(Table {
+        Record::Table(StateTable {
             files: vec![(1, 8192)],
-            damages: vec![(1, 0)],
-            groups: [(OWNER.group, hard), (GroupId(1025), Hard::default())].into(),
-            notes: [("node".to_string(), Bytes::from_static(b"1"))].into(),
+            damage_locations: vec![(1, 0)],
+            groups: [(OWNER.group, hard_state), (GroupId(1025), HardState::default())].into(),
+            metadata: [("node".to_string(), Bytes::from_static(b"1"))].into(),
         }),
         Record::Create(OWNER.replica),
         Record::Vote(Bytes::from_static(b"v")),
@@ -426,8 +461,8 @@ pub(super) fn samples() -> Vec<Record> {
         Record::Purge { upto: id, skip: true },
         Record::Install(Checkpoint { last: id, offset: 8, membership, machine }),
         Record::Remove,
-        Record::Note { key: "cluster".into(), value: Bytes::from_static(b"id") },
-        Record::Moved(moved),
+        Record::Metadata { key: "cluster".into(), value: Bytes::from_static(b"id") },
+        Record::MovedToSegments(moved),
         Record::Retired { next: 3 },
         Record::Faulty("why".into()),
         Record::Applied(id),

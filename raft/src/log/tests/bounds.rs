@@ -3,78 +3,80 @@
 
 use super::super::{
     entry::{self, INDEX_END},
-    frame::{self, ALIGN, Front, HEADER, ITEM, Piece, Seed},
-    fuzz::{DIRECTORY, OWNER, on_disk},
+    frame::{self, CrcSeed, DESCRIPTOR_LEN, FRAME_ALIGN, FRAME_HEADER_LEN, FrameRecord, ParsedHeader},
+    fuzz::{DIRECTORY, OWNER, run_on_sim_disk},
     record::kind,
-    segment::{self, Cursor, Segment},
-    walfiles,
+    segment::{self, Segment, SegmentCursor},
+    wal_files,
 };
 use super::*;
 
 /// Encodes a WAL frame with one record, applies `change` to its bytes, corrects the header's checksum, and parses the
 /// result.
-fn changed(change: impl FnOnce(&mut [u8])) -> Front {
-    let seed = Seed::new(DIRECTORY, 3);
+fn parse_modified_frame(change: impl FnOnce(&mut [u8])) -> ParsedHeader {
+    let seed = CrcSeed::new(DIRECTORY, 3);
     let parts = [Bytes::from_static(b"record")];
-    let piece = Piece { group: OWNER.group.0, kind: kind::VOTE, first: 0, end: 0, parts: &parts, len: 6 };
+    let piece = FrameRecord { group: OWNER.group.0, kind: kind::VOTE, first: 0, end: 0, parts: &parts, len: 6 };
     let mut bytes = frame::encode(seed, 5, 7, &[piece]).parts.concat();
     change(&mut bytes);
-    let crc = seed.crc(&bytes[..HEADER + ITEM]).to_le_bytes();
-    bytes[HEADER + ITEM..HEADER + ITEM + 4].copy_from_slice(&crc);
+    let crc = seed.crc(&bytes[..FRAME_HEADER_LEN + DESCRIPTOR_LEN]).to_le_bytes();
+    bytes[FRAME_HEADER_LEN + DESCRIPTOR_LEN..FRAME_HEADER_LEN + DESCRIPTOR_LEN + 4].copy_from_slice(&crc);
     frame::parse(seed, &bytes)
 }
 
-fn put(bytes: &mut [u8], at: usize, number: u64) {
-    bytes[at..at + 8].copy_from_slice(&number.to_le_bytes());
+fn write_u64(bytes: &mut [u8], position: usize, number: u64) {
+    bytes[position..position + 8].copy_from_slice(&number.to_le_bytes());
 }
 
 #[test]
-fn a_frame_of_a_flush_or_a_length_that_cannot_be() {
-    const SYNC_SEQ: usize = 8;
-    const BODY: usize = 24;
+fn frame_with_out_of_range_sync_seq_or_length_is_rejected() {
+    const SYNC_SEQ_POSITION: usize = 8;
+    const BODY_LEN_POSITION: usize = 24;
 
-    let flush = |number| changed(|bytes| put(bytes, SYNC_SEQ, number));
-    assert!(matches!(flush(6), Front::Good(header) if header.sync_seq == 6));
-    assert_eq!((flush(1 << 48), flush(u64::MAX)), (Front::Bad, Front::Bad));
+    let with_sync_seq = |number| parse_modified_frame(|bytes| write_u64(bytes, SYNC_SEQ_POSITION, number));
+    assert!(matches!(with_sync_seq(6), ParsedHeader::Valid(header) if header.sync_seq == 6));
+    assert_eq!((with_sync_seq(1 << 48), with_sync_seq(u64::MAX)), (ParsedHeader::Invalid, ParsedHeader::Invalid));
 
-    let long = |number| {
-        changed(|bytes| {
-            put(bytes, BODY, number);
-            put(bytes, HEADER + 24, number);
+    let with_length = |number| {
+        parse_modified_frame(|bytes| {
+            write_u64(bytes, BODY_LEN_POSITION, number);
+            write_u64(bytes, FRAME_HEADER_LEN + 24, number);
         })
     };
-    assert!(matches!(long(1 << 40), Front::Good(header) if header.size() > 1 << 40 && header.size() % ALIGN == 0));
-    assert_eq!((long(1 << 48), long(u64::MAX - 100)), (Front::Bad, Front::Bad));
+    assert!(
+        matches!(with_length(1 << 40), ParsedHeader::Valid(header) if header.size() > 1 << 40 && header.size() % FRAME_ALIGN == 0)
+    );
+    assert_eq!((with_length(1 << 48), with_length(u64::MAX - 100)), (ParsedHeader::Invalid, ParsedHeader::Invalid));
 }
 
 #[test]
-fn a_wal_file_behind_which_there_is_none() {
-    assert_eq!(walfiles::sequence(&format!("{:016x}.wal", 77)), Some(77));
+fn out_of_range_wal_file_sequence_is_rejected() {
+    assert_eq!(wal_files::parse_sequence(&format!("{:016x}.wal", 77)), Some(77));
     for number in [1 << 62, u64::MAX] {
-        assert_eq!(walfiles::sequence(&format!("{number:016x}.wal")), None);
-        let note = walfiles::encode_newest(DIRECTORY, number).to_vec();
-        let noted = on_disk([(walfiles::NEWEST.into(), note)].into(), |disk, _| async move {
-            walfiles::newest(&*disk, DIRECTORY).await.unwrap()
+        assert_eq!(wal_files::parse_sequence(&format!("{number:016x}.wal")), None);
+        let encoded = wal_files::encode_newest(DIRECTORY, number).to_vec();
+        let newest = run_on_sim_disk([(wal_files::NEWEST_PATH.into(), encoded)].into(), |disk, _| async move {
+            wal_files::newest_sequence(&*disk, DIRECTORY).await.unwrap()
         });
-        assert_eq!(noted, None);
+        assert_eq!(newest, None);
     }
 }
 
 #[test]
-fn an_entry_at_the_end_of_all_numbers() {
-    let of = |index| Entry { index, ..entry(7, 2, 20) };
-    let record = |index| Bytes::from(entry::encode(OWNER, vec![of(index)]).parts.concat());
-    assert_eq!(entry::decode(OWNER, &record(INDEX_END - 1)).map(|heads| heads.len()), Some(1));
+fn entry_with_out_of_range_index_is_rejected() {
+    let entry_at = |index| Entry { index, ..entry(7, 2, 20) };
+    let record = |index| Bytes::from(entry::encode(OWNER, vec![entry_at(index)]).parts.concat());
+    assert_eq!(entry::decode(OWNER, &record(INDEX_END - 1)).map(|headers| headers.len()), Some(1));
     assert_eq!((entry::decode(OWNER, &record(INDEX_END)), entry::decode(OWNER, &record(u64::MAX))), (None, None));
 
-    let segment = Segment::behind(Some(LogId { term: 2, index: 6 }), 40);
+    let segment = Segment::starting_after(Some(LogId { term: 2, index: 6 }), 40);
     let read = |index| {
         let stamp = Stamp { index, offset: 40, offset_end: 43, max_timestamp: -1, note: Bytes::new() };
-        let mut parts = vec![segment::header(OWNER, &segment)];
-        segment::encode(OWNER, &Applied { entry: of(index), stamp }, &mut parts);
-        on_disk([(segment.path(OWNER), parts.concat())].into(), |disk, _| {
+        let mut parts = vec![segment::encode_header(OWNER, &segment)];
+        segment::encode_entry(OWNER, &Applied { entry: entry_at(index), stamp }, &mut parts);
+        run_on_sim_disk([(segment.path(OWNER), parts.concat())].into(), |disk, _| {
             let segment = segment.clone();
-            async move { Cursor::open(&*disk, OWNER, &segment, false, 0).await.unwrap().next().await.map(|_| ()) }
+            async move { SegmentCursor::open(&*disk, OWNER, &segment, false, 0).await.unwrap().next().await.map(|_| ()) }
         })
     };
 

@@ -4,95 +4,100 @@
 
 use super::super::{
     checkpoint, entry, frame,
-    fuzz::{OWNER, samples},
+    fuzz::{OWNER, sample_records},
     index::{self, SparseIndex},
     open,
     record::{self, Record, kind},
     replay::Replay,
-    segment, walfiles,
+    segment, wal_files,
 };
 use super::*;
 use crate::DirectoryId;
 use std::collections::BTreeSet;
 
-fn golden(name: &str, bytes: &[u8]) {
+fn assert_golden(name: &str, bytes: &[u8]) {
     crate::testing::golden(&format!("log/{name}"), bytes);
 }
 
-fn state() -> Checkpoint {
+fn sample_checkpoint() -> Checkpoint {
     let membership = Bytes::from_static(b"members");
     let machine = Bytes::from_static(b"machine");
     Checkpoint { last: LogId { term: 2, index: 6 }, offset: 40, membership, machine }
 }
 
 #[test]
-fn identity_v1() {
-    golden("identity-v1.hex", &open::encode_identity(DirectoryId(0x1234)));
+fn identity_file_v1_matches_golden() {
+    assert_golden("identity-v1.hex", &open::encode_identity(DirectoryId(0x1234)));
 }
 
 #[test]
-fn newest_v1() {
-    golden("newest-v1.hex", &walfiles::encode_newest(DirectoryId(0x1234), 7));
-    assert_eq!(walfiles::VERSION, 1);
+fn newest_wal_marker_v1_matches_golden() {
+    assert_golden("newest-v1.hex", &wal_files::encode_newest(DirectoryId(0x1234), 7));
+    assert_eq!(wal_files::VERSION, 1);
 }
 
 #[test]
-fn checkpoint_v1() {
-    golden("checkpoint-v1.hex", &checkpoint::encode(OWNER, &state()));
+fn checkpoint_v1_matches_golden() {
+    assert_golden("checkpoint-v1.hex", &checkpoint::encode(OWNER, &sample_checkpoint()));
     assert_eq!(checkpoint::VERSION, 1);
 }
 
 #[test]
-fn wal_frame_v2() {
-    let hard = record::Hard { replica: OWNER.replica, vote: Some(Bytes::from_static(b"vote")), ..Default::default() };
-    let table = record::Table { files: vec![(1, 8192)], groups: [(G, hard)].into(), ..Default::default() };
-    let records =
-        [record::Record::Table(table), record::Record::Install(state()), record::Record::Truncate { next: 9 }];
+fn wal_frame_v2_matches_golden() {
+    let hard_state =
+        record::HardState { replica: OWNER.replica, vote: Some(Bytes::from_static(b"vote")), ..Default::default() };
+    let table =
+        record::StateTable { files: vec![(1, 8192)], groups: [(GROUP_A, hard_state)].into(), ..Default::default() };
+    let records = [
+        record::Record::Table(table),
+        record::Record::Install(sample_checkpoint()),
+        record::Record::Truncate { next: 9 },
+    ];
     let encoded: Vec<Bytes> = records.iter().map(record::Record::encode).collect();
-    let appended = appended();
+    let appended = sample_append();
 
-    let piece = |kind, parts| frame::Piece { group: G.0, kind, first: 7, end: 9, parts, len: 0 };
-    let sized = |piece: frame::Piece<'_>| piece.parts.iter().map(|p| p.len() as u64).sum();
+    let piece = |kind, parts| frame::FrameRecord { group: GROUP_A.0, kind, first: 7, end: 9, parts, len: 0 };
+    let piece_len = |piece: frame::FrameRecord<'_>| piece.parts.iter().map(|p| p.len() as u64).sum();
     let mut pieces: Vec<_> =
         records.iter().zip(&encoded).map(|(r, bytes)| piece(r.kind(), std::slice::from_ref(bytes))).collect();
     pieces.push(piece(record::kind::APPEND, &appended.parts));
     for piece in &mut pieces {
-        piece.len = sized(frame::Piece { ..*piece });
+        piece.len = piece_len(frame::FrameRecord { ..*piece });
     }
 
-    let frame = frame::encode(frame::Seed::new(DirectoryId(0x1234), 2), 5, 0xabcd, &pieces);
-    golden("wal-frame-v2.hex", &frame.parts.concat());
+    let frame = frame::encode(frame::CrcSeed::new(DirectoryId(0x1234), 2), 5, 0xabcd, &pieces);
+    assert_golden("wal-frame-v2.hex", &frame.parts.concat());
 
-    let seal = frame::encode(frame::Seed::new(DirectoryId(0x1234), 2), 6, frame.digest, &[]);
-    golden("wal-seal-v2.hex", &seal.parts.concat());
-    assert_eq!((frame::VERSION, walfiles::path(2)), (2, "wal/0000000000000002.wal".into()));
+    let seal = frame::encode(frame::CrcSeed::new(DirectoryId(0x1234), 2), 6, frame.digest, &[]);
+    assert_golden("wal-seal-v2.hex", &seal.parts.concat());
+    assert_eq!((frame::VERSION, wal_files::path(2)), (2, "wal/0000000000000002.wal".into()));
 }
 
 /// WAL frames of version 1, as the first release wrote them, verify and list the same records as frames of version 2.
 #[test]
-fn wal_frame_v1_is_read() {
-    let seed = frame::Seed::new(DirectoryId(0x1234), 2);
+fn wal_frame_v1_is_still_readable() {
+    let seed = frame::CrcSeed::new(DirectoryId(0x1234), 2);
     let read = |name: &str| {
         let bytes = crate::testing::golden_bytes(&format!("log/{name}"));
-        let frame::Front::Good(header) = frame::parse(seed, &bytes) else { panic!("failed to parse {name}") };
-        assert!(header.footer_verifies(seed, &bytes), "{name}");
-        let at = |n: u64| usize::try_from(n).unwrap();
+        let frame::ParsedHeader::Valid(header) = frame::parse(seed, &bytes) else { panic!("failed to parse {name}") };
+        assert!(header.is_footer_valid(seed, &bytes), "{name}");
+        let to_usize = |n: u64| usize::try_from(n).unwrap();
         for (item, start) in header.records() {
-            assert!(frame::record_verifies(seed, &item, &bytes[at(start)..at(start + item.len)]), "{name}");
+            assert!(frame::is_record_valid(seed, &item, &bytes[to_usize(start)..to_usize(start + item.len)]), "{name}");
         }
-        (header.sync_seq, header.items)
+        (header.sync_seq, header.descriptors)
     };
 
     assert_eq!(read("wal-frame-v1.hex"), read("wal-frame-v2.hex"));
     assert_eq!(read("wal-seal-v1.hex"), read("wal-seal-v2.hex"));
 }
 
-fn appended() -> entry::Encoded {
+fn sample_append() -> entry::EncodedEntries {
     entry::encode(OWNER, vec![entry(7, 2, 20), entry(8, 3, 0)])
 }
 
 /// Returns the name of a record's kind in its golden file. A new kind also needs a sample in `sample_records`.
-fn name(record: &Record) -> &'static str {
+fn record_kind_name(record: &Record) -> &'static str {
     match record {
         Record::Vote(_) => "vote",
         Record::Truncate { .. } => "truncate",
@@ -100,8 +105,8 @@ fn name(record: &Record) -> &'static str {
         Record::Install(_) => "install",
         Record::Create(_) => "create",
         Record::Remove => "remove",
-        Record::Note { .. } => "note",
-        Record::Moved(_) => "moved",
+        Record::Metadata { .. } => "note",
+        Record::MovedToSegments(_) => "moved",
         Record::Retired { .. } => "retired",
         Record::Table(_) => "table",
         Record::Faulty(_) => "faulty",
@@ -111,49 +116,49 @@ fn name(record: &Record) -> &'static str {
 
 /// Pins `kind u8 │ body` for every kind of record, with every field set; the table also has a group with default state.
 #[test]
-fn records_are_what_they_were() {
-    let mut held = BTreeSet::new();
-    let mut hold = |kind: u8, name: &str, body: &[u8]| {
+fn every_wal_record_kind_matches_golden() {
+    let mut pinned = BTreeSet::new();
+    let mut pin_record = |kind: u8, name: &str, body: &[u8]| {
         // Frame version that introduced this kind of record.
-        let since = if kind <= kind::TABLE { 1 } else { 2 };
-        golden(&format!("record-{kind:02}-{name}-v{since}.hex"), &[&[kind], body].concat());
-        held.insert(kind);
+        let version = if kind <= kind::TABLE { 1 } else { 2 };
+        assert_golden(&format!("record-{kind:02}-{name}-v{version}.hex"), &[&[kind], body].concat());
+        pinned.insert(kind);
     };
 
-    hold(kind::APPEND, "append", &appended().parts.concat());
-    hold(kind::CARRY, "carry", &appended().parts.concat());
-    for record in samples() {
-        hold(record.kind(), name(&record), &record.encode());
+    pin_record(kind::APPEND, "append", &sample_append().parts.concat());
+    pin_record(kind::CARRY, "carry", &sample_append().parts.concat());
+    for record in sample_records() {
+        pin_record(record.kind(), record_kind_name(&record), &record.encode());
     }
 
     // Finds all kinds that the decoder knows: each of them accepts a run of zeros of some length.
     let is_decodable = |kind: u8| (0..=64).any(|len| Record::decode(kind, vec![0; len].into()).is_some());
     let decodable: BTreeSet<u8> =
         (0..=u8::MAX).filter(|kind| is_decodable(*kind)).chain([kind::APPEND, kind::CARRY]).collect();
-    assert_eq!(decodable, held, "the decodable record kinds must be those that have a golden file");
+    assert_eq!(decodable, pinned, "the decodable record kinds must be those that have a golden file");
 }
 
 /// Pins the notes (key-value pairs) that the log stores when it finds a data directory damaged as a whole.
 #[test]
-fn notes_of_damage() {
-    let mut replay = Replay { all_faulty: Some("why".into()), ..Replay::default() };
+fn damage_notes_match_golden() {
+    let mut replay = Replay { directory_fault: Some("why".into()), ..Replay::default() };
     replay.finish(|| DirectoryId(0x1234));
-    let lines = replay.notes.iter().map(|(key, value)| format!("{key} {}", crate::testing::hex(value)));
+    let lines = replay.metadata.iter().map(|(key, value)| format!("{key} {}", crate::testing::hex(value)));
     crate::testing::golden_text("log/damage-notes.txt", &lines.collect::<String>());
 }
 
 #[test]
-fn segment_v2_and_index_v1() {
-    let segment = segment::Segment::behind(Some(LogId { term: 2, index: 6 }), 40);
-    let mut parts = vec![segment::header(OWNER, &segment)];
+fn segment_v2_and_index_v1_match_golden() {
+    let segment = segment::Segment::starting_after(Some(LogId { term: 2, index: 6 }), 40);
+    let mut parts = vec![segment::encode_header(OWNER, &segment)];
     let stamp =
         Stamp { index: 7, offset: 40, offset_end: 43, max_timestamp: 1_700_000, note: Bytes::from_static(b"note") };
-    segment::encode(OWNER, &Applied { entry: entry(7, 2, 20), stamp: stamp.clone() }, &mut parts);
-    golden("segment-v2.hex", &parts.concat());
+    segment::encode_entry(OWNER, &Applied { entry: entry(7, 2, 20), stamp: stamp.clone() }, &mut parts);
+    assert_golden("segment-v2.hex", &parts.concat());
 
     let mut index = SparseIndex::default();
     index.add(&stamp, 64);
-    golden("segment-index-v1.hex", &index.encode(7, 152));
+    assert_golden("segment-index-v1.hex", &index.encode(7, 152));
 
     assert_eq!(segment::VERSION, 2);
     let path = "groups/0000000000000400-0000000000010000/0000000000000007-0000000000000028-0000000000000002.seg";
@@ -165,17 +170,17 @@ fn segment_v2_and_index_v1() {
 /// Segments of version 1 are still read. They differ in the version in their header, and have no padding between
 /// writes.
 #[tokio::test(start_paused = true)]
-async fn segment_v1_is_read() {
-    let segment = segment::Segment::behind(Some(LogId { term: 2, index: 6 }), 40);
-    let mut read = Vec::new();
+async fn segment_v1_is_still_readable() {
+    let segment = segment::Segment::starting_after(Some(LogId { term: 2, index: 6 }), 40);
+    let mut entries = Vec::new();
     for name in ["segment-v1.hex", "segment-v2.hex"] {
         let files = [(segment.path(OWNER), crate::testing::golden_bytes(&format!("log/{name}")))].into();
-        let disk = SimDisk::holding(Env::simulated(1, 0, TaskSet::default()), SimLimits::default(), files);
-        let mut cursor = segment::Cursor::open(&*disk, OWNER, &segment, false, 0).await.unwrap();
-        read.push(cursor.next().await.unwrap().unwrap());
+        let disk = SimDisk::with_files(Env::simulated(1, 0, TaskSet::default()), SimLimits::default(), files);
+        let mut cursor = segment::SegmentCursor::open(&*disk, OWNER, &segment, false, 0).await.unwrap();
+        entries.push(cursor.next().await.unwrap().unwrap());
         assert_eq!(cursor.next().await.unwrap(), None);
     }
 
-    assert_eq!((read[0].0.entry.clone(), read[0].1), (entry(7, 2, 20), index::HEADER));
-    assert_eq!(read[0], read[1]);
+    assert_eq!((entries[0].0.entry.clone(), entries[0].1), (entry(7, 2, 20), index::SEGMENT_HEADER_LEN));
+    assert_eq!(entries[0], entries[1]);
 }

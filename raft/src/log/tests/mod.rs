@@ -1,20 +1,20 @@
 //! A conformance suite for the simulated and the real disk, and tests of faults that need a simulated one.
 
-mod beside;
 mod bounds;
+mod concurrent_reads;
 mod conformance;
 mod crash;
 mod damage;
+mod fault_tolerance;
 mod golden;
-mod hiccups;
 mod model;
-mod retiring;
-mod sealed;
+mod recycling;
+mod restarts;
 mod segments;
 mod spares;
-mod starts;
+mod startup_reads;
 
-use super::{io::waiter, *};
+use super::{io::completion_channel, *};
 use crate::{
     GroupId, ReplicaId,
     env::{Env, TaskSet},
@@ -22,10 +22,10 @@ use crate::{
 };
 use std::{io, sync::Arc, time::Duration};
 
-pub(super) const G: GroupId = GroupId(1024);
-pub(super) const H: GroupId = GroupId(1025);
+pub(super) const GROUP_A: GroupId = GroupId(1024);
+pub(super) const GROUP_B: GroupId = GroupId(1025);
 
-pub(super) fn small() -> Options {
+pub(super) fn small_options() -> Options {
     Options {
         wal_file_bytes: 128 << 10,
         segment_bytes: 64 << 10,
@@ -41,14 +41,14 @@ pub(super) fn entry(index: u64, term: u64, len: usize) -> Entry {
 }
 
 /// A simulated node whose disk persists across restarts.
-pub(super) struct Node {
+pub(super) struct TestNode {
     pub(super) disk: Arc<SimDisk>,
     pub(super) tasks: TaskSet,
     pub(super) env: Env,
     seed: u64,
 }
 
-impl Node {
+impl TestNode {
     pub(super) fn new(seed: u64) -> Self {
         let tasks = TaskSet::default();
         let env = Env::simulated(seed, 1_700_000_000_000, tasks.clone());
@@ -56,7 +56,7 @@ impl Node {
     }
 
     pub(super) async fn open(&self) -> Directory {
-        self.open_with(small()).await
+        self.open_with(small_options()).await
     }
 
     pub(super) async fn open_with(&self, options: Options) -> Directory {
@@ -65,15 +65,15 @@ impl Node {
 
     /// Restarts after a power loss: unsynced writes may be lost.
     pub(super) fn power_loss(&mut self) {
-        self.next_life(|disk, env| disk.restart_losing_unsynced(env));
+        self.crash_and_restart(|disk, env| disk.restart_losing_unsynced(env));
     }
 
     /// Restarts after the process was killed: all writes survive, synced or not.
     pub(super) fn kill(&mut self) {
-        self.next_life(|disk, env| disk.restart_keeping_unsynced(env));
+        self.crash_and_restart(|disk, env| disk.restart_keeping_unsynced(env));
     }
 
-    fn next_life(&mut self, restart: impl FnOnce(&SimDisk, Env) -> Arc<SimDisk>) {
+    fn crash_and_restart(&mut self, restart: impl FnOnce(&SimDisk, Env) -> Arc<SimDisk>) {
         self.disk.crash();
         self.tasks.crash();
         self.seed += 1_000_003;
@@ -89,37 +89,37 @@ impl Node {
     }
 
     /// Returns the byte position at which `needle` first occurs in a file.
-    pub(super) fn find(&self, path: &str, needle: &[u8]) -> Option<u64> {
+    pub(super) fn find_in_file(&self, path: &str, needle: &[u8]) -> Option<u64> {
         let content = self.disk.content(path)?;
-        content.windows(needle.len()).position(|w| w == needle).map(|at| at as u64)
+        content.windows(needle.len()).position(|w| w == needle).map(|position| position as u64)
     }
 }
 
 /// Runs `future` in a `LocalSet`, so that it can spawn tasks that are not `Send`.
-pub(super) async fn local<F: Future>(future: F) -> F::Output {
+pub(super) async fn run_local<F: Future>(future: F) -> F::Output {
     tokio::task::LocalSet::new().run_until(future).await
 }
 
 pub(super) async fn append(group: &Group, entries: Vec<Entry>) -> io::Result<()> {
-    let (done, wait) = waiter();
+    let (done, wait) = completion_channel();
     group.append(entries, done);
     wait.await.expect("the completion callback was dropped")
 }
 
-pub(super) async fn vote(group: &Group, vote: &'static [u8]) -> io::Result<()> {
-    let (done, wait) = waiter();
+pub(super) async fn save_vote(group: &Group, vote: &'static [u8]) -> io::Result<()> {
+    let (done, wait) = completion_channel();
     group.save_vote(Bytes::from_static(vote), done);
     wait.await.expect("the completion callback was dropped")
 }
 
 pub(super) async fn truncate(group: &Group, index: u64) -> io::Result<()> {
-    let (done, wait) = waiter();
+    let (done, wait) = completion_channel();
     group.truncate_after(index, done);
     wait.await.expect("the completion callback was dropped")
 }
 
 /// Sleeps long enough for an idle WAL to seal its last flush.
-pub(super) async fn sealed() {
+pub(super) async fn wait_for_seal() {
     tokio::time::sleep(Duration::from_millis(200)).await;
 }
 
@@ -127,6 +127,6 @@ pub(super) fn health(directory: &Directory, group: GroupId) -> Health {
     directory.groups().into_iter().find(|(g, ..)| *g == group).expect("Raft group not found").2
 }
 
-pub(super) async fn create(directory: &Directory, group: GroupId) -> Group {
+pub(super) async fn create_group(directory: &Directory, group: GroupId) -> Group {
     directory.create(group, ReplicaId(group.0 + 1)).await.expect("failed to create the Raft group")
 }

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 
 /// Distance between segment boundaries, in entries.
-const BOUNDARY: u64 = 24;
+const ENTRIES_PER_SEGMENT: u64 = 24;
 
 #[derive(Clone, Debug)]
 enum Op {
@@ -17,7 +17,7 @@ enum Op {
     Truncate {
         back: u8,
     },
-    Term,
+    NextTerm,
     Vote(u8),
     Apply {
         count: u8,
@@ -27,12 +27,12 @@ enum Op {
     },
     /// Installs a checkpoint at an entry that is not applied yet. With `same_term` its term matches the log's, so later
     /// entries stay.
-    Overtake {
-        by: u8,
-        follows: bool,
+    InstallWithinLog {
+        distance: u8,
+        same_term: bool,
     },
     Trim {
-        part: u8,
+        fraction: u8,
     },
     Read {
         from: u8,
@@ -44,16 +44,16 @@ enum Op {
     Close,
 }
 
-fn op() -> impl Strategy<Value = Op> {
+fn arbitrary_op() -> impl Strategy<Value = Op> {
     prop_oneof![
         12 => (1u8..12, any::<bool>()).prop_map(|(count, wait)| Op::Append { count, wait }),
         2 => any::<u8>().prop_map(|back| Op::Truncate { back }),
-        1 => Just(Op::Term),
+        1 => Just(Op::NextTerm),
         2 => any::<u8>().prop_map(Op::Vote),
         10 => (1u8..30).prop_map(|count| Op::Apply { count }),
         1 => (1u8..40).prop_map(|ahead| Op::Install { ahead }),
-        2 => (any::<u8>(), any::<bool>()).prop_map(|(by, follows)| Op::Overtake { by, follows }),
-        2 => any::<u8>().prop_map(|part| Op::Trim { part }),
+        2 => (any::<u8>(), any::<bool>()).prop_map(|(distance, same_term)| Op::InstallWithinLog { distance, same_term }),
+        2 => any::<u8>().prop_map(|fraction| Op::Trim { fraction }),
         6 => (any::<u8>(), any::<u16>()).prop_map(|(from, bytes)| Op::Read { from, bytes }),
         1 => Just(Op::Idle),
         2 => Just(Op::PowerLoss),
@@ -79,7 +79,7 @@ struct Model {
     log_start: u64,
 }
 
-fn size(index: u64) -> usize {
+fn payload_len(index: u64) -> usize {
     usize::try_from(index * 379 % 3000).unwrap() + if index % 37 == 5 { 20_000 } else { 0 }
 }
 
@@ -113,7 +113,7 @@ impl Model {
         }
     }
 
-    fn next(&self) -> u64 {
+    fn next_index(&self) -> u64 {
         self.start + self.terms.len() as u64
     }
 
@@ -122,32 +122,37 @@ impl Model {
     }
 
     fn entry(&self, index: u64) -> Entry {
-        entry(index, self.term_of(index), size(index))
+        entry(index, self.term_of(index), payload_len(index))
     }
 
-    fn id(&self, index: u64) -> LogId {
+    fn log_id(&self, index: u64) -> LogId {
         LogId { term: self.term_of(index), index }
     }
 }
 
-struct World {
-    node: Node,
+struct Harness {
+    node: TestNode,
     directory: Option<Directory>,
     group: Option<Group>,
     model: Model,
     /// Checkpoint that the test supplies when the log requests a restart checkpoint.
-    newest: Arc<Mutex<Option<Checkpoint>>>,
+    latest_checkpoint: Arc<Mutex<Option<Checkpoint>>>,
 }
 
-impl World {
+impl Harness {
     async fn new(seed: u64) -> Self {
-        let node = Node::new(seed);
+        let node = TestNode::new(seed);
         let directory = node.open().await;
-        let group = create(&directory, G).await;
-        let mut world =
-            Self { node, directory: Some(directory), group: Some(group), model: Model::new(), newest: Arc::default() };
-        world.serve_checkpoints();
-        world
+        let group = create_group(&directory, GROUP_A).await;
+        let mut harness = Self {
+            node,
+            directory: Some(directory),
+            group: Some(group),
+            model: Model::new(),
+            latest_checkpoint: Arc::default(),
+        };
+        harness.serve_checkpoints();
+        harness
     }
 
     fn group(&self) -> &Group {
@@ -155,9 +160,9 @@ impl World {
     }
 
     fn serve_checkpoints(&mut self) {
-        let newest = self.newest.clone();
+        let latest_checkpoint = self.latest_checkpoint.clone();
         self.group().set_checkpointer(Box::new(move |reply| {
-            if let Some(checkpoint) = newest.lock().clone() {
+            if let Some(checkpoint) = latest_checkpoint.lock().clone() {
                 let _ = reply.send(checkpoint);
             }
         }));
@@ -167,11 +172,11 @@ impl World {
         let from = self.model.applied;
         for index in from..upto {
             self.group().note_applied(vec![stamp(index)]);
-            let at = checkpoint(self.model.id(index));
-            if index % BOUNDARY == BOUNDARY - 1 {
-                self.group().seal(at.clone());
+            let current = checkpoint(self.model.log_id(index));
+            if index % ENTRIES_PER_SEGMENT == ENTRIES_PER_SEGMENT - 1 {
+                self.group().seal(current.clone());
             }
-            *self.newest.lock() = Some(at);
+            *self.latest_checkpoint.lock() = Some(current);
         }
         self.model.applied = self.model.applied.max(upto);
     }
@@ -181,56 +186,58 @@ impl World {
         let group = self.group.as_ref().unwrap();
         match op {
             Op::Append { count, wait } => {
-                let first = model.next();
+                let first = model.next_index();
                 model.terms.extend(std::iter::repeat_n(model.term, count.into()));
-                let entries = (first..model.next()).map(|i| model.entry(i)).collect();
+                let entries = (first..model.next_index()).map(|i| model.entry(i)).collect();
                 if wait {
                     append(group, entries).await.unwrap();
-                    model.acked = model.next();
+                    model.acked = model.next_index();
                 } else {
                     group.append(entries, Box::new(|_| ()));
                 }
             }
             Op::Truncate { back } => {
                 let floor = model.applied.max(model.start);
-                let next = model.next() - (u64::from(back) % (model.next() - floor + 1)).min(10);
+                let next = model.next_index() - (u64::from(back) % (model.next_index() - floor + 1)).min(10);
                 if next > 0 && next >= floor {
                     truncate(group, next - 1).await.unwrap();
                     model.terms.truncate(usize::try_from(next - model.start).unwrap());
                     model.acked = next;
                 }
             }
-            Op::Term => model.term += 1,
+            Op::NextTerm => model.term += 1,
             Op::Vote(vote) => {
-                let (done, wait) = waiter();
+                let (done, wait) = completion_channel();
                 group.save_vote(Bytes::copy_from_slice(&[vote]), done);
                 wait.await.unwrap().unwrap();
-                (model.vote, model.acked) = (Some(vote), model.next());
+                (model.vote, model.acked) = (Some(vote), model.next_index());
             }
             Op::Apply { count } => {
-                let upto = (model.applied + u64::from(count)).min(model.next());
+                let upto = (model.applied + u64::from(count)).min(model.next_index());
                 self.apply(upto);
             }
             Op::Install { ahead } => {
-                let index = model.next() + u64::from(ahead);
+                let index = model.next_index() + u64::from(ahead);
                 let term = model.term;
                 self.install(LogId { term, index }).await;
             }
-            Op::Overtake { by, follows } => {
-                if let Some(waiting) = model.next().checked_sub(model.applied).filter(|waiting| *waiting > 0) {
-                    let last = model.id(model.applied + u64::from(by) % waiting);
-                    model.term += u64::from(!follows);
-                    self.install(if follows { last } else { LogId { term: self.model.term, ..last } }).await;
+            Op::InstallWithinLog { distance, same_term } => {
+                if let Some(unapplied) =
+                    model.next_index().checked_sub(model.applied).filter(|unapplied| *unapplied > 0)
+                {
+                    let last = model.log_id(model.applied + u64::from(distance) % unapplied);
+                    model.term += u64::from(!same_term);
+                    self.install(if same_term { last } else { LogId { term: self.model.term, ..last } }).await;
                 }
             }
-            Op::Trim { part } => self.trim(part).await,
+            Op::Trim { fraction } => self.trim(fraction).await,
             Op::Read { from, bytes } => self.read(from, bytes.into()).await,
-            Op::Idle => sealed().await,
+            Op::Idle => wait_for_seal().await,
             Op::PowerLoss => self.restart(|node| node.power_loss()).await,
             Op::Kill => self.restart(|node| node.kill()).await,
             Op::Close => {
                 self.directory.as_ref().unwrap().close().await;
-                self.model.acked = self.model.next();
+                self.model.acked = self.model.next_index();
                 self.restart(|node| node.power_loss()).await;
             }
         }
@@ -238,23 +245,24 @@ impl World {
 
     async fn install(&mut self, last: LogId) {
         let model = &mut self.model;
-        let (done, wait) = waiter();
+        let (done, wait) = completion_channel();
         self.group.as_ref().unwrap().install(checkpoint(last), done);
         wait.await.unwrap().unwrap();
-        *self.newest.lock() = Some(checkpoint(last));
+        *self.latest_checkpoint.lock() = Some(checkpoint(last));
 
-        let follows = last.index < model.next() && model.id(last.index) == last;
-        let gone = if follows { usize::try_from(last.index + 1 - model.start).unwrap() } else { model.terms.len() };
-        model.terms.drain(..gone);
+        let same_term = last.index < model.next_index() && model.log_id(last.index) == last;
+        let removed =
+            if same_term { usize::try_from(last.index + 1 - model.start).unwrap() } else { model.terms.len() };
+        model.terms.drain(..removed);
         (model.start, model.base_term) = (last.index + 1, last.term);
-        (model.applied, model.acked, model.purged) = (last.index + 1, model.next(), Some(last));
+        (model.applied, model.acked, model.purged) = (last.index + 1, model.next_index(), Some(last));
         model.log_start = offset_at(last.index + 1);
     }
 
-    async fn trim(&mut self, part: u8) {
+    async fn trim(&mut self, fraction: u8) {
         let group = self.group.as_ref().unwrap();
         let end = offset_at(self.model.applied);
-        let to = self.model.log_start + (end - self.model.log_start) * u64::from(part) / 255;
+        let to = self.model.log_start + (end - self.model.log_start) * u64::from(fraction) / 255;
         let upto = group.trim(to);
         self.model.log_start = to;
 
@@ -262,11 +270,11 @@ impl World {
             assert!(upto.index < self.model.applied && self.model.purged < Some(upto));
             let base = group.base_checkpoint().await.unwrap().expect("a purge point must have a checkpoint");
             assert_eq!(base, checkpoint(upto));
-            let (done, wait) = waiter();
+            let (done, wait) = completion_channel();
             group.purge(upto, done);
             wait.await.unwrap().unwrap();
             self.model.purged = Some(upto);
-            self.model.acked = self.model.next();
+            self.model.acked = self.model.next_index();
         }
     }
 
@@ -274,9 +282,9 @@ impl World {
         let group = self.group();
         let model = &self.model;
         let first = model.purged.map_or(0, |p| p.index + 1);
-        let from = first + (model.next() - first) * u64::from(from) / 256;
+        let from = first + (model.next_index() - first) * u64::from(from) / 256;
         let found = group.read(from, u64::MAX, bytes).await.unwrap();
-        assert_eq!(found.is_empty(), from >= model.next(), "from {from} of {}", model.next());
+        assert_eq!(found.is_empty(), from >= model.next_index(), "from {from} of {}", model.next_index());
         for (entry, index) in found.iter().zip(from..) {
             assert_eq!(*entry, model.entry(index));
         }
@@ -309,17 +317,17 @@ impl World {
         assert_eq!(found, first.map(|s| s.offset));
     }
 
-    async fn restart(&mut self, how: impl FnOnce(&mut Node)) {
-        self.reopen(how).await;
+    async fn restart(&mut self, crash: impl FnOnce(&mut TestNode)) {
+        self.reopen(crash).await;
         self.check_recovered().await;
     }
 
-    async fn reopen(&mut self, how: impl FnOnce(&mut Node)) {
+    async fn reopen(&mut self, crash: impl FnOnce(&mut TestNode)) {
         (self.group, self.directory) = (None, None);
-        how(&mut self.node);
+        crash(&mut self.node);
         let directory = self.node.open().await;
-        assert_eq!(health(&directory, G), Health::Good);
-        self.group = directory.group(G);
+        assert_eq!(health(&directory, GROUP_A), Health::Good);
+        self.group = directory.group(GROUP_A);
         self.directory = Some(directory);
         self.serve_checkpoints();
     }
@@ -328,7 +336,12 @@ impl World {
         let group = self.group.as_ref().unwrap();
         let model = &mut self.model;
         let next = group.last().map_or(0, |l| l.index + 1);
-        assert!((model.acked..=model.next()).contains(&next), "{next} of {}..={}", model.acked, model.next());
+        assert!(
+            (model.acked..=model.next_index()).contains(&next),
+            "{next} of {}..={}",
+            model.acked,
+            model.next_index()
+        );
         model.terms.truncate(usize::try_from(next - model.start).unwrap());
         model.acked = next;
 
@@ -343,20 +356,20 @@ impl World {
         }
 
         let purged = model.purged.map_or(0, |p| p.index + 1);
-        let mut seen = purged;
-        while seen < next {
-            let entries = group.read(seen, next, 50_000).await.unwrap();
-            assert!(!entries.is_empty(), "read returned nothing at index {seen}, below end index {next}");
+        let mut read_index = purged;
+        while read_index < next {
+            let entries = group.read(read_index, next, 50_000).await.unwrap();
+            assert!(!entries.is_empty(), "read returned nothing at index {read_index}, below end index {next}");
             for entry in entries {
-                assert_eq!(entry, model.entry(seen));
-                seen += 1;
+                assert_eq!(entry, model.entry(read_index));
+                read_index += 1;
             }
         }
 
         let mut terms: Vec<LogId> = model.purged.into_iter().collect();
         for index in purged..next {
             if terms.last().is_none_or(|t| t.term < model.term_of(index)) {
-                terms.push(model.id(index));
+                terms.push(model.log_id(index));
             }
         }
         assert_eq!(group.terms(), terms);
@@ -365,7 +378,7 @@ impl World {
         let upto = model.applied.min(next);
         assert!(group.applied().map_or(0, |a| a.index + 1) <= upto, "only applied entries may be moved to segments");
         model.applied = from;
-        *self.newest.lock() = None;
+        *self.latest_checkpoint.lock() = None;
         self.apply(upto);
 
         // A trim is an entry: it may be lost with those that were not flushed.
@@ -383,21 +396,21 @@ proptest! {
     #[test]
     fn log_matches_model_after_any_operations_and_crashes(
         seed in 0u64..1000,
-        ops in prop::collection::vec(op(), 1..120),
+        ops in prop::collection::vec(arbitrary_op(), 1..120),
     ) {
-        run(seed, ops);
+        run_ops(seed, ops);
     }
 }
 
-fn run(seed: u64, ops: Vec<Op>) {
+fn run_ops(seed: u64, ops: Vec<Op>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(local(async {
-        let mut world = World::new(seed).await;
+    runtime.block_on(run_local(async {
+        let mut harness = Harness::new(seed).await;
         for op in ops.into_iter().chain([Op::Close]) {
-            let said = format!("{op:?}");
+            let op_name = format!("{op:?}");
             // An operation that hangs fails the test like any other error, so it is shrunk too.
-            let step = tokio::time::timeout(Duration::from_secs(600), world.step(op)).await;
-            assert!(step.is_ok(), "{said} timed out");
+            let step = tokio::time::timeout(Duration::from_secs(600), harness.step(op)).await;
+            assert!(step.is_ok(), "{op_name} timed out");
         }
     }));
 }
@@ -405,94 +418,97 @@ fn run(seed: u64, ops: Vec<Op>) {
 /// `first_kept`, the search used by time-based retention, finds the first entry to keep wherever in the log that entry
 /// is.
 #[test]
-fn the_first_that_is_kept_is_found() {
+fn retention_search_finds_first_entry_to_keep() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(local(async {
-        let mut world = segmented(6).await;
+    runtime.block_on(run_local(async {
+        let mut harness = harness_with_segments(6).await;
         for trimmed in [false, true] {
             if trimmed {
-                world.step(Op::Trim { part: 90 }).await;
+                harness.step(Op::Trim { fraction: 90 }).await;
             }
 
-            let applied = world.model.applied;
-            let log_start = world.model.log_start;
-            for kept in (0..applied + 2).step_by(3) {
-                let found = world.group().first_kept(|entry| entry.index >= kept).await.unwrap();
-                let serves = |stamp: &Stamp| stamp.offset_end > stamp.offset.max(log_start);
-                let expected = (kept..applied).map(stamp).find(serves).map(|stamp| stamp.offset);
-                assert_eq!(found, expected, "from entry {kept} of {applied}, trimmed: {trimmed}");
+            let applied = harness.model.applied;
+            let log_start = harness.model.log_start;
+            for keep_from in (0..applied + 2).step_by(3) {
+                let found = harness.group().first_kept(|entry| entry.index >= keep_from).await.unwrap();
+                let has_records = |stamp: &Stamp| stamp.offset_end > stamp.offset.max(log_start);
+                let expected = (keep_from..applied).map(stamp).find(has_records).map(|stamp| stamp.offset);
+                assert_eq!(found, expected, "from entry {keep_from} of {applied}, trimmed: {trimmed}");
             }
         }
     }));
 }
 
 #[test]
-fn a_damaged_segment_is_set_aside_and_replaced() {
+fn damaged_segment_is_quarantined_and_can_be_replaced() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(local(async {
-        let mut world = World::new(4).await;
+    runtime.block_on(run_local(async {
+        let mut harness = Harness::new(4).await;
         for _ in 0..40 {
-            world.step(Op::Append { count: 11, wait: true }).await;
-            world.step(Op::Apply { count: 12 }).await;
-            world.step(Op::Idle).await;
+            harness.step(Op::Append { count: 11, wait: true }).await;
+            harness.step(Op::Apply { count: 12 }).await;
+            harness.step(Op::Idle).await;
         }
 
         let segments: Vec<String> =
-            world.node.disk.files().into_iter().map(|(path, _)| path).filter(|p| p.ends_with(".seg")).collect();
-        world.node.disk.flip_bit(&segments[1], 5000, 1);
-        let first = BOUNDARY;
-        let end = 2 * BOUNDARY;
-        let hurt = |result: Result<Vec<Applied>, ReadError>| {
+            harness.node.disk.files().into_iter().map(|(path, _)| path).filter(|p| p.ends_with(".seg")).collect();
+        harness.node.disk.flip_bit(&segments[1], 5000, 1);
+        let first = ENTRIES_PER_SEGMENT;
+        let end = 2 * ENTRIES_PER_SEGMENT;
+        let assert_damaged = |result: Result<Vec<Applied>, ReadError>| {
             assert!(
                 matches!(result, Err(ReadError::Damaged { first: f, end: e }) if (f, e) == (first, end)),
                 "{result:?}"
             );
         };
 
-        hurt(world.group().read_applied(offset_at(first), usize::MAX).await);
-        assert_eq!(world.group().read(first + 1, end, 10).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
-        for life in 0..2 {
-            hurt(world.group().read_applied(offset_at(first), usize::MAX).await);
-            assert_eq!(world.group().damaged(), vec![(first, end)]);
-            for good in [first - 2, end + 2] {
-                let found = world.group().read_applied(offset_at(good), 10).await.unwrap();
-                assert!(found[0].stamp.offset <= offset_at(good), "neighbouring segments must stay readable");
+        assert_damaged(harness.group().read_applied(offset_at(first), usize::MAX).await);
+        assert_eq!(harness.group().read(first + 1, end, 10).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
+        for incarnation in 0..2 {
+            assert_damaged(harness.group().read_applied(offset_at(first), usize::MAX).await);
+            assert_eq!(harness.group().damaged(), vec![(first, end)]);
+            for intact in [first - 2, end + 2] {
+                let found = harness.group().read_applied(offset_at(intact), 10).await.unwrap();
+                assert!(found[0].stamp.offset <= offset_at(intact), "neighbouring segments must stay readable");
             }
-            if life == 0 {
-                world.reopen(|node| node.power_loss()).await;
+            if incarnation == 0 {
+                harness.reopen(|node| node.power_loss()).await;
             }
         }
 
         let fetched: Vec<Applied> =
-            (first..end).map(|i| Applied { entry: world.model.entry(i), stamp: stamp(i) }).collect();
+            (first..end).map(|i| Applied { entry: harness.model.entry(i), stamp: stamp(i) }).collect();
         assert!(
-            world.group().replace_segment(fetched[1..].to_vec()).await.is_err(),
+            harness.group().replace_segment(fetched[1..].to_vec()).await.is_err(),
             "an incomplete range must be rejected"
         );
 
-        let changes: [fn(&mut Applied); 5] = [
+        let corruptions: [fn(&mut Applied); 5] = [
             |applied| applied.stamp.offset += 1,
             |applied| applied.stamp.offset_end += 1,
             |applied| applied.stamp.index += 1,
             |applied| applied.entry.index += 1,
             |applied| applied.entry.term += 1,
         ];
-        for change in changes {
-            for at in [0, fetched.len() / 2, fetched.len() - 1] {
-                let mut others = fetched.clone();
-                change(&mut others[at]);
-                assert!(world.group().replace_segment(others).await.is_err(), "modified entry {at} must be rejected");
+        for corrupt in corruptions {
+            for position in [0, fetched.len() / 2, fetched.len() - 1] {
+                let mut modified = fetched.clone();
+                corrupt(&mut modified[position]);
+                assert!(
+                    harness.group().replace_segment(modified).await.is_err(),
+                    "modified entry {position} must be rejected"
+                );
             }
         }
 
-        world.group().replace_segment(fetched).await.unwrap();
-        assert_eq!(world.group().damaged(), vec![]);
+        harness.group().replace_segment(fetched).await.unwrap();
+        assert_eq!(harness.group().damaged(), vec![]);
 
-        world.step(Op::PowerLoss).await;
-        for part in [0, 10, 14, 20, 30, 60] {
-            world.step(Op::Read { from: part, bytes: 3000 }).await;
+        harness.step(Op::PowerLoss).await;
+        for fraction in [0, 10, 14, 20, 30, 60] {
+            harness.step(Op::Read { from: fraction, bytes: 3000 }).await;
         }
-        let found = world.group().read_applied(offset_at(first + 3), usize::MAX).await.unwrap();
+        let found = harness.group().read_applied(offset_at(first + 3), usize::MAX).await.unwrap();
         assert_eq!(
             found.last().unwrap().entry.index,
             end - 1,
@@ -503,232 +519,233 @@ fn a_damaged_segment_is_set_aside_and_replaced() {
 
 /// A deleted segment file makes its group faulty instead of going unnoticed.
 #[test]
-fn a_missing_segment_is_missed() {
+fn missing_segment_makes_replica_faulty() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(local(async {
-        for trims in [false, true] {
-            let mut world = World::new(4).await;
+    runtime.block_on(run_local(async {
+        for trimmed in [false, true] {
+            let mut harness = Harness::new(4).await;
             for _ in 0..40 {
-                world.step(Op::Append { count: 11, wait: true }).await;
-                world.step(Op::Apply { count: 12 }).await;
-                world.step(Op::Idle).await;
+                harness.step(Op::Append { count: 11, wait: true }).await;
+                harness.step(Op::Apply { count: 12 }).await;
+                harness.step(Op::Idle).await;
             }
-            if trims {
-                world.step(Op::Trim { part: 100 }).await;
-                world.step(Op::Idle).await;
+            if trimmed {
+                harness.step(Op::Trim { fraction: 100 }).await;
+                harness.step(Op::Idle).await;
             }
 
-            let files = world.node.disk.files();
+            let files = harness.node.disk.files();
             let mut segments = files.into_iter().map(|(path, _)| path).filter(|path| path.ends_with(".seg"));
             let oldest = segments.next().unwrap();
             assert!(segments.count() > 2, "other segments must remain");
-            world.directory = None;
-            world.group = None;
-            world.node.kill();
-            crate::disk::Disk::remove(&*world.node.disk, &oldest).await.unwrap();
+            harness.directory = None;
+            harness.group = None;
+            harness.node.kill();
+            crate::disk::Disk::remove(&*harness.node.disk, &oldest).await.unwrap();
 
-            let health = health(&world.node.open().await, G);
-            assert!(matches!(&health, Health::Faulty(why) if why.contains("is missing")), "{health:?}");
+            let health = health(&harness.node.open().await, GROUP_A);
+            assert!(matches!(&health, Health::Faulty(reason) if reason.contains("is missing")), "{health:?}");
         }
     }));
 }
 
 /// Segment files from before the install of a checkpoint, left behind by a crash, are not loaded as part of the log.
 #[test]
-fn a_crash_right_after_an_install_leaves_no_old_segment() {
+fn stale_segments_are_not_loaded_after_crash_following_install() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(local(async {
-        let mut world = World::new(2).await;
+    runtime.block_on(run_local(async {
+        let mut harness = Harness::new(2).await;
         for _ in 0..30 {
-            world.step(Op::Append { count: 11, wait: true }).await;
-            world.step(Op::Apply { count: 12 }).await;
+            harness.step(Op::Append { count: 11, wait: true }).await;
+            harness.step(Op::Apply { count: 12 }).await;
         }
-        world.step(Op::Idle).await;
+        harness.step(Op::Idle).await;
 
-        world.step(Op::Install { ahead: 3 }).await;
+        harness.step(Op::Install { ahead: 3 }).await;
         assert!(
-            world.node.disk.files().iter().any(|(path, _)| path.ends_with(".seg")),
+            harness.node.disk.files().iter().any(|(path, _)| path.ends_with(".seg")),
             "the crash must happen before the old segments are deleted"
         );
 
-        world.reopen(|node| node.kill()).await;
-        assert_eq!(world.group().start_offset(), world.model.log_start);
+        harness.reopen(|node| node.kill()).await;
+        assert_eq!(harness.group().start_offset(), harness.model.log_start);
         assert_eq!(
-            world.group().shared.state().segments.len(),
+            harness.group().shared.state().segments.len(),
             1,
             "only the segment that starts after the installed checkpoint must be loaded"
         );
-        assert!(matches!(world.group().read_applied(0, 10).await, Err(ReadError::BelowStart { .. })));
+        assert!(matches!(harness.group().read_applied(0, 10).await, Err(ReadError::BelowStart { .. })));
     }));
 }
 
 #[test]
-fn files_retire_and_segments_go() {
+fn wal_files_are_recycled_and_obsolete_segments_deleted() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(local(async {
-        let mut world = World::new(1).await;
+    runtime.block_on(run_local(async {
+        let mut harness = Harness::new(1).await;
         for round in 0..60u8 {
-            world.step(Op::Append { count: 11, wait: true }).await;
-            world.step(Op::Apply { count: 12 }).await;
-            world.step(Op::Idle).await;
-            world.step(Op::Read { from: round, bytes: 5000 }).await;
+            harness.step(Op::Append { count: 11, wait: true }).await;
+            harness.step(Op::Apply { count: 12 }).await;
+            harness.step(Op::Idle).await;
+            harness.step(Op::Read { from: round, bytes: 5000 }).await;
         }
 
         assert!(
-            world.directory.as_ref().unwrap().stats().wal_files <= 4,
+            harness.directory.as_ref().unwrap().stats().wal_files <= 4,
             "{:?}",
-            world.directory.as_ref().unwrap().stats()
+            harness.directory.as_ref().unwrap().stats()
         );
-        assert_eq!(world.directory.as_ref().unwrap().stats().stalls, 0);
+        assert_eq!(harness.directory.as_ref().unwrap().stats().stalls, 0);
 
-        let segments = |w: &World| w.node.disk.files().iter().filter(|(path, _)| path.ends_with(".seg")).count();
-        let before = segments(&world);
-        assert!(before > 5, "{:?}", world.node.disk.files());
+        let count_segments =
+            |w: &Harness| w.node.disk.files().iter().filter(|(path, _)| path.ends_with(".seg")).count();
+        let before = count_segments(&harness);
+        assert!(before > 5, "{:?}", harness.node.disk.files());
 
-        world.step(Op::PowerLoss).await;
-        for part in [0u8, 40, 90, 150, 200, 220] {
-            world.step(Op::Read { from: part, bytes: u16::from(part) * 77 }).await;
+        harness.step(Op::PowerLoss).await;
+        for fraction in [0u8, 40, 90, 150, 200, 220] {
+            harness.step(Op::Read { from: fraction, bytes: u16::from(fraction) * 77 }).await;
         }
 
-        world.step(Op::Trim { part: 200 }).await;
-        world.step(Op::Idle).await;
-        assert!(segments(&world) < before);
-        for part in [0, 100, 255] {
-            world.step(Op::Read { from: part, bytes: 900 }).await;
+        harness.step(Op::Trim { fraction: 200 }).await;
+        harness.step(Op::Idle).await;
+        assert!(count_segments(&harness) < before);
+        for fraction in [0, 100, 255] {
+            harness.step(Op::Read { from: fraction, bytes: 900 }).await;
         }
 
-        world.step(Op::Install { ahead: 9 }).await;
-        world.step(Op::Idle).await;
-        assert_eq!(segments(&world), 0);
+        harness.step(Op::Install { ahead: 9 }).await;
+        harness.step(Op::Idle).await;
+        assert_eq!(count_segments(&harness), 0);
 
-        world.step(Op::Append { count: 5, wait: true }).await;
-        world.step(Op::PowerLoss).await;
+        harness.step(Op::Append { count: 5, wait: true }).await;
+        harness.step(Op::PowerLoss).await;
     }));
 }
 
 /// Acknowledged entries that continue an installed checkpoint survive a power loss at any moment of the install.
 #[test]
-fn entries_behind_an_installed_checkpoint_stay() {
+fn entries_after_installed_checkpoint_survive_power_loss() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(local(async {
-        for (seed, follows) in (0..40).flat_map(|seed| [(seed, true), (seed, false)]) {
-            let mut world = World::new(seed).await;
-            world.step(Op::Append { count: 10, wait: true }).await;
+    runtime.block_on(run_local(async {
+        for (seed, same_term) in (0..40).flat_map(|seed| [(seed, true), (seed, false)]) {
+            let mut harness = Harness::new(seed).await;
+            harness.step(Op::Append { count: 10, wait: true }).await;
 
-            let last = LogId { index: 4, term: if follows { 1 } else { 2 } };
-            world.group().install(checkpoint(last), Box::new(|_| ()));
+            let last = LogId { index: 4, term: if same_term { 1 } else { 2 } };
+            harness.group().install(checkpoint(last), Box::new(|_| ()));
             tokio::time::sleep(Duration::from_micros(seed * 50)).await;
-            world.group = None;
-            world.directory = None;
-            world.node.power_loss();
+            harness.group = None;
+            harness.directory = None;
+            harness.node.power_loss();
 
             for _ in 0..2 {
-                let directory = world.node.open().await;
-                let group = directory.group(G).unwrap();
+                let directory = harness.node.open().await;
+                let group = directory.group(GROUP_A).unwrap();
                 let installed = group.purged() == Some(last);
                 let from = if installed { 5 } else { 0 };
                 let next = group.last().unwrap().index + 1;
 
                 // Entries that contradict the checkpoint are gone with the install at the latest.
-                let ends: &[u64] = match (follows, installed) {
+                let valid_ends: &[u64] = match (same_term, installed) {
                     (true, _) => &[10],
                     (false, true) => &[5],
                     (false, false) => &[10, 5],
                 };
                 assert!(
-                    ends.contains(&next),
-                    "unexpected end index {next} (same term: {follows}, installed: {installed})"
+                    valid_ends.contains(&next),
+                    "unexpected end index {next} (same term: {same_term}, installed: {installed})"
                 );
                 let found = group.read(from, u64::MAX, usize::MAX).await.unwrap();
                 assert_eq!(found.len() as u64, next - from);
                 drop((group, directory));
-                world.node.kill();
+                harness.node.kill();
             }
         }
     }));
 }
 
 /// Returns a `Harness` whose log has enough applied entries to fill several segments.
-async fn segmented(seed: u64) -> World {
-    let mut world = World::new(seed).await;
+async fn harness_with_segments(seed: u64) -> Harness {
+    let mut harness = Harness::new(seed).await;
     for _ in 0..40 {
-        world.step(Op::Append { count: 11, wait: true }).await;
-        world.step(Op::Apply { count: 12 }).await;
-        world.step(Op::Idle).await;
+        harness.step(Op::Append { count: 11, wait: true }).await;
+        harness.step(Op::Apply { count: 12 }).await;
+        harness.step(Op::Idle).await;
     }
-    world
+    harness
 }
 
 /// A second purge or install is requested once the first is durable, and is lost in a crash. The lost request must not
 /// have deleted any file that the next start needs.
 #[test]
-fn what_is_not_durable_yet_takes_no_file_away() {
+fn purge_or_install_deletes_no_files_until_durable() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(local(async {
+    runtime.block_on(run_local(async {
         for (seed, installs) in (0..12).map(|seed| (seed, seed % 2 == 0)) {
-            let mut world = segmented(seed).await;
-            let group = world.group().clone();
-            let disk = world.node.disk.clone();
+            let mut harness = harness_with_segments(seed).await;
+            let group = harness.group().clone();
+            let disk = harness.node.disk.clone();
             let ids = if installs {
-                [1, 9].map(|ahead| LogId { term: world.model.term, index: world.model.next() + ahead })
+                [1, 9].map(|ahead| LogId { term: harness.model.term, index: harness.model.next_index() + ahead })
             } else {
                 [1, 3].map(|segments| {
-                    group.trim(offset_at(segments * BOUNDARY)).expect("a segment must start at this offset")
+                    group.trim(offset_at(segments * ENTRIES_PER_SEGMENT)).expect("a segment must start at this offset")
                 })
             };
 
-            let ask = move |group: &Group, id, done| match installs {
+            let request = move |group: &Group, id, done| match installs {
                 true => group.install(checkpoint(id), done),
                 false => group.purge(id, done),
             };
-            let later = group.clone();
+            let group_handle = group.clone();
             let done = move |result: io::Result<()>| {
                 result.unwrap();
-                disk.drag(".wal", 100_000);
-                ask(&later, ids[1], Box::new(|_| ()));
+                disk.slow_down_syncs(".wal", 100_000);
+                request(&group_handle, ids[1], Box::new(|_| ()));
                 // A large frame rarely survives a power loss intact, so the second request is most likely lost.
-                let last = later.last().unwrap();
-                later.append(vec![entry(last.index + 1, last.term, 40_000)], Box::new(|_| ()));
+                let last = group_handle.last().unwrap();
+                group_handle.append(vec![entry(last.index + 1, last.term, 40_000)], Box::new(|_| ()));
             };
 
-            ask(&group, ids[0], Box::new(done));
-            sealed().await;
+            request(&group, ids[0], Box::new(done));
+            wait_for_seal().await;
 
-            world.node.disk.drag("", 1);
-            (world.group, world.directory) = (None, None);
-            world.node.power_loss();
-            assert_eq!(health(&world.node.open().await, G), Health::Good, "seed {seed}, installs: {installs}");
+            harness.node.disk.slow_down_syncs("", 1);
+            (harness.group, harness.directory) = (None, None);
+            harness.node.power_loss();
+            assert_eq!(health(&harness.node.open().await, GROUP_A), Health::Good, "seed {seed}, installs: {installs}");
         }
     }));
 }
 
 #[test]
-fn the_files_of_a_forgotten_replica_go_at_the_next_start() {
+fn files_of_removed_replica_are_deleted_at_next_start() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(local(async {
+    runtime.block_on(run_local(async {
         for removed in [true, false] {
-            let mut world = segmented(4).await;
-            let own = |world: &World| {
-                let files = world.node.disk.files().into_iter().map(|(path, _)| path);
+            let mut harness = harness_with_segments(4).await;
+            let group_files = |harness: &Harness| {
+                let files = harness.node.disk.files().into_iter().map(|(path, _)| path);
                 files.filter(|path| path.starts_with("groups/")).collect::<Vec<_>>()
             };
 
             if removed {
-                world.directory.as_ref().unwrap().remove(G).await.unwrap();
+                harness.directory.as_ref().unwrap().remove(GROUP_A).await.unwrap();
             }
-            (world.group, world.directory) = (None, None);
-            world.node.kill();
+            (harness.group, harness.directory) = (None, None);
+            harness.node.kill();
 
-            let before = own(&world);
+            let before = group_files(&harness);
             assert!(before.len() > 2, "the crash must happen before the files are deleted: {before:?}");
             if !removed {
                 let oldest = before.iter().find(|path| path.ends_with(".seg")).unwrap();
-                crate::disk::Disk::remove(&*world.node.disk, oldest).await.unwrap();
+                crate::disk::Disk::remove(&*harness.node.disk, oldest).await.unwrap();
             }
 
-            let directory = world.node.open().await;
+            let directory = harness.node.open().await;
             assert_eq!(directory.groups().len(), usize::from(!removed), "a faulty replica must stay listed");
-            assert_eq!(own(&world).is_empty(), removed);
+            assert_eq!(group_files(&harness).is_empty(), removed);
         }
     }));
 }

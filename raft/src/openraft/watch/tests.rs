@@ -13,13 +13,13 @@ use std::{
     time::Duration,
 };
 
-type Tokios = <TokioRuntime as AsyncRuntime>::Watch;
+type TokioWatch = <TokioRuntime as AsyncRuntime>::Watch;
 
 /// A waker that counts its wake-ups.
 #[derive(Default)]
-struct Woken(AtomicU32);
+struct CountingWaker(AtomicU32);
 
-impl Wake for Woken {
+impl Wake for CountingWaker {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, SeqCst);
     }
@@ -30,7 +30,7 @@ enum Op {
     Send(usize, u32),
     Modify(usize, u32, bool),
     Panic(usize, u32),
-    BorrowSent(usize),
+    BorrowFromSender(usize),
     CloneSender(usize),
     DropSender(usize),
     Subscribe(usize),
@@ -44,54 +44,55 @@ enum Op {
 }
 
 /// A receiver, idle or waiting. A waiting receiver is owned by its future, which must finish to give it back.
-enum Place<R> {
+enum ReceiverState<R> {
     Idle(R),
-    Waits(Wait<R>),
+    Waiting(PendingWait<R>),
 }
 
-type Outcome<R> = (R, Option<Result<(), RecvError>>);
+type WaitOutcome<R> = (R, Option<Result<(), RecvError>>);
 
-struct Wait<R> {
-    changed: Pin<Box<dyn Future<Output = Outcome<R>>>>,
+struct PendingWait<R> {
+    changed: Pin<Box<dyn Future<Output = WaitOutcome<R>>>>,
     cancel: Arc<AtomicBool>,
-    wakers: Vec<Arc<Woken>>,
+    wakers: Vec<Arc<CountingWaker>>,
 }
 
-struct World<W: Watches> {
+struct Harness<W: Watches> {
     senders: Vec<W::Sender<u32>>,
-    receivers: VecDeque<Place<W::Receiver<u32>>>,
+    receivers: VecDeque<ReceiverState<W::Receiver<u32>>>,
 }
 
-impl<W: Watches + 'static> World<W>
+impl<W: Watches + 'static> Harness<W>
 where
     W::Receiver<u32>: 'static,
 {
     fn new() -> Self {
         let (sender, receiver) = W::channel(0);
-        Self { senders: vec![sender], receivers: [Place::Idle(receiver)].into() }
+        Self { senders: vec![sender], receivers: [ReceiverState::Idle(receiver)].into() }
     }
 
     /// Runs one operation. Returns its result as text, and how often each waker of each waiting receiver has been
     /// called so far.
     fn step(&mut self, op: &Op) -> (String, Vec<Vec<u32>>) {
         let outcome = self.sender_step(op).or_else(|| self.receiver_step(op)).unwrap_or_default();
-        let woken = self.receivers.iter().filter_map(|place| match place {
-            Place::Idle(_) => None,
-            Place::Waits(wait) => Some(wait.wakers.iter().map(|waker| waker.0.load(SeqCst)).collect()),
+        let wake_counts = self.receivers.iter().filter_map(|state| match state {
+            ReceiverState::Idle(_) => None,
+            ReceiverState::Waiting(wait) => Some(wait.wakers.iter().map(|waker| waker.0.load(SeqCst)).collect()),
         });
-        (outcome, woken.collect())
+        (outcome, wake_counts.collect())
     }
 
     fn sender_step(&mut self, op: &Op) -> Option<String> {
-        let (Op::Send(at, _) | Op::Modify(at, ..) | Op::Panic(at, _) | Op::BorrowSent(at)) = op else {
-            return self.sender_life(op);
+        let (Op::Send(index, _) | Op::Modify(index, ..) | Op::Panic(index, _) | Op::BorrowFromSender(index)) = op
+        else {
+            return self.sender_lifecycle_step(op);
         };
 
-        let sender = self.senders.get(at % self.senders.len().max(1))?;
+        let sender = self.senders.get(index % self.senders.len().max(1))?;
         Some(match *op {
-            Op::Send(_, value) => format!("{:?}", sender.send(value).map_err(|refused| refused.0)),
-            Op::Modify(_, new, says) => {
-                let modify = |value: &mut u32| (mem::replace(value, new), says).1;
+            Op::Send(_, value) => format!("{:?}", sender.send(value).map_err(|error| error.0)),
+            Op::Modify(_, new, modified) => {
+                let modify = |value: &mut u32| (mem::replace(value, new), modified).1;
                 sender.send_if_modified(modify).to_string()
             }
             Op::Panic(_, new) => {
@@ -106,56 +107,61 @@ where
         })
     }
 
-    fn sender_life(&mut self, op: &Op) -> Option<String> {
-        let (Op::CloneSender(at) | Op::DropSender(at) | Op::Subscribe(at)) = op else { return None };
-        let at = at % self.senders.len().max(1);
-        let sender = self.senders.get(at)?;
+    fn sender_lifecycle_step(&mut self, op: &Op) -> Option<String> {
+        let (Op::CloneSender(index) | Op::DropSender(index) | Op::Subscribe(index)) = op else { return None };
+        let index = index % self.senders.len().max(1);
+        let sender = self.senders.get(index)?;
         match op {
             Op::CloneSender(_) => self.senders.push(sender.clone()),
-            Op::DropSender(_) => drop(self.senders.remove(at)),
-            _ => self.receivers.push_back(Place::Idle(sender.subscribe())),
+            Op::DropSender(_) => drop(self.senders.remove(index)),
+            _ => self.receivers.push_back(ReceiverState::Idle(sender.subscribe())),
         }
         Some(String::new())
     }
 
     fn receiver_step(&mut self, op: &Op) -> Option<String> {
-        let (Op::Poll(at, _) | Op::Cancel(at) | Op::Borrow(at) | Op::Update(at) | Op::Clone(at) | Op::Drop(at)) = op
+        let (Op::Poll(index, _)
+        | Op::Cancel(index)
+        | Op::Borrow(index)
+        | Op::Update(index)
+        | Op::Clone(index)
+        | Op::Drop(index)) = op
         else {
             return None;
         };
 
-        let place = self.receivers.remove(at % self.receivers.len().max(1))?;
+        let state = self.receivers.remove(index % self.receivers.len().max(1))?;
         let mut outcome = String::new();
-        let place = match (op, place) {
+        let state = match (op, state) {
             (Op::Drop(_), _) => return Some(outcome),
-            (Op::Poll(_, other), place) => {
-                let (place, polled) = place.poll(*other);
+            (Op::Poll(_, new_waker), state) => {
+                let (state, polled) = state.poll(*new_waker);
                 outcome = format!("{polled:?}");
-                place
+                state
             }
-            (_, place) => {
-                let mut receiver = place.idle();
+            (_, state) => {
+                let mut receiver = state.into_receiver();
                 match op {
                     Op::Borrow(_) => outcome = receiver.borrow_watched().to_string(),
                     Op::Update(_) => outcome = receiver.borrow_and_update().to_string(),
-                    Op::Clone(_) => self.receivers.push_back(Place::Idle(receiver.clone())),
+                    Op::Clone(_) => self.receivers.push_back(ReceiverState::Idle(receiver.clone())),
                     _ => {}
                 }
-                Place::Idle(receiver)
+                ReceiverState::Idle(receiver)
             }
         };
 
-        self.receivers.push_back(place);
+        self.receivers.push_back(state);
         Some(outcome)
     }
 }
 
-impl<R> Place<R> {
+impl<R> ReceiverState<R> {
     /// Cancels the wait, if there is one, and returns the receiver.
-    fn idle(self) -> R {
+    fn into_receiver(self) -> R {
         match self {
-            Place::Idle(receiver) => receiver,
-            Place::Waits(mut wait) => {
+            ReceiverState::Idle(receiver) => receiver,
+            ReceiverState::Waiting(mut wait) => {
                 wait.cancel.store(true, SeqCst);
                 let Poll::Ready((receiver, None)) = wait.changed.as_mut().poll(&mut Context::from_waker(Waker::noop()))
                 else {
@@ -166,32 +172,39 @@ impl<R> Place<R> {
         }
     }
 
-    fn poll<W: Watches<Receiver<u32> = R> + 'static>(self, other: bool) -> (Self, Poll<Result<(), RecvError>>)
+    fn poll<W: Watches<Receiver<u32> = R> + 'static>(self, new_waker: bool) -> (Self, Poll<Result<(), RecvError>>)
     where
         R: WatchReceiver<W, u32> + 'static,
     {
         let mut wait = match self {
-            Place::Waits(wait) => wait,
-            Place::Idle(receiver) => {
+            ReceiverState::Waiting(wait) => wait,
+            ReceiverState::Idle(receiver) => {
                 let cancel = Arc::new(AtomicBool::default());
-                Wait { changed: Box::pin(changed::<W>(receiver, cancel.clone())), cancel, wakers: Vec::new() }
+                PendingWait {
+                    changed: Box::pin(wait_for_change::<W>(receiver, cancel.clone())),
+                    cancel,
+                    wakers: Vec::new(),
+                }
             }
         };
 
-        if other || wait.wakers.is_empty() {
+        if new_waker || wait.wakers.is_empty() {
             wait.wakers.push(Arc::default());
         }
 
         let waker = wait.wakers.last().unwrap().clone().into();
         match wait.changed.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready((receiver, Some(changed))) => (Place::Idle(receiver), Poll::Ready(changed)),
+            Poll::Ready((receiver, Some(changed))) => (ReceiverState::Idle(receiver), Poll::Ready(changed)),
             Poll::Ready(_) => panic!("the wait ended without a result, but was not cancelled"),
-            Poll::Pending => (Place::Waits(wait), Poll::Pending),
+            Poll::Pending => (ReceiverState::Waiting(wait), Poll::Pending),
         }
     }
 }
 
-async fn changed<W: Watches>(mut receiver: W::Receiver<u32>, cancel: Arc<AtomicBool>) -> Outcome<W::Receiver<u32>> {
+async fn wait_for_change<W: Watches>(
+    mut receiver: W::Receiver<u32>,
+    cancel: Arc<AtomicBool>,
+) -> WaitOutcome<W::Receiver<u32>> {
     let outcome = {
         let mut changed = pin!(receiver.changed());
         poll_fn(|cx| match cancel.load(SeqCst) {
@@ -204,22 +217,22 @@ async fn changed<W: Watches>(mut receiver: W::Receiver<u32>, cancel: Arc<AtomicB
 }
 
 fn ops() -> impl Strategy<Value = Vec<Op>> {
-    let at = 0usize..4;
+    let index = 0usize..4;
     let value = 0u32..100;
     let op = prop_oneof![
-        4 => (at.clone(), value.clone()).prop_map(|(at, value)| Op::Send(at, value)),
-        3 => (at.clone(), value.clone(), any::<bool>()).prop_map(|(at, value, says)| Op::Modify(at, value, says)),
-        1 => (at.clone(), value).prop_map(|(at, value)| Op::Panic(at, value)),
-        1 => at.clone().prop_map(Op::BorrowSent),
-        1 => at.clone().prop_map(Op::CloneSender),
-        1 => at.clone().prop_map(Op::DropSender),
-        1 => at.clone().prop_map(Op::Subscribe),
-        8 => (at.clone(), any::<bool>()).prop_map(|(at, other)| Op::Poll(at, other)),
-        1 => at.clone().prop_map(Op::Cancel),
-        2 => at.clone().prop_map(Op::Borrow),
-        2 => at.clone().prop_map(Op::Update),
-        1 => at.clone().prop_map(Op::Clone),
-        1 => at.prop_map(Op::Drop),
+        4 => (index.clone(), value.clone()).prop_map(|(index, value)| Op::Send(index, value)),
+        3 => (index.clone(), value.clone(), any::<bool>()).prop_map(|(index, value, modified)| Op::Modify(index, value, modified)),
+        1 => (index.clone(), value).prop_map(|(index, value)| Op::Panic(index, value)),
+        1 => index.clone().prop_map(Op::BorrowFromSender),
+        1 => index.clone().prop_map(Op::CloneSender),
+        1 => index.clone().prop_map(Op::DropSender),
+        1 => index.clone().prop_map(Op::Subscribe),
+        8 => (index.clone(), any::<bool>()).prop_map(|(index, other)| Op::Poll(index, other)),
+        1 => index.clone().prop_map(Op::Cancel),
+        2 => index.clone().prop_map(Op::Borrow),
+        2 => index.clone().prop_map(Op::Update),
+        1 => index.clone().prop_map(Op::Clone),
+        1 => index.prop_map(Op::Drop),
     ];
     prop::collection::vec(op, 0..60)
 }
@@ -229,8 +242,8 @@ proptest! {
 
     #[test]
     fn watch_channel_behaves_like_tokio_watch(ops in ops()) {
-        let mut ours = World::<Watch>::new();
-        let mut reference = World::<Tokios>::new();
+        let mut ours = Harness::<Watch>::new();
+        let mut reference = Harness::<TokioWatch>::new();
         for op in &ops {
             prop_assert_eq!(ours.step(op), reference.step(op), "{:?}", op);
         }
@@ -245,8 +258,8 @@ proptest! {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_does_what_openraft_expects() {
-    let all = async {
+async fn watch_channel_passes_openraft_conformance_suite() {
+    let suite = async {
         Suite::<Runtime>::test_watch_init_value().await;
         Suite::<Runtime>::test_watch_overwrite_init_value().await;
         Suite::<Runtime>::test_watch_send_error_no_receiver().await;
@@ -264,7 +277,7 @@ async fn it_does_what_openraft_expects() {
         Suite::<Runtime>::test_watch_send_if_greater().await;
     };
 
-    tokio::time::timeout(Duration::from_secs(60), all).await.expect("the suite timed out");
+    tokio::time::timeout(Duration::from_secs(60), suite).await.expect("the suite timed out");
 }
 
 fn poll_once(receiver: &mut Receiver<u32>, waker: &Waker) -> Poll<Result<(), RecvError>> {
@@ -272,90 +285,97 @@ fn poll_once(receiver: &mut Receiver<u32>, waker: &Waker) -> Poll<Result<(), Rec
 }
 
 #[test]
-fn a_receiver_has_at_most_one_waker_in_the_list() {
+fn receiver_registers_at_most_one_waker() {
     let (sender, mut receiver) = Watch::channel(0);
-    let waiting = |sender: &Sender<u32>| {
-        let list = sender.0.waiting.lock();
-        assert_eq!(list.wakers.len(), sender.0.waiting.count.load(SeqCst));
+    let waker_count = |sender: &Sender<u32>| {
+        let list = sender.0.waiters.lock();
+        assert_eq!(list.wakers.len(), sender.0.waiters.count.load(SeqCst));
         list.wakers.len()
     };
 
-    let [first, second] = [Arc::new(Woken::default()), Arc::default()];
+    let [first, second] = [Arc::new(CountingWaker::default()), Arc::default()];
     let mut other = receiver.clone();
     for woken in [&first, &first, &second] {
         assert!(poll_once(&mut receiver, &woken.clone().into()).is_pending());
-        assert_eq!(waiting(&sender), 1);
+        assert_eq!(waker_count(&sender), 1);
     }
     assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (1, 2), "only the newest waker must be kept");
 
     assert!(poll_once(&mut other, &first.clone().into()).is_pending());
     drop(receiver);
-    assert_eq!((waiting(&sender), Arc::strong_count(&second)), (1, 1), "the waker must be dropped with its receiver");
+    assert_eq!(
+        (waker_count(&sender), Arc::strong_count(&second)),
+        (1, 1),
+        "the waker must be dropped with its receiver"
+    );
 
     sender.send(1).unwrap();
-    assert_eq!((waiting(&sender), Arc::strong_count(&first)), (0, 1));
+    assert_eq!((waker_count(&sender), Arc::strong_count(&first)), (0, 1));
     assert_eq!((first.0.load(SeqCst), second.0.load(SeqCst)), (1, 0));
 }
 
 /// A waker that records, when woken and when dropped, whether the channel's locks are free and its version matches its
 /// value.
-struct Outside {
+struct LockProbe {
     sender: Sender<u32>,
-    free: Arc<Mutex<Vec<bool>>>,
+    locks_free: Arc<Mutex<Vec<bool>>>,
 }
 
-impl Outside {
-    fn note(&self) {
+impl LockProbe {
+    fn record(&self) {
         let shared = &self.sender.0;
-        let value = shared.value.try_write().is_some_and(|value| u64::from(*value) == shared.version.load(SeqCst));
-        let free = value && shared.waiting.list.try_lock().is_some();
-        self.free.lock().push(free);
+        let value_unlocked = shared
+            .value
+            .try_write()
+            .is_some_and(|value_unlocked| u64::from(*value_unlocked) == shared.version.load(SeqCst));
+        let free = value_unlocked && shared.waiters.list.try_lock().is_some();
+        self.locks_free.lock().push(free);
     }
 }
 
-impl Wake for Outside {
+impl Wake for LockProbe {
     fn wake(self: Arc<Self>) {
-        self.note();
+        self.record();
     }
 }
 
-impl Drop for Outside {
+impl Drop for LockProbe {
     fn drop(&mut self) {
-        self.note();
+        self.record();
     }
 }
 
 #[test]
-fn wakers_are_called_and_dropped_outside_of_all_locks() {
+fn wakers_are_woken_and_dropped_with_no_lock_held() {
     let (sender, mut receiver) = Watch::channel(0);
-    let free = Arc::new(Mutex::new(Vec::new()));
-    let waker = || Waker::from(Arc::new(Outside { sender: sender.clone(), free: free.clone() }));
-    let noted = || mem::take(&mut *free.lock());
+    let locks_free = Arc::new(Mutex::new(Vec::new()));
+    let waker = || Waker::from(Arc::new(LockProbe { sender: sender.clone(), locks_free: locks_free.clone() }));
+    let take_records = || mem::take(&mut *locks_free.lock());
 
     let _ = poll_once(&mut receiver, &waker());
     let _ = poll_once(&mut receiver, &waker());
-    assert_eq!(noted(), [true], "the replaced waker is dropped");
+    assert_eq!(take_records(), [true], "the replaced waker is dropped");
 
     sender.send(1).unwrap();
-    assert_eq!(noted(), [true, true], "the waker is woken, then dropped");
+    assert_eq!(take_records(), [true, true], "the waker is woken, then dropped");
 
     assert!(poll_once(&mut receiver, &waker()).is_ready());
     let _ = poll_once(&mut receiver, &waker());
-    noted();
+    take_records();
     drop(receiver);
-    assert_eq!(noted(), [true], "the waker is dropped with its receiver");
+    assert_eq!(take_records(), [true], "the waker is dropped with its receiver");
 }
 
 #[test]
-fn who_enters_while_the_value_changes_is_woken() {
+fn receiver_registered_during_send_is_woken() {
     let (sender, mut receiver) = Watch::channel(0);
-    let woken = Arc::new(Woken::default());
+    let woken = Arc::new(CountingWaker::default());
     sender.send_if_modified(|_| poll_once(&mut receiver, &woken.clone().into()).is_pending());
     assert_eq!(woken.0.load(SeqCst), 1);
 }
 
 #[tokio::test]
-async fn who_always_finds_something_new_lets_others_have_their_turn() {
+async fn always_ready_receiver_yields_to_other_tasks() {
     let (sender, mut receiver) = Watch::channel(0);
     let other = tokio::spawn(async {});
     for n in 0..1000 {
@@ -367,8 +387,8 @@ async fn who_always_finds_something_new_lets_others_have_their_turn() {
 
 /// Receives until the sender is dropped, and returns the last value. Asserts that each completed send, and the drop,
 /// woke the receiver.
-fn follow(mut receiver: Receiver<u32>, returned: &AtomicU32, ended: &AtomicBool) -> u32 {
-    let woken = Arc::new(Woken::default());
+fn receive_until_closed(mut receiver: Receiver<u32>, last_sent: &AtomicU32, closed: &AtomicBool) -> u32 {
+    let woken = Arc::new(CountingWaker::default());
     let waker = woken.clone().into();
 
     loop {
@@ -383,11 +403,11 @@ fn follow(mut receiver: Receiver<u32>, returned: &AtomicU32, ended: &AtomicBool)
             }
 
             loop {
-                let due = returned.load(SeqCst) > seen || ended.load(SeqCst);
+                let wakeup_due = last_sent.load(SeqCst) > seen || closed.load(SeqCst);
                 if woken.0.load(SeqCst) > 0 {
                     break;
                 }
-                assert!(!due, "lost wake-up after value {seen}");
+                assert!(!wakeup_due, "lost wake-up after value {seen}");
                 thread::yield_now();
             }
         }
@@ -395,20 +415,20 @@ fn follow(mut receiver: Receiver<u32>, returned: &AtomicU32, ended: &AtomicBool)
 }
 
 #[test]
-fn no_wake_up_is_lost_between_threads() {
+fn no_wakeup_is_lost_across_threads() {
     const SENDS: u32 = 20_000;
     let (sender, receiver) = Watch::channel(0);
-    let returned = AtomicU32::new(0);
-    let ended = AtomicBool::new(false);
+    let last_sent = AtomicU32::new(0);
+    let closed = AtomicBool::new(false);
 
     thread::scope(|scope| {
-        let followers =
-            [receiver.clone(), receiver].map(|receiver| scope.spawn(|| follow(receiver, &returned, &ended)));
+        let receiver_threads = [receiver.clone(), receiver]
+            .map(|receiver| scope.spawn(|| receive_until_closed(receiver, &last_sent, &closed)));
 
         for n in 1..=SENDS {
             // Holding the list's lock stops a receiver that is about to wait between its two checks. The lock is kept
             // only while the list is empty: otherwise the send would need it too, and deadlock.
-            let list = (n % 2 == 0).then(|| sender.0.waiting.lock());
+            let list = (n % 2 == 0).then(|| sender.0.waiters.lock());
             let list = list.filter(|list| list.wakers.is_empty());
             thread::yield_now();
             let sent = sender.send(n);
@@ -417,11 +437,11 @@ fn no_wake_up_is_lost_between_threads() {
             if sent.is_err() {
                 break;
             }
-            returned.store(n, SeqCst);
+            last_sent.store(n, SeqCst);
         }
 
         drop(sender);
-        ended.store(true, SeqCst);
-        assert_eq!(followers.map(|follower| follower.join().unwrap()), [SENDS; 2]);
+        closed.store(true, SeqCst);
+        assert_eq!(receiver_threads.map(|handle| handle.join().unwrap()), [SENDS; 2]);
     });
 }

@@ -22,9 +22,9 @@ impl NameChange {
     pub fn is_in(&self, path: &str) -> bool {
         match self {
             Self::Link(name, _) | Self::Unlink(name) | Self::MakeFolder(name) | Self::RemoveFolder(name) => {
-                folder(name) == path
+                parent_directory(name) == path
             }
-            Self::Rename(from, to) => folder(from) == path || folder(to) == path,
+            Self::Rename(from, to) => parent_directory(from) == path || parent_directory(to) == path,
         }
     }
 }
@@ -34,14 +34,14 @@ impl NameChange {
 pub struct Names {
     /// Inode of each file, by path.
     pub files: BTreeMap<String, u64>,
-    pub(super) folders: BTreeSet<String>,
+    pub(super) directories: BTreeSet<String>,
 }
 
 impl Names {
     /// Creates a namespace of these files and the directories that contain them.
     pub fn of(files: BTreeMap<String, u64>) -> Self {
-        let folders = files.keys().flat_map(|path| upwards(folder(path))).map(String::from).collect();
-        Self { files, folders }
+        let directories = files.keys().flat_map(|path| ancestors(parent_directory(path))).map(String::from).collect();
+        Self { files, directories }
     }
 
     /// Applies a change to the namespace.
@@ -59,44 +59,45 @@ impl Names {
                 }
             }
             NameChange::MakeFolder(path) => {
-                self.folders.insert(path.clone());
+                self.directories.insert(path.clone());
             }
             NameChange::RemoveFolder(path) => {
-                self.files.retain(|name, _| !is_below(name, path));
-                self.folders.retain(|name| name != path && !is_below(name, path));
+                self.files.retain(|name, _| !is_descendant(name, path));
+                self.directories.retain(|name| name != path && !is_descendant(name, path));
             }
         }
     }
 
     /// Removes files and directories whose parent directory does not exist.
     pub fn forget_unreachable(&mut self) {
-        let mut reached = BTreeSet::new();
+        let mut reachable = BTreeSet::new();
         // The set is sorted, so a directory comes before its contents.
-        for path in std::mem::take(&mut self.folders) {
-            if folder(&path).is_empty() || reached.contains(folder(&path)) {
-                reached.insert(path);
+        for path in std::mem::take(&mut self.directories) {
+            if parent_directory(&path).is_empty() || reachable.contains(parent_directory(&path)) {
+                reachable.insert(path);
             }
         }
-        self.files.retain(|path, _| folder(path).is_empty() || reached.contains(folder(path)));
-        self.folders = reached;
+        self.files.retain(|path, _| parent_directory(path).is_empty() || reachable.contains(parent_directory(path)));
+        self.directories = reachable;
     }
 
-    pub(super) fn has_folder(&self, path: &str) -> bool {
-        path.is_empty() || self.folders.contains(path)
+    pub(super) fn has_directory(&self, path: &str) -> bool {
+        path.is_empty() || self.directories.contains(path)
     }
 }
 
 /// Returns the directory that contains a file or directory.
-pub(super) fn folder(path: &str) -> &str {
-    path.rsplit_once('/').map_or("", |(folder, _)| folder)
+pub(super) fn parent_directory(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
 /// Iterates over the directory `path` and its ancestors, innermost first, without the root.
-pub(super) fn upwards(path: &str) -> impl Iterator<Item = &str> {
-    std::iter::successors(Some(path), |&at| Some(folder(at))).take_while(|at| !at.is_empty())
+pub(super) fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(path), |&directory| Some(parent_directory(directory)))
+        .take_while(|directory| !directory.is_empty())
 }
 
 /// Whether `name` is inside the directory `path`, at any depth.
-pub(super) fn is_below(name: &str, path: &str) -> bool {
+pub(super) fn is_descendant(name: &str, path: &str) -> bool {
     name.strip_prefix(path).is_some_and(|rest| rest.starts_with('/'))
 }

@@ -6,15 +6,15 @@ fn env(seed: u64) -> Env {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_fails_leaves_whole_sectors_and_a_read_fails_once() {
+async fn failed_write_leaves_complete_sectors_and_injected_failures_are_one_shot() {
     let disk = SimDisk::new(env(3), SimLimits::default());
     let file = disk.open("file", true).await.unwrap();
-    let bytes = Bytes::from(vec![7; 10 * SECTOR]);
+    let bytes = Bytes::from(vec![7; 10 * SECTOR_BYTES]);
 
     disk.fail_next_write();
     file.write_at(0, std::slice::from_ref(&bytes)).await.unwrap_err();
-    let torn = file.len().await.unwrap();
-    assert!(torn < bytes.len() as u64 && torn.is_multiple_of(SECTOR as u64), "{torn} bytes");
+    let torn_len = file.len().await.unwrap();
+    assert!(torn_len < bytes.len() as u64 && torn_len.is_multiple_of(SECTOR_BYTES as u64), "{torn_len} bytes");
     file.write_at(0, std::slice::from_ref(&bytes)).await.unwrap();
 
     disk.fail_next_read();
@@ -22,17 +22,17 @@ async fn a_write_that_fails_leaves_whole_sectors_and_a_read_fails_once() {
     assert_eq!(file.read_at(0, bytes.len()).await.unwrap(), bytes);
 
     disk.fail_next_sync();
-    disk.fail_nothing();
+    disk.clear_pending_failures();
     file.sync().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn file_descriptors_run_out_and_come_back() {
+async fn file_descriptor_exhaustion_is_temporary_and_spares_open_files() {
     let disk = SimDisk::new(env(4), SimLimits::default());
     let file = disk.open("file", true).await.unwrap();
     disk.run_out_of_files(Duration::from_millis(100));
-    let refused = disk.open("file", false).await.err().unwrap();
-    assert_eq!(refused.raw_os_error(), Some(EMFILE));
+    let error = disk.open("file", false).await.err().unwrap();
+    assert_eq!(error.raw_os_error(), Some(EMFILE));
     disk.sync_directory("").await.unwrap_err();
     file.write_at(0, &[Bytes::from_static(b"still writable")]).await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -41,17 +41,17 @@ async fn file_descriptors_run_out_and_come_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disk_goes_back_to_an_older_copy() {
+async fn restoring_snapshot_discards_later_changes() {
     let disk = SimDisk::new(env(5), SimLimits::default());
-    fill(&disk).await;
-    let copy = disk.copy();
+    create_nested_file(&disk).await;
+    let snapshot = disk.snapshot();
     let file = disk.open("top/group/file", false).await.unwrap();
     file.write_at(0, &[Bytes::from_static(b"changed")]).await.unwrap();
     file.sync().await.unwrap();
     disk.open("later", true).await.unwrap();
 
-    for lives in 0..2 {
-        let disk = disk.restart_from(&copy, env(6 + lives));
+    for restart in 0..2 {
+        let disk = disk.restart_from(&snapshot, env(6 + restart));
         assert_eq!(disk.files(), [("top/group/file".to_owned(), 7)]);
         assert_eq!(disk.content("top/group/file").unwrap(), b"content");
         disk.open("new", true).await.unwrap().write_at(0, &[Bytes::from_static(b"new content")]).await.unwrap();
@@ -60,9 +60,9 @@ async fn a_disk_goes_back_to_an_older_copy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_read_wrong_from_memory_is_right_on_the_medium() {
+async fn dropping_page_cache_clears_cached_bit_flip() {
     let disk = SimDisk::new(env(7), SimLimits::default());
-    fill(&disk).await;
+    create_nested_file(&disk).await;
     let file = disk.open("top/group/file", false).await.unwrap();
     file.write_at(7, &[Bytes::from_static(b", more")]).await.unwrap();
     disk.flip_cached_bit("top/group/file", 0, 5);
@@ -72,7 +72,7 @@ async fn what_is_read_wrong_from_memory_is_right_on_the_medium() {
 }
 
 /// Creates the directory `top/group` with one file, and syncs the file and that directory, but not its ancestors.
-async fn fill(disk: &SimDisk) {
+async fn create_nested_file(disk: &SimDisk) {
     disk.create_directory("top/group").await.unwrap();
     let file = disk.open("top/group/file", true).await.unwrap();
     file.write_at(0, &[Bytes::from_static(b"content")]).await.unwrap();
@@ -80,109 +80,113 @@ async fn fill(disk: &SimDisk) {
     disk.sync_directory("top/group").await.unwrap();
 }
 
-async fn sync(disk: &SimDisk, folders: &[&str]) {
-    for folder in folders {
-        disk.sync_directory(folder).await.unwrap();
+async fn sync_directories(disk: &SimDisk, directories: &[&str]) {
+    for directory in directories {
+        disk.sync_directory(directory).await.unwrap();
     }
 }
 
 /// Runs `workload` on a new disk and then cuts the power, with 64 seeds. Returns the distinct outcomes: number of
 /// files, and listing of `top`.
-async fn left_by(life: impl AsyncFn(Arc<SimDisk>)) -> BTreeSet<(usize, Vec<String>)> {
-    let mut left = BTreeSet::new();
+async fn power_loss_outcomes(workload: impl AsyncFn(Arc<SimDisk>)) -> BTreeSet<(usize, Vec<String>)> {
+    let mut outcomes = BTreeSet::new();
     for seed in 0..64 {
         let disk = SimDisk::new(env(seed), SimLimits::instant());
-        life(disk.clone()).await;
+        workload(disk.clone()).await;
         disk.crash();
         let disk = disk.restart_losing_unsynced(env(1_000 + seed));
-        left.insert((disk.files().len(), disk.list("top").await.unwrap()));
+        outcomes.insert((disk.files().len(), disk.list("top").await.unwrap()));
     }
-    left
+    outcomes
 }
 
-fn nothing() -> (usize, Vec<String>) {
+fn all_lost() -> (usize, Vec<String>) {
     (0, Vec::new())
 }
 
-fn all() -> (usize, Vec<String>) {
+fn all_kept() -> (usize, Vec<String>) {
     (1, vec!["group".into()])
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_folder_survives_by_the_folder_above() {
-    let left = left_by(async |disk: Arc<SimDisk>| fill(&disk).await).await;
-    assert_eq!(left, BTreeSet::from([nothing(), all()]), "syncing only the directory itself must not make it durable");
+async fn directory_is_durable_only_after_its_ancestors_are_synced() {
+    let outcomes = power_loss_outcomes(async |disk: Arc<SimDisk>| create_nested_file(&disk).await).await;
+    assert_eq!(
+        outcomes,
+        BTreeSet::from([all_lost(), all_kept()]),
+        "syncing only the directory itself must not make it durable"
+    );
 
-    let left = left_by(async |disk: Arc<SimDisk>| {
-        fill(&disk).await;
-        sync(&disk, &["top"]).await;
+    let outcomes = power_loss_outcomes(async |disk: Arc<SimDisk>| {
+        create_nested_file(&disk).await;
+        sync_directories(&disk, &["top"]).await;
     });
     assert_eq!(
-        left.await,
-        BTreeSet::from([nothing(), all()]),
+        outcomes.await,
+        BTreeSet::from([all_lost(), all_kept()]),
         "the parent directory is not durable until the root is synced"
     );
 
-    let left = left_by(async |disk: Arc<SimDisk>| {
-        fill(&disk).await;
-        sync(&disk, &["top", ""]).await;
+    let outcomes = power_loss_outcomes(async |disk: Arc<SimDisk>| {
+        create_nested_file(&disk).await;
+        sync_directories(&disk, &["top", ""]).await;
     });
-    assert_eq!(left.await, BTreeSet::from([all()]));
+    assert_eq!(outcomes.await, BTreeSet::from([all_kept()]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_folder_that_was_removed_may_be_back() {
-    let left = left_by(async |disk: Arc<SimDisk>| {
-        fill(&disk).await;
-        sync(&disk, &["top", ""]).await;
+async fn removed_directory_may_reappear_until_parent_is_synced() {
+    let outcomes = power_loss_outcomes(async |disk: Arc<SimDisk>| {
+        create_nested_file(&disk).await;
+        sync_directories(&disk, &["top", ""]).await;
         disk.remove("top/group").await.unwrap();
     });
     let empty = (0, vec!["group".into()]);
-    assert_eq!(left.await, BTreeSet::from([nothing(), empty, all()]));
+    assert_eq!(outcomes.await, BTreeSet::from([all_lost(), empty, all_kept()]));
 
-    let left = left_by(async |disk: Arc<SimDisk>| {
-        fill(&disk).await;
-        sync(&disk, &["top", ""]).await;
+    let outcomes = power_loss_outcomes(async |disk: Arc<SimDisk>| {
+        create_nested_file(&disk).await;
+        sync_directories(&disk, &["top", ""]).await;
         disk.remove("top/group").await.unwrap();
-        sync(&disk, &["top"]).await;
+        sync_directories(&disk, &["top"]).await;
     });
-    assert_eq!(left.await, BTreeSet::from([nothing()]));
+    assert_eq!(outcomes.await, BTreeSet::from([all_lost()]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_folder_that_is_made_again_has_nothing_of_the_old_one() {
-    let left = left_by(async |disk: Arc<SimDisk>| {
-        fill(&disk).await;
-        sync(&disk, &["top", ""]).await;
+async fn recreated_directory_has_none_of_its_old_content() {
+    let outcomes = power_loss_outcomes(async |disk: Arc<SimDisk>| {
+        create_nested_file(&disk).await;
+        sync_directories(&disk, &["top", ""]).await;
         disk.remove("top/group").await.unwrap();
         disk.create_directory("top/group").await.unwrap();
-        sync(&disk, &["top"]).await;
+        sync_directories(&disk, &["top"]).await;
     });
-    assert_eq!(left.await, BTreeSet::from([(0, vec!["group".into()])]));
+    assert_eq!(outcomes.await, BTreeSet::from([(0, vec!["group".into()])]));
 }
 
 /// Length of the test file in sectors; `UNSYNCED_SECTORS` is the range of sectors that the unsynced write covers.
-const FILE: usize = 24;
-const UNSYNCED: std::ops::Range<usize> = 8..16;
-const OLD: u8 = 1;
-const NEW: u8 = 2;
+const FILE_SECTORS: usize = 24;
+const UNSYNCED_SECTORS: std::ops::Range<usize> = 8..16;
+const OLD_BYTE: u8 = 1;
+const NEW_BYTE: u8 = 2;
 
 /// Writes into the middle or past the end of a file of `synced` sectors, then loses power. Returns the first byte of
 /// each sector that is left, and the number of torn writes.
-async fn torn_by(seed: u64, synced: usize) -> (Vec<u8>, u64) {
+async fn tear_write(seed: u64, synced: usize) -> (Vec<u8>, u64) {
     let disk = SimDisk::new(env(seed), SimLimits::instant());
     let file = disk.open("file", true).await.unwrap();
     disk.sync_directory("").await.unwrap();
-    file.write_at(0, &[Bytes::from(vec![OLD; synced * SECTOR])]).await.unwrap();
+    file.write_at(0, &[Bytes::from(vec![OLD_BYTE; synced * SECTOR_BYTES])]).await.unwrap();
     file.sync().await.unwrap();
 
-    let at = (UNSYNCED.start * SECTOR) as u64;
-    file.write_at(at, &[Bytes::from(vec![NEW; UNSYNCED.len() * SECTOR])]).await.unwrap();
+    let position = (UNSYNCED_SECTORS.start * SECTOR_BYTES) as u64;
+    file.write_at(position, &[Bytes::from(vec![NEW_BYTE; UNSYNCED_SECTORS.len() * SECTOR_BYTES])]).await.unwrap();
     disk.crash();
     let disk = disk.restart_losing_unsynced(env(1_000 + seed));
 
     let sectors = disk.content("file").unwrap();
-    let sectors = sectors.chunks(SECTOR).map(|sector| {
+    let sectors = sectors.chunks(SECTOR_BYTES).map(|sector| {
         assert!(sector.iter().all(|byte| *byte == sector[0]), "seed {seed}: sector writes must be atomic");
         sector[0]
     });
@@ -190,28 +194,31 @@ async fn torn_by(seed: u64, synced: usize) -> (Vec<u8>, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_an_unsynced_write_nothing_all_a_beginning_or_any_sectors_survive() {
-    for synced in [FILE, UNSYNCED.start] {
-        let mut seen: BTreeMap<&str, u32> = BTreeMap::new();
+async fn power_loss_keeps_none_all_a_prefix_or_any_sectors_of_unsynced_write() {
+    for synced in [FILE_SECTORS, UNSYNCED_SECTORS.start] {
+        let mut pattern_counts: BTreeMap<&str, u32> = BTreeMap::new();
         for seed in 0..256 {
-            let (left, torn) = torn_by(seed, synced).await;
-            let kept: Vec<bool> = UNSYNCED.map(|at| left.get(at) == Some(&NEW)).collect();
-            let many = kept.iter().filter(|there| **there).count();
-            let how = match many {
+            let (sectors, torn) = tear_write(seed, synced).await;
+            let kept: Vec<bool> = UNSYNCED_SECTORS.map(|sector| sectors.get(sector) == Some(&NEW_BYTE)).collect();
+            let kept_count = kept.iter().filter(|survived| **survived).count();
+            let pattern = match kept_count {
                 0 => "nothing",
-                _ if many == kept.len() => "all",
-                _ if kept[..many].iter().all(|there| *there) => "prefix",
+                _ if kept_count == kept.len() => "all",
+                _ if kept[..kept_count].iter().all(|survived| *survived) => "prefix",
                 _ => "with holes",
             };
-            *seen.entry(how).or_default() += 1;
-            assert_eq!(torn, u64::from(0 < many && many < kept.len()), "seed {seed}: {how}");
+            *pattern_counts.entry(pattern).or_default() += 1;
+            assert_eq!(torn, u64::from(0 < kept_count && kept_count < kept.len()), "seed {seed}: {pattern}");
 
             // Synced bytes that were not overwritten are unchanged; overwritten ones are old or new.
-            let old = |at: &usize| !UNSYNCED.contains(at) || !kept[at - UNSYNCED.start];
-            assert!((0..synced).filter(old).all(|at| left[at] == OLD), "seed {seed}: {left:?}");
-            assert!(left.len() >= synced && left.len() <= synced.max(UNSYNCED.end), "seed {seed}: {left:?}");
+            let is_old = |sector: &usize| !UNSYNCED_SECTORS.contains(sector) || !kept[sector - UNSYNCED_SECTORS.start];
+            assert!((0..synced).filter(is_old).all(|sector| sectors[sector] == OLD_BYTE), "seed {seed}: {sectors:?}");
+            assert!(
+                sectors.len() >= synced && sectors.len() <= synced.max(UNSYNCED_SECTORS.end),
+                "seed {seed}: {sectors:?}"
+            );
         }
 
-        assert!(seen.len() == 4 && seen.values().all(|times| *times > 16), "{seen:?}");
+        assert!(pattern_counts.len() == 4 && pattern_counts.values().all(|count| *count > 16), "{pattern_counts:?}");
     }
 }

@@ -3,7 +3,7 @@
 
 use super::{
     Timing,
-    state::{Due, LifeNumber, State},
+    state::{DueEvent, IncarnationId, NetworkState},
 };
 use crate::{
     BootId, NodeId, Payload,
@@ -16,24 +16,24 @@ use tokio::{sync::Notify, time::Instant};
 
 /// The network between all nodes of a simulation. Clones share state.
 #[derive(Clone)]
-pub struct Hub(Arc<Mutex<State>>);
+pub struct Hub(Arc<Mutex<NetworkState>>);
 
 impl Hub {
     /// Creates a network without nodes; message delays and connection breaks are drawn from `seed`.
     pub fn new(seed: u64, timing: Timing) -> Hub {
-        Hub(Arc::new(Mutex::new(State::new(seed, timing))))
+        Hub(Arc::new(Mutex::new(NetworkState::new(seed, timing))))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, NetworkState> {
         self.0.lock()
     }
 
     /// Attaches a new boot of a node and detaches the previous one, as `cut` does. Dropping the result detaches the new
     /// boot too.
     pub fn join(&self, node: NodeId, boot: BootId, env: &Env) -> Arc<SimNetwork> {
-        let (life, wake) = self.state().join(Instant::now(), node, boot);
-        env.spawn(deliver(self.clone(), life, wake));
-        Arc::new(SimNetwork { hub: self.clone(), life })
+        let (incarnation, wake) = self.state().join(Instant::now(), node, boot);
+        env.spawn(deliver_events(self.clone(), incarnation, wake));
+        Arc::new(SimNetwork { hub: self.clone(), incarnation })
     }
 
     /// Detaches a node's current boot: nothing that it sends from now on is delivered, and it receives nothing more.
@@ -47,7 +47,7 @@ impl Hub {
         let mut state = self.state();
         state.blocked.insert((from, to));
         let between = [(from, to), (to, from)];
-        state.expect_notice(Instant::now(), |link| between.contains(&(link.0, link.1)));
+        state.schedule_idle_timeouts(Instant::now(), |link| between.contains(&(link.0, link.1)));
     }
 
     /// Blocks both directions between `a` and `b` until healed.
@@ -106,62 +106,62 @@ impl Hub {
 /// The network of one boot of a node on a [`Hub`].
 pub struct SimNetwork {
     hub: Hub,
-    life: LifeNumber,
+    incarnation: IncarnationId,
 }
 
 impl Network for SimNetwork {
     fn send(&self, to: NodeId, lane: Lane, key: u64, message: Payload) -> Result<(), SendError> {
-        self.hub.state().send(Instant::now(), self.life, (to, lane, key), &message)
+        self.hub.state().send(Instant::now(), self.incarnation, (to, lane, key), &message)
     }
 
     fn set_peers(&self, peers: Vec<Peer>) {
         let peers = peers.into_iter().map(|peer| peer.node).collect();
-        self.hub.state().set_peers(Instant::now(), self.life, peers);
+        self.hub.state().set_peers(Instant::now(), self.incarnation, peers);
     }
 
     fn set_inbox(&self, inbox: Arc<dyn Inbox>) {
-        if let Some(life) = self.hub.state().lives.get_mut(&self.life) {
-            life.inbox = Some(inbox);
+        if let Some(incarnation) = self.hub.state().incarnations.get_mut(&self.incarnation) {
+            incarnation.inbox = Some(inbox);
         }
     }
 
     fn disconnect(&self, peer: NodeId, lane: Lane) {
         let mut state = self.hub.state();
-        let Some(node) = state.lives.get(&self.life).map(|life| life.node) else { return };
-        state.end_link(Instant::now(), (node, peer, lane), Some(self.life));
-        state.end_link(Instant::now(), (peer, node, lane), Some(self.life));
+        let Some(node) = state.incarnations.get(&self.incarnation).map(|incarnation| incarnation.node) else { return };
+        state.close_link(Instant::now(), (node, peer, lane), Some(self.incarnation));
+        state.close_link(Instant::now(), (peer, node, lane), Some(self.incarnation));
     }
 }
 
 impl Drop for SimNetwork {
     fn drop(&mut self) {
-        self.hub.state().cut_life(Instant::now(), self.life);
+        self.hub.state().cut_incarnation(Instant::now(), self.incarnation);
     }
 }
 
 /// Delivers a boot's due events one at a time, calling the inbox without the lock.
-async fn deliver(hub: Hub, life: LifeNumber, wake: Arc<Notify>) {
+async fn deliver_events(hub: Hub, incarnation: IncarnationId, wake: Arc<Notify>) {
     loop {
         let (due, inbox) = {
             let mut state = hub.state();
-            let Some(due) = state.next_due(Instant::now(), life) else { return };
-            (due, state.lives.get(&life).and_then(|life| life.inbox.clone()))
+            let Some(due) = state.next_due(Instant::now(), incarnation) else { return };
+            (due, state.incarnations.get(&incarnation).and_then(|incarnation| incarnation.inbox.clone()))
         };
         match (due, inbox) {
-            (Due::Wait(None), _) => wake.notified().await,
-            (Due::Wait(Some(at)), _) => tokio::select! {
+            (DueEvent::Wait(None), _) => wake.notified().await,
+            (DueEvent::Wait(Some(deadline)), _) => tokio::select! {
                 biased;
                 () = wake.notified() => {}
-                () = tokio::time::sleep_until(at) => {}
+                () = tokio::time::sleep_until(deadline) => {}
             },
-            (Due::Message(message), Some(inbox)) => {
+            (DueEvent::Message(message), Some(inbox)) => {
                 inbox.message(message.from, message.boot, message.lane, message.bytes.into());
                 // Other tasks run between deliveries, as they would between packets.
                 tokio::task::yield_now().await;
             }
-            (Due::Up(peer, boot, lane), Some(inbox)) => inbox.up(peer, boot, lane),
-            (Due::Down(peer, lane), Some(inbox)) => inbox.down(peer, lane),
-            (Due::Internal | Due::Message(_) | Due::Up(..) | Due::Down(..), _) => {}
+            (DueEvent::Up(peer, boot, lane), Some(inbox)) => inbox.up(peer, boot, lane),
+            (DueEvent::Down(peer, lane), Some(inbox)) => inbox.down(peer, lane),
+            (DueEvent::Internal | DueEvent::Message(_) | DueEvent::Up(..) | DueEvent::Down(..), _) => {}
         }
     }
 }

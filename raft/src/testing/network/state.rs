@@ -19,50 +19,50 @@ use std::{
 use tokio::{sync::Notify, time::Instant};
 
 /// Number of streams per connection; messages keep their order only within a stream.
-const STREAMS: usize = 4;
+const STREAMS_PER_CONNECTION: usize = 4;
 
 /// Id of a node's boot; never reused.
-pub(super) type LifeNumber = u64;
+pub(super) type IncarnationId = u64;
 /// Key of a connection: the node that dialled, the node that was dialled, and the lane.
-type Link = (NodeId, NodeId, Lane);
+type LinkKey = (NodeId, NodeId, Lane);
 
-pub(super) struct State {
+pub(super) struct NetworkState {
     pub(super) timing: Timing,
     pub(super) rng: Env,
-    pub(super) lives: BTreeMap<LifeNumber, Life>,
-    pub(super) nodes: BTreeMap<NodeId, LifeNumber>,
+    pub(super) incarnations: BTreeMap<IncarnationId, Incarnation>,
+    pub(super) nodes: BTreeMap<NodeId, IncarnationId>,
     pub(super) blocked: BTreeSet<(NodeId, NodeId)>,
     pub(super) break_one_in: u64,
     pub(super) delivered: u64,
     pub(super) fingerprint: u64,
-    connections: BTreeMap<Link, Connection>,
+    connections: BTreeMap<LinkKey, Connection>,
     /// Ends that have not yet noticed that a connection broke (whichever side dialled it), each with the id of its
     /// pending `Event::DelayedDown`.
-    unaware: BTreeMap<(LifeNumber, Link), u64>,
+    unnotified_ends: BTreeMap<(IncarnationId, LinkKey), u64>,
     /// Links whose dialler has sent into a broken connection since it last connected.
-    swallowed: BTreeSet<Link>,
+    links_with_lost_sends: BTreeSet<LinkKey>,
     /// The value of the counter `last_id` when each boot was cut off from the network; no message sent later may be
     /// delivered.
-    cuts: BTreeMap<LifeNumber, u64>,
-    next: u64,
+    cut_sequences: BTreeMap<IncarnationId, u64>,
+    last_id: u64,
 }
 
-pub(super) struct Life {
+pub(super) struct Incarnation {
     pub(super) node: NodeId,
     pub(super) boot: BootId,
     pub(super) inbox: Option<Arc<dyn Inbox>>,
     pub(super) wake: Arc<Notify>,
     peers: BTreeSet<NodeId>,
     dialling: BTreeSet<(NodeId, Lane)>,
-    agenda: BTreeMap<(Instant, u64), Event>,
+    events: BTreeMap<(Instant, u64), Event>,
 }
 
 struct Connection {
-    number: u64,
-    ends: (LifeNumber, LifeNumber),
-    under_way: usize,
+    id: u64,
+    ends: (IncarnationId, IncarnationId),
+    in_flight_bytes: usize,
     /// When the last message of each stream arrives.
-    last: [Option<Instant>; STREAMS],
+    last_arrival: [Option<Instant>; STREAMS_PER_CONNECTION],
     held: Vec<Message>,
 }
 
@@ -71,11 +71,11 @@ pub(super) struct Message {
     pub(super) boot: BootId,
     pub(super) lane: Lane,
     pub(super) bytes: Bytes,
-    life: LifeNumber,
-    link: Link,
-    connection: u64,
+    incarnation: IncarnationId,
+    link: LinkKey,
+    connection_id: u64,
     stream: usize,
-    sent: u64,
+    sequence: u64,
 }
 
 enum Event {
@@ -83,25 +83,25 @@ enum Event {
     Up(NodeId, BootId, Lane),
     Down(NodeId, Lane),
     /// The delayed notification to one end that its connection broke.
-    Late {
-        link: Link,
-        number: u64,
+    DelayedDown {
+        link: LinkKey,
+        id: u64,
     },
     Dial {
         to: NodeId,
         lane: Lane,
         attempt: u32,
-        repeat: bool,
+        retry: bool,
     },
     /// The idle timeout of a connection: it breaks the connection if that is still blocked or one of its ends is dead.
-    Notice {
-        link: Link,
-        number: u64,
+    IdleTimeout {
+        link: LinkKey,
+        connection_id: u64,
     },
 }
 
 /// The next event for a node's inbox.
-pub(super) enum Due {
+pub(super) enum DueEvent {
     Message(Message),
     Up(NodeId, BootId, Lane),
     Down(NodeId, Lane),
@@ -111,116 +111,117 @@ pub(super) enum Due {
     Wait(Option<Instant>),
 }
 
-impl State {
+impl NetworkState {
     pub(super) fn new(seed: u64, timing: Timing) -> Self {
-        State {
+        NetworkState {
             timing,
             rng: Env::simulated(seed, 0, TaskSet::default()),
-            lives: BTreeMap::new(),
+            incarnations: BTreeMap::new(),
             nodes: BTreeMap::new(),
             blocked: BTreeSet::new(),
             break_one_in: 0,
             delivered: 0,
             fingerprint: 0xcbf2_9ce4_8422_2325,
             connections: BTreeMap::new(),
-            unaware: BTreeMap::new(),
-            swallowed: BTreeSet::new(),
-            cuts: BTreeMap::new(),
-            next: 1,
+            unnotified_ends: BTreeMap::new(),
+            links_with_lost_sends: BTreeSet::new(),
+            cut_sequences: BTreeMap::new(),
+            last_id: 1,
         }
     }
 
-    fn number(&mut self) -> u64 {
-        self.next += 1;
-        self.next
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    fn schedule(&mut self, life: LifeNumber, at: Instant, event: Event) {
-        let number = self.number();
-        if let Some(life) = self.lives.get_mut(&life) {
-            life.agenda.insert((at, number), event);
-            life.wake.notify_one();
+    fn schedule(&mut self, incarnation: IncarnationId, at: Instant, event: Event) {
+        let event_id = self.next_id();
+        if let Some(incarnation) = self.incarnations.get_mut(&incarnation) {
+            incarnation.events.insert((at, event_id), event);
+            incarnation.wake.notify_one();
         }
     }
 
-    pub(super) fn join(&mut self, now: Instant, node: NodeId, boot: BootId) -> (LifeNumber, Arc<Notify>) {
+    pub(super) fn join(&mut self, now: Instant, node: NodeId, boot: BootId) -> (IncarnationId, Arc<Notify>) {
         self.cut(now, node);
-        let number = self.number();
+        let incarnation_id = self.next_id();
         let wake = Arc::new(Notify::new());
-        let life = Life {
+        let incarnation = Incarnation {
             node,
             boot,
             inbox: None,
             wake: wake.clone(),
             peers: BTreeSet::new(),
             dialling: BTreeSet::new(),
-            agenda: BTreeMap::new(),
+            events: BTreeMap::new(),
         };
-        self.lives.insert(number, life);
-        self.nodes.insert(node, number);
-        (number, wake)
+        self.incarnations.insert(incarnation_id, incarnation);
+        self.nodes.insert(node, incarnation_id);
+        (incarnation_id, wake)
     }
 
     pub(super) fn cut(&mut self, now: Instant, node: NodeId) {
-        if let Some(life) = self.nodes.get(&node).copied() {
-            self.cut_life(now, life);
+        if let Some(incarnation) = self.nodes.get(&node).copied() {
+            self.cut_incarnation(now, incarnation);
         }
     }
 
-    pub(super) fn cut_life(&mut self, now: Instant, number: LifeNumber) {
-        let Some(life) = self.lives.remove(&number) else { return };
-        life.wake.notify_one();
-        self.nodes.remove(&life.node);
-        let seq = self.number();
-        self.cuts.insert(number, seq);
-        self.unaware.retain(|(end, _), _| *end != number);
-        self.expect_notice(now, |link| link.0 == life.node || link.1 == life.node);
+    pub(super) fn cut_incarnation(&mut self, now: Instant, incarnation_id: IncarnationId) {
+        let Some(incarnation) = self.incarnations.remove(&incarnation_id) else { return };
+        incarnation.wake.notify_one();
+        self.nodes.remove(&incarnation.node);
+        let seq = self.next_id();
+        self.cut_sequences.insert(incarnation_id, seq);
+        self.unnotified_ends.retain(|(end, _), _| *end != incarnation_id);
+        self.schedule_idle_timeouts(now, |link| link.0 == incarnation.node || link.1 == incarnation.node);
     }
 
     /// Schedules the idle timeout at both ends of each connection that `is_affected` selects.
-    pub(super) fn expect_notice(&mut self, now: Instant, concerned: impl Fn(&Link) -> bool) {
+    pub(super) fn schedule_idle_timeouts(&mut self, now: Instant, is_affected: impl Fn(&LinkKey) -> bool) {
         let at = now + self.timing.notice;
-        let found: Vec<_> = self.connections.iter().filter(|(link, _)| concerned(link)).map(notice_of).collect();
-        for (link, number, ends) in found {
-            self.schedule(ends.0, at, Event::Notice { link, number });
-            self.schedule(ends.1, at, Event::Notice { link, number });
+        let targets: Vec<_> =
+            self.connections.iter().filter(|(link, _)| is_affected(link)).map(timeout_target).collect();
+        for (link, connection_id, ends) in targets {
+            self.schedule(ends.0, at, Event::IdleTimeout { link, connection_id });
+            self.schedule(ends.1, at, Event::IdleTimeout { link, connection_id });
         }
     }
 
     /// Resends the messages held back on links that are no longer blocked.
     pub(super) fn release_held(&mut self, now: Instant) {
-        let links: Vec<Link> = self.connections.keys().copied().collect();
+        let links: Vec<LinkKey> = self.connections.keys().copied().collect();
         for link in links {
             if self.blocked.contains(&(link.0, link.1)) {
                 continue;
             }
             let held = self.connections.get_mut(&link).map(|c| std::mem::take(&mut c.held)).unwrap_or_default();
             for message in held {
-                self.send_on(now, message);
+                self.schedule_delivery(now, message);
             }
         }
     }
 
-    pub(super) fn set_peers(&mut self, now: Instant, number: LifeNumber, peers: BTreeSet<NodeId>) {
-        let Some(life) = self.lives.get_mut(&number) else { return };
-        let node = life.node;
-        let before = std::mem::replace(&mut life.peers, peers.clone());
-        for gone in before.difference(&peers) {
+    pub(super) fn set_peers(&mut self, now: Instant, incarnation_id: IncarnationId, peers: BTreeSet<NodeId>) {
+        let Some(incarnation) = self.incarnations.get_mut(&incarnation_id) else { return };
+        let node = incarnation.node;
+        let old_peers = std::mem::replace(&mut incarnation.peers, peers.clone());
+        for removed in old_peers.difference(&peers) {
             for lane in Lane::ALL {
-                self.break_link(now, (node, *gone, lane));
-                self.break_link(now, (*gone, node, lane));
+                self.break_link(now, (node, *removed, lane));
+                self.break_link(now, (*removed, node, lane));
             }
         }
-        for new in peers.difference(&before).filter(|peer| **peer != node) {
-            Lane::ALL.into_iter().for_each(|lane| self.begin_dialling(now, number, *new, lane));
+        for added in peers.difference(&old_peers).filter(|peer| **peer != node) {
+            Lane::ALL.into_iter().for_each(|lane| self.start_dialling(now, incarnation_id, *added, lane));
         }
     }
 
-    fn begin_dialling(&mut self, now: Instant, number: LifeNumber, to: NodeId, lane: Lane) {
-        let Some(life) = self.lives.get_mut(&number) else { return };
-        if life.peers.contains(&to) && life.dialling.insert((to, lane)) {
+    fn start_dialling(&mut self, now: Instant, incarnation_id: IncarnationId, to: NodeId, lane: Lane) {
+        let Some(incarnation) = self.incarnations.get_mut(&incarnation_id) else { return };
+        if incarnation.peers.contains(&to) && incarnation.dialling.insert((to, lane)) {
             let at = now + self.latency() * 3;
-            self.schedule(number, at, Event::Dial { to, lane, attempt: 0, repeat: true });
+            self.schedule(incarnation_id, at, Event::Dial { to, lane, attempt: 0, retry: true });
         }
     }
 
@@ -232,27 +233,29 @@ impl State {
     pub(super) fn send(
         &mut self,
         now: Instant,
-        number: LifeNumber,
+        incarnation_id: IncarnationId,
         (to, lane, key): (NodeId, Lane, u64),
         message: &Payload,
     ) -> Result<(), SendError> {
-        let Some(life) = self.lives.get(&number) else { return Err(SendError::NotConnected { node: to }) };
-        let from = life.node;
-        let boot = life.boot;
-        let known = life.peers.contains(&to);
+        let Some(incarnation) = self.incarnations.get(&incarnation_id) else {
+            return Err(SendError::NotConnected { node: to });
+        };
+        let from = incarnation.node;
+        let boot = incarnation.boot;
+        let is_known_peer = incarnation.peers.contains(&to);
 
         let link = (from, to, lane);
         let limit = self.timing.waiting_max;
         match self.connections.get(&link) {
-            Some(c) if c.under_way > 0 && c.under_way + message.len() > limit => {
-                return Err(SendError::Full { node: to, waiting: c.under_way, limit });
+            Some(c) if c.in_flight_bytes > 0 && c.in_flight_bytes + message.len() > limit => {
+                return Err(SendError::Full { node: to, waiting: c.in_flight_bytes, limit });
             }
             Some(_) => {}
-            None if self.unaware.contains_key(&(number, link)) => {
-                self.swallowed.insert(link);
+            None if self.unnotified_ends.contains_key(&(incarnation_id, link)) => {
+                self.links_with_lost_sends.insert(link);
                 return Ok(());
             }
-            None if known => return Err(SendError::NotConnected { node: to }),
+            None if is_known_peer => return Err(SendError::NotConnected { node: to }),
             None => return Err(SendError::UnknownPeer { node: to }),
         }
 
@@ -261,21 +264,34 @@ impl State {
             return Ok(());
         }
 
-        let sent = self.number();
+        let sequence = self.next_id();
         let Some(connection) = self.connections.get_mut(&link) else { return Ok(()) };
-        connection.under_way += message.len();
-        let stream = if lane == Lane::Data { stream_of(key) } else { 0 };
-        let connection = connection.number;
-        let bytes = on_the_wire(message);
-        self.send_on(now, Message { from, boot, lane, bytes, life: number, link, connection, stream, sent });
+        connection.in_flight_bytes += message.len();
+        let stream = if lane == Lane::Data { stream_for_key(key) } else { 0 };
+        let connection = connection.id;
+        let bytes = copy_contiguous(message);
+        self.schedule_delivery(
+            now,
+            Message {
+                from,
+                boot,
+                lane,
+                bytes,
+                incarnation: incarnation_id,
+                link,
+                connection_id: connection,
+                stream,
+                sequence,
+            },
+        );
         Ok(())
     }
 
-    fn send_on(&mut self, now: Instant, message: Message) {
-        let soonest = now + self.latency();
+    fn schedule_delivery(&mut self, now: Instant, message: Message) {
+        let earliest = now + self.latency();
         let Some(connection) = self.connections.get_mut(&message.link) else { return };
-        let last = &mut connection.last[message.stream];
-        let at = last.map_or(soonest, |last| last.max(soonest));
+        let last = &mut connection.last_arrival[message.stream];
+        let at = last.map_or(earliest, |last| last.max(earliest));
         *last = Some(at);
         let receiver = connection.ends.1;
         self.schedule(receiver, at, Event::Message(message));
@@ -283,132 +299,140 @@ impl State {
 
     /// Breaks one connection: messages in flight are lost, both ends are notified (either may be late), and the dialler
     /// redials.
-    pub(super) fn break_link(&mut self, now: Instant, link: Link) {
-        self.end_link(now, link, None);
+    pub(super) fn break_link(&mut self, now: Instant, link: LinkKey) {
+        self.close_link(now, link, None);
     }
 
     /// Breaks a connection. The end `closed_by`, if given, closed the connection itself and so is notified at once.
-    pub(super) fn end_link(&mut self, now: Instant, link: Link, by: Option<LifeNumber>) {
+    pub(super) fn close_link(&mut self, now: Instant, link: LinkKey, closed_by: Option<IncarnationId>) {
         let Some(connection) = self.connections.remove(&link) else { return };
         let (dialler, dialled) = connection.ends;
 
-        let apart = u64::try_from(self.timing.apart.as_micros()).unwrap_or(u64::MAX);
-        let late = (apart > 0).then(|| {
+        let max_delay_us = u64::try_from(self.timing.apart.as_micros()).unwrap_or(u64::MAX);
+        let delayed = (max_delay_us > 0).then(|| {
             let drawn = if self.rng.random_below(2) == 0 { dialler } else { dialled };
-            let end = by.map_or(drawn, |by| if by == dialler { dialled } else { dialler });
-            (end, self.rng.random_below(apart))
+            let end = closed_by.map_or(drawn, |closed_by| if closed_by == dialler { dialled } else { dialler });
+            (end, self.rng.random_below(max_delay_us))
         });
 
         for end in [dialler, dialled] {
-            match late {
-                Some((unaware, time)) if unaware == end => {
-                    let number = self.number();
-                    self.unaware.insert((end, link), number);
-                    self.schedule(end, now + std::time::Duration::from_micros(time), Event::Late { link, number });
+            match delayed {
+                Some((delayed_end, delay_us)) if delayed_end == end => {
+                    let id = self.next_id();
+                    self.unnotified_ends.insert((end, link), id);
+                    self.schedule(
+                        end,
+                        now + std::time::Duration::from_micros(delay_us),
+                        Event::DelayedDown { link, id },
+                    );
                 }
-                _ => self.hear_end(now, end, link),
+                _ => self.notify_link_down(now, end, link),
             }
         }
     }
 
     /// Notifies one end that its connection is gone; the dialler redials.
-    fn hear_end(&mut self, now: Instant, end: LifeNumber, (from, to, lane): Link) {
-        let is_dialler = self.lives.get(&end).is_some_and(|life| life.node == from);
+    fn notify_link_down(&mut self, now: Instant, end: IncarnationId, (from, to, lane): LinkKey) {
+        let is_dialler = self.incarnations.get(&end).is_some_and(|incarnation| incarnation.node == from);
         self.schedule(end, now, Event::Down(if is_dialler { to } else { from }, lane));
         if is_dialler {
-            self.begin_dialling(now, end, to, lane);
+            self.start_dialling(now, end, to, lane);
         }
     }
 
     /// Returns the next due event of a boot; `None` when the boot has ended.
-    pub(super) fn next_due(&mut self, now: Instant, number: LifeNumber) -> Option<Due> {
-        let life = self.lives.get_mut(&number)?;
-        let node = life.node;
-        match life.agenda.first_entry() {
-            None => return Some(Due::Wait(None)),
-            Some(entry) if entry.key().0 > now => return Some(Due::Wait(Some(entry.key().0))),
+    pub(super) fn next_due(&mut self, now: Instant, incarnation_id: IncarnationId) -> Option<DueEvent> {
+        let incarnation = self.incarnations.get_mut(&incarnation_id)?;
+        let node = incarnation.node;
+        match incarnation.events.first_entry() {
+            None => return Some(DueEvent::Wait(None)),
+            Some(entry) if entry.key().0 > now => return Some(DueEvent::Wait(Some(entry.key().0))),
             Some(_) => {}
         }
 
-        let (_, event) = life.agenda.pop_first()?;
+        let (_, event) = incarnation.events.pop_first()?;
         Some(match event {
-            Event::Message(message) => self.arrive(message),
+            Event::Message(message) => self.handle_arrival(message),
             Event::Up(peer, boot, lane) => {
-                let stands = |a, b| self.connections.contains_key(&(a, b, lane));
-                if stands(node, peer) && stands(peer, node) { Due::Up(peer, boot, lane) } else { Due::Internal }
-            }
-            Event::Down(peer, lane) => Due::Down(peer, lane),
-            Event::Late { link, number: late } => {
-                if self.unaware.get(&(number, link)) == Some(&late) {
-                    self.unaware.remove(&(number, link));
-                    self.hear_end(now, number, link);
+                let is_connected = |a, b| self.connections.contains_key(&(a, b, lane));
+                if is_connected(node, peer) && is_connected(peer, node) {
+                    DueEvent::Up(peer, boot, lane)
+                } else {
+                    DueEvent::Internal
                 }
-                Due::Internal
             }
-            Event::Dial { to, lane, attempt, repeat } => {
-                self.dial(now, number, (node, to, lane), attempt, repeat);
-                Due::Internal
+            Event::Down(peer, lane) => DueEvent::Down(peer, lane),
+            Event::DelayedDown { link, id: event_id } => {
+                if self.unnotified_ends.get(&(incarnation_id, link)) == Some(&event_id) {
+                    self.unnotified_ends.remove(&(incarnation_id, link));
+                    self.notify_link_down(now, incarnation_id, link);
+                }
+                DueEvent::Internal
             }
-            Event::Notice { link, number: connection_id } => {
-                self.notice(now, link, connection_id);
-                Due::Internal
+            Event::Dial { to, lane, attempt, retry } => {
+                self.dial(now, incarnation_id, (node, to, lane), attempt, retry);
+                DueEvent::Internal
+            }
+            Event::IdleTimeout { link, connection_id } => {
+                self.handle_idle_timeout(now, link, connection_id);
+                DueEvent::Internal
             }
         })
     }
 
-    fn arrive(&mut self, message: Message) -> Due {
-        let Some(connection) = self.connections.get_mut(&message.link) else { return Due::Internal };
-        if connection.number != message.connection {
-            return Due::Internal;
+    fn handle_arrival(&mut self, message: Message) -> DueEvent {
+        let Some(connection) = self.connections.get_mut(&message.link) else { return DueEvent::Internal };
+        if connection.id != message.connection_id {
+            return DueEvent::Internal;
         }
 
         let blocked = self.blocked.contains(&(message.link.0, message.link.1));
         if blocked || connection.held.iter().any(|held| held.stream == message.stream) {
             connection.held.push(message);
-            return Due::Internal;
+            return DueEvent::Internal;
         }
 
-        connection.under_way -= message.bytes.len();
-        let cut = self.cuts.get(&message.life);
+        connection.in_flight_bytes -= message.bytes.len();
+        let cut = self.cut_sequences.get(&message.incarnation);
         assert!(
-            cut.is_none_or(|cut| message.sent < *cut),
+            cut.is_none_or(|cut| message.sequence < *cut),
             "node {} sent a message after it was disconnected",
             message.from
         );
 
         self.delivered += 1;
-        self.mix(u64::from(message.from.0) << 32 | u64::from(message.link.1.0));
-        self.mix(message.sent);
-        self.mix(u64::from(crc32c::crc32c(&message.bytes)));
-        Due::Message(message)
+        self.update_fingerprint(u64::from(message.from.0) << 32 | u64::from(message.link.1.0));
+        self.update_fingerprint(message.sequence);
+        self.update_fingerprint(u64::from(crc32c::crc32c(&message.bytes)));
+        DueEvent::Message(message)
     }
 
-    fn mix(&mut self, value: u64) {
+    fn update_fingerprint(&mut self, value: u64) {
         self.fingerprint = (self.fingerprint ^ value).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23);
     }
 
-    fn dial(&mut self, now: Instant, number: LifeNumber, link: Link, attempt: u32, repeat: bool) {
+    fn dial(&mut self, now: Instant, incarnation_id: IncarnationId, link: LinkKey, attempt: u32, retry: bool) {
         let (node, to, lane) = link;
-        let open = |a, b| !self.blocked.contains(&(a, b));
-        let other = self.nodes.get(&to).copied().filter(|life| self.lives[life].inbox.is_some());
-        match other {
-            Some(other) if open(node, to) && open(to, node) => self.connect(now, (number, other), link),
-            _ if repeat => {
-                let wait = Backoff::new(self.timing.redial_min, self.timing.redial_max).delay(attempt.min(10));
-                let event = Event::Dial { to, lane, attempt: attempt + 1, repeat };
-                let wait = wait + self.latency();
-                self.schedule(number, now + wait, event);
+        let is_open = |a, b| !self.blocked.contains(&(a, b));
+        let target = self.nodes.get(&to).copied().filter(|incarnation| self.incarnations[incarnation].inbox.is_some());
+        match target {
+            Some(target) if is_open(node, to) && is_open(to, node) => self.connect(now, (incarnation_id, target), link),
+            _ if retry => {
+                let delay = Backoff::new(self.timing.redial_min, self.timing.redial_max).delay(attempt.min(10));
+                let event = Event::Dial { to, lane, attempt: attempt + 1, retry };
+                let delay = delay + self.latency();
+                self.schedule(incarnation_id, now + delay, event);
                 return;
             }
             _ => {}
         }
 
-        if let Some(life) = self.lives.get_mut(&number) {
-            life.dialling.remove(&(to, lane));
+        if let Some(incarnation) = self.incarnations.get_mut(&incarnation_id) {
+            incarnation.dialling.remove(&(to, lane));
         }
     }
 
-    fn connect(&mut self, now: Instant, ends: (LifeNumber, LifeNumber), link: Link) {
+    fn connect(&mut self, now: Instant, ends: (IncarnationId, IncarnationId), link: LinkKey) {
         let (node, to, lane) = link;
         // The HELLO message carries the boot id, so connections to and from earlier boots end here.
         for lane in Lane::ALL {
@@ -424,59 +448,63 @@ impl State {
 
         // If one end has not noticed an earlier break yet, responses may have been lost in that connection: both ends
         // get `down`.
-        let unaware = |(end, of): &(LifeNumber, Link)| (*end == ends.0 || *end == ends.1) && is_between(*of, link);
-        let late: Vec<_> = self.unaware.keys().copied().filter(unaware).collect();
-        for (end, of) in &late {
-            self.unaware.remove(&(*end, *of));
-            self.hear_end(now, ends.0, *of);
-            self.hear_end(now, ends.1, *of);
+        let is_unnotified = |(end, broken_link): &(IncarnationId, LinkKey)| {
+            (*end == ends.0 || *end == ends.1) && has_same_endpoints(*broken_link, link)
+        };
+        let unnotified: Vec<_> = self.unnotified_ends.keys().copied().filter(is_unnotified).collect();
+        for (end, broken_link) in &unnotified {
+            self.unnotified_ends.remove(&(*end, *broken_link));
+            self.notify_link_down(now, ends.0, *broken_link);
+            self.notify_link_down(now, ends.1, *broken_link);
         }
 
         // As over QUIC, a new inbound connection fails the calls whose responses may have been sent on the previous
         // one.
-        if self.swallowed.remove(&link) {
+        if self.links_with_lost_sends.remove(&link) {
             self.schedule(ends.1, now, Event::Down(node, lane));
         }
 
-        let number = self.number();
-        let connection = Connection { number, ends, under_way: 0, last: [None; STREAMS], held: Vec::new() };
+        let id = self.next_id();
+        let connection =
+            Connection { id, ends, in_flight_bytes: 0, last_arrival: [None; STREAMS_PER_CONNECTION], held: Vec::new() };
         self.connections.insert(link, connection);
         if self.connections.contains_key(&(to, node, lane)) {
-            let boots = (self.lives[&ends.0].boot, self.lives[&ends.1].boot);
+            let boots = (self.incarnations[&ends.0].boot, self.incarnations[&ends.1].boot);
             self.schedule(ends.0, now, Event::Up(to, boots.1, lane));
             self.schedule(ends.1, now, Event::Up(node, boots.0, lane));
         } else {
             // A dialled node dials back, also when its list of peers does not have the other yet.
             let at = now + self.latency();
-            self.schedule(ends.1, at, Event::Dial { to: node, lane, attempt: 0, repeat: false });
+            self.schedule(ends.1, at, Event::Dial { to: node, lane, attempt: 0, retry: false });
         }
     }
 
-    fn notice(&mut self, now: Instant, link: Link, number: u64) {
+    fn handle_idle_timeout(&mut self, now: Instant, link: LinkKey, connection_id: u64) {
         let Some(connection) = self.connections.get(&link) else { return };
         let (from, to, _) = link;
-        let dead = !self.lives.contains_key(&connection.ends.0) || !self.lives.contains_key(&connection.ends.1);
+        let dead =
+            !self.incarnations.contains_key(&connection.ends.0) || !self.incarnations.contains_key(&connection.ends.1);
         let blocked = self.blocked.contains(&(from, to)) || self.blocked.contains(&(to, from));
-        if connection.number == number && (dead || blocked) {
+        if connection.id == connection_id && (dead || blocked) {
             self.break_link(now, link);
         }
     }
 }
 
 /// Whether two links join the same two nodes on the same lane, in either direction.
-fn is_between(a: Link, b: Link) -> bool {
+fn has_same_endpoints(a: LinkKey, b: LinkKey) -> bool {
     a == b || a == (b.1, b.0, b.2)
 }
 
-fn notice_of((link, connection): (&Link, &Connection)) -> (Link, u64, (LifeNumber, LifeNumber)) {
-    (*link, connection.number, connection.ends)
+fn timeout_target((link, connection): (&LinkKey, &Connection)) -> (LinkKey, u64, (IncarnationId, IncarnationId)) {
+    (*link, connection.id, connection.ends)
 }
 
-fn stream_of(key: u64) -> usize {
-    usize::try_from(key).map_or(0, |key| key % STREAMS)
+fn stream_for_key(key: u64) -> usize {
+    usize::try_from(key).map_or(0, |key| key % STREAMS_PER_CONNECTION)
 }
 
-fn on_the_wire(message: &Payload) -> Bytes {
+fn copy_contiguous(message: &Payload) -> Bytes {
     let mut bytes = BytesMut::with_capacity(message.len());
     message.parts().iter().for_each(|part| bytes.extend_from_slice(part));
     bytes.freeze()

@@ -1,6 +1,6 @@
 //! Simulated sockets for quinn: they send at once and receive at each datagram's arrival time.
 
-use super::{LifeNumber, Wire};
+use super::{IncarnationId, Wire};
 use parking_lot::Mutex;
 use quinn::{
     AsyncUdpSocket, UdpPoller,
@@ -21,15 +21,15 @@ const SEGMENTS_MAX: usize = 10;
 
 struct SimSocket {
     wire: Wire,
-    life: LifeNumber,
+    incarnation: IncarnationId,
     address: SocketAddr,
     /// Timer for the arrival of the next datagram.
     sleep: Mutex<Pin<Box<Sleep>>>,
 }
 
-pub(super) fn new(wire: Wire, life: LifeNumber, address: SocketAddr) -> Arc<dyn AsyncUdpSocket> {
+pub(super) fn new(wire: Wire, incarnation: IncarnationId, address: SocketAddr) -> Arc<dyn AsyncUdpSocket> {
     let sleep = Mutex::new(Box::pin(tokio::time::sleep_until(Instant::now())));
-    Arc::new(SimSocket { wire, life, address, sleep })
+    Arc::new(SimSocket { wire, incarnation, address, sleep })
 }
 
 impl fmt::Debug for SimSocket {
@@ -41,23 +41,23 @@ impl fmt::Debug for SimSocket {
 impl Drop for SimSocket {
     fn drop(&mut self) {
         let mut state = self.wire.state();
-        if state.bound.get(&self.address).is_some_and(|bound| bound.life == self.life) {
-            state.bound.remove(&self.address);
+        if state.sockets.get(&self.address).is_some_and(|socket| socket.incarnation == self.incarnation) {
+            state.sockets.remove(&self.address);
         }
     }
 }
 
 impl AsyncUdpSocket for SimSocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Always)
+        Box::pin(AlwaysWritable)
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let now = Instant::now();
         let mut state = self.wire.state();
         let size = transmit.segment_size.unwrap_or(transmit.contents.len()).max(1);
-        for piece in transmit.contents.chunks(size) {
-            state.send(now, self.life, self.address, transmit.destination, (piece, transmit.ecn));
+        for datagram in transmit.contents.chunks(size) {
+            state.send(now, self.incarnation, self.address, transmit.destination, (datagram, transmit.ecn));
         }
         Ok(())
     }
@@ -71,16 +71,16 @@ impl AsyncUdpSocket for SimSocket {
         loop {
             let now = Instant::now();
             let mut state = self.wire.state();
-            if !state.lives(self.address.ip(), self.life) {
+            if !state.is_alive(self.address.ip(), self.incarnation) {
                 return Poll::Pending;
             }
-            if state.bound.get(&self.address).is_some_and(|bound| bound.broken) {
+            if state.sockets.get(&self.address).is_some_and(|socket| socket.broken) {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
             }
 
             let mut count = 0;
             for (buf, meta) in bufs.iter_mut().zip(meta.iter_mut()) {
-                let Some(datagram) = state.arrived(now, self.address) else { break };
+                let Some(datagram) = state.take_arrived(now, self.address) else { break };
                 let len = datagram.bytes.len().min(buf.len());
                 buf[..len].copy_from_slice(&datagram.bytes[..len]);
                 *meta = RecvMeta::default();
@@ -93,8 +93,8 @@ impl AsyncUdpSocket for SimSocket {
             }
 
             let next = state.next_arrival(self.address);
-            if let Some(bound) = state.bound.get_mut(&self.address) {
-                bound.waker = Some(cx.waker().clone());
+            if let Some(socket) = state.sockets.get_mut(&self.address) {
+                socket.waker = Some(cx.waker().clone());
             }
             drop(state);
 
@@ -122,9 +122,9 @@ impl AsyncUdpSocket for SimSocket {
 
 /// A poller that always reports the socket writable.
 #[derive(Debug)]
-struct Always;
+struct AlwaysWritable;
 
-impl UdpPoller for Always {
+impl UdpPoller for AlwaysWritable {
     fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -6,29 +6,32 @@ use crate::{
 };
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-const A: NodeId = NodeId(2);
+const PEER: NodeId = NodeId(2);
 const MS: Duration = Duration::from_millis(1);
 
-struct Script {
+struct Harness {
     machine: Machine,
     start: Instant,
 }
 
-impl Script {
+impl Harness {
     fn new() -> Self {
         let mut machine = Machine::new(Timing::default());
         let start = Instant::now();
-        machine.step(start, Input::Peers([A].into()));
-        Script { machine, start }
+        machine.step(start, Input::Peers([PEER].into()));
+        Harness { machine, start }
     }
 
-    fn beat(&mut self, at_ms: u32, boot: u64, vouched: Vouched) -> Vec<Output> {
-        self.machine.step(self.start + at_ms * MS, Input::Heard { from: A, beat: Beat { boot: BootId(boot), vouched } })
+    fn receive_heartbeat(&mut self, at_ms: u32, boot: u64, report: HealthReport) -> Vec<Output> {
+        self.machine.step(
+            self.start + at_ms * MS,
+            Input::Heard { from: PEER, beat: Heartbeat { boot: BootId(boot), vouched: report } },
+        )
     }
 
     /// Ticks the detector every 100 ms of `range_ms`. Returns its outputs other than heartbeats, each with its time in
     /// milliseconds.
-    fn ticks(&mut self, range_ms: std::ops::Range<u32>) -> Vec<(u32, Output)> {
+    fn run_ticks(&mut self, range_ms: std::ops::Range<u32>) -> Vec<(u32, Output)> {
         let mut outputs = Vec::new();
         for at in range_ms.step_by(100) {
             let step = self.machine.step(self.start + at * MS, Input::Tick);
@@ -39,209 +42,225 @@ impl Script {
 
     /// Feeds the detector a healthy heartbeat with the boot id `boot` every 100 ms of `range_ms`, each followed by a
     /// tick.
-    fn go_on(&mut self, range_ms: std::ops::Range<u32>, boot: u64) {
+    fn run_healthy(&mut self, range_ms: std::ops::Range<u32>, boot: u64) {
         for at in range_ms.step_by(100) {
-            self.beat(at, boot, Vouched::default());
-            self.ticks(at + 50..at + 51);
+            self.receive_heartbeat(at, boot, HealthReport::default());
+            self.run_ticks(at + 50..at + 51);
         }
     }
 
     fn state(&self) -> State {
-        self.machine.lives()[&A].state
+        self.machine.liveness()[&PEER].state
     }
 }
 
 #[test]
-fn silence_makes_suspect_and_a_heartbeat_clears() {
-    let mut script = Script::new();
-    assert_eq!(script.state(), State::Unknown);
-    script.beat(50, 1, Vouched::default());
-    assert_eq!(script.state(), State::Alive);
+fn silent_peer_is_suspected_until_next_heartbeat() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.state(), State::Unknown);
+    harness.receive_heartbeat(50, 1, HealthReport::default());
+    assert_eq!(harness.state(), State::Alive);
 
     let silent = Suspicion::Silent;
-    let expected = vec![(600, Output::Forsake(A, Ended::Suspected(silent))), (600, Output::Publish)];
-    assert_eq!(script.ticks(100..1200), expected);
-    assert_eq!(script.state(), State::Suspected(silent));
+    let expected = vec![(600, Output::Forsake(PEER, PeerLoss::Suspected(silent))), (600, Output::Publish)];
+    assert_eq!(harness.run_ticks(100..1200), expected);
+    assert_eq!(harness.state(), State::Suspected(silent));
 
-    assert_eq!(script.beat(1200, 1, Vouched::default()), [Output::Publish]);
-    assert_eq!(script.state(), State::Alive);
+    assert_eq!(harness.receive_heartbeat(1200, 1, HealthReport::default()), [Output::Publish]);
+    assert_eq!(harness.state(), State::Alive);
 }
 
 #[test]
-fn a_new_life_ends_the_old_one_for_ever() {
-    let mut script = Script::new();
-    script.beat(0, 1, Vouched::default());
-    let replaced = Output::Forsake(A, Ended::Replaced(BootId(2)));
-    assert_eq!(script.beat(100, 2, Vouched::default()), [replaced, Output::Publish]);
-    assert_eq!(script.beat(101, 1, Vouched::default()), []);
-    assert_eq!(script.machine.lives()[&A], Life { boot: Some(BootId(2)), state: State::Alive, suspicions: 0 });
+fn late_heartbeat_of_replaced_boot_is_ignored() {
+    let mut harness = Harness::new();
+    harness.receive_heartbeat(0, 1, HealthReport::default());
+    let replaced = Output::Forsake(PEER, PeerLoss::Replaced(BootId(2)));
+    assert_eq!(harness.receive_heartbeat(100, 2, HealthReport::default()), [replaced, Output::Publish]);
+    assert_eq!(harness.receive_heartbeat(101, 1, HealthReport::default()), []);
+    assert_eq!(
+        harness.machine.liveness()[&PEER],
+        PeerLiveness { boot: Some(BootId(2)), state: State::Alive, suspicions: 0 }
+    );
 }
 
 #[test]
-fn a_node_that_goes_on_when_its_double_is_gone_is_alive_again() {
-    let mut script = Script::new();
-    script.go_on(0..1_000, 1);
-    script.beat(1_000, 2, Vouched::default());
-    script.go_on(1_001..1_400, 1);
-    assert_eq!(script.machine.lives()[&A].boot, Some(BootId(2)), "the old heartbeats may have been in flight");
-    script.go_on(1_401..6_000, 1);
-    let life = script.machine.lives()[&A];
-    assert_eq!((life.boot, life.state), (Some(BootId(1)), State::Alive));
+fn original_process_is_alive_again_after_duplicate_stops() {
+    let mut harness = Harness::new();
+    harness.run_healthy(0..1_000, 1);
+    harness.receive_heartbeat(1_000, 2, HealthReport::default());
+    harness.run_healthy(1_001..1_400, 1);
+    assert_eq!(harness.machine.liveness()[&PEER].boot, Some(BootId(2)), "the old heartbeats may have been in flight");
+    harness.run_healthy(1_401..6_000, 1);
+    let liveness = harness.machine.liveness()[&PEER];
+    assert_eq!((liveness.boot, liveness.state), (Some(BootId(1)), State::Alive));
 }
 
 #[test]
-fn a_suspicion_is_seen_by_who_looks_when_it_is_over() {
-    let mut script = Script::new();
-    script.beat(0, 1, Vouched::default());
-    let before = script.machine.lives();
-    script.ticks(100..700);
-    script.beat(700, 1, Vouched::default());
-    assert_eq!(script.state(), State::Alive);
-    assert_ne!(script.machine.lives(), before);
+fn past_suspicion_is_visible_after_peer_recovers() {
+    let mut harness = Harness::new();
+    harness.receive_heartbeat(0, 1, HealthReport::default());
+    let before = harness.machine.liveness();
+    harness.run_ticks(100..700);
+    harness.receive_heartbeat(700, 1, HealthReport::default());
+    assert_eq!(harness.state(), State::Alive);
+    assert_ne!(harness.machine.liveness(), before);
 
-    let before = script.machine.lives();
-    script.beat(800, 1, Vouched { arbiters: vec![], flush: Some(501 * MS) });
-    script.beat(900, 1, Vouched::default());
-    assert_eq!(script.state(), State::Alive);
-    assert_ne!(script.machine.lives(), before);
+    let before = harness.machine.liveness();
+    harness.receive_heartbeat(800, 1, HealthReport { arbiters: vec![], flush: Some(501 * MS) });
+    harness.receive_heartbeat(900, 1, HealthReport::default());
+    assert_eq!(harness.state(), State::Alive);
+    assert_ne!(harness.machine.liveness(), before);
 }
 
 #[test]
-fn a_wedged_arbiter_or_a_hanging_flush_counts_as_death() {
-    let mut script = Script::new();
-    script.beat(0, 1, Vouched { arbiters: vec![300 * MS; 3], flush: Some(500 * MS) });
-    assert_eq!(script.state(), State::Alive);
+fn peer_with_stalled_arbiter_or_flush_is_suspected() {
+    let mut harness = Harness::new();
+    harness.receive_heartbeat(0, 1, HealthReport { arbiters: vec![300 * MS; 3], flush: Some(500 * MS) });
+    assert_eq!(harness.state(), State::Alive);
 
-    let wedged = Vouched { arbiters: vec![MS, 301 * MS], flush: None };
-    let why = Suspicion::Arbiter(1);
-    assert_eq!(script.beat(100, 1, wedged), [Output::Forsake(A, Ended::Suspected(why)), Output::Publish]);
-    script.beat(200, 1, Vouched { arbiters: vec![], flush: Some(501 * MS) });
-    assert_eq!(script.state(), State::Suspected(Suspicion::Disk));
+    let stalled = HealthReport { arbiters: vec![MS, 301 * MS], flush: None };
+    let reason = Suspicion::Arbiter(1);
+    assert_eq!(
+        harness.receive_heartbeat(100, 1, stalled),
+        [Output::Forsake(PEER, PeerLoss::Suspected(reason)), Output::Publish]
+    );
+    harness.receive_heartbeat(200, 1, HealthReport { arbiters: vec![], flush: Some(501 * MS) });
+    assert_eq!(harness.state(), State::Suspected(Suspicion::Disk));
 }
 
 #[test]
-fn the_detectors_own_sleep_is_not_held_against_others() {
-    let mut script = Script::new();
-    script.beat(0, 1, Vouched::default());
-    script.ticks(0..400);
-    assert_eq!(script.ticks(9000..9100), []);
-    assert_eq!(script.state(), State::Alive);
+fn detector_stall_does_not_count_as_peer_silence() {
+    let mut harness = Harness::new();
+    harness.receive_heartbeat(0, 1, HealthReport::default());
+    harness.run_ticks(0..400);
+    assert_eq!(harness.run_ticks(9000..9100), []);
+    assert_eq!(harness.state(), State::Alive);
     // Silence counted: 300 ms before the stall, one interval for the stall, and 100 ms after it.
-    assert_eq!(script.ticks(9100..9200).len(), 2);
+    assert_eq!(harness.run_ticks(9100..9200).len(), 2);
 }
 
 #[test]
-fn a_detector_that_is_always_late_suspects_the_silent_all_the_same() {
-    let mut script = Script::new();
-    script.beat(0, 1, Vouched::default());
-    let late = (1..=6).flat_map(|n| script.ticks(n * 250..n * 250 + 1)).map(|(at, _)| at).collect::<Vec<_>>();
-    assert_eq!(late, [1000, 1000], "expected one suspicion, at the fourth tick");
+fn detector_with_late_ticks_still_suspects_silent_peer() {
+    let mut harness = Harness::new();
+    harness.receive_heartbeat(0, 1, HealthReport::default());
+    let output_times =
+        (1..=6).flat_map(|n| harness.run_ticks(n * 250..n * 250 + 1)).map(|(at, _)| at).collect::<Vec<_>>();
+    assert_eq!(output_times, [1000, 1000], "expected one suspicion, at the fourth tick");
 }
 
 #[test]
-fn heartbeats_survive_the_wire_and_broken_ones_are_refused() {
-    let vouched = Vouched { arbiters: vec![MS, 70_000 * MS], flush: Some(3 * MS) };
-    for beat in [Beat { boot: BootId(u64::MAX), vouched }, Beat { boot: BootId(0), vouched: Vouched::default() }] {
-        let wire = beat.encode();
-        assert_eq!(Beat::decode(&wire), Some(beat));
-        for length in 0..wire.len() {
-            assert_eq!(Beat::decode(&wire.slice(0..length).unwrap().into()), None);
+fn heartbeat_round_trips_and_truncated_one_is_rejected() {
+    let report = HealthReport { arbiters: vec![MS, 70_000 * MS], flush: Some(3 * MS) };
+    for heartbeat in [
+        Heartbeat { boot: BootId(u64::MAX), vouched: report },
+        Heartbeat { boot: BootId(0), vouched: HealthReport::default() },
+    ] {
+        let encoded = heartbeat.encode();
+        assert_eq!(Heartbeat::decode(&encoded), Some(heartbeat));
+        for length in 0..encoded.len() {
+            assert_eq!(Heartbeat::decode(&encoded.slice(0..length).unwrap().into()), None);
         }
     }
 }
 
-struct Node {
+struct TestNode {
     detector: Detector,
     arbiter_age_ms: Arc<AtomicU64>,
     rpc: Arc<Rpc>,
 }
 
-fn node(hub: &Hub, id: u32, boot: u64) -> Node {
+fn start_node(hub: &Hub, id: u32, boot: u64) -> TestNode {
     let env = Env::simulated(u64::from(id), 0, TaskSet::default());
     let rpc = Rpc::new(hub.join(NodeId(id), BootId(boot), &env), env.clone());
 
     let arbiter_age_ms = Arc::<AtomicU64>::default();
     let age = arbiter_age_ms.clone();
-    let vouch: Vouch =
-        Arc::new(move || Vouched { arbiters: vec![Duration::from_millis(age.load(Relaxed))], flush: None });
-    let options = Options { boot: BootId(boot), timing: Timing::default(), vouch };
+    let reporter: HealthReporter =
+        Arc::new(move || HealthReport { arbiters: vec![Duration::from_millis(age.load(Relaxed))], flush: None });
+    let options = Options { boot: BootId(boot), timing: Timing::default(), vouch: reporter };
     let detector = Detector::start(options, &rpc, &env).unwrap();
 
     let others = (1..=3).map(NodeId).filter(|other| *other != NodeId(id));
     detector.set_peers(others.clone().collect());
     let peer = |node| Peer { node, address: String::new(), control_address: String::new() };
     rpc.network().set_peers(others.map(peer).collect());
-    Node { detector, arbiter_age_ms, rpc }
+    TestNode { detector, arbiter_age_ms, rpc }
 }
 
-impl Node {
-    fn sees(&self, other: u32) -> State {
+impl TestNode {
+    fn state_of(&self, other: u32) -> State {
         self.detector.liveness().borrow()[&NodeId(other)].state
     }
 
-    async fn until(&self, other: u32, state: State) -> Duration {
+    async fn wait_for_state(&self, other: u32, state: State) -> Duration {
         let start = Instant::now();
-        let mut lives = self.detector.liveness();
-        lives.wait_for(|lives| lives.get(&NodeId(other)).is_some_and(|life| life.state == state)).await.unwrap();
+        let mut liveness = self.detector.liveness();
+        liveness
+            .wait_for(|liveness| liveness.get(&NodeId(other)).is_some_and(|peer| peer.state == state))
+            .await
+            .unwrap();
         start.elapsed()
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_nodes_watch_each_other() {
+async fn cluster_detects_stalled_silent_and_restarted_peers() {
     tokio::task::LocalSet::new()
         .run_until(async {
             let hub = Hub::new(3, Link::default());
-            let nodes = [node(&hub, 1, 1), node(&hub, 2, 1), node(&hub, 3, 1)];
-            assert!(nodes[0].until(2, State::Alive).await < 300 * MS);
-            nodes[0].until(3, State::Alive).await;
+            let nodes = [start_node(&hub, 1, 1), start_node(&hub, 2, 1), start_node(&hub, 3, 1)];
+            assert!(nodes[0].wait_for_state(2, State::Alive).await < 300 * MS);
+            nodes[0].wait_for_state(3, State::Alive).await;
 
             // A stalled arbiter.
             nodes[1].arbiter_age_ms.store(400, Relaxed);
-            assert!(nodes[0].until(2, State::Suspected(Suspicion::Arbiter(0))).await < 200 * MS);
+            assert!(nodes[0].wait_for_state(2, State::Suspected(Suspicion::Arbiter(0))).await < 200 * MS);
             nodes[1].arbiter_age_ms.store(0, Relaxed);
-            nodes[0].until(2, State::Alive).await;
+            nodes[0].wait_for_state(2, State::Alive).await;
 
             // Silence: pending calls fail with the suspicion, long before their deadline.
             hub.cut(NodeId(3));
             let call = nodes[0].rpc.call(NodeId(3), Lane::Data, 0, 77, Payload::default(), 60_000 * MS);
-            let took = nodes[0].until(3, State::Suspected(Suspicion::Silent)).await;
-            assert!((400 * MS..700 * MS).contains(&took), "{took:?}");
+            let elapsed = nodes[0].wait_for_state(3, State::Suspected(Suspicion::Silent)).await;
+            assert!((400 * MS..700 * MS).contains(&elapsed), "{elapsed:?}");
             assert!(call.await.is_err());
-            assert_eq!(nodes[0].sees(2), State::Alive);
+            assert_eq!(nodes[0].state_of(2), State::Alive);
 
             // A restart is noticed soon.
-            let _again = node(&hub, 3, 2);
-            assert!(nodes[0].until(3, State::Alive).await < 500 * MS);
+            let _restarted = start_node(&hub, 3, 2);
+            assert!(nodes[0].wait_for_state(3, State::Alive).await < 500 * MS);
             assert_eq!(nodes[0].detector.liveness().borrow()[&NodeId(3)].boot, Some(BootId(2)));
         })
         .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_link_that_is_deaf_in_one_direction_makes_suspect_in_that_direction() {
+async fn one_way_partition_causes_suspicion_only_on_receiving_side() {
     tokio::task::LocalSet::new()
         .run_until(async {
             let hub = Hub::new(3, Link::default());
-            let nodes = [node(&hub, 1, 1), node(&hub, 2, 1), node(&hub, 3, 1)];
-            nodes[0].until(2, State::Alive).await;
-            nodes[1].until(1, State::Alive).await;
+            let nodes = [start_node(&hub, 1, 1), start_node(&hub, 2, 1), start_node(&hub, 3, 1)];
+            nodes[0].wait_for_state(2, State::Alive).await;
+            nodes[1].wait_for_state(1, State::Alive).await;
 
             hub.block(NodeId(1), NodeId(2));
-            nodes[1].until(1, State::Suspected(Suspicion::Silent)).await;
-            assert_eq!(nodes[0].sees(2), State::Alive);
-            assert_eq!(nodes[2].sees(1), State::Alive);
+            nodes[1].wait_for_state(1, State::Suspected(Suspicion::Silent)).await;
+            assert_eq!(nodes[0].state_of(2), State::Alive);
+            assert_eq!(nodes[2].state_of(1), State::Alive);
 
             hub.heal();
-            nodes[1].until(1, State::Alive).await;
+            nodes[1].wait_for_state(1, State::Alive).await;
         })
         .await;
 }
 
 #[test]
-fn heartbeat_v1() {
+fn heartbeat_v1_matches_golden_file() {
     let ms = Duration::from_millis;
-    let vouched = Vouched { arbiters: vec![ms(3), ms(70_000)], flush: Some(ms(12)) };
-    crate::testing::golden("peers/heartbeat-v1.hex", &Beat { boot: BootId(0x1234), vouched }.encode().contiguous());
-    assert_eq!(BEAT_VERSION, 1);
+    let report = HealthReport { arbiters: vec![ms(3), ms(70_000)], flush: Some(ms(12)) };
+    crate::testing::golden(
+        "peers/heartbeat-v1.hex",
+        &Heartbeat { boot: BootId(0x1234), vouched: report }.encode().contiguous(),
+    );
+    assert_eq!(HEARTBEAT_VERSION, 1);
 }

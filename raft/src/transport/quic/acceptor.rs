@@ -4,15 +4,15 @@
 //! incoming messages.
 
 use super::{
-    Shared,
-    hello::{self, Close, Hello, VERSION, Welcome, explain, lane_of},
-    link::{LaneLink, Link},
+    NetworkState,
+    hello::{self, Close, Hello, HelloResponse, VERSION, describe_error, lane_from_number},
+    link::{LaneLink, PeerLink},
     outbox::Framer,
 };
 use crate::{
     NodeId,
-    env::Seldom,
-    transport::{Lane, Peer, tls::named},
+    env::LogLimiter,
+    transport::{Lane, Peer, tls::node_in_certificate},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use highwater_util::Bug;
@@ -21,42 +21,42 @@ use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 /// Timeout of the handshake, and separately of each step of reading HELLO.
-const PATIENCE: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes read from a stream before the reader yields to other tasks.
-const READ_BYTES: usize = 256 << 10;
+const YIELD_AFTER_BYTES: usize = 256 << 10;
 
 /// Number of concurrent handshakes at which new peers must first validate their address (QUIC Retry), which costs this
 /// node no state.
-const HANDSHAKES_PROVED: usize = 16;
+const ADDRESS_VALIDATION_THRESHOLD: usize = 16;
 /// Maximum number of concurrent handshakes: a cluster's nodes need a few each.
 const HANDSHAKES_MAX: usize = 256;
 
 /// Accepts connections until the endpoint is closed.
-pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint, control: bool) {
-    let under_way = Arc::new(());
+pub(super) async fn run(shared: Arc<NetworkState>, endpoint: Endpoint, is_control: bool) {
+    let handshakes = Arc::new(());
     while let Some(incoming) = endpoint.accept().await {
-        let count = Arc::strong_count(&under_way) - 1;
+        let count = Arc::strong_count(&handshakes) - 1;
         if count >= HANDSHAKES_MAX {
-            shared.refusals.note(incoming.remote_address(), "too many concurrent handshakes");
+            shared.rejections.record(incoming.remote_address(), "too many concurrent handshakes");
             incoming.refuse();
-        } else if count >= HANDSHAKES_PROVED && incoming.may_retry() {
+        } else if count >= ADDRESS_VALIDATION_THRESHOLD && incoming.may_retry() {
             // This fails only when `may_retry` is false.
             let _ = incoming.retry();
         } else {
-            shared.env.spawn(visit(shared.clone(), incoming, control, under_way.clone()));
+            shared.env.spawn(serve_connection(shared.clone(), incoming, is_control, handshakes.clone()));
         }
     }
 }
 
 /// Counter and rate-limited log of rejected connections: unknown peers, a wrong certificate or config, overload.
 #[derive(Default)]
-pub(super) struct Refusals(Seldom);
+pub(super) struct RejectionLog(LogLimiter);
 
-impl Refusals {
-    fn note(&self, remote: SocketAddr, why: impl fmt::Display) {
-        match self.0.note() {
-            Some(count) => tracing::warn!(%remote, count, %why, "peer connection rejected"),
-            None => tracing::debug!(%remote, %why, "peer connection rejected"),
+impl RejectionLog {
+    fn record(&self, remote: SocketAddr, reason: impl fmt::Display) {
+        match self.0.record() {
+            Some(count) => tracing::warn!(%remote, count, %reason, "peer connection rejected"),
+            None => tracing::debug!(%remote, %reason, "peer connection rejected"),
         }
     }
 
@@ -66,27 +66,27 @@ impl Refusals {
 }
 
 /// Serves one incoming connection. `handshake_guard` counts it as a handshake until the peer is identified.
-async fn visit(shared: Arc<Shared>, incoming: Incoming, control: bool, under_way: Arc<()>) {
+async fn serve_connection(shared: Arc<NetworkState>, incoming: Incoming, is_control: bool, handshake_guard: Arc<()>) {
     let remote = incoming.remote_address();
     let connection = match incoming.accept() {
-        Ok(connecting) => timeout(PATIENCE, connecting).await,
+        Ok(connecting) => timeout(HANDSHAKE_TIMEOUT, connecting).await,
         Err(error) => Ok(Err(error)),
     };
     let connection = match connection {
         Ok(Ok(connection)) => connection,
-        Ok(Err(error)) if gave_up(&error) => return,
-        Ok(Err(error)) => return shared.refusals.note(remote, explain(&error)),
-        Err(_) => return shared.refusals.note(remote, "handshake timed out"),
+        Ok(Err(error)) if is_abandoned_handshake(&error) => return,
+        Ok(Err(error)) => return shared.rejections.record(remote, describe_error(&error)),
+        Err(_) => return shared.rejections.record(remote, "handshake timed out"),
     };
 
-    let visitor = greet(&shared, &connection, control).await;
-    drop(under_way);
-    match visitor {
-        Ok(visitor) => visitor.stay(&shared).await,
+    let inbound = accept_hello(&shared, &connection, is_control).await;
+    drop(handshake_guard);
+    match inbound {
+        Ok(inbound) => inbound.read_streams(&shared).await,
         Err(close) => {
             // A link that is being stopped does not count as a rejection.
-            if close != Close::Bye {
-                shared.refusals.note(remote, &close);
+            if close != Close::Shutdown {
+                shared.rejections.record(remote, &close);
             }
             close.close(&connection);
             // Wait until the connection is closed.
@@ -96,7 +96,7 @@ async fn visit(shared: Arc<Shared>, incoming: Incoming, control: bool, under_way
 }
 
 /// Whether the peer abandoned a handshake through no fault of this node, and will dial again.
-fn gave_up(error: &ConnectionError) -> bool {
+fn is_abandoned_handshake(error: &ConnectionError) -> bool {
     match error {
         ConnectionError::ConnectionClosed(close) => close.reason.is_empty(),
         ConnectionError::ApplicationClosed(_) | ConnectionError::Reset | ConnectionError::LocallyClosed => true,
@@ -105,89 +105,94 @@ fn gave_up(error: &ConnectionError) -> bool {
 }
 
 /// An incoming connection whose HELLO was accepted.
-struct Visitor {
+struct InboundConnection {
     connection: Connection,
-    link: Arc<Link>,
+    link: Arc<PeerLink>,
     lane: Lane,
-    number: u64,
+    generation: u64,
 }
 
 /// Closes the connection if the inbox panics on a message, so that the connection is not left open without a reader.
-impl Drop for Visitor {
+impl Drop for InboundConnection {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            Close::Broken { what: "message handler panicked" }.close(&self.connection);
+            Close::Protocol { reason: "message handler panicked" }.close(&self.connection);
         }
     }
 }
 
-async fn greet(shared: &Arc<Shared>, connection: &Connection, control: bool) -> Result<Visitor, Close> {
-    let broken = Close::Broken { what: "HELLO exchange failed" };
-    let proved = identity(connection).ok_or(Close::Broken { what: "certificate has no node id" })?;
-    let streams = timeout(PATIENCE, connection.accept_bi()).await;
-    let Ok(Ok((mut answer, mut stream))) = streams else { return Err(broken) };
-    let said: Hello = timeout(PATIENCE, hello::read(&mut stream)).await.map_err(|_| broken.clone())??;
+async fn accept_hello(
+    shared: &Arc<NetworkState>,
+    connection: &Connection,
+    is_control: bool,
+) -> Result<InboundConnection, Close> {
+    let hello_failed = Close::Protocol { reason: "HELLO exchange failed" };
+    let certified = certified_node(connection).ok_or(Close::Protocol { reason: "certificate has no node id" })?;
+    let streams = timeout(HANDSHAKE_TIMEOUT, connection.accept_bi()).await;
+    let Ok(Ok((mut response_stream, mut stream))) = streams else { return Err(hello_failed) };
+    let request: Hello =
+        timeout(HANDSHAKE_TIMEOUT, hello::read(&mut stream)).await.map_err(|_| hello_failed.clone())??;
 
     let ours = &shared.options.identity;
-    if said.version != VERSION {
-        return Err(Close::Version { ours: VERSION, theirs: said.version });
+    if request.version != VERSION {
+        return Err(Close::VersionMismatch { ours: VERSION, theirs: request.version });
     }
-    if said.cluster != ours.cluster_name {
-        return Err(Close::ClusterName { ours: ours.cluster_name.clone(), theirs: said.cluster });
+    if request.cluster != ours.cluster_name {
+        return Err(Close::ClusterNameMismatch { ours: ours.cluster_name.clone(), theirs: request.cluster });
     }
-    if said.node != proved {
-        return Err(Close::Node { said: said.node, proved });
+    if request.node != certified {
+        return Err(Close::NodeIdMismatch { claimed: request.node, certified });
     }
-    if said.node == ours.node {
-        return Err(Close::Itself { node: said.node });
+    if request.node == ours.node {
+        return Err(Close::OwnNodeId { node: request.node });
     }
-    shared.check_cluster_id(said.cluster_id)?;
-    let lane = lane_of(said.lane).ok_or(broken)?;
-    if control != (lane == Lane::Control) {
+    shared.check_cluster_id(request.cluster_id)?;
+    let lane = lane_from_number(request.lane).ok_or(hello_failed)?;
+    if is_control != (lane == Lane::Control) {
         return Err(Close::WrongPort { lane });
     }
 
-    let peer = Peer { node: said.node, address: said.address, control_address: said.control_address };
+    let peer = Peer { node: request.node, address: request.address, control_address: request.control_address };
     let from = connection.remote_address().ip();
-    let listens = peer.address.clone();
-    let link = shared.link_of_visitor(peer);
-    if let Some((at, former)) = link.double(said.boot, from, &listens) {
-        let one = format!("{at} (advertised as {former})");
-        let other = format!("{from} (advertised as {listens})");
-        return Err(Close::Double { node: said.node, one, other });
+    let advertised = peer.address.clone();
+    let link = shared.get_or_create_link(peer);
+    if let Some((existing_ip, existing_address)) = link.find_duplicate(request.boot, from, &advertised) {
+        let existing = format!("{existing_ip} (advertised as {existing_address})");
+        let duplicate = format!("{from} (advertised as {advertised})");
+        return Err(Close::DuplicateNode { node: request.node, existing, duplicate });
     }
-    if let Some(directory) = said.directory.filter(|_| !Bug::OldDiskVotes.is_injected()) {
+    if let Some(directory) = request.directory.filter(|_| !Bug::OldDiskVotes.is_injected()) {
         shared
-            .check_start(said.node, said.boot, directory, said.boots, &said.lineages)
-            .inspect_err(|_| shared.forget_guest(&link))?;
+            .check_start(request.node, request.boot, directory, request.boots, &request.lineages)
+            .inspect_err(|_| shared.remove_unlisted_link(&link))?;
     }
 
-    link.end_other_lives(said.boot);
+    link.close_stale_connections(request.boot);
     let lane_link = link.lane(lane);
-    let number = lane_link.inbound_stands(connection, said.boot, shared.inbox());
+    let generation = lane_link.on_inbound_established(connection, request.boot, shared.inbox());
     if lane != Lane::Bulk && !lane_link.has_outbound() {
         lane_link.redial.notify_one();
     }
 
-    let visitor = Visitor { connection: connection.clone(), link: link.clone(), lane, number };
+    let inbound = InboundConnection { connection: connection.clone(), link: link.clone(), lane, generation };
     if link.is_stopped() {
-        visitor.leave(shared);
-        return Err(Close::Bye);
+        inbound.unregister(shared);
+        return Err(Close::Shutdown);
     }
 
     let welcome =
-        Welcome { version: VERSION, cluster_id: shared.cluster_id(), node: ours.node, boot: shared.options.boot };
-    if let Err(close) = hello::write(&mut answer, &welcome).await {
-        visitor.leave(shared);
+        HelloResponse { version: VERSION, cluster_id: shared.cluster_id(), node: ours.node, boot: shared.options.boot };
+    if let Err(close) = hello::write(&mut response_stream, &welcome).await {
+        inbound.unregister(shared);
         return Err(close);
     }
-    let _ = answer.finish();
-    Ok(visitor)
+    let _ = response_stream.finish();
+    Ok(inbound)
 }
 
-impl Visitor {
+impl InboundConnection {
     /// Reads all streams until the connection ends.
-    async fn stay(self, shared: &Arc<Shared>) {
+    async fn read_streams(self, shared: &Arc<NetworkState>) {
         let connection = &self.connection;
         let lane = self.link.lane(self.lane);
         let mut readers = FuturesUnordered::new();
@@ -195,7 +200,7 @@ impl Visitor {
             tokio::select! {
                 biased;
                 stream = connection.accept_uni() => match stream {
-                    Ok(stream) => readers.push(read(shared, lane, self.number, stream)),
+                    Ok(stream) => readers.push(read_stream(shared, lane, self.generation, stream)),
                     Err(_) => break,
                 },
                 Some(Err(close)) = readers.next(), if !readers.is_empty() => {
@@ -206,35 +211,40 @@ impl Visitor {
         }
 
         drop(readers);
-        self.leave(shared);
+        self.unregister(shared);
     }
 
-    fn leave(&self, shared: &Arc<Shared>) {
-        self.link.lane(self.lane).inbound_lost(self.number, shared.inbox());
-        shared.forget_guest(&self.link);
+    fn unregister(&self, shared: &Arc<NetworkState>) {
+        self.link.lane(self.lane).on_inbound_lost(self.generation, shared.inbox());
+        shared.remove_unlisted_link(&self.link);
     }
 }
 
 /// Delivers a stream's messages. The end of a stream closes the connection, since peers never end a stream.
-async fn read(shared: &Arc<Shared>, lane: &LaneLink, number: u64, mut stream: RecvStream) -> Result<(), Close> {
+async fn read_stream(
+    shared: &Arc<NetworkState>,
+    lane: &LaneLink,
+    generation: u64,
+    mut stream: RecvStream,
+) -> Result<(), Close> {
     let mut framer = Framer::new(shared.options.message_max(lane.lane));
-    let mut turn = 0;
-    while let Ok(Some(chunk)) = stream.read_chunk(READ_BYTES, true).await {
+    let mut bytes_since_yield = 0;
+    while let Ok(Some(chunk)) = stream.read_chunk(YIELD_AFTER_BYTES, true).await {
         framer
-            .feed(&chunk.bytes, |message| lane.deliver(number, message, shared.inbox()))
-            .map_err(|_| Close::Broken { what: "message exceeds the size limit" })?;
+            .feed(&chunk.bytes, |message| lane.deliver(generation, message, shared.inbox()))
+            .map_err(|_| Close::Protocol { reason: "message exceeds the size limit" })?;
 
-        turn += chunk.bytes.len();
-        if turn >= READ_BYTES {
-            turn = 0;
+        bytes_since_yield += chunk.bytes.len();
+        if bytes_since_yield >= YIELD_AFTER_BYTES {
+            bytes_since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
-    Err(Close::Broken { what: "stream ended unexpectedly" })
+    Err(Close::Protocol { reason: "stream ended unexpectedly" })
 }
 
 /// Returns the node that the peer's certificate names.
-fn identity(connection: &Connection) -> Option<NodeId> {
+fn certified_node(connection: &Connection) -> Option<NodeId> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
-    named(chain.first()?).map(|(_, node)| node)
+    node_in_certificate(chain.first()?).map(|(_, node)| node)
 }

@@ -15,11 +15,11 @@ use std::{
 };
 
 /// Requested size of each socket buffer, in bytes: with the usual 208 KiB, QUIC's own bursts lose packets.
-pub(super) const SOCKET_BYTES: usize = 4 << 20;
+pub(super) const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// Flow control window of one stream, in bytes. A larger window only adds queueing.
-const WINDOW: u32 = 1 << 20;
+const STREAM_WINDOW: u32 = 1 << 20;
 /// Flow control window of one stream, in bytes, when the system granted smaller socket buffers than requested.
-const WINDOW_SMALL: u32 = 256 << 10;
+const STREAM_WINDOW_SMALL: u32 = 256 << 10;
 /// Initial congestion window over loopback, in bytes. With a large MTU, quinn's default of 12,000 B would let nothing
 /// be sent at all.
 const INITIAL_WINDOW_LOOPBACK: u64 = 1 << 20;
@@ -38,10 +38,10 @@ const MTU_WITH_OFFLOAD_MAX: u16 = 6550;
 /// response, not in their own packet.
 const PACKETS_PER_ACK: u32 = 8;
 /// Maximum delay of an acknowledgement.
-const ACK_DELAY: Duration = Duration::from_millis(5);
+const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 
-const IDLE: Duration = Duration::from_secs(5);
-const KEEP_ALIVE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Packet size settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,37 +60,37 @@ impl Mtu {
     /// Packet sizes for loopback and for networks with 9000 B frames, which take half the CPU per byte of `INTERNET`.
     pub const JUMBO: Mtu = Mtu { initial: 6500, discover: false, offload: true };
 
-    fn check(self) -> Result<(), StartError> {
-        let refused = |why| Err(StartError::Mtu { mtu: self.initial, why });
+    fn validate(self) -> Result<(), StartError> {
+        let invalid = |reason| Err(StartError::Mtu { mtu: self.initial, why: reason });
         if self.initial < 1200 {
-            return refused("QUIC requires at least 1200 bytes");
+            return invalid("QUIC requires at least 1200 bytes");
         }
         if self.offload && self.initial > MTU_WITH_OFFLOAD_MAX {
-            return refused("the limit with segmentation offload is 6550 bytes, larger packets are lost silently");
+            return invalid("the limit with segmentation offload is 6550 bytes, larger packets are lost silently");
         }
         if 4 * u64::from(self.initial) > INITIAL_WINDOW {
-            return refused("the initial congestion window must hold four packets, or the connection hangs silently");
+            return invalid("the initial congestion window must hold four packets, or the connection hangs silently");
         }
         Ok(())
     }
 }
 
 /// The stream window and packet sizes from which the QUIC configs of a node's endpoints are built.
-pub(super) struct Profile {
+pub(super) struct QuicProfile {
     stream_window: u32,
     mtu: Mtu,
     mtu_loopback: Mtu,
 }
 
-impl Profile {
+impl QuicProfile {
     pub(super) fn new(options: &Options, granted: usize) -> Result<Self, StartError> {
-        options.mtu.check()?;
-        options.mtu_loopback.check()?;
-        let stream_window = if granted < SOCKET_BYTES { WINDOW_SMALL } else { WINDOW };
-        Ok(Profile { stream_window, mtu: options.mtu, mtu_loopback: options.mtu_loopback })
+        options.mtu.validate()?;
+        options.mtu_loopback.validate()?;
+        let stream_window = if granted < SOCKET_BUFFER_BYTES { STREAM_WINDOW_SMALL } else { STREAM_WINDOW };
+        Ok(QuicProfile { stream_window, mtu: options.mtu, mtu_loopback: options.mtu_loopback })
     }
 
-    fn transport(&self, lane: Lane, remote: SocketAddr) -> Arc<TransportConfig> {
+    fn transport_config(&self, lane: Lane, remote: SocketAddr) -> Arc<TransportConfig> {
         let (mtu, rtt, window) = match remote.ip().to_canonical().is_loopback() {
             true => (self.mtu_loopback, INITIAL_RTT_LOOPBACK, INITIAL_WINDOW_LOOPBACK),
             false => (self.mtu, INITIAL_RTT, INITIAL_WINDOW),
@@ -99,8 +99,8 @@ impl Profile {
 
         let mut cubic = CubicConfig::default();
         cubic.initial_window(window);
-        let mut acknowledge = AckFrequencyConfig::default();
-        acknowledge.ack_eliciting_threshold(VarInt::from_u32(PACKETS_PER_ACK)).max_ack_delay(Some(ACK_DELAY));
+        let mut ack_frequency = AckFrequencyConfig::default();
+        ack_frequency.ack_eliciting_threshold(VarInt::from_u32(PACKETS_PER_ACK)).max_ack_delay(Some(ACK_DELAY_MAX));
 
         let mut transport = TransportConfig::default();
         transport
@@ -114,9 +114,9 @@ impl Profile {
             .send_fairness(true)
             .datagram_receive_buffer_size(None)
             .initial_rtt(rtt)
-            .max_idle_timeout(quinn::IdleTimeout::try_from(IDLE).ok())
-            .keep_alive_interval(Some(KEEP_ALIVE))
-            .ack_frequency_config(Some(acknowledge))
+            .max_idle_timeout(quinn::IdleTimeout::try_from(IDLE_TIMEOUT).ok())
+            .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
+            .ack_frequency_config(Some(ack_frequency))
             .congestion_controller_factory(Arc::new(cubic))
             .initial_mtu(mtu.initial)
             // Without discovery nothing raises the MTU again, so a few losses would leave packets small for good.
@@ -126,29 +126,34 @@ impl Profile {
         Arc::new(transport)
     }
 
-    pub(super) fn endpoint(&self) -> Result<EndpointConfig, StartError> {
+    pub(super) fn endpoint_config(&self) -> Result<EndpointConfig, StartError> {
         let mut config = EndpointConfig::default();
         let largest = self.mtu.initial.max(self.mtu_loopback.initial).max(1472);
         config.max_udp_payload_size(largest).map_err(|error| StartError::Tls(error.to_string()))?;
         Ok(config)
     }
 
-    pub(super) fn client(&self, tls: &Credentials, lane: Lane, remote: SocketAddr) -> Result<ClientConfig, StartError> {
+    pub(super) fn client_config(
+        &self,
+        tls: &Credentials,
+        lane: Lane,
+        remote: SocketAddr,
+    ) -> Result<ClientConfig, StartError> {
         let crypto =
             QuicClientConfig::try_from(tls.client.clone()).map_err(|error| StartError::Tls(error.to_string()))?;
         let mut config = ClientConfig::new(Arc::new(crypto));
-        config.transport_config(self.transport(lane, remote));
+        config.transport_config(self.transport_config(lane, remote));
         Ok(config)
     }
 
     /// Builds the config of the accepting side. That side sends little but acknowledgements, so the settings of a
     /// control connection also serve data and bulk connections.
-    pub(super) fn server(&self, tls: &Credentials, local: SocketAddr) -> Result<ServerConfig, StartError> {
+    pub(super) fn server_config(&self, tls: &Credentials, local: SocketAddr) -> Result<ServerConfig, StartError> {
         let crypto =
             QuicServerConfig::try_from(tls.server.clone()).map_err(|error| StartError::Tls(error.to_string()))?;
         let mut config = ServerConfig::with_crypto(Arc::new(crypto));
         let lane = Lane::Control;
-        config.transport_config(self.transport(lane, local)).migration(false).max_incoming(1024);
+        config.transport_config(self.transport_config(lane, local)).migration(false).max_incoming(1024);
         Ok(config)
     }
 }
@@ -166,26 +171,26 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
     }
 
     // Errors are ignored: the granted sizes are read back below.
-    let _ = socket.set_recv_buffer_size(SOCKET_BYTES);
-    let _ = socket.set_send_buffer_size(SOCKET_BYTES);
+    let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
+    let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
 
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
 
     // Linux reports twice what it grants.
-    let share = if cfg!(target_os = "linux") { 2 } else { 1 };
-    let granted = socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / share;
+    let divisor = if cfg!(target_os = "linux") { 2 } else { 1 };
+    let granted = socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / divisor;
     Ok((socket.into(), granted))
 }
 
 /// Warns if the socket buffers are smaller than requested, and says how to raise the limit.
-pub(super) fn warn_of_buffers(granted: usize) {
-    if granted < SOCKET_BYTES {
+pub(super) fn warn_if_buffers_small(granted: usize) {
+    if granted < SOCKET_BUFFER_BYTES {
         tracing::warn!(
             granted,
-            wanted = SOCKET_BYTES,
+            wanted = SOCKET_BUFFER_BYTES,
             "UDP socket buffers are smaller than requested, so flow control windows are reduced; run: \
-             sysctl -w net.core.rmem_max={SOCKET_BYTES} net.core.wmem_max={SOCKET_BYTES}"
+             sysctl -w net.core.rmem_max={SOCKET_BUFFER_BYTES} net.core.wmem_max={SOCKET_BUFFER_BYTES}"
         );
     }
 }
@@ -195,33 +200,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_way_to_another_machine_has_time_and_one_without_probes_keeps_its_packets() {
+    fn initial_rtt_and_mtu_depend_on_remote_address_and_discovery() {
         let options = |mtu| {
-            let identity = crate::transport::tls::tests::Ca::new().identity("prod", 1);
-            let any = "127.0.0.1:0".parse().unwrap();
-            Options { mtu, ..Options::new(identity, crate::BootId(1), any, any) }
+            let identity = crate::transport::tls::tests::TestCa::new().identity("prod", 1);
+            let any_port = "127.0.0.1:0".parse().unwrap();
+            Options { mtu, ..Options::new(identity, crate::BootId(1), any_port, any_port) }
         };
 
         let settings = |mtu, remote: &str| {
-            let profile = Profile::new(&options(mtu), SOCKET_BYTES).unwrap();
-            format!("{:?}", profile.transport(Lane::Data, SocketAddr::new(remote.parse().unwrap(), 1)))
+            let profile = QuicProfile::new(&options(mtu), SOCKET_BUFFER_BYTES).unwrap();
+            format!("{:?}", profile.transport_config(Lane::Data, SocketAddr::new(remote.parse().unwrap(), 1)))
         };
-        let said = |settings: &str, part: &str| assert!(settings.contains(part), "{part}: {settings}");
+        let assert_contains = |settings: &str, part: &str| assert!(settings.contains(part), "{part}: {settings}");
 
-        said(&settings(Mtu::INTERNET, "10.0.0.1"), "initial_rtt: 30ms, initial_mtu: 1200, min_mtu: 1200");
-        said(&settings(Mtu::JUMBO, "10.0.0.1"), "initial_rtt: 30ms, initial_mtu: 6500, min_mtu: 6500");
+        assert_contains(&settings(Mtu::INTERNET, "10.0.0.1"), "initial_rtt: 30ms, initial_mtu: 1200, min_mtu: 1200");
+        assert_contains(&settings(Mtu::JUMBO, "10.0.0.1"), "initial_rtt: 30ms, initial_mtu: 6500, min_mtu: 6500");
         for loopback in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
-            said(&settings(Mtu::INTERNET, loopback), "initial_rtt: 1ms, initial_mtu: 6500, min_mtu: 6500");
+            assert_contains(&settings(Mtu::INTERNET, loopback), "initial_rtt: 1ms, initial_mtu: 6500, min_mtu: 6500");
         }
     }
 
     #[test]
-    fn packets_that_would_vanish_are_refused() {
-        assert!(Mtu::INTERNET.check().is_ok());
-        assert!(Mtu::JUMBO.check().is_ok());
+    fn mtu_out_of_range_is_rejected() {
+        assert!(Mtu::INTERNET.validate().is_ok());
+        assert!(Mtu::JUMBO.validate().is_ok());
         for mtu in [Mtu { initial: 1199, ..Mtu::INTERNET }, Mtu { initial: 8900, ..Mtu::JUMBO }] {
-            assert!(mtu.check().is_err(), "{mtu:?}");
+            assert!(mtu.validate().is_err(), "{mtu:?}");
         }
-        assert!(Mtu { initial: 8900, discover: false, offload: false }.check().is_ok());
+        assert!(Mtu { initial: 8900, discover: false, offload: false }.validate().is_ok());
     }
 }

@@ -16,11 +16,11 @@ const HELLO_BYTES_MAX: usize = 4096;
 // Two numbers of up to nine bytes for each boot; 900 bytes are for names and addresses.
 const _: () = assert!(BOOTS_MAX * 18 + lineage::BYTES_MAX + 900 <= HELLO_BYTES_MAX);
 /// Maximum nesting of maps and lists in a message.
-const NESTED_MAX: usize = 32;
+const NESTING_DEPTH_MAX: usize = 32;
 /// QUIC close code of [`Close::DuplicateNode`]: two processes run with the same node id.
-const DOUBLE: u32 = 10;
+const DUPLICATE_NODE_CODE: u32 = 10;
 /// QUIC close code of [`Close::OlderCopy`]: a node runs on an older copy of its data directory.
-const OLDER_COPY: u32 = 11;
+const OLDER_COPY_CODE: u32 = 11;
 
 /// The dialler's first message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ pub(super) struct Hello {
 
 /// The acceptor's response to a `Hello` that it admits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Welcome {
+pub(super) struct HelloResponse {
     #[serde(rename = "v")]
     pub(super) version: u16,
     #[serde(rename = "i", default)]
@@ -76,7 +76,7 @@ pub(super) fn lane_number(lane: Lane) -> u8 {
     }
 }
 
-pub(super) fn lane_of(number: u8) -> Option<Lane> {
+pub(super) fn lane_from_number(number: u8) -> Option<Lane> {
     Lane::ALL.into_iter().find(|lane| lane_number(*lane) == number)
 }
 
@@ -84,67 +84,67 @@ pub(super) fn lane_of(number: u8) -> Option<Lane> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Close {
     #[error("node is shutting down or has removed this peer")]
-    Bye,
+    Shutdown,
     #[error("peer protocol version mismatch: this node uses {ours}, the peer {theirs}; upgrade one release at a time")]
-    Version { ours: u16, theirs: u16 },
+    VersionMismatch { ours: u16, theirs: u16 },
     #[error("cluster name mismatch: expected \"{ours}\", HELLO has \"{theirs}\"; check cluster.name")]
-    ClusterName { ours: String, theirs: String },
+    ClusterNameMismatch { ours: String, theirs: String },
     #[error("cluster id mismatch: one node's data directory belongs to another cluster with the same name")]
-    ClusterId,
+    ClusterIdMismatch,
     #[error(
-        "node id mismatch: HELLO has node {said}, the certificate node {proved}; check node.id and the node's \
+        "node id mismatch: HELLO has node {claimed}, the certificate node {certified}; check node.id and the node's \
          certificate"
     )]
-    Node { said: NodeId, proved: NodeId },
+    NodeIdMismatch { claimed: NodeId, certified: NodeId },
     #[error("connection from own node id {node}: two nodes have the same id, or an address in the node list is wrong")]
-    Itself { node: NodeId },
+    OwnNodeId { node: NodeId },
     #[error("this port does not serve the {lane} lane: the peer and control addresses are swapped")]
     WrongPort { lane: Lane },
     #[error("replaced by a newer connection")]
     Replaced,
     #[error("peer suspected by the failure detector")]
     Suspected,
-    #[error("protocol error: {what}")]
-    Broken { what: &'static str },
+    #[error("protocol error: {reason}")]
+    Protocol { reason: &'static str },
     #[error(
-        "duplicate node id: node {node} is running at {one} and at {other}; stop one of them, or give it a new \
+        "duplicate node id: node {node} is running at {existing} and at {duplicate}; stop one of them, or give it a new \
          node.id, a matching certificate and an empty data directory"
     )]
-    Double { node: NodeId, one: String, other: String },
+    DuplicateNode { node: NodeId, existing: String, duplicate: String },
     #[error(
-        "node {node} runs on an older copy of its data directory, from before its start number {known}, and lacks \
+        "node {node} runs on an older copy of its data directory, from before its start number {known_start}, and lacks \
          the writes acknowledged since; see its log for recovery steps"
     )]
-    OlderCopy { node: NodeId, known: u64 },
+    OlderCopy { node: NodeId, known_start: u64 },
     #[error(
         "node {node} runs on a different copy of its data directory than its peer has seen; see the log of node {node}"
     )]
-    OtherCopy { node: NodeId },
+    DivergedCopy { node: NodeId },
     #[error(
         "these two nodes have seen different copies of the data directory of node {node}, so the cluster may have \
          two histories, each with acknowledged records; stop all nodes, back up each data directory, and choose one \
          history: see \"Restoring from backups\" in config/README.md"
     )]
-    TwoHistories { node: NodeId },
+    DivergedHistories { node: NodeId },
 }
 
 impl Close {
     fn code(&self) -> VarInt {
         VarInt::from_u32(match self {
-            Close::Bye => 0,
-            Close::Version { .. } => 1,
-            Close::ClusterName { .. } => 2,
-            Close::ClusterId => 3,
-            Close::Node { .. } => 4,
-            Close::Itself { .. } => 5,
+            Close::Shutdown => 0,
+            Close::VersionMismatch { .. } => 1,
+            Close::ClusterNameMismatch { .. } => 2,
+            Close::ClusterIdMismatch => 3,
+            Close::NodeIdMismatch { .. } => 4,
+            Close::OwnNodeId { .. } => 5,
             Close::WrongPort { .. } => 6,
             Close::Replaced => 7,
             Close::Suspected => 8,
-            Close::Broken { .. } => 9,
-            Close::Double { .. } => DOUBLE,
-            Close::OlderCopy { .. } => OLDER_COPY,
-            Close::OtherCopy { .. } => 12,
-            Close::TwoHistories { .. } => 13,
+            Close::Protocol { .. } => 9,
+            Close::DuplicateNode { .. } => DUPLICATE_NODE_CODE,
+            Close::OlderCopy { .. } => OLDER_COPY_CODE,
+            Close::DivergedCopy { .. } => 12,
+            Close::DivergedHistories { .. } => 13,
         })
     }
 
@@ -154,16 +154,16 @@ impl Close {
 }
 
 /// Describes a lost connection for an operator, with the peer's reason if it gave one.
-pub(super) fn explain(error: &ConnectionError) -> String {
-    use crate::transport::tls::told;
+pub(super) fn describe_error(error: &ConnectionError) -> String {
+    use crate::transport::tls::extract_reason;
     match error {
         ConnectionError::ApplicationClosed(close) => {
             format!("connection rejected or closed by peer: {}", String::from_utf8_lossy(&close.reason))
         }
         ConnectionError::ConnectionClosed(close) if !close.reason.is_empty() => {
-            format!("rejected by peer: {}", told(&String::from_utf8_lossy(&close.reason)))
+            format!("rejected by peer: {}", extract_reason(&String::from_utf8_lossy(&close.reason)))
         }
-        ConnectionError::TransportError(error) => told(&error.reason).to_owned(),
+        ConnectionError::TransportError(error) => extract_reason(&error.reason).to_owned(),
         ConnectionError::TimedOut => "connection timed out".into(),
         other => other.to_string(),
     }
@@ -171,18 +171,18 @@ pub(super) fn explain(error: &ConnectionError) -> String {
 
 /// Checks whether the peer closed the connection because the peer knows a later start of this node's data directory.
 pub(super) fn is_older_copy(error: &ConnectionError) -> bool {
-    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(OLDER_COPY))
+    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(OLDER_COPY_CODE))
 }
 
 /// Checks whether the peer closed the connection because it is connected to another process with this node's id.
-pub(super) fn is_double(error: &ConnectionError) -> bool {
-    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(DOUBLE))
+pub(super) fn is_duplicate_node(error: &ConnectionError) -> bool {
+    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(DUPLICATE_NODE_CODE))
 }
 
 pub(super) async fn write<T: Serialize>(stream: &mut SendStream, message: &T) -> Result<(), Close> {
-    let broken = Close::Broken { what: "HELLO exchange failed" };
-    let bytes = encode(message).ok_or(broken.clone())?;
-    stream.write_all(&bytes).await.map_err(|_| broken)
+    let hello_failed = Close::Protocol { reason: "HELLO exchange failed" };
+    let bytes = encode(message).ok_or(hello_failed.clone())?;
+    stream.write_all(&bytes).await.map_err(|_| hello_failed)
 }
 
 fn encode<T: Serialize>(message: &T) -> Option<Vec<u8>> {
@@ -194,24 +194,24 @@ fn encode<T: Serialize>(message: &T) -> Option<Vec<u8>> {
 
 /// Decodes a message with limited nesting, since unknown fields are skipped recursively.
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
-    let mut from = rmp_serde::Deserializer::from_read_ref(body);
-    from.set_max_depth(NESTED_MAX);
-    T::deserialize(&mut from).ok()
+    let mut deserializer = rmp_serde::Deserializer::from_read_ref(body);
+    deserializer.set_max_depth(NESTING_DEPTH_MAX);
+    T::deserialize(&mut deserializer).ok()
 }
 
 /// Reads a message; a stream error or a malformed message gives `Close::Protocol`.
 pub(super) async fn read<T: DeserializeOwned>(stream: &mut RecvStream) -> Result<T, Close> {
-    let broken = Close::Broken { what: "HELLO exchange failed" };
+    let hello_failed = Close::Protocol { reason: "HELLO exchange failed" };
     let mut length = [0; 4];
-    stream.read_exact(&mut length).await.map_err(|_| broken.clone())?;
+    stream.read_exact(&mut length).await.map_err(|_| hello_failed.clone())?;
     let length = usize::try_from(u32::from_le_bytes(length)).unwrap_or(usize::MAX);
     if length > HELLO_BYTES_MAX {
-        return Err(broken);
+        return Err(hello_failed);
     }
 
     let mut body = vec![0; length];
-    stream.read_exact(&mut body).await.map_err(|_| broken.clone())?;
-    decode(&body).ok_or(broken)
+    stream.read_exact(&mut body).await.map_err(|_| hello_failed.clone())?;
+    decode(&body).ok_or(hello_failed)
 }
 
 #[cfg(test)]
@@ -220,7 +220,7 @@ mod tests {
     use crate::testing::golden;
 
     #[test]
-    fn hello_v1() {
+    fn hello_v1_matches_golden_files() {
         let cluster_id = Some([7; 16]);
         let node = NodeId(2);
         let boot = BootId(0x1234);
@@ -239,8 +239,8 @@ mod tests {
         };
 
         golden("peers/hello-v1.hex", &encode(&hello).unwrap());
-        golden("peers/welcome-v1.hex", &encode(&Welcome { version: VERSION, cluster_id, node, boot }).unwrap());
+        golden("peers/welcome-v1.hex", &encode(&HelloResponse { version: VERSION, cluster_id, node, boot }).unwrap());
         assert_eq!((VERSION, Lane::ALL.map(lane_number)), (1, [0, 1, 2]));
-        assert_eq!((0..=u8::MAX).filter_map(lane_of).collect::<Vec<_>>(), Lane::ALL);
+        assert_eq!((0..=u8::MAX).filter_map(lane_from_number).collect::<Vec<_>>(), Lane::ALL);
     }
 }

@@ -39,24 +39,24 @@ impl Lineages {
 
     /// Checks the lineage of a `peer`, and the lineages that the peer passed on (`reported`), against the known ones
     /// and this node's `own`. Stores the new lineages if none conflicts.
-    pub(super) fn admit(&mut self, own: Option<&Lineage>, peer: &Lineage, told: &Self) -> Result<(), Close> {
-        if let Some(known) = self.0.iter().find_map(|known| conflict(known, peer)) {
-            return Err(Close::OlderCopy { node: peer.0, known });
+    pub(super) fn admit(&mut self, own: Option<&Lineage>, peer: &Lineage, reported: &Self) -> Result<(), Close> {
+        if let Some(known) = self.0.iter().find_map(|known| find_conflict(known, peer)) {
+            return Err(Close::OlderCopy { node: peer.0, known_start: known });
         }
-        for told in &told.0 {
-            if own.is_some_and(|own| conflict(own, told).is_some()) {
-                return Err(Close::OtherCopy { node: told.0 });
+        for reported in &reported.0 {
+            if own.is_some_and(|own| find_conflict(own, reported).is_some()) {
+                return Err(Close::DivergedCopy { node: reported.0 });
             }
-            if self.0.iter().any(|known| conflict(known, told).is_some()) {
-                return Err(Close::TwoHistories { node: told.0 });
+            if self.0.iter().any(|known| find_conflict(known, reported).is_some()) {
+                return Err(Close::DivergedHistories { node: reported.0 });
             }
         }
 
-        if let Some(place) = self.learn(peer) {
-            self.0[..=place].rotate_right(1);
+        if let Some(position) = self.merge(peer) {
+            self.0[..=position].rotate_right(1);
         }
-        for told in told.0.iter().filter(|told| own.is_none_or(|own| !is_same_directory(own, told))) {
-            self.learn(told);
+        for reported in reported.0.iter().filter(|reported| own.is_none_or(|own| !is_same_directory(own, reported))) {
+            self.merge(reported);
         }
         self.0.truncate(DIRECTORIES_MAX);
         Ok(())
@@ -64,18 +64,18 @@ impl Lineages {
 
     /// Stores a lineage and returns its position in the list, if it has a later start than the known lineage of its
     /// directory.
-    fn learn(&mut self, new: &Lineage) -> Option<usize> {
-        let last = new.2.keys().next_back()?;
-        let place = self.0.iter().position(|known| is_same_directory(known, new)).unwrap_or_else(|| {
+    fn merge(&mut self, new: &Lineage) -> Option<usize> {
+        let last_start = new.2.keys().next_back()?;
+        let position = self.0.iter().position(|known| is_same_directory(known, new)).unwrap_or_else(|| {
             self.0.push((new.0, new.1, Boots::new()));
             self.0.len() - 1
         });
-        let known = &mut self.0[place].2;
-        if known.keys().next_back() >= Some(last) {
+        let known = &mut self.0[position].2;
+        if known.keys().next_back() >= Some(last_start) {
             return None;
         }
         *known = new.2.iter().rev().take(STARTS_MAX).map(|(start, boot)| (*start, *boot)).collect();
-        Some(place)
+        Some(position)
     }
 }
 
@@ -85,7 +85,7 @@ fn is_same_directory(one: &Lineage, other: &Lineage) -> bool {
 
 /// Detects diverged lineages of one directory. Takes the lower of their two last start numbers, and returns that number
 /// if both lineages reach back to it but disagree about that start.
-fn conflict(one: &Lineage, other: &Lineage) -> Option<u64> {
+fn find_conflict(one: &Lineage, other: &Lineage) -> Option<u64> {
     let start = *one.2.keys().next_back()?.min(other.2.keys().next_back()?);
     let differ = one.2.range(..=start).next_back()? != other.2.range(..=start).next_back()?;
     (is_same_directory(one, other) && differ).then_some(start)
@@ -97,12 +97,12 @@ mod tests {
     use crate::BootId;
 
     /// Makes a lineage of `node` from boot ids; each boot id divided by ten gives the number of its start.
-    fn of(node: u32, boots: &[u64]) -> Lineage {
+    fn lineage(node: u32, boots: &[u64]) -> Lineage {
         (NodeId(node), DirectoryId(node.into()), boots.iter().map(|boot| (boot / 10, BootId(*boot))).collect())
     }
 
     #[test]
-    fn witnesses_of_different_copies_refuse_each_other() {
+    fn nodes_that_saw_diverged_copies_reject_each_other() {
         let cases: [(&[u64], bool); 7] = [
             (&[10], false),
             (&[10, 20], false),
@@ -113,38 +113,44 @@ mod tests {
             (&[10, 31], true),
         ];
 
-        for (boots, is_refused) in cases {
-            let both = [Lineages(vec![of(2, &[10, 20])]), Lineages(vec![of(2, boots)])];
-            for (before, told) in [(&both[0], &both[1]), (&both[1], &both[0])] {
+        for (boots, is_rejected) in cases {
+            let both = [Lineages(vec![lineage(2, &[10, 20])]), Lineages(vec![lineage(2, boots)])];
+            for (before, reported) in [(&both[0], &both[1]), (&both[1], &both[0])] {
                 let mut known = before.clone();
-                let refusal = known.admit(None, &of(3, &[10]), told).err();
-                assert_eq!(refusal, is_refused.then_some(Close::TwoHistories { node: NodeId(2) }), "{boots:?}");
-                assert_eq!(known == *before, is_refused);
+                let rejection = known.admit(None, &lineage(3, &[10]), reported).err();
+                assert_eq!(rejection, is_rejected.then_some(Close::DivergedHistories { node: NodeId(2) }), "{boots:?}");
+                assert_eq!(known == *before, is_rejected);
             }
         }
     }
 
     #[test]
-    fn a_start_that_was_only_heard_of_refuses_the_copy() {
+    fn start_reported_by_third_node_rejects_diverged_copy() {
         let mut known = Lineages::default();
-        let copy = of(2, &[10, 21]);
-        let told = Lineages(vec![of(2, &[10, 20])]);
-        assert_eq!(known.admit(Some(&copy), &of(1, &[10]), &told), Err(Close::OtherCopy { node: NodeId(2) }));
-        known.admit(None, &of(1, &[10]), &told).unwrap();
-        known.admit(None, &of(4, &[10]), &Lineages(vec![of(2, &[10])])).unwrap();
-        assert_eq!(known.admit(None, &copy, &Lineages::default()), Err(Close::OlderCopy { node: NodeId(2), known: 2 }));
+        let copy = lineage(2, &[10, 21]);
+        let reported = Lineages(vec![lineage(2, &[10, 20])]);
+        assert_eq!(
+            known.admit(Some(&copy), &lineage(1, &[10]), &reported),
+            Err(Close::DivergedCopy { node: NodeId(2) })
+        );
+        known.admit(None, &lineage(1, &[10]), &reported).unwrap();
+        known.admit(None, &lineage(4, &[10]), &Lineages(vec![lineage(2, &[10])])).unwrap();
+        assert_eq!(
+            known.admit(None, &copy, &Lineages::default()),
+            Err(Close::OlderCopy { node: NodeId(2), known_start: 2 })
+        );
     }
 
     #[test]
-    fn lineages_keep_their_bytes_and_their_bound() {
-        assert_eq!(rmp_serde::to_vec(&Lineages(vec![of(2, &[10])])).unwrap(), [0x91, 0x93, 2, 2, 0x81, 1, 10]);
+    fn lineage_encoding_is_stable_and_bounded() {
+        assert_eq!(rmp_serde::to_vec(&Lineages(vec![lineage(2, &[10])])).unwrap(), [0x91, 0x93, 2, 2, 0x81, 1, 10]);
 
         let boots: Vec<_> = (0..64).map(|back| u64::MAX - 10 * back).collect();
         let mut known = Lineages::default();
         for node in 1..=40 {
-            known.admit(None, &of(node, &boots), &Lineages::default()).unwrap();
+            known.admit(None, &lineage(node, &boots), &Lineages::default()).unwrap();
         }
-        assert_eq!(known.0[0], of(40, &boots[..STARTS_MAX]));
+        assert_eq!(known.0[0], lineage(40, &boots[..STARTS_MAX]));
         assert!(rmp_serde::to_vec(&known).unwrap().len() <= BYTES_MAX);
     }
 }

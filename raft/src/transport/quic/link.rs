@@ -10,7 +10,7 @@
 //! all messages and connection events. HELLO is the first message on a connection. A boot is one run of a node's
 //! process, known by a random boot id.
 
-use super::{Shared, hello::Close, outbox::Outbox, stream_count};
+use super::{NetworkState, hello::Close, outbox::Outbox, stream_count};
 use crate::{
     BootId, NodeId, clock,
     transport::{Inbox, Lane, Peer},
@@ -34,18 +34,18 @@ use tokio::{
 
 /// Time without control messages after which a peer's process counts as dead, so that another process with the same
 /// node id may connect from a different address. Heartbeats come every 100 ms.
-const GONE: Duration = Duration::from_millis(500);
+const PROCESS_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(super) struct Link {
+pub(super) struct PeerLink {
     pub(super) node: NodeId,
     /// Whether the node is unlisted: it is not in the list of peers but dialled this node, and is dialled back so that
     /// it can receive responses.
-    pub(super) guest: AtomicBool,
+    pub(super) unlisted: AtomicBool,
     peer: Mutex<Peer>,
     lanes: [LaneLink; 3],
     stop: watch::Sender<bool>,
     /// Listen address of the peer's most recently admitted process.
-    listens: Mutex<Option<String>>,
+    advertised_address: Mutex<Option<String>>,
 }
 
 pub(super) struct LaneLink {
@@ -55,14 +55,14 @@ pub(super) struct LaneLink {
     /// Signal to dial at once, because the peer is reachable.
     pub(super) redial: Notify,
     /// Handles for closing the connections from other tasks. This lock is never held while the inbox is called.
-    handles: Mutex<Handles>,
+    handles: Mutex<ConnectionHandles>,
     status: Mutex<LaneStatus>,
     /// Why the lane has no outbound connection, worded for an operator.
-    trouble: Mutex<Option<String>>,
+    last_error: Mutex<Option<String>>,
 }
 
 #[derive(Default)]
-struct Handles {
+struct ConnectionHandles {
     outbound: Option<Connection>,
     inbound: Option<Connection>,
 }
@@ -71,20 +71,20 @@ struct Handles {
 struct LaneStatus {
     outbound: Option<BootId>,
     inbound: Option<(u64, BootId)>,
-    arrivals: u64,
+    inbound_generation: u64,
     /// Whether the outbox was opened to messages for the outbound connection.
-    begun: bool,
+    outbox_opened: bool,
     up: bool,
     /// Arrival time of the last message; control lane only.
-    heard: Option<Instant>,
+    last_message_at: Option<Instant>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock()
 }
 
-impl Link {
-    pub(super) fn new(peer: Peer, guest: bool, shared: &Shared) -> Arc<Link> {
+impl PeerLink {
+    pub(super) fn new(peer: Peer, unlisted: bool, shared: &NetworkState) -> Arc<PeerLink> {
         let node = peer.node;
         let lane = |lane| LaneLink {
             node,
@@ -99,16 +99,16 @@ impl Link {
             redial: Notify::new(),
             handles: Mutex::default(),
             status: Mutex::default(),
-            trouble: Mutex::default(),
+            last_error: Mutex::default(),
         };
 
-        Arc::new(Link {
+        Arc::new(PeerLink {
             node,
-            guest: AtomicBool::new(guest),
+            unlisted: AtomicBool::new(unlisted),
             peer: Mutex::new(peer),
             lanes: Lane::ALL.map(lane),
             stop: watch::Sender::new(false),
-            listens: Mutex::default(),
+            advertised_address: Mutex::default(),
         })
     }
 
@@ -122,12 +122,12 @@ impl Link {
     }
 
     /// Marks the peer as listed and stores its addresses; redials if they changed.
-    pub(super) fn list(&self, peer: &Peer) {
-        self.guest.store(false, Relaxed);
-        let before = std::mem::replace(&mut *lock(&self.peer), peer.clone());
-        if before != *peer {
+    pub(super) fn mark_listed(&self, peer: &Peer) {
+        self.unlisted.store(false, Relaxed);
+        let previous = std::mem::replace(&mut *lock(&self.peer), peer.clone());
+        if previous != *peer {
             for lane in &self.lanes {
-                lane.end_outbound(&Close::Replaced);
+                lane.close_outbound(&Close::Replaced);
                 lane.redial.notify_one();
             }
         }
@@ -143,45 +143,45 @@ impl Link {
 
     pub(super) fn stop(&self) {
         self.stop.send_replace(true);
-        self.lanes.iter().for_each(|lane| lane.end(&Close::Bye));
+        self.lanes.iter().for_each(|lane| lane.close(&Close::Shutdown));
     }
 
     /// Whether any inbound connection is established.
-    pub(super) fn is_visited(&self) -> bool {
+    pub(super) fn has_inbound(&self) -> bool {
         self.lanes.iter().any(|lane| lock(&lane.status).inbound.is_some())
     }
 
     /// Detects two processes with the peer's node id, on two machines or on one. The connecting process has the id
     /// `boot`, the IP `from` and the listen address `advertised`. If another boot with a different IP or listen address
     /// sent a control message within `PROCESS_TIMEOUT`, returns that boot's IP and listen address.
-    pub(super) fn double(&self, boot: BootId, from: IpAddr, listens: &str) -> Option<(IpAddr, String)> {
-        let mut known = lock(&self.listens);
-        let heard = || {
+    pub(super) fn find_duplicate(&self, boot: BootId, from: IpAddr, advertised: &str) -> Option<(IpAddr, String)> {
+        let mut known = lock(&self.advertised_address);
+        let active = || {
             let lane = self.lane(Lane::Control);
             let status = lock(&lane.status);
             let (_, other) = status.inbound?;
-            let last_message_at = status.heard?;
-            let at = lock(&lane.handles).inbound.as_ref()?.remote_address().ip().to_canonical();
-            (other != boot && clock::now() - last_message_at < GONE).then_some(at)
+            let last_message_at = status.last_message_at?;
+            let ip = lock(&lane.handles).inbound.as_ref()?.remote_address().ip().to_canonical();
+            (other != boot && clock::now() - last_message_at < PROCESS_TIMEOUT).then_some(ip)
         };
 
-        if let (Some(at), Some(former)) = (heard(), &*known)
-            && (at != from.to_canonical() || former != listens)
+        if let (Some(ip), Some(existing_address)) = (active(), &*known)
+            && (ip != from.to_canonical() || existing_address != advertised)
         {
-            return Some((at, former.clone()));
+            return Some((ip, existing_address.clone()));
         }
 
-        *known = Some(listens.to_owned());
+        *known = Some(advertised.to_owned());
         None
     }
 
     /// Closes and redials the outbound connections that lead to another process of the peer than `boot`, which has just
     /// sent HELLO.
-    pub(super) fn end_other_lives(&self, boot: BootId) {
+    pub(super) fn close_stale_connections(&self, boot: BootId) {
         for lane in &self.lanes {
             let outbound = lock(&lane.status).outbound;
             if outbound.is_some_and(|other| other != boot) {
-                lane.end_outbound(&Close::Replaced);
+                lane.close_outbound(&Close::Replaced);
                 lane.redial.notify_one();
             }
         }
@@ -190,84 +190,84 @@ impl Link {
 
 impl LaneLink {
     /// Closes the inbound and the outbound connection; their tasks then notify the inbox.
-    pub(super) fn end(&self, why: &Close) {
+    pub(super) fn close(&self, reason: &Close) {
         let handles = std::mem::take(&mut *lock(&self.handles));
-        handles.outbound.iter().chain(&handles.inbound).for_each(|connection| why.close(connection));
+        handles.outbound.iter().chain(&handles.inbound).for_each(|connection| reason.close(connection));
     }
 
-    fn end_outbound(&self, why: &Close) {
+    fn close_outbound(&self, reason: &Close) {
         let outbound = lock(&self.handles).outbound.take();
-        outbound.iter().for_each(|connection| why.close(connection));
+        outbound.iter().for_each(|connection| reason.close(connection));
     }
 
     pub(super) fn has_outbound(&self) -> bool {
         lock(&self.handles).outbound.is_some()
     }
 
-    pub(super) fn trouble(&self) -> Option<String> {
-        lock(&self.trouble).clone()
+    pub(super) fn last_error(&self) -> Option<String> {
+        lock(&self.last_error).clone()
     }
 
     /// Records why there is no connection; returns whether the reason is new.
-    pub(super) fn set_trouble(&self, why: Option<String>) -> bool {
-        let before = std::mem::replace(&mut *lock(&self.trouble), why.clone());
-        before != why && why.is_some()
+    pub(super) fn set_last_error(&self, reason: Option<String>) -> bool {
+        let previous = std::mem::replace(&mut *lock(&self.last_error), reason.clone());
+        previous != reason && reason.is_some()
     }
 
     /// Opens the outbox, once HELLO was sent.
-    pub(super) fn outbound_begins(&self, connection: &Connection) {
+    pub(super) fn on_hello_sent(&self, connection: &Connection) {
         let mut status = lock(&self.status);
         lock(&self.handles).outbound = Some(connection.clone());
-        status.begun = true;
+        status.outbox_opened = true;
         self.outbox.open();
     }
 
     /// Marks the outbound connection as established, once HELLO was answered.
-    pub(super) fn outbound_stands(&self, boot: BootId, inbox: &dyn Inbox) {
+    pub(super) fn on_outbound_established(&self, boot: BootId, inbox: &dyn Inbox) {
         let mut status = lock(&self.status);
         status.outbound = Some(boot);
-        self.tell_up(&mut status, inbox);
+        self.notify_if_up(&mut status, inbox);
     }
 
     /// Drops the queued messages and notifies the inbox, after the outbound connection ended or failed to come up.
-    pub(super) fn outbound_lost(&self, inbox: &dyn Inbox) {
+    pub(super) fn on_outbound_lost(&self, inbox: &dyn Inbox) {
         let mut status = lock(&self.status);
         lock(&self.handles).outbound = None;
-        let (waited, waiting) = self.outbox.close();
-        let stood = status.outbound.take().is_some();
+        let (had_unwritten, queued) = self.outbox.close();
+        let was_established = status.outbound.take().is_some();
 
-        if waited | std::mem::take(&mut status.begun) {
+        if had_unwritten | std::mem::take(&mut status.outbox_opened) {
             status.up = false;
             inbox.down(self.node, self.lane);
         }
-        if !stood {
-            waiting.iter().for_each(|message| inbox.lost(self.node, self.lane, message));
+        if !was_established {
+            queued.iter().for_each(|message| inbox.lost(self.node, self.lane, message));
         }
     }
 
     /// Registers an inbound connection after a valid HELLO. Returns the connection's generation, which `deliver` and
-    /// `inbound_lost` take to distinguish it from its successors.
-    pub(super) fn inbound_stands(&self, connection: &Connection, boot: BootId, inbox: &dyn Inbox) -> u64 {
+    /// `on_inbound_lost` take to distinguish it from its successors.
+    pub(super) fn on_inbound_established(&self, connection: &Connection, boot: BootId, inbox: &dyn Inbox) -> u64 {
         let mut status = lock(&self.status);
-        let before = lock(&self.handles).inbound.replace(connection.clone());
-        before.iter().for_each(|connection| Close::Replaced.close(connection));
+        let previous = lock(&self.handles).inbound.replace(connection.clone());
+        previous.iter().for_each(|connection| Close::Replaced.close(connection));
 
-        let responses_lost = status.arrivals > 0 && !Bug::AnswersIntoNothing.is_injected();
+        let responses_lost = status.inbound_generation > 0 && !Bug::AnswersIntoNothing.is_injected();
         if status.inbound.is_some() || responses_lost {
             status.up = false;
             inbox.down(self.node, self.lane);
         }
 
-        status.arrivals += 1;
-        status.inbound = Some((status.arrivals, boot));
-        let number = status.arrivals;
-        self.tell_up(&mut status, inbox);
-        number
+        status.inbound_generation += 1;
+        status.inbound = Some((status.inbound_generation, boot));
+        let generation = status.inbound_generation;
+        self.notify_if_up(&mut status, inbox);
+        generation
     }
 
-    pub(super) fn inbound_lost(&self, number: u64, inbox: &dyn Inbox) {
+    pub(super) fn on_inbound_lost(&self, generation: u64, inbox: &dyn Inbox) {
         let mut status = lock(&self.status);
-        if status.inbound.is_some_and(|(current, _)| current == number) {
+        if status.inbound.is_some_and(|(current, _)| current == generation) {
             lock(&self.handles).inbound = None;
             status.inbound = None;
             status.up = false;
@@ -276,23 +276,23 @@ impl LaneLink {
     }
 
     /// Delivers a message unless its connection has been replaced.
-    pub(super) fn deliver(&self, number: u64, message: Bytes, inbox: &dyn Inbox) {
+    pub(super) fn deliver(&self, generation: u64, message: Bytes, inbox: &dyn Inbox) {
         let mut status = lock(&self.status);
         if let Some((current, boot)) = status.inbound
-            && current == number
+            && current == generation
         {
             if self.lane == Lane::Control {
-                status.heard = Some(clock::now());
+                status.last_message_at = Some(clock::now());
             }
             inbox.message(self.node, boot, self.lane, message.into());
         }
     }
 
-    fn tell_up(&self, status: &mut LaneStatus, inbox: &dyn Inbox) {
-        let (Some(to), Some((_, from))) = (status.outbound, status.inbound) else { return };
-        if to == from && !status.up {
+    fn notify_if_up(&self, status: &mut LaneStatus, inbox: &dyn Inbox) {
+        let (Some(outbound_boot), Some((_, inbound_boot))) = (status.outbound, status.inbound) else { return };
+        if outbound_boot == inbound_boot && !status.up {
             status.up = true;
-            inbox.up(self.node, to, self.lane);
+            inbox.up(self.node, outbound_boot, self.lane);
         }
     }
 }

@@ -42,10 +42,10 @@ use crate::{
     env::{Env, Socket, supervisor::TaskResult},
 };
 use arc_swap::ArcSwap;
-use config::Profile;
+use config::QuicProfile;
 use futures_util::FutureExt as _;
 use hello::Close;
-use link::Link;
+use link::PeerLink;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::{Endpoint, ServerConfig, VarInt};
 use std::{
@@ -176,7 +176,7 @@ fn stream_count(lane: Lane) -> usize {
 
 /// Why a lane to a peer is not connected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Trouble {
+pub struct ConnectionProblem {
     /// The peer's node id.
     pub node: NodeId,
     /// The lane that is not connected.
@@ -187,21 +187,21 @@ pub struct Trouble {
 
 /// A node's QUIC endpoints. Dropping it stops them without waiting; see [`QuicNetwork::shutdown`].
 pub struct QuicNetwork {
-    shared: Arc<Shared>,
-    local: (SocketAddr, SocketAddr),
+    shared: Arc<NetworkState>,
+    local_addresses: (SocketAddr, SocketAddr),
     stop: watch::Sender<bool>,
-    running: Mutex<Option<mpsc::Receiver<()>>>,
+    endpoints_closed: Mutex<Option<mpsc::Receiver<()>>>,
 }
 
-struct Shared {
+struct NetworkState {
     options: Options,
     /// This node's TLS configs; the endpoints watch for replacements.
     credentials: watch::Sender<Credentials>,
-    refusals: acceptor::Refusals,
+    rejections: acceptor::RejectionLog,
     /// Signal that a peer rejected this node because this node runs on an older copy of its data directory.
-    older_copy: Notify,
+    rejected_as_older_copy: Notify,
     /// Signal that a peer rejected this node because another process runs with the same node id.
-    double: Notify,
+    rejected_as_duplicate: Notify,
     peer_starts: Mutex<PeerStarts>,
     lineages: Mutex<Lineages>,
     starts_changed: Notify,
@@ -209,10 +209,10 @@ struct Shared {
     advertised: Peer,
     cluster_id: OnceLock<[u8; 16]>,
     inbox: OnceLock<Arc<dyn Inbox>>,
-    links: ArcSwap<BTreeMap<NodeId, Arc<Link>>>,
+    links: ArcSwap<BTreeMap<NodeId, Arc<PeerLink>>>,
     /// Channels that pass new links to the two endpoint tasks (a handful per change of the cluster). The lock
     /// serialises changes of `links`.
-    endpoints: Mutex<Vec<mpsc::UnboundedSender<Arc<Link>>>>,
+    endpoints: Mutex<Vec<mpsc::UnboundedSender<Arc<PeerLink>>>>,
 }
 
 impl QuicNetwork {
@@ -221,11 +221,11 @@ impl QuicNetwork {
     pub async fn start(options: Options, env: Env) -> Result<Arc<QuicNetwork>, StartError> {
         let credentials = options.identity.credentials(&env)?;
 
-        let bound = |address| env.bind_udp(address, config::bind).map_err(|error| StartError::Bind { address, error });
-        let (data_socket, granted) = bound(options.address)?;
-        let (control_socket, _) = bound(options.control_address)?;
-        config::warn_of_buffers(granted);
-        let profile = Arc::new(Profile::new(&options, granted)?);
+        let bind = |address| env.bind_udp(address, config::bind).map_err(|error| StartError::Bind { address, error });
+        let (data_socket, granted) = bind(options.address)?;
+        let (control_socket, _) = bind(options.control_address)?;
+        config::warn_if_buffers_small(granted);
+        let profile = Arc::new(QuicProfile::new(&options, granted)?);
 
         let local_of =
             |socket: &Socket, address| socket.local_addr().map_err(|error| StartError::Bind { address, error });
@@ -240,15 +240,15 @@ impl QuicNetwork {
 
         let (to_data, data_links) = mpsc::unbounded_channel();
         let (to_control, control_links) = mpsc::unbounded_channel();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(NetworkState {
             peer_starts: Mutex::new(options.peer_starts.clone()),
             lineages: Mutex::new(options.lineages.clone()),
             starts_changed: Notify::new(),
             options,
             credentials: watch::Sender::new(credentials),
-            refusals: acceptor::Refusals::default(),
-            older_copy: Notify::new(),
-            double: Notify::new(),
+            rejections: acceptor::RejectionLog::default(),
+            rejected_as_older_copy: Notify::new(),
+            rejected_as_duplicate: Notify::new(),
             env: env.clone(),
             advertised,
             cluster_id,
@@ -258,30 +258,30 @@ impl QuicNetwork {
         });
 
         let stop = watch::Sender::new(false);
-        let (running, ended) = mpsc::channel(1);
-        let endpoint = |control| Running {
+        let (running_guard, endpoints_closed) = mpsc::channel(1);
+        let endpoint = |control| EndpointTask {
             shared: shared.clone(),
             profile: profile.clone(),
-            control,
+            is_control: control,
             stop: stop.subscribe(),
-            _running: running.clone(),
+            _running_guard: running_guard.clone(),
         };
 
         let quic = endpoint(false).listen(data_socket)?;
         let data = endpoint(false);
-        env.spawn_critical(data.what(), data.run(quic, data_links));
+        env.spawn_critical(data.task_name(), data.run(quic, data_links));
 
         let control = endpoint(true);
         let supervisor = env.clone();
-        let (listens, listening) = oneshot::channel();
+        let (listening_sender, listening) = oneshot::channel();
         env.spawn_socket_thread("highwater-control", move || {
             Box::pin(async move {
                 match control.listen(control_socket) {
                     Ok(quic) => {
-                        let _ = listens.send(Ok(()));
-                        supervisor.supervise(control.what(), control.run(quic, control_links)).await;
+                        let _ = listening_sender.send(Ok(()));
+                        supervisor.supervise(control.task_name(), control.run(quic, control_links)).await;
                     }
-                    Err(error) => drop(listens.send(Err(error))),
+                    Err(error) => drop(listening_sender.send(Err(error))),
                 }
             })
         })
@@ -290,12 +290,17 @@ impl QuicNetwork {
         listening
             .await
             .unwrap_or_else(|_| Err(StartError::Thread(io::Error::other("thread exited during startup"))))?;
-        Ok(Arc::new(QuicNetwork { shared, local, stop, running: Mutex::new(Some(ended)) }))
+        Ok(Arc::new(QuicNetwork {
+            shared,
+            local_addresses: local,
+            stop,
+            endpoints_closed: Mutex::new(Some(endpoints_closed)),
+        }))
     }
 
     /// Returns the bound addresses: first the one for data and bulk, then the one for control.
     pub fn local_addresses(&self) -> (SocketAddr, SocketAddr) {
-        self.local
+        self.local_addresses
     }
 
     /// Sets the cluster's id, which each HELLO is checked against from then on. Later calls are ignored.
@@ -320,20 +325,20 @@ impl QuicNetwork {
 
     /// Returns the number of connections rejected on the peer ports: unknown peers, nodes with a wrong certificate or
     /// config, and overload. The reasons are logged, rate-limited.
-    pub fn refused(&self) -> u64 {
-        self.shared.refusals.count()
+    pub fn rejected_connections(&self) -> u64 {
+        self.shared.rejections.count()
     }
 
     /// Waits until a peer has rejected this node because this node's data directory is an older copy. At most one task
     /// may wait at a time.
-    pub async fn refused_as_older_copy(&self) {
-        self.shared.older_copy.notified().await;
+    pub async fn rejected_as_older_copy(&self) {
+        self.shared.rejected_as_older_copy.notified().await;
     }
 
     /// Waits until a peer next rejects this node because it is connected to another process with this node's id. At
     /// most one task may wait at a time.
-    pub async fn refused_as_double(&self) {
-        self.shared.double.notified().await;
+    pub async fn rejected_as_duplicate(&self) {
+        self.shared.rejected_as_duplicate.notified().await;
     }
 
     /// Waits until a HELLO shows a new start of any node, then returns the newest start seen of each peer. At most one
@@ -350,22 +355,23 @@ impl QuicNetwork {
     }
 
     /// Lists the lanes that are not connected, with reasons.
-    pub fn troubles(&self) -> Vec<Trouble> {
+    pub fn connection_problems(&self) -> Vec<ConnectionProblem> {
         let links = self.shared.links.load();
-        let all = links.values().flat_map(|link| Lane::ALL.map(|lane| (link, lane)));
-        all.filter_map(|(link, lane)| {
-            let why = link.lane(lane).trouble()?;
-            Some(Trouble { node: link.node, lane, why })
-        })
-        .collect()
+        let lanes = links.values().flat_map(|link| Lane::ALL.map(|lane| (link, lane)));
+        lanes
+            .filter_map(|(link, lane)| {
+                let reason = link.lane(lane).last_error()?;
+                Some(ConnectionProblem { node: link.node, lane, why: reason })
+            })
+            .collect()
     }
 
     /// Closes the connections to all peers and waits, two seconds at most, until both endpoints are closed.
     pub async fn shutdown(&self) {
         self.stop.send_replace(true);
-        let running = self.running.lock().take();
-        if let Some(mut running) = running {
-            let _ = timeout(Duration::from_secs(2), running.recv()).await;
+        let closed = self.endpoints_closed.lock().take();
+        if let Some(mut closed) = closed {
+            let _ = timeout(Duration::from_secs(2), closed.recv()).await;
         }
     }
 }
@@ -394,23 +400,23 @@ impl Network for QuicNetwork {
 
     fn disconnect(&self, peer: NodeId, lane: Lane) {
         if let Some(link) = self.shared.links.load().get(&peer) {
-            link.lane(lane).end(&Close::Suspected);
+            link.lane(lane).close(&Close::Suspected);
         }
     }
 }
 
 /// An inbox that ignores everything, used while none is set.
-struct Deaf;
+struct NullInbox;
 
-impl Inbox for Deaf {
+impl Inbox for NullInbox {
     fn message(&self, _: NodeId, _: BootId, _: Lane, _: Payload) {}
     fn up(&self, _: NodeId, _: BootId, _: Lane) {}
     fn down(&self, _: NodeId, _: Lane) {}
 }
 
-impl Shared {
+impl NetworkState {
     fn inbox(&self) -> &dyn Inbox {
-        self.inbox.get().map_or(&Deaf, |inbox| &**inbox)
+        self.inbox.get().map_or(&NullInbox, |inbox| &**inbox)
     }
 
     fn credentials(&self) -> Credentials {
@@ -423,7 +429,7 @@ impl Shared {
 
     fn check_cluster_id(&self, theirs: Option<[u8; 16]>) -> Result<(), Close> {
         match (self.cluster_id(), theirs) {
-            (Some(ours), Some(theirs)) if ours != theirs => Err(Close::ClusterId),
+            (Some(ours), Some(theirs)) if ours != theirs => Err(Close::ClusterIdMismatch),
             _ => Ok(()),
         }
     }
@@ -440,22 +446,22 @@ impl Shared {
         boot: BootId,
         (directory, start): (DirectoryId, u64),
         boots: Boots,
-        told: &Lineages,
+        reported: &Lineages,
     ) -> Result<(), Close> {
-        let said = (boot, directory, start);
+        let claimed = (boot, directory, start);
         let mut newest = self.peer_starts.lock();
         if let Some(&known) = newest.get(&node)
-            && starts::is_older_copy(known, said, &boots)
+            && starts::is_older_copy(known, claimed, &boots)
         {
-            return Err(Close::OlderCopy { node, known: known.2 });
+            return Err(Close::OlderCopy { node, known_start: known.2 });
         }
 
         let options = &self.options;
         let own = options.directory.map(|(own, _)| (options.identity.node, own, options.boots.clone()));
         let mut lineages = self.lineages();
-        let before = lineages.clone();
-        lineages.admit(own.as_ref(), &(node, directory, boots), told)?;
-        if newest.insert(node, said) != Some(said) || *lineages != before {
+        let previous = lineages.clone();
+        lineages.admit(own.as_ref(), &(node, directory, boots), reported)?;
+        if newest.insert(node, claimed) != Some(claimed) || *lineages != previous {
             self.starts_changed.notify_one();
         }
         Ok(())
@@ -463,48 +469,48 @@ impl Shared {
 
     fn set_peers(&self, peers: &[Peer]) {
         let endpoints = self.endpoints.lock();
-        let before = self.links.load_full();
+        let previous = self.links.load_full();
         let mut links: BTreeMap<_, _> =
-            before.iter().filter(|(_, link)| link.guest.load(Relaxed)).map(|(n, l)| (*n, l.clone())).collect();
+            previous.iter().filter(|(_, link)| link.unlisted.load(Relaxed)).map(|(n, l)| (*n, l.clone())).collect();
 
-        let mut new = Vec::new();
+        let mut added = Vec::new();
         for peer in peers.iter().filter(|peer| peer.node != self.options.identity.node) {
-            let link = before.get(&peer.node).cloned().unwrap_or_else(|| {
-                let link = Link::new(peer.clone(), false, self);
-                new.push(link.clone());
+            let link = previous.get(&peer.node).cloned().unwrap_or_else(|| {
+                let link = PeerLink::new(peer.clone(), false, self);
+                added.push(link.clone());
                 link
             });
-            link.list(peer);
+            link.mark_listed(peer);
             links.insert(peer.node, link);
         }
 
-        let gone: Vec<_> = before.values().filter(|link| !links.contains_key(&link.node)).cloned().collect();
+        let removed: Vec<_> = previous.values().filter(|link| !links.contains_key(&link.node)).cloned().collect();
         self.links.store(Arc::new(links));
-        gone.iter().for_each(|link| link.stop());
-        begin(&endpoints, new);
+        removed.iter().for_each(|link| link.stop());
+        start_dialling(&endpoints, added);
     }
 
     /// Returns the link to a peer that sent HELLO. A peer that is not listed gets a new link, which lasts while
     /// that peer is connected.
-    fn link_of_visitor(&self, peer: Peer) -> Arc<Link> {
+    fn get_or_create_link(&self, peer: Peer) -> Arc<PeerLink> {
         let endpoints = self.endpoints.lock();
-        let before = self.links.load_full();
-        if let Some(link) = before.get(&peer.node) {
+        let previous = self.links.load_full();
+        if let Some(link) = previous.get(&peer.node) {
             return link.clone();
         }
 
-        let link = Link::new(peer, true, self);
-        let mut links = BTreeMap::clone(&before);
+        let link = PeerLink::new(peer, true, self);
+        let mut links = BTreeMap::clone(&previous);
         links.insert(link.node, link.clone());
         self.links.store(Arc::new(links));
-        begin(&endpoints, vec![link.clone()]);
+        start_dialling(&endpoints, vec![link.clone()]);
         link
     }
 
     /// Removes the link to an unlisted peer once it has disconnected, so that it is no longer dialled.
-    fn forget_guest(&self, link: &Arc<Link>) {
+    fn remove_unlisted_link(&self, link: &Arc<PeerLink>) {
         let _endpoints = self.endpoints.lock();
-        if !link.guest.load(Relaxed) || link.is_visited() {
+        if !link.unlisted.load(Relaxed) || link.has_inbound() {
             return;
         }
         let mut links = BTreeMap::clone(&self.links.load());
@@ -516,55 +522,55 @@ impl Shared {
     }
 }
 
-fn begin(endpoints: &[mpsc::UnboundedSender<Arc<Link>>], links: Vec<Arc<Link>>) {
+fn start_dialling(endpoints: &[mpsc::UnboundedSender<Arc<PeerLink>>], links: Vec<Arc<PeerLink>>) {
     for link in links {
         endpoints.iter().for_each(|endpoint| drop(endpoint.send(link.clone())));
     }
 }
 
 /// The task that runs one QUIC endpoint: control, or data and bulk.
-struct Running {
-    shared: Arc<Shared>,
-    profile: Arc<Profile>,
-    control: bool,
+struct EndpointTask {
+    shared: Arc<NetworkState>,
+    profile: Arc<QuicProfile>,
+    is_control: bool,
     stop: watch::Receiver<bool>,
     /// A guard that is dropped when the endpoint is closed.
-    _running: mpsc::Sender<()>,
+    _running_guard: mpsc::Sender<()>,
 }
 
-impl Running {
-    fn what(&self) -> &'static str {
-        if self.control { "endpoint for control messages" } else { "endpoint for data" }
+impl EndpointTask {
+    fn task_name(&self) -> &'static str {
+        if self.is_control { "endpoint for control messages" } else { "endpoint for data" }
     }
 
-    fn server(&self) -> Result<ServerConfig, StartError> {
-        let address = if self.control { self.shared.options.control_address } else { self.shared.options.address };
-        self.profile.server(&self.shared.credentials(), address)
+    fn server_config(&self) -> Result<ServerConfig, StartError> {
+        let address = if self.is_control { self.shared.options.control_address } else { self.shared.options.address };
+        self.profile.server_config(&self.shared.credentials(), address)
     }
 
     fn listen(&self, socket: Socket) -> Result<Endpoint, StartError> {
-        let address = if self.control { self.shared.options.control_address } else { self.shared.options.address };
-        let listening = self.shared.env.endpoint(self.profile.endpoint()?, Some(self.server()?), socket);
+        let address = if self.is_control { self.shared.options.control_address } else { self.shared.options.address };
+        let listening = self.shared.env.endpoint(self.profile.endpoint_config()?, Some(self.server_config()?), socket);
         listening.map_err(|error| StartError::Bind { address, error })
     }
 
     /// Runs the endpoint until told to stop. If the endpoint ends earlier the node fails, since it could no longer
     /// reach any peer.
-    async fn run(self, quic: Endpoint, mut links: mpsc::UnboundedReceiver<Arc<Link>>) -> TaskResult {
+    async fn run(self, quic: Endpoint, mut links: mpsc::UnboundedReceiver<Arc<PeerLink>>) -> TaskResult {
         let env = &self.shared.env;
         let mut stop = self.stop.clone();
         let mut credentials = self.shared.credentials.subscribe();
-        let accepting = acceptor::run(self.shared.clone(), quic.clone(), self.control);
+        let accepting = acceptor::run(self.shared.clone(), quic.clone(), self.is_control);
         let mut accepting = pin!(accepting);
-        let lanes: &[Lane] = if self.control { &[Lane::Control] } else { &[Lane::Data, Lane::Bulk] };
+        let lanes: &[Lane] = if self.is_control { &[Lane::Control] } else { &[Lane::Data, Lane::Bulk] };
 
-        let ended = loop {
+        let result = loop {
             let link = tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => break Ok(()),
                 Ok(()) = credentials.changed() => {
                     credentials.borrow_and_update();
-                    match self.server() {
+                    match self.server_config() {
                         Ok(server) => quic.set_server_config(Some(server)),
                         Err(error) => tracing::error!(%error, "failed to apply new certificates to incoming connections"),
                     }
@@ -581,9 +587,9 @@ impl Running {
         };
 
         self.shared.links.load().values().for_each(|link| link.stop());
-        quic.close(VarInt::from_u32(0), Close::Bye.to_string().as_bytes());
+        quic.close(VarInt::from_u32(0), Close::Shutdown.to_string().as_bytes());
         let _ = timeout(Duration::from_secs(1), quic.wait_idle()).await;
-        ended
+        result
     }
 }
 
@@ -595,33 +601,36 @@ mod tests;
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(data: &[u8]) {
     const MESSAGE_MAX: usize = 1 << 20;
-    let Some((cut, stream)) = data.split_first() else { return };
+    let Some((chunk_size, stream)) = data.split_first() else { return };
 
-    if let Some(said) = hello::decode::<hello::Hello>(stream) {
-        let again = rmp_serde::to_vec_named(&said).expect("encoding into memory cannot fail");
-        assert_eq!(rmp_serde::from_slice::<hello::Hello>(&again).expect("an encoded message must decode"), said);
-        let _ = hello::lane_of(said.lane);
+    if let Some(decoded) = hello::decode::<hello::Hello>(stream) {
+        let encoded = rmp_serde::to_vec_named(&decoded).expect("encoding into memory cannot fail");
+        assert_eq!(rmp_serde::from_slice::<hello::Hello>(&encoded).expect("an encoded message must decode"), decoded);
+        let _ = hello::lane_from_number(decoded.lane);
     }
-    if let Some(said) = hello::decode::<hello::Welcome>(stream) {
-        let again = rmp_serde::to_vec_named(&said).expect("encoding into memory cannot fail");
-        assert_eq!(rmp_serde::from_slice::<hello::Welcome>(&again).expect("an encoded message must decode"), said);
+    if let Some(decoded) = hello::decode::<hello::HelloResponse>(stream) {
+        let encoded = rmp_serde::to_vec_named(&decoded).expect("encoding into memory cannot fail");
+        assert_eq!(
+            rmp_serde::from_slice::<hello::HelloResponse>(&encoded).expect("an encoded message must decode"),
+            decoded
+        );
     }
 
-    let framed = |step: usize| {
+    let decode_frames = |step: usize| {
         let mut framer = outbox::Framer::new(MESSAGE_MAX);
         let mut out = Vec::new();
-        let ended = stream.chunks(step.max(1)).try_for_each(|came| framer.feed(came, |message| out.push(message)));
-        (out, ended.is_err())
+        let result = stream.chunks(step.max(1)).try_for_each(|chunk| framer.feed(chunk, |message| out.push(message)));
+        (out, result.is_err())
     };
-    let (messages, refused) = framed(stream.len());
+    let (messages, rejected) = decode_frames(stream.len());
     assert!(messages.iter().map(|message| message.len() + 4).sum::<usize>() <= stream.len());
-    assert_eq!(framed(usize::from(*cut)), (messages, refused));
+    assert_eq!(decode_frames(usize::from(*chunk_size)), (messages, rejected));
 }
 
 /// Returns seed inputs for the fuzzer.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
-    let said = hello::Hello {
+    let request = hello::Hello {
         version: hello::VERSION,
         cluster: "prod".into(),
         cluster_id: Some([7; 16]),
@@ -635,9 +644,9 @@ pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
         lineages: Lineages::default(),
     };
 
-    let answer = hello::Welcome { version: hello::VERSION, cluster_id: None, node: NodeId(1), boot: BootId(5) };
-    let encoded = [rmp_serde::to_vec_named(&said), rmp_serde::to_vec_named(&answer)];
-    let words = encoded.map(|bytes| bytes.expect("encoding into memory cannot fail"));
+    let response = hello::HelloResponse { version: hello::VERSION, cluster_id: None, node: NodeId(1), boot: BootId(5) };
+    let encoded = [rmp_serde::to_vec_named(&request), rmp_serde::to_vec_named(&response)];
+    let messages = encoded.map(|bytes| bytes.expect("encoding into memory cannot fail"));
     let framed = b"\x03\0\0\0abc\0\0\0\0\x01\0\0\0x".to_vec();
-    words.into_iter().chain([framed]).map(|bytes| [&[5], &bytes[..]].concat()).collect()
+    messages.into_iter().chain([framed]).map(|bytes| [&[5], &bytes[..]].concat()).collect()
 }

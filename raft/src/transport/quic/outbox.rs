@@ -10,29 +10,29 @@ use std::collections::VecDeque;
 use tokio::sync::Notify;
 
 /// Maximum bytes of messages in one write; a larger message is written alone.
-const BATCH_BYTES: usize = 256 << 10;
+const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Size in bytes from which a part of a `Payload` goes to QUIC without a copy. Smaller parts are copied into one
 /// buffer, because QUIC walks its list of chunks for each packet.
-const PART_BYTES: usize = 16 << 10;
+const ZERO_COPY_BYTES_MIN: usize = 16 << 10;
 /// Size in bytes of the length prefix of each message.
-pub(super) const FRAME_HEADER: usize = 4;
+pub(super) const FRAME_HEADER_BYTES: usize = 4;
 
 pub(super) struct Outbox {
     node: NodeId,
     limit: usize,
     message_max: usize,
-    state: Mutex<State>,
+    state: Mutex<OutboxState>,
     /// A signal per QUIC stream, which wakes that stream's writer when a message is queued.
-    work: Vec<Notify>,
+    writer_wakeups: Vec<Notify>,
     /// Signal that a message was queued. A lane that connects only on demand (bulk) waits for this signal before it
     /// dials.
-    pub(super) wanted: Notify,
+    pub(super) message_queued: Notify,
 }
 
-struct State {
-    accepts: bool,
+struct OutboxState {
+    is_open: bool,
     on_demand: bool,
-    waiting: usize,
+    queued_bytes: usize,
     queues: Vec<VecDeque<Payload>>,
 }
 
@@ -51,77 +51,77 @@ impl Outbox {
             node,
             limit,
             message_max,
-            state: Mutex::new(State { accepts: on_demand, on_demand, waiting: 0, queues }),
-            work: (0..streams).map(|_| Notify::new()).collect(),
-            wanted: Notify::new(),
+            state: Mutex::new(OutboxState { is_open: on_demand, on_demand, queued_bytes: 0, queues }),
+            writer_wakeups: (0..streams).map(|_| Notify::new()).collect(),
+            message_queued: Notify::new(),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, OutboxState> {
         self.state.lock()
     }
 
     pub(super) fn push(&self, key: u64, message: Payload) -> Result<(), SendError> {
         let bytes = message.len();
         let mut state = self.state();
-        if !state.accepts {
+        if !state.is_open {
             return Err(SendError::NotConnected { node: self.node });
         }
         if bytes > self.message_max {
             return Err(SendError::TooLarge { node: self.node, bytes, limit: self.message_max });
         }
-        if state.waiting > 0 && state.waiting + bytes > self.limit {
-            return Err(SendError::Full { node: self.node, waiting: state.waiting, limit: self.limit });
+        if state.queued_bytes > 0 && state.queued_bytes + bytes > self.limit {
+            return Err(SendError::Full { node: self.node, waiting: state.queued_bytes, limit: self.limit });
         }
 
-        state.waiting += bytes;
-        let stream = stream_of(key, state.queues.len());
+        state.queued_bytes += bytes;
+        let stream = stream_for_key(key, state.queues.len());
         state.queues[stream].push_back(message);
         drop(state);
 
-        self.work[stream].notify_one();
-        self.wanted.notify_one();
+        self.writer_wakeups[stream].notify_one();
+        self.message_queued.notify_one();
         Ok(())
     }
 
     /// Starts accepting messages.
     pub(super) fn open(&self) {
-        self.state().accepts = true;
+        self.state().is_open = true;
     }
 
     /// Empties the queues, and stops accepting messages unless the lane connects on demand. Returns whether any bytes
     /// were unwritten (also in a batch that a writer had taken), and the messages that were queued.
     pub(super) fn close(&self) -> (bool, Vec<Payload>) {
         let mut state = self.state();
-        let waited = state.waiting > 0;
-        state.accepts = state.on_demand;
-        state.waiting = 0;
-        (waited, state.queues.iter_mut().flat_map(std::mem::take).collect())
+        let had_unwritten = state.queued_bytes > 0;
+        state.is_open = state.on_demand;
+        state.queued_bytes = 0;
+        (had_unwritten, state.queues.iter_mut().flat_map(std::mem::take).collect())
     }
 
-    pub(super) fn waiting(&self) -> usize {
-        self.state().waiting
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.state().queued_bytes
     }
 
     /// Waits for the next batch to write on a stream. Cancel-safe.
-    pub(super) async fn next(&self, stream: usize) -> Batch {
+    pub(super) async fn next_batch(&self, stream: usize) -> Batch {
         loop {
-            let messages = self.take(stream);
+            let messages = self.take_messages(stream);
             if messages.is_empty() {
-                self.work[stream].notified().await;
+                self.writer_wakeups[stream].notified().await;
             } else {
                 return encode(&messages);
             }
         }
     }
 
-    fn take(&self, stream: usize) -> Vec<Payload> {
+    fn take_messages(&self, stream: usize) -> Vec<Payload> {
         let mut state = self.state();
         let queue = &mut state.queues[stream];
         let mut messages = Vec::new();
         let mut bytes = 0;
         while let Some(message) = queue.front()
-            && (messages.is_empty() || bytes + message.len() <= BATCH_BYTES)
+            && (messages.is_empty() || bytes + message.len() <= BATCH_BYTES_MAX)
         {
             bytes += message.len();
             messages.extend(queue.pop_front());
@@ -130,15 +130,15 @@ impl Outbox {
     }
 
     /// Subtracts `bytes` from the queued total, once QUIC has taken them.
-    pub(super) fn written(&self, bytes: usize) {
+    pub(super) fn mark_written(&self, bytes: usize) {
         let mut state = self.state();
-        state.waiting = state.waiting.saturating_sub(bytes);
+        state.queued_bytes = state.queued_bytes.saturating_sub(bytes);
     }
 }
 
 /// Maps a key to a stream. The hash spreads consecutive keys over the streams, and also keys that differ only in high
 /// bits.
-fn stream_of(key: u64, streams: usize) -> usize {
+fn stream_for_key(key: u64, streams: usize) -> usize {
     let mixed = key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
     usize::try_from(mixed).unwrap_or(0) % streams
 }
@@ -147,14 +147,14 @@ fn stream_of(key: u64, streams: usize) -> usize {
 fn encode(messages: &[Payload]) -> Batch {
     let bytes = messages.iter().map(Payload::len).sum::<usize>();
     let parts = || messages.iter().flat_map(Payload::parts);
-    let small = parts().map(Bytes::len).filter(|len| *len < PART_BYTES).sum::<usize>();
-    let mut buffer = BytesMut::with_capacity(small + FRAME_HEADER * messages.len());
+    let copied_bytes = parts().map(Bytes::len).filter(|len| *len < ZERO_COPY_BYTES_MIN).sum::<usize>();
+    let mut buffer = BytesMut::with_capacity(copied_bytes + FRAME_HEADER_BYTES * messages.len());
 
     let mut chunks = Vec::new();
     for message in messages {
         buffer.put_u32_le(u32::try_from(message.len()).unwrap_or(u32::MAX));
         for part in message.parts() {
-            if part.len() < PART_BYTES {
+            if part.len() < ZERO_COPY_BYTES_MIN {
                 buffer.put_slice(part);
             } else {
                 chunks.push(buffer.split().freeze());
@@ -171,50 +171,50 @@ fn encode(messages: &[Payload]) -> Batch {
 /// The reassembler of length-prefixed messages from a stream's bytes.
 pub(super) struct Framer {
     message_max: usize,
-    head: Vec<u8>,
+    header: Vec<u8>,
     body: Option<BytesMut>,
-    left: usize,
+    remaining: usize,
 }
 
 /// The error for a length prefix above the message size limit.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct TooLong;
+pub(super) struct MessageTooLarge;
 
 /// Maximum bytes allocated for a message before its content arrives.
-const RESERVE_MAX: usize = 1 << 20;
+const PREALLOCATE_BYTES_MAX: usize = 1 << 20;
 
 impl Framer {
     pub(super) fn new(message_max: usize) -> Self {
-        Framer { message_max, head: Vec::with_capacity(FRAME_HEADER), body: None, left: 0 }
+        Framer { message_max, header: Vec::with_capacity(FRAME_HEADER_BYTES), body: None, remaining: 0 }
     }
 
     /// Copies received bytes into messages, each in a buffer of its own size, and hands out the complete ones.
-    pub(super) fn feed(&mut self, mut came: &[u8], mut whole: impl FnMut(Bytes)) -> Result<(), TooLong> {
+    pub(super) fn feed(&mut self, mut input: &[u8], mut on_message: impl FnMut(Bytes)) -> Result<(), MessageTooLarge> {
         loop {
             if self.body.is_none() {
-                let take = (FRAME_HEADER - self.head.len()).min(came.len());
-                self.head.extend_from_slice(&came[..take]);
-                came = &came[take..];
-                let Ok(head) = <[u8; FRAME_HEADER]>::try_from(self.head.as_slice()) else { return Ok(()) };
-                self.head.clear();
-                self.left = usize::try_from(u32::from_le_bytes(head)).unwrap_or(usize::MAX);
-                if self.left > self.message_max {
-                    return Err(TooLong);
+                let take = (FRAME_HEADER_BYTES - self.header.len()).min(input.len());
+                self.header.extend_from_slice(&input[..take]);
+                input = &input[take..];
+                let Ok(header) = <[u8; FRAME_HEADER_BYTES]>::try_from(self.header.as_slice()) else { return Ok(()) };
+                self.header.clear();
+                self.remaining = usize::try_from(u32::from_le_bytes(header)).unwrap_or(usize::MAX);
+                if self.remaining > self.message_max {
+                    return Err(MessageTooLarge);
                 }
-                self.body = Some(BytesMut::with_capacity(self.left.min(RESERVE_MAX)));
+                self.body = Some(BytesMut::with_capacity(self.remaining.min(PREALLOCATE_BYTES_MAX)));
             }
 
             if let Some(body) = &mut self.body {
-                let take = self.left.min(came.len());
-                body.extend_from_slice(&came[..take]);
-                came = &came[take..];
-                self.left -= take;
+                let take = self.remaining.min(input.len());
+                body.extend_from_slice(&input[..take]);
+                input = &input[take..];
+                self.remaining -= take;
             }
 
-            if self.left > 0 {
+            if self.remaining > 0 {
                 return Ok(());
             }
-            whole(self.body.take().unwrap_or_default().freeze());
+            on_message(self.body.take().unwrap_or_default().freeze());
         }
     }
 }
@@ -223,50 +223,50 @@ impl Framer {
 mod tests {
     use super::*;
 
-    fn bytes(batch: Batch) -> Vec<u8> {
+    fn flatten(batch: Batch) -> Vec<u8> {
         batch.chunks.concat()
     }
 
     #[test]
-    fn messages_come_out_as_they_went_in_however_the_bytes_are_cut() {
-        let sizes = [0, 1, 3, PART_BYTES - 1, PART_BYTES, 100_000];
+    fn framer_reassembles_messages_for_any_chunk_size() {
+        let sizes = [0, 1, 3, ZERO_COPY_BYTES_MIN - 1, ZERO_COPY_BYTES_MIN, 100_000];
         let part = |(i, size): (usize, usize)| Bytes::from(vec![u8::try_from(i).unwrap(); size]);
         let mut messages: Vec<_> = sizes.into_iter().enumerate().map(part).map(Payload::from).collect();
         messages.push(Payload::new(sizes.into_iter().enumerate().map(part)));
-        let wire = bytes(encode(&messages));
+        let wire = flatten(encode(&messages));
 
         for step in [1, 2, 5, 1200, wire.len()] {
             let mut framer = Framer::new(1 << 20);
             let mut out = Vec::new();
-            wire.chunks(step).for_each(|came| framer.feed(came, |m| out.push(Payload::from(m))).unwrap());
+            wire.chunks(step).for_each(|chunk| framer.feed(chunk, |m| out.push(Payload::from(m))).unwrap());
             assert_eq!(out, messages, "chunk size {step}");
         }
 
         let mut framer = Framer::new(99_999);
-        assert_eq!(framer.feed(&wire, |_| {}), Err(TooLong));
+        assert_eq!(framer.feed(&wire, |_| {}), Err(MessageTooLarge));
     }
 
     #[test]
     fn large_parts_are_shared_and_small_ones_copied_together() {
-        let large = Bytes::from(vec![7; PART_BYTES]);
+        let large = Bytes::from(vec![7; ZERO_COPY_BYTES_MIN]);
         let batch =
             encode(&[Payload::new([Bytes::from_static(b"head"), large.clone()]), Bytes::from_static(b"x").into()]);
         let lengths: Vec<_> = batch.chunks.iter().map(Bytes::len).collect();
-        assert_eq!(lengths, [8, PART_BYTES, 5]);
+        assert_eq!(lengths, [8, ZERO_COPY_BYTES_MIN, 5]);
         assert_eq!(batch.chunks[1].as_ptr(), large.as_ptr());
-        assert_eq!(batch.bytes, 4 + PART_BYTES + 1);
+        assert_eq!(batch.bytes, 4 + ZERO_COPY_BYTES_MIN + 1);
     }
 
     #[test]
-    fn a_stream_is_what_it_was() {
+    fn stream_framing_matches_golden_file() {
         let messages =
             [Payload::new([Bytes::from_static(b"in two "), Bytes::from_static(b"parts")]), Payload::default()];
         let name = format!("peers/stream-v{}.hex", super::super::hello::VERSION);
-        crate::testing::golden(&name, &bytes(encode(&messages)));
+        crate::testing::golden(&name, &flatten(encode(&messages)));
     }
 
     #[test]
-    fn the_bound_counts_what_is_not_written_yet() {
+    fn queue_limit_counts_unwritten_bytes() {
         let message = |n: usize| Payload::from(Bytes::from(vec![0; n]));
         let full = |waiting| Err(SendError::Full { node: NodeId(2), waiting, limit: 100 });
         let outbox = Outbox::new(NodeId(2), 4, 100, 1000, false);
@@ -275,19 +275,19 @@ mod tests {
         outbox.open();
         outbox.push(1, message(200)).unwrap();
         assert_eq!(outbox.push(2, message(1)), full(200));
-        assert_eq!(outbox.take(stream_of(1, 4)).len(), 1);
+        assert_eq!(outbox.take_messages(stream_for_key(1, 4)).len(), 1);
         assert_eq!(outbox.push(2, message(1)), full(200));
 
-        outbox.written(200);
+        outbox.mark_written(200);
         outbox.push(2, message(60)).unwrap();
         assert_eq!(outbox.push(2, message(41)), full(60));
 
         let too_large = SendError::TooLarge { node: NodeId(2), bytes: 1001, limit: 1000 };
         assert_eq!(outbox.push(2, message(1001)), Err(too_large));
 
-        let (waited, lost) = outbox.close();
-        assert!(waited && lost.iter().map(Payload::len).eq([60]));
-        assert_eq!(outbox.waiting(), 0);
+        let (had_unwritten, lost) = outbox.close();
+        assert!(had_unwritten && lost.iter().map(Payload::len).eq([60]));
+        assert_eq!(outbox.queued_bytes(), 0);
         assert_eq!(outbox.push(1, message(1)), Err(SendError::NotConnected { node: NodeId(2) }));
     }
 }

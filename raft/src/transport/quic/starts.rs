@@ -21,7 +21,7 @@ type Start = (BootId, DirectoryId, u64);
 /// or does not reach back to it.
 pub(super) fn is_older_copy(known: Start, (boot, directory, start): Start, boots: &Boots) -> bool {
     let (known_boot, known_directory, known_start) = known;
-    let has_forked = boots.range(..=known_start).next_back().is_some_and(|(_, then)| *then != known_boot);
+    let has_forked = boots.range(..=known_start).next_back().is_some_and(|(_, boot_then)| *boot_then != known_boot);
     directory == known_directory && (start < known_start || (start == known_start && boot != known_boot) || has_forked)
 }
 
@@ -30,16 +30,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_higher_count_does_not_hide_a_missing_start() {
-        let is_refused = |directory, boots: &[(u64, u64)]| {
+    fn older_copy_is_detected_despite_higher_start_number() {
+        let is_rejected = |directory, boots: &[(u64, u64)]| {
             let boots: Boots = boots.iter().map(|&(start, boot)| (start, BootId(boot))).collect();
             is_older_copy((BootId(50), DirectoryId(7), 5), (BootId(70), DirectoryId(directory), 7), &boots)
         };
-        assert!(!is_refused(7, &[(4, 40), (5, 50), (7, 70)]));
-        assert!(is_refused(7, &[(4, 40), (5, 51), (7, 70)]));
-        assert!(is_refused(7, &[(4, 40), (7, 70)]), "the copy's fifth start failed early");
-        assert!(!is_refused(8, &[(5, 51), (7, 70)]), "a different directory is not a copy");
-        assert!(!is_refused(7, &[(6, 60), (7, 70)]), "the known start is too old to compare");
-        assert!(!is_refused(7, &[]), "the peer sent no boot ids");
+        assert!(!is_rejected(7, &[(4, 40), (5, 50), (7, 70)]));
+        assert!(is_rejected(7, &[(4, 40), (5, 51), (7, 70)]));
+        assert!(is_rejected(7, &[(4, 40), (7, 70)]), "the copy's fifth start failed early");
+        assert!(!is_rejected(8, &[(5, 51), (7, 70)]), "a different directory is not a copy");
+        assert!(!is_rejected(7, &[(6, 60), (7, 70)]), "the known start is too old to compare");
+        assert!(!is_rejected(7, &[]), "the peer sent no boot ids");
     }
 }

@@ -3,7 +3,7 @@ use crate::{
     env::TaskSet,
     transport::{
         rpc::{CallError, ReplySender, Rpc, Service},
-        tls::tests::Ca,
+        tls::tests::TestCa,
     },
 };
 use bytes::Bytes;
@@ -11,85 +11,85 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::Instant as Wall;
 
 #[derive(Debug, PartialEq)]
-enum Heard {
+enum InboxEvent {
     Message(NodeId, BootId, Lane, Bytes),
     Up(NodeId, BootId, Lane),
     Down(NodeId, Lane),
 }
 
-struct Ear(mpsc::UnboundedSender<Heard>);
+struct RecordingInbox(mpsc::UnboundedSender<InboxEvent>);
 
-impl Inbox for Ear {
+impl Inbox for RecordingInbox {
     fn message(&self, from: NodeId, boot: BootId, lane: Lane, message: Payload) {
-        let _ = self.0.send(Heard::Message(from, boot, lane, message.contiguous()));
+        let _ = self.0.send(InboxEvent::Message(from, boot, lane, message.contiguous()));
     }
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane) {
-        let _ = self.0.send(Heard::Up(peer, boot, lane));
+        let _ = self.0.send(InboxEvent::Up(peer, boot, lane));
     }
     fn down(&self, peer: NodeId, lane: Lane) {
-        let _ = self.0.send(Heard::Down(peer, lane));
+        let _ = self.0.send(InboxEvent::Down(peer, lane));
     }
 }
 
-struct Node {
+struct TestNode {
     network: Arc<QuicNetwork>,
-    heard: UnboundedReceiver<Heard>,
+    events: UnboundedReceiver<InboxEvent>,
 }
 
 fn options(identity: NodeIdentity, boot: u64) -> Options {
-    let any = "127.0.0.1:0".parse().unwrap();
-    Options::new(identity, BootId(boot), any, any)
+    let any_port = "127.0.0.1:0".parse().unwrap();
+    Options::new(identity, BootId(boot), any_port, any_port)
 }
 
-async fn node_with(options: Options, env: Env) -> Node {
+async fn start_node_with(options: Options, env: Env) -> TestNode {
     let network = QuicNetwork::start(options, env).await.unwrap();
-    let (ear, heard) = mpsc::unbounded_channel();
-    network.set_inbox(Arc::new(Ear(ear)));
-    Node { network, heard }
+    let (sender, events) = mpsc::unbounded_channel();
+    network.set_inbox(Arc::new(RecordingInbox(sender)));
+    TestNode { network, events }
 }
 
-async fn node(identity: NodeIdentity, boot: u64) -> Node {
-    node_with(options(identity, boot), Env::real()).await
+async fn start_node(identity: NodeIdentity, boot: u64) -> TestNode {
+    start_node_with(options(identity, boot), Env::real()).await
 }
 
-impl Node {
+impl TestNode {
     fn peer(&self) -> Peer {
         self.network.shared.advertised.clone()
     }
 
-    async fn next(&mut self) -> Heard {
-        timeout(Duration::from_secs(20), self.heard.recv())
+    async fn next_event(&mut self) -> InboxEvent {
+        timeout(Duration::from_secs(20), self.events.recv())
             .await
             .expect("timed out waiting for a network event")
             .unwrap()
     }
 
-    async fn until(&mut self, expected: &Heard) {
-        while self.next().await != *expected {}
+    async fn wait_for_event(&mut self, expected: &InboxEvent) {
+        while self.next_event().await != *expected {}
     }
 
     /// Waits until the network reports a problem with the connection `lane` whose text contains `part`, and returns
     /// that text.
-    async fn trouble(&self, lane: Lane, part: &str) -> String {
-        let begun = Wall::now();
+    async fn wait_for_problem(&self, lane: Lane, part: &str) -> String {
+        let started = Wall::now();
         loop {
-            let troubles = self.network.troubles();
-            if let Some(trouble) = troubles.iter().find(|t| t.lane == lane && t.why.contains(part)) {
-                return trouble.why.clone();
+            let problems = self.network.connection_problems();
+            if let Some(problem) = problems.iter().find(|t| t.lane == lane && t.why.contains(part)) {
+                return problem.why.clone();
             }
-            assert!(begun.elapsed() < Duration::from_secs(20), "{troubles:?}");
+            assert!(started.elapsed() < Duration::from_secs(20), "{problems:?}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 }
 
-async fn connected(a: &mut Node, b: &mut Node) {
+async fn connect(a: &mut TestNode, b: &mut TestNode) {
     a.network.set_peers(vec![b.peer()]);
     b.network.set_peers(vec![a.peer()]);
 
     let mut missing = vec![Lane::Control, Lane::Data];
     while !missing.is_empty() {
-        if let Heard::Up(_, _, lane) = a.next().await {
+        if let InboxEvent::Up(_, _, lane) = a.next_event().await {
             missing.retain(|other| *other != lane);
         }
     }
@@ -104,11 +104,11 @@ async fn connected(a: &mut Node, b: &mut Node) {
 }
 
 #[tokio::test]
-async fn all_lanes_carry_messages_in_order_and_whole() {
-    let ca = Ca::new();
-    let mut a = node(ca.identity("prod", 1), 11).await;
-    let mut b = node(ca.identity("prod", 2), 22).await;
-    connected(&mut a, &mut b).await;
+async fn all_lanes_deliver_messages_intact_and_in_order() {
+    let ca = TestCa::new();
+    let mut a = start_node(ca.identity("prod", 1), 11).await;
+    let mut b = start_node(ca.identity("prod", 2), 22).await;
+    connect(&mut a, &mut b).await;
 
     for lane in Lane::ALL {
         for n in 0..300u32 {
@@ -122,8 +122,8 @@ async fn all_lanes_carry_messages_in_order_and_whole() {
 
     let mut next = BTreeMap::from(Lane::ALL.map(|lane| (lane, 0u32)));
     while next.values().any(|n| *n < 300) {
-        match b.next().await {
-            Heard::Message(from, boot, lane, bytes) if !bytes.is_empty() => {
+        match b.next_event().await {
+            InboxEvent::Message(from, boot, lane, bytes) if !bytes.is_empty() => {
                 assert_eq!((from, boot), (NodeId(1), BootId(11)));
                 let expected = next.get_mut(&lane).unwrap();
                 assert_eq!(u32::from_le_bytes(bytes[..4].try_into().unwrap()), *expected, "{lane}");
@@ -131,32 +131,32 @@ async fn all_lanes_carry_messages_in_order_and_whole() {
                 assert!(bytes.len() == 4 + size && bytes[4..].iter().all(|b| *b == 7));
                 *expected += 1;
             }
-            Heard::Down(..) => panic!("a lane disconnected unexpectedly"),
+            InboxEvent::Down(..) => panic!("a lane disconnected unexpectedly"),
             _ => {}
         }
     }
 
     a.network.shutdown().await;
-    b.until(&Heard::Down(NodeId(1), Lane::Data)).await;
+    b.wait_for_event(&InboxEvent::Down(NodeId(1), Lane::Data)).await;
 }
 
 struct Echo;
 impl Service for Echo {
-    fn call(&self, from: NodeId, body: Payload, answer: ReplySender) {
+    fn call(&self, from: NodeId, body: Payload, reply: ReplySender) {
         assert_eq!(from, NodeId(1));
-        answer.send(body);
+        reply.send(body);
     }
 }
 
 #[tokio::test]
-async fn calls_are_answered_and_an_unlisted_node_of_the_cluster_is_answered_too() {
-    let ca = Ca::new();
+async fn unlisted_peer_gets_responses_and_is_removed_on_disconnect() {
+    let ca = TestCa::new();
     let start = async |id| QuicNetwork::start(options(ca.identity("prod", id), 1), Env::real()).await.unwrap();
     let a = start(1).await;
     let b = start(2).await;
-    let asks = Rpc::new(a.clone(), Env::real());
-    let serves = Rpc::new(b.clone(), Env::real());
-    serves.serve(9, Arc::new(Echo));
+    let client = Rpc::new(a.clone(), Env::real());
+    let server = Rpc::new(b.clone(), Env::real());
+    server.serve(9, Arc::new(Echo));
 
     // `b` has no listed peers.
     b.set_peers(Vec::new());
@@ -164,12 +164,12 @@ async fn calls_are_answered_and_an_unlisted_node_of_the_cluster_is_answered_too(
 
     for lane in Lane::ALL {
         let body = Payload::from(Bytes::from(vec![1; 100_000]));
-        let begun = Wall::now();
+        let started = Wall::now();
         loop {
-            let answer = asks.call(NodeId(2), lane, 1, 9, body.clone(), Duration::from_secs(1)).await;
-            match answer {
-                Ok(answer) => break assert_eq!(answer, body),
-                Err(error) => assert!(begun.elapsed() < Duration::from_secs(20), "{error}"),
+            let response = client.call(NodeId(2), lane, 1, 9, body.clone(), Duration::from_secs(1)).await;
+            match response {
+                Ok(response) => break assert_eq!(response, body),
+                Err(error) => assert!(started.elapsed() < Duration::from_secs(20), "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -177,49 +177,49 @@ async fn calls_are_answered_and_an_unlisted_node_of_the_cluster_is_answered_too(
 
     assert!(b.shared.links.load().contains_key(&NodeId(1)));
     a.shutdown().await;
-    let begun = Wall::now();
+    let started = Wall::now();
     while b.shared.links.load().contains_key(&NodeId(1)) {
-        assert!(begun.elapsed() < Duration::from_secs(20), "the link to the unlisted peer was not removed");
+        assert!(started.elapsed() < Duration::from_secs(20), "the link to the unlisted peer was not removed");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 #[tokio::test]
-async fn an_answer_that_found_no_connection_is_reported_lost_once_there_is_one() {
-    let ca = Ca::new();
-    let other = Ca::new();
+async fn unsent_response_is_reported_as_dropped_after_reconnect() {
+    let ca = TestCa::new();
+    let other = TestCa::new();
     let start = async |id| QuicNetwork::start(options(ca.identity("prod", id), 1), Env::real()).await.unwrap();
     let a = start(1).await;
     let b = start(2).await;
-    let asks = Rpc::new(a.clone(), Env::real());
-    let serves = Rpc::new(b.clone(), Env::real());
-    serves.serve(9, Arc::new(Echo));
+    let client = Rpc::new(a.clone(), Env::real());
+    let server = Rpc::new(b.clone(), Env::real());
+    server.serve(9, Arc::new(Echo));
 
     let peer = a.shared.advertised.clone();
     // `b` dials a node of another CA at that address, so the handshake fails at once.
-    let stranger = node(other.identity("prod", 1), 1).await;
-    b.set_peers(vec![Peer { address: stranger.peer().address, ..peer.clone() }]);
+    let unknown_peer = start_node(other.identity("prod", 1), 1).await;
+    b.set_peers(vec![Peer { address: unknown_peer.peer().address, ..peer.clone() }]);
     a.set_peers(vec![b.shared.advertised.clone()]);
 
-    let b = Node { network: b, heard: mpsc::unbounded_channel().1 };
-    let call = asks.call(NodeId(2), Lane::Bulk, 1, 9, Bytes::from_static(b"?").into(), Duration::from_secs(10));
-    let mend = async {
-        b.trouble(Lane::Bulk, "signed by another CA").await;
+    let b = TestNode { network: b, events: mpsc::unbounded_channel().1 };
+    let call = client.call(NodeId(2), Lane::Bulk, 1, 9, Bytes::from_static(b"?").into(), Duration::from_secs(10));
+    let fix_address = async {
+        b.wait_for_problem(Lane::Bulk, "signed by another CA").await;
         b.network.set_peers(vec![peer]);
     };
 
-    let (answer, ()) = tokio::join!(call, mend);
-    assert_eq!(answer, Err(CallError::Dropped { node: NodeId(2) }));
-    assert_eq!(serves.stats().answers_lost, 1);
+    let (response, ()) = tokio::join!(call, fix_address);
+    assert_eq!(response, Err(CallError::Dropped { node: NodeId(2) }));
+    assert_eq!(server.stats().answers_lost, 1);
 }
 
 #[tokio::test]
-async fn what_one_lane_takes_is_too_large_for_another() {
-    let ca = Ca::new();
+async fn message_size_limit_is_per_lane() {
+    let ca = TestCa::new();
     let small = |id| Options { message_max: 1_000, bulk_message_max: 100_000, ..options(ca.identity("prod", id), 1) };
-    let mut a = node_with(small(1), Env::real()).await;
-    let mut b = node_with(small(2), Env::real()).await;
-    connected(&mut a, &mut b).await;
+    let mut a = start_node_with(small(1), Env::real()).await;
+    let mut b = start_node_with(small(2), Env::real()).await;
+    connect(&mut a, &mut b).await;
 
     let message = |bytes: usize| Bytes::from(vec![7; bytes]);
     let send = |lane, bytes| a.network.send(NodeId(2), lane, 0, message(bytes).into());
@@ -227,32 +227,32 @@ async fn what_one_lane_takes_is_too_large_for_another() {
     assert_eq!(send(Lane::Data, 1_001), too_large(1_001, 1_000));
     assert_eq!(send(Lane::Bulk, 100_001), too_large(100_001, 100_000));
     send(Lane::Bulk, 100_000).unwrap();
-    b.until(&Heard::Message(NodeId(1), BootId(1), Lane::Bulk, message(100_000))).await;
+    b.wait_for_event(&InboxEvent::Message(NodeId(1), BootId(1), Lane::Bulk, message(100_000))).await;
 }
 
 #[tokio::test]
-async fn whoever_is_not_of_the_cluster_is_refused_with_the_reason() {
-    let ca = Ca::new();
-    let other = Ca::new();
-    let a = node(ca.identity("prod", 1), 1).await;
+async fn peer_with_wrong_ca_cluster_node_or_port_is_rejected_with_reason() {
+    let ca = TestCa::new();
+    let other = TestCa::new();
+    let a = start_node(ca.identity("prod", 1), 1).await;
 
     // Another CA.
-    let stranger = node(other.identity("prod", 2), 1).await;
-    a.network.set_peers(vec![stranger.peer()]);
-    stranger.network.set_peers(vec![a.peer()]);
-    a.trouble(Lane::Data, "the certificate of node 2 is signed by another CA").await;
-    a.trouble(Lane::Control, "the certificate of node 2 is signed by another CA").await;
-    stranger.trouble(Lane::Data, "the certificate of node 1 is signed by another CA").await;
+    let unknown_peer = start_node(other.identity("prod", 2), 1).await;
+    a.network.set_peers(vec![unknown_peer.peer()]);
+    unknown_peer.network.set_peers(vec![a.peer()]);
+    a.wait_for_problem(Lane::Data, "the certificate of node 2 is signed by another CA").await;
+    a.wait_for_problem(Lane::Control, "the certificate of node 2 is signed by another CA").await;
+    unknown_peer.wait_for_problem(Lane::Data, "the certificate of node 1 is signed by another CA").await;
 
     // Another cluster's certificate by the same CA.
-    let test = node(ca.identity("test", 2), 1).await;
-    a.network.set_peers(vec![test.peer()]);
-    a.trouble(Lane::Data, "the certificate is for cluster \"test\", expected \"prod\"").await;
+    let other_cluster = start_node(ca.identity("test", 2), 1).await;
+    a.network.set_peers(vec![other_cluster.peer()]);
+    a.wait_for_problem(Lane::Data, "the certificate is for cluster \"test\", expected \"prod\"").await;
 
     // Another node at the address.
-    let third = node(ca.identity("prod", 3), 1).await;
+    let third = start_node(ca.identity("prod", 3), 1).await;
     a.network.set_peers(vec![Peer { node: NodeId(2), ..third.peer() }]);
-    a.trouble(Lane::Data, "the certificate is for node 3, expected node 2").await;
+    a.wait_for_problem(Lane::Data, "the certificate is for node 3, expected node 2").await;
 
     // Control and data addresses mixed up.
     let peer = third.peer();
@@ -261,119 +261,125 @@ async fn whoever_is_not_of_the_cluster_is_refused_with_the_reason() {
         control_address: peer.address.clone(),
         ..peer
     }]);
-    a.trouble(Lane::Data, "this port does not serve the data lane").await;
+    a.wait_for_problem(Lane::Data, "this port does not serve the data lane").await;
 }
 
 #[tokio::test]
-async fn a_cluster_id_and_an_expired_certificate_are_compared_too() {
-    let ca = Ca::new();
+async fn peer_with_wrong_cluster_id_or_expired_certificate_is_rejected() {
+    let ca = TestCa::new();
     let with_id = |node, id| Options { cluster_id: id, ..options(ca.identity("prod", node), 1) };
-    let a = node_with(with_id(1, Some([1; 16])), Env::real()).await;
-    let b = node_with(with_id(2, Some([2; 16])), Env::real()).await;
-    let empty = node_with(with_id(3, None), Env::real()).await;
+    let a = start_node_with(with_id(1, Some([1; 16])), Env::real()).await;
+    let b = start_node_with(with_id(2, Some([2; 16])), Env::real()).await;
+    let without_id = start_node_with(with_id(3, None), Env::real()).await;
 
-    a.network.set_peers(vec![b.peer(), empty.peer()]);
-    a.trouble(Lane::Data, "cluster id mismatch").await;
-    assert!(a.network.troubles().iter().all(|trouble| trouble.node != NodeId(3)));
+    a.network.set_peers(vec![b.peer(), without_id.peer()]);
+    a.wait_for_problem(Lane::Data, "cluster id mismatch").await;
+    assert!(a.network.connection_problems().iter().all(|problem| problem.node != NodeId(3)));
 
     // A node whose clock says 2019 accepts its own expired certificate; the others do not.
     tokio::task::LocalSet::new()
         .run_until(async {
             let in_2019 = Env::simulated(1, 1_560_000_000_000, TaskSet::default());
-            let late = node_with(options(ca.identity_until("prod", 4, 2019), 1), in_2019).await;
-            a.network.set_peers(vec![late.peer()]);
-            a.trouble(Lane::Data, "the certificate of node 4 expired ").await;
-            late.network.set_peers(vec![a.peer()]);
-            late.trouble(Lane::Data, "rejected by peer: the certificate of node 4 expired ").await;
+            let expired = start_node_with(options(ca.identity_until("prod", 4, 2019), 1), in_2019).await;
+            a.network.set_peers(vec![expired.peer()]);
+            a.wait_for_problem(Lane::Data, "the certificate of node 4 expired ").await;
+            expired.network.set_peers(vec![a.peer()]);
+            expired.wait_for_problem(Lane::Data, "rejected by peer: the certificate of node 4 expired ").await;
         })
         .await;
 }
 
 #[tokio::test]
-async fn a_killed_peer_is_down_and_its_next_life_is_up() {
-    let ca = Ca::new();
+async fn crashed_peer_is_reported_down_and_up_after_restart() {
+    let ca = TestCa::new();
     tokio::task::LocalSet::new()
         .run_until(async {
             let tasks = TaskSet::default();
-            let mut a = node(ca.identity("prod", 1), 1).await;
-            let doomed = Env::simulated(1, Env::real().now_ms(), tasks.clone());
-            let mut b = node_with(options(ca.identity("prod", 2), 1), doomed).await;
-            connected(&mut a, &mut b).await;
+            let mut a = start_node(ca.identity("prod", 1), 1).await;
+            let crashing_env = Env::simulated(1, Env::real().now_ms(), tasks.clone());
+            let mut b = start_node_with(options(ca.identity("prod", 2), 1), crashing_env).await;
+            connect(&mut a, &mut b).await;
 
             let (address, control_address) = b.network.local_addresses();
             tasks.crash();
             drop(b);
             // The crashed node did not close its connections.
-            a.until(&Heard::Down(NodeId(2), Lane::Control)).await;
+            a.wait_for_event(&InboxEvent::Down(NodeId(2), Lane::Control)).await;
 
-            let again = Options { address, control_address, ..options(ca.identity("prod", 2), 2) };
-            let begun = Wall::now();
+            let restart_options = Options { address, control_address, ..options(ca.identity("prod", 2), 2) };
+            let started = Wall::now();
             let mut b = loop {
-                match QuicNetwork::start(again.clone(), Env::real()).await {
+                match QuicNetwork::start(restart_options.clone(), Env::real()).await {
                     Ok(network) => {
-                        let (ear, heard) = mpsc::unbounded_channel();
-                        network.set_inbox(Arc::new(Ear(ear)));
-                        break Node { network, heard };
+                        let (sender, events) = mpsc::unbounded_channel();
+                        network.set_inbox(Arc::new(RecordingInbox(sender)));
+                        break TestNode { network, events };
                     }
-                    Err(error) => assert!(begun.elapsed() < Duration::from_secs(20), "{error}"),
+                    Err(error) => assert!(started.elapsed() < Duration::from_secs(20), "{error}"),
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
             };
 
             b.network.set_peers(vec![a.peer()]);
-            a.until(&Heard::Up(NodeId(2), BootId(2), Lane::Control)).await;
+            a.wait_for_event(&InboxEvent::Up(NodeId(2), BootId(2), Lane::Control)).await;
             a.network.send(NodeId(2), Lane::Control, 0, Bytes::from_static(b"hello").into()).unwrap();
-            b.until(&Heard::Message(NodeId(1), BootId(1), Lane::Control, Bytes::from_static(b"hello"))).await;
+            b.wait_for_event(&InboxEvent::Message(NodeId(1), BootId(1), Lane::Control, Bytes::from_static(b"hello")))
+                .await;
         })
         .await;
 }
 
 #[tokio::test]
-async fn what_waits_is_bounded_and_a_disconnect_drops_it() {
-    let ca = Ca::new();
+async fn send_queue_is_bounded_and_dropped_on_disconnect() {
+    let ca = TestCa::new();
     let small = Options { waiting_max: 1 << 20, ..options(ca.identity("prod", 1), 1) };
-    let mut a = node_with(small, Env::real()).await;
-    let mut b = node(ca.identity("prod", 2), 1).await;
-    connected(&mut a, &mut b).await;
+    let mut a = start_node_with(small, Env::real()).await;
+    let mut b = start_node(ca.identity("prod", 2), 1).await;
+    connect(&mut a, &mut b).await;
 
     let message = || Payload::from(Bytes::from(vec![0; 100_000]));
     // The loop never yields to the writer, so the queue fills exactly to its limit.
-    let mut taken = 0;
+    let mut accepted = 0;
     let full = loop {
         match a.network.send(NodeId(2), Lane::Data, 1, message()) {
-            Ok(()) => taken += 1,
+            Ok(()) => accepted += 1,
             Err(error) => break error,
         }
     };
-    assert_eq!(taken, 10);
+    assert_eq!(accepted, 10);
     assert!(matches!(full, SendError::Full { limit, .. } if limit == 1 << 20), "{full}");
 
     a.network.disconnect(NodeId(2), Lane::Data);
-    a.until(&Heard::Down(NodeId(2), Lane::Data)).await;
-    b.until(&Heard::Down(NodeId(1), Lane::Data)).await;
-    a.until(&Heard::Up(NodeId(2), BootId(1), Lane::Data)).await;
+    a.wait_for_event(&InboxEvent::Down(NodeId(2), Lane::Data)).await;
+    b.wait_for_event(&InboxEvent::Down(NodeId(1), Lane::Data)).await;
+    a.wait_for_event(&InboxEvent::Up(NodeId(2), BootId(1), Lane::Data)).await;
 
     // A peer that is removed from the list is disconnected.
     a.network.set_peers(Vec::new());
-    a.until(&Heard::Down(NodeId(2), Lane::Control)).await;
+    a.wait_for_event(&InboxEvent::Down(NodeId(2), Lane::Control)).await;
 }
 
 /// Connects to `node` as `identity`, sends a HELLO (the first message) changed by `tamper`, then the raw bytes `frame`.
 /// Returns the code and the reason with which `node` closes the connection.
-async fn told(node: &Node, liar: &NodeIdentity, lie: impl FnOnce(&mut hello::Hello), frame: &[u8]) -> (u64, String) {
+async fn send_hello_until_closed(
+    node: &TestNode,
+    identity: &NodeIdentity,
+    tamper: impl FnOnce(&mut hello::Hello),
+    frame: &[u8],
+) -> (u64, String) {
     let env = Env::real();
     let remote = node.network.local_addresses().0;
-    let profile = Profile::new(&options(liar.clone(), 1), config::SOCKET_BYTES).unwrap();
+    let profile = QuicProfile::new(&options(identity.clone(), 1), config::SOCKET_BUFFER_BYTES).unwrap();
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
-    let tls = liar.credentials(&env).unwrap();
-    let config = profile.client(&tls, Lane::Data, remote).unwrap();
+    let tls = identity.credentials(&env).unwrap();
+    let config = profile.client_config(&tls, Lane::Data, remote).unwrap();
     let connection = endpoint.connect_with(config, remote, "node-1.prod.highwater").unwrap().await.unwrap();
 
-    let mut said = hello::Hello {
+    let mut request = hello::Hello {
         version: hello::VERSION,
         cluster: "prod".into(),
         cluster_id: None,
-        node: liar.node,
+        node: identity.node,
         boot: BootId(1),
         lane: 1,
         address: "127.0.0.1:1".into(),
@@ -382,10 +388,10 @@ async fn told(node: &Node, liar: &NodeIdentity, lie: impl FnOnce(&mut hello::Hel
         boots: super::Boots::new(),
         lineages: super::Lineages::default(),
     };
-    lie(&mut said);
+    tamper(&mut request);
 
-    let (mut stream, _answer) = connection.open_bi().await.unwrap();
-    hello::write(&mut stream, &said).await.unwrap();
+    let (mut stream, _response) = connection.open_bi().await.unwrap();
+    hello::write(&mut stream, &request).await.unwrap();
     let mut messages = connection.open_uni().await.unwrap();
     let _ = messages.write_all(frame).await;
 
@@ -399,80 +405,81 @@ async fn told(node: &Node, liar: &NodeIdentity, lie: impl FnOnce(&mut hello::Hel
 
 /// The second process stands for a copy of a node's data directory, started beside the original on other ports.
 #[tokio::test]
-async fn a_second_process_of_a_node_is_refused_while_the_first_is_heard() {
-    let ca = Ca::new();
-    let mut a = node(ca.identity("prod", 1), 1).await;
-    let mut b = node(ca.identity("prod", 2), 2).await;
-    connected(&mut a, &mut b).await;
+async fn duplicate_node_is_rejected_while_original_is_active() {
+    let ca = TestCa::new();
+    let mut a = start_node(ca.identity("prod", 1), 1).await;
+    let mut b = start_node(ca.identity("prod", 2), 2).await;
+    connect(&mut a, &mut b).await;
 
     let copy = ca.identity("prod", 2);
-    let begun = Wall::now();
-    let (code, why) = loop {
+    let started = Wall::now();
+    let (code, reason) = loop {
         b.network.send(NodeId(1), Lane::Control, 0, Bytes::new().into()).unwrap();
-        let (code, why) = told(&a, &copy, |hello| hello.boot = BootId(99), &[0xff; 100]).await;
+        let (code, reason) = send_hello_until_closed(&a, &copy, |hello| hello.boot = BootId(99), &[0xff; 100]).await;
         // On a busy machine the first process's message may arrive too late to count; then try again.
-        if code == 10 || begun.elapsed() > Duration::from_secs(20) {
-            break (code, why);
+        if code == 10 || started.elapsed() > Duration::from_secs(20) {
+            break (code, reason);
         }
     };
 
-    assert_eq!(code, 10, "{why}");
+    assert_eq!(code, 10, "{reason}");
     assert!(
-        why.starts_with("duplicate node id: node 2 is running at 127.0.0.1 (advertised as ")
-            && why.contains(" and at 127.0.0.1 (advertised as 127.0.0.1:1);"),
-        "{why}"
+        reason.starts_with("duplicate node id: node 2 is running at 127.0.0.1 (advertised as ")
+            && reason.contains(" and at 127.0.0.1 (advertised as 127.0.0.1:1);"),
+        "{reason}"
     );
 }
 
 #[tokio::test]
-async fn who_lies_in_hello_or_breaks_the_frame_is_shown_the_door() {
-    let ca = Ca::new();
-    let mut a = node(ca.identity("prod", 1), 1).await;
-    let liar = ca.identity("prod", 2);
+async fn invalid_hello_or_oversized_frame_closes_connection() {
+    let ca = TestCa::new();
+    let mut a = start_node(ca.identity("prod", 1), 1).await;
+    let identity = ca.identity("prod", 2);
 
-    let (code, why) = told(&a, &liar, |hello| hello.node = NodeId(9), &[]).await;
+    let (code, reason) = send_hello_until_closed(&a, &identity, |hello| hello.node = NodeId(9), &[]).await;
     assert_eq!(
-        (code, why.as_str()),
+        (code, reason.as_str()),
         (4, "node id mismatch: HELLO has node 9, the certificate node 2; check node.id and the node's certificate")
     );
 
-    let (code, why) = told(&a, &liar, |hello| hello.cluster = "test".into(), &[]).await;
+    let (code, reason) = send_hello_until_closed(&a, &identity, |hello| hello.cluster = "test".into(), &[]).await;
     assert_eq!(
-        (code, why.as_str()),
+        (code, reason.as_str()),
         (2, "cluster name mismatch: expected \"prod\", HELLO has \"test\"; check cluster.name")
     );
 
-    let (code, why) = told(&a, &liar, |hello| hello.version = 7, &[]).await;
+    let (code, reason) = send_hello_until_closed(&a, &identity, |hello| hello.version = 7, &[]).await;
     assert_eq!(
-        (code, why.as_str()),
+        (code, reason.as_str()),
         (1, "peer protocol version mismatch: this node uses 1, the peer 7; upgrade one release at a time")
     );
 
-    let (code, _) = told(&a, &liar, |hello| hello.lane = 77, &[]).await;
+    let (code, _) = send_hello_until_closed(&a, &identity, |hello| hello.lane = 77, &[]).await;
     assert_eq!(code, 9);
 
-    let twin = ca.identity("prod", 1);
-    let (code, _) = told(&a, &twin, |_| {}, &[]).await;
+    let same_node = ca.identity("prod", 1);
+    let (code, _) = send_hello_until_closed(&a, &same_node, |_| {}, &[]).await;
     assert_eq!(code, 5);
 
     // A valid HELLO, then a message of 4 GiB.
-    let (code, why) = told(&a, &liar, |_| {}, &[0xff; 100]).await;
-    assert_eq!((code, why.as_str()), (9, "protocol error: message exceeds the size limit"));
-    a.until(&Heard::Down(NodeId(2), Lane::Data)).await;
+    let (code, reason) = send_hello_until_closed(&a, &identity, |_| {}, &[0xff; 100]).await;
+    assert_eq!((code, reason.as_str()), (9, "protocol error: message exceeds the size limit"));
+    a.wait_for_event(&InboxEvent::Down(NodeId(2), Lane::Data)).await;
 
     // The node still accepts a well-behaved peer.
-    let mut b = node(ca.identity("prod", 2), 2).await;
-    connected(&mut a, &mut b).await;
+    let mut b = start_node(ca.identity("prod", 2), 2).await;
+    connect(&mut a, &mut b).await;
 }
 
 #[tokio::test]
-async fn an_unlisted_node_that_is_refused_is_not_dialled() {
-    let ca = Ca::new();
-    let node = node(ca.identity("prod", 1), 1).await;
-    let stranger = ca.identity("prod", 2);
+async fn rejected_unlisted_peer_is_not_dialled_back() {
+    let ca = TestCa::new();
+    let node = start_node(ca.identity("prod", 1), 1).await;
+    let unknown_peer = ca.identity("prod", 2);
     let directory = crate::DirectoryId(Default::default());
     node.network.shared.peer_starts.lock().insert(NodeId(2), (BootId(9), directory, 9));
-    let (_, why) = told(&node, &stranger, |hello| hello.directory = Some((directory, 1)), &[]).await;
-    assert!(why.contains("older"), "{why}");
+    let (_, reason) =
+        send_hello_until_closed(&node, &unknown_peer, |hello| hello.directory = Some((directory, 1)), &[]).await;
+    assert!(reason.contains("older"), "{reason}");
     assert!(!node.network.shared.links.load().contains_key(&NodeId(2)));
 }

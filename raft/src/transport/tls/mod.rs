@@ -12,7 +12,7 @@
 
 mod verify;
 
-pub use verify::{NotTrusted, told};
+pub use verify::{NotTrusted, extract_reason};
 
 #[doc(hidden)]
 pub use crate::released::tls::*;
@@ -102,43 +102,44 @@ impl NodeIdentity {
             return Err(IdentityError::ClusterName { name: self.cluster_name.clone() });
         }
 
-        let chain = certificates("node certificate", &self.cert_pem)?;
+        let chain = parse_certificates("node certificate", &self.cert_pem)?;
         let mut roots = RootCertStore::empty();
-        for ca in certificates("CA certificate", &self.ca_pem)? {
-            roots.add(ca).map_err(|error| pem("CA certificate", &error))?;
+        for ca in parse_certificates("CA certificate", &self.ca_pem)? {
+            roots.add(ca).map_err(|error| pem_error("CA certificate", &error))?;
         }
-        let key = || PrivateKeyDer::from_pem_slice(&self.key_pem).map_err(|error| pem("private key", &error));
+        let parse_key =
+            || PrivateKeyDer::from_pem_slice(&self.key_pem).map_err(|error| pem_error("private key", &error));
 
         let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = |error: &dyn fmt::Display| IdentityError::Tls(error.to_string());
+        let tls_error = |error: &dyn fmt::Display| IdentityError::Tls(error.to_string());
 
         let revoked = CertificateRevocationListDer::pem_slice_iter(&self.ca_pem).collect::<Result<Vec<_>, _>>();
-        let revoked = revoked.map_err(|error| pem("revocation list", &error))?;
+        let revoked = revoked.map_err(|error| pem_error("revocation list", &error))?;
         // A revocation list covers only its own CA, so certificates of a CA without a list are allowed.
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
             .with_crls(revoked.clone())
             .allow_unknown_revocation_status()
             .build()
-            .map_err(|error| tls(&error))?;
+            .map_err(|error| tls_error(&error))?;
         let client_verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .with_crls(revoked)
             .allow_unknown_revocation_status()
             .build()
-            .map_err(|error| tls(&error))?;
+            .map_err(|error| tls_error(&error))?;
 
-        let server_verifier = verify::Server { inner: server_verifier, cluster: self.cluster_name.clone() };
-        let client_verifier = verify::Client { inner: client_verifier, cluster: self.cluster_name.clone() };
+        let server_verifier = verify::ServerVerifier { inner: server_verifier, cluster: self.cluster_name.clone() };
+        let client_verifier = verify::ClientVerifier { inner: client_verifier, cluster: self.cluster_name.clone() };
 
-        let clock = Arc::new(Clock(env.clone()));
+        let clock = Arc::new(WallClock(env.clone()));
         server_verifier.check(&chain[0], &chain[1..], self.node, clock.now()).map_err(IdentityError::Own)?;
 
         let mut client = ClientConfig::builder_with_details(provider.clone(), clock.clone())
             .with_protocol_versions(&[&TLS13])
-            .map_err(|error| tls(&error))?
+            .map_err(|error| tls_error(&error))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(server_verifier))
-            .with_client_auth_cert(chain.clone(), key()?)
+            .with_client_auth_cert(chain.clone(), parse_key()?)
             .map_err(IdentityError::Key)?;
         client.alpn_protocols = vec![ALPN.to_vec()];
         client.resumption = Resumption::disabled();
@@ -146,9 +147,9 @@ impl NodeIdentity {
 
         let mut server = ServerConfig::builder_with_details(provider, clock)
             .with_protocol_versions(&[&TLS13])
-            .map_err(|error| tls(&error))?
+            .map_err(|error| tls_error(&error))?
             .with_client_cert_verifier(Arc::new(client_verifier))
-            .with_single_cert(chain, key()?)
+            .with_single_cert(chain, parse_key()?)
             .map_err(IdentityError::Key)?;
         server.alpn_protocols = vec![ALPN.to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -161,9 +162,9 @@ impl NodeIdentity {
 
 /// Checks that a name is a valid cluster name, which must be usable as a DNS label in certificates.
 pub fn is_cluster_name(name: &str) -> bool {
-    let inner = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
+    let is_allowed = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
     (1..=CLUSTER_NAME_BYTES_MAX).contains(&name.len())
-        && name.bytes().all(inner)
+        && name.bytes().all(is_allowed)
         && !name.starts_with('-')
         && !name.ends_with('-')
 }
@@ -179,7 +180,7 @@ pub fn uri_name(cluster: &str, node: NodeId) -> String {
 }
 
 /// Returns the cluster and node from a certificate's first `highwater://` URI name.
-pub fn named(certificate: &CertificateDer<'_>) -> Option<(String, NodeId)> {
+pub fn node_in_certificate(certificate: &CertificateDer<'_>) -> Option<(String, NodeId)> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     certificate.valid_uri_names().find_map(|uri| {
         let (cluster, node) = uri.strip_prefix("highwater://")?.split_once("/node/")?;
@@ -187,32 +188,32 @@ pub fn named(certificate: &CertificateDer<'_>) -> Option<(String, NodeId)> {
     })
 }
 
-fn certificates(what: &'static str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let found: Vec<_> =
-        CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>().map_err(|error| pem(what, &error))?;
-    if found.is_empty() { Err(pem(what, &"no certificate found")) } else { Ok(found) }
+fn parse_certificates(kind: &'static str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+    let certificates: Vec<_> =
+        CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>().map_err(|error| pem_error(kind, &error))?;
+    if certificates.is_empty() { Err(pem_error(kind, &"no certificate found")) } else { Ok(certificates) }
 }
 
-fn pem(what: &'static str, why: &dyn fmt::Display) -> IdentityError {
-    IdentityError::Pem { what, why: why.to_string() }
+fn pem_error(kind: &'static str, reason: &dyn fmt::Display) -> IdentityError {
+    IdentityError::Pem { what: kind, why: reason.to_string() }
 }
 
 /// The wall clock against which the validity periods of certificates are checked.
-struct Clock(Env);
+struct WallClock(Env);
 
-impl Clock {
+impl WallClock {
     fn now(&self) -> UnixTime {
         UnixTime::since_unix_epoch(Duration::from_millis(self.0.now_ms()))
     }
 }
 
-impl TimeProvider for Clock {
+impl TimeProvider for WallClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(self.now())
     }
 }
 
-impl fmt::Debug for Clock {
+impl fmt::Debug for WallClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("WallClock")
     }

@@ -8,18 +8,18 @@ use rustls::{
 };
 
 /// A CA for tests.
-pub(crate) struct Ca {
+pub(crate) struct TestCa {
     pem: String,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Ca {
-    pub(crate) fn new() -> Ca {
+impl TestCa {
+    pub(crate) fn new() -> TestCa {
         let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let pem = params.self_signed(&key).unwrap().pem();
-        Ca { pem, issuer: Issuer::new(params, key) }
+        TestCa { pem, issuer: Issuer::new(params, key) }
     }
 
     /// Issues a node's identity, valid until the end of `until_year`.
@@ -47,8 +47,8 @@ impl Ca {
     }
 
     /// Returns the new trust bundle: the CA, and a revocation list with the certificate of `identity`.
-    fn without(&self, gone: &NodeIdentity) -> Vec<u8> {
-        let certificate = CertificateDer::from_pem_slice(&gone.cert_pem).unwrap();
+    fn bundle_revoking(&self, identity: &NodeIdentity) -> Vec<u8> {
+        let certificate = CertificateDer::from_pem_slice(&identity.cert_pem).unwrap();
         let certificate = webpki::EndEntityCert::try_from(&certificate).unwrap();
         let revoked = RevokedCertParams {
             serial_number: SerialNumber::from_slice(certificate.serial()),
@@ -69,7 +69,7 @@ impl Ca {
     }
 }
 
-fn refused(identity: &NodeIdentity) -> String {
+fn validation_result(identity: &NodeIdentity) -> String {
     match identity.credentials(&Env::real()) {
         Ok(_) => "accepted".into(),
         Err(error) => error.to_string(),
@@ -77,102 +77,104 @@ fn refused(identity: &NodeIdentity) -> String {
 }
 
 #[test]
-fn an_identity_is_checked_as_a_peer_would() {
-    let ca = Ca::new();
-    let other = Ca::new();
-    let good = ca.identity("prod", 1);
-    assert_eq!(refused(&good), "accepted");
+fn invalid_own_identity_is_rejected_with_reason() {
+    let ca = TestCa::new();
+    let other = TestCa::new();
+    let valid = ca.identity("prod", 1);
+    assert_eq!(validation_result(&valid), "accepted");
 
-    let own = "peers will reject this node's own certificate: ";
+    let prefix = "peers will reject this node's own certificate: ";
     let cases = [
         (
-            NodeIdentity { ca_pem: other.pem.clone().into(), ..good.clone() },
+            NodeIdentity { ca_pem: other.pem.clone().into(), ..valid.clone() },
             format!(
-                "{own}the certificate of node 1 is signed by another CA: all nodes need the same ca.pem and \
+                "{prefix}the certificate of node 1 is signed by another CA: all nodes need the same ca.pem and \
                  certificates signed by that CA"
             ),
         ),
         (
-            NodeIdentity { node: NodeId(2), ..good.clone() },
-            format!("{own}the certificate is for node 1, expected node 2: check node ids, addresses and certificates"),
-        ),
-        (
-            NodeIdentity { cluster_name: "test".into(), ..good.clone() },
+            NodeIdentity { node: NodeId(2), ..valid.clone() },
             format!(
-                "{own}the certificate is for cluster \"prod\", expected \"test\": check cluster.name and certificates"
+                "{prefix}the certificate is for node 1, expected node 2: check node ids, addresses and certificates"
             ),
         ),
         (
-            NodeIdentity { cluster_name: "Prod".into(), ..good.clone() },
+            NodeIdentity { cluster_name: "test".into(), ..valid.clone() },
+            format!(
+                "{prefix}the certificate is for cluster \"prod\", expected \"test\": check cluster.name and certificates"
+            ),
+        ),
+        (
+            NodeIdentity { cluster_name: "Prod".into(), ..valid.clone() },
             "invalid cluster name \"Prod\": expected 1 to 40 lower-case letters, digits or inner hyphens".into(),
         ),
     ];
     for (identity, expected) in cases {
-        assert_eq!(refused(&identity), expected);
+        assert_eq!(validation_result(&identity), expected);
     }
 
-    let expired = refused(&ca.identity_until("prod", 1, 2019));
-    assert!(expired.starts_with(&format!("{own}the certificate of node 1 expired ")), "{expired}");
+    let expired = validation_result(&ca.identity_until("prod", 1, 2019));
+    assert!(expired.starts_with(&format!("{prefix}the certificate of node 1 expired ")), "{expired}");
 
-    let key = refused(&NodeIdentity { key_pem: ca.identity("prod", 1).key_pem, ..good.clone() });
-    assert!(key.starts_with("certificate and private key do not match"), "{key}");
+    let key_mismatch = validation_result(&NodeIdentity { key_pem: ca.identity("prod", 1).key_pem, ..valid.clone() });
+    assert!(key_mismatch.starts_with("certificate and private key do not match"), "{key_mismatch}");
 
-    let none = refused(&NodeIdentity { cert_pem: b"nothing".to_vec(), ..good });
-    assert!(none.contains("failed to parse node certificate as PEM"), "{none}");
+    let not_pem = validation_result(&NodeIdentity { cert_pem: b"nothing".to_vec(), ..valid });
+    assert!(not_pem.contains("failed to parse node certificate as PEM"), "{not_pem}");
 }
 
 #[test]
-fn names_are_read_from_certificates_and_reasons_from_wrapped_text() {
-    let identity = Ca::new().identity("prod", 7);
+fn extracts_node_from_certificate_and_reason_from_tls_error() {
+    let identity = TestCa::new().identity("prod", 7);
     let certificate = CertificateDer::from_pem_slice(&identity.cert_pem).unwrap();
-    assert_eq!(named(&certificate), Some(("prod".into(), NodeId(7))));
+    assert_eq!(node_in_certificate(&certificate), Some(("prod".into(), NodeId(7))));
     let error = rustls::Error::from(NotTrusted::NoNode).to_string();
-    assert_eq!(told(&error), NotTrusted::NoNode.to_string());
-    assert_eq!(told("timed out"), "timed out");
+    assert_eq!(extract_reason(&error), NotTrusted::NoNode.to_string());
+    assert_eq!(extract_reason("timed out"), "timed out");
 }
 
 #[test]
-fn a_revoked_node_is_refused_in_both_roles() {
-    let ca = Ca::new();
-    let gone = ca.identity("prod", 2);
-    let stays = ca.identity("prod", 1);
-    let trusting = NodeIdentity { ca_pem: ca.without(&gone), ..stays };
-    let [old, new] = [&gone, &trusting].map(|identity| identity.credentials(&Env::real()).unwrap());
+fn revoked_node_is_rejected_as_client_and_as_server() {
+    let ca = TestCa::new();
+    let revoked = ca.identity("prod", 2);
+    let valid = ca.identity("prod", 1);
+    let trusting = NodeIdentity { ca_pem: ca.bundle_revoking(&revoked), ..valid };
+    let [old, new] = [&revoked, &trusting].map(|identity| identity.credentials(&Env::real()).unwrap());
 
-    let dials = |client: &ClientConfig, server: &ServerConfig, node| {
+    let handshake = |client: &ClientConfig, server: &ServerConfig, node| {
         let name = ServerName::try_from(dns_name("prod", NodeId(node))).unwrap();
         let mut client = ClientConnection::new(Arc::new(client.clone()), name).unwrap();
         let mut server = ServerConnection::new(Arc::new(server.clone())).unwrap();
-        let mut ended = Ok(());
+        let mut result = Ok(());
         for _ in 0..4 {
             let mut bytes = Vec::new();
             while client.wants_write() {
                 client.write_tls(&mut bytes).unwrap();
             }
             server.read_tls(&mut bytes.as_slice()).unwrap();
-            ended = ended.and(server.process_new_packets().map(drop));
+            result = result.and(server.process_new_packets().map(drop));
 
             let mut bytes = Vec::new();
             while server.wants_write() {
                 server.write_tls(&mut bytes).unwrap();
             }
             client.read_tls(&mut bytes.as_slice()).unwrap();
-            ended = ended.and(client.process_new_packets().map(drop));
+            result = result.and(client.process_new_packets().map(drop));
         }
-        ended.map_err(|error| error.to_string())
+        result.map_err(|error| error.to_string())
     };
 
-    for refused in [dials(&old.client, &new.server, 1), dials(&new.client, &old.server, 2)] {
-        assert!(refused.as_ref().is_err_and(|why| why.to_lowercase().contains("revoked")), "{refused:?}");
+    for rejected in [handshake(&old.client, &new.server, 1), handshake(&new.client, &old.server, 2)] {
+        assert!(rejected.as_ref().is_err_and(|why| why.to_lowercase().contains("revoked")), "{rejected:?}");
     }
-    assert_eq!(dials(&new.client, &new.server, 1), Ok(()));
+    assert_eq!(handshake(&new.client, &new.server, 1), Ok(()));
 
-    let own = refused(&NodeIdentity { ca_pem: ca.without(&gone), ..gone });
-    assert!(own.contains("peers will reject this node's own certificate"), "{own}");
+    let own_error = validation_result(&NodeIdentity { ca_pem: ca.bundle_revoking(&revoked), ..revoked });
+    assert!(own_error.contains("peers will reject this node's own certificate"), "{own_error}");
 }
 
 /// Runs two in-memory handshakes between the same client and server, and returns whether each was full or resumed.
-fn twice(client: &ClientConfig, server: &ServerConfig) -> [HandshakeKind; 2] {
+fn handshake_twice(client: &ClientConfig, server: &ServerConfig) -> [HandshakeKind; 2] {
     let name = ServerName::try_from(dns_name("prod", NodeId(2))).unwrap();
     let client = Arc::new(client.clone());
     let server = Arc::new(server.clone());
@@ -202,8 +204,8 @@ fn twice(client: &ClientConfig, server: &ServerConfig) -> [HandshakeKind; 2] {
 
 /// Client and server must each reject resumption on their own: the peer may be another implementation that allows it.
 #[test]
-fn no_session_is_resumed_and_nothing_is_said_early() {
-    let ca = Ca::new();
+fn session_resumption_and_early_data_are_disabled() {
+    let ca = TestCa::new();
     let credentials = |node| ca.identity("prod", node).credentials(&Env::real()).unwrap();
     let client = credentials(1).client;
     let server = credentials(2).server;
@@ -215,9 +217,9 @@ fn no_session_is_resumed_and_nothing_is_said_early() {
     resuming_server.send_tls13_tickets = 2;
 
     let both_full = [HandshakeKind::Full, HandshakeKind::Full];
-    assert_eq!(twice(&client, &server), both_full);
-    assert_eq!(twice(&resuming_client, &server), both_full);
-    assert_eq!(twice(&client, &resuming_server), both_full);
-    assert_eq!(twice(&resuming_client, &resuming_server), [HandshakeKind::Full, HandshakeKind::Resumed]);
+    assert_eq!(handshake_twice(&client, &server), both_full);
+    assert_eq!(handshake_twice(&resuming_client, &server), both_full);
+    assert_eq!(handshake_twice(&client, &resuming_server), both_full);
+    assert_eq!(handshake_twice(&resuming_client, &resuming_server), [HandshakeKind::Full, HandshakeKind::Resumed]);
     assert!(!client.enable_early_data && server.max_early_data_size == 0);
 }

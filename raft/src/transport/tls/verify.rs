@@ -1,6 +1,6 @@
 //! The checks of a peer's certificate, with a reason that a person can act on.
 
-use super::{dns_name, named};
+use super::{dns_name, node_in_certificate};
 use crate::NodeId;
 use rustls::{
     CertificateError, DistinguishedName, Error, OtherError,
@@ -112,32 +112,34 @@ impl From<NotTrusted> for Error {
 
 /// Extracts the reason of a [`NotTrusted`] from the error text that rustls and QUIC wrapped around it. Other text is
 /// returned as is.
-pub fn told(text: &str) -> &str {
+pub fn extract_reason(text: &str) -> &str {
     match text.split_once("Other(OtherError(") {
         Some((_, inner)) => inner.strip_suffix("))").unwrap_or(inner),
         None => text,
     }
 }
 
-fn explain(error: Error, certificate: &CertificateDer<'_>, now: UnixTime) -> NotTrusted {
-    let whose = named(certificate).map_or("an unidentified node".into(), |(_, node)| format!("node {node}"));
+fn classify_error(error: Error, certificate: &CertificateDer<'_>, now: UnixTime) -> NotTrusted {
+    let subject =
+        node_in_certificate(certificate).map_or("an unidentified node".into(), |(_, node)| format!("node {node}"));
     let Error::InvalidCertificate(error) = error else {
-        return NotTrusted::Other { whose, why: error.to_string() };
+        return NotTrusted::Other { whose: subject, why: error.to_string() };
     };
     match error {
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => NotTrusted::OtherCa { whose },
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => NotTrusted::OtherCa { whose: subject },
         CertificateError::ExpiredContext { not_after, .. } => {
-            NotTrusted::Expired { whose, seconds_ago: now.as_secs().saturating_sub(not_after.as_secs()) }
+            NotTrusted::Expired { whose: subject, seconds_ago: now.as_secs().saturating_sub(not_after.as_secs()) }
         }
-        CertificateError::NotValidYetContext { not_before, .. } => {
-            NotTrusted::NotYetValid { whose, seconds_ahead: not_before.as_secs().saturating_sub(now.as_secs()) }
-        }
-        other => NotTrusted::Other { whose, why: other.to_string() },
+        CertificateError::NotValidYetContext { not_before, .. } => NotTrusted::NotYetValid {
+            whose: subject,
+            seconds_ahead: not_before.as_secs().saturating_sub(now.as_secs()),
+        },
+        other => NotTrusted::Other { whose: subject, why: other.to_string() },
     }
 }
 
 fn check_cluster(certificate: &CertificateDer<'_>, expected: &str) -> Result<NodeId, NotTrusted> {
-    let (cluster, node) = named(certificate).ok_or(NotTrusted::NoNode)?;
+    let (cluster, node) = node_in_certificate(certificate).ok_or(NotTrusted::NoNode)?;
     if cluster != expected {
         return Err(NotTrusted::OtherCluster { expected: expected.into(), actual: cluster });
     }
@@ -146,12 +148,12 @@ fn check_cluster(certificate: &CertificateDer<'_>, expected: &str) -> Result<Nod
 
 /// The verifier of the certificates of peers that we dial.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(super) struct ServerVerifier {
     pub(super) inner: Arc<WebPkiServerVerifier>,
     pub(super) cluster: String,
 }
 
-impl Server {
+impl ServerVerifier {
     /// Checks that the certificate and its chain identify `node`.
     pub(super) fn check(
         &self,
@@ -169,11 +171,11 @@ impl Server {
             Err(error @ Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
                 let actual = check_cluster(certificate, &self.cluster)?;
                 if actual == node {
-                    return Err(explain(error, certificate, now));
+                    return Err(classify_error(error, certificate, now));
                 }
                 Err(NotTrusted::OtherNode { expected: node, actual })
             }
-            Err(error) => Err(explain(error, certificate, now)),
+            Err(error) => Err(classify_error(error, certificate, now)),
             Ok(_) => match check_cluster(certificate, &self.cluster)? {
                 actual if actual != node => Err(NotTrusted::OtherNode { expected: node, actual }),
                 _ => Ok(()),
@@ -182,7 +184,7 @@ impl Server {
     }
 }
 
-impl ServerCertVerifier for Server {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -204,12 +206,12 @@ impl ServerCertVerifier for Server {
 /// The verifier of the certificates of peers that dial us. The node id is checked later, against the peer's first
 /// message (HELLO).
 #[derive(Debug)]
-pub(super) struct Client {
+pub(super) struct ClientVerifier {
     pub(super) inner: Arc<dyn ClientCertVerifier>,
     pub(super) cluster: String,
 }
 
-impl ClientCertVerifier for Client {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         // Without hints a client with another CA's certificate still presents it, and learns why it is rejected.
         &[]
@@ -223,7 +225,7 @@ impl ClientCertVerifier for Client {
     ) -> Result<ClientCertVerified, Error> {
         self.inner
             .verify_client_cert(end_entity, intermediates, now)
-            .map_err(|error| explain(error, end_entity, now))?;
+            .map_err(|error| classify_error(error, end_entity, now))?;
         check_cluster(end_entity, &self.cluster)?;
         Ok(ClientCertVerified::assertion())
     }

@@ -4,57 +4,63 @@ use super::*;
 
 /// Builds a clean history with two jobs of one key: the first fails once and is then done, the second becomes a dead
 /// letter.
-fn clean() -> Vec<What> {
-    use What::*;
+fn clean_events() -> Vec<EventKind> {
+    use EventKind::*;
     let at = |offset| (0, offset);
-    let begun = |(partition, offset), attempt| JobBegun { partition, offset, key: 3, attempt };
-    let ended = |(partition, offset)| JobEnded { partition, offset };
+    let started = |(partition, offset), attempt| JobStarted { partition, offset, key: 3, attempt };
+    let stopped = |(partition, offset)| JobStopped { partition, offset };
 
     vec![
-        Queue { is_keyed: true, credit: 2, lease_ms: 5_000 },
-        begun(at(0), 1),
-        ended(at(0)),
+        QueueCreated { is_keyed: true, credit: 2, lease_ms: 5_000 },
+        started(at(0), 1),
+        stopped(at(0)),
         JobFailed { partition: 0, offset: 0 },
-        begun(at(0), 2),
-        ended(at(0)),
+        started(at(0), 2),
+        stopped(at(0)),
         JobDone { partition: 0, offset: 0 },
-        begun(at(1), 1),
-        ended(at(1)),
+        started(at(1), 1),
+        stopped(at(1)),
         JobFailed { partition: 0, offset: 1 },
-        QueueLeft { partition: 0, end: 2, settled: [1, 1, 0, 0] },
+        QueueTotals { partition: 0, end: 2, settled: [1, 1, 0, 0] },
         DeadLetter { partition: 0, offset: 1 },
         JobReleased { partition: 0, job: 7 },
-        ScheduleLeft { released: 1 },
+        ScheduleTotals { released: 1 },
     ]
 }
 
-fn but(place: usize, what: What) -> Vec<&'static str> {
-    let mut events = clean();
-    events[place] = what;
-    kinds(events)
+fn anomalies_replacing(position: usize, kind: EventKind) -> Vec<&'static str> {
+    let mut events = clean_events();
+    events[position] = kind;
+    anomaly_kinds(events)
 }
 
 #[test]
-fn what_becomes_of_jobs() {
-    use What::*;
-    assert_eq!(kinds(clean()), NONE);
-    assert_eq!(but(4, JobBegun { partition: 0, offset: 0, key: 3, attempt: 1 }), ["attempts lost"]);
-    assert_eq!(but(2, Rests), ["key overlap"]);
-    assert_eq!(but(10, QueueLeft { partition: 0, end: 3, settled: [1, 1, 0, 0] }), ["left in none or two ways"]);
-    assert_eq!(but(11, DeadLetter { partition: 0, offset: 0 }), ["left in two ways"]);
+fn work_queue_violations_are_detected() {
+    use EventKind::*;
+    assert_eq!(anomaly_kinds(clean_events()), NO_ANOMALIES);
+    assert_eq!(anomalies_replacing(4, JobStarted { partition: 0, offset: 0, key: 3, attempt: 1 }), ["attempts lost"]);
+    assert_eq!(anomalies_replacing(2, ReaderPaused), ["key overlap"]);
+    assert_eq!(
+        anomalies_replacing(10, QueueTotals { partition: 0, end: 3, settled: [1, 1, 0, 0] }),
+        ["left in none or two ways"]
+    );
+    assert_eq!(anomalies_replacing(11, DeadLetter { partition: 0, offset: 0 }), ["left in two ways"]);
 
-    let again = |what: What| clean().into_iter().chain([what]).collect::<Vec<_>>();
-    assert!(kinds(again(DeadLetter { partition: 0, offset: 1 })).contains(&"dead-lettered twice"));
-    assert_eq!(kinds(again(JobReleased { partition: 0, job: 7 })), ["released twice"]);
-    assert_eq!(but(12, Rests), ["left in none or two ways"]);
-    assert_eq!(but(10, QueueLeft { partition: 0, end: 3, settled: [2, 1, 0, 0] }), ["left in none or two ways"]);
+    let appending = |kind: EventKind| clean_events().into_iter().chain([kind]).collect::<Vec<_>>();
+    assert!(anomaly_kinds(appending(DeadLetter { partition: 0, offset: 1 })).contains(&"dead-lettered twice"));
+    assert_eq!(anomaly_kinds(appending(JobReleased { partition: 0, job: 7 })), ["released twice"]);
+    assert_eq!(anomalies_replacing(12, ReaderPaused), ["left in none or two ways"]);
+    assert_eq!(
+        anomalies_replacing(10, QueueTotals { partition: 0, end: 3, settled: [2, 1, 0, 0] }),
+        ["left in none or two ways"]
+    );
 
-    let three = (2..5).map(|offset| JobBegun { partition: 1, offset, key: offset, attempt: 1 });
-    assert_eq!(kinds(clean().into_iter().chain(three).collect::<Vec<_>>()), ["credit exceeded"]);
-    let given = JobBegun { partition: 0, offset: 0, key: 3, attempt: 3 };
-    assert_eq!(kinds(again(given)), ["key reordered", "settled then delivered"]);
+    let three_jobs = (2..5).map(|offset| JobStarted { partition: 1, offset, key: offset, attempt: 1 });
+    assert_eq!(anomaly_kinds(clean_events().into_iter().chain(three_jobs).collect::<Vec<_>>()), ["credit exceeded"]);
+    let redelivery = JobStarted { partition: 0, offset: 0, key: 3, attempt: 3 };
+    assert_eq!(anomaly_kinds(appending(redelivery)), ["key reordered", "settled then delivered"]);
 
-    let mut events = clean();
+    let mut events = clean_events();
     events.swap(1, 7);
-    assert!(kinds(events).contains(&"key reordered"));
+    assert!(anomaly_kinds(events).contains(&"key reordered"));
 }

@@ -1,9 +1,9 @@
 //! Runs the work queue workload of `crate::chaos::jobs` on real nodes.
 
-use super::{AGAIN, CATCH_UP, Load};
+use super::{CATCH_UP_TIMEOUT, Load, RETRY_DELAY};
 use crate::chaos::{
-    history::What,
-    jobs::{self, Run},
+    history::EventKind,
+    jobs::{self, QueueHarness},
 };
 use crate::{
     client::{Builder, Client},
@@ -17,21 +17,21 @@ use std::{
 };
 use tokio::{task::JoinSet, time::timeout};
 
-struct Queue {
+struct RealQueueHarness {
     load: Rc<Load>,
     addresses: Vec<String>,
     env: Env,
-    waits: RefCell<String>,
+    wait_reason: RefCell<String>,
     is_drained: Cell<bool>,
 }
 
-impl Run for Queue {
-    fn note(&self, process: u32, what: What) {
-        self.load.note(process, what);
+impl QueueHarness for RealQueueHarness {
+    fn record(&self, process: u32, kind: EventKind) {
+        self.load.record(process, kind);
     }
 
-    fn waits(&self, what: String) {
-        self.waits.replace(what);
+    fn set_wait_reason(&self, reason: String) {
+        self.wait_reason.replace(reason);
     }
 
     fn env(&self) -> &Env {
@@ -43,13 +43,13 @@ impl Run for Queue {
             let builder = Client::builder().dialer(self.load.dialer.clone());
             match self.addresses.iter().cloned().fold(builder, Builder::bootstrap).connect().await {
                 Ok(client) => return client,
-                Err(_) => tokio::time::sleep(AGAIN).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     }
 
-    fn is_calm(&self) -> bool {
-        self.load.over.get().is_some()
+    fn faults_stopped(&self) -> bool {
+        self.load.stopped_at.get().is_some()
     }
 
     fn is_drained(&self) -> bool {
@@ -59,30 +59,33 @@ impl Run for Queue {
 
 impl Load {
     /// Creates the work queue, sends jobs until the load stops, and runs workers until the queue is empty.
-    pub(in crate::chaos::real) async fn work(
+    pub(in crate::chaos::real) async fn run_queue_workload(
         self: Rc<Self>,
         mode: QueueMode,
         addresses: Vec<String>,
     ) -> anyhow::Result<()> {
-        let queue = Rc::new(Queue {
+        let harness = Rc::new(RealQueueHarness {
             load: self,
             addresses,
             env: Env::real(),
-            waits: RefCell::default(),
+            wait_reason: RefCell::default(),
             is_drained: Cell::default(),
         });
-        let late = || format!("timed out after {} s waiting for {}", CATCH_UP.as_secs(), queue.waits.borrow());
+        let timeout_message =
+            || format!("timed out after {} s waiting for {}", CATCH_UP_TIMEOUT.as_secs(), harness.wait_reason.borrow());
 
-        timeout(CATCH_UP, jobs::create(&*queue, &queue.load.client, mode)).await.with_context(late)?;
+        timeout(CATCH_UP_TIMEOUT, jobs::create_queue(&*harness, &harness.load.client, mode))
+            .await
+            .with_context(timeout_message)?;
         let mut workers = JoinSet::new();
         for process in jobs::WORKERS {
-            workers.spawn_local(jobs::work(queue.clone(), process));
+            workers.spawn_local(jobs::run_worker(harness.clone(), process));
         }
-        jobs::produce(queue.clone(), jobs::PRODUCER).await;
+        jobs::produce(harness.clone(), jobs::PRODUCER).await;
 
-        timeout(CATCH_UP, jobs::finish(&*queue)).await.with_context(late)?;
-        queue.is_drained.set(true);
-        timeout(CATCH_UP, workers.join_all()).await.context("timed out waiting for the workers to stop")?;
+        timeout(CATCH_UP_TIMEOUT, jobs::finish(&*harness)).await.with_context(timeout_message)?;
+        harness.is_drained.set(true);
+        timeout(CATCH_UP_TIMEOUT, workers.join_all()).await.context("timed out waiting for the workers to stop")?;
         Ok(())
     }
 }

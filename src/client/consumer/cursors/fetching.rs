@@ -3,7 +3,7 @@
 //!
 //! A cursor's version changes with each seek, pause or revocation; responses for an older version are ignored.
 
-use super::{Chunk, Cursor, Cursors, Notice, OutOfRange, Stand, Want, free};
+use super::{BufferedBatch, CursorState, Cursors, FetchTarget, Notice, OutOfRange, PartitionCursor, add_credit};
 use crate::{
     api::FetchedPartition,
     batch::split,
@@ -17,74 +17,98 @@ use tokio::time::Instant;
 
 /// Time for which a leader may fail to read its log before the application gets an error. The leader may be repairing
 /// the log from another replica, which takes some seconds for a segment.
-const UNREADABLE_MAX: Duration = Duration::from_secs(10);
+const READ_FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest time between two rejections for an unreadable log for them to count as the same, continuing failure.
-const UNREADABLE_GAP: Duration = Duration::from_secs(2);
+const READ_FAILURE_GAP_MAX: Duration = Duration::from_secs(2);
 
 impl Cursors {
     /// Returns the partitions that can be fetched now, and the earliest time at which a postponed partition can be
     /// fetched.
-    pub(in crate::client::consumer) fn wanted(&self, now: Instant) -> (Vec<Want>, Option<Instant>) {
-        self.due(now, |cursor| cursor.stand == Stand::Known && !cursor.paused && cursor.leaving.is_none())
+    pub(in crate::client::consumer) fn due_fetches(&self, now: Instant) -> (Vec<FetchTarget>, Option<Instant>) {
+        self.due_targets(now, |cursor| {
+            cursor.state == CursorState::Active && !cursor.paused && cursor.revoked_at.is_none()
+        })
     }
 
     /// Returns the partitions whose offset is to be looked up now, and the earliest time at which a postponed lookup
     /// is due.
-    pub(in crate::client::consumer) fn sought(&self, now: Instant) -> (Vec<(Want, Position)>, Option<Instant>) {
-        let open = |stand| matches!(stand, Stand::Sought(_) | Stand::Unsure(_) | Stand::Doubted);
-        let (wants, later) = self.due(now, |cursor| open(cursor.stand) && cursor.leaving.is_none());
+    pub(in crate::client::consumer) fn due_lookups(
+        &self,
+        now: Instant,
+    ) -> (Vec<(FetchTarget, Position)>, Option<Instant>) {
+        let needs_lookup = |state| {
+            matches!(
+                state,
+                CursorState::ResolvingStart(_) | CursorState::ResolvingLogEnd(_) | CursorState::VerifyingPosition
+            )
+        };
+        let (targets, next_due) =
+            self.due_targets(now, |cursor| needs_lookup(cursor.state) && cursor.revoked_at.is_none());
 
-        let position = |want: &Want| match self.all[&want.partition].stand {
-            Stand::Sought(position) => position,
-            Stand::Unsure(_) => Position::Latest,
-            Stand::Doubted => Position::Offset(want.offset),
-            Stand::Found(_) | Stand::Known | Stand::Failed => {
+        let position = |target: &FetchTarget| match self.by_partition[&target.partition].state {
+            CursorState::ResolvingStart(position) => position,
+            CursorState::ResolvingLogEnd(_) => Position::Latest,
+            CursorState::VerifyingPosition => Position::Offset(target.offset),
+            CursorState::ConfirmingStart(_) | CursorState::Active | CursorState::Failed => {
                 unreachable!("only cursors that need a lookup were selected")
             }
         };
-        (wants.into_iter().map(|want| (want, position(&want))).collect(), later)
+        (targets.into_iter().map(|target| (target, position(&target))).collect(), next_due)
     }
 
-    fn due(&self, now: Instant, which: impl Fn(&Cursor) -> bool) -> (Vec<Want>, Option<Instant>) {
-        let mut later = None;
-        let mut wants = Vec::new();
-        for (partition, cursor) in self.all.iter().filter(|(_, cursor)| which(cursor)) {
-            match cursor.not_before.filter(|at| *at > now) {
-                Some(at) => later = Some(later.map_or(at, |earlier: Instant| earlier.min(at))),
+    fn due_targets(
+        &self,
+        now: Instant,
+        include: impl Fn(&PartitionCursor) -> bool,
+    ) -> (Vec<FetchTarget>, Option<Instant>) {
+        let mut next_due = None;
+        let mut targets = Vec::new();
+        for (partition, cursor) in self.by_partition.iter().filter(|(_, cursor)| include(cursor)) {
+            match cursor.retry_at.filter(|at| *at > now) {
+                Some(at) => next_due = Some(next_due.map_or(at, |earlier: Instant| earlier.min(at))),
                 None => {
-                    wants.push(Want { partition: *partition, version: cursor.version, offset: cursor.fetch_from });
+                    targets.push(FetchTarget {
+                        partition: *partition,
+                        version: cursor.version,
+                        offset: cursor.fetch_from,
+                    });
                 }
             }
         }
-        (wants, later)
+        (targets, next_due)
     }
 
-    fn current(&mut self, partition: TopicPartition, version: u64) -> Option<&mut Cursor> {
-        self.all.get_mut(&partition).filter(|cursor| cursor.version == version)
+    fn cursor_at_version(&mut self, partition: TopicPartition, version: u64) -> Option<&mut PartitionCursor> {
+        self.by_partition.get_mut(&partition).filter(|cursor| cursor.version == version)
     }
 
     /// Applies the offset that was looked up for a partition.
-    pub(in crate::client::consumer) fn resolved(&mut self, partition: TopicPartition, version: u64, offset: u64) {
-        let Some(cursor) = self.current(partition, version) else { return };
-        cursor.offline = false;
+    pub(in crate::client::consumer) fn apply_resolved_offset(
+        &mut self,
+        partition: TopicPartition,
+        version: u64,
+        offset: u64,
+    ) {
+        let Some(cursor) = self.cursor_at_version(partition, version) else { return };
+        cursor.offline_reported = false;
 
-        let offset = match cursor.stand {
-            Stand::Unsure(then) => {
+        let offset = match cursor.state {
+            CursorState::ResolvingLogEnd(start) => {
                 cursor.redelivered_below = cursor.redelivered_below.max(offset);
-                match then {
+                match start {
                     Position::Offset(offset) => offset,
-                    then => return cursor.stand = Stand::Sought(then),
+                    start => return cursor.state = CursorState::ResolvingStart(start),
                 }
             }
             // The position is confirmed and the cursor stays as it is, so that delivered records do not count as
             // processed.
-            Stand::Doubted => return cursor.stand = Stand::Known,
-            Stand::Sought(_) => offset,
-            Stand::Found(_) | Stand::Known | Stand::Failed => return,
+            CursorState::VerifyingPosition => return cursor.state = CursorState::Active,
+            CursorState::ResolvingStart(_) => offset,
+            CursorState::ConfirmingStart(_) | CursorState::Active | CursorState::Failed => return,
         };
 
-        if cursor.granted.is_some() && cursor.committed.is_none() {
-            cursor.stand = Stand::Found(offset);
+        if cursor.assigned_generation.is_some() && cursor.committed.is_none() {
+            cursor.state = CursorState::ConfirmingStart(offset);
         } else {
             self.move_to(partition, offset);
         }
@@ -94,102 +118,110 @@ impl Cursors {
     /// backwards that batch would advance the position to its own end.
     fn move_to(&mut self, partition: TopicPartition, offset: u64) {
         self.drop_buffer(partition);
-        if let Some(cursor) = self.all.get_mut(&partition) {
-            cursor.stand_at(offset);
+        if let Some(cursor) = self.by_partition.get_mut(&partition) {
+            cursor.activate_at(offset);
         }
     }
 
     /// Postpones requests for the partition until the time `until`.
     pub(in crate::client::consumer) fn postpone(&mut self, partition: TopicPartition, version: u64, until: Instant) {
-        if let Some(cursor) = self.current(partition, version) {
-            cursor.not_before = Some(until);
+        if let Some(cursor) = self.cursor_at_version(partition, version) {
+            cursor.retry_at = Some(until);
         }
     }
 
     /// Marks a partition as offline and postpones its requests until `until`. Returns the topic's name, for an error to
     /// the application, unless the partition was marked already.
-    pub(in crate::client::consumer) fn offline(
+    pub(in crate::client::consumer) fn mark_offline(
         &mut self,
         partition: TopicPartition,
         version: u64,
         until: Instant,
     ) -> Option<TopicName> {
-        let cursor = self.current(partition, version)?;
-        cursor.not_before = Some(until);
-        (!std::mem::replace(&mut cursor.offline, true)).then(|| cursor.topic.clone())
+        let cursor = self.cursor_at_version(partition, version)?;
+        cursor.retry_at = Some(until);
+        (!std::mem::replace(&mut cursor.offline_reported, true)).then(|| cursor.topic.clone())
     }
 
     /// Postpones a partition whose leader cannot read its log, as the leader may repair the log from another replica.
     /// Returns the topic's name, once, for an error to the application when the failure has lasted for
-    /// `UNREADABLE_MAX`.
-    pub(in crate::client::consumer) fn unreadable(
+    /// `READ_FAILURE_TIMEOUT`.
+    pub(in crate::client::consumer) fn record_read_failure(
         &mut self,
         partition: TopicPartition,
         version: u64,
         now: Instant,
-        pause: Duration,
+        retry_delay: Duration,
     ) -> Option<TopicName> {
-        let cursor = self.current(partition, version)?;
-        let since = cursor.unreadable.filter(|(_, last)| now - *last < UNREADABLE_GAP).map_or(now, |(since, _)| since);
-        cursor.unreadable = Some((since, now));
+        let cursor = self.cursor_at_version(partition, version)?;
+        let since = cursor
+            .read_failure_span
+            .filter(|(_, last)| now - *last < READ_FAILURE_GAP_MAX)
+            .map_or(now, |(since, _)| since);
+        cursor.read_failure_span = Some((since, now));
 
-        match now - since < UNREADABLE_MAX {
+        match now - since < READ_FAILURE_TIMEOUT {
             true => {
-                cursor.not_before = Some(now + pause);
+                cursor.retry_at = Some(now + retry_delay);
                 None
             }
-            false => self.offline(partition, version, now + UNREADABLE_GAP / 2),
+            false => self.mark_offline(partition, version, now + READ_FAILURE_GAP_MAX / 2),
         }
     }
 
     /// Stops fetching a partition until the application seeks. Returns the topic's name, for an error to the
     /// application, unless the partition was stopped already.
-    pub(in crate::client::consumer) fn fail(&mut self, partition: TopicPartition, version: u64) -> Option<TopicName> {
-        let cursor = self.current(partition, version).filter(|cursor| cursor.stand != Stand::Failed)?;
-        cursor.stand = Stand::Failed;
+    pub(in crate::client::consumer) fn mark_failed(
+        &mut self,
+        partition: TopicPartition,
+        version: u64,
+    ) -> Option<TopicName> {
+        let cursor = self.cursor_at_version(partition, version).filter(|cursor| cursor.state != CursorState::Failed)?;
+        cursor.state = CursorState::Failed;
         Some(cursor.topic.clone())
     }
 
     /// Handles a leader whose log does not reach the requested offset yet: the offset is verified by a lookup from
     /// `retry_at` on. Buffered records are delivered first.
-    pub(in crate::client::consumer) fn doubt(&mut self, want: Want, again_at: Instant) {
-        let Some(cursor) = self.current(want.partition, want.version) else { return };
-        cursor.not_before = Some(again_at);
-        if cursor.stand == Stand::Known && cursor.fetch_from == want.offset && cursor.position == want.offset {
-            cursor.stand = Stand::Doubted;
+    pub(in crate::client::consumer) fn schedule_position_check(&mut self, target: FetchTarget, retry_at: Instant) {
+        let Some(cursor) = self.cursor_at_version(target.partition, target.version) else { return };
+        cursor.retry_at = Some(retry_at);
+        if cursor.state == CursorState::Active && cursor.fetch_from == target.offset && cursor.position == target.offset
+        {
+            cursor.state = CursorState::VerifyingPosition;
         }
     }
 
     /// Applies the `OutOfRange` policy to a position that is not in the log; `nearest` is the closest valid offset.
     /// While earlier records are still buffered, only postpones the next fetch until `retry_at`.
-    pub(in crate::client::consumer) fn out_of_range(
+    pub(in crate::client::consumer) fn handle_out_of_range(
         &mut self,
-        want: Want,
+        target: FetchTarget,
         nearest: u64,
-        again_at: Instant,
+        retry_at: Instant,
     ) -> Result<Option<Notice>, ConsumeError> {
-        let policy = self.policy;
-        let Some(cursor) = self.current(want.partition, want.version) else { return Ok(None) };
-        if cursor.fetch_from != want.offset {
+        let policy = self.out_of_range_policy;
+        let Some(cursor) = self.cursor_at_version(target.partition, target.version) else { return Ok(None) };
+        if cursor.fetch_from != target.offset {
             return Ok(None);
         }
         if cursor.position < cursor.fetch_from {
-            cursor.not_before = Some(again_at);
+            cursor.retry_at = Some(retry_at);
             return Ok(None);
         }
 
         let topic = cursor.topic.clone();
-        let partition = want.partition.partition;
-        let offset = want.offset;
+        let partition = target.partition.partition;
+        let offset = target.offset;
         let is_removed = offset < nearest;
         match policy {
             // The offset is known, so the log start is not looked up: if more is removed meanwhile, that is noticed
             // too.
-            OutOfRange::Earliest if is_removed => self.move_to(want.partition, nearest),
-            OutOfRange::Earliest => cursor.stand = Stand::Sought(Position::Earliest),
-            OutOfRange::Latest => cursor.stand = Stand::Sought(Position::Latest),
+            OutOfRange::Earliest if is_removed => self.move_to(target.partition, nearest),
+            OutOfRange::Earliest => cursor.state = CursorState::ResolvingStart(Position::Earliest),
+            OutOfRange::Latest => cursor.state = CursorState::ResolvingStart(Position::Latest),
             OutOfRange::Error => {
-                cursor.stand = Stand::Failed;
+                cursor.state = CursorState::Failed;
                 return Err(ConsumeError::OutOfRange { topic, partition, offset, nearest });
             }
         }
@@ -198,85 +230,85 @@ impl Cursors {
 
     /// Buffers the fetched records of a partition. For pushed records, `credited_records` is the number of records,
     /// from the requested offset on, that the subscription's credit covers; later records are ignored.
-    pub(in crate::client::consumer) fn fetched(
+    pub(in crate::client::consumer) fn buffer_records(
         &mut self,
-        want: Want,
-        said: &FetchedPartition,
+        target: FetchTarget,
+        response: &FetchedPartition,
         body: Bytes,
-        source: u64,
-        take: Option<u32>,
+        subscription_id: u64,
+        credited_records: Option<u32>,
     ) -> Result<(), ConsumeError> {
-        let credit = (take.unwrap_or(0), said.bytes);
-        let Some(cursor) = self.all.get_mut(&want.partition).filter(|c| c.version == want.version) else {
-            free(&mut self.freed, source, credit);
+        let credit = (credited_records.unwrap_or(0), response.bytes);
+        let Some(cursor) = self.by_partition.get_mut(&target.partition).filter(|c| c.version == target.version) else {
+            add_credit(&mut self.freed_credit, subscription_id, credit);
             return Ok(());
         };
 
-        cursor.high_watermark = cursor.high_watermark.max(said.high_watermark);
-        cursor.not_before = None;
-        cursor.offline = false;
+        cursor.high_watermark = cursor.high_watermark.max(response.high_watermark);
+        cursor.retry_at = None;
+        cursor.offline_reported = false;
 
         // A response may start before `fetch_from`, when a request went to a new leader before the old leader's
         // responses had arrived. Its later part is still new.
-        let continues = want.offset <= cursor.fetch_from;
-        let continues = continues && !(Bug::OverlapDropped.is_injected() && want.offset < cursor.fetch_from);
-        if !continues || cursor.leaving.is_some() {
-            free(&mut self.freed, source, credit);
+        let continues = target.offset <= cursor.fetch_from;
+        let continues = continues && !(Bug::OverlapDropped.is_injected() && target.offset < cursor.fetch_from);
+        if !continues || cursor.revoked_at.is_some() {
+            add_credit(&mut self.freed_credit, subscription_id, credit);
             return Ok(());
         }
 
-        let end_max = take.map_or(u64::MAX, |records| want.offset.saturating_add(records.into()));
+        let end_max = credited_records.map_or(u64::MAX, |records| target.offset.saturating_add(records.into()));
         let mut credit = credit;
         for batch in split(body) {
-            let failed = |why: String| ConsumeError::Damaged {
+            let damaged_error = |reason: String| ConsumeError::Damaged {
                 topic: cursor.topic.clone(),
-                partition: want.partition.partition,
+                partition: target.partition.partition,
                 offset: cursor.fetch_from,
-                why,
+                why: reason,
             };
-            let batch = match batch.map_err(|e| failed(e.to_string())) {
+            let batch = match batch.map_err(|e| damaged_error(e.to_string())) {
                 Ok(batch) => batch,
                 Err(error) => {
-                    cursor.stand = Stand::Failed;
-                    free(&mut self.freed, source, credit);
+                    cursor.state = CursorState::Failed;
+                    add_credit(&mut self.freed_credit, subscription_id, credit);
                     return Err(error);
                 }
             };
 
             let header = batch.header();
-            let base = header.base_offset.max(0).unsigned_abs();
-            let offset_end = (base + u64::from(header.last_offset_delta.max(0).unsigned_abs()) + 1).min(end_max);
+            let base_offset = header.base_offset.max(0).unsigned_abs();
+            let offset_end = (base_offset + u64::from(header.last_offset_delta.max(0).unsigned_abs()) + 1).min(end_max);
             if offset_end <= cursor.fetch_from {
                 continue;
             }
 
-            let records_held = u32::try_from(offset_end - cursor.fetch_from.max(base)).unwrap_or(u32::MAX);
-            let held = (records_held.min(credit.0), batch.bytes_len().min(credit.1));
-            credit = (credit.0 - held.0, credit.1 - held.1);
+            let record_count = u32::try_from(offset_end - cursor.fetch_from.max(base_offset)).unwrap_or(u32::MAX);
+            let batch_credit = (record_count.min(credit.0), batch.bytes_len().min(credit.1));
+            credit = (credit.0 - batch_credit.0, credit.1 - batch_credit.1);
 
-            if cursor.chunks.is_empty() {
-                self.ready.push_back(want.partition);
+            if cursor.batches.is_empty() {
+                self.ready.push_back(target.partition);
             }
-            self.buffered += batch.bytes().len();
+            self.buffered_bytes += batch.bytes().len();
             cursor.fetch_from = offset_end;
-            cursor.chunks.push_back(Chunk {
+            cursor.batches.push_back(BufferedBatch {
                 bytes: batch.bytes().len(),
                 leader_epoch: u64::from(header.partition_leader_epoch.max(0).unsigned_abs()),
                 records: batch.records(),
                 offset_end,
-                source,
-                credit: if take.is_some() { held } else { (0, 0) },
+                subscription_id,
+                credit: if credited_records.is_some() { batch_credit } else { (0, 0) },
             });
         }
 
-        if take.is_some() {
-            free(&mut self.freed, source, credit);
+        if credited_records.is_some() {
+            add_credit(&mut self.freed_credit, subscription_id, credit);
         }
         Ok(())
     }
 
     /// Bytes of fetched records that are not delivered to the application yet.
-    pub(in crate::client::consumer) fn buffered(&self) -> usize {
-        self.buffered
+    pub(in crate::client::consumer) fn buffered_bytes(&self) -> usize {
+        self.buffered_bytes
     }
 }

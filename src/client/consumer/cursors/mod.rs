@@ -20,11 +20,11 @@
 //! - a revoked partition delivers nothing more, and stays until all its delivered records are processed;
 //! - a group's partition delivers nothing before the coordinator has stored its start offset.
 
+mod assignment;
+mod delivery;
 mod fetching;
-mod giving;
-mod sharing;
 
-pub(super) use sharing::Begin;
+pub(super) use assignment::StartPosition;
 
 use super::Notice;
 use crate::{
@@ -49,11 +49,11 @@ pub enum OutOfRange {
 }
 
 /// Amounts of credit, as (records, bytes), by the id of their subscription.
-pub(super) type Freed = BTreeMap<u64, (u32, u32)>;
+pub(super) type CreditBySubscription = BTreeMap<u64, (u32, u32)>;
 
 /// Offset from which a partition's records are to be fetched, with the version of its cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Want {
+pub(super) struct FetchTarget {
     pub(super) partition: TopicPartition,
     pub(super) version: u64,
     pub(super) offset: u64,
@@ -61,162 +61,164 @@ pub(super) struct Want {
 
 /// Choice of the records that a commit covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Upto {
+pub(super) enum CommitScope {
     /// Commit the records that the application has processed.
-    Done,
+    Processed,
     /// Commit all records that were delivered to the application.
-    Given,
+    Delivered,
 }
 
-struct Cursor {
+struct PartitionCursor {
     topic: TopicName,
     version: u64,
-    stand: Stand,
+    state: CursorState,
     /// Whether the position has been resolved since the start or the last seek; `position` is valid only then.
-    stood: bool,
+    has_position: bool,
     fetch_from: u64,
     position: u64,
     processed: u64,
     committed: Option<u64>,
     paused: bool,
     /// Time at which the consumer group revoked the partition, if it did.
-    leaving: Option<Instant>,
-    not_before: Option<Instant>,
+    revoked_at: Option<Instant>,
+    retry_at: Option<Instant>,
     /// Whether the application was notified that the partition is offline or unreadable, and no leader has served the
     /// partition since.
-    offline: bool,
+    offline_reported: bool,
     /// Times of the first and the latest rejection in the current series of rejections by a leader that cannot read its
     /// log.
-    unreadable: Option<(Instant, Instant)>,
-    chunks: VecDeque<Chunk>,
+    read_failure_span: Option<(Instant, Instant)>,
+    batches: VecDeque<BufferedBatch>,
     high_watermark: u64,
     leader_epoch: u64,
     redelivered_below: u64,
     attempts: u32,
     /// Generation in which the group assigned the partition; absent outside of a group.
-    granted: Option<Generation>,
+    assigned_generation: Option<Generation>,
     /// Whether the application chose the position by a seek, which overrides the group's start offset.
-    chosen: bool,
+    position_from_seek: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stand {
+enum CursorState {
     /// The start position (earliest, latest, a time or an offset) still has to be resolved to an offset.
-    Sought(Position),
+    ResolvingStart(Position),
     /// The session of the partition's previous owner expired, so any record in the log may have been delivered before.
     /// The log's end is looked up first, to mark redeliveries; then this start position is resolved.
-    Unsure(Position),
+    ResolvingLogEnd(Position),
     /// The start offset is looked up, and the group's coordinator still has to confirm it or replace it with an offset
     /// that it has stored.
-    Found(u64),
-    Known,
+    ConfirmingStart(u64),
+    Active,
     /// The position is known, but lies above a leader's high watermark. An offset lookup, which the leader serves
     /// only after confirming its leadership, has to verify the position.
-    Doubted,
+    VerifyingPosition,
     /// The partition is stopped until the application seeks.
     Failed,
 }
 
-impl Cursor {
+impl PartitionCursor {
     fn new(topic: TopicName, version: u64, from: Position) -> Self {
         Self {
             topic,
             version,
-            stand: Stand::Sought(from),
-            stood: false,
+            state: CursorState::ResolvingStart(from),
+            has_position: false,
             fetch_from: 0,
             position: 0,
             processed: 0,
             committed: None,
             paused: false,
-            leaving: None,
-            not_before: None,
-            offline: false,
-            unreadable: None,
-            chunks: VecDeque::new(),
+            revoked_at: None,
+            retry_at: None,
+            offline_reported: false,
+            read_failure_span: None,
+            batches: VecDeque::new(),
             high_watermark: 0,
             leader_epoch: 0,
             redelivered_below: 0,
             attempts: 0,
-            granted: None,
-            chosen: false,
+            assigned_generation: None,
+            position_from_seek: false,
         }
     }
 
-    fn stand_at(&mut self, offset: u64) {
-        self.stand = Stand::Known;
-        self.stood = true;
+    fn activate_at(&mut self, offset: u64) {
+        self.state = CursorState::Active;
+        self.has_position = true;
         self.fetch_from = offset;
         self.position = offset;
         self.processed = offset;
     }
 
     /// Whether the cursor's position is resolved to an offset, and its partition has not failed.
-    fn stands(&self) -> bool {
-        matches!(self.stand, Stand::Known | Stand::Doubted)
+    fn has_valid_position(&self) -> bool {
+        matches!(self.state, CursorState::Active | CursorState::VerifyingPosition)
     }
 
     /// Whether the cursor has a position that can be committed. A partition that failed after its position was resolved
     /// still has one.
     fn is_committable(&self) -> bool {
-        self.stands() || self.stand == Stand::Failed && self.stood
+        self.has_valid_position() || self.state == CursorState::Failed && self.has_position
     }
 
     /// Returns the offset up to which records were delivered, to this consumer or to earlier members; `None` while that
     /// is unknown.
-    fn given(&self) -> Option<u64> {
-        match self.stand {
-            Stand::Unsure(_) => None,
-            Stand::Sought(_) | Stand::Found(_) | Stand::Known | Stand::Doubted | Stand::Failed => {
-                Some(self.position.max(self.redelivered_below))
-            }
+    fn delivered_offset(&self) -> Option<u64> {
+        match self.state {
+            CursorState::ResolvingLogEnd(_) => None,
+            CursorState::ResolvingStart(_)
+            | CursorState::ConfirmingStart(_)
+            | CursorState::Active
+            | CursorState::VerifyingPosition
+            | CursorState::Failed => Some(self.position.max(self.redelivered_below)),
         }
     }
 }
 
-struct Chunk {
+struct BufferedBatch {
     records: Records,
     leader_epoch: u64,
     offset_end: u64,
     bytes: usize,
     /// Id of the subscription that delivered the batch.
-    source: u64,
+    subscription_id: u64,
     /// Credit that the batch still holds, as (records, bytes).
     credit: (u32, u32),
 }
 
 pub(super) struct Cursors {
-    all: BTreeMap<TopicPartition, Cursor>,
-    buffered: usize,
+    by_partition: BTreeMap<TopicPartition, PartitionCursor>,
+    buffered_bytes: usize,
     /// Partitions that may have buffered records, in the order in which they get to deliver them.
     ready: VecDeque<TopicPartition>,
     /// Partitions that have delivered records to the application since the last [`Self::mark_processed`].
-    unsettled: Vec<TopicPartition>,
+    unprocessed: Vec<TopicPartition>,
     next_version: u64,
-    policy: OutOfRange,
-    freed: Freed,
+    out_of_range_policy: OutOfRange,
+    freed_credit: CreditBySubscription,
     /// Credit held by records delivered to the application; freed when they are processed.
-    given: Freed,
+    delivered_credit: CreditBySubscription,
     /// Offset up to which records were delivered, for each partition that this consumer has stopped consuming.
-    given_before: BTreeMap<TopicPartition, u64>,
+    former_delivered_offsets: BTreeMap<TopicPartition, u64>,
 }
 
 impl Cursors {
     pub(super) fn new(policy: OutOfRange) -> Self {
         Self {
-            all: BTreeMap::new(),
-            buffered: 0,
+            by_partition: BTreeMap::new(),
+            buffered_bytes: 0,
             ready: VecDeque::new(),
-            unsettled: Vec::new(),
+            unprocessed: Vec::new(),
             next_version: 0,
-            policy,
-            freed: Freed::new(),
-            given: Freed::new(),
-            given_before: BTreeMap::new(),
+            out_of_range_policy: policy,
+            freed_credit: CreditBySubscription::new(),
+            delivered_credit: CreditBySubscription::new(),
+            former_delivered_offsets: BTreeMap::new(),
         }
     }
 
-    fn version(&mut self) -> u64 {
+    fn allocate_version(&mut self) -> u64 {
         self.next_version += 1;
         self.next_version
     }
@@ -224,31 +226,31 @@ impl Cursors {
     /// Starts consuming a partition.
     pub(super) fn add(&mut self, partition: TopicPartition, topic: TopicName, from: Position) {
         self.remove(partition);
-        let version = self.version();
-        self.begin(partition, Cursor::new(topic, version, from));
+        let version = self.allocate_version();
+        self.insert_cursor(partition, PartitionCursor::new(topic, version, from));
     }
 
-    fn begin(&mut self, partition: TopicPartition, cursor: Cursor) {
+    fn insert_cursor(&mut self, partition: TopicPartition, cursor: PartitionCursor) {
         let version = cursor.version;
-        let stand = cursor.stand;
-        self.all.insert(partition, cursor);
-        if let Stand::Sought(Position::Offset(offset)) = stand {
-            self.resolved(partition, version, offset);
+        let state = cursor.state;
+        self.by_partition.insert(partition, cursor);
+        if let CursorState::ResolvingStart(Position::Offset(offset)) = state {
+            self.apply_resolved_offset(partition, version, offset);
         }
     }
 
     /// Stops consuming a partition, and drops its buffered records.
     pub(super) fn remove(&mut self, partition: TopicPartition) {
         self.drop_buffer(partition);
-        if let Some(given) = self.all.remove(&partition).and_then(|cursor| cursor.given()) {
-            self.given_before.insert(partition, given);
+        if let Some(delivered) = self.by_partition.remove(&partition).and_then(|cursor| cursor.delivered_offset()) {
+            self.former_delivered_offsets.insert(partition, delivered);
         }
     }
 
     /// Stops consuming a partition that goes to another member; returns a notice of the uncommitted records that will
     /// be redelivered.
-    pub(super) fn lose(&mut self, partition: TopicPartition) -> Option<Notice> {
-        let uncommitted = self.all.get(&partition).and_then(|cursor| {
+    pub(super) fn release(&mut self, partition: TopicPartition) -> Option<Notice> {
+        let uncommitted = self.by_partition.get(&partition).and_then(|cursor| {
             let offsets = cursor.committed?..cursor.position;
             let topic = cursor.topic.clone();
             let partition = partition.partition;
@@ -263,103 +265,107 @@ impl Cursors {
         uncommitted
     }
 
-    pub(super) fn lose_all(&mut self) -> Vec<Notice> {
-        self.partitions().into_iter().filter_map(|partition| self.lose(partition)).collect()
+    pub(super) fn release_all(&mut self) -> Vec<Notice> {
+        self.partitions().into_iter().filter_map(|partition| self.release(partition)).collect()
     }
 
     /// Whether the application has work: delivered records that are not processed yet, or buffered ones.
-    pub(super) fn is_awaited(&self) -> bool {
-        self.buffered > 0 || !self.unsettled.is_empty()
+    pub(super) fn has_pending_records(&self) -> bool {
+        self.buffered_bytes > 0 || !self.unprocessed.is_empty()
     }
 
-    pub(super) fn has(&self, partition: TopicPartition) -> bool {
-        self.all.contains_key(&partition)
+    pub(super) fn contains(&self, partition: TopicPartition) -> bool {
+        self.by_partition.contains_key(&partition)
     }
 
     pub(super) fn partitions(&self) -> Vec<TopicPartition> {
-        self.all.keys().copied().collect()
+        self.by_partition.keys().copied().collect()
     }
 
     /// Lists the partitions that are consumed and not revoked, as topic name and partition number.
-    pub(super) fn names(&self) -> Vec<(TopicName, u32)> {
-        let here = self.all.iter().filter(|(_, cursor)| cursor.leaving.is_none());
-        here.map(|(partition, cursor)| (cursor.topic.clone(), partition.partition)).collect()
+    pub(super) fn assignment(&self) -> Vec<(TopicName, u32)> {
+        let assigned = self.by_partition.iter().filter(|(_, cursor)| cursor.revoked_at.is_none());
+        assigned.map(|(partition, cursor)| (cursor.topic.clone(), partition.partition)).collect()
     }
 
     pub(super) fn find(&self, topic: &TopicName, partition: u32) -> Option<TopicPartition> {
-        let mut all = self.all.iter();
-        all.find(|(at, cursor)| at.partition == partition && cursor.topic == *topic).map(|(at, _)| *at)
+        let mut all = self.by_partition.iter();
+        all.find(|(key, cursor)| key.partition == partition && cursor.topic == *topic).map(|(key, _)| *key)
     }
 
     fn drop_buffer(&mut self, partition: TopicPartition) {
-        let Some(cursor) = self.all.get_mut(&partition) else { return };
-        for chunk in cursor.chunks.drain(..) {
-            self.buffered -= chunk.bytes;
-            free(&mut self.freed, chunk.source, chunk.credit);
+        let Some(cursor) = self.by_partition.get_mut(&partition) else { return };
+        for batch in cursor.batches.drain(..) {
+            self.buffered_bytes -= batch.bytes;
+            add_credit(&mut self.freed_credit, batch.subscription_id, batch.credit);
         }
         cursor.fetch_from = cursor.position;
     }
 
     /// Drops a partition's buffered records and gives its cursor a new version, so that responses to earlier requests
     /// are ignored.
-    fn renew(&mut self, partition: TopicPartition) {
+    fn invalidate_fetches(&mut self, partition: TopicPartition) {
         self.drop_buffer(partition);
-        let version = self.version();
-        if let Some(cursor) = self.all.get_mut(&partition) {
+        let version = self.allocate_version();
+        if let Some(cursor) = self.by_partition.get_mut(&partition) {
             cursor.version = version;
         }
     }
 
     /// Drops the buffered records of all partitions, and ignores responses that are in flight: all those records are
     /// fetched again.
-    pub(super) fn fetch_again(&mut self) {
+    pub(super) fn refetch_all(&mut self) {
         for partition in self.partitions() {
-            self.renew(partition);
+            self.invalidate_fetches(partition);
         }
     }
 
-    pub(super) fn pause(&mut self, partition: TopicPartition, paused: bool) {
-        if self.all.get(&partition).is_some_and(|cursor| cursor.paused != paused) {
-            self.renew(partition);
-            if let Some(cursor) = self.all.get_mut(&partition) {
+    pub(super) fn set_paused(&mut self, partition: TopicPartition, paused: bool) {
+        if self.by_partition.get(&partition).is_some_and(|cursor| cursor.paused != paused) {
+            self.invalidate_fetches(partition);
+            if let Some(cursor) = self.by_partition.get_mut(&partition) {
                 cursor.paused = paused;
             }
         }
     }
 
     pub(super) fn seek(&mut self, partition: TopicPartition, to: Position) {
-        self.renew(partition);
-        let Some(cursor) = self.all.get_mut(&partition) else { return };
-        if cursor.granted.is_some() {
+        self.invalidate_fetches(partition);
+        let Some(cursor) = self.by_partition.get_mut(&partition) else { return };
+        if cursor.assigned_generation.is_some() {
             // After a seek backwards, the records up to the old position are redeliveries.
             cursor.redelivered_below = cursor.redelivered_below.max(cursor.position);
         }
 
-        cursor.chosen = true;
-        cursor.stood = false;
-        cursor.stand = if let Stand::Unsure(_) = cursor.stand { Stand::Unsure(to) } else { Stand::Sought(to) };
-        cursor.not_before = None;
+        cursor.position_from_seek = true;
+        cursor.has_position = false;
+        cursor.state = if let CursorState::ResolvingLogEnd(_) = cursor.state {
+            CursorState::ResolvingLogEnd(to)
+        } else {
+            CursorState::ResolvingStart(to)
+        };
+        cursor.retry_at = None;
 
         let version = cursor.version;
-        if let (Stand::Sought(_), Position::Offset(offset)) = (cursor.stand, to) {
-            self.resolved(partition, version, offset);
+        if let (CursorState::ResolvingStart(_), Position::Offset(offset)) = (cursor.state, to) {
+            self.apply_resolved_offset(partition, version, offset);
         }
     }
 
     /// Returns the offset of the next record to deliver; `None` while that offset is being looked up.
     pub(super) fn position(&self, partition: TopicPartition) -> Option<u64> {
-        self.all.get(&partition).filter(|cursor| cursor.stands()).map(|cursor| cursor.position)
+        self.by_partition.get(&partition).filter(|cursor| cursor.has_valid_position()).map(|cursor| cursor.position)
     }
 
     /// Returns the largest high watermark that responses have reported for the partition.
     pub(super) fn high_watermark(&self, partition: TopicPartition) -> Option<u64> {
-        self.all.get(&partition).map(|cursor| cursor.high_watermark)
+        self.by_partition.get(&partition).map(|cursor| cursor.high_watermark)
     }
 }
 
-fn free(freed: &mut Freed, source: u64, (records, bytes): (u32, u32)) {
+fn add_credit(credits: &mut CreditBySubscription, subscription_id: u64, (records, bytes): (u32, u32)) {
     if records > 0 || bytes > 0 {
-        let entry = freed.entry(source).or_default();
+        let entry = credits.entry(subscription_id).or_default();
         entry.0 = entry.0.saturating_add(records);
         entry.1 = entry.1.saturating_add(bytes);
     }

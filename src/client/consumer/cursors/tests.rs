@@ -1,87 +1,91 @@
 //! Tests of a consumer's cursors (its read state in each partition) with responses that overlap or move a position
 //! backwards.
 
-use super::{Cursors, OutOfRange, Want};
+use super::{Cursors, FetchTarget, OutOfRange};
 use crate::{
     api::FetchedPartition,
-    batch::{Builder, place},
+    batch::{Builder, patch_offset_and_epoch},
     types::{Position, TopicId, TopicPartition},
 };
 use bytes::Bytes;
 
-const AT: TopicPartition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
+const PARTITION: TopicPartition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
 
-fn cursors(from: u64) -> Cursors {
+fn cursors_at(from: u64) -> Cursors {
     let mut cursors = Cursors::new(OutOfRange::Earliest);
-    cursors.add(AT, "t".parse().unwrap(), Position::Offset(from));
+    cursors.add(PARTITION, "t".parse().unwrap(), Position::Offset(from));
     cursors
 }
 
-fn want(cursors: &Cursors) -> Want {
-    cursors.wanted(tokio::time::Instant::now()).0[0]
+fn next_fetch_target(cursors: &Cursors) -> FetchTarget {
+    cursors.due_fetches(tokio::time::Instant::now()).0[0]
 }
 
 /// Buffers a batch with these offsets, as a push subscription delivers it.
-fn bring(cursors: &mut Cursors, want: Want, offsets: std::ops::Range<u64>, source: u64) {
+fn push_batch(cursors: &mut Cursors, target: FetchTarget, offsets: std::ops::Range<u64>, subscription_id: u64) {
     let mut builder = Builder::default();
     offsets.clone().for_each(|offset| builder.push(1, None, Some(offset.to_string().as_bytes()), &[]).unwrap());
     let batch = builder.build().unwrap();
-    let (prefix, rest) = place(batch.bytes(), offsets.start, 1);
+    let (prefix, rest) = patch_offset_and_epoch(batch.bytes(), offsets.start, 1);
     let body: Bytes = [prefix, rest].concat().into();
 
-    let said = FetchedPartition {
-        topic: AT.topic,
-        partition: AT.partition,
-        refused: None,
+    let response = FetchedPartition {
+        topic: PARTITION.topic,
+        partition: PARTITION.partition,
+        error: None,
         log_start: 0,
         high_watermark: 1_000,
         bytes: u32::try_from(body.len()).unwrap(),
     };
 
-    let records = u32::try_from(offsets.end - want.offset).unwrap();
-    cursors.fetched(want, &said, body, source, Some(records)).unwrap();
+    let records = u32::try_from(offsets.end - target.offset).unwrap();
+    cursors.buffer_records(target, &response, body, subscription_id, Some(records)).unwrap();
 }
 
-fn given(cursors: &mut Cursors) -> Vec<u64> {
-    let (given, failed) = cursors.take(usize::MAX);
-    assert_eq!(failed, None);
-    given.iter().map(|delivery| delivery.offset).collect()
+fn take_offsets(cursors: &mut Cursors) -> Vec<u64> {
+    let (deliveries, failure) = cursors.take_records(usize::MAX);
+    assert_eq!(failure, None);
+    deliveries.iter().map(|delivery| delivery.offset).collect()
 }
 
 /// A subscription to the new leader begins while the old leader still delivers: records that both send reach the
 /// application once.
 #[test]
-fn deliveries_of_two_leaders_that_overlap_are_taken_once() {
-    let mut cursors = cursors(10);
-    let asked = want(&cursors);
+fn overlapping_pushes_from_two_leaders_are_delivered_once() {
+    let mut cursors = cursors_at(10);
+    let target = next_fetch_target(&cursors);
 
-    bring(&mut cursors, asked, 10..20, 1);
-    bring(&mut cursors, asked, 10..25, 2);
-    assert_eq!(want(&cursors).offset, 25);
-    bring(&mut cursors, Want { offset: 25, ..asked }, 25..30, 2);
-    assert_eq!(given(&mut cursors), (10..30).collect::<Vec<_>>());
+    push_batch(&mut cursors, target, 10..20, 1);
+    push_batch(&mut cursors, target, 10..25, 2);
+    assert_eq!(next_fetch_target(&cursors).offset, 25);
+    push_batch(&mut cursors, FetchTarget { offset: 25, ..target }, 25..30, 2);
+    assert_eq!(take_offsets(&mut cursors), (10..30).collect::<Vec<_>>());
 
     // All credit is freed, including that of the overlap in the second leader's first delivery.
-    cursors.settle();
-    let records: Vec<_> = cursors.take_freed().into_iter().map(|(source, (records, _))| (source, records)).collect();
+    cursors.mark_processed();
+    let records: Vec<_> = cursors
+        .take_freed_credit()
+        .into_iter()
+        .map(|(subscription_id, (records, _))| (subscription_id, records))
+        .collect();
     assert_eq!(records, [(1, 10), (2, 20)]);
 }
 
 /// After a loss of data the log ends before the consumer's position: reading continues at the offset that is looked up
 /// then, and skips no record.
 #[test]
-fn a_position_that_goes_back_skips_nothing() {
-    let mut cursors = cursors(10);
-    let asked = want(&cursors);
-    bring(&mut cursors, asked, 10..20, 1);
+fn position_reset_to_earlier_offset_skips_no_records() {
+    let mut cursors = cursors_at(10);
+    let target = next_fetch_target(&cursors);
+    push_batch(&mut cursors, target, 10..20, 1);
 
     // All records of the batch are delivered, but the batch is still buffered.
-    assert_eq!(cursors.take(10).0.len(), 10);
-    cursors.out_of_range(Want { offset: 20, ..asked }, 5, tokio::time::Instant::now()).unwrap();
-    cursors.resolved(AT, asked.version, 0);
+    assert_eq!(cursors.take_records(10).0.len(), 10);
+    cursors.handle_out_of_range(FetchTarget { offset: 20, ..target }, 5, tokio::time::Instant::now()).unwrap();
+    cursors.apply_resolved_offset(PARTITION, target.version, 0);
 
-    let asked = want(&cursors);
-    assert_eq!(asked.offset, 0);
-    bring(&mut cursors, asked, 0..5, 2);
-    assert_eq!(given(&mut cursors), [0, 1, 2, 3, 4]);
+    let target = next_fetch_target(&cursors);
+    assert_eq!(target.offset, 0);
+    push_batch(&mut cursors, target, 0..5, 2);
+    assert_eq!(take_offsets(&mut cursors), [0, 1, 2, 3, 4]);
 }

@@ -8,9 +8,9 @@ use crate::{
 };
 use tokio::sync::Semaphore;
 
-const NODE: Route = Route { node: NodeId(1), epoch: 1 };
+const LEADER: Route = Route { node: NodeId(1), epoch: 1 };
 
-fn window(idempotent: bool) -> Window {
+fn new_window(idempotent: bool) -> Window {
     let topic = Topic {
         name: "t".parse().unwrap(),
         id: TopicId([7; 16]),
@@ -18,7 +18,7 @@ fn window(idempotent: bool) -> Window {
         replication_factor: 1,
         settings: Vec::new(),
     };
-    let settings = Settings {
+    let settings = BatchSettings {
         batch_bytes: 1,
         linger: Duration::ZERO,
         compression: None,
@@ -26,107 +26,108 @@ fn window(idempotent: bool) -> Window {
         delivery_timeout: Duration::from_secs(120),
         idempotent,
     };
-    let mut window = Window::new(settings, Arc::new(Place { topic: Arc::new(topic), partition: 0 }), Arc::default());
+    let mut window =
+        Window::new(settings, Arc::new(Destination { topic: Arc::new(topic), partition: 0 }), Arc::default());
     if idempotent {
-        window.identify(ProducerIdentity { id: ProducerId(9), epoch: 0 });
+        window.set_identity(ProducerIdentity { id: ProducerId(9), epoch: 0 });
     }
     window
 }
 
 /// Sends one record, rejects each attempt with the next of these codes, and returns the error that the application
 /// gets.
-fn refused_by(codes: &[Code]) -> ProduceError {
-    let (_, receipt) = refused(window(true), codes);
+fn error_after_rejections(codes: &[Code]) -> ProduceError {
+    let (_, receipt) = send_and_reject(new_window(true), codes);
     receipt.now_or_never().expect("the receipt should be resolved").unwrap_err()
 }
 
-fn refused(mut window: Window, codes: &[Code]) -> (Window, Receipt) {
+fn send_and_reject(mut window: Window, codes: &[Code]) -> (Window, Receipt) {
     let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-    let record = Timed { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
+    let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
     let now = Instant::now();
     let (receipt, _) = window.push(&record, permit, now).unwrap();
 
     for code in codes {
-        let shipment = window.take(now).expect("the batch should be ready to send");
-        window.answered(shipment.id, NODE, BatchOutcome::Refused(Refused::new(*code, "test error")));
-        window.release();
+        let outgoing = window.take_next_batch(now).expect("the batch should be ready to send");
+        window.handle_result(outgoing.id, LEADER, ProduceResult::Rejected(Refused::new(*code, "test error")));
+        window.release_hold();
     }
     (window, receipt)
 }
 
 #[test]
-fn without_numbers_nothing_is_sent_again_that_may_be_in_the_log() {
+fn non_idempotent_batch_is_not_resent_after_unknown_outcome() {
     for code in [Code::NoQuorum, Code::TimedOut, Code::Internal, Code::ShuttingDown, Code::OutcomeUnknown] {
-        let (mut window, receipt) = refused(window(false), &[code]);
-        assert!(window.take(Instant::now()).is_none(), "{code:?}");
+        let (mut window, receipt) = send_and_reject(new_window(false), &[code]);
+        assert!(window.take_next_batch(Instant::now()).is_none(), "{code:?}");
         let error = receipt.now_or_never().expect("the receipt should be resolved").unwrap_err();
         assert!(matches!(error, ProduceError::OutcomeUnknown { .. }), "{code:?}: {error:?}");
     }
 
     for code in [Code::NotLeader, Code::NotReady, Code::Overloaded, Code::DiskFull] {
-        let (mut window, _receipt) = refused(window(false), &[code]);
+        let (mut window, _receipt) = send_and_reject(new_window(false), &[code]);
         assert!(
-            window.take(Instant::now()).is_some(),
+            window.take_next_batch(Instant::now()).is_some(),
             "{code:?} means the batch was not appended, so it should be resent"
         );
     }
 }
 
 #[test]
-fn a_topic_that_a_node_does_not_know_yet_is_waited_for_until_it_is_gone() {
-    let (mut window, receipt) = refused(window(true), &[Code::TimedOut, Code::UnknownTopic]);
+fn unknown_topic_error_is_retried_until_topic_is_known_to_be_deleted() {
+    let (mut window, receipt) = send_and_reject(new_window(true), &[Code::TimedOut, Code::UnknownTopic]);
     assert!(receipt.clone().now_or_never().is_none(), "UnknownTopic from a lagging node should not fail the batch");
 
-    window.unserved(&Refused::new(Code::UnknownTopic, "topic deleted"));
+    window.fail_unavailable(&Refused::new(Code::UnknownTopic, "topic deleted"));
     let error = receipt.now_or_never().expect("the receipt should be resolved").unwrap_err();
     assert!(matches!(error, ProduceError::Refused { maybe_appended: true, .. }), "{error:?}");
 }
 
 #[test]
-fn a_refusal_says_whether_an_earlier_attempt_may_be_in_the_log() {
-    let maybe_appended = |codes: &[Code]| match refused_by(codes) {
+fn rejection_reports_whether_earlier_attempt_may_be_appended() {
+    let maybe_appended = |codes: &[Code]| match error_after_rejections(codes) {
         ProduceError::Refused { maybe_appended, refused, .. } if Some(&refused.code) == codes.last() => maybe_appended,
         other => panic!("{codes:?}: {other:?}"),
     };
-    for last in [Code::BatchTooLarge, Code::BadBatch, Code::ProducerFenced, Code::Denied] {
-        assert!(!maybe_appended(&[last]));
-        assert!(!maybe_appended(&[Code::Overloaded, last]));
-        assert!(maybe_appended(&[Code::TimedOut, last]));
-        assert!(maybe_appended(&[Code::NoQuorum, Code::Overloaded, last]));
+    for final_code in [Code::BatchTooLarge, Code::BadBatch, Code::ProducerFenced, Code::Denied] {
+        assert!(!maybe_appended(&[final_code]));
+        assert!(!maybe_appended(&[Code::Overloaded, final_code]));
+        assert!(maybe_appended(&[Code::TimedOut, final_code]));
+        assert!(maybe_appended(&[Code::NoQuorum, Code::Overloaded, final_code]));
     }
 }
 
 /// A late response to a batch that has timed out must not be taken as the response to one half of a batch that was
 /// split afterwards.
 #[test]
-fn a_late_answer_is_of_no_batch_that_was_split_off() {
-    let mut window = window(true);
-    let begun = Instant::now();
-    let later = begun + Duration::from_secs(1);
-    let room = Arc::new(Semaphore::new(4));
+fn late_response_does_not_acknowledge_half_of_split_batch() {
+    let mut window = new_window(true);
+    let start = Instant::now();
+    let later = start + Duration::from_secs(1);
+    let permits = Arc::new(Semaphore::new(4));
     let push = |window: &mut Window, now| {
-        let record = Timed { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
-        window.push(&record, room.clone().try_acquire_owned().unwrap(), now).unwrap().0
+        let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
+        window.push(&record, permits.clone().try_acquire_owned().unwrap(), now).unwrap().0
     };
 
-    let mut receipts = vec![push(&mut window, begun)];
+    let mut receipts = vec![push(&mut window, start)];
     window.settings.batch_bytes = 1_000;
     receipts.extend([push(&mut window, later), push(&mut window, later)]);
     window.flush();
     receipts.push(push(&mut window, later));
 
-    let sent: Vec<_> = std::iter::from_fn(|| window.take(later)).map(|shipment| shipment.id).collect();
+    let sent: Vec<_> = std::iter::from_fn(|| window.take_next_batch(later)).map(|outgoing| outgoing.id).collect();
     assert_eq!(sent.len(), 3);
-    window.answered(sent[1], NODE, BatchOutcome::Refused(Refused::new(Code::BatchTooLarge, "test error")));
+    window.handle_result(sent[1], LEADER, ProduceResult::Rejected(Refused::new(Code::BatchTooLarge, "test error")));
 
     // The first batch times out, and the last one fails with it.
-    window.expire(begun + window.settings.delivery_timeout);
-    window.release();
-    let again: Vec<_> = std::iter::from_fn(|| window.take(later)).map(|shipment| shipment.id).collect();
-    assert_eq!(again.len(), 2);
+    window.expire(start + window.settings.delivery_timeout);
+    window.release_hold();
+    let resent: Vec<_> = std::iter::from_fn(|| window.take_next_batch(later)).map(|outgoing| outgoing.id).collect();
+    assert_eq!(resent.len(), 2);
 
-    for late in sent {
-        assert_eq!(window.answered(late, NODE, BatchOutcome::Acked(Produced::default())), None);
+    for stale_id in sent {
+        assert_eq!(window.handle_result(stale_id, LEADER, ProduceResult::Acked(Produced::default())), None);
     }
     assert!(receipts[1].clone().now_or_never().is_none() && receipts[2].clone().now_or_never().is_none());
 }
@@ -134,24 +135,25 @@ fn a_late_answer_is_of_no_batch_that_was_split_off() {
 /// A batch that timed out may still reach the broker much later. Later batches carry a higher epoch of the same
 /// producer id, which fences the old batch; a new id would not.
 #[test]
-fn records_behind_one_that_was_given_up_fence_it() {
-    let mut window = window(true);
-    let room = Arc::new(Semaphore::new(1));
+fn batch_after_timeout_uses_next_epoch_to_fence_expired_batch() {
+    let mut window = new_window(true);
+    let permits = Arc::new(Semaphore::new(1));
     let mut now = Instant::now();
-    let mut give_up_one = |window: &mut Window| {
-        let record = Timed { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
-        drop(window.push(&record, room.clone().try_acquire_owned().unwrap(), now).unwrap());
-        let sent = window.take(now).map(|shipment| Batch::parse(shipment.batch).unwrap().producer().unwrap());
+    let mut send_and_expire = |window: &mut Window| {
+        let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
+        drop(window.push(&record, permits.clone().try_acquire_owned().unwrap(), now).unwrap());
+        let sent =
+            window.take_next_batch(now).map(|outgoing| Batch::parse(outgoing.batch).unwrap().producer().unwrap());
         now += window.settings.delivery_timeout;
         window.expire(now);
         sent
     };
 
     for epoch in 0..3 {
-        assert_eq!(give_up_one(&mut window), Some(Producer { id: ProducerId(9), epoch, sequence: 0 }));
+        assert_eq!(send_and_expire(&mut window), Some(Producer { id: ProducerId(9), epoch, sequence: 0 }));
     }
 
-    window.identify(ProducerIdentity { id: ProducerId(9), epoch: EPOCH_MAX });
-    assert_eq!(give_up_one(&mut window).map(|producer| producer.epoch), Some(EPOCH_MAX));
-    assert!(window.needs_identity() && window.renewed());
+    window.set_identity(ProducerIdentity { id: ProducerId(9), epoch: EPOCH_MAX });
+    assert_eq!(send_and_expire(&mut window).map(|producer| producer.epoch), Some(EPOCH_MAX));
+    assert!(window.needs_identity() && window.needs_new_id());
 }

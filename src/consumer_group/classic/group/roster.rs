@@ -1,30 +1,38 @@
 //! Conversion of a classic group to and from its roster: the stable generation that is stored in the coordinator's log.
 
-use super::{Group, Member, State, Wrong};
-use crate::consumer_group::machine::{Opaque, Roster, RosterMember};
+use super::{ClassicGroup, GroupError, GroupState, Member};
+use crate::consumer_group::machine::{OpaqueBytes, Roster, RosterMember};
 use std::time::Duration;
 use tokio::time::Instant;
 
-impl Group {
+impl ClassicGroup {
     /// Restores the group as stable in the roster's generation. Each member's session timer starts at `now`.
     pub(in super::super) fn restore(&mut self, roster: Roster, now: Instant) {
-        let Roster { generation, kind, protocol, leader, members } = roster;
-        *self = Self { state: State::Stable, generation, kind, protocol, leader, is_stored: true, ..Self::new(now) };
+        let Roster { generation, protocol_type, protocol, leader, members } = roster;
+        *self = Self {
+            state: GroupState::Stable,
+            generation,
+            protocol_type,
+            protocol,
+            leader,
+            is_stored: true,
+            ..Self::new(now)
+        };
 
         for (id, stored) in members {
-            self.instances.extend(stored.instance.clone().map(|instance| (instance, id.clone())));
-            let session = Duration::from_millis(stored.session_ms.into());
+            self.static_members.extend(stored.instance_id.clone().map(|instance| (instance, id.clone())));
+            let session_timeout = Duration::from_millis(stored.session_timeout_ms.into());
             let member = Member {
-                instance: stored.instance,
-                client: stored.client,
-                host: stored.host,
-                session,
-                rebalance: Duration::from_millis(stored.rebalance_ms.into()),
+                instance_id: stored.instance_id,
+                client_id: stored.client_id,
+                client_host: stored.client_host,
+                session_timeout,
+                rebalance_timeout: Duration::from_millis(stored.rebalance_timeout_ms.into()),
                 protocols: stored.protocols.into_iter().map(|(name, metadata)| (name, metadata.0)).collect(),
                 assignment: stored.assignment.0,
-                joining: None,
-                syncing: None,
-                expires: now + session,
+                pending_join: None,
+                pending_sync: None,
+                session_deadline: now + session_timeout,
                 is_restored: true,
             };
             self.members.insert(id, member);
@@ -33,32 +41,32 @@ impl Group {
 
     /// Returns the roster of a stable group.
     pub(in super::super) fn roster(&self) -> Option<Roster> {
-        let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        let stored = |member: &Member| RosterMember {
-            instance: member.instance.clone(),
-            client: member.client.clone(),
-            host: member.host.clone(),
-            session_ms: ms(member.session),
-            rebalance_ms: ms(member.rebalance),
-            protocols: member.protocols.iter().cloned().map(|(name, metadata)| (name, Opaque(metadata))).collect(),
-            assignment: Opaque(member.assignment.clone()),
+        let to_millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        let to_roster_member = |member: &Member| RosterMember {
+            instance_id: member.instance_id.clone(),
+            client_id: member.client_id.clone(),
+            client_host: member.client_host.clone(),
+            session_timeout_ms: to_millis(member.session_timeout),
+            rebalance_timeout_ms: to_millis(member.rebalance_timeout),
+            protocols: member.protocols.iter().cloned().map(|(name, metadata)| (name, OpaqueBytes(metadata))).collect(),
+            assignment: OpaqueBytes(member.assignment.clone()),
         };
-        (self.state == State::Stable).then(|| Roster {
+        (self.state == GroupState::Stable).then(|| Roster {
             generation: self.generation,
-            kind: self.kind.clone(),
+            protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
-            members: self.members.iter().map(|(id, member)| (id.clone(), stored(member))).collect(),
+            members: self.members.iter().map(|(id, member)| (id.clone(), to_roster_member(member))).collect(),
         })
     }
 
     /// Whether the group is stable and has changed since it was stored.
-    pub(in super::super) fn awaits_store(&self) -> bool {
-        self.state == State::Stable && !self.is_stored
+    pub(in super::super) fn needs_store(&self) -> bool {
+        self.state == GroupState::Stable && !self.is_stored
     }
 
     /// Marks the group as stored in the log, and responds to the members' sync requests that waited for that.
-    pub(in super::super) fn stored(&mut self, now: Instant) {
+    pub(in super::super) fn mark_stored(&mut self, now: Instant) {
         self.is_stored = true;
         self.send_assignments(now);
     }
@@ -66,10 +74,10 @@ impl Group {
     /// Returns the error for a requester whose instance id belongs to the member `holder`: normally `FencedInstance`.
     /// If `holder` was only restored from the roster, the requester may have replaced it since the roster was stored.
     /// The requester then gets `UnknownMember` and joins again, because being fenced is fatal to a client.
-    pub(super) fn fenced_by(&self, holder: &str) -> Wrong {
+    pub(super) fn fencing_error(&self, holder: &str) -> GroupError {
         match self.members.get(holder) {
-            Some(holder) if holder.is_restored => Wrong::UnknownMember,
-            _ => Wrong::FencedInstance,
+            Some(holder) if holder.is_restored => GroupError::UnknownMember,
+            _ => GroupError::FencedInstance,
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn partitions_move_only_after_their_owner_gave_them_up() {
+fn partition_moves_only_after_owner_releases_it() {
     check!("
         topics 1 orders:4
         join g a orders start=earliest
@@ -40,7 +40,7 @@ fn partitions_move_only_after_their_owner_gave_them_up() {
 }
 
 #[test]
-fn how_far_a_member_that_expired_was_given_records_is_unknown_until_its_successor_found_the_end() {
+fn delivered_offset_is_unknown_after_expiry_until_next_owner_reports() {
     check!("
         topics 1 orders:1
         join g a orders
@@ -82,7 +82,7 @@ fn how_far_a_member_that_expired_was_given_records_is_unknown_until_its_successo
 }
 
 #[test]
-fn what_was_given_and_not_committed_is_given_again_and_says_so() {
+fn uncommitted_records_are_redelivered_with_attempt_count() {
     check!("
         topics 1 orders:1
         join g a orders
@@ -141,7 +141,7 @@ fn what_was_given_and_not_committed_is_given_again_and_says_so() {
 }
 
 #[test]
-fn only_the_owner_commits_and_only_from_when_it_owned() {
+fn commit_requires_ownership_and_current_generation() {
     check!("
         commit g a 1 orders/0=1
         topics 1 orders:1 logs:1
@@ -187,7 +187,7 @@ fn only_the_owner_commits_and_only_from_when_it_owned() {
 }
 
 #[test]
-fn commits_of_a_member_count_in_the_order_in_which_it_made_them() {
+fn out_of_order_commit_is_rejected() {
     check!("
         topics 1 orders:1
         join g a orders
@@ -230,7 +230,7 @@ fn commits_of_a_member_count_in_the_order_in_which_it_made_them() {
 }
 
 #[test]
-fn a_member_that_joined_again_does_not_expire_for_its_old_session() {
+fn expiry_of_old_session_does_not_remove_rejoined_member() {
     check!("
         topics 1 orders:1
         join g - orders
@@ -253,7 +253,7 @@ fn a_member_that_joined_again_does_not_expire_for_its_old_session() {
 }
 
 #[test]
-fn offsets_of_a_group_without_members_can_be_moved() {
+fn reset_and_delete_require_an_empty_group() {
     check!("
         topics 1 orders:2
         join g a orders
@@ -285,7 +285,7 @@ fn offsets_of_a_group_without_members_can_be_moved() {
 }
 
 #[test]
-fn a_start_is_fixed_once() {
+fn start_offset_is_set_only_once() {
     check!("
         topics 1 orders:2
         join g a orders
@@ -322,7 +322,7 @@ fn a_start_is_fixed_once() {
 }
 
 #[test]
-fn partitions_that_appear_later_start_at_zero() {
+fn partitions_added_after_join_start_at_offset_zero() {
     check!("
         topics 1 orders:1
         join g a orders logs
@@ -360,7 +360,7 @@ fn partitions_that_appear_later_start_at_zero() {
 /// A coordinator that first learnt of an empty topic list treats the first topic as new, so groups that already
 /// subscribe to it start at offset 0.
 #[test]
-fn partitions_of_the_first_topic_start_at_zero_for_who_came_before_it() {
+fn first_topic_starts_at_offset_zero_for_existing_subscribers() {
     check!("
         topics 1
         join g a orders
@@ -378,29 +378,29 @@ fn partitions_of_the_first_topic_start_at_zero_for_who_came_before_it() {
 }
 
 #[test]
-fn a_session_is_within_its_limits() {
-    let session = |asked: u32| {
+fn session_timeout_is_clamped_to_limits() {
+    let effective_timeout = |requested_ms: u32| {
         let mut machine = CoordinatorMachine::default();
         let join = Join {
             group: "g".parse().unwrap(),
             member: None,
             topics: Vec::new(),
-            session_ms: asked,
+            session_timeout_ms: requested_ms,
             kind: Kind::Offset,
             start: None,
         };
-        match machine.apply(AT, &Command::Join(join).encode(), &mut Vec::new()) {
-            Reply::Joined { session_ms, .. } => session_ms,
+        match machine.apply(ENTRY, &Command::Join(join).encode(), &mut Vec::new()) {
+            Reply::Joined { session_timeout_ms: session_ms, .. } => session_ms,
             other => panic!("{other:?}"),
         }
     };
 
-    let asked = [0, 1, 999, 1_000, 60_000, u32::MAX];
-    assert_eq!(asked.map(session), [10_000, 1_000, 1_000, 1_000, 60_000, 1_800_000]);
+    let requested_ms = [0, 1, 999, 1_000, 60_000, u32::MAX];
+    assert_eq!(requested_ms.map(effective_timeout), [10_000, 1_000, 1_000, 1_000, 60_000, 1_800_000]);
 }
 
 #[test]
-fn a_partition_given_back_before_it_was_given_up_stays() {
+fn revocation_is_cancelled_if_target_leaves_before_release() {
     check!("
         topics 1 orders:2
         join g a orders
@@ -441,25 +441,26 @@ fn a_partition_given_back_before_it_was_given_up_stays() {
 }
 
 #[test]
-fn leases_and_limits_are_refused_with_reasons() {
+fn join_rejects_lease_kind_and_exceeded_limits() {
     let mut machine = CoordinatorMachine::default();
     let join = |name: &str| Join {
         group: name.parse().unwrap(),
         member: None,
         topics: Vec::new(),
-        session_ms: u32::MAX,
+        session_timeout_ms: u32::MAX,
         kind: Kind::Offset,
         start: Some(Position::Time(5)),
     };
-    let mut say = |command: Command| told(machine.apply(AT, &command.encode(), &mut Vec::new()));
+    let mut apply = |command: Command| format_reply(machine.apply(ENTRY, &command.encode(), &mut Vec::new()));
 
-    let mut out = vec![say(Command::Join(Join { kind: Kind::Lease, ..join("queue") }))];
-    let many = (0..=crate::limits::TOPICS_PER_MEMBER_MAX).map(|i| format!("t{i}").parse().unwrap()).collect();
-    out.push(say(Command::Join(Join { topics: many, ..join("g") })));
+    let mut out = vec![apply(Command::Join(Join { kind: Kind::Lease, ..join("queue") }))];
+    let too_many_topics =
+        (0..=crate::limits::TOPICS_PER_MEMBER_MAX).map(|i| format!("t{i}").parse().unwrap()).collect();
+    out.push(apply(Command::Join(Join { topics: too_many_topics, ..join("g") })));
     for _ in 0..crate::limits::MEMBERS_PER_GROUP_MAX {
-        say(Command::Join(join("g")));
+        apply(Command::Join(join("g")));
     }
-    out.push(say(Command::Join(join("g"))));
+    out.push(apply(Command::Join(join("g"))));
     insta::assert_snapshot!(out.join("\n"), @"
         rejected: cannot join queue for leases: a work queue has no members
         rejected: subscription to 1001 topics exceeds the limit of 1000
@@ -468,25 +469,25 @@ fn leases_and_limits_are_refused_with_reasons() {
 
     let members = machine.group(&"g".parse().unwrap()).unwrap().members();
     let ceiling = u32::try_from(crate::limits::SESSION_GRACE_MS_MAX).unwrap();
-    assert!(members.values().all(|member| member.session_ms == ceiling));
+    assert!(members.values().all(|member| member.session_timeout_ms == ceiling));
     assert!(machine.group(&"queue".parse().unwrap()).is_none(), "a rejected join must not create a group");
 }
 
 #[test]
-fn a_new_leader_watches_all_members() {
+fn new_leader_starts_session_timers_for_all_members() {
     let mut machine = CoordinatorMachine::default();
     for line in ["join g a orders", "join h b orders"] {
-        machine.apply(AT, &command(line).encode(), &mut Vec::new());
+        machine.apply(ENTRY, &parse_command(line).encode(), &mut Vec::new());
     }
-    let watched = machine.on_promoted().into_iter().map(|effect| match effect {
-        Effect::Watch { group, member, session, .. } => format!("{group} {member} #{session}"),
+    let timers = machine.on_promoted().into_iter().map(|effect| match effect {
+        Effect::StartSessionTimer { group, member, session_id: session, .. } => format!("{group} {member} #{session}"),
         other => panic!("{other:?}"),
     });
-    assert_eq!(watched.collect::<Vec<_>>(), ["g a #1", "h b #2"]);
+    assert_eq!(timers.collect::<Vec<_>>(), ["g a #1", "h b #2"]);
 }
 
 #[test]
-fn coordinators_of_groups_never_change() {
-    let coordinators = ["orders", "a", "billing-eu"].map(|name| coordinator_of(&name.parse().unwrap(), 16));
+fn group_to_coordinator_mapping_is_stable() {
+    let coordinators = ["orders", "a", "billing-eu"].map(|name| coordinator_index(&name.parse().unwrap(), 16));
     insta::assert_snapshot!(format!("{coordinators:?}"), @"[10, 0, 1]");
 }

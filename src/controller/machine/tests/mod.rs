@@ -8,16 +8,16 @@ use std::{collections::BTreeSet, fmt::Write};
 
 macro_rules! check {
     ($script:literal, @$out:literal) => {
-        insta::assert_snapshot!(run($script), @$out)
+        insta::assert_snapshot!(run_script($script), @$out)
     };
 }
 
-mod any_order;
+mod properties;
 mod scenarios;
 
-pub(super) const AT: At = At { index: 1, term: 1, stamp_ms: 0 };
+pub(super) const AT: EntryContext = EntryContext { index: 1, term: 1, stamp_ms: 0 };
 
-fn number<T: std::str::FromStr + Default>(words: &[&str], name: &str) -> T {
+fn numeric_option<T: std::str::FromStr + Default>(words: &[&str], name: &str) -> T {
     words.iter().find_map(|word| word.strip_prefix(name)?.parse().ok()).unwrap_or_default()
 }
 
@@ -40,13 +40,13 @@ pub(super) fn bootstrap(nodes: &[u32], coordinators: u64) -> Command {
 /// Parses a script line: `bootstrap NODE,NODE… COORDINATORS`, `register NODE DIRECTORY`,
 /// `create NAME id=N p=N r=N avoid=N SETTING=VALUE…`, `alter NAME p=N SETTING=VALUE|SETTING=default…`, `delete NAME`,
 /// `faulty GROUP REPLICA`, `caught-up GROUP REPLICA`, `swapped GROUP REPLICA,REPLICA…`, `block NODE`.
-fn command(line: &str) -> Command {
+fn parse_command(line: &str) -> Command {
     let words: Vec<_> = line.split_whitespace().collect();
     let list = |word: &str| word.split(',').map(|n| n.parse().unwrap()).collect::<Vec<u64>>();
     let id = |i: usize| words[i].parse::<u64>().unwrap();
     let node = |i: usize| NodeId(words[i].parse().unwrap());
     let name = || words[1].parse().unwrap();
-    let avoid = || match number(&words, "avoid=") {
+    let avoid = || match numeric_option(&words, "avoid=") {
         0 => BTreeSet::new(),
         node => BTreeSet::from([NodeId(node)]),
     };
@@ -62,57 +62,57 @@ fn command(line: &str) -> Command {
         }
         "create" => Command::CreateTopic(CreateTopic {
             name: name(),
-            id: TopicId([number(&words, "id="); 16]),
-            partitions: number(&words, "p="),
-            replication_factor: number(&words, "r="),
+            id: TopicId([numeric_option(&words, "id="); 16]),
+            partitions: numeric_option(&words, "p="),
+            replication_factor: numeric_option(&words, "r="),
             settings: settings(&words).map(|(name, value)| (name, value.to_owned())).collect(),
             avoid: avoid(),
         }),
         "alter" => Command::AlterTopic(AlterTopic {
             name: name(),
             settings: settings(&words).map(|(n, v)| (n, (v != "default").then(|| v.to_owned()))).collect(),
-            partitions: number(&words, "p="),
+            partitions: numeric_option(&words, "p="),
             avoid: avoid(),
         }),
         "delete" => Command::DeleteTopic(DeleteTopic {
             name: name(),
-            id: Some(TopicId([number(&words, "id="); 16])).filter(|id| *id != TopicId::default()),
+            id: Some(TopicId([numeric_option(&words, "id="); 16])).filter(|id| *id != TopicId::default()),
         }),
         "faulty" => Command::ReplicaFaulty(ReplicaFaulty { group: GroupId(id(1)), replica: ReplicaId(id(2)) }),
         "caught-up" => Command::ReplicaCaughtUp(ReplicaCaughtUp { group: GroupId(id(1)), replica: ReplicaId(id(2)) }),
         "swapped" => {
             let voters = list(words[2]).into_iter().map(ReplicaId).collect();
-            Command::Swapped(Swapped { group: GroupId(id(1)), voters })
+            Command::VotersChanged(VotersChanged { group: GroupId(id(1)), voters })
         }
-        "block" => Command::TakeProducerBlock(TakeProducerBlock { node: node(1) }),
+        "block" => Command::AllocateProducerIds(AllocateProducerIds { node: node(1) }),
         other => panic!("unknown command: {other}"),
     }
 }
 
 /// Runs a script and returns its transcript. A line is a command in the syntax of `parse_command`; `quiet COMMAND`
 /// prints nothing; `version`, `nodes`, `topics`, `group N` and `hosted NODE` show state.
-fn run(script: &str) -> String {
+fn run_script(script: &str) -> String {
     let mut machine = ControllerMachine::default();
     let mut out = String::new();
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        if let Some(shown) = show(&machine, line) {
+        if let Some(shown) = format_state(&machine, line) {
             out.push_str(&shown);
             continue;
         }
 
         let quiet = line.strip_prefix("quiet ");
-        let reply = machine.apply(AT, &command(quiet.unwrap_or(line)).encode(), &mut Vec::new());
+        let reply = machine.apply(AT, &parse_command(quiet.unwrap_or(line)).encode(), &mut Vec::new());
         if quiet.is_none() {
-            writeln!(out, "{line}: {}", told(reply)).unwrap();
+            writeln!(out, "{line}: {}", format_reply(reply)).unwrap();
         }
-        machine = restored(&machine);
+        machine = round_trip_checkpoint(&machine);
     }
     out
 }
 
-fn told(reply: Reply) -> String {
+fn format_reply(reply: Reply) -> String {
     match reply {
-        Reply::Refused(refusal) => format!("rejected: {refusal}"),
+        Reply::Rejected(refusal) => format!("rejected: {refusal}"),
         Reply::TopicCreated { partitions, replication_factor, .. } => {
             format!("{partitions} partitions of {replication_factor}")
         }
@@ -120,12 +120,12 @@ fn told(reply: Reply) -> String {
     }
 }
 
-fn show(machine: &ControllerMachine, line: &str) -> Option<String> {
+fn format_state(machine: &ControllerMachine, line: &str) -> Option<String> {
     let metadata = machine.metadata();
-    let (what, which) = line.split_once(' ').unwrap_or((line, ""));
+    let (query, argument) = line.split_once(' ').unwrap_or((line, ""));
     let mut out = String::new();
 
-    match what {
+    match query {
         "version" => writeln!(out, "  version {}", metadata.version).unwrap(),
         "nodes" => {
             for (id, node) in &metadata.nodes {
@@ -141,26 +141,28 @@ fn show(machine: &ControllerMachine, line: &str) -> Option<String> {
                 writeln!(out, "{}", line.trim_end()).unwrap();
             }
         }
-        "group" => match metadata.groups.get(&GroupId(which.parse().unwrap())) {
+        "group" => match metadata.groups.get(&GroupId(argument.parse().unwrap())) {
             Some(group) => {
                 let replica = |r: &Replica| format!("{} {:?} on {}", r.id, r.state, r.node);
                 let replicas: Vec<_> = group.replicas.iter().map(replica).collect();
                 let offline = if group.is_offline() { " OFFLINE" } else { "" };
-                writeln!(out, "  {which}: {}{offline}", replicas.join(", ")).unwrap();
+                writeln!(out, "  {argument}: {}{offline}", replicas.join(", ")).unwrap();
             }
-            None => writeln!(out, "  {which}: not found").unwrap(),
+            None => writeln!(out, "  {argument}: not found").unwrap(),
         },
         "hosted" => {
-            let hosted: Vec<_> =
-                metadata.hosted_by(NodeId(which.parse().unwrap())).map(|(g, _, r)| format!("{g}/{}", r.id)).collect();
-            writeln!(out, "  {which} hosts {}", hosted.join(" ")).unwrap();
+            let hosted: Vec<_> = metadata
+                .hosted_by(NodeId(argument.parse().unwrap()))
+                .map(|(g, _, r)| format!("{g}/{}", r.id))
+                .collect();
+            writeln!(out, "  {argument} hosts {}", hosted.join(" ")).unwrap();
         }
         _ => return None,
     }
     Some(out)
 }
 
-pub(super) fn restored(machine: &ControllerMachine) -> ControllerMachine {
+pub(super) fn round_trip_checkpoint(machine: &ControllerMachine) -> ControllerMachine {
     let mut other = ControllerMachine::default();
     other.restore(&machine.checkpoint()).unwrap();
     assert_eq!(&other, machine);
@@ -170,7 +172,7 @@ pub(super) fn restored(machine: &ControllerMachine) -> ControllerMachine {
 
 /// A checkpoint that decodes is still rejected if one of its counters is so high that it would overflow later.
 #[test]
-fn a_checkpoint_with_counters_that_cannot_be_is_refused() {
+fn checkpoint_with_out_of_range_counter_is_rejected() {
     let counters: [fn(&mut ControllerMachine); 4] = [
         |machine| machine.next_group = u64::MAX,
         |machine| machine.next_replica = u64::MAX,
@@ -181,7 +183,7 @@ fn a_checkpoint_with_counters_that_cannot_be_is_refused() {
     for change in counters {
         let mut machine = ControllerMachine::default();
         change(&mut machine);
-        let why = ControllerMachine::default().restore(&machine.checkpoint()).unwrap_err().to_string();
-        assert!(why.contains("a counter is out of range"), "{why}");
+        let error = ControllerMachine::default().restore(&machine.checkpoint()).unwrap_err().to_string();
+        assert!(error.contains("a counter is out of range"), "{error}");
     }
 }

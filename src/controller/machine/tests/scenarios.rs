@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_cluster_begins_with_its_seeds() {
+fn bootstrap_makes_seeds_voters_and_later_nodes_observers() {
     check!("
         register 1 7
         bootstrap 1,2,3 0
@@ -47,7 +47,7 @@ fn a_cluster_begins_with_its_seeds() {
 }
 
 #[test]
-fn topics_are_placed_evenly_and_have_ids_of_their_own() {
+fn topics_are_placed_evenly_and_have_unique_ids() {
     check!("
         quiet bootstrap 1,2,3 3
         create orders id=1 p=3
@@ -91,7 +91,7 @@ fn topics_are_placed_evenly_and_have_ids_of_their_own() {
 }
 
 #[test]
-fn what_cannot_be_served_is_refused() {
+fn invalid_commands_are_rejected() {
     check!("
         quiet bootstrap 1,2,3 1
         create a id=1 r=4
@@ -134,7 +134,7 @@ fn what_cannot_be_served_is_refused() {
 }
 
 #[test]
-fn settings_are_altered_as_a_whole() {
+fn alter_topic_is_atomic_and_idempotent() {
     check!("
         quiet bootstrap 1,2,3 1
         create a id=1 retention.ms=0005 compression=zstd
@@ -156,7 +156,7 @@ fn settings_are_altered_as_a_whole() {
 }
 
 #[test]
-fn a_wiped_node_gets_new_replicas_that_are_swapped_in() {
+fn wiped_node_gets_replacement_replicas() {
     check!("
         quiet bootstrap 1,2,3 1
         quiet register 1 11
@@ -199,7 +199,7 @@ fn a_wiped_node_gets_new_replicas_that_are_swapped_in() {
 }
 
 #[test]
-fn a_successor_that_is_lost_too_is_replaced_too() {
+fn faulty_replacement_is_replaced_again() {
     check!("
         quiet bootstrap 1,2,3 1
         create a id=1
@@ -229,7 +229,7 @@ fn a_successor_that_is_lost_too_is_replaced_too() {
 }
 
 #[test]
-fn a_lost_majority_is_offline_and_keeps_what_is_left() {
+fn raft_group_without_majority_goes_offline_and_keeps_its_replicas() {
     check!("
         quiet bootstrap 1,2,3 1
         quiet register 3 33
@@ -265,7 +265,7 @@ fn a_lost_majority_is_offline_and_keeps_what_is_left() {
 /// whether or not a learner had started to replace the node's replica. A replica that was reported as damaged stays
 /// lost.
 #[test]
-fn a_directory_that_is_back_brings_back_what_is_offline() {
+fn returned_directory_restores_offline_raft_groups() {
     check!("
         quiet bootstrap 1,2,3 1
         quiet register 2 22
@@ -310,7 +310,7 @@ fn a_directory_that_is_back_brings_back_what_is_offline() {
 }
 
 #[test]
-fn a_majority_that_only_seems_lost_gets_its_successors_with_the_report_of_a_swap() {
+fn late_voter_report_brings_raft_group_online_and_starts_replacement() {
     check!("
         quiet bootstrap 1,2,3 1
         create a id=1
@@ -334,7 +334,7 @@ fn a_majority_that_only_seems_lost_gets_its_successors_with_the_report_of_a_swap
 /// Three nodes lose their data one after another, before any replacement is reported as a voter. Each gets a new
 /// replica id nevertheless.
 #[test]
-fn a_node_never_gets_back_the_id_of_a_replica_of_the_controller_that_is_lost() {
+fn lost_controller_replica_id_is_never_reused() {
     check!("
         quiet bootstrap 1,2,3 1
         quiet register 1 11
@@ -359,7 +359,7 @@ fn a_node_never_gets_back_the_id_of_a_replica_of_the_controller_that_is_lost() {
 }
 
 #[test]
-fn producer_ids_are_of_the_cluster_and_given_once() {
+fn producer_ids_are_unique_and_prefixed_with_cluster_id() {
     check!("
         block 1
         quiet bootstrap 1 1
@@ -374,8 +374,8 @@ fn producer_ids_are_of_the_cluster_and_given_once() {
     let mut machine = ControllerMachine::default();
     machine.apply(AT, &bootstrap(&[1], 1).encode(), &mut Vec::new());
     machine.next_producer_block = (1 << limits::PRODUCER_COUNTER_BITS) / limits::PRODUCER_ID_BLOCK - 1;
-    let take = command("block 1").encode();
-    match machine.apply(AT, &take, &mut Vec::new()) {
+    let allocate = parse_command("block 1").encode();
+    match machine.apply(AT, &allocate, &mut Vec::new()) {
         Reply::ProducerBlock { first, count } => {
             let last = first.0 + i64::try_from(count).unwrap() - 1;
             assert_eq!((first.0 >> 40, last >> 40), (0x34_56_78_9a_bc & 0x7f_ffff, 0x34_56_78_9a_bc & 0x7f_ffff));
@@ -383,22 +383,26 @@ fn producer_ids_are_of_the_cluster_and_given_once() {
         other => panic!("{other:?}"),
     }
 
-    assert_eq!(machine.apply(AT, &take, &mut Vec::new()), Reply::Refused(Refusal::NoProducerIds));
+    assert_eq!(machine.apply(AT, &allocate, &mut Vec::new()), Reply::Rejected(Rejection::ProducerIdsExhausted));
 }
 
 #[test]
-fn a_full_node_takes_no_more_replicas() {
+fn topic_exceeding_node_replica_limit_is_rejected() {
     let mut machine = ControllerMachine::default();
     machine.apply(AT, &bootstrap(&[1], 1).encode(), &mut Vec::new());
     let mut last = String::new();
     for i in 1..=4 {
-        last = told(machine.apply(AT, &command(&format!("create t{i} id={i} p=1000")).encode(), &mut Vec::new()));
+        last = format_reply(machine.apply(
+            AT,
+            &parse_command(&format!("create t{i} id={i} p=1000")).encode(),
+            &mut Vec::new(),
+        ));
     }
     insta::assert_snapshot!(last, @"rejected: node 1 would host more than 4000 replicas");
 }
 
 #[test]
-fn settings_have_defaults() {
+fn explicit_settings_override_defaults() {
     let mut settings = Settings::default();
     let all = |s: &Settings| (s.retention_ms(Some(5)), s.retention_bytes(None), s.batch_bytes_max(), s.compression());
     assert_eq!(all(&settings), (Some(5), None, limits::BATCH_BYTES_MAX, None));
@@ -410,25 +414,26 @@ fn settings_have_defaults() {
 }
 
 #[test]
-fn leaderships_return_to_nodes_that_are_back() {
-    use crate::controller::placement::leader_moves;
+fn leadership_moves_to_live_preferred_leaders() {
+    use crate::controller::placement::plan_leader_moves;
     let mut machine = ControllerMachine::default();
     for line in ["create a id=1 p=6", "faulty 1024 65539"] {
         if machine.metadata().version == 0 {
             machine.apply(AT, &bootstrap(&[1, 2, 3], 1).encode(), &mut Vec::new());
         }
-        machine.apply(AT, &command(line).encode(), &mut Vec::new());
+        machine.apply(AT, &parse_command(line).encode(), &mut Vec::new());
     }
 
     let metadata = machine.metadata();
     let leaders = (1_024..1_030).map(|group| (GroupId(group), NodeId(if group == 1_029 { 2 } else { 3 }))).collect();
-    let moves = |alive: &[u32], most: usize| -> Vec<_> {
+    let moves = |alive: &[u32], moves_max: usize| -> Vec<_> {
         let alive = alive.iter().map(|node| NodeId(*node)).collect();
-        let moves = leader_moves(&metadata, &leaders, &alive, most);
+        let moves = plan_leader_moves(&metadata, &leaders, &alive, moves_max);
         moves.into_iter().map(|m| format!("{}: {} to {}", m.group, m.from, m.to)).collect()
     };
 
-    let preferred: Vec<_> = (1_024..1_030).map(|g| metadata.groups[&GroupId(g)].preferred().unwrap().0).collect();
+    let preferred: Vec<_> =
+        (1_024..1_030).map(|g| metadata.groups[&GroupId(g)].preferred_leader().unwrap().0).collect();
     let transcript =
         format!("{preferred:?}\n{:?}\n{:?}\n{:?}", moves(&[1, 2, 3], 9), moves(&[2, 3], 9), moves(&[1, 2, 3], 1));
     insta::assert_snapshot!(transcript, @r#"

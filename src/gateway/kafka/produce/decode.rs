@@ -1,7 +1,7 @@
 //! Decoder of Produce requests. The codec library limits only the length of each single list; a frame of up to 64 MiB
 //! needs a limit on the partitions of all its topics together.
 
-use super::BY_ID;
+use super::TOPIC_ID_MIN_VERSION;
 use crate::{
     gateway::kafka::wire::{
         self, DecodeError, Decoder, ProduceRequest, StrBytes, Uuid, message,
@@ -12,48 +12,53 @@ use crate::{
 use bytes::Bytes;
 
 /// The first version whose fields are compact and may be tagged.
-const FLEXIBLE: i16 = 9;
+const FLEXIBLE_MIN_VERSION: i16 = 9;
 
 /// Decodes a Produce frame. The records are slices of the frame, not copies; tagged fields are dropped.
-pub(in crate::gateway::kafka) fn request(frame: Bytes, version: i16) -> Result<ProduceRequest, DecodeError> {
-    let flexible = version >= FLEXIBLE;
-    let mut from = wire::decoder(frame)?;
-    wire::pass_header(&mut from, flexible)?;
-    let transactional_id = if flexible { from.read_compact_nullable_string()? } else { from.read_nullable_string()? };
-    let acks = from.read_i16()?;
-    let timeout_ms = from.read_i32()?;
-    let count = if flexible { from.read_compact_array_len()? } else { from.read_array_len()? };
-    let mut partitions = 0;
-    let topic_data = from.read_vec(count, |from| topic(from, version, &mut partitions))?;
-    pass_tags(&mut from, flexible)?;
+pub(in crate::gateway::kafka) fn decode_request(frame: Bytes, version: i16) -> Result<ProduceRequest, DecodeError> {
+    let flexible = version >= FLEXIBLE_MIN_VERSION;
+    let mut decoder = wire::decoder(frame)?;
+    wire::skip_header(&mut decoder, flexible)?;
+    let transactional_id =
+        if flexible { decoder.read_compact_nullable_string()? } else { decoder.read_nullable_string()? };
+    let acks = decoder.read_i16()?;
+    let timeout_ms = decoder.read_i32()?;
+    let count = if flexible { decoder.read_compact_array_len()? } else { decoder.read_array_len()? };
+    let mut partition_count = 0;
+    let topic_data = decoder.read_vec(count, |decoder| decode_topic(decoder, version, &mut partition_count))?;
+    skip_tags(&mut decoder, flexible)?;
     Ok(message!(ProduceRequest { transactional_id, acks, timeout_ms, topic_data }))
 }
 
-fn topic(from: &mut Decoder, version: i16, partitions: &mut usize) -> Result<TopicProduceData, DecodeError> {
-    let flexible = version >= FLEXIBLE;
+fn decode_topic(
+    decoder: &mut Decoder,
+    version: i16,
+    partition_count: &mut usize,
+) -> Result<TopicProduceData, DecodeError> {
+    let flexible = version >= FLEXIBLE_MIN_VERSION;
     let (name, topic_id) = match version {
-        ..FLEXIBLE => (from.read_string()?, Uuid::ZERO),
-        FLEXIBLE..BY_ID => (from.read_compact_string()?, Uuid::ZERO),
-        BY_ID.. => (StrBytes::default(), from.read_uuid()?),
+        ..FLEXIBLE_MIN_VERSION => (decoder.read_string()?, Uuid::ZERO),
+        FLEXIBLE_MIN_VERSION..TOPIC_ID_MIN_VERSION => (decoder.read_compact_string()?, Uuid::ZERO),
+        TOPIC_ID_MIN_VERSION.. => (StrBytes::default(), decoder.read_uuid()?),
     };
 
-    let offset = from.offset();
-    let count = if flexible { from.read_compact_array_len()? } else { from.read_array_len()? };
-    *partitions += count.get().max(1);
-    if *partitions > limits::PARTITIONS_PER_SESSION_MAX as usize {
+    let offset = decoder.offset();
+    let count = if flexible { decoder.read_compact_array_len()? } else { decoder.read_array_len()? };
+    *partition_count += count.get().max(1);
+    if *partition_count > limits::PARTITIONS_PER_SESSION_MAX as usize {
         return Err(DecodeError::LengthOverflow { kind: "partitions", offset });
     }
 
-    let partition_data = from.read_vec(count, |from| {
-        let index = from.read_i32()?;
-        let records = if flexible { from.read_compact_nullable_bytes()? } else { from.read_nullable_bytes()? };
-        pass_tags(from, flexible)?;
+    let partition_data = decoder.read_vec(count, |decoder| {
+        let index = decoder.read_i32()?;
+        let records = if flexible { decoder.read_compact_nullable_bytes()? } else { decoder.read_nullable_bytes()? };
+        skip_tags(decoder, flexible)?;
         Ok(message!(PartitionProduceData { index, records }))
     })?;
-    pass_tags(from, flexible)?;
+    skip_tags(decoder, flexible)?;
     Ok(message!(TopicProduceData { name, topic_id, partition_data }))
 }
 
-fn pass_tags(from: &mut Decoder, flexible: bool) -> Result<(), DecodeError> {
-    if flexible { from.read_tagged_fields().map(drop) } else { Ok(()) }
+fn skip_tags(decoder: &mut Decoder, flexible: bool) -> Result<(), DecodeError> {
+    if flexible { decoder.read_tagged_fields().map(drop) } else { Ok(()) }
 }

@@ -18,27 +18,27 @@ use tokio::time::Instant;
 const ENTRIES_MAX: usize = limits::PARTITIONS_PER_SESSION_MAX as usize;
 /// Time after which a batch that was not retried stops blocking its producer's later batches: another leader has
 /// accepted it, or the client gave up.
-const RETRIED_WITHIN: Duration = Duration::from_secs(300);
+const RETRY_WINDOW: Duration = Duration::from_secs(300);
 
 /// The lowest sequence that each producer has sent on a connection since its last acknowledgement.
 #[derive(Default)]
-pub(in crate::gateway::kafka) struct Sequences(BTreeMap<(TopicPartition, ProducerId, u16), Lowest>);
+pub(in crate::gateway::kafka) struct SequenceTracker(BTreeMap<(TopicPartition, ProducerId, u16), LowestSequence>);
 
 #[derive(Clone, Copy)]
-struct Lowest {
+struct LowestSequence {
     sequence: u32,
     /// Whether the batch with this sequence was rejected because the producer is unknown.
     was_unknown: bool,
     /// Time at which the batch with this sequence last arrived.
-    came: Instant,
+    arrived_at: Instant,
 }
 
-impl Sequences {
+impl SequenceTracker {
     /// Records a batch's arrival. Returns true if the batch has its producer's lowest outstanding sequence and was
     /// rejected before because the producer is unknown: the partition must then accept this sequence.
-    pub(super) fn arrived(
+    pub(super) fn record_arrival(
         &mut self,
-        at: TopicPartition,
+        partition: TopicPartition,
         Producer { id, epoch, sequence }: Producer,
         now: Instant,
     ) -> bool {
@@ -46,25 +46,29 @@ impl Sequences {
             self.0.clear();
         }
 
-        let new = Lowest { sequence, was_unknown: false, came: now };
-        let lowest = self.0.entry((at, id, epoch)).or_insert(new);
-        if sequence < lowest.sequence || now > lowest.came + RETRIED_WITHIN {
+        let new = LowestSequence { sequence, was_unknown: false, arrived_at: now };
+        let lowest = self.0.entry((partition, id, epoch)).or_insert(new);
+        if sequence < lowest.sequence || now > lowest.arrived_at + RETRY_WINDOW {
             *lowest = new;
         } else if sequence == lowest.sequence {
-            lowest.came = now;
+            lowest.arrived_at = now;
         }
         lowest.sequence == sequence && lowest.was_unknown
     }
 
     /// Records that a batch's producer is unknown, and returns whether an earlier batch is outstanding.
-    pub(super) fn unknown(&mut self, at: TopicPartition, Producer { id, epoch, sequence }: Producer) -> bool {
-        let Some(lowest) = self.0.get_mut(&(at, id, epoch)) else { return false };
+    pub(super) fn record_unknown_producer(
+        &mut self,
+        partition: TopicPartition,
+        Producer { id, epoch, sequence }: Producer,
+    ) -> bool {
+        let Some(lowest) = self.0.get_mut(&(partition, id, epoch)) else { return false };
         lowest.was_unknown |= lowest.sequence == sequence;
         lowest.sequence < sequence
     }
 
-    pub(super) fn acknowledged(&mut self, at: TopicPartition, producer: Producer) {
-        self.0.remove(&(at, producer.id, producer.epoch));
+    pub(super) fn record_ack(&mut self, partition: TopicPartition, producer: Producer) {
+        self.0.remove(&(partition, producer.id, producer.epoch));
     }
 }
 
@@ -74,16 +78,16 @@ mod tests {
     use crate::types::TopicId;
 
     #[test]
-    fn a_batch_that_is_no_longer_retried_holds_up_no_later_one() {
-        let at = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
+    fn abandoned_batch_stops_blocking_later_ones_after_retry_window() {
+        let partition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
         let batch = |sequence| Producer { id: ProducerId(7), epoch: 0, sequence };
         let first = crate::clock::now();
-        for (later, resumes) in [(first + RETRIED_WITHIN, false), (first + 2 * RETRIED_WITHIN, true)] {
-            let mut sequences = Sequences::default();
-            sequences.arrived(at, batch(5), first);
-            assert!(!sequences.arrived(at, batch(100), later));
-            sequences.unknown(at, batch(100));
-            assert_eq!(sequences.arrived(at, batch(100), later), resumes);
+        for (later, resumes) in [(first + RETRY_WINDOW, false), (first + 2 * RETRY_WINDOW, true)] {
+            let mut sequences = SequenceTracker::default();
+            sequences.record_arrival(partition, batch(5), first);
+            assert!(!sequences.record_arrival(partition, batch(100), later));
+            sequences.record_unknown_producer(partition, batch(100));
+            assert_eq!(sequences.record_arrival(partition, batch(100), later), resumes);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Tests of consumer groups' members and offset commits, with a real coordinator.
 
-use super::{Client, World, local, settle, world};
+use super::{KafkaClient, TestNode, run_local, run_pending_tasks, test_node};
 use crate::{
     api,
     auth::Caller,
@@ -13,7 +13,7 @@ use crate::{
             offset_delete_request::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
             sync_group_request::SyncGroupRequestAssignment,
         },
-        tests::{host, set_role},
+        tests::{set_role, start_replica},
     },
     limits,
     replica::{Leaders, ReplicaIdentity},
@@ -28,35 +28,35 @@ const BILLING: GroupName = GroupName::from_static("billing");
 const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x02\0\x05other\0\x06orders\xff\xff\xff\xff";
 
 /// Creates the test node with a group coordinator, which is the last of its `replica_handles`.
-async fn with_coordinator() -> World {
-    let mut world = world().await;
-    let on_failed = Rc::new(|why: String| assert!(std::thread::panicking(), "the coordinator failed: {why}"));
+async fn node_with_coordinator() -> TestNode {
+    let mut node = test_node().await;
+    let on_failed = Rc::new(|reason: String| assert!(std::thread::panicking(), "the coordinator failed: {reason}"));
     let identity = ReplicaIdentity { group: GroupId(1), replica: ReplicaId(1), leaders: Leaders::default(), on_failed };
-    let coordinator = world.gateway.0.broker.groups().host(&world.gateway.0.env, identity);
-    host(&coordinator).await;
-    world.replica_handles.push(coordinator);
-    world
+    let coordinator = node.gateway.0.broker.groups().start_replica(&node.gateway.0.env, identity);
+    start_replica(&coordinator).await;
+    node.replica_handles.push(coordinator);
+    node
 }
 
 /// Makes the coordinator step down, which drops all state that is not in its log, and lead again in `term`.
-async fn elect(world: &World, term: u64) {
+async fn reelect_coordinator(node: &TestNode, term: u64) {
     for (term, leading) in [(term - 1, false), (term, true)] {
-        settle().await;
-        set_role(world.replica_handles.last().unwrap(), term, leading);
+        run_pending_tasks().await;
+        set_role(node.replica_handles.last().unwrap(), term, leading);
     }
-    settle().await;
+    run_pending_tasks().await;
 }
 
-async fn state(world: &World) -> Option<&'static str> {
-    world.gateway.0.broker.groups().describe_classic(BILLING).await.unwrap().map(|group| group.state)
+async fn group_state(node: &TestNode) -> Option<&'static str> {
+    node.gateway.0.broker.groups().describe_classic(BILLING).await.unwrap().map(|group| group.state)
 }
 
-async fn committed(world: &World) -> Vec<(u32, u64)> {
-    let committed = world.gateway.0.broker.groups().committed(BILLING).await.unwrap();
-    committed.iter().map(|one| (one.at.partition, one.offset)).collect()
+async fn committed_offsets(node: &TestNode) -> Vec<(u32, u64)> {
+    let committed = node.gateway.0.broker.groups().committed_offsets(BILLING).await.unwrap();
+    committed.iter().map(|entry| (entry.partition.partition, entry.offset)).collect()
 }
 
-impl Client {
+impl KafkaClient {
     async fn join(&mut self, member: &str, metadata: &'static [u8]) -> wire::JoinGroupResponse {
         let protocol =
             message!(JoinGroupRequestProtocol { name: "range".into(), metadata: Bytes::from_static(metadata) });
@@ -68,7 +68,7 @@ impl Client {
             protocol_type: "consumer".into(),
             protocols: vec![protocol],
         });
-        self.ask(3, request).await
+        self.request(3, request).await
     }
 
     /// Joins and syncs as the only member of generation 1, and returns the member id.
@@ -79,7 +79,7 @@ impl Client {
             vec![message!(SyncGroupRequestAssignment { member_id: member_id.clone(), assignment: "all".into() })];
         let sync =
             message!(wire::SyncGroupRequest { group_id: "billing".into(), generation_id: 1, member_id, assignments });
-        assert_eq!(self.ask(2, sync).await.error_code, 0);
+        assert_eq!(self.request(2, sync).await.error_code, 0);
         id
     }
 
@@ -89,8 +89,9 @@ impl Client {
         let partitions =
             [0, 9].map(|partition_index| message!(OffsetDeleteRequestPartition { partition_index })).into();
         let topics = vec![message!(OffsetDeleteRequestTopic { name: "orders".into(), partitions })];
-        let answer = self.ask(0, message!(wire::OffsetDeleteRequest { group_id: "billing".into(), topics })).await;
-        answer.topics[0].partitions.iter().map(|one| one.error_code).collect()
+        let response =
+            self.request(0, message!(wire::OffsetDeleteRequest { group_id: "billing".into(), topics })).await;
+        response.topics[0].partitions.iter().map(|entry| entry.error_code).collect()
     }
 
     /// Commits offsets of partitions 0 and 1, as a non-member if `member` is empty, and returns the two error codes.
@@ -105,62 +106,62 @@ impl Client {
             generation_id_or_member_epoch: if member.is_empty() { -1 } else { 1 },
             topics: vec![message!(OffsetCommitRequestTopic { name: "orders".into(), partitions })],
         });
-        self.ask(7, request).await.topics[0].partitions.iter().map(|one| one.error_code).collect()
+        self.request(7, request).await.topics[0].partitions.iter().map(|entry| entry.error_code).collect()
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_negative_offset_deletes_the_committed_one() {
-    local(async {
-        let world = with_coordinator().await;
-        let mut client = Client::new(&world);
+async fn committing_negative_offset_deletes_committed_offset() {
+    run_local(async {
+        let node = node_with_coordinator().await;
+        let mut client = KafkaClient::new(&node);
         let member = client.become_member().await;
         assert_eq!(client.commit(&member, [-1, -1]).await, [0, 0], "before any offset");
         assert_eq!(client.commit(&member, [5, 6]).await, [0, 0]);
         assert_eq!(client.commit("", [-1, -1]).await, [25, 25], "commit by a non-member");
-        assert_eq!(committed(&world).await, [(0, 5), (1, 6)]);
+        assert_eq!(committed_offsets(&node).await, [(0, 5), (1, 6)]);
         assert_eq!(client.commit(&member, [-2, 7]).await, [0, 0]);
-        assert_eq!(committed(&world).await, [(1, 7)]);
+        assert_eq!(committed_offsets(&node).await, [(1, 7)]);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_look_up_of_offsets_does_not_say_that_there_are_none() {
-    local(async {
+async fn failed_offset_fetch_sets_error_code_on_each_partition() {
+    run_local(async {
         use wire::offset_fetch_request::OffsetFetchRequestTopic;
-        let world = with_coordinator().await;
-        let mut client = Client::new(&world);
+        let node = node_with_coordinator().await;
+        let mut client = KafkaClient::new(&node);
         assert_eq!(client.commit("", [5, 6]).await, [0, 0]);
 
         let mut fetch = async |version| {
             let topic = message!(OffsetFetchRequestTopic { name: "orders".into(), partition_indexes: vec![0] });
             let request = message!(wire::OffsetFetchRequest { group_id: "billing".into(), topics: Some(vec![topic]) });
-            let answer = client.ask(version, request).await;
-            let partition = &answer.topics[0].partitions[0];
-            (answer.error_code, partition.error_code, partition.committed_offset)
+            let response = client.request(version, request).await;
+            let partition = &response.topics[0].partitions[0];
+            (response.error_code, partition.error_code, partition.committed_offset)
         };
 
         assert_eq!(fetch(5).await, (0, 0, 5));
-        set_role(world.replica_handles.last().unwrap(), 2, false);
-        settle().await;
+        set_role(node.replica_handles.last().unwrap(), 2, false);
+        run_pending_tasks().await;
         assert_eq!([fetch(1).await, fetch(5).await], [(0, 16, -1), (16, 16, -1)]);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_work_queue_is_no_group_for_its_topic() {
-    local(async {
-        let world = with_coordinator().await;
+async fn work_queue_name_is_rejected_as_consumer_group_for_its_topic() {
+    run_local(async {
+        let node = node_with_coordinator().await;
         let settings = vec![("queue.billing".to_owned(), Some("attempts=3".to_owned()))];
         let alter = api::AlterTopic { name: "orders".parse().unwrap(), settings, partitions: 0 };
-        world.gateway.0.broker.clone().ask(alter.into()).await.unwrap();
+        node.gateway.0.broker.clone().handle_request(alter.into()).await.unwrap();
 
-        let mut client = Client::new(&world);
+        let mut client = KafkaClient::new(&node);
         assert_eq!(client.join("", SUBSCRIPTION).await.error_code, 23);
         assert_eq!(client.commit("", [5, -1]).await, [24, 24]);
-        assert!(world.gateway.0.broker.groups().overview().await.is_empty());
+        assert!(node.gateway.0.broker.groups().list_classic().await.is_empty());
 
         let joined = client.join("", b"\0\0\0\0\0\x01\0\x05other").await;
         assert_eq!(joined.error_code, 0, "another topic");
@@ -170,14 +171,14 @@ async fn a_work_queue_is_no_group_for_its_topic() {
 }
 
 fn caller(certificate: Option<&str>) -> Caller {
-    Caller { certificate: certificate.map(str::to_owned), manages: false, ..Caller::in_process() }
+    Caller { certificate: certificate.map(str::to_owned), can_manage: false, ..Caller::in_process() }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_kafka_member_belongs_to_its_certificate() {
-    local(async {
-        let world = with_coordinator().await;
-        let connect = |certificate: Option<&str>| Client::for_caller(world.gateway.clone(), caller(certificate));
+async fn kafka_member_id_is_bound_to_client_certificate() {
+    run_local(async {
+        let node = node_with_coordinator().await;
+        let connect = |certificate: Option<&str>| KafkaClient::for_caller(node.gateway.clone(), caller(certificate));
         let member = connect(Some("shop")).become_member().await;
         let id = member.as_str();
         let leave = || message!(wire::LeaveGroupRequest { group_id: "billing".into(), member_id: id.into() });
@@ -186,93 +187,93 @@ async fn a_kafka_member_belongs_to_its_certificate() {
             let mut other = connect(certificate);
             assert_eq!(other.join(id, SUBSCRIPTION).await.error_code, 25);
             assert_eq!(other.commit(id, [1, 1]).await, [25, 25]);
-            assert_eq!(other.ask(1, leave()).await.error_code, 30);
+            assert_eq!(other.request(1, leave()).await.error_code, 30);
         }
 
         let mut again = connect(Some("shop"));
         assert_eq!(again.commit(id, [1, 1]).await, [0, 0]);
-        assert_eq!(again.ask(1, leave()).await.error_code, 0);
+        assert_eq!(again.request(1, leave()).await.error_code, 0);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_generation_survives_its_coordinator_until_its_sessions_end() {
-    local(async {
-        let world = with_coordinator().await;
-        let mut client = Client::new(&world);
+async fn generation_survives_coordinator_failover_until_sessions_expire() {
+    run_local(async {
+        let node = node_with_coordinator().await;
+        let mut client = KafkaClient::new(&node);
         let member = client.become_member().await;
-        let describe = || world.gateway.0.broker.groups().describe_classic(BILLING);
+        let describe = || node.gateway.0.broker.groups().describe_classic(BILLING);
         let before = describe().await;
 
-        elect(&world, 3).await;
+        reelect_coordinator(&node, 3).await;
         assert_eq!(client.commit(&member, [5, 6]).await, [0, 0]);
         assert_eq!(client.commit("", [1, 1]).await, [25, 25], "commit by a non-member");
         assert_eq!(describe().await, before);
 
         tokio::time::sleep(Duration::from_secs(50)).await;
-        elect(&world, 5).await;
+        reelect_coordinator(&node, 5).await;
         tokio::time::sleep(Duration::from_secs(59)).await;
-        assert_eq!(state(&world).await, Some("Stable"), "the session timeout should restart at the new leader");
+        assert_eq!(group_state(&node).await, Some("Stable"), "the session timeout should restart at the new leader");
 
         tokio::time::sleep(Duration::from_secs(2)).await;
-        elect(&world, 7).await;
-        assert_eq!(state(&world).await, Some("Empty"));
+        reelect_coordinator(&node, 7).await;
+        assert_eq!(group_state(&node).await, Some("Empty"));
         assert_eq!(client.commit(&member, [7, 8]).await, [25, 25]);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_group_without_offsets_outlives_its_last_member() {
-    local(async {
-        let world = with_coordinator().await;
-        let mut client = Client::new(&world);
+async fn group_without_offsets_remains_after_last_member_leaves() {
+    run_local(async {
+        let node = node_with_coordinator().await;
+        let mut client = KafkaClient::new(&node);
         let member_id = client.become_member().await.into();
-        client.ask(1, message!(wire::LeaveGroupRequest { group_id: "billing".into(), member_id })).await;
-        assert_eq!(state(&world).await, Some("Empty"));
+        client.request(1, message!(wire::LeaveGroupRequest { group_id: "billing".into(), member_id })).await;
+        assert_eq!(group_state(&node).await, Some("Empty"));
         let delete = message!(wire::DeleteGroupsRequest { groups_names: vec!["billing".into()] });
-        assert_eq!(client.ask(1, delete).await.results[0].error_code, 0);
-        elect(&world, 3).await;
-        assert_eq!(state(&world).await, None);
+        assert_eq!(client.request(1, delete).await.results[0].error_code, 0);
+        reelect_coordinator(&node, 3).await;
+        assert_eq!(group_state(&node).await, None);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn groups_write_nothing_that_an_older_node_cannot_read() {
-    local(async {
-        let world = with_coordinator().await;
-        let mut client = Client::new(&world);
-        world.second_node(0).await;
+async fn coordinator_writes_no_entries_that_older_node_cannot_read() {
+    run_local(async {
+        let node = node_with_coordinator().await;
+        let mut client = KafkaClient::new(&node);
+        node.register_second_node(0).await;
         let member = client.become_member().await;
         assert_eq!(client.commit(&member, [5, -1]).await, [0, 35]);
-        elect(&world, 3).await;
-        assert_eq!(state(&world).await, Some("Empty"));
+        reelect_coordinator(&node, 3).await;
+        assert_eq!(group_state(&node).await, Some("Empty"));
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn offsets_are_deleted_while_a_node_is_not_heard() {
-    local(async {
-        let world = with_coordinator().await;
-        let mut client = Client::new(&world);
-        world.second_node(limits::FEATURE_LEVEL).await;
+async fn offset_deletion_stays_enabled_when_node_stops_reporting_feature_level() {
+    run_local(async {
+        let node = node_with_coordinator().await;
+        let mut client = KafkaClient::new(&node);
+        node.register_second_node(limits::FEATURE_LEVEL).await;
         assert_eq!(client.commit("", [5, 6]).await, [0, 0]);
-        world.second_node(0).await;
+        node.register_second_node(0).await;
         assert_eq!(client.commit("", [5, -1]).await, [0, 0]);
         assert_eq!(client.delete_offsets().await, [0, 3]);
-        assert_eq!(committed(&world).await, []);
+        assert_eq!(committed_offsets(&node).await, []);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn offsets_are_deleted_for_topics_that_no_member_reads() {
-    local(async {
-        let world = with_coordinator().await;
-        let mut client = Client::new(&world);
+async fn offset_delete_succeeds_only_for_unsubscribed_topics() {
+    run_local(async {
+        let node = node_with_coordinator().await;
+        let mut client = KafkaClient::new(&node);
         let member = client.become_member().await;
         client.commit(&member, [5, 6]).await;
         assert_eq!(client.delete_offsets().await[0], 86);
@@ -280,25 +281,25 @@ async fn offsets_are_deleted_for_topics_that_no_member_reads() {
         assert_eq!(client.delete_offsets().await[0], 86, "an opaque subscription may include any topic");
         client.join(&member, b"\0\0\0\0\0\x01\0\x05other").await;
         assert_eq!(client.delete_offsets().await, [0, 3]);
-        assert_eq!(committed(&world).await, [(1, 6)]);
+        assert_eq!(committed_offsets(&node).await, [(1, 6)]);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_native_member_belongs_to_its_certificate() {
-    local(async {
-        let world = with_coordinator().await;
-        let broker = |certificate| world.gateway.0.broker.for_caller(caller(certificate));
+async fn native_member_id_is_bound_to_client_certificate() {
+    run_local(async {
+        let node = node_with_coordinator().await;
+        let broker = |certificate| node.gateway.0.broker.for_caller(caller(certificate));
         let id = || "one".parse::<MemberId>().unwrap();
         let generation = Generation::default();
         let member = Some(id());
         let kind = api::GroupKind::Offset;
         let requests: [api::Message; 5] = [
-            api::Join { group: BILLING, member, topics: vec![], session_ms: 60_000, kind, start: None }.into(),
+            api::Join { group: BILLING, member, topics: vec![], session_timeout_ms: 60_000, kind, start: None }.into(),
             api::Heartbeat { group: BILLING, member: id(), generation, owned: vec![], wait_ms: 0 }.into(),
             api::Start { group: BILLING, member: id(), generation, offsets: vec![] }.into(),
-            api::Commit { group: BILLING, member: Some(id()), generation, n: 0, offsets: vec![] }.into(),
+            api::Commit { group: BILLING, member: Some(id()), generation, sequence: 0, offsets: vec![] }.into(),
             api::Leave { group: BILLING, member: id() }.into(),
         ];
 
@@ -307,13 +308,16 @@ async fn a_native_member_belongs_to_its_certificate() {
         for owner in clients {
             // A second join keeps the owner.
             for request in [0, 1, 0] {
-                broker(owner).ask(requests[request].clone()).await.unwrap();
+                broker(owner).handle_request(requests[request].clone()).await.unwrap();
             }
             for request in &requests {
                 for other in clients.into_iter().filter(|other| *other != owner) {
-                    assert_eq!(broker(other).ask(request.clone()).await.unwrap_err().code, api::Code::Denied);
+                    assert_eq!(
+                        broker(other).handle_request(request.clone()).await.unwrap_err().code,
+                        api::Code::Denied
+                    );
                 }
-                broker(owner).ask(request.clone()).await.unwrap();
+                broker(owner).handle_request(request.clone()).await.unwrap();
             }
         }
     })

@@ -1,6 +1,6 @@
 //! Tests of Kafka's Produce and Fetch: timestamps, sequences and leader epochs.
 
-use super::{Builder, Client, Compression, batch, local, settle, world};
+use super::{Builder, Compression, KafkaClient, batch, run_local, run_pending_tasks, test_node};
 use crate::{
     api::Code,
     batch::{self, Batch, Producer},
@@ -20,19 +20,19 @@ use crate::{
 use bytes::Bytes;
 use std::time::Duration;
 
-impl Client {
+impl KafkaClient {
     async fn produce(&mut self, records: Bytes) -> PartitionProduceResponse {
         let partition_data = vec![message!(PartitionProduceData { records: Some(records) })];
         let topic_data = vec![message!(TopicProduceData { name: "orders".into(), partition_data })];
-        let mut answer = self.ask(12, message!(ProduceRequest { acks: -1, topic_data })).await;
-        answer.responses[0].partition_responses.remove(0)
+        let mut response = self.request(12, message!(ProduceRequest { acks: -1, topic_data })).await;
+        response.responses[0].partition_responses.remove(0)
     }
 
     /// Returns the offset, timestamp and leader epoch that ListOffsets finds in partition 0.
     async fn list_offset(&mut self, timestamp: i64) -> (i64, i64, i32) {
         let partitions = vec![message!(ListOffsetsPartition { timestamp })];
         let topics = vec![message!(ListOffsetsTopic { name: "orders".into(), partitions })];
-        let found = self.ask(7, message!(ListOffsetsRequest { topics })).await.topics[0].partitions.remove(0);
+        let found = self.request(7, message!(ListOffsetsRequest { topics })).await.topics[0].partitions.remove(0);
         assert_eq!(found.error_code, 0);
         (found.offset, found.timestamp, found.leader_epoch)
     }
@@ -40,68 +40,74 @@ impl Client {
     pub(super) async fn fetch(&mut self, mut partition: FetchPartition, rack: &str) -> PartitionData {
         partition.partition_max_bytes = 1 << 20;
         let topics = vec![message!(FetchTopic { topic: "orders".into(), partitions: vec![partition] })];
-        self.ask(12, message!(FetchRequest { topics, rack_id: rack.into() })).await.responses[0].partitions.remove(0)
+        self.request(12, message!(FetchRequest { topics, rack_id: rack.into() })).await.responses[0]
+            .partitions
+            .remove(0)
     }
 }
 
-fn stamped(timestamp: i64) -> Batch {
+fn batch_with_timestamp(timestamp: i64) -> Batch {
     let mut builder = Builder::new(Compression::None);
     builder.push(timestamp, None, Some(b"value"), &[]).unwrap();
     builder.build().unwrap()
 }
 
-fn sequenced(epoch: u16, sequence: u32) -> Bytes {
-    stamped(1_000).with_producer(Producer { id: ProducerId(7), epoch, sequence }).into_bytes()
+fn batch_with_sequence(epoch: u16, sequence: u32) -> Bytes {
+    batch_with_timestamp(1_000).with_producer(Producer { id: ProducerId(7), epoch, sequence }).into_bytes()
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_append_time_replaces_the_timestamps_of_all_producers() {
-    local(async {
-        let world = world().await;
-        let mut client = Client::new(&world);
+async fn log_append_time_overrides_kafka_and_native_timestamps() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = KafkaClient::new(&node);
         assert_eq!(client.produce(batch(1)).await.log_append_time_ms, -1);
 
-        assert_eq!(client.alter("message.timestamp.type", 0, "LogAppendTime").await, 0);
-        let now = world.gateway.0.env.now_ms().cast_signed();
-        assert_eq!(client.produce(sequenced(0, 0)).await.log_append_time_ms, now);
+        assert_eq!(client.alter_config("message.timestamp.type", 0, "LogAppendTime").await, 0);
+        let now = node.gateway.0.env.now_ms().cast_signed();
+        assert_eq!(client.produce(batch_with_sequence(0, 0)).await.log_append_time_ms, now);
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(client.produce(sequenced(0, 0)).await.log_append_time_ms, now, "a retry");
-        assert_eq!(client.produce(stamped(i64::MAX).into_bytes()).await.error_code, 0);
+        assert_eq!(client.produce(batch_with_sequence(0, 0)).await.log_append_time_ms, now, "a retry");
+        assert_eq!(client.produce(batch_with_timestamp(i64::MAX).into_bytes()).await.error_code, 0);
 
-        let mut native = world.client().await;
-        native.ask(world.produce(0), Some(batch(1))).await;
-        let forged = stamped(1).with_log_append_time(1).into_bytes();
-        assert_eq!(native.refused(world.produce(0), Some(forged)).await.0, Code::BadBatch);
+        let mut native = node.client().await;
+        native.request(node.produce_request(0), Some(batch(1))).await;
+        let forged = batch_with_timestamp(1).with_log_append_time(1).into_bytes();
+        assert_eq!(native.request_error(node.produce_request(0), Some(forged)).await.0, Code::BadBatch);
 
         let batches = batch::split(client.fetch(FetchPartition::default(), "").await.records.unwrap());
         let times: Vec<_> =
-            batches.flat_map(|batch| batch.unwrap().records()).map(|one| one.unwrap().timestamp).collect();
+            batches.flat_map(|batch| batch.unwrap().records()).map(|record| record.unwrap().timestamp).collect();
         assert_eq!(times, [1_000, now, now + 1_000, now + 1_000]);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_time_is_held_to_the_bounds_of_the_topic() {
-    local(async {
-        let world = world().await;
-        let mut client = Client::new(&world);
-        assert_eq!(client.alter("message.timestamp.before.max.ms", 0, "500").await, 0);
-        let now = world.gateway.0.env.now_ms().cast_signed();
+async fn create_time_outside_topic_bounds_is_rejected() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = KafkaClient::new(&node);
+        assert_eq!(client.alter_config("message.timestamp.before.max.ms", 0, "500").await, 0);
+        let now = node.gateway.0.env.now_ms().cast_signed();
         for (timestamp, code) in [(now - 501, 32), (now - 500, 0), (-1, 0), (now + 3_600_000, 0), (now + 3_600_001, 32)]
         {
-            assert_eq!(client.produce(stamped(timestamp).into_bytes()).await.error_code, code, "{timestamp} at {now}");
+            assert_eq!(
+                client.produce(batch_with_timestamp(timestamp).into_bytes()).await.error_code,
+                code,
+                "{timestamp} at {now}"
+            );
         }
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn sequence_errors_have_kafkas_codes() {
-    local(async {
-        let world = world().await;
-        let mut client = Client::new(&world);
-        for (what, epoch, sequence, code, offset) in [
+async fn sequence_errors_map_to_kafka_error_codes() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = KafkaClient::new(&node);
+        for (case, epoch, sequence, code, offset) in [
             ("an unknown producer", 0, 3, 19, -1),
             ("the first", 0, 0, 0, 0),
             ("the next", 0, 1, 0, 1),
@@ -111,25 +117,25 @@ async fn sequence_errors_have_kafkas_codes() {
             ("a new epoch", 1, 0, 0, 2),
             ("a fenced epoch", 0, 2, 47, -1),
         ] {
-            let answer = client.produce(sequenced(epoch, sequence)).await;
-            assert_eq!((answer.error_code, answer.base_offset), (code, offset), "{what}");
+            let response = client.produce(batch_with_sequence(epoch, sequence)).await;
+            assert_eq!((response.error_code, response.base_offset), (code, offset), "{case}");
         }
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fetch_is_checked_against_leader_epochs() {
-    local(async {
-        let world = world().await;
-        let mut client = Client::new(&world);
+async fn fetch_validates_leader_epochs_and_reports_divergence() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = KafkaClient::new(&node);
         // Epoch 1 has offsets 0 to 2, epoch 3 has 3 to 5, and epoch 5 none.
         for term in [3, 5] {
             client.produce(batch(3)).await;
-            set_role(&world.replica_handles[0], term - 1, false);
-            settle().await;
-            set_role(&world.replica_handles[0], term, true);
-            settle().await;
+            set_role(&node.replica_handles[0], term - 1, false);
+            run_pending_tasks().await;
+            set_role(&node.replica_handles[0], term, true);
+            run_pending_tasks().await;
         }
 
         for (last_fetched_epoch, fetch_offset, code, diverging) in [
@@ -141,9 +147,9 @@ async fn a_fetch_is_checked_against_leader_epochs() {
             (6, 6, 1, (-1, -1)),
             (-1, 9, 1, (-1, -1)),
         ] {
-            let part = client.fetch(message!(FetchPartition { last_fetched_epoch, fetch_offset }), "").await;
-            let told = (part.error_code, (part.diverging_epoch.epoch, part.diverging_epoch.end_offset));
-            assert_eq!(told, (code, diverging), "offset {fetch_offset} after epoch {last_fetched_epoch}");
+            let data = client.fetch(message!(FetchPartition { last_fetched_epoch, fetch_offset }), "").await;
+            let actual = (data.error_code, (data.diverging_epoch.epoch, data.diverging_epoch.end_offset));
+            assert_eq!(actual, (code, diverging), "offset {fetch_offset} after epoch {last_fetched_epoch}");
         }
 
         for (current_leader_epoch, code) in [(4, 74), (5, 0), (6, 75)] {
@@ -156,14 +162,14 @@ async fn a_fetch_is_checked_against_leader_epochs() {
 /// librdkafka compares positions by leader epoch first, and commits no position below the committed one. An old offset
 /// listed with a new epoch would therefore block its commits.
 #[tokio::test(start_paused = true)]
-async fn an_old_record_is_not_listed_with_the_epoch_of_a_later_leader() {
-    local(async {
-        let world = world().await;
-        let mut client = Client::new(&world);
-        client.produce(stamped(1_000).into_bytes()).await;
+async fn list_offsets_omits_current_leader_epoch_for_old_offsets() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = KafkaClient::new(&node);
+        client.produce(batch_with_timestamp(1_000).into_bytes()).await;
         for (term, leading) in [(4, false), (5, true)] {
-            set_role(&world.replica_handles[0], term, leading);
-            settle().await;
+            set_role(&node.replica_handles[0], term, leading);
+            run_pending_tasks().await;
         }
         assert_eq!([client.list_offset(-2).await, client.list_offset(-1).await], [(0, -1, -1), (1, -1, 5)]);
     })
@@ -171,10 +177,10 @@ async fn an_old_record_is_not_listed_with_the_epoch_of_a_later_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_closes_the_connection_of_a_producer_that_waits_for_no_answer() {
-    local(async {
-        let mut client = Client::new(&world().await);
-        client.send((0, 3), false, &super::produce(0, b"no batch")).await;
+async fn failed_produce_with_acks_0_closes_connection() {
+    run_local(async {
+        let mut client = KafkaClient::new(&test_node().await);
+        client.send((0, 3), false, &super::produce_body(0, b"no batch")).await;
         client.send((18, 0), false, b"").await;
         assert_eq!(client.receive().await, None);
     })
@@ -182,28 +188,28 @@ async fn a_refusal_closes_the_connection_of_a_producer_that_waits_for_no_answer(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_that_does_not_hear_its_leader_sends_readers_of_its_rack_away() {
-    local(async {
-        let world = world().await;
-        let mut client = Client::new(&world);
+async fn follower_without_leader_contact_rejects_rack_aware_fetch() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = KafkaClient::new(&node);
         client.produce(batch(1)).await;
-        let part = client.fetch(FetchPartition::default(), "a").await;
-        assert_eq!((part.preferred_read_replica, part.records.unwrap().len()), (-1, batch(1).len()));
-        set_role(&world.replica_handles[0], 2, false);
-        settle().await;
+        let data = client.fetch(FetchPartition::default(), "a").await;
+        assert_eq!((data.preferred_read_replica, data.records.unwrap().len()), (-1, batch(1).len()));
+        set_role(&node.replica_handles[0], 2, false);
+        run_pending_tasks().await;
         assert_eq!(client.fetch(FetchPartition::default(), "a").await.error_code, 6);
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_producer_goes_on_with_the_batch_that_it_retries_first() {
-    local(async {
-        let world = world().await;
-        let mut client = Client::new(&world);
+async fn unknown_producer_resumes_at_first_retried_batch() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = KafkaClient::new(&node);
         for (sequence, code, offset) in [(3, 19, -1), (4, 45, -1), (3, 0, 0), (4, 0, 1), (3, 0, 0), (6, 45, -1)] {
-            let answer = client.produce(sequenced(0, sequence)).await;
-            assert_eq!((answer.error_code, answer.base_offset), (code, offset), "sequence {sequence}");
+            let response = client.produce(batch_with_sequence(0, sequence)).await;
+            assert_eq!((response.error_code, response.base_offset), (code, offset), "sequence {sequence}");
         }
         assert_eq!(batch::split(client.fetch(FetchPartition::default(), "").await.records.unwrap()).count(), 2);
     })
@@ -211,34 +217,34 @@ async fn an_unknown_producer_goes_on_with_the_batch_that_it_retries_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_second_batch_does_not_overtake_a_refused_first_one() {
-    local(async {
-        let world = world().await;
-        let mut client = Client::new(&world);
+async fn second_batch_does_not_overtake_rejected_first_batch() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = KafkaClient::new(&node);
         // The first batch has gone to another node, and its retry comes during an election.
-        assert_eq!(client.produce(sequenced(0, 1)).await.error_code, 19);
-        set_role(&world.replica_handles[0], 2, false);
-        settle().await;
-        assert_eq!(client.produce(sequenced(0, 0)).await.error_code, 6);
+        assert_eq!(client.produce(batch_with_sequence(0, 1)).await.error_code, 19);
+        set_role(&node.replica_handles[0], 2, false);
+        run_pending_tasks().await;
+        assert_eq!(client.produce(batch_with_sequence(0, 0)).await.error_code, 6);
 
-        set_role(&world.replica_handles[0], 3, true);
-        settle().await;
+        set_role(&node.replica_handles[0], 3, true);
+        run_pending_tasks().await;
         for (sequence, code, offset) in [(1, 45, -1), (1, 45, -1), (0, 0, 0), (1, 0, 1)] {
-            let answer = client.produce(sequenced(0, sequence)).await;
-            assert_eq!((answer.error_code, answer.base_offset), (code, offset), "sequence {sequence}");
+            let response = client.produce(batch_with_sequence(0, sequence)).await;
+            assert_eq!((response.error_code, response.base_offset), (code, offset), "sequence {sequence}");
         }
     })
     .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_producer_is_refused_beside_an_older_node() {
-    local(async {
-        let world = world().await;
-        let mut client = Client::new(&world);
-        world.second_node(0).await;
+async fn unknown_producer_is_rejected_while_cluster_has_older_node() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = KafkaClient::new(&node);
+        node.register_second_node(0).await;
         for _ in 0..2 {
-            assert_eq!(client.produce(sequenced(0, 3)).await.error_code, 59);
+            assert_eq!(client.produce(batch_with_sequence(0, 3)).await.error_code, 59);
         }
     })
     .await;

@@ -1,6 +1,6 @@
 //! Scenarios: commands in, replies and state out. After each command the state goes through a checkpoint.
 
-mod any_order;
+mod invariants;
 mod producers;
 mod queues;
 
@@ -35,7 +35,7 @@ pub(super) fn batch(producer: Option<(i64, i16, u32)>, records: i32) -> Bytes {
     Bytes::copy_from_slice(&header.to_bytes())
 }
 
-fn number<T: std::str::FromStr>(words: &[&str], name: &str) -> Option<T> {
+fn parse_field<T: std::str::FromStr>(words: &[&str], name: &str) -> Option<T> {
     words.iter().find_map(|word| word.strip_prefix(name)?.parse().ok())
 }
 
@@ -43,7 +43,7 @@ fn number<T: std::str::FromStr>(words: &[&str], name: &str) -> Option<T> {
 /// `end-of EPOCH` and `state`.
 fn run(script: &str) -> String {
     let mut machine = PartitionMachine::default();
-    let mut at = At { index: 0, term: 1, stamp_ms: 0 };
+    let mut at = EntryContext { index: 0, term: 1, stamp_ms: 0 };
     let mut out = String::new();
 
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
@@ -59,7 +59,7 @@ fn run(script: &str) -> String {
                 continue;
             }
             "state" => {
-                out.push_str(&state(&machine));
+                out.push_str(&format_state(&machine));
                 continue;
             }
             "end-of" => {
@@ -67,9 +67,9 @@ fn run(script: &str) -> String {
                 continue;
             }
             "produce" => {
-                let producer =
-                    number(&words, "p").map(|id| (id, number(&words, "e").unwrap_or(0), number(&words, "s").unwrap()));
-                produce(batch(producer, number(&words, "n").unwrap()))
+                let producer = parse_field(&words, "p")
+                    .map(|id| (id, parse_field(&words, "e").unwrap_or(0), parse_field(&words, "s").unwrap()));
+                produce(batch(producer, parse_field(&words, "n").unwrap()))
             }
             "trim" => Trim { offset: argument }.command(),
             "expire" => ExpireProducers { before_ms: argument }.command(),
@@ -84,18 +84,18 @@ fn run(script: &str) -> String {
             }
             Reply::Trimmed { log_start } => format!("starts at {log_start}"),
             Reply::Expired { producers } => format!("{producers} forgotten"),
-            Reply::Stepped { records, .. } => format!("{records} changed"),
-            Reply::Noted => "applied".into(),
-            Reply::Refused(refusal) => format!("rejected: {refusal}"),
+            Reply::RecordsUpdated { records, .. } => format!("{records} changed"),
+            Reply::Applied => "applied".into(),
+            Reply::Rejected(rejection) => format!("rejected: {rejection}"),
         };
 
         writeln!(out, "{line}: {reply}").unwrap();
-        machine = restored(&machine);
+        machine = checkpoint_round_trip(&machine);
     }
     out
 }
 
-pub(super) fn restored(machine: &PartitionMachine) -> PartitionMachine {
+pub(super) fn checkpoint_round_trip(machine: &PartitionMachine) -> PartitionMachine {
     let mut other = PartitionMachine::default();
     other.restore(&machine.checkpoint()).unwrap();
     assert_eq!(&other, machine);
@@ -103,9 +103,9 @@ pub(super) fn restored(machine: &PartitionMachine) -> PartitionMachine {
     other
 }
 
-fn state(machine: &PartitionMachine) -> String {
+fn format_state(machine: &PartitionMachine) -> String {
     let mut out = format!("  {}..{} epochs {:?}\n", machine.log_start, machine.next_offset, machine.epochs());
-    for (id, state) in machine.producers.map() {
+    for (id, state) in machine.producers.states() {
         let batches: Vec<_> =
             state.batches.iter().map(|b| format!("{}+{}@{}", b.sequence, b.records, b.base_offset)).collect();
         writeln!(out, "  p{id} e{} {}", state.epoch, batches.join(" ")).unwrap();
@@ -114,7 +114,7 @@ fn state(machine: &PartitionMachine) -> String {
 }
 
 #[test]
-fn a_retry_gets_the_offset_of_the_first_time() {
+fn retried_batch_gets_its_original_offset() {
     check!("
         produce p7 s0 n5
         produce n2
@@ -136,7 +136,7 @@ fn a_retry_gets_the_offset_of_the_first_time() {
 }
 
 #[test]
-fn what_does_not_follow_is_refused_and_takes_no_offset() {
+fn out_of_order_batch_is_rejected_and_consumes_no_offset() {
     check!("
         produce p7 s3 n1
         produce p7 s0 n1
@@ -156,7 +156,7 @@ fn what_does_not_follow_is_refused_and_takes_no_offset() {
 }
 
 #[test]
-fn five_batches_are_remembered() {
+fn only_last_five_batches_are_deduplicated() {
     check!("
         produce p1 s0 n1
         produce p1 s1 n1
@@ -179,7 +179,7 @@ fn five_batches_are_remembered() {
 }
 
 #[test]
-fn sequences_wrap_at_the_largest_i32() {
+fn sequence_numbers_wrap_at_i32_max() {
     check!("
         produce p1 s0 n2147483647
         produce p1 s2147483647 n3
@@ -199,7 +199,7 @@ fn sequences_wrap_at_the_largest_i32() {
 }
 
 #[test]
-fn a_higher_epoch_begins_at_zero_and_fences_the_lower() {
+fn new_producer_epoch_starts_at_sequence_zero_and_fences_older_epochs() {
     check!("
         produce p1 e0 s0 n4
         produce p1 e1 s4 n1
@@ -221,7 +221,7 @@ fn a_higher_epoch_begins_at_zero_and_fences_the_lower() {
 }
 
 #[test]
-fn silent_producers_expire_by_stamps() {
+fn idle_producers_expire_by_entry_timestamp() {
     check!("
         stamp 100
         produce p1 s0 n1
@@ -252,7 +252,7 @@ fn silent_producers_expire_by_stamps() {
 }
 
 #[test]
-fn the_log_start_only_rises_and_epochs_follow() {
+fn trim_only_advances_log_start_and_truncates_epoch_history() {
     check!("
         term 1
         produce n10
@@ -296,22 +296,23 @@ fn the_log_start_only_rises_and_epochs_follow() {
 }
 
 #[test]
-fn bytes_that_are_no_batch_of_a_producer_are_refused() {
+fn invalid_batches_are_rejected_without_changing_state() {
     let mut machine = PartitionMachine::default();
-    let at = At { index: 1, term: 1, stamp_ms: 0 };
-    let refused = |body: Bytes, machine: &mut PartitionMachine| match machine.apply(at, &produce(body), &mut Vec::new())
-    {
-        Reply::Refused(refusal) => refusal.to_string(),
-        other => panic!("{other:?}"),
-    };
+    let at = EntryContext { index: 1, term: 1, stamp_ms: 0 };
+    let rejection_of =
+        |body: Bytes, machine: &mut PartitionMachine| match machine.apply(at, &produce(body), &mut Vec::new()) {
+            Reply::Rejected(rejection) => rejection.to_string(),
+            other => panic!("{other:?}"),
+        };
 
-    let mut marker = batch(None, 1).to_vec();
-    marker[22] = 1 << 5;
-    let half = batch(Some((7, 0, 0)), 1).slice(..60);
-    let bodies = [Bytes::new(), half, batch(None, 0), batch(None, -3), marker.into(), batch(Some((7, -1, 0)), 1)];
+    let mut control_batch = batch(None, 1).to_vec();
+    control_batch[22] = 1 << 5;
+    let truncated = batch(Some((7, 0, 0)), 1).slice(..60);
+    let bodies =
+        [Bytes::new(), truncated, batch(None, 0), batch(None, -3), control_batch.into(), batch(Some((7, -1, 0)), 1)];
 
-    let refusals: Vec<_> = bodies.into_iter().map(|body| refused(body, &mut machine)).collect();
-    insta::assert_snapshot!(refusals.join("\n"), @"
+    let rejections: Vec<_> = bodies.into_iter().map(|body| rejection_of(body, &mut machine)).collect();
+    insta::assert_snapshot!(rejections.join("\n"), @"
         the record batch ends after 0 bytes, 61 were announced
         the record batch ends after 60 bytes, 61 were announced
         the record batch counts 0 records but its last offset delta is -1
@@ -323,67 +324,69 @@ fn bytes_that_are_no_batch_of_a_producer_are_refused() {
 }
 
 #[test]
-fn offsets_end_below_the_largest_i64() {
+fn append_beyond_i64_max_offset_is_rejected() {
     let mut machine = PartitionMachine { next_offset: u64::try_from(i64::MAX).unwrap() - 1, ..Default::default() };
-    let at = At { index: 1, term: 1, stamp_ms: 0 };
+    let at = EntryContext { index: 1, term: 1, stamp_ms: 0 };
     let reply = machine.apply(at, &produce(batch(None, 2)), &mut Vec::new());
-    assert!(matches!(reply, Reply::Refused(Refusal::NoOffsets { records: 2, .. })), "{reply:?}");
+    assert!(matches!(reply, Reply::Rejected(CommandRejection::OffsetOverflow { records: 2, .. })), "{reply:?}");
     let reply = machine.apply(at, &produce(batch(None, 1)), &mut Vec::new());
     assert!(matches!(reply, Reply::Produced { .. }), "{reply:?}");
 }
 
 #[test]
-fn the_least_recent_producer_makes_room() {
+fn least_recent_producer_is_evicted_at_the_limit() {
     let mut machine = PartitionMachine::default();
-    let most = i64::from(crate::limits::PRODUCERS_PER_PARTITION_MAX);
-    let mut say = |id: i64, sequence: u32| {
-        let at = At { index: 1, term: 1, stamp_ms: 0 };
+    let producers_max = i64::from(crate::limits::PRODUCERS_PER_PARTITION_MAX);
+    let mut append = |id: i64, sequence: u32| {
+        let at = EntryContext { index: 1, term: 1, stamp_ms: 0 };
         machine.apply(at, &produce(batch(Some((id, 0, sequence)), 1)), &mut Vec::new())
     };
 
-    for id in 0..most {
-        say(id, 0);
+    for id in 0..producers_max {
+        append(id, 0);
     }
-    say(0, 1);
-    say(most, 0);
+    append(0, 1);
+    append(producers_max, 0);
 
     assert!(
-        matches!(say(0, 2), Reply::Produced { duplicate: false, .. }),
+        matches!(append(0, 2), Reply::Produced { duplicate: false, .. }),
         "producer 0 appended again, so it must not be evicted"
     );
-    let forgotten = Refusal::UnknownProducer { producer: ProducerId(1), found: 1 };
-    assert_eq!(say(1, 1), Reply::Refused(forgotten));
-    assert_eq!(machine.producers_len(), crate::limits::PRODUCERS_PER_PARTITION_MAX as usize);
-    restored(&machine);
+    let forgotten = CommandRejection::UnknownProducer { producer: ProducerId(1), found: 1 };
+    assert_eq!(append(1, 1), Reply::Rejected(forgotten));
+    assert_eq!(machine.producer_count(), crate::limits::PRODUCERS_PER_PARTITION_MAX as usize);
+    checkpoint_round_trip(&machine);
 }
 
 /// Restoring rejects a checkpoint that decodes well but holds offsets that are inconsistent or would overflow later.
 #[test]
-fn a_checkpoint_with_numbers_that_cannot_be_is_refused() {
-    let refused = |change: fn(&mut PartitionMachine)| {
+fn restore_rejects_checkpoint_with_inconsistent_offsets() {
+    let restore_error = |change: fn(&mut PartitionMachine)| {
         let mut machine = PartitionMachine { next_offset: 9, ..Default::default() };
         change(&mut machine);
-        let why = PartitionMachine::default().restore(&machine.checkpoint()).unwrap_err();
-        why.to_string()
+        let error = PartitionMachine::default().restore(&machine.checkpoint()).unwrap_err();
+        error.to_string()
     };
 
     let producer = Producer { id: ProducerId(4), epoch: 0, sequence: 0 };
-    assert!(refused(|machine| machine.next_offset = u64::MAX).contains("is out of range"));
-    assert!(refused(|machine| machine.log_start = 10).contains("log start 10 is above next offset 9"));
+    assert!(restore_error(|machine| machine.next_offset = u64::MAX).contains("is out of range"));
+    assert!(restore_error(|machine| machine.log_start = 10).contains("log start 10 is above next offset 9"));
 
-    let beyond = |base_offset| {
+    let restore_with_batch_at = |base_offset| {
         let mut machine = PartitionMachine { next_offset: 9, ..Default::default() };
-        machine.producers.note(producer, 2, base_offset, 1);
+        machine.producers.record_append(producer, 2, base_offset, 1);
         PartitionMachine::default().restore(&machine.checkpoint())
     };
-    beyond(7).unwrap();
+    restore_with_batch_at(7).unwrap();
     for base_offset in [8, u64::MAX] {
-        assert!(beyond(base_offset).unwrap_err().to_string().contains("a batch beyond the next offset 9"));
+        assert!(
+            restore_with_batch_at(base_offset).unwrap_err().to_string().contains("a batch beyond the next offset 9")
+        );
     }
 }
 
 #[test]
-fn a_damaged_checkpoint_says_what_is_wrong() {
+fn corrupt_checkpoint_error_names_the_problem() {
     let mut machine = PartitionMachine::default();
     let mut newer = machine.checkpoint().to_vec();
     newer[0] = 9;

@@ -3,28 +3,28 @@
 
 use super::*;
 
-fn records(default: u64) -> u64 {
+fn record_count(default: u64) -> u64 {
     std::env::var("HIGHWATER_RECORDS").map_or(default, |records| records.parse().unwrap())
 }
 
-impl World {
-    fn filled(mode: QueueMode, records: u64) -> Self {
-        let mut world = Self::new(mode);
-        (0..records / 1_000).for_each(|_| world.produce(1_000));
-        world
+impl QueueHarness {
+    fn with_records(mode: QueueMode, records: u64) -> Self {
+        let mut harness = Self::new(mode);
+        (0..records / 1_000).for_each(|_| harness.produce(1_000));
+        harness
     }
 
     fn lease(&mut self, records_max: usize) -> Vec<u64> {
-        let asked = Asked { owner: 5, lease: self.term << 32, records_max };
+        let params = AcquireParams { owner: 5, lease: self.term << 32, records_max };
         let cursor = &self.machine.queues()[&QUEUE];
         let end = self.machine.next_offset();
-        let given = self.leases.take(cursor, end, asked, self.now, self.now_ms);
-        given.iter().flat_map(|it| it.first..it.end).collect()
+        let granted = self.leases.acquire(cursor, end, params, self.now, self.now_ms);
+        granted.iter().flat_map(|lease| lease.first..lease.end).collect()
     }
 
-    fn change(&mut self, offsets: &[u64], change: &Change) {
-        let steps = self.leases.steps(offsets, |_| change.clone());
-        self.apply(&Steps { queue: QUEUE, steps }.command());
+    fn change(&mut self, offsets: &[u64], change: &RecordChange) {
+        let updates = self.leases.build_updates(offsets, |_| change.clone());
+        self.apply(&UpdateRecords { queue: QUEUE, updates }.command());
     }
 
     fn heap_bytes(&self) -> u64 {
@@ -38,76 +38,76 @@ impl World {
         machine.restore(&checkpoint).unwrap();
         assert!(machine == self.machine);
         self.machine = machine;
-        self.elect();
+        self.elect_new_leader();
         checkpoint.len() as u64
     }
 }
 
 /// Returns a queue in which one failing key holds up `parked` records, and the key hashes of all records. Every second
 /// record has that key, so each leaves a gap among the accepted records, which is the worst case for memory.
-fn blocked(parked: u64) -> (World, Vec<Option<u64>>) {
-    let mut world = World::filled(QueueMode::Keyed, 2 * parked);
+fn blocked_queue(parked: u64) -> (QueueHarness, Vec<Option<u64>>) {
+    let mut harness = QueueHarness::with_records(QueueMode::Keyed, 2 * parked);
     let keys: Vec<_> = (0..2 * parked).map(|n| Some(if n.is_multiple_of(2) { 0 } else { n % 2_000 })).collect();
-    world.leases.learn(&world.machine.queues()[&QUEUE], 0, &keys);
+    harness.leases.add_keys(&harness.machine.queues()[&QUEUE], 0, &keys);
 
-    assert_eq!(world.lease(1), [0]);
-    world.release(0, u64::MAX);
+    assert_eq!(harness.lease(1), [0]);
+    harness.release(0, u64::MAX);
 
     for _ in 0..parked / 1_000 {
-        let offsets = world.lease(2_000);
+        let offsets = harness.lease(2_000);
         assert_eq!(offsets.len(), 1_000, "each round must lease one record per unblocked key");
-        world.change(&offsets, &Change::Accept);
+        harness.change(&offsets, &RecordChange::Accept);
     }
-    (world, keys)
+    (harness, keys)
 }
 
 #[test]
-fn a_key_that_fails_holds_up_itself_alone_at_16_bytes_a_record() {
-    let parked = records(100_000);
-    let (mut world, keys) = blocked(parked);
-    let before = world.heap_bytes();
+fn failing_key_blocks_only_itself_and_uses_at_most_16_bytes_per_record() {
+    let parked = record_count(100_000);
+    let (mut harness, keys) = blocked_queue(parked);
+    let before = harness.heap_bytes();
 
-    let checkpoint = world.elect_new_replica();
-    world.leases.learn(&world.machine.queues()[&QUEUE], 0, &keys);
-    let after = world.heap_bytes();
+    let checkpoint = harness.elect_new_replica();
+    harness.leases.add_keys(&harness.machine.queues()[&QUEUE], 0, &keys);
+    let after = harness.heap_bytes();
     println!("{parked} parked: {before} B, with a new leader {after} B; checkpoint {checkpoint} B");
     assert!(before.max(after) <= 16 * parked);
 
-    let blocked = world.leases.keys().blocked(&world.machine.queues()[&QUEUE]).unwrap();
+    let blocked = harness.leases.keys().count_blocked(&harness.machine.queues()[&QUEUE]).unwrap();
     assert_eq!((blocked.keys, blocked.records, blocked.worst), (1, parked - 1, 0));
-    world.step(0, Change::Purge);
-    assert_eq!(world.lease(9), [2]);
+    harness.update_record(0, RecordChange::Purge);
+    assert_eq!(harness.lease(9), [2]);
 }
 
 #[test]
-fn parked_records_beyond_the_limit_of_runs_are_given_in_mode_any() {
-    let (mut world, _) = blocked(crate::limits::QUEUE_RUNS_MAX as u64 + 1_000);
-    world.alter(QueueMode::Any);
-    assert_eq!(world.lease(3), [2, 4, 6]);
+fn parked_records_beyond_run_limit_are_delivered_in_mode_any() {
+    let (mut harness, _) = blocked_queue(crate::limits::QUEUE_RUNS_MAX as u64 + 1_000);
+    harness.set_mode(QueueMode::Any);
+    assert_eq!(harness.lease(3), [2, 4, 6]);
 }
 
 #[test]
-fn ten_times_as_many_unsettled_records_cost_ten_times_as_much_at_most() {
+fn memory_and_checkpoint_size_grow_linearly_with_unsettled_records() {
     let cost = |records: u64, have_failed: bool| {
-        let mut world = World::filled(QueueMode::Any, records);
+        let mut harness = QueueHarness::with_records(QueueMode::Any, records);
         for n in (0..records / 100).filter(|_| have_failed) {
-            let offsets = world.lease(100);
-            world.change(&offsets, &Change::Release { not_before_ms: 2_000 + n % 2, reason: "x".into() });
+            let offsets = harness.lease(100);
+            harness.change(&offsets, &RecordChange::Release { not_before_ms: 2_000 + n % 2, reason: "x".into() });
         }
 
-        let checkpoint = world.elect_new_replica();
-        assert_eq!(world.machine.queues()[&QUEUE].unsettled(records), records);
+        let checkpoint = harness.elect_new_replica();
+        assert_eq!(harness.machine.queues()[&QUEUE].unsettled_count(records), records);
 
-        world.wait(2_000);
-        let bytes = world.heap_bytes();
-        let begun = clock::now();
+        harness.advance_time(2_000);
+        let bytes = harness.heap_bytes();
+        let started = clock::now();
         for _ in 0..50 {
-            let offsets = world.lease(64);
+            let offsets = harness.lease(64);
             assert_eq!(offsets.len(), 64);
-            world.change(&offsets, &Change::Accept);
+            harness.change(&offsets, &RecordChange::Accept);
         }
 
-        let time = (clock::now() - begun) / 50;
+        let time = (clock::now() - started) / 50;
         println!(
             "{records} unsettled, failed: {have_failed}: {bytes} B, checkpoint {checkpoint} B, \
              64 leased and accepted in {time:?}"
@@ -115,7 +115,7 @@ fn ten_times_as_many_unsettled_records_cost_ten_times_as_much_at_most() {
         (bytes, checkpoint)
     };
 
-    let records = records(5_000);
+    let records = record_count(5_000);
     for have_failed in [false, true] {
         let few = cost(records, have_failed);
         let many = cost(10 * records, have_failed);

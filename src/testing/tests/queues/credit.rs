@@ -3,33 +3,33 @@
 
 use super::*;
 
-async fn fill(client: &Client, partitions: std::ops::Range<u32>, records: u32, bytes: usize) {
+async fn fill_partitions(client: &Client, partitions: std::ops::Range<u32>, records: u32, bytes: usize) {
     let producer = client.producer().build();
     for partition in partitions {
         for _ in 0..records {
-            drop(producer.send(Record::new(jobs(), vec![b'0'; bytes]).partition(partition)).await.unwrap());
+            drop(producer.send(Record::new(jobs_topic(), vec![b'0'; bytes]).partition(partition)).await.unwrap());
         }
     }
     producer.close().await.unwrap();
 }
 
 #[test]
-fn twelve_partitions_are_served_evenly_within_a_credit_of_ten() {
+fn twelve_partitions_are_served_evenly_with_credit_of_ten() {
     TestCluster::builder().seed(60).run(|cluster| async move {
-        let client = begin(&cluster, 12, "", 0).await;
-        fill(&client, 0..12, 200, 1).await;
+        let client = setup(&cluster, 12, "", 0).await;
+        fill_partitions(&client, 0..12, 200, 1).await;
 
-        let mut taken = worker(&client, 10).await;
-        let mut out = Vec::new();
+        let mut job_stream = start_worker(&client, 10).await;
+        let mut held = Vec::new();
         for _ in 0..2 {
             let mut served = [0; 12];
             for round in 0..70 {
-                while out.len() < 10 {
-                    out.extend(taken.batch(100).await.unwrap().unwrap());
+                while held.len() < 10 {
+                    held.extend(job_stream.batch(100).await.unwrap().unwrap());
                 }
-                let states = client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap();
-                assert!(out.len() == 10 && states.iter().map(|it| it.state.leased).sum::<u64>() <= 10);
-                let done = out.drain(..=round % 10).inspect(|job| served[job.record.partition as usize] += 1);
+                let states = client.admin().describe_queue(&workers_group(), &[jobs_topic()], None).await.unwrap();
+                assert!(held.len() == 10 && states.iter().map(|it| it.state.leased).sum::<u64>() <= 10);
+                let done = held.drain(..=round % 10).inspect(|job| served[job.record.partition as usize] += 1);
                 // A new leader may have delivered a record to this worker again.
                 assert!(matches!(Job::done_all(done).await, Ok(()) | Err(WorkError::Lost { .. })));
             }
@@ -42,19 +42,19 @@ fn twelve_partitions_are_served_evenly_within_a_credit_of_ten() {
 }
 
 #[test]
-fn a_backlog_on_one_node_starves_no_other_node() {
+fn backlog_on_one_node_does_not_starve_other_nodes() {
     TestCluster::builder().seed(61).run(|cluster| async move {
-        let client = begin(&cluster, 3, "", 0).await;
-        assert_ne!(cluster.leader(&jobs(), 0).await, cluster.leader(&jobs(), 1).await);
-        fill(&client, 0..1, 100, 1).await;
+        let client = setup(&cluster, 3, "", 0).await;
+        assert_ne!(cluster.leader(&jobs_topic(), 0).await, cluster.leader(&jobs_topic(), 1).await);
+        fill_partitions(&client, 0..1, 100, 1).await;
 
-        let mut taken = worker(&client, 1).await;
+        let mut job_stream = start_worker(&client, 1).await;
         let mut partitions = Vec::new();
         for n in 0..15 {
             if n == 5 {
-                fill(&client, 1..2, 1, 1).await;
+                fill_partitions(&client, 1..2, 1, 1).await;
             }
-            let job = next(&mut taken).await;
+            let job = next_job(&mut job_stream).await;
             partitions.push(job.record.partition);
             job.done().await.unwrap();
         }
@@ -63,25 +63,25 @@ fn a_backlog_on_one_node_starves_no_other_node() {
 }
 
 #[test]
-fn a_worker_has_no_more_bytes_than_its_credit_and_one_record_and_holds_up_nobody() {
+fn worker_exceeds_byte_credit_by_at_most_one_record_and_blocks_no_others() {
     TestCluster::builder().seed(62).run(|cluster| async move {
-        let client = begin(&cluster, 3, "mode=keyed", 0).await;
-        fill(&client, 0..3, 10, 1_000).await;
+        let client = setup(&cluster, 3, "mode=keyed", 0).await;
+        fill_partitions(&client, 0..3, 10, 1_000).await;
 
-        let mut slow = client.worker(workers()).concurrency(100).bytes_max(4_500).jobs().await.unwrap();
-        let mut out = all_there(&mut slow).await;
-        assert_eq!(out.len(), 5);
+        let mut slow = client.worker(workers_group()).concurrency(100).bytes_max(4_500).jobs().await.unwrap();
+        let mut held = drain_jobs(&mut slow).await;
+        assert_eq!(held.len(), 5);
 
         replace_leader(&cluster).await;
-        Job::done_all(out.drain(..2)).await.unwrap();
-        out.extend(all_there(&mut slow).await);
-        assert_eq!(out.len(), 5);
+        Job::done_all(held.drain(..2)).await.unwrap();
+        held.extend(drain_jobs(&mut slow).await);
+        assert_eq!(held.len(), 5);
 
-        let mut tiny = client.worker(workers()).concurrency(100).bytes_max(1).jobs().await.unwrap();
-        out.extend(all_there(&mut tiny).await);
-        assert_eq!(out.len(), 6, "a record larger than the credit should still be delivered");
+        let mut tiny = client.worker(workers_group()).concurrency(100).bytes_max(1).jobs().await.unwrap();
+        held.extend(drain_jobs(&mut tiny).await);
+        assert_eq!(held.len(), 6, "a record larger than the credit should still be delivered");
 
-        let others = all_there(&mut worker(&client, 100).await).await;
+        let others = drain_jobs(&mut start_worker(&client, 100).await).await;
         assert_eq!(others.iter().filter(|job| job.record.attempt == 1).count(), 22);
     });
 }

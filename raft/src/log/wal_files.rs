@@ -1,0 +1,197 @@
+//! Files of the write-ahead log: names, handles, and *spares* (zero-filled or recycled files that wait to become the
+//! next WAL file).
+//!
+//! `wal/<sequence, 16 hex digits>.wal`; `wal/spare-<number>`. A file is recycled by renaming it, never by rewriting
+//! it under its name: the sequence in the name seeds every CRC in it.
+//!
+//! `wal/newest` holds the sequence of the newest WAL file: without it a log that lost its last file would look like a
+//! shorter one.
+//!
+//! ```text
+//!  magic u32 | version u16 | 0 ×2 | directory id u64 | sequence u64 | crc u32
+//! ```
+
+use super::io::write_atomically;
+use crate::{
+    DirectoryId,
+    disk::{BLOCK, Disk, File},
+};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+};
+
+pub(super) const WAL_DIR: &str = "wal";
+/// Maximum number of spares that recycling keeps; further WAL files that are no longer needed are deleted.
+pub(super) const SPARES_MAX: usize = 2;
+/// Exclusive upper bound of WAL file sequence numbers. No directory reaches it, so adding one to a valid number cannot
+/// overflow.
+const SEQUENCE_END: u64 = 1 << 62;
+const ZERO_FILL_CHUNK_BYTES: usize = 1 << 20;
+pub(super) const NEWEST_PATH: &str = "wal/newest";
+const MAGIC: u32 = 0x4e57_5748;
+/// Format version of the file `wal/newest`.
+pub(super) const VERSION: u16 = 1;
+
+pub(super) fn path(sequence: u64) -> String {
+    format!("{WAL_DIR}/{sequence:016x}.wal")
+}
+
+/// Parses the sequence in the name of a WAL file.
+pub(super) fn parse_sequence(name: &str) -> Option<u64> {
+    let digits = name.strip_suffix(".wal")?;
+    (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok())?.filter(|sequence| *sequence < SEQUENCE_END)
+}
+
+/// Open WAL files whose records are still needed, by sequence number; the file with the highest number is being
+/// written.
+#[derive(Default)]
+pub(super) struct LiveWalFiles(Mutex<BTreeMap<u64, LiveWalFile>>);
+
+#[derive(Clone)]
+pub(super) struct LiveWalFile {
+    pub(super) file: Arc<dyn File>,
+    /// Byte position after the last flush in the file.
+    pub(super) end: u64,
+}
+
+impl LiveWalFiles {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, LiveWalFile>> {
+        self.0.lock()
+    }
+    pub(super) fn insert(&self, sequence: u64, file: Arc<dyn File>, end: u64) {
+        self.lock().insert(sequence, LiveWalFile { file, end });
+    }
+    pub(super) fn set_end(&self, sequence: u64, end: u64) {
+        if let Some(live) = self.lock().get_mut(&sequence) {
+            live.end = end;
+        }
+    }
+    pub(super) fn file(&self, sequence: u64) -> Option<Arc<dyn File>> {
+        self.lock().get(&sequence).map(|live| live.file.clone())
+    }
+    pub(super) fn remove(&self, sequence: u64) {
+        self.lock().remove(&sequence);
+    }
+    /// Returns the sequence number and the end in bytes of each file, ascending.
+    pub(super) fn ends(&self) -> Vec<(u64, u64)> {
+        self.lock().iter().map(|(sequence, live)| (*sequence, live.end)).collect()
+    }
+    /// Returns the number of files and the total bytes written to them.
+    pub(super) fn totals(&self) -> (usize, u64) {
+        let files = self.lock();
+        (files.len(), files.values().map(|live| live.end).sum())
+    }
+}
+
+/// Paths of the spares: zero-filled or recycled files, each ready to be renamed to the next WAL file.
+#[derive(Default)]
+pub(super) struct SpareFiles(Mutex<BTreeSet<String>>);
+
+impl SpareFiles {
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.lock()
+    }
+    pub(super) fn add(&self, path: String) {
+        self.lock().insert(path);
+    }
+    pub(super) fn count(&self) -> usize {
+        self.lock().len()
+    }
+    fn take(&self) -> Option<String> {
+        self.lock().pop_first()
+    }
+}
+
+pub(super) fn encode_newest(id: DirectoryId, sequence: u64) -> Bytes {
+    let mut out = BytesMut::with_capacity(28);
+    out.put_u32_le(MAGIC);
+    out.put_u16_le(VERSION);
+    out.put_u16_le(0);
+    out.put_u64_le(id.0);
+    out.put_u64_le(sequence);
+    let crc = crc32c::crc32c(&out);
+    out.put_u32_le(crc);
+    out.freeze()
+}
+
+/// Returns the newest WAL file's sequence from `wal/newest`. A damaged `wal/newest` is ignored, so a second fault (a
+/// lost WAL file) would go unnoticed.
+pub(super) async fn newest_sequence(disk: &dyn Disk, id: DirectoryId) -> io::Result<Option<u64>> {
+    let recorded = read_newest(disk).await?;
+    let newest = recorded.filter(|(directory_id, _)| *directory_id == id).map(|(_, sequence)| sequence);
+    if newest.is_none() {
+        tracing::warn!(
+            path = NEWEST_PATH,
+            "file is missing or invalid: cannot check whether the newest WAL file was lost"
+        );
+    }
+    Ok(newest)
+}
+
+/// Reads the directory's id and the sequence of its newest file from `wal/newest`; `None` when that is missing or
+/// damaged.
+pub(super) async fn read_newest(disk: &dyn Disk) -> io::Result<Option<(DirectoryId, u64)>> {
+    let file = match disk.open(NEWEST_PATH, false).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        other => other?,
+    };
+    let bytes = file.read_at(0, 64).await?;
+    let read_u64 = |position: usize| bytes.get(position..position + 8).map_or(0, |mut part| part.get_u64_le());
+    let id = DirectoryId(read_u64(8));
+    let sequence = read_u64(16);
+    Ok((bytes == encode_newest(id, sequence) && sequence < SEQUENCE_END).then_some((id, sequence)))
+}
+
+/// Creates the file of a new sequence, from a spare if there is one. Its name and `wal/newest` are durable on return.
+pub(super) async fn create(
+    disk: &dyn Disk,
+    id: DirectoryId,
+    spares: &SpareFiles,
+    sequence: u64,
+) -> io::Result<Arc<dyn File>> {
+    let path = path(sequence);
+    if let Some(spare) = spares.take() {
+        disk.rename(&spare, &path).await?;
+    }
+    let file = disk.open(&path, true).await?;
+    disk.sync_directory(WAL_DIR).await?;
+    write_atomically(disk, WAL_DIR, NEWEST_PATH, encode_newest(id, sequence)).await?;
+    Ok(file)
+}
+
+/// Creates a zero-filled spare of `bytes` bytes, rounded up to whole blocks, and adds it to `spares`.
+pub(super) async fn create_spare(disk: &dyn Disk, spares: &SpareFiles, name: u64, bytes: u64) -> io::Result<()> {
+    let path = format!("{WAL_DIR}/spare-{name:016x}");
+    let file = disk.open(&path, true).await?;
+    let bytes = bytes.next_multiple_of(BLOCK);
+    let chunk_len =
+        |remaining: u64| usize::try_from(remaining).unwrap_or(ZERO_FILL_CHUNK_BYTES).min(ZERO_FILL_CHUNK_BYTES);
+    let zeros = Bytes::from(vec![0; chunk_len(bytes)]);
+    let mut position = 0;
+    while position < bytes {
+        let part = zeros.slice(..chunk_len(bytes - position));
+        let len = part.len() as u64;
+        file.write_blocks(position, &[part]).await?;
+        position += len;
+    }
+    file.sync().await?;
+    spares.add(path);
+    Ok(())
+}
+
+/// Turns a WAL file that is no longer needed into a spare, or deletes it if there are enough spares. A file that a
+/// large record made `oversized` is deleted too: it would never shrink, and each start reads WAL files whole.
+pub(super) async fn recycle(disk: &dyn Disk, spares: &SpareFiles, sequence: u64, oversized: bool) -> io::Result<()> {
+    let from = path(sequence);
+    if oversized || spares.count() >= SPARES_MAX {
+        return disk.remove(&from).await;
+    }
+    let to = format!("{WAL_DIR}/spare-{sequence:016x}");
+    disk.rename(&from, &to).await?;
+    spares.add(to);
+    Ok(())
+}

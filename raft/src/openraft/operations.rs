@@ -1,0 +1,221 @@
+//! Replica operations other than proposals: read barriers, membership changes, leadership transfers, log compaction.
+
+use super::{
+    driver::{self, Command},
+    replica::Replica,
+    types::{TypeConfig, from_openraft_log_id, leader_hint},
+};
+use crate::{
+    NodeId, ReplicaId, clock,
+    group::{BarrierError, ChangeError, TransferError},
+    log, observe,
+};
+use ::openraft::{
+    ReadPolicy,
+    errors::{ChangeMembershipError, ClientWriteError, Fatal, LinearizableReadError, RaftError},
+};
+use openraft_rt::WatchReceiver;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::Future,
+    io,
+    time::Duration,
+};
+
+/// Maximum lag, in entries, of the target of a leadership transfer; it takes over once it has caught up.
+const TRANSFER_LAG_MAX: u64 = 1_024;
+/// Timeout of a membership change, which may need two entries committed (joint consensus).
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for openraft's snapshot during compaction. No state is serialized: the snapshot is a checkpoint that the
+/// log already has.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Replica {
+    /// Confirms with a quorum that this replica still leads, and waits until all that is committed is applied (a
+    /// read-index barrier); see [`crate::group::Group::barrier`].
+    pub(crate) async fn barrier(&self) -> Result<u64, BarrierError> {
+        let timeout = self.shared.options.timing.election_max;
+        if self.are_heartbeats_paused() {
+            return Err(BarrierError::NoQuorum { after: Duration::ZERO });
+        }
+
+        let no_quorum = BarrierError::NoQuorum { after: timeout };
+        let linearizer = match tokio::time::timeout(timeout, self.raft.get_read_linearizer(ReadPolicy::ReadIndex)).await
+        {
+            Ok(Ok(linearizer)) => linearizer,
+            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
+                return Err(BarrierError::NotLeader { hint: leader_hint(&forward) });
+            }
+            Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => return Err(no_quorum),
+            Ok(Err(RaftError::Fatal(fatal))) => return Err(BarrierError::Gone { why: fatal.to_string() }),
+        };
+
+        let index = linearizer.read_log_id().index();
+        let mut applied = self.shared.applied.subscribe();
+        let caught_up = applied.wait_for(|applied| applied.is_some_and(|applied| applied.index >= index));
+        match tokio::time::timeout(timeout, caught_up).await {
+            Ok(Ok(_)) => Ok(index),
+            Ok(Err(_)) => Err(BarrierError::Gone { why: "replica has stopped".into() }),
+            Err(_) => Err(no_quorum),
+        }
+    }
+
+    pub(crate) fn campaign_first(&self) {
+        // An error means that the replica has stopped, and the command no longer matters.
+        let _ = self.commands.send(Command::CampaignFirst);
+    }
+
+    pub(crate) async fn add_learner(&self, replica: ReplicaId, node: NodeId) -> Result<(), ChangeError> {
+        self.run_membership_change(self.raft.add_learner(replica, node, false)).await
+    }
+
+    pub(crate) async fn set_voters(&self, voters: BTreeSet<ReplicaId>, remove_others: bool) -> Result<(), ChangeError> {
+        self.run_membership_change(self.raft.change_membership(voters, !remove_others)).await
+    }
+
+    async fn run_membership_change<T>(
+        &self,
+        change: impl Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
+    ) -> Result<(), ChangeError> {
+        // The barrier renews the leader lease, which expires in an idle group; without a lease a change is rejected.
+        match self.barrier().await {
+            Ok(_) | Err(BarrierError::NoQuorum { .. }) => {}
+            Err(BarrierError::NotLeader { hint }) => return Err(ChangeError::NotLeader { hint }),
+            Err(BarrierError::Gone { why: reason }) => return Err(ChangeError::Gone { why: reason }),
+        }
+
+        self.last_activity.send_replace(clock::now());
+        match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, change).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(RaftError::APIError(error))) => Err(to_change_error(error)),
+            Ok(Err(RaftError::Fatal(fatal))) => Err(fatal_to_change_error(&fatal)),
+            Err(_) => Err(ChangeError::TimedOut { after: MEMBERSHIP_CHANGE_TIMEOUT }),
+        }
+    }
+
+    pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
+        let role = self.role.borrow().clone();
+        if !role.leading {
+            return Err(TransferError::NotLeader { hint: role.leader });
+        }
+        if to == self.shared.replica {
+            return Ok(());
+        }
+
+        let Some(member) = role.members.get(&to).filter(|member| member.voter) else {
+            return Err(TransferError::NotVoter { to });
+        };
+        if self.shared.net.is_suspected(member.node) {
+            return Err(TransferError::NotReady { to, why: format!("node {} is suspected to be down", member.node) });
+        }
+
+        let matching = self.progress().and_then(|progress| progress.get(&to).copied().flatten());
+        let lag = self.shared.log.last().map_or(0, |last| last.index).saturating_sub(matching.map_or(0, |id| id.index));
+        if lag > TRANSFER_LAG_MAX {
+            return Err(TransferError::NotReady {
+                to,
+                why: format!("its log lags too far behind (last replicated entry: {matching:?})"),
+            });
+        }
+
+        tracing::debug!(group = %self.shared.group, term = role.term, %to, "transferring leadership");
+        let mut roles = self.role.subscribe();
+        let mut guard = TransferGuard { replica: self, term: role.term, finished: false };
+        self.raft
+            .trigger()
+            .transfer_leader(to)
+            .await
+            .map_err(|fatal| TransferError::Gone { why: fatal.to_string() })?;
+
+        let timeout = self.shared.options.timing.transfer;
+        let transferred = roles.wait_for(|current| current.term > role.term && current.leader.is_some());
+        let transferred = tokio::time::timeout(timeout, transferred).await;
+        guard.finished = transferred.is_ok();
+
+        match transferred {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(TransferError::Gone { why: "replica has stopped".into() }),
+            Err(_) => {
+                observe::reached("transfer timed out");
+                Err(TransferError::TimedOut { to, after: timeout })
+            }
+        }
+    }
+
+    pub(crate) fn progress(&self) -> Option<BTreeMap<ReplicaId, Option<log::LogId>>> {
+        let metrics = self.raft.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let replication = metrics.replication.as_ref()?;
+        Some(
+            replication
+                .iter()
+                .map(|(replica, matching)| (*replica, matching.as_ref().map(from_openraft_log_id)))
+                .collect(),
+        )
+    }
+
+    /// Compacts the log: moves its start to `start_offset`, has openraft take a snapshot, then purges the entries
+    /// before the start. The log deletes files after the purge.
+    pub(crate) async fn compact(&self, start_offset: u64) -> io::Result<()> {
+        let Some(upto) = self.shared.log.trim(start_offset) else { return Ok(()) };
+        let is_lagging = |matching: &Option<log::LogId>| matching.is_none_or(|id| id.index < upto.index);
+        if self.progress().is_some_and(|progress| progress.values().any(is_lagging)) {
+            observe::reached("trim past a follower");
+        }
+
+        self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
+        let mut metrics = self.raft.data_metrics();
+        let snapshot_taken = async {
+            while metrics.borrow_watched().snapshot.as_ref().is_none_or(|snapshot| snapshot.index < upto.index) {
+                if metrics.changed().await.is_err() {
+                    return Err(io::Error::other("replica has stopped"));
+                }
+            }
+            Ok(())
+        };
+        match tokio::time::timeout(COMPACTION_TIMEOUT, snapshot_taken).await {
+            Ok(snapshot_taken) => snapshot_taken?,
+            Err(_) => {
+                return Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    format!("timed out after {COMPACTION_TIMEOUT:?} waiting for a checkpoint at {upto:?}"),
+                ));
+            }
+        }
+
+        self.raft.trigger().purge_log(upto.index).await.map_err(io::Error::other)
+    }
+}
+
+/// Guard of a leadership transfer in progress; dropped before the transfer has finished, it asks the other voters to
+/// start an election. openraft never cancels a transfer: after a failed or abandoned one, the leader accepts no write
+/// and no read barrier in its term.
+struct TransferGuard<'r> {
+    replica: &'r Replica,
+    term: u64,
+    finished: bool,
+}
+
+impl Drop for TransferGuard<'_> {
+    fn drop(&mut self) {
+        if !self.finished && self.replica.role.borrow().term == self.term {
+            driver::request_election(self.replica);
+            let _ = self.replica.commands.send(Command::TransferFailed { term: self.term });
+        }
+    }
+}
+
+fn to_change_error(error: ClientWriteError<TypeConfig>) -> ChangeError {
+    match error {
+        ClientWriteError::ForwardToLeader(forward) | ClientWriteError::LogEntryDiscarded(forward) => {
+            ChangeError::NotLeader { hint: leader_hint(&forward) }
+        }
+        ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => ChangeError::InProgress,
+        ClientWriteError::ChangeMembershipError(error) => ChangeError::Impossible { why: error.to_string() },
+        ClientWriteError::PreconditionFailed(error) => ChangeError::Impossible { why: error.to_string() },
+    }
+}
+
+fn fatal_to_change_error(fatal: &Fatal<TypeConfig>) -> ChangeError {
+    ChangeError::Gone { why: fatal.to_string() }
+}

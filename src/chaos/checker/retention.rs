@@ -1,0 +1,86 @@
+//! Checks that retention deletes only expired records: whenever a log start moves, the youngest record below it must be
+//! old enough.
+//!
+//! Clocks that are slightly ahead or behind can make records look older by that much. A single node whose clock is far
+//! ahead has no effect, as no other node confirms its time.
+
+use super::{Anomaly, anomaly, index::HistoryIndex};
+use crate::chaos::history::{Event, EventKind, NodeEvent, Partition};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+/// Allowance for clock skew between producers and nodes when no clock jumps, in microseconds.
+const CLOCK_SLACK_US: u64 = 1_000_000;
+/// Clock difference above which a node distrusts another clock, in milliseconds.
+const TRUSTED_SKEW_MAX_MS: i64 = 61_000;
+
+/// The errors that wall clocks have had so far, in milliseconds.
+#[derive(Default)]
+struct ClockSkews {
+    min_ms: i64,
+    /// Clock errors seen so far, as node id and milliseconds ahead.
+    by_node: BTreeSet<(u32, i64)>,
+}
+
+impl ClockSkews {
+    /// Returns by how many microseconds a record may seem older than it is.
+    fn slack_us(&self) -> u64 {
+        let max_of_others =
+            |node| self.by_node.iter().filter(|(other, _)| *other != node).map(|(_, ms)| *ms).max().unwrap_or(0).max(0);
+        let trusted = self.by_node.iter().filter(|(node, ms)| *ms <= max_of_others(*node) + TRUSTED_SKEW_MAX_MS);
+        CLOCK_SLACK_US + trusted.map(|(_, ms)| *ms).max().unwrap_or(0).max(0).abs_diff(self.min_ms) * 1_000
+    }
+}
+
+pub(super) fn check(events: &[Event], index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+    let Some(retention_us) = index.retention_us else { return };
+    let mut starts: BTreeMap<Partition, u64> = BTreeMap::new();
+    let mut clocks = ClockSkews::default();
+
+    for event in events {
+        let (partition, start) = match &event.kind {
+            EventKind::ClockSkew { ahead_ms } => {
+                clocks.min_ms = clocks.min_ms.min(*ahead_ms);
+                clocks.by_node.insert((event.process, *ahead_ms));
+                continue;
+            }
+            // Other topics need no filter: they lose no records within a run, so their logs start at 0.
+            EventKind::Node { node_event: NodeEvent::Watermarks { partition, log_start, .. }, .. } => {
+                (*partition, *log_start)
+            }
+            EventKind::FinalRead { partition, start, .. } => (*partition, *start),
+            _ => continue,
+        };
+
+        let previous = starts.entry(partition).or_default();
+        if start <= *previous {
+            continue;
+        }
+
+        let deleted = std::mem::replace(previous, start)..start;
+        if let Some((sent_at, offset)) = youngest_record(index, partition, deleted)
+            && event.at.saturating_sub(sent_at) + clocks.slack_us() < retention_us
+        {
+            let text = format!(
+                "offset {offset} was sent at {sent_at} µs and is below the log start {start} at {} µs; \
+                 the retention time is {} ms",
+                event.at,
+                retention_us / 1_000
+            );
+            anomalies.push(anomaly("trimmed too early", partition, text));
+        }
+    }
+}
+
+/// Returns the send time and offset of the youngest record in a range.
+fn youngest_record(index: &HistoryIndex, partition: Partition, offsets: Range<u64>) -> Option<(u64, u64)> {
+    let mut youngest: Option<(u64, u64)> = None;
+    for ((_, offset), values) in index.values_at_offset.range((partition, offsets.start)..(partition, offsets.end)) {
+        for sent in values.iter().filter_map(|value| index.sends.get(value)) {
+            youngest = youngest.max(Some((sent.at, *offset)));
+        }
+    }
+    youngest
+}

@@ -1,0 +1,106 @@
+//! Suggestions for commands and options that users know from other tools.
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
+/// Commands of other tools, with their equivalents here.
+const COMMANDS: [(&[&str], &str); 11] = [
+    (&["status", "health", "info"], "highwater cluster status"),
+    (&["start", "up", "run", "server"], "highwater dev (a local cluster) or highwater serve (one node)"),
+    (
+        &["stop", "down", "restart"],
+        "press Ctrl-C in the terminal of `highwater dev`, or send SIGTERM to a node's process",
+    ),
+    (&["version"], "highwater --version"),
+    (&["create", "new"], "highwater topic create NAME"),
+    (&["list", "ls"], "highwater topic list"),
+    (&["describe", "show"], "highwater topic describe NAME"),
+    (&["delete", "rm", "remove"], "highwater topic delete NAME"),
+    (&["send", "publish", "pub", "write", "producer"], "highwater produce TOPIC"),
+    (&["read", "subscribe", "sub", "tail", "cat", "consumer"], "highwater consume TOPIC"),
+    (&["reset", "lag", "offsets"], "highwater group reset GROUP or highwater group describe GROUP"),
+];
+
+/// Options of other tools, with their equivalents here.
+const OPTIONS: [(&[&str], &str); 8] = [
+    (&["--topic", "-t"], "the topic is a positional argument, as in `highwater consume orders`"),
+    (&["-n", "-c", "--max-messages", "--limit", "--max"], "use --count N"),
+    (
+        &["--offset", "--from-beginning", "--begin", "--since", "--start"],
+        "use --from, as in `--from earliest` or `--from 2h`",
+    ),
+    (&["-f", "--tail"], "use --follow"),
+    (
+        &["-K", "--key", "--delimiter", "--property"],
+        "use --key-separator TEXT: each line has the key, the separator, then the value",
+    ),
+    (
+        &["-b", "--bootstrap-server", "--broker", "--brokers", "--server", "--url"],
+        "select the cluster with --cluster FILE",
+    ),
+    (&["--config", "--conf"], "pass settings with --set NAME=VALUE"),
+    (&["--format", "--json"], "use -o json"),
+];
+
+/// Adds a suggestion to a usage error if the unknown command or option is in `COMMANDS` or `OPTIONS`.
+pub(super) fn add_suggestion(mut error: clap::Error) -> clap::Error {
+    let (kind, suggestions) = match error.kind() {
+        ErrorKind::InvalidSubcommand => (ContextKind::InvalidSubcommand, &COMMANDS[..]),
+        ErrorKind::UnknownArgument => (ContextKind::InvalidArg, &OPTIONS[..]),
+        _ => return error,
+    };
+
+    let Some(ContextValue::String(typed)) = error.get(kind) else { return error };
+    let typed = typed.split(['=', ' ']).next().unwrap_or_default();
+    if let Some((_, suggestion)) = suggestions.iter().find(|(aliases, _)| aliases.contains(&typed)) {
+        // clap's own suggestion is to pass the word as a value.
+        for kind in [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg, ContextKind::SuggestedCommand] {
+            error.remove(kind);
+        }
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*suggestion).into()]));
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser as _;
+
+    fn usage_error(command_line: &str) -> String {
+        let error = crate::cli::Args::try_parse_from(command_line.split(' '))
+            .err()
+            .expect("the command line should be invalid");
+        let text = add_suggestion(error).to_string();
+        text.lines().filter(|line| line.contains("error") || line.contains("tip")).collect::<Vec<_>>().join("\n")
+    }
+
+    #[test]
+    fn commands_and_options_of_other_tools_get_suggestions() {
+        let command_lines = [
+            "status",
+            "consume -t orders",
+            "consume orders --offset=5",
+            "topic describe orders --topic x",
+            "produce x -b y",
+        ];
+
+        insta::assert_snapshot!(command_lines.map(|words| usage_error(&format!("highwater {words}"))).join("\n"), @r"
+        error: unrecognized subcommand 'status'
+          tip: highwater cluster status
+        error: unexpected argument '-t' found
+          tip: the topic is a positional argument, as in `highwater consume orders`
+        error: unexpected argument '--offset' found
+          tip: use --from, as in `--from earliest` or `--from 2h`
+        error: unexpected argument '--topic' found
+          tip: the topic is a positional argument, as in `highwater consume orders`
+        error: unexpected argument '-b' found
+          tip: select the cluster with --cluster FILE
+        ");
+    }
+
+    #[test]
+    fn typos_keep_the_default_suggestion() {
+        assert!(usage_error("highwater topc").contains("'topic'"));
+        assert!(usage_error("highwater consume orders --folow").contains("'--follow'"));
+    }
+}

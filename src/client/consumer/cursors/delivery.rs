@@ -1,0 +1,109 @@
+//! Outgoing side of a consumer's cursors (its read state in each partition): delivers buffered records to the
+//! application, round-robin over the partitions. Pushed records hold credit (the allowance of records and bytes that a
+//! broker may send), which is freed once they are processed.
+
+use super::{CreditBySubscription, CursorState, Cursors, add_credit};
+use crate::{
+    client::{ConsumeError, Delivery},
+    types::TopicPartition,
+};
+
+impl Cursors {
+    /// Takes up to `max` buffered records, round-robin over the partitions. If a record does not decode, returns the
+    /// error together with the records before it.
+    pub(in crate::client::consumer) fn take_records(&mut self, max: usize) -> (Vec<Delivery>, Option<ConsumeError>) {
+        let mut deliveries = Vec::new();
+        while let Some(partition) = self.ready.pop_front() {
+            let failure = self.take_from_partition(partition, max, &mut deliveries);
+            if deliveries.len() >= max || failure.is_some() {
+                if self.by_partition.get(&partition).is_some_and(|cursor| !cursor.batches.is_empty()) {
+                    self.ready.push_back(partition);
+                }
+                return (deliveries, failure);
+            }
+        }
+        (deliveries, None)
+    }
+
+    fn take_from_partition(
+        &mut self,
+        partition: TopicPartition,
+        max: usize,
+        deliveries: &mut Vec<Delivery>,
+    ) -> Option<ConsumeError> {
+        let cursor = self.by_partition.get_mut(&partition)?;
+        if cursor.paused || cursor.revoked_at.is_some() || cursor.batches.is_empty() {
+            return None;
+        }
+
+        self.unprocessed.push(partition);
+        while deliveries.len() < max {
+            let batch = cursor.batches.front_mut()?;
+            let record = if cursor.position >= batch.offset_end { None } else { batch.records.next() };
+            match record {
+                Some(Ok(record)) if record.offset < cursor.position => {}
+                Some(Ok(record)) if record.offset < batch.offset_end => {
+                    if batch.credit.0 > 0 {
+                        batch.credit.0 -= 1;
+                        add_credit(&mut self.delivered_credit, batch.subscription_id, (1, 0));
+                    }
+
+                    cursor.position = record.offset + 1;
+                    cursor.leader_epoch = batch.leader_epoch;
+                    let redelivered = record.offset < cursor.redelivered_below;
+                    deliveries.push(Delivery {
+                        topic: cursor.topic.clone(),
+                        partition: partition.partition,
+                        offset: record.offset,
+                        timestamp: record.timestamp,
+                        key: record.key,
+                        value: record.value,
+                        headers: record.headers,
+                        leader_epoch: batch.leader_epoch,
+                        attempt: if redelivered { cursor.attempts.max(1) + 1 } else { 1 },
+                        redelivered,
+                    });
+                }
+                Some(Err(error)) => {
+                    let failure = ConsumeError::damaged(&cursor.topic, partition.partition, cursor.position, &error);
+                    self.drop_buffer(partition);
+                    if let Some(cursor) = self.by_partition.get_mut(&partition) {
+                        cursor.state = CursorState::Failed;
+                    }
+                    return Some(failure);
+                }
+                Some(Ok(_)) | None => {
+                    // Batches may end with offsets that have no record (markers, compacted records): the position skips
+                    // them.
+                    cursor.position = cursor.position.max(batch.offset_end);
+                    self.buffered_bytes -= batch.bytes;
+                    add_credit(&mut self.delivered_credit, batch.subscription_id, batch.credit);
+                    cursor.batches.pop_front();
+                }
+            }
+        }
+        None
+    }
+
+    /// Returns and resets the credit that became free since the last call, by subscription.
+    pub(in crate::client::consumer) fn take_freed_credit(&mut self) -> CreditBySubscription {
+        std::mem::take(&mut self.freed_credit)
+    }
+
+    /// Marks all delivered records as processed; returns whether a partition that the group revoked can be released
+    /// now.
+    pub(in crate::client::consumer) fn mark_processed(&mut self) -> bool {
+        for (subscription_id, credit) in std::mem::take(&mut self.delivered_credit) {
+            add_credit(&mut self.freed_credit, subscription_id, credit);
+        }
+
+        let mut can_release = false;
+        for partition in self.unprocessed.drain(..) {
+            if let Some(cursor) = self.by_partition.get_mut(&partition) {
+                cursor.processed = cursor.position;
+                can_release |= cursor.revoked_at.is_some();
+            }
+        }
+        can_release
+    }
+}

@@ -1,0 +1,169 @@
+//! Handling of a broker's rejection of a request for a partition: wait, look up the new leader, continue at another
+//! offset, or report an error to the application. A partition is offline when a majority of its replicas is damaged.
+
+use super::{ConsumerState, cursors::FetchTarget, fetcher::RETRY_DELAY};
+use crate::{
+    api::{Code, FetchedPartition, Refused},
+    client::{ConsumeError, LookupError, cluster::Route, pool::lock, stats::Counters},
+    clock,
+    types::{TopicName, TopicPartition},
+};
+use std::time::Duration;
+
+/// Offsets that come with a rejection.
+#[derive(Clone, Copy, Default)]
+pub(super) struct RejectionOffsets {
+    /// Valid offset that is nearest to the requested one, if that is out of range.
+    pub(super) nearest: u64,
+    /// High watermark of the rejecting leader, if its response contains one.
+    pub(super) high_watermark: Option<u64>,
+}
+
+impl From<&FetchedPartition> for RejectionOffsets {
+    fn from(response: &FetchedPartition) -> Self {
+        Self { nearest: response.log_start, high_watermark: Some(response.high_watermark) }
+    }
+}
+
+/// Delay before an offline partition is tried again.
+const OFFLINE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Delay before a partition is fetched again when its next records were removed from the log while earlier ones are
+/// still buffered.
+const OUT_OF_RANGE_RETRY_DELAY: Duration = Duration::from_millis(250);
+
+impl ConsumeError {
+    /// Whether the error is temporary: the consumer resumes the partition as soon as it can be read again, and reads
+    /// all others meanwhile. Such an error is reported once.
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Refused { refused: rejection, .. } if matches!(rejection.code, Code::Offline | Code::Internal))
+    }
+}
+
+impl ConsumerState {
+    /// Records a request for a partition. Counts it in `sent_after_refusal` if this leader has rejected the partition
+    /// already, unless it is a deliberate retry.
+    pub(super) fn record_request(&self, partition: TopicPartition, route: Route) {
+        let after_rejection =
+            lock(&self.last_rejections).get(&partition).is_some_and(|(rejected_by, _)| *rejected_by == route);
+        let after_rejection = after_rejection && !self.inner.cluster.is_retry_after_ban(partition, route);
+        Counters::add(&self.inner.counters.sent_after_refusal, u64::from(after_rejection));
+    }
+
+    /// Records that a leader served a partition, and forgets the partition's last rejection.
+    pub(super) fn clear_rejection(&self, partition: TopicPartition) {
+        lock(&self.last_rejections).remove(&partition);
+    }
+
+    /// Handles the rejection of a fetch or offset lookup for one partition by the leader at `route`, according to the
+    /// error code.
+    pub(super) fn handle_rejection(
+        &self,
+        target: FetchTarget,
+        route: Route,
+        offsets: RejectionOffsets,
+        rejection: &Refused,
+    ) {
+        let now = clock::now();
+        let mut cursors = lock(&self.cursors);
+
+        match rejection.code {
+            Code::NotLeader | Code::UnknownPartition | Code::ShuttingDown => {
+                drop(cursors);
+                Counters::increment(&self.inner.counters.fetch_refused_not_leader);
+                if rejection.code == Code::NotLeader {
+                    let entry = (route, target.version);
+                    let is_repeated = lock(&self.last_rejections).insert(target.partition, entry) == Some(entry);
+                    let is_repeated = is_repeated && !self.inner.cluster.is_retry_after_ban(target.partition, route);
+                    Counters::add(&self.inner.counters.refused_twice, u64::from(is_repeated));
+                }
+                self.inner.cluster.handle_rejection(target.partition, route, rejection);
+            }
+            Code::OffsetOutOfRange => {
+                let outcome = cursors.handle_out_of_range(target, offsets.nearest, now + OUT_OF_RANGE_RETRY_DELAY);
+                drop(cursors);
+                match outcome {
+                    Ok(removed) => self.queue_notices(removed),
+                    Err(error) => self.report_error(error),
+                }
+            }
+            // The client knows the topic from metadata that is newer than this node's.
+            Code::UnknownTopic if self.is_group_member() || self.inner.cluster.has_topic(target.partition.topic) => {
+                cursors.postpone(target.partition, target.version, now + RETRY_DELAY);
+                drop(cursors);
+                self.inner.cluster.request_refresh();
+            }
+            // The leader cannot read its log, most often because of damage, which is repaired from another replica if
+            // there is one.
+            Code::Internal => {
+                let topic_to_report = cursors.record_read_failure(target.partition, target.version, now, RETRY_DELAY);
+                drop(cursors);
+                self.report_rejection(target, topic_to_report, rejection);
+                self.inner.cluster.request_refresh();
+            }
+            Code::NotReady | Code::Overloaded | Code::NoQuorum | Code::TimedOut | Code::DiskFull => {
+                match offsets.high_watermark {
+                    // The offset is above this leader's high watermark. A new leader may just not know it yet, but if
+                    // it does not exist, fetching alone would retry forever: a lookup decides.
+                    Some(high_watermark) if rejection.code == Code::NotReady && high_watermark < target.offset => {
+                        cursors.schedule_position_check(target, now + RETRY_DELAY);
+                    }
+                    _ => cursors.postpone(target.partition, target.version, now + RETRY_DELAY),
+                }
+                drop(cursors);
+                self.inner.cluster.request_refresh();
+            }
+            Code::Offline => {
+                drop(cursors);
+                self.handle_offline_partition(target, rejection);
+            }
+            _ => {
+                drop(cursors);
+                self.fail_partition(target, rejection);
+            }
+        }
+    }
+
+    /// Whether an unknown topic is left to the group's coordinator instead of being an error; true forevery group
+    /// member. The coordinator may know a topic before this client does, and revokes the partitions of a deleted topic.
+    fn is_group_member(&self) -> bool {
+        self.membership.is_some()
+    }
+
+    /// Handles a partition that is offline or whose topic was deleted, according to the metadata.
+    pub(super) fn handle_unavailable_partition(&self, target: FetchTarget, rejection: &Refused) {
+        match rejection.code {
+            Code::UnknownTopic if self.is_group_member() => {}
+            Code::UnknownTopic => self.fail_partition(target, rejection),
+            _ => self.handle_offline_partition(target, rejection),
+        }
+    }
+
+    /// Stops consuming the partition, and reports the error to the application.
+    fn fail_partition(&self, target: FetchTarget, rejection: &Refused) {
+        let topic_to_report = lock(&self.cursors).mark_failed(target.partition, target.version);
+        if let Some(topic) = topic_to_report {
+            let partition = target.partition.partition;
+            let rejection = rejection.clone();
+            self.report_error(match rejection.code {
+                Code::UnknownTopic => LookupError::UnknownTopic { topic }.into(),
+                _ => ConsumeError::Refused { topic, partition, refused: rejection },
+            });
+        }
+    }
+
+    /// Reports to the application, once, that a partition is offline, and retries the partition after
+    /// `OFFLINE_RETRY_DELAY`.
+    fn handle_offline_partition(&self, target: FetchTarget, rejection: &Refused) {
+        let topic_to_report =
+            lock(&self.cursors).mark_offline(target.partition, target.version, clock::now() + OFFLINE_RETRY_DELAY);
+        self.report_rejection(target, topic_to_report, rejection);
+    }
+
+    fn report_rejection(&self, target: FetchTarget, topic_to_report: Option<TopicName>, rejection: &Refused) {
+        if let Some(topic) = topic_to_report {
+            let partition = target.partition.partition;
+            let rejection = rejection.clone();
+            self.report_error(ConsumeError::Refused { topic, partition, refused: rejection });
+        }
+    }
+}

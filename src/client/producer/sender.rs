@@ -1,0 +1,353 @@
+//! The task that sends a producer's batches to one partition. It carries out the decisions of the partition's
+//! [`Window`], the state machine with the unacknowledged batches: finds the leader, sends, waits for responses, and
+//! times batches out.
+
+use super::{
+    ProducerIdSource,
+    receipt::Destination,
+    window::{HoldReason, NextSend, ProduceResult, ResponseSummary, Window},
+};
+use crate::{
+    api::{Code, Message, Produce, Produced},
+    client::{
+        ClientState,
+        cluster::Route,
+        pipeline::ResponseLost,
+        pool::{NodeConnection, lock},
+        stats::Counters,
+    },
+    clock,
+    types::{AckLevel, TopicPartition},
+    wire::Frame,
+};
+use futures_util::{
+    future::{BoxFuture, FutureExt},
+    stream::{FuturesUnordered, StreamExt},
+};
+use highwater_util::{Backoff, Bug};
+use parking_lot::Mutex;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+use tokio::{
+    sync::{Notify, oneshot, watch},
+    time::{Instant, sleep_until},
+};
+
+/// Time without a response after which the client refreshes its metadata, in case the leader has changed.
+const LEADER_CHECK_DELAY: Duration = Duration::from_millis(250);
+/// Shortest delay before another attempt to send.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
+/// Backoff before batches are resent after a transient error.
+const RESEND_BACKOFF: Backoff = Backoff::new(RETRY_DELAY_MIN, Duration::from_millis(500));
+/// Time that the response to a produce request may take beyond the timeout that the request gives the broker.
+const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+
+/// State of one partition that the producer's handle and the sender share: the window, and signals to wake and stop the
+/// sender.
+pub(super) struct PartitionBuffer {
+    pub(super) destination: Arc<Destination>,
+    pub(super) window: Mutex<Window>,
+    pub(super) wake: Notify,
+    pub(super) closing: AtomicBool,
+}
+
+impl PartitionBuffer {
+    /// Signals the sender to stop once all records in the window are acknowledged or have failed.
+    pub(super) fn stop_sender(&self) {
+        self.closing.store(true, Relaxed);
+        self.wake.notify_one();
+    }
+
+    /// Fails each batch of the window when its delivery timeout ends. Never returns.
+    async fn expire_batches(&self) {
+        loop {
+            let deadline = lock(&self.window).next_expiry_check(clock::now());
+            sleep_until(deadline).await;
+            lock(&self.window).expire(clock::now());
+        }
+    }
+}
+
+/// Closes the window and fails its unacknowledged records, even when the task ends by a panic or because its runtime is
+/// dropped.
+impl Drop for PartitionSender {
+    fn drop(&mut self) {
+        lock(&self.buffer.window).close("the producer's sender task stopped");
+    }
+}
+
+type InFlightRequests = FuturesUnordered<BoxFuture<'static, (u64, Route, Result<Frame, ResponseLost>)>>;
+
+pub(super) struct PartitionSender {
+    buffer: Arc<PartitionBuffer>,
+    client: Arc<ClientState>,
+    producer_ids: Arc<ProducerIdSource>,
+    ack: AckLevel,
+    partition: TopicPartition,
+    in_flight: InFlightRequests,
+    last_connection: Option<(Route, Arc<NodeConnection>)>,
+    rejected_by: Option<Route>,
+    backoff_until: Option<Instant>,
+    refresh_requested_at: Instant,
+    recheck_leader_at: Option<Instant>,
+}
+
+impl PartitionSender {
+    pub(super) fn new(
+        buffer: Arc<PartitionBuffer>,
+        client: Arc<ClientState>,
+        producer_ids: Arc<ProducerIdSource>,
+        ack: AckLevel,
+    ) -> Self {
+        let partition = TopicPartition { topic: buffer.destination.topic.id, partition: buffer.destination.partition };
+        Self {
+            buffer,
+            client,
+            producer_ids,
+            ack,
+            partition,
+            in_flight: FuturesUnordered::new(),
+            last_connection: None,
+            rejected_by: None,
+            backoff_until: None,
+            refresh_requested_at: clock::now(),
+            recheck_leader_at: None,
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        let buffer = self.buffer.clone();
+        let client = self.client.clone();
+        let mut changes = client.cluster.subscribe_changes();
+
+        loop {
+            changes.mark_unchanged();
+            self.update_window();
+            {
+                let mut window = lock(&buffer.window);
+                if client.cluster.pool.is_closed() || buffer.closing.load(Relaxed) && window.is_empty() {
+                    return window.close("the client was closed");
+                }
+            }
+
+            tokio::select! {
+                biased;
+                () = self.send_ready_batches(&mut changes) => self.wait_for_event(&mut changes).await,
+                // A dial or lookup may outlast the records' timeouts: they expire meanwhile, and the attempt
+                // continues for later ones.
+                () = buffer.expire_batches() => {}
+                () = client.cluster.pool.closed() => {}
+            }
+        }
+    }
+
+    /// Updates the window before sending: fails expired batches, stops waiting for a replaced leader, and releases the
+    /// hold that follows a rejection once all responses have arrived.
+    fn update_window(&mut self) {
+        let now = clock::now();
+        // An expired backoff is cleared: as a timer it would wake the task in a busy loop.
+        self.backoff_until = self.backoff_until.filter(|until| *until > now);
+
+        let route = self.client.cluster.route(self.partition);
+        let mut window = lock(&self.buffer.window);
+        window.expire(now);
+        if self.buffer.closing.load(Relaxed) {
+            window.flush();
+        }
+
+        if let Some(since) = window.oldest_sent_at() {
+            let new_leader =
+                self.last_connection.as_ref().and_then(|(sent, _)| route.filter(|route| route.epoch > sent.epoch));
+            // Right after a rejection the responses to the other batches are on their way: they show which batches are
+            // in the log.
+            let responses_expected = window.is_held() && now < since + LEADER_CHECK_DELAY;
+            if let Some(route) = new_leader.filter(|_| !responses_expected) {
+                window.abandon_in_flight(&format!("leadership moved to node {}", route.node));
+                self.in_flight.clear();
+            } else if now >= since + LEADER_CHECK_DELAY && now >= self.refresh_requested_at + LEADER_CHECK_DELAY {
+                self.refresh_requested_at = now;
+                self.client.cluster.request_refresh();
+            }
+        }
+
+        if let Some((hold, consecutive_holds)) = window.release_hold() {
+            match hold {
+                HoldReason::Backoff => {
+                    self.backoff_until = Some(now + RESEND_BACKOFF.delay(consecutive_holds));
+                    self.client.cluster.request_refresh();
+                }
+                HoldReason::Reconnect => self.client.cluster.request_refresh(),
+                // The rejection has already triggered a metadata refresh, unless it named the leader.
+                HoldReason::Split | HoldReason::Reroute | HoldReason::BumpEpoch => {}
+            }
+        }
+    }
+
+    /// Sends the batches that are due, if the partition has a known leader.
+    async fn send_ready_batches(&mut self, changes: &mut watch::Receiver<u64>) {
+        let now = clock::now();
+        if self.backoff_until.is_some() || lock(&self.buffer.window).next_send(now) != NextSend::Now {
+            return;
+        }
+
+        let (needs_identity, needs_new_id) = {
+            let window = lock(&self.buffer.window);
+            (window.needs_identity(), window.needs_new_id())
+        };
+        if needs_identity {
+            match self.producer_ids.identity(&self.client, needs_new_id).await {
+                Ok(identity) => lock(&self.buffer.window).set_identity(identity),
+                Err(error) => return self.back_off(&error.to_string()),
+            }
+        }
+
+        let Some(route) = self.client.cluster.route(self.partition) else {
+            match self.client.cluster.unavailable_error(self.partition) {
+                Some(rejection) => lock(&self.buffer.window).fail_unavailable(&rejection),
+                None => lock(&self.buffer.window).set_last_error("no leader is known"),
+            }
+            self.recheck_leader_at = Some(now + RETRY_DELAY_MIN);
+            return self.client.cluster.request_refresh();
+        };
+
+        let cluster = &self.client.cluster;
+        let connection = {
+            let mut connecting = std::pin::pin!(cluster.connection(route.node));
+            loop {
+                tokio::select! {
+                    biased;
+                    connection = &mut connecting => break connection,
+                    // The attempt ends as soon as another node leads.
+                    _ = changes.changed() => if cluster.route(self.partition) != Some(route) {
+                        return self.buffer.wake.notify_one();
+                    },
+                    () = tokio::time::sleep(LEADER_CHECK_DELAY) => cluster.request_refresh(),
+                }
+            }
+        };
+
+        match connection {
+            Err(error) => {
+                self.client.cluster.request_refresh();
+                self.back_off(&error.to_string());
+            }
+            Ok(connection) => self.send(route, connection),
+        }
+    }
+
+    fn send(&mut self, route: Route, connection: Arc<NodeConnection>) {
+        let mut window = lock(&self.buffer.window);
+        // Batches never use two connections at a time: one that overtook another would be out of order.
+        let is_same_connection = self.last_connection.as_ref().is_some_and(|(_, sent)| Arc::ptr_eq(sent, &connection));
+        if !is_same_connection && window.in_flight() > 0 {
+            window.abandon_in_flight("the connection was replaced");
+            self.in_flight.clear();
+        }
+
+        let counters = &self.client.counters;
+        if self.rejected_by == Some(route) && !self.client.cluster.is_retry_after_ban(self.partition, route) {
+            Counters::increment(&counters.sent_after_refusal);
+        }
+
+        let key = usize::try_from(self.partition.partition).unwrap_or(0) + usize::from(self.partition.topic.0[0]);
+        let pipeline = connection.pipeline(key, self.client.request_timeout + RESPONSE_TIMEOUT_MARGIN);
+        let timeout_ms = u32::try_from(self.client.request_timeout.as_millis()).unwrap_or(u32::MAX);
+        let now = clock::now();
+
+        while let Some(outgoing) = window.take_next_batch(now) {
+            Counters::increment(&counters.produce_requests);
+            Counters::add(&counters.produce_repeats, u64::from(outgoing.is_retry));
+            let TopicPartition { topic, partition } = self.partition;
+            let produce = Produce { topic, partition, ack: self.ack, timeout_ms };
+            let response = pipeline.send(produce.into(), vec![outgoing.batch]);
+            let lost = |_: oneshot::error::RecvError| Err(ResponseLost("connection lost".into()));
+            let response = response.map(move |response| (outgoing.id, route, response.unwrap_or_else(lost)));
+            self.in_flight.push(response.boxed());
+        }
+
+        self.last_connection = Some((route, connection.clone()));
+    }
+
+    fn back_off(&mut self, reason: &str) {
+        lock(&self.buffer.window).set_last_error(reason);
+        self.backoff_until = Some(clock::now() + RETRY_DELAY_MIN * 5);
+    }
+
+    /// Waits for the next event: a response (which it applies), a wake-up by the producer, a metadata change, or a
+    /// timer.
+    async fn wait_for_event(&mut self, changes: &mut watch::Receiver<u64>) {
+        let now = clock::now();
+        let (wake_at, has_batches) = {
+            let window = lock(&self.buffer.window);
+            let due = match window.next_send(now) {
+                NextSend::At(wake_at) => Some(wake_at),
+                NextSend::Now if Bug::LingerForgotten.is_injected() => None,
+                // The batch became due after the last attempt to send. A timer is set only if no backoff delays it.
+                NextSend::Now if self.backoff_until.is_none() && self.recheck_leader_at.is_none() => Some(now),
+                NextSend::Now | NextSend::Never => None,
+            };
+            let leader_check_at = window
+                .oldest_sent_at()
+                .map(|since| (since + LEADER_CHECK_DELAY).max(self.refresh_requested_at + LEADER_CHECK_DELAY));
+            let wake_at =
+                [due, leader_check_at, window.expires_at(), self.backoff_until, self.recheck_leader_at.take()]
+                    .into_iter()
+                    .flatten()
+                    .min();
+            (wake_at, !window.is_empty())
+        };
+
+        tokio::select! {
+            biased;
+            Some((id, from, response)) = self.in_flight.next() => self.handle_response(id, from, response),
+            () = self.buffer.wake.notified() => {}
+            _ = changes.changed(), if has_batches => {}
+            () = tokio::time::sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
+        }
+    }
+
+    fn handle_response(&mut self, id: u64, from: Route, response: Result<Frame, ResponseLost>) {
+        let response = match response {
+            Ok(Frame { message: Message::Produced(produced), .. }) => ProduceResult::Acked(Produced { ..produced }),
+            Ok(Frame { message: Message::Refused(rejection), .. }) => ProduceResult::Rejected(rejection),
+            Ok(frame) => ProduceResult::Lost(format!(
+                "unexpected response: received {:?} for a Produce request",
+                frame.message.kind()
+            )),
+            Err(ResponseLost(reason)) => ProduceResult::Lost(reason),
+        };
+
+        let rejection = match &response {
+            ProduceResult::Rejected(rejection) => Some(rejection.clone()),
+            _ => None,
+        };
+        if rejection.as_ref().is_some_and(|rejection| rejection.code == Code::BatchTooLarge) {
+            // The client's cached batch size limit for the topic is stale.
+            self.client.cluster.request_refresh();
+        }
+
+        let counters = &self.client.counters;
+        match lock(&self.buffer.window).handle_result(id, from, response) {
+            Some(ResponseSummary::Acked { duplicate }) => {
+                Counters::increment(&counters.batches_acknowledged);
+                Counters::add(&counters.duplicates, u64::from(duplicate));
+                self.rejected_by = None;
+            }
+            Some(ResponseSummary::NotLeader { is_repeat }) => {
+                Counters::increment(&counters.produce_refused_not_leader);
+                let is_repeat = is_repeat && !self.client.cluster.is_retry_after_ban(self.partition, from);
+                Counters::add(&counters.refused_twice, u64::from(is_repeat));
+                self.rejected_by = Some(from);
+                if let Some(rejection) = rejection {
+                    self.client.cluster.handle_rejection(self.partition, from, &rejection);
+                }
+            }
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Checks that the controller's leader makes before it proposes a command. They cannot be made when the command is
+//! applied: replicas of another release would accept the command, and all replicas must reach the same state.
+//!
+//! The *feature level* is a number that says which commands and settings the cluster may use; each release knows them
+//! up to some level.
+
+use super::{Command, ControllerMachine, Metadata, RaiseFeatureLevel, RegisterNode, Rejection, settings::feature_gate};
+use crate::{controller::placement::node_loads, types::NodeId};
+use highwater_raft::machine::Command as RawCommand;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl ControllerMachine {
+    /// Returns the command that raises the feature level for `raw`, if `raw` needs one. If `raw` passes
+    /// [`precheck`](Self::precheck), the leader proposes the returned command first.
+    pub fn feature_level_command_for(raw: &RawCommand) -> Option<RawCommand> {
+        let (_, level) = required_feature_level(&Command::decode(raw)?.ok()?)?;
+        Some(Command::RaiseFeatureLevel(RaiseFeatureLevel { level }).encode())
+    }
+
+    /// Rejects a command with a setting that some node's release does not know: that node would reject the command
+    /// while the others apply it.
+    fn check_feature_level(&self, command: &Command, level_of: impl Fn(NodeId) -> u32) -> Option<Rejection> {
+        let (setting, required_level) =
+            required_feature_level(command).filter(|(_, required_level)| *required_level > self.feature_level)?;
+        let node = *self.metadata.nodes.keys().find(|node| level_of(**node) < required_level)?;
+        Some(Rejection::UnsupportedByNode { node, setting })
+    }
+
+    /// Returns the reason not to propose a command, if any. `capacity_of` gives the number of replicas that a node has
+    /// memory for, if known; `level_of` gives the feature level of a node's release.
+    pub fn precheck(
+        &self,
+        raw: &RawCommand,
+        capacity_of: impl Fn(NodeId) -> Option<u32>,
+        level_of: impl Fn(NodeId) -> u32,
+    ) -> Option<Rejection> {
+        let command = Command::decode(raw)?.ok()?;
+        if let Some(rejection) = self.check_feature_level(&command, level_of) {
+            return Some(rejection);
+        }
+
+        match command {
+            Command::RegisterNode(RegisterNode { node, directory, .. }) => {
+                let mut nodes = self.metadata.nodes.iter();
+                let owner = nodes.find(|(id, known)| **id != node && known.directory == Some(directory))?;
+                Some(Rejection::DirectoryMismatch { owner: *owner.0, node })
+            }
+            Command::CreateTopic(_) | Command::AlterTopic(_) => {
+                let mut dry_run = Self { feature_level: u32::MAX, ..self.clone() };
+                // A command that the machine rejects passes this check: the machine's own error is more precise.
+                dry_run.apply_command(raw).ok()?;
+                let before = replica_counts(&self.metadata);
+                let after = replica_counts(&dry_run.metadata);
+                let over_capacity = |(node, replicas): (NodeId, u32)| {
+                    let capacity =
+                        capacity_of(node).filter(|limit| replicas > *limit && before.get(&node) != Some(&replicas))?;
+                    Some(Rejection::InsufficientMemory { node, replica_capacity: capacity })
+                };
+                after.into_iter().find_map(over_capacity)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Returns the name and feature level of the command's setting that needs the highest level; `None` if all releases
+/// know its settings.
+fn required_feature_level(command: &Command) -> Option<(&'static str, u32)> {
+    let names: Vec<&String> = match command {
+        Command::CreateTopic(create) => create.settings.iter().map(|(name, _)| name).collect(),
+        Command::AlterTopic(alter) => alter.settings.iter().map(|(name, _)| name).collect(),
+        _ => return None,
+    };
+    names.into_iter().filter_map(|name| feature_gate(name)).max_by_key(|(_, level)| *level)
+}
+
+fn replica_counts(metadata: &Metadata) -> BTreeMap<NodeId, u32> {
+    node_loads(metadata, &BTreeSet::new()).into_iter().map(|(node, load)| (node, load.replicas)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        controller::machine::{Addresses, AlterTopic, CreateTopic, Reply, tests::bootstrap},
+        limits,
+        types::TopicId,
+    };
+    use highwater_raft::{
+        DirectoryId,
+        machine::{EntryContext, Machine as _},
+    };
+
+    fn machine() -> ControllerMachine {
+        let mut machine = ControllerMachine::default();
+        let at = EntryContext { index: 1, term: 1, stamp_ms: 0 };
+        machine.apply(at, &bootstrap(&[1, 2, 3], 2).encode(), &mut Vec::new());
+        for node in 1..=3 {
+            machine.apply(at, &register(node, u64::from(node)), &mut Vec::new());
+        }
+        machine
+    }
+
+    fn current_level(_: NodeId) -> u32 {
+        limits::FEATURE_LEVEL
+    }
+
+    fn register(node: u32, directory: u64) -> RawCommand {
+        let node = NodeId(node);
+        let directory = DirectoryId(directory);
+        Command::RegisterNode(RegisterNode { node, directory, addresses: Addresses::default() }).encode()
+    }
+
+    #[test]
+    fn topic_exceeding_node_replica_capacity_is_rejected() {
+        let create = |partitions, replication_factor| {
+            let name = "clicks".parse().unwrap();
+            let id = TopicId([9; 16]);
+            let settings = Vec::new();
+            let avoid = BTreeSet::new();
+            Command::CreateTopic(CreateTopic { name, id, partitions, replication_factor, settings, avoid }).encode()
+        };
+        let capacity_of = |node| (node == NodeId(2)).then_some(10);
+        let machine = machine();
+
+        // Each node already hosts two replicas, those of the two consumer group coordinators.
+        assert_eq!(machine.precheck(&create(8, 3), capacity_of, current_level), None);
+        assert_eq!(
+            machine.precheck(&create(9, 3), capacity_of, current_level),
+            Some(Rejection::InsufficientMemory { node: NodeId(2), replica_capacity: 10 })
+        );
+        assert_eq!(machine.precheck(&create(9, 3), |_| None, current_level), None);
+        assert_eq!(
+            machine.precheck(&create(9, 1), capacity_of, current_level),
+            None,
+            "node 2 gets only three new replicas"
+        );
+    }
+
+    #[test]
+    fn registration_with_another_nodes_directory_is_rejected() {
+        let machine = machine();
+        let rejection = Rejection::DirectoryMismatch { owner: NodeId(2), node: NodeId(4) };
+        assert_eq!(machine.precheck(&register(4, 2), |_| None, current_level), Some(rejection));
+        assert_eq!(machine.precheck(&register(4, 9), |_| None, current_level), None);
+        assert_eq!(machine.precheck(&register(2, 2), |_| None, current_level), None);
+    }
+
+    /// Replicas that run Highwater's first release reject a command with a setting that they do not know, whichever
+    /// leader proposes it.
+    #[test]
+    fn new_setting_is_rejected_until_all_nodes_support_it() {
+        let setting = "message.timestamp.after.max.ms";
+        let create = |settings: &[(&str, &str)]| {
+            let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+            let name = "clicks".parse().unwrap();
+            let id = TopicId([9; 16]);
+            let avoid = BTreeSet::new();
+            Command::CreateTopic(CreateTopic { name, id, partitions: 1, replication_factor: 3, settings, avoid })
+                .encode()
+        };
+        let alter = |value: Option<&str>| {
+            let settings = vec![(setting.to_owned(), value.map(str::to_owned))];
+            let name = "clicks".parse().unwrap();
+            let avoid = BTreeSet::new();
+            Command::AlterTopic(AlterTopic { name, settings, partitions: 0, avoid }).encode()
+        };
+
+        let mut machine = machine();
+        let at = EntryContext { index: 9, term: 1, stamp_ms: 0 };
+        let with_setting = create(&[(setting, "5")]);
+        let one_outdated = |node: NodeId| u32::from(node != NodeId(2));
+        let rejection = Some(Rejection::UnsupportedByNode { node: NodeId(2), setting });
+        assert_eq!(machine.precheck(&with_setting, |_| None, one_outdated), rejection);
+        assert_eq!(machine.precheck(&alter(None), |_| None, one_outdated), rejection);
+        assert_eq!(machine.precheck(&create(&[("retention.ms", "5")]), |_| None, one_outdated), None);
+        assert_eq!(machine.precheck(&with_setting, |_| None, current_level), None);
+
+        // A leader of the first release proposes the command without raising the level: all replicas reject it.
+        assert!(matches!(
+            machine.apply(at, &with_setting, &mut Vec::new()),
+            Reply::Rejected(Rejection::InvalidSetting(_))
+        ));
+        assert!(machine.metadata().topics.is_empty());
+
+        machine.apply(at, &ControllerMachine::feature_level_command_for(&with_setting).unwrap(), &mut Vec::new());
+        machine.restore(&machine.checkpoint()).unwrap();
+        assert_eq!(machine.feature_level(), 1);
+        assert_eq!(
+            machine.precheck(&with_setting, |_| None, one_outdated),
+            None,
+            "once raised, node levels no longer matter"
+        );
+
+        machine.apply(at, &with_setting, &mut Vec::new());
+        let timestamp_limit = |machine: &ControllerMachine| {
+            machine.metadata().topics.values().next().unwrap().settings.timestamp_after_max_ms()
+        };
+        assert_eq!(timestamp_limit(&machine), Some(5));
+        machine.apply(at, &alter(Some("unlimited")), &mut Vec::new());
+        assert_eq!(timestamp_limit(&machine), None);
+        machine.apply(at, &alter(None), &mut Vec::new());
+        assert_eq!(timestamp_limit(&machine), Some(limits::TIMESTAMP_AFTER_MS_DEFAULT));
+    }
+}

@@ -1,0 +1,127 @@
+//! Raw Kafka requests, their encoded responses, and the traits that request handlers implement. Requests and responses
+//! count against the node's memory pools.
+
+use super::{
+    client::Client,
+    wire::{self, KafkaRequest, RequestResponsePair},
+};
+use crate::runtime::BytePermit;
+use bytes::Bytes;
+use futures_util::{FutureExt, future::LocalBoxFuture};
+use std::{collections::BTreeSet, rc::Rc, time::Duration};
+
+/// Size in bytes up to which a response reserves nothing in the response pool.
+const SMALL_RESPONSE_BYTES: usize = 64 << 10;
+/// Longest wait of a response above `SMALL_RESPONSE_BYTES` for capacity in the response pool.
+const RESPONSE_POOL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The reason why a connection is closed, for the log.
+#[derive(Debug)]
+pub(super) struct CloseReason(pub(super) String);
+
+impl<T: Into<String>> From<T> for CloseReason {
+    fn from(reason: T) -> Self {
+        Self(reason.into())
+    }
+}
+
+/// A request frame of which only API key, version and correlation id are decoded.
+pub(super) struct RawRequest {
+    pub(super) api_key: i16,
+    pub(super) version: i16,
+    pub(super) correlation_id: i32,
+    /// The entire frame after its length prefix.
+    pub(super) frame: Bytes,
+    /// Permit for the frame's bytes in a memory pool.
+    pub(super) permit: BytePermit,
+}
+
+impl RawRequest {
+    pub(super) fn decode<R: KafkaRequest>(&self) -> Result<R, CloseReason> {
+        let decode_error = |error| CloseReason(format!("failed to decode {} v{}: {error}", R::NAME, self.version));
+        wire::decode(self.frame.clone(), self.version).map_err(decode_error)
+    }
+}
+
+/// An encoded response, in chunks. Its byte permit is held until it is sent.
+pub(super) struct EncodedResponse {
+    pub(super) chunks: Vec<Bytes>,
+    pub(super) _permit: Option<BytePermit>,
+}
+
+/// Future of a request's response, polled once the request is the oldest in-flight request of its connection. Nothing
+/// is sent for `None`.
+pub(super) type PendingResponse = LocalBoxFuture<'static, Result<Option<EncodedResponse>, CloseReason>>;
+
+/// The handler of a Kafka API. Requests that need only a plain response implement [`SimpleHandler`] instead.
+pub(super) trait RequestHandler: Sized {
+    /// Starts the request. Work that must keep the order of requests is done before this returns.
+    async fn start(client: &Rc<Client>, raw: RawRequest) -> PendingResponse;
+}
+
+/// A handler that returns one response message. It runs only after all earlier requests of its connection have their
+/// responses.
+pub(super) trait SimpleHandler: RequestResponsePair + 'static {
+    /// Whether the request may wait for other clients' requests. If so, it releases its permit first, as those requests
+    /// may need the bytes.
+    const WAITS_FOR_OTHER_CLIENTS: bool = false;
+
+    async fn handle(self, client: &Client, version: i16) -> Self::Response;
+}
+
+impl<R: SimpleHandler> RequestHandler for R {
+    async fn start(client: &Rc<Client>, raw: RawRequest) -> PendingResponse {
+        let client = client.clone();
+        async move {
+            // Decoded only when its turn comes: the decoded request takes more memory than its frame.
+            let request = raw.decode::<R>()?;
+            let RawRequest { version, correlation_id, permit, frame, .. } = raw;
+            drop(frame);
+
+            let permit = (!R::WAITS_FOR_OTHER_CLIENTS).then_some(permit);
+            let response = request.handle(&client, version).await;
+            drop(permit);
+
+            let bytes = wire::encode::<R>(correlation_id, version, &response)?;
+            drop(response);
+
+            let mut permit = None;
+            if bytes.len() > SMALL_RESPONSE_BYTES {
+                let reservation = tokio::time::timeout(
+                    RESPONSE_POOL_TIMEOUT,
+                    client.broker.response_pool.acquire(bytes.len() as u64),
+                );
+                permit = Some(reservation.await.map_err(|_| "timed out waiting for memory in the response pool")?);
+            }
+            Ok(Some(EncodedResponse { chunks: vec![bytes], _permit: permit }))
+        }
+        .boxed_local()
+    }
+}
+
+pub(super) fn encode_response<R: RequestResponsePair>(
+    correlation_id: i32,
+    version: i16,
+    response: &R::Response,
+) -> Result<Option<EncodedResponse>, CloseReason> {
+    let bytes = wire::encode::<R>(correlation_id, version, response)?;
+    Ok(Some(EncodedResponse { chunks: vec![bytes], _permit: None }))
+}
+
+/// Returns a pending response that closes the connection after the responses to all earlier requests.
+pub(super) fn close_with(reason: impl Into<CloseReason>) -> PendingResponse {
+    std::future::ready(Err(reason.into())).boxed_local()
+}
+
+/// Drops duplicate entries of a request. Otherwise a small request could cause a response of gigabytes.
+pub(super) fn dedup_by_key<T, K: Ord>(mut entries: Vec<T>, key: impl Fn(&T) -> K) -> Vec<T> {
+    let mut seen = BTreeSet::new();
+    entries.retain(|entry| seen.insert(key(entry)));
+    entries
+}
+
+/// Finds the keys that occur more than once.
+pub(super) fn duplicate_keys<K: Ord + Copy>(keys: impl Iterator<Item = K>) -> BTreeSet<K> {
+    let mut seen = BTreeSet::new();
+    keys.filter(|key| !seen.insert(*key)).collect()
+}

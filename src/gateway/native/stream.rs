@@ -1,0 +1,240 @@
+//! Serving of one stream of a native connection: reads requests, and writes their responses in order, with push
+//! deliveries in between.
+
+use crate::{
+    api::{Message, Refused},
+    limits,
+    runtime::BytePermit,
+    session::PushedDelivery,
+    wire::{Frame, FrameReceiver, FrameSender},
+};
+use bytes::Bytes;
+use futures_util::{FutureExt, future::LocalBoxFuture};
+use parking_lot::Mutex;
+use std::{collections::VecDeque, future::Future, sync::Arc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+
+/// Maximum in-flight requests of a stream; at the limit the stream is not read.
+pub(super) const REQUESTS_PER_STREAM_MAX: usize = 256;
+
+/// A response to a request; `permit`, the reservation of its memory, is held until the response is sent.
+pub(super) struct Response {
+    pub(super) message: Message,
+    pub(super) body: Vec<Bytes>,
+    pub(super) permit: Option<BytePermit>,
+}
+
+impl Response {
+    pub(super) fn new(message: impl Into<Message>) -> Self {
+        Self { message: message.into(), body: Vec::new(), permit: None }
+    }
+}
+
+impl From<Refused> for Response {
+    fn from(error: Refused) -> Self {
+        Self::new(error)
+    }
+}
+
+/// A response that is ready, or a future of one. The future is polled once its request is the stream's oldest in-flight
+/// request.
+pub(super) enum PendingResponse {
+    Ready(Response),
+    Deferred(LocalBoxFuture<'static, Response>),
+}
+
+impl<T: Into<Response>> From<T> for PendingResponse {
+    fn from(response: T) -> Self {
+        Self::Ready(response.into())
+    }
+}
+
+/// The admission results of received frames, in order: for each frame a reservation of its memory, or an error.
+#[derive(Clone, Default)]
+pub(super) struct AdmissionQueue(Arc<Mutex<VecDeque<Result<BytePermit, Refused>>>>);
+
+impl AdmissionQueue {
+    pub(super) fn push(&self, admission: Result<BytePermit, Refused>) {
+        self.0.lock().push_back(admission);
+    }
+
+    /// Adds the admission result for more bytes of the last frame; an error applies to the entire frame.
+    pub(super) fn extend_last(&self, more: Result<BytePermit, Refused>) {
+        let mut queue = self.0.lock();
+        let last = queue.back_mut().expect("admission check should have run for the frame's first bytes");
+        match (last, more) {
+            (Ok(permit), Ok(more)) => permit.merge(more),
+            (last, Err(error)) => *last = Err(error),
+            (Err(_), Ok(_)) => {}
+        }
+    }
+
+    pub(super) fn pop(&self) -> Result<BytePermit, Refused> {
+        let admission = self.0.lock().pop_front();
+        admission.expect("admission check should have run for every received frame")
+    }
+}
+
+/// A request whose response has not been sent yet.
+pub(super) struct InFlightRequest {
+    correlation: u32,
+    response: PendingResponse,
+    /// Permits that count the request against the stream's and the connection's limits.
+    _request_permits: [OwnedSemaphorePermit; 2],
+}
+
+/// Reads requests and passes each to `handle`, until the stream or the connection closes. `handle` returns `None` for
+/// frames that need no response.
+pub(super) async fn read_requests(
+    mut receiver: Box<dyn FrameReceiver>,
+    admissions: AdmissionQueue,
+    connection_permits: Arc<Semaphore>,
+    pending: mpsc::UnboundedSender<InFlightRequest>,
+    mut closed: watch::Receiver<bool>,
+    mut handle: impl FnMut(Frame, Result<BytePermit, Refused>) -> Option<PendingResponse>,
+) {
+    let stream_permits = Arc::new(Semaphore::new(REQUESTS_PER_STREAM_MAX));
+    let requests = async {
+        loop {
+            let Ok(stream_permit) = stream_permits.clone().acquire_owned().await else { return };
+            let Ok(frame) = receiver.receive().await else { return };
+            let Ok(connection_permit) = connection_permits.clone().acquire_owned().await else { return };
+            let correlation = frame.correlation_id;
+            if let Some(response) = handle(frame, admissions.pop()) {
+                let _ = pending.send(InFlightRequest {
+                    correlation,
+                    response,
+                    _request_permits: [stream_permit, connection_permit],
+                });
+            }
+        }
+    };
+
+    tokio::select! {
+        biased;
+        _ = closed.wait_for(|closed| *closed) => {}
+        () = requests => {}
+    }
+}
+
+/// The frames sent in one write.
+#[derive(Default)]
+struct WriteBatch {
+    frames: Vec<Frame>,
+    permits: Vec<BytePermit>,
+    request_permits: Vec<[OwnedSemaphorePermit; 2]>,
+    bytes: usize,
+    /// Bytes of push deliveries among these frames.
+    pushed_bytes: u64,
+}
+
+impl WriteBatch {
+    fn add_delivery(&mut self, push: PushedDelivery) {
+        self.bytes += push.body.iter().map(Bytes::len).sum::<usize>();
+        self.pushed_bytes += u64::from(push.delivery.partition.bytes);
+        self.frames.push(Frame::new(push.correlation_id, push.delivery).with_body(push.body));
+        self.permits.extend(push.permit);
+    }
+
+    fn add_response(&mut self, pending: InFlightRequest, response: Response) {
+        self.bytes += response.body.iter().map(Bytes::len).sum::<usize>();
+        let Response { message, body, permit } = response;
+        self.frames.push(Frame { correlation_id: pending.correlation, message, body });
+        self.permits.extend(permit);
+        self.request_permits.push(pending._request_permits);
+    }
+}
+
+/// Waits for the response to the oldest request, and returns both.
+async fn next_response(waiting: &mut VecDeque<InFlightRequest>) -> (InFlightRequest, Response) {
+    let response = match waiting.front_mut() {
+        None => std::future::pending().await,
+        Some(InFlightRequest { response: PendingResponse::Deferred(response), .. }) => Some(response.await),
+        Some(_) => None,
+    };
+    let mut pending = waiting.pop_front().expect("queue was checked to be non-empty");
+    let response = match (
+        response,
+        std::mem::replace(&mut pending.response, PendingResponse::Deferred(Box::pin(std::future::pending()))),
+    ) {
+        (Some(response), _) | (None, PendingResponse::Ready(response)) => response,
+        (None, PendingResponse::Deferred(_)) => unreachable!("deferred response was awaited above"),
+    };
+    (pending, response)
+}
+
+/// Sends responses and push deliveries until the stream has closed and all its responses are sent.
+pub(super) async fn write_responses(
+    mut sender: Box<dyn FrameSender>,
+    mut pending: mpsc::UnboundedReceiver<InFlightRequest>,
+    mut pushes: mpsc::UnboundedReceiver<PushedDelivery>,
+    on_written: impl Fn(u64),
+) {
+    let mut waiting = VecDeque::new();
+    let mut more_requests = true;
+    let mut more_pushes = true;
+
+    loop {
+        let mut batch = WriteBatch::default();
+        tokio::select! {
+            biased;
+            push = pushes.recv(), if more_pushes => match push {
+                Some(push) => batch.add_delivery(push),
+                None => more_pushes = false,
+            },
+            // Cancel-safe: a request stays at the front until its response is ready.
+            (request, response) = next_response(&mut waiting), if !waiting.is_empty() => {
+                // Deliveries queued before the response was ready go first.
+                while let Ok(push) = pushes.try_recv() {
+                    batch.add_delivery(push);
+                }
+                batch.add_response(request, response);
+            }
+            request = pending.recv(), if more_requests => match request {
+                Some(request) => waiting.push_back(request),
+                None => more_requests = false,
+            },
+            else => return,
+        }
+
+        while batch.bytes < limits::WRITER_YIELD_BYTES {
+            while let Ok(request) = pending.try_recv() {
+                waiting.push_back(request);
+            }
+            let Some((request, response)) = next_response(&mut waiting).now_or_never() else { break };
+            while let Ok(push) = pushes.try_recv() {
+                batch.add_delivery(push);
+            }
+            batch.add_response(request, response);
+        }
+
+        if batch.frames.is_empty() {
+            if !more_requests && waiting.is_empty() {
+                while let Ok(push) = pushes.try_recv() {
+                    batch.add_delivery(push);
+                }
+                if batch.frames.is_empty() {
+                    return;
+                }
+            } else {
+                continue;
+            }
+        }
+
+        let WriteBatch { frames, permits, request_permits, pushed_bytes, .. } = batch;
+        // Only this stream closes: a client cancels a request by dropping its stream. `send` itself disconnects a
+        // client that reads nothing.
+        if sender.send(frames).await.is_err() {
+            return;
+        }
+        drop((permits, request_permits));
+        if pushed_bytes > 0 {
+            on_written(pushed_bytes);
+        }
+    }
+}
+
+/// Wraps a future as a pending response.
+pub(super) fn deferred<T: Into<Response> + 'static>(response: impl Future<Output = T> + 'static) -> PendingResponse {
+    PendingResponse::Deferred(Box::pin(response.map(Into::into)))
+}

@@ -1,0 +1,89 @@
+//! Lookup of partitions' log start offsets and high watermarks on this node or others. No quorum confirms them: they
+//! are for metrics.
+
+use crate::{
+    controller::Controller,
+    partition::Partitions,
+    runtime::{PeerClient, Service},
+    types::{NodeId, TopicPartition, decode, encode},
+};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeMap, time::Duration};
+
+/// The timeout of a request for watermarks to another node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Offsets between which a partition has records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OffsetRange {
+    /// First offset that retention left.
+    #[serde(rename = "s")]
+    pub log_start: u64,
+    /// Offset after the last committed record.
+    #[serde(rename = "h")]
+    pub high_watermark: u64,
+}
+
+/// Serves [`Service::Watermarks`]: returns an `OffsetRange` for each listed partition, or `None` if no local replica is
+/// ready to serve it.
+pub fn handle_request(partitions: &Partitions, request: &[u8]) -> Bytes {
+    let requested: Vec<TopicPartition> = decode(request).unwrap_or_default();
+    encode(&requested.into_iter().map(|partition| local_range(partitions, partition)).collect::<Vec<_>>())
+}
+
+/// Returns the `OffsetRange` of each requested partition, from its replica on this node or else from its leader, with
+/// one request per node. Partitions without a response are left out.
+pub async fn fetch_ranges(
+    requested: impl IntoIterator<Item = TopicPartition>,
+    partitions: &Partitions,
+    controller: &Controller,
+    peer_client: &dyn PeerClient,
+) -> BTreeMap<TopicPartition, OffsetRange> {
+    let metadata = controller.metadata();
+    let leader = |partition| {
+        controller.leaders().get(metadata.group_of(partition)?)?.node.filter(|node| *node != controller.node())
+    };
+
+    let mut found = BTreeMap::new();
+    let mut by_leader = BTreeMap::<NodeId, Vec<_>>::new();
+    for partition in requested {
+        if let Some(range) = local_range(partitions, partition) {
+            found.insert(partition, range);
+        } else if let Some(node) = leader(partition) {
+            by_leader.entry(node).or_default().push(partition);
+        }
+    }
+
+    let requests = by_leader
+        .iter()
+        .map(|(node, list)| peer_client.send_request(*node, Service::Watermarks, encode(list), REQUEST_TIMEOUT));
+    for (response, list) in join_all(requests).await.into_iter().zip(by_leader.values()) {
+        // A node whose release lacks this service sends an empty response.
+        let ranges: Vec<Option<OffsetRange>> =
+            response.ok().and_then(|response| decode(&response).ok()).unwrap_or_default();
+        found.extend(list.iter().zip(ranges).filter_map(|(partition, range)| Some((*partition, range?))));
+    }
+    found
+}
+
+fn local_range(partitions: &Partitions, partition: TopicPartition) -> Option<OffsetRange> {
+    let watermarks = partitions.find(partition)?.watermarks();
+    watermarks
+        .ready
+        .then_some(OffsetRange { log_start: watermarks.log_start, high_watermark: watermarks.high_watermark })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::TopicId;
+
+    #[test]
+    fn request_and_response_match_golden_file() {
+        let request = encode(&[0, 1].map(|partition| TopicPartition { topic: TopicId([7; 16]), partition }));
+        let response = encode(&[Some(OffsetRange { log_start: 3, high_watermark: 900 }), None]);
+        highwater_raft::testing::golden("peers/marks.hex", &[request, response].concat());
+    }
+}

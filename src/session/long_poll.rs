@@ -1,0 +1,358 @@
+//! Long-poll fetches: counting the available data, parking at partitions until there is enough, and responding. To park
+//! is to leave a waiter at a partition, which wakes the fetch once the partition has grown to a given byte count or
+//! offset.
+//!
+//! A fetch that lacks `missing` bytes parks a waiter at each of its n partitions, `max(1, missing / 2n)` bytes beyond
+//! the data counted so far. When a waiter wakes, its partition is counted and parked again at the same distance. Once
+//! half of the missing bytes have arrived, a new round starts with a shorter distance. The uncounted bytes of all
+//! partitions stay below half of those missing, so a fetch never sleeps past its last missing byte, and a wait costs
+//! about 2n·log₂(missing / n) messages.
+
+use super::{
+    machine::{
+        Effect, FetchId, ReadSummary, ReaderPosition, SessionMachine, StreamId, WaiterOwner, WaiterToken,
+        classify_position,
+    },
+    view::{PartitionSnapshot, PartitionView, partition_of},
+};
+use crate::{
+    api::{self, Refused},
+    limits,
+    partition::WakeAt,
+};
+use std::{sync::Arc, time::Duration};
+use tokio::time::Instant;
+
+/// A fetch that has no response yet.
+pub(super) struct PendingFetch {
+    pub(super) stream_id: StreamId,
+    pub(super) fetch: Arc<api::Fetch>,
+    deadline: Instant,
+    /// Whether to respond with the available data without waiting.
+    skip_wait: bool,
+    state: FetchState,
+}
+
+enum FetchState {
+    Reading,
+    Parked(ParkedFetch),
+}
+
+/// The state of a fetch's wait for more data, measured in bytes or in records.
+struct ParkedFetch {
+    unit: WaitUnit,
+    /// Bytes or records (see `unit`) that the fetch still lacks, by the last count.
+    missing: u64,
+    /// Value of `missing` at or below which a new round starts, with the waiters parked at a shorter distance.
+    next_round_threshold: u64,
+    wake_distance: u64,
+    waiters: Vec<PartitionWaiter>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WaitUnit {
+    Bytes,
+    Records,
+}
+
+impl WaitUnit {
+    fn measure(self, snapshot: &PartitionSnapshot) -> u64 {
+        match self {
+            Self::Bytes => snapshot.cumulative_bytes,
+            Self::Records => snapshot.high_watermark,
+        }
+    }
+
+    fn wake_at(self, position: u64) -> WakeAt {
+        match self {
+            Self::Bytes => WakeAt::Bytes(position),
+            Self::Records => WakeAt::Offset(position),
+        }
+    }
+}
+
+struct PartitionWaiter {
+    token: WaiterToken,
+    epoch: u64,
+    /// Byte count or high watermark up to which the partition's data was counted; `None` at a follower that has not
+    /// reached the requested offset.
+    counted_up_to: Option<u64>,
+}
+
+impl PendingFetch {
+    pub(super) fn is_parked(&self) -> bool {
+        matches!(self.state, FetchState::Parked(_))
+    }
+
+    fn bytes_min(&self) -> u64 {
+        u64::from(self.fetch.bytes_min.max(1)).min(bytes_max(&self.fetch))
+    }
+
+    fn records_min(&self) -> u64 {
+        u64::from(self.fetch.records_min.max(1))
+    }
+}
+
+/// Returns the size limit of a fetch's response, in bytes: the requested one, capped by the node's.
+pub(super) fn bytes_max(fetch: &api::Fetch) -> u64 {
+    match fetch.bytes_max {
+        0 => u64::from(limits::FETCH_BYTES_MAX),
+        requested => u64::from(requested.min(limits::FETCH_BYTES_MAX)),
+    }
+}
+
+impl SessionMachine {
+    pub(super) fn handle_fetch(
+        &mut self,
+        now: Instant,
+        stream_id: StreamId,
+        id: FetchId,
+        fetch: api::Fetch,
+        view: &impl PartitionView,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Err(rejection) = self.check_admission(fetch.partitions.len()) {
+            effects.push(Effect::Reject { id, rejection });
+            return;
+        }
+
+        self.partition_count += fetch.partitions.len();
+        self.rotations.entry(stream_id).or_default();
+
+        let wait = Duration::from_millis(fetch.wait_ms_max.min(limits::FETCH_WAIT_MS_MAX).into());
+        let deadline = now + wait;
+        self.add_deadline(deadline, id);
+        let skip_wait = wait.is_zero();
+
+        let snapshots: Option<Vec<PartitionSnapshot>> = fetch
+            .partitions
+            .iter()
+            .map(|request| match classify_position(request, view.snapshot(request)) {
+                ReaderPosition::AtEnd(snapshot) | ReaderPosition::Ahead(snapshot) => Some(snapshot),
+                ReaderPosition::Behind(_) | ReaderPosition::Rejected(_) => None,
+            })
+            .collect();
+
+        let previous = self.fetches.insert(
+            id,
+            PendingFetch { stream_id, fetch: Arc::new(fetch), deadline, skip_wait, state: FetchState::Reading },
+        );
+        assert!(previous.is_none(), "fetch id should be unique");
+
+        match snapshots {
+            // Nothing to read anywhere: the usual case of a consumer at the end.
+            Some(snapshots) => {
+                self.handle_fetch_read(now, id, ReadSummary { snapshots, ..ReadSummary::default() }, effects)
+            }
+            None => self.start_read(id, effects),
+        }
+    }
+
+    fn start_read(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
+        let Some(pending) = self.fetches.get_mut(&id) else { return };
+        if let FetchState::Parked(parked) = std::mem::replace(&mut pending.state, FetchState::Reading) {
+            self.parked_fetches -= 1;
+            for waiter in parked.waiters {
+                self.unpark(waiter.token, effects);
+            }
+        }
+
+        let PendingFetch { stream_id, fetch, .. } = &self.fetches[&id];
+        let rotation = self.rotations.get(stream_id).copied().unwrap_or_default();
+        effects.push(Effect::ReadForFetch { id, first_index: rotation % fetch.partitions.len().max(1) });
+    }
+
+    /// Completes a fetch with the available records, now or as soon as they are read.
+    pub(super) fn expedite_fetch(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
+        let Some(pending) = self.fetches.get_mut(&id) else { return };
+        pending.skip_wait = true;
+        if pending.is_parked() {
+            self.start_read(id, effects);
+        }
+    }
+
+    pub(super) fn handle_fetch_read(
+        &mut self,
+        now: Instant,
+        id: FetchId,
+        summary: ReadSummary,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(pending) = self.fetches.get(&id) else { return };
+        assert!(!pending.is_parked(), "read completed for a parked fetch");
+
+        let bytes_missing = pending.bytes_min().saturating_sub(summary.bytes);
+        let records_missing = pending.records_min().saturating_sub(summary.records);
+        let has_enough = bytes_missing == 0 && records_missing == 0;
+
+        if summary.is_truncated {
+            // Rotate per stream, and only when data was left out: a count of all the connection's fetches could always
+            // skip a partition.
+            self.rotations.entry(pending.stream_id).and_modify(|rotation| *rotation = rotation.wrapping_add(1));
+        }
+
+        if has_enough
+            || pending.skip_wait
+            || summary.has_rejection
+            || summary.is_truncated
+            || now >= pending.deadline
+            || self.draining
+        {
+            self.remove_fetch(id, effects);
+            effects.push(Effect::Respond { id });
+            return;
+        }
+
+        // Both minimums must be met: wait for the bytes first, then check the records again.
+        let (unit, missing) =
+            if bytes_missing > 0 { (WaitUnit::Bytes, bytes_missing) } else { (WaitUnit::Records, records_missing) };
+        self.start_round(id, unit, missing, &summary.snapshots, effects);
+    }
+
+    fn start_round(
+        &mut self,
+        id: FetchId,
+        unit: WaitUnit,
+        missing: u64,
+        snapshots: &[PartitionSnapshot],
+        effects: &mut Vec<Effect>,
+    ) {
+        assert!(missing > 0, "fetch with enough data should not park");
+        let fetch = self.fetches[&id].fetch.clone();
+        assert_eq!(snapshots.len(), fetch.partitions.len(), "every partition should have a snapshot");
+
+        let partition_count = u64::try_from(snapshots.len()).expect("partition count should fit in u64").max(1);
+        let distance = (missing / (2 * partition_count)).max(1);
+        let mut waiters = Vec::with_capacity(snapshots.len());
+        for (i, (request, snapshot)) in fetch.partitions.iter().zip(snapshots).enumerate() {
+            let (counted, wake_at) = if request.offset > snapshot.high_watermark {
+                (None, WakeAt::Offset(request.offset.saturating_add(1)))
+            } else {
+                (Some(unit.measure(snapshot)), unit.wake_at(unit.measure(snapshot) + distance))
+            };
+            let token = self.park(WaiterOwner::Fetch(id, i), partition_of(request), wake_at, snapshot.epoch, effects);
+            waiters.push(PartitionWaiter { token, epoch: snapshot.epoch, counted_up_to: counted });
+        }
+
+        let parked = ParkedFetch { unit, missing, next_round_threshold: missing / 2, wake_distance: distance, waiters };
+        let state = &mut self.fetches.get_mut(&id).expect("fetch should still be pending").state;
+        self.parked_fetches += usize::from(matches!(state, FetchState::Reading));
+        *state = FetchState::Parked(parked);
+    }
+
+    pub(super) fn handle_fetch_wakeup(
+        &mut self,
+        id: FetchId,
+        index: usize,
+        ready: bool,
+        view: &impl PartitionView,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(pending) = self.fetches.get_mut(&id) else { return };
+        let FetchState::Parked(parked) = &mut pending.state else { return };
+
+        let request = &pending.fetch.partitions[index];
+        let waiter = &mut parked.waiters[index];
+        let snapshot = match classify_position(request, view.snapshot(request)) {
+            ReaderPosition::Behind(snapshot) | ReaderPosition::AtEnd(snapshot)
+                if ready && snapshot.epoch == waiter.epoch =>
+            {
+                snapshot
+            }
+            ReaderPosition::Ahead(snapshot) if ready && snapshot.epoch == waiter.epoch => snapshot,
+            // The client must see any other change.
+            _ => return self.expedite_fetch(id, effects),
+        };
+
+        let Some(counted) = waiter.counted_up_to else {
+            // This follower has reached the requested offset, so its bytes can be counted from now on.
+            return self.start_read(id, effects);
+        };
+
+        let current = parked.unit.measure(&snapshot);
+        parked.missing = parked.missing.saturating_sub(current.saturating_sub(counted));
+        waiter.counted_up_to = Some(current);
+        if parked.missing == 0 {
+            return self.start_read(id, effects);
+        }
+
+        let unit = parked.unit;
+        let missing = parked.missing;
+        let distance = parked.wake_distance;
+        if missing > parked.next_round_threshold {
+            let partition = partition_of(request);
+            let token = self.park(
+                WaiterOwner::Fetch(id, index),
+                partition,
+                unit.wake_at(current + distance),
+                snapshot.epoch,
+                effects,
+            );
+            if let Some(PendingFetch { state: FetchState::Parked(parked), .. }) = self.fetches.get_mut(&id) {
+                parked.waiters[index].token = token;
+            }
+            return;
+        }
+
+        self.start_next_round(id, view, effects);
+    }
+
+    /// Recounts the data of all the fetch's partitions, and parks their waiters again at a shorter distance.
+    fn start_next_round(&mut self, id: FetchId, view: &impl PartitionView, effects: &mut Vec<Effect>) {
+        let Some(pending) = self.fetches.get_mut(&id) else { return };
+        let fetch = pending.fetch.clone();
+        let FetchState::Parked(parked) = &mut pending.state else { return };
+
+        let mut snapshots = Vec::with_capacity(parked.waiters.len());
+        for (waiter, request) in parked.waiters.iter().zip(&fetch.partitions) {
+            let snapshot = match classify_position(request, view.snapshot(request)) {
+                ReaderPosition::Behind(snapshot)
+                | ReaderPosition::AtEnd(snapshot)
+                | ReaderPosition::Ahead(snapshot)
+                    if snapshot.epoch == waiter.epoch =>
+                {
+                    snapshot
+                }
+                _ => return self.expedite_fetch(id, effects),
+            };
+            match waiter.counted_up_to {
+                Some(counted) => {
+                    parked.missing =
+                        parked.missing.saturating_sub(parked.unit.measure(&snapshot).saturating_sub(counted));
+                }
+                None if request.offset <= snapshot.high_watermark => return self.start_read(id, effects),
+                None => {}
+            }
+            snapshots.push(snapshot);
+        }
+
+        let unit = parked.unit;
+        let missing = parked.missing;
+        if missing == 0 {
+            return self.start_read(id, effects);
+        }
+
+        let tokens: Vec<_> = parked.waiters.iter().map(|waiter| waiter.token).collect();
+        for token in tokens {
+            self.unpark(token, effects);
+        }
+        self.start_round(id, unit, missing, &snapshots, effects);
+    }
+
+    pub(super) fn reject_fetch(&mut self, id: FetchId, rejection: Refused, effects: &mut Vec<Effect>) {
+        self.remove_fetch(id, effects);
+        effects.push(Effect::Reject { id, rejection });
+    }
+
+    fn remove_fetch(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
+        let Some(pending) = self.fetches.remove(&id) else { return };
+        self.partition_count -= pending.fetch.partitions.len();
+        self.remove_deadline(pending.deadline, id);
+        if let FetchState::Parked(parked) = pending.state {
+            self.parked_fetches -= 1;
+            for waiter in parked.waiters {
+                self.unpark(waiter.token, effects);
+            }
+        }
+    }
+}

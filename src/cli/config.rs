@@ -129,7 +129,13 @@ pub(super) fn cluster_file_from_config(path: &Path) -> anyhow::Result<ClusterFil
     if node.native.is_empty() {
         bail!("{} has no native listener; use the config file of a node that has one", path.display());
     }
-    Ok(ClusterFile { name: config.cluster.name, ca: config.tls.ca, nodes: vec![node], from_dev: false })
+    Ok(ClusterFile {
+        name: config.cluster.name,
+        ca: config.tls.ca,
+        nodes: vec![node],
+        from_dev: false,
+        debug_build: false,
+    })
 }
 
 fn cluster_node(config: &Config, path: PathBuf) -> ClusterNode {

@@ -171,8 +171,9 @@ fn prepare_cluster(args: &Args) -> anyhow::Result<ClusterFile> {
         }
 
         check_ports_free(&configs, &port_conflict_advice(&existing))?;
-        return toml::from_str(&std::fs::read_to_string(&path)?)
-            .with_context(|| format!("failed to parse {}", path.display()));
+        let stored = toml::from_str(&std::fs::read_to_string(&path)?)
+            .with_context(|| format!("failed to parse {}", path.display()))?;
+        return Ok(ClusterFile { debug_build: cfg!(debug_assertions), ..stored });
     }
 
     let port = args.port.unwrap_or(limits::PORT_NATIVE);
@@ -195,7 +196,13 @@ fn prepare_cluster(args: &Args) -> anyhow::Result<ClusterFile> {
 
     std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let nodes = configs.iter().map(super::config::dev_node).collect();
-    let cluster = ClusterFile { name: "dev".into(), ca: "certs/ca.pem".into(), nodes, from_dev: true };
+    let cluster = ClusterFile {
+        name: "dev".into(),
+        ca: "certs/ca.pem".into(),
+        nodes,
+        from_dev: true,
+        debug_build: cfg!(debug_assertions),
+    };
     super::cert::create_certificates(&dir.join("certs"), &cluster.name, args.nodes, |_| None)?;
     for (config, node) in configs.iter().zip(&cluster.nodes) {
         let path = dir.join(&node.config);

@@ -16,6 +16,9 @@ pub struct ClusterFile {
     pub name: String,
     /// Path of the certificate of the CA that signed the nodes' certificates; relative to the cluster file.
     pub ca: PathBuf,
+    /// Whether the nodes run a build without optimizations.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub debug_build: bool,
     /// The cluster's nodes.
     #[serde(rename = "node")]
     pub nodes: Vec<ClusterNode>,
@@ -146,7 +149,7 @@ mod tests {
             config: "node-1.toml".into(),
             pid: Some(17),
         };
-        ClusterFile { name: "dev".into(), ca: "ca.pem".into(), nodes: vec![node], from_dev: false }
+        ClusterFile { name: "dev".into(), ca: "ca.pem".into(), nodes: vec![node], from_dev: false, debug_build: false }
             .write(&path)
             .unwrap();
 

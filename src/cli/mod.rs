@@ -15,6 +15,7 @@ mod consume;
 mod dev;
 mod dlq;
 mod find;
+mod generate;
 mod group;
 mod logs;
 mod output;
@@ -116,6 +117,9 @@ enum Command {
     Bench(bench::Command),
     /// Kill nodes under load, and check that no acknowledged record is lost
     Chaos(Box<crate::chaos::real::Args>),
+    /// Generate shell completions or man pages
+    #[command(subcommand)]
+    Generate(generate::Command),
 }
 
 /// The options common to all client commands.
@@ -174,6 +178,11 @@ impl CommandContext {
     }
 }
 
+/// Returns the definition of the command line, from which completions, man pages and the reference are generated.
+pub fn command() -> clap::Command {
+    <Args as clap::CommandFactory>::command()
+}
+
 /// Runs the command line; the exit code is 0 on success, 1 on failure, 2 for a usage error.
 pub fn main() -> ExitCode {
     run(std::env::args_os())
@@ -201,6 +210,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Cluster(command) => block_on(cluster::run(context, command)),
         Command::Bench(command) => block_on(bench::run(context, command)),
         Command::Chaos(args) => chaos::run(context, *args),
+        Command::Generate(command) => generate::run(command),
     };
 
     match result {
@@ -219,7 +229,7 @@ fn parse_name_value(text: &str) -> Result<(String, String), String> {
     Ok((name.into(), value.into()))
 }
 
-/// Appends an error's advice (what to do about it) to its message. A broker's refusal already has its advice, after a
+/// Appends an error's advice (what to do about it) to its message. A broker's error already has its advice, after a
 /// semicolon.
 pub(crate) fn advise(error: impl Advice + std::error::Error) -> anyhow::Error {
     match (error.to_string(), error.advice()) {

@@ -265,7 +265,7 @@ impl ManagedCluster {
             pid: child.as_ref().and_then(Child::id),
         });
         let ca = self.configs[0].tls.ca.clone();
-        ClusterFile { name: "chaos".into(), ca, nodes: nodes.collect(), from_dev: false }
+        ClusterFile { name: "chaos".into(), ca, nodes: nodes.collect(), from_dev: false, debug_build: false }
     }
 
     /// Starts a node that is down.
@@ -470,7 +470,7 @@ mod tests {
         };
         let check_hosts = |hosts: [&str; 2]| {
             let nodes = hosts.into_iter().zip(1..).map(|(host, id)| node(id, host)).collect();
-            let file = ClusterFile { name: "x".into(), ca: PathBuf::new(), nodes, from_dev: false };
+            let file = ClusterFile { name: "x".into(), ca: PathBuf::new(), nodes, from_dev: false, debug_build: false };
             ensure_distinct_processes(&Target::Supervised(RefCell::new(file)).cluster_file().unwrap().nodes)
                 .map_err(|e| e.to_string())
         };

@@ -145,12 +145,30 @@ impl ProduceArgs {
 }
 
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+    if let Some(warning) = debug_build_warning(cfg!(debug_assertions), context.find_cluster()?.debug_build) {
+        output::eprint_line(warning);
+    }
+
     match command {
         Command::Produce(args) => run_produce(context, args).await,
         Command::Consume(args) => consume::run(context, args).await,
         Command::Work(args) => work::run(context, args).await,
         Command::Latency(args) => consume::run_latency(context, args).await,
     }
+}
+
+/// Returns a warning if the benchmark would measure unoptimized code, in this program or in the nodes of `dev`.
+fn debug_build_warning(in_client: bool, in_nodes: bool) -> Option<String> {
+    let subject = match (in_client, in_nodes) {
+        (false, false) => return None,
+        (true, false) => "this program is",
+        (false, true) => "the cluster runs",
+        (true, true) => "this program and the cluster are",
+    };
+    Some(format!(
+        "warning: {subject} an unoptimized debug build, which is many times slower than a release; for meaningful \
+         results, run both from `cargo install --locked --path .` or `cargo build --release`"
+    ))
 }
 
 /// Creates a temporary topic, runs `measure` on it, and deletes it whatever the result. A first signal aborts the
@@ -400,6 +418,13 @@ mod tests {
     struct CommandLine {
         #[command(flatten)]
         args: ProduceArgs,
+    }
+
+    #[test]
+    fn warning_names_the_side_that_is_a_debug_build() {
+        assert_eq!(debug_build_warning(false, false), None);
+        assert!(debug_build_warning(true, false).unwrap().starts_with("warning: this program is an unoptimized"));
+        assert!(debug_build_warning(false, true).unwrap().starts_with("warning: the cluster runs an unoptimized"));
     }
 
     fn parse_args(arguments: &[&str]) -> ProduceArgs {

@@ -3,7 +3,6 @@
 
 use crate::cli::ClusterFile;
 use anyhow::Context as _;
-use rustix::fs::{Advice, fadvise};
 use std::{
     fs::{self, File},
     path::Path,
@@ -33,7 +32,17 @@ fn evict_directory(directory: &Path) -> std::io::Result<()> {
         // A file that was deleted meanwhile needs no eviction.
         let Ok(file) = File::open(entry.path()) else { continue };
         file.sync_all()?;
-        fadvise(&file, 0, None, Advice::DontNeed)?;
+        evict_file(&file)?;
     }
     Ok(())
+}
+
+#[cfg(target_os = "linux")]
+fn evict_file(file: &File) -> std::io::Result<()> {
+    Ok(rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn evict_file(_: &File) -> std::io::Result<()> {
+    Err(std::io::Error::other("--cold is supported only on Linux"))
 }

@@ -1,0 +1,40 @@
+//! `highwater generate`, run as a user runs it.
+
+#![cfg(feature = "cli")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::{fs, process::Command};
+
+fn generate(args: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_highwater")).arg("generate").args(args).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn every_shell_gets_completions_for_nested_options() {
+    for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
+        assert!(generate(&["completions", shell]).contains("partitions"), "{shell}");
+    }
+}
+
+#[test]
+fn bash_completes_a_subcommand() {
+    let complete = "COMP_WORDS=(highwater topic cr); COMP_CWORD=2; _highwater highwater cr topic; echo $COMPREPLY";
+    let script = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&script, generate(&["completions", "bash"]) + complete).unwrap();
+
+    let output = Command::new("bash").arg(script.path()).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "create\n");
+}
+
+#[test]
+fn man_prints_the_main_page_or_writes_one_page_per_command() {
+    let main_page = generate(&["man"]);
+    assert!(main_page.contains(".TH highwater 1") && main_page.contains(r"highwater\-chaos(1)"), "{main_page}");
+
+    let temp = tempfile::tempdir().unwrap();
+    let directory = temp.path().join("share/man1");
+    generate(&["man", "--out", directory.to_str().unwrap()]);
+    assert!(fs::read_to_string(directory.join("highwater-topic-create.1")).unwrap().contains("partitions"));
+}

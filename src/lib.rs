@@ -6,8 +6,17 @@
 //! | run a cluster or a node in your program, and connect actors to it | [`embed`], [`node`] |
 //! | test a service against injected cluster faults, in virtual time | `testing`, with the feature of that name |
 //!
-//! With `default-features = false, features = ["client"]` only the client is built. Complete programs are in the
-//! `examples` directory.
+//! Complete programs are in the `examples` directory. With `default-features = false`, Cargo features select what is
+//! compiled:
+//!
+//! | feature | contents |
+//! |---|---|
+//! | `client` | the client alone |
+//! | `node-core` | an embeddable node and its actors, with the native protocol only |
+//! | `kafka`, `http` | `node-core` and one gateway: Kafka's protocol, or health and metrics |
+//! | `node` | `node-core` and both of these gateways |
+//! | `cli` | the `highwater` program |
+//! | `testing` | simulated clusters for tests |
 //!
 //! ```
 //! use highwater::{NewTopic, Position, Record, TopicName, embed::LocalCluster};
@@ -55,9 +64,9 @@ pub mod limits;
 pub mod types;
 
 pub mod batch;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 pub mod config;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod metrics;
 #[cfg(feature = "client")]
@@ -68,56 +77,56 @@ pub mod api;
 #[doc(hidden)]
 pub mod wire;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod runtime;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod replica;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod consumer_group;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod controller;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod partition;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod peer;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod auth;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod broker;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod quota;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod session;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod gateway;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 pub mod node;
 
 #[cfg(feature = "client")]
 pub mod client;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 pub mod embed;
 
 mod released;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub use {highwater_raft::sabotage, released::node::group};
 

@@ -23,12 +23,13 @@ pub(crate) mod limits {
 
 /// Old paths of a node's parts. Each module here is re-exported by the module of the same name, `group` by the crate's
 /// root.
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 pub(crate) mod node {
     pub(crate) mod controller {
         pub use crate::controller::{ReplicaHealth as Ailing, ReplicaProblem as Ailment};
     }
     pub(crate) mod gateway {
+        #[cfg(feature = "http")]
         pub use crate::gateway::http as admin;
     }
     /// Consumer groups.

@@ -16,13 +16,13 @@ use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
 /// Encodes a value as MessagePack with the names of its fields, so that a reader can skip those that it does not know.
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 pub(crate) fn encode(value: &(impl Serialize + ?Sized)) -> bytes::Bytes {
     rmp_serde::to_vec_named(value).expect("encoding a value to memory cannot fail").into()
 }
 
 /// Whether a number is zero; for `skip_serializing_if`, so that a new field changes no encoding until it is used.
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 pub(crate) fn is_zero<T: From<u8> + PartialEq>(number: &T) -> bool {
     *number == T::from(0)
 }
@@ -56,13 +56,13 @@ id!(
     Generation(u64)
 );
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 impl From<NodeId> for highwater_raft::NodeId {
     fn from(node: NodeId) -> Self {
         Self(node.0)
     }
 }
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 impl From<highwater_raft::NodeId> for NodeId {
     fn from(node: highwater_raft::NodeId) -> Self {
         Self(node.0)

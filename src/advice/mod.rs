@@ -4,7 +4,7 @@
 //! variant does not compile without its advice. The errors of `highwater-raft` implement it in `raft.rs`, because that
 //! crate cannot depend on this one.
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 mod raft;
 
 use crate::types::{NAME_BYTES_MAX, NameError};

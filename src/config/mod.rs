@@ -331,6 +331,7 @@ impl Listeners {
     pub fn file_defaults() -> Self {
         Self(vec![
             Listener::new(ListenerKind::Native, loopback(limits::PORT_NATIVE)),
+            #[cfg(feature = "http")]
             Listener::new(ListenerKind::Http, loopback(limits::PORT_HTTP)),
         ])
     }

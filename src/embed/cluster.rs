@@ -207,8 +207,10 @@ fn node_config(id: u16, ports: &[[u16; 4]]) -> Config {
     let [native, peer, control, http] = ports[usize::from(id) - 1];
     config.node.peer_bind = loopback(peer);
     config.node.control_bind = loopback(control);
-    config.listeners.0 =
-        vec![Listener::new(ListenerKind::Native, loopback(native)), Listener::new(ListenerKind::Http, loopback(http))];
+    config.listeners.0 = vec![Listener::new(ListenerKind::Native, loopback(native))];
+    if cfg!(feature = "http") {
+        config.listeners.0.push(Listener::new(ListenerKind::Http, loopback(http)));
+    }
     config.log.wal_file_bytes = limits::WAL_FILE_BYTES_DEV;
     config
 }

@@ -26,16 +26,12 @@
 
 #![deny(missing_debug_implementations)]
 
-#[cfg(feature = "actix")]
 mod bridge;
 mod cluster;
 mod local;
-#[cfg(feature = "actix")]
 mod publisher;
 
-#[cfg(feature = "actix")]
 pub use bridge::{Work, deliver_to, work_for};
 pub use cluster::LocalCluster;
 pub use local::LocalDialer;
-#[cfg(feature = "actix")]
 pub use publisher::{Publish, PublishError, Publisher};

@@ -9,6 +9,7 @@
 //! | `/health/ready` | 503 with the reason when the node does not serve clients now |
 //! | `/metrics` | for Prometheus: OpenMetrics if the client accepts it, else the classic text format, which browsers show |
 
+pub use super::Health;
 use super::{ListenError, incoming::BoundedListener};
 use crate::{
     auth::{AdmissionPolicy, admission_policy},
@@ -25,16 +26,6 @@ use axum::{
 };
 use std::{net::SocketAddr, sync::Arc};
 use tokio::net::TcpListener;
-
-/// The source of the node's health and metrics; queried for each HTTP request.
-pub trait Health: Send + Sync + 'static {
-    /// Checks whether the process can keep running without a restart; the error says why not.
-    fn liveness(&self) -> Result<(), String>;
-    /// Whether the node serves clients; the error says why not.
-    fn readiness(&self) -> Result<(), String>;
-    /// Returns the metrics in the format of [`metrics::CONTENT_TYPE`].
-    fn metrics(&self) -> String;
-}
 
 /// A running HTTP listener for health and metrics.
 pub struct Admin {

@@ -20,15 +20,21 @@
 
 mod certificates;
 mod clients;
+mod health;
+#[cfg(feature = "http")]
 pub mod http;
+#[cfg(feature = "http")]
 mod incoming;
+#[cfg(feature = "kafka")]
 pub(crate) mod kafka;
 pub mod native;
 #[cfg(test)]
 mod tests;
 
 pub use certificates::Certificates;
+pub use health::Health;
 
+#[cfg(feature = "http")]
 pub use crate::released::node::gateway::*;
 
 use crate::{

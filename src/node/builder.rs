@@ -13,7 +13,7 @@ use crate::{
         Controller,
         machine::{Addresses, Rejection},
     },
-    gateway::{self, Gateway, ListenError, http::Admin},
+    gateway::{self, Gateway, ListenError},
     limits,
     metrics::Metrics,
     partition::{PartitionContext, Partitions, TailBudget},
@@ -437,6 +437,7 @@ async fn open_listeners(
 ) -> Result<Vec<SocketAddr>, NodeError> {
     let certificates = gateway::Certificates::new(config, certificates.supplied.clone());
     let mut opened = Vec::new();
+    #[cfg_attr(not(feature = "kafka"), expect(unused_mut, reason = "only Kafka listeners add addresses"))]
     let mut kafka_addresses = Vec::new();
 
     for listener in &config.listeners.0 {
@@ -458,11 +459,14 @@ async fn open_listeners(
                 });
                 address
             }
+            #[cfg(feature = "http")]
             ListenerKind::Http => {
                 let stopping = phases.clone();
                 let shutdown = async move { stopping.wait_for(Phase::Closing).await };
-                Admin::listen(listener, health.clone(), env, shutdown).await.map_err(convert_error)?.local_addr()
+                let opened = gateway::http::Admin::listen(listener, health.clone(), env, shutdown).await;
+                opened.map_err(convert_error)?.local_addr()
             }
+            #[cfg(feature = "kafka")]
             ListenerKind::Kafka => {
                 let opened = gateway.listen_kafka(listener, kafka_addresses.len(), &certificates).await;
                 let address = opened.map_err(convert_error)?;
@@ -470,12 +474,23 @@ async fn open_listeners(
                     .push(listener.advertised.as_ref().map_or_else(|| address.to_string(), ToString::to_string));
                 address
             }
+            #[cfg(not(feature = "http"))]
+            ListenerKind::Http => return Err(listen_error(missing_gateway("http"))),
+            #[cfg(not(feature = "kafka"))]
+            ListenerKind::Kafka => return Err(listen_error(missing_gateway("kafka"))),
         };
         opened.push(address);
     }
 
     health.controller.replica_health().set_kafka_addresses(config.node.id, kafka_addresses);
     Ok(opened)
+}
+
+#[cfg(not(all(feature = "http", feature = "kafka")))]
+fn missing_gateway(feature: &str) -> String {
+    format!(
+        "this build has no {feature} gateway; enable the Cargo feature `{feature}` of highwater, or remove the listener"
+    )
 }
 
 /// Returns the addresses advertised to other nodes and clients.

@@ -48,7 +48,7 @@ use crate::{
     config::Config,
     consumer_group::Groups,
     controller::Controller,
-    gateway::{Gateway, http::Health as _},
+    gateway::{Gateway, Health as _},
     partition::Partitions,
     quota::Pools,
     runtime::{Arbiters, PeerClient, Phase, PhaseTracker},

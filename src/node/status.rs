@@ -4,7 +4,7 @@ use super::{NodeError, replicas::ReplicaManager};
 use crate::{
     advice::Advice as _,
     controller::Controller,
-    gateway::{Gateway, http::Health},
+    gateway::{Gateway, Health},
     metrics::{Metrics, PeerStateLabel, PoolLabel, ReasonLabel},
     partition::{Role, TailBudget},
     runtime::{Phase, PhaseTracker},

@@ -17,22 +17,22 @@
 //!
 //! Not here: the checks between nodes (`highwater-raft`), and authorization (`auth`).
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 mod clients;
 mod error;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 mod file_watcher;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 mod make;
-#[cfg(all(test, feature = "node"))]
+#[cfg(all(test, feature = "node-core"))]
 mod tests;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 pub use clients::{Clients, Revoked, listener_config, name_in};
 pub use error::TlsError;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 pub(crate) use file_watcher::FileWatcher;
-#[cfg(feature = "node")]
+#[cfg(feature = "node-core")]
 pub use make::{Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, Issued, Names};
 
 use crate::limits;

@@ -519,7 +519,7 @@ impl FrameReceiver for QuicReceiver {
     }
 }
 
-#[cfg(all(test, feature = "node"))]
+#[cfg(all(test, feature = "node-core"))]
 mod tests {
     use super::*;
     use crate::api::{Done, Hello, Kind, Produced};

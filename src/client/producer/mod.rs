@@ -276,7 +276,7 @@ impl Producer {
     }
 
     /// Returns the client's `Host`, its source of clock and randomness, which also runs the producer's tasks.
-    #[cfg(feature = "actix")]
+    #[cfg(feature = "node-core")]
     pub(crate) fn host(&self) -> Arc<dyn super::Host> {
         self.state.client.host.clone()
     }

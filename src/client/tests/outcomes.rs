@@ -299,7 +299,7 @@ async fn consumer_reads_log_with_mixed_compression() {
     assert_eq!(received, values);
 }
 
-#[cfg(feature = "actix")]
+#[cfg(feature = "node-core")]
 mod publisher {
     use super::*;
     use crate::embed::{Publish, Publisher};

@@ -1,5 +1,5 @@
-//! Real nodes under `highwater-chaos run`: their node events are checked, and faults are injected into a cluster that
-//! runs from config files just as into one of `highwater dev`.
+//! Real nodes under `highwater-chaos run`, which forwards to `highwater chaos`: their node events are checked, and
+//! faults are injected into a cluster that runs from config files just as into one of `highwater dev`.
 
 #![allow(clippy::disallowed_methods, reason = "tests of real processes use threads and wall-clock waits")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -106,7 +106,7 @@ fn interrupted_run_stops_all_nodes() {
         let output = run.wait_with_output().unwrap();
         let (stdout, stderr) = stdout_and_stderr(&output);
         assert_eq!(output.status.code(), Some(code), "{stdout}{stderr}");
-        assert!(stderr.contains("stopped by a signal"), "{stderr}");
+        assert!(stderr.contains("interrupted by a signal"), "{stderr}");
         wait_until("no node serves", || (serving() == [false; 3]).then_some(()));
     }
 }
@@ -115,7 +115,7 @@ fn interrupted_run_stops_all_nodes() {
 
 /// Starts a run that kills leaders and records node events.
 fn spawn_with_node_events(dir: &Path) -> Child {
-    let args = format!("{} --facts --json --history history.jsonl", kill_scenario_args(dir));
+    let args = format!("{} --node-events --json --history history.jsonl", kill_scenario_args(dir));
     chaos_command(&args.split(' ').collect::<Vec<_>>(), dir).spawn().unwrap()
 }
 

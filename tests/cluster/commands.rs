@@ -64,7 +64,7 @@ fn consume_of_missing_topic_fails_immediately() {
         let (code, stderr) = CliRun::start_with_input(&cluster, &args, b"").wait_for_exit("consume of a missing topic");
         assert_eq!(code, Some(1), "{args:?}: {stderr}");
         assert!(
-            stderr.contains("there is no topic nowhere") && stderr.contains("topic create nowhere"),
+            stderr.contains("topic nowhere does not exist") && stderr.contains("topic create nowhere"),
             "{args:?}: {stderr}"
         );
     }
@@ -89,14 +89,18 @@ fn produce_reports_invalid_line_by_number_and_sends_the_rest() {
         assert_eq!(code, Some(1), "{stderr}");
         assert!(stderr.contains("3 records acknowledged"), "{stderr}");
         let last = stderr.lines().last().unwrap();
-        assert!(last.starts_with("error: 1 record failed, the first with: line 3: "), "{stderr}");
+        assert!(last.starts_with("error: 1 record failed; first error: line 3: "), "{stderr}");
         assert_eq!(cluster.run(&["consume", topic]), "one\ntwo\nfour\n");
     }
 
     let (code, stderr) = CliRun::start_with_input(&cluster, &["produce", "orders", "--partition", "7"], b"one\n")
         .wait_for_exit("produce to a missing partition");
     assert_eq!(code, Some(1), "{stderr}");
-    assert!(stderr.contains("0 records acknowledged") && stderr.contains("partitions 0 to 0, not 7"), "{stderr}");
+    assert!(
+        stderr.contains("0 records acknowledged")
+            && stderr.contains("partition 7 not found: topic orders has partitions 0 to 0"),
+        "{stderr}"
+    );
 }
 
 #[test]
@@ -114,7 +118,10 @@ fn json_output_of_consume_round_trips_through_produce() {
     // Covers an escaped tab, a header, a null value, invalid UTF-8, and a Windows file with a BOM and CRLF.
     let args = ["produce", "orders", "--key-separator", "\\t", "-H", "from=crm", "--null-marker", "NULL"];
     let stderr = produce(&args, b"\xef\xbb\xbfanna\tcaf\xe9\r\nbert\tNULL\r\nnobody\r\n");
-    assert!(stderr.contains("3 records acknowledged") && stderr.contains("1 of 3 lines had no separator"), "{stderr}");
+    assert!(
+        stderr.contains("3 records acknowledged") && stderr.contains("1 of 3 lines had no key separator"),
+        "{stderr}"
+    );
 
     let printed = cluster.run(&["-o", "json", "consume", "orders"]);
     produce(&["produce", "copy", "--json"], printed.as_bytes());
@@ -162,7 +169,10 @@ fn stalled_command_reports_reason_and_exits_on_sigint() {
     run.program.signal(Signal::INT);
     let (code, stderr) = run.wait_for_exit("produce to a full disk");
     assert_eq!(code, Some(130), "{stderr}");
-    assert!(stderr.contains("0 records acknowledged") && stderr.contains("2 records not waited for"), "{stderr}");
+    assert!(
+        stderr.contains("0 records acknowledged") && stderr.contains("interrupted with 2 records unacknowledged"),
+        "{stderr}"
+    );
 
     // One command waits for its next line; the other has more lines than it may have in flight.
     fs::write(cluster.dir.path().join("many"), "x\n".repeat(200_000)).unwrap();
@@ -183,13 +193,16 @@ fn stalled_command_reports_reason_and_exits_on_sigint() {
     cluster.node(1).signal(Signal::STOP);
     for args in [&["consume", "orders"][..], &["consume", "orders", "-g", "billing"], &["produce", "orders"]] {
         let (mut run, _stdin) = CliRun::start(&cluster, args);
-        support::wait_until("the command reports that it is waiting", || {
-            fs::read_to_string(&run.stderr_path).unwrap().contains("waits for").then_some(())
+        support::wait_until("the command reports that it is connecting", || {
+            fs::read_to_string(&run.stderr_path).unwrap().contains("connecting to").then_some(())
         });
         run.program.signal(Signal::INT);
         let (code, stderr) = run.wait_for_exit("a command without a response");
         // On a busy machine it may have timed out already.
-        assert!(matches!(code, None | Some(130)) || stderr.contains("no node answers"), "{args:?}: {stderr}");
+        assert!(
+            matches!(code, None | Some(130)) || stderr.contains("failed to connect to any node"),
+            "{args:?}: {stderr}"
+        );
     }
     cluster.node(1).signal(Signal::CONT);
 }
@@ -209,7 +222,7 @@ fn interrupted_consume_does_not_wait_for_unresponsive_coordinator() {
     run.program.signal(Signal::INT);
     let (_, stderr) = run.wait_for_exit("consume with an unresponsive coordinator");
     cluster.node(1).signal(Signal::CONT);
-    assert!(stderr.contains("the group does not answer: what was read last"), "{stderr}");
+    assert!(stderr.contains("offset commit not confirmed: the last records"), "{stderr}");
 }
 
 #[test]
@@ -305,10 +318,10 @@ fn bench_deletes_its_topic_on_success_failure_and_signal() {
     for (args, expected) in [
         // These fail when the topic is created, when it is filled, and on every record.
         (&["latency", "--replicas", "3"][..], "error: "),
-        (&["consume", "--megabytes", "1", "--cold"][..], "--cold is for a cluster of `highwater dev`"),
+        (&["consume", "--megabytes", "1", "--cold"][..], "--cold requires a `highwater dev` cluster"),
         (
             &["produce", "--size", "1100000", "--inflight", "4", "--warm", "0", "--seconds", "1"][..],
-            "records failed, the first with: ",
+            "records failed; first error: ",
         ),
     ] {
         let (code, stderr) =
@@ -353,7 +366,7 @@ fn cluster_file_precedence_is_flag_then_env_then_dev() {
         command.envs(variable.map(|file| ("HIGHWATER_CLUSTER", file)));
         command.args(["cluster", "status"]).args(option.into_iter().flat_map(|file| ["--cluster", file]));
         let stderr = String::from_utf8(command.output().unwrap().stderr).unwrap();
-        assert!(stderr.starts_with(&format!("error: {found} is not TOML")), "{option:?} {variable:?}: {stderr}");
+        assert!(stderr.starts_with(&format!("error: invalid TOML in {found}")), "{option:?} {variable:?}: {stderr}");
     }
 }
 
@@ -370,9 +383,9 @@ fn dev_with_no_restart_does_not_restart_killed_node() {
     let mut dev = ChildGuard(command.spawn().unwrap());
 
     let read_file = |path: &Path| fs::read_to_string(path).unwrap();
-    support::wait_until("dev is ready", || read_file(&out).contains("Ctrl-C stops it").then_some(()));
+    support::wait_until("dev is ready", || read_file(&out).contains("Press Ctrl-C to stop").then_some(()));
     let file = dir.path().join("highwater-dev/dev.toml");
-    assert!(read_file(&out).contains("the CA highwater-dev/certs/ca.pem"), "{}", read_file(&out));
+    assert!(read_file(&out).contains("the CA certificate highwater-dev/certs/ca.pem"), "{}", read_file(&out));
     assert_eq!(fs::metadata(file.with_file_name("node-1.log")).unwrap().permissions().mode() & 0o077, 0);
 
     let second = Command::new(BINARY).args(["dev", "--nodes", "1"]).current_dir(dir.path()).output().unwrap();
@@ -381,16 +394,12 @@ fn dev_with_no_restart_does_not_restart_killed_node() {
 
     support::kill(support::dev_pids(&file)[0]);
     support::wait_until("dev reports the node's death", || {
-        read_file(&error).contains("node 1 died (signal: 9 (SIGKILL))").then_some(())
+        read_file(&error).contains("node 1 exited (signal: 9 (SIGKILL))").then_some(())
     });
     support::wait_until("dev.toml names no process", || support::dev_pids(&file).is_empty().then_some(()));
     // Longer than it takes `dev` to restart a node.
     std::thread::sleep(Duration::from_secs(2));
-    assert!(
-        !read_file(&error).contains("started again") && support::dev_pids(&file).is_empty(),
-        "{}",
-        read_file(&error)
-    );
+    assert!(!read_file(&error).contains("restarted") && support::dev_pids(&file).is_empty(), "{}", read_file(&error));
 
     dev.signal(Signal::INT);
     assert!(dev.wait_for_exit("dev stops").success());
@@ -405,7 +414,7 @@ fn invalid_position_error_lists_valid_forms() {
             assert_eq!(output.status.code(), Some(2), "{args:?} {text:?}: {stderr}");
             let stderr = stderr.split_whitespace().collect::<Vec<_>>().join(" ");
             assert!(
-                stderr.contains("use earliest, latest, an offset from 0 on, a time such as"),
+                stderr.contains("expected earliest, latest, a non-negative offset, a time such as"),
                 "{args:?} {text:?}: {stderr}"
             );
         }
@@ -470,8 +479,11 @@ fn consume_past_the_end_reports_the_end_offset() {
         let (code, stderr) =
             CliRun::start_with_input(&cluster, &args, b"").wait_for_exit("consume from an offset past the end");
         assert_eq!(code, Some(1), "{args:?}: {stderr}");
-        assert!(stderr.contains("orders/0 ends at offset 2, offset 999999 is not there yet"), "{args:?}: {stderr}");
-        assert!(stderr.contains("earliest, latest or an offset"), "{args:?}: {stderr}");
+        assert!(
+            stderr.contains("offset 999999 is out of range: orders/0 currently ends at offset 2"),
+            "{args:?}: {stderr}"
+        );
+        assert!(stderr.contains("earliest, latest or a specific offset"), "{args:?}: {stderr}");
     }
 
     assert_eq!(cluster.run(&["-o", "json", "group", "list"]).trim(), "[]", "no consumer group was created");
@@ -502,7 +514,7 @@ fn dev_stops_all_nodes_if_one_fails_to_start() {
     let stderr = String::from_utf8(output.stderr).unwrap();
     eprintln!("unwritable log: {}", stderr.trim());
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("could not write") && stderr.contains("node-2.log"), "{stderr}");
+    assert!(stderr.contains("failed to open") && stderr.contains("node-2.log"), "{stderr}");
     assert_eq!(processes_in(&dir), Vec::<String>::new());
     assert!(!fs::read_to_string(dir.join("dev.toml")).unwrap().contains("pid"), "dev.toml lists no process");
 }
@@ -659,28 +671,28 @@ fn interrupted_produce_flushes_accepted_records() {
 }
 
 #[test]
-fn chaos_execs_sibling_program_and_returns_its_exit_code() {
-    // No other test may fork while the script is open for writing.
+fn chaos_needs_no_other_program_and_uses_global_options() {
     let _guard = support::run_exclusively();
+    // The binary is alone in this directory.
     let dir = tempfile::tempdir_in(Path::new(BINARY).parent().unwrap()).unwrap();
     let program = dir.path().join("highwater");
-    let chaos = dir.path().join("highwater-chaos");
     fs::hard_link(BINARY, &program).unwrap();
-    fs::write(&chaos, "#!/bin/sh\necho \"$$ $*\"\nexit 3\n").unwrap();
-    fs::set_permissions(&chaos, fs::Permissions::from_mode(0o755)).unwrap();
+    let run = |args: &str| {
+        Command::new(&program).args(args.split(' ')).current_dir(&dir).stdin(Stdio::null()).output().unwrap()
+    };
 
-    for (args, passed) in [
-        (&["chaos", "--kill", "any"][..], "run --kill any"),
-        (&["-o", "json", "chaos", "--kill", "any"], "run --kill any --json"),
-        (&["-o", "json", "chaos", "--json"], "run --json"),
-    ] {
-        let mut command = Command::new(&program);
-        command.args(["--cluster", "dev.toml"]).args(args).stdout(Stdio::piped());
-        let run = command.spawn().unwrap();
-        let id = run.id();
-        let output = run.wait_with_output().unwrap();
-        assert_eq!(output.status.code(), Some(3));
-        // The process id is unchanged, so signals reach the other program.
-        assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{id} {passed} --cluster dev.toml\n"));
+    let output = run("--cluster missing.toml chaos --kill any");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("missing.toml (from --cluster) does not exist"), "{stderr}");
+
+    let scenario = "nodes = 1\npartitions = 1\nproducers = 1\nrate = 100\nfault = []\n";
+    fs::write(dir.path().join("load.toml"), scenario).unwrap();
+    for command in ["-o json chaos", "-o json chaos --json"] {
+        let port = support::free_ports(1)[0];
+        let output = run(&format!("{command} load.toml --minutes 0.05 --port {port}"));
+        assert!(output.status.success(), "{command}: {output:?}");
+        let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert!(report["acked"].as_u64().unwrap() > 0 && report["lost"] == 0, "{command}: {report}");
     }
 }

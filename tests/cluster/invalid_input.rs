@@ -145,24 +145,28 @@ async fn send_malformed_frames(raw: &RawEndpoint) -> usize {
             .into_iter()
             .filter(|cut| *cut < frame.len())
         {
-            assert_closed_with(&format!("{name} cut at {cut}"), raw.close_reason_after(&frame[..cut]).await, "cut off");
+            assert_closed_with(
+                &format!("{name} cut at {cut}"),
+                raw.close_reason_after(&frame[..cut]).await,
+                "frame is truncated",
+            );
             sent += 1;
         }
 
-        for (case, at, expected) in [("head", 8, "head of 2147483648 bytes"), ("body", 12, "body of 2147483648 bytes")]
-        {
+        for (part, at) in [("message", 8), ("body", 12)] {
             let mut long = frame.clone();
             long[at..at + 4].copy_from_slice(&(1u32 << 31).to_be_bytes());
-            assert_closed_with(&format!("{name}, long {case}"), raw.close_reason_after(&long).await, expected);
+            let expected = format!("frame {part} is too large: 2147483648 bytes");
+            assert_closed_with(&format!("{name}, long {part}"), raw.close_reason_after(&long).await, &expected);
             sent += 1;
         }
 
         let other = [&[9], &frame[1..]].concat();
-        assert_closed_with(&name, raw.close_reason_after(&other).await, "frame version 9, this side speaks 1");
+        assert_closed_with(&name, raw.close_reason_after(&other).await, "unsupported frame version 9: expected 1");
         // A valid frame kind with an undecodable message.
         let garbage: Vec<u8> = (0..64u32).map(|n| u8::try_from(n * 167 % 251).unwrap()).collect();
         let garbage = [encode_header(1, frame[1], 64, 0), garbage].concat();
-        assert_closed_with(&name, raw.close_reason_after(&garbage).await, "does not decode");
+        assert_closed_with(&name, raw.close_reason_after(&garbage).await, "failed to decode");
         sent += 2;
     }
 
@@ -179,7 +183,7 @@ async fn send_malformed_frames(raw: &RawEndpoint) -> usize {
 
 async fn send_invalid_topics(raw: &RawEndpoint, cluster: &Cluster) {
     for (name, expected) in
-        [("a/b", "/"), ("..", ".."), ("", "at least one"), (&"x".repeat(300), "249"), ("sp ace", " ")]
+        [("a/b", "/"), ("..", ".."), ("", "must not be empty"), (&"x".repeat(300), "249"), ("sp ace", " ")]
     {
         for (kind, partitions) in [(Kind::CreateTopic, 1), (Kind::DeleteTopic, 0)] {
             let bytes = encode_frame(kind, &UncheckedTopic { n: name.into(), p: partitions, r: 1 });
@@ -195,7 +199,7 @@ async fn send_invalid_topics(raw: &RawEndpoint, cluster: &Cluster) {
     assert_closed_with(
         "partitions",
         raw.close_reason_after(&encode_frame(Kind::CreateTopic, &UncheckedTopic { n: "x".into(), p: -1, r: 1 })).await,
-        "does not decode",
+        "failed to decode",
     );
 
     let mut connection = cluster.connect_raw(1).await;
@@ -227,7 +231,7 @@ async fn send_invalid_offsets(raw: &RawEndpoint, connection: &mut RawConnection,
         assert_closed_with(
             "offset -1",
             raw.close_reason_after(&below).await,
-            "does not decode: invalid value: integer `-1`",
+            &format!("failed to decode {kind:?} message: invalid value: integer `-1`"),
         );
     }
 

@@ -51,11 +51,11 @@ fn failed_start_reports_the_cause() {
         ("bad-value", other.replace("id = 1\n", "id = 0\n"), &["id"]),
         ("no-toml", "[cluster\n".into(), &[".toml:1"]),
         ("long-name", other.replace("name = \"highwater\"", &format!("name = \"{}\"", "x".repeat(41))), &["1 to 40"]),
-        ("no-certificate", other.replace("node-1.pem", "nowhere.pem"), &["nowhere.pem", "files of [tls]"]),
+        ("no-certificate", other.replace("node-1.pem", "nowhere.pem"), &["nowhere.pem", "the [tls] files"]),
         (
             "others-certificate",
             other.replace("certs/node-1.", "certs/node-2."),
-            &["for node 2, not for node 1", "`node.id`"],
+            &["for node 2, expected node 1", "`node.id`"],
         ),
     ];
     for (name, text, expected) in &cases {
@@ -162,8 +162,8 @@ fn peer_whose_id_differs_from_its_certificate_is_rejected() {
             for claimed in [1, 3, 9] {
                 let reason = send_hello(&cluster, port, claimed).await.expect_err("a false node id must be rejected");
                 eprintln!("node 2 as node {claimed}: {reason}");
-                let expected = format!("HELLO says node {claimed}, the certificate node 2");
-                assert!(reason.contains(&expected) && reason.contains("compare node.id"), "{reason}");
+                let expected = format!("HELLO has node {claimed}, the certificate node 2");
+                assert!(reason.contains(&expected) && reason.contains("check node.id"), "{reason}");
             }
             assert_eq!(send_hello(&cluster, port, 2).await, Ok(()), "the same HELLO with the true node id is accepted");
         }

@@ -46,12 +46,13 @@ fn consume_reports_records_deleted_by_retention() {
     follower.signal(Signal::CONT);
     wait_for_output("e\n");
     let stderr = fs::read_to_string(&error).unwrap();
-    assert!(stderr.contains("to 3) went unread"), "{stderr}");
+    assert!(stderr.contains("to 3): deleted before being consumed"), "{stderr}");
 
     let (stdout, stderr) = run(&cluster, &["consume", "orders", "-g", "billing"]);
     assert_eq!(stdout, "e\n");
     assert!(stderr.contains("3 records were removed") && stderr.contains("(lag 1)"), "{stderr}");
     assert_eq!(stderr.matches("removed").count(), 1, "{stderr}");
+    assert!(!stderr.contains("deleted before being consumed"), "the loss is reported only once: {stderr}");
 }
 
 #[test]
@@ -69,7 +70,7 @@ fn misleading_arguments_print_a_notice() {
     let (stdout, stderr) = run(&cluster, &["consume", "a", "-g", "g", "--from", "earliest"]);
     assert!(stdout.is_empty() && stderr.contains("highwater group reset g --topic a --to earliest"), "{stderr}");
     let (_, stderr) = run(&cluster, &["topic", "delete", "nope"]);
-    assert!(stderr.contains("there is no topic nope") && !stderr.contains("create"), "{stderr}");
+    assert!(stderr.contains("topic nope does not exist") && !stderr.contains("create"), "{stderr}");
 }
 
 #[test]
@@ -91,13 +92,13 @@ fn commands_succeed_with_closed_stderr_and_close_their_connections() {
 }
 
 #[test]
-fn bench_announces_each_load_before_measuring() {
+fn bench_announces_each_run_before_measuring() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     let error = cluster.dir.path().join("error");
     let mut command = cluster.command(&["bench", "produce", "--inflight", "1,2", "--seconds", "600", "--warm", "0"]);
     let _bench = ChildGuard(command.stderr(fs::File::create(&error).unwrap()).spawn().unwrap());
-    let hint = "load 1 of 2: 1 record in flight, for 600 s";
+    let hint = "run 1 of 2: 1 record in flight for 600 s";
     support::wait_until(hint, || fs::read_to_string(&error).unwrap().contains(hint).then_some(()));
 }
 

@@ -21,8 +21,8 @@ fn stale_disk_stays_rejected_across_restarts_and_newest_is_accepted() {
         cluster.start(2);
         let is_accepted = support::wait_until("the peers respond", || {
             let log = cluster.read_log(2);
-            let is_connected = [1, 3].iter().all(|peer| log.contains(&format!("connected node={peer}")));
-            (is_connected || log.contains("a restart does not change that")).then_some(is_connected)
+            let is_connected = [1, 3].iter().all(|peer| log.contains(&format!("connected to peer node={peer}")));
+            (is_connected || log.contains("restarting will not fix this")).then_some(is_connected)
         });
         cluster.stop(2, Signal::INT);
         is_accepted
@@ -86,7 +86,7 @@ fn stale_disk_is_rejected_after_starts_that_no_peer_observed() {
 
     cluster.start(1);
     support::wait_until("node 2 is rejected", || {
-        cluster.read_log(2).contains("a restart does not change that").then_some(())
+        cluster.read_log(2).contains("restarting will not fix this").then_some(())
     });
 }
 
@@ -111,7 +111,7 @@ fn certificate_changed_during_startup_is_used_for_peers() {
     opening.join().unwrap().write_all(&fs::read(&ca).unwrap()).unwrap();
     cluster.wait_until_ready();
     support::wait_until("the new certificate is loaded", || {
-        cluster.read_log(1).contains("are used for other nodes").then_some(())
+        cluster.read_log(1).contains("reloaded the [tls] files for peer connections").then_some(())
     });
 }
 
@@ -124,7 +124,7 @@ fn startup_reports_empty_dir_and_lax_permissions_and_raises_fd_limit() {
         texts.map(|text| cluster.read_log(1).matches(text).count())
     };
     assert_eq!(count_notices(&cluster), [1, 0, 0]);
-    assert!(cluster.read_log(1).contains("admits=\"everybody who reaches it\""), "{}", cluster.read_log(1));
+    assert!(cluster.read_log(1).contains("auth=\"none\""), "{}", cluster.read_log(1));
 
     cluster.stop(1, Signal::INT);
     for (path, mode) in [(cluster.dir.path().join("highwater-certs/node-1.key"), 0o644), (cluster.data_dir(1), 0o755)] {
@@ -143,13 +143,13 @@ fn startup_reports_empty_dir_and_lax_permissions_and_raises_fd_limit() {
 }
 
 #[test]
-fn cluster_status_fails_until_node_has_found_its_cluster() {
+fn cluster_status_fails_until_node_has_joined_its_cluster() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::prepare(3, "");
     cluster.start(1);
-    support::wait_until("status reports that the cluster was not found", || {
+    support::wait_until("status reports that the node has not joined", || {
         let status = cluster.try_run(&["cluster", "status"]);
         assert!(!status.status.success(), "{status:?}");
-        String::from_utf8_lossy(&status.stderr).contains("has not found its cluster").then_some(())
+        String::from_utf8_lossy(&status.stderr).contains("has not joined its cluster").then_some(())
     });
 }

@@ -52,8 +52,8 @@ fn start_worker(cluster: &Cluster, topic: &str, name: &str, script: &str) -> Chi
 }
 
 fn drain_queue(cluster: &Cluster, topic: &str, script: &str) {
-    let status = start_worker(cluster, topic, "said", script).wait_for_exit("the queue is drained");
-    assert!(status.success(), "{}", read_file(cluster, "said"));
+    let status = start_worker(cluster, topic, "worker.log", script).wait_for_exit("the queue is drained");
+    assert!(status.success(), "{}", read_file(cluster, "worker.log"));
 }
 
 /// Jobs from 30 on wait for the file `gate` to be removed, so that the kill happens in the middle of the work.
@@ -135,8 +135,8 @@ fn dlq_lists_shows_replays_and_purges_per_queue() {
     assert_eq!(run_json_lines(&cluster, "dlq purge a --dry-run").len(), 3);
     assert_prints(&cluster, "why a/0:0", 0, "exit code 65: no one; see `highwater dlq list a");
 
-    assert_prints(&cluster, "dlq replay a 0", 0, "every group that reads a");
-    assert_prints(&cluster, "dlq replay a 0", 1, "not on the list: 0");
+    assert_prints(&cluster, "dlq replay a 0", 0, "every consumer group and queue that reads a");
+    assert_prints(&cluster, "dlq replay a 0", 1, "dead letters not found: 0");
     assert_prints(&cluster, "why a/0:0", 0, "replayed or purged");
     assert_prints(&cluster, "group delete dlq", 1, "does not exist");
     assert_prints(&cluster, "group reset workers --topic b --to latest", 1, "topic alter b --unset");
@@ -149,12 +149,12 @@ fn dlq_lists_shows_replays_and_purges_per_queue() {
     assert_eq!(run_json(&cluster, "dlq replay a 1 --to b")["replayed"], 1);
     assert_eq!(run(&cluster, "consume b"), "one\ntwo\nthree\ntwo\n");
     assert_eq!(run_json(&cluster, "dlq purge a")["purged"], 1);
-    assert_prints(&cluster, "dlq list a", 0, "has no dead records\n");
+    assert_prints(&cluster, "dlq list a", 0, "has no dead letters\n");
     assert_eq!(run_json_lines(&cluster, "dlq list b").len(), 3);
     let queue = json!({ "group": "workers", "kind": "queue", "members": null, "generation": null });
     assert_eq!(run_json(&cluster, "group list"), json!([queue]));
 
-    assert_prints(&cluster, "topic delete b", 0, "stay in topic bad");
+    assert_prints(&cluster, "topic delete b", 0, "dead-letter topic bad was kept");
     run(&cluster, "topic create b --set queue.workers=dead=bad");
     produce(&cluster, "b", "x:new\n");
     drain_queue(&cluster, "b", "true");
@@ -172,8 +172,8 @@ fn scheduled_records_can_be_cancelled_or_reach_their_keys_partition() {
     assert_eq!(run(&cluster, "consume t"), "");
     assert_eq!(run_json(&cluster, "group list"), json!([]));
 
-    assert_prints(&cluster, "schedule cancel t 0:0 0:1", 1, "no id 0:1");
-    assert_prints(&cluster, "schedule cancel t 9:0", 1, "no id 9:0");
+    assert_prints(&cluster, "schedule cancel t 0:0 0:1", 1, "id 0:1 not found");
+    assert_prints(&cluster, "schedule cancel t 9:0", 1, "id 9:0 not found");
     assert_eq!(run_json(&cluster, "schedule list t")[0]["id"], "0:0");
     assert_eq!(run(&cluster, "schedule cancel t 0:0"), "cancelled: 0:0\n");
     assert_prints(&cluster, "schedule cancel t 0:0", 1, "too late");
@@ -183,7 +183,12 @@ fn scheduled_records_can_be_cancelled_or_reach_their_keys_partition() {
     let sent = run_json(&cluster, "produce t --delay 1h --file lines");
     assert_eq!((&sent["topic"], &sent["scheduled"]), (&json!("t"), &json!([{ "line": 1, "id": "0:2" }])));
     assert_prints(&cluster, "produce t --delay 1h --file lines --partition 7", 1, "topic t has partitions 0 to 0");
-    assert_prints(&cluster, "produce t --delay 99999h --file lines", 1, "scheduled records of t wait in topic t.later");
+    assert_prints(
+        &cluster,
+        "produce t --delay 99999h --file lines",
+        1,
+        "scheduled records of t are stored in topic t.later",
+    );
 
     run(&cluster, "topic alter t --partitions 3");
     produce(&cluster, "t", "a:now\n");
@@ -197,7 +202,7 @@ fn scheduled_records_can_be_cancelled_or_reach_their_keys_partition() {
 
     run(&cluster, "topic create u");
     run(&cluster, "topic create u.later");
-    assert_prints(&cluster, "produce u --delay 1s --file lines", 1, "is not the schedule of u");
+    assert_prints(&cluster, "produce u --delay 1s --file lines", 1, "an unrelated topic named u.later already exists");
 }
 
 #[test]
@@ -259,10 +264,10 @@ fn queue_and_consumer_group_with_same_name_are_distinguished() {
     produce(&cluster, "jobs", "a:1\n");
     run(&cluster, "consume jobs -g workers");
     assert_eq!(run_expecting_code(&cluster, "topic alter jobs --set queue.others=", 0).1, "");
-    assert_prints(&cluster, "topic alter jobs --set queue.workers=", 0, "its consumers cannot join any more");
+    assert_prints(&cluster, "topic alter jobs --set queue.workers=", 0, "its consumers can no longer join");
 
     let described = run(&cluster, "group describe workers");
-    assert!(described.contains("AT WORK") && described.contains("COMMITTED"), "{described}");
+    assert!(described.contains("IN PROGRESS") && described.contains("COMMITTED"), "{described}");
     assert!(run_json(&cluster, "group describe workers").is_array());
     assert_prints(&cluster, "-o json group describe workers", 0, "also a consumer group");
 
@@ -288,19 +293,19 @@ fn worker_handles_huge_keys_long_lines_and_commands_ignoring_signals() {
     write_file(&cluster, "job.sh", "#!/bin/sh\r\ntrue\r\n");
     fs::set_permissions(cluster.dir.path().join("job.sh"), std::os::unix::fs::PermissionsExt::from_mode(0o755))
         .unwrap();
-    assert_prints(&cluster, "work jobs -g workers -- ./job.sh", 1, "end as on Windows");
+    assert_prints(&cluster, "work jobs -g workers -- ./job.sh", 1, "Windows line endings");
 
     let mut worker =
-        start_worker(&cluster, "jobs", "said", "trap '' TERM; echo $$ > pid; while [ -e pid ]; do sleep 1; done");
+        start_worker(&cluster, "jobs", "worker.log", "trap '' TERM; echo $$ > pid; while [ -e pid ]; do sleep 1; done");
     let pid = support::wait_until("the job runs", || Pid::from_raw(read_file(&cluster, "pid").trim().parse().ok()?));
     assert_eq!(run_json(&cluster, "why jobs/0:2")[0]["state"], "at work");
 
     worker.signal(Signal::TERM);
     support::wait_until("the worker reports the signal", || {
-        read_file(&cluster, "said").contains("waits for 1 command").then_some(())
+        read_file(&cluster, "worker.log").contains("waiting for 1 command").then_some(())
     });
     worker.signal(Signal::TERM);
     assert!(worker.wait_for_exit("the worker exits").success());
     support::wait_until("the job's process has exited", || rustix::process::test_kill_process(pid).err());
-    assert!(!read_file(&cluster, "said").contains("another worker"));
+    assert!(!read_file(&cluster, "worker.log").contains("another worker"));
 }

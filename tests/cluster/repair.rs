@@ -171,9 +171,9 @@ fn wal_bit_flips_and_missing_file_are_reported_and_repaired() {
     let mut fixture = Fixture::new("", (1_500, 0));
     // A record of a frame that was synced long ago; one of the last frame, which is sealed; a frame's directory.
     for (case, needle, in_directory, expected) in [
-        ("a record", "before 000300", false, "the group is faulty"),
-        ("a record of the last flush", "and after 000299", false, "the group is faulty"),
-        ("a frame's directory", "before 000600", true, "the directory's write-ahead log is damaged"),
+        ("a record", "before 000300", false, "Raft group is faulty"),
+        ("a record of the last flush", "and after 000299", false, "Raft group is faulty"),
+        ("a frame's directory", "before 000600", true, "WAL is damaged"),
     ] {
         fixture.cluster.kill(3);
         let (path, position) = find_in_wal(&fixture.cluster, 3, needle.as_bytes());
@@ -227,7 +227,7 @@ fn checkpoint_and_segment_bit_flips_are_reported_and_repaired() {
     fixture.cluster.kill(3);
     let path = partition_files(&fixture.cluster, "/restart").remove(0);
     flip_bit(&path, fs::metadata(&path).unwrap().len() / 2);
-    fixture.restart_and_await_repair("a checkpoint", "does not verify");
+    fixture.restart_and_await_repair("a checkpoint", "/restart is corrupt");
     fixture.assert_intact_without_node_1();
 
     // Damage a sealed segment while the node runs: a read must detect the damage and never serve it.

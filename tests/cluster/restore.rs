@@ -61,7 +61,7 @@ fn is_rejected(cluster: &mut Cluster, [id, peer]: [u32; 2], reason: &str) -> boo
     }
     support::wait_until("the peer responds", || {
         let log = cluster.read_log(id);
-        let is_connected = log.contains(&format!("connected node={peer}"));
+        let is_connected = log.contains(&format!("connected to peer node={peer}"));
         (is_connected || log.contains(reason)).then_some(!is_connected)
     })
 }
@@ -137,6 +137,6 @@ fn duplicate_of_a_running_node_exits() {
     let mut copy = ChildGuard(command.stderr(fs::File::create(dir.join("copy.log")).unwrap()).spawn().unwrap());
     assert!(!copy.wait_for_exit("the copy exits").success());
     let log = fs::read_to_string(dir.join("copy.log")).unwrap();
-    assert!(log.contains("node 1 runs twice"), "{log}");
+    assert!(log.contains("duplicate node id: node 1 is running at"), "{log}");
     support::runtime().block_on(async { support::wait_until_healthy(&cluster.client().await).await });
 }

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Kafka's own tools: the classes behind kafka-console-producer.sh, kafka-topics.sh and the others. driver/clients.py describes the verbs.
+# Kafka's own tools: the classes behind kafka-console-producer.sh, kafka-topics.sh and the others.
+# driver/clients.py describes the subcommands.
 set -euo pipefail
 tools=org.apache.kafka.tools servers=(--bootstrap-server "$2")
 case $1 in
   produce)
     [ "$5" = idempotent ] && idempotent=true || idempotent=false
-    # The default of 3 retries is over before an election is.
+    # The default of 3 retries is exhausted before an election completes.
     exec java $tools.ConsoleProducer "${servers[@]}" --topic "$3" --compression-codec "$4" --message-send-max-retries 1000 \
       --command-property enable.idempotence=$idempotent --reader-property parse.key=true --reader-property 'key.separator=|' \
       --reader-property parse.headers=true < <(sed -u 's/^/h:1,h:2\t/') ;;

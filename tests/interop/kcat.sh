@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# kcat. driver/clients.py describes the verbs.
+# kcat. driver/clients.py describes the subcommands.
 set -euo pipefail
-# Without -E kcat ends when its last open connection is closed.
+# Without -E, kcat exits when its last open connection is closed.
 case $1 in
   produce)
     [ "$5" = idempotent ] && idempotent=true || idempotent=false

@@ -1,4 +1,4 @@
-"""Installs the clients and runs their programs. Each program has three verbs:
+"""Installs the clients and runs their programs. Each program has three subcommands:
 
 produce SERVERS TOPIC CODEC plain|idempotent
     Sends each line `key|value` of its input with the headers h=1 and h=2. Succeeds when all are acknowledged.
@@ -16,20 +16,20 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster import PATIENCE
+from cluster import TIMEOUT
 
 SOURCES = Path(__file__).parent.parent
 NAMES = ["java", "kafka-tools", "franz-go", "platformatic", "kafkajs", "confluent-kafka", "kafka-python", "kcat"]
-# Features that a client does not have, against any broker.
-LACKS = {
+# Features that a client does not support with any broker.
+UNSUPPORTED = {
     ("kafkajs", "lz4"): "kafkajs has no lz4 codec",
     ("kafkajs", "zstd"): "kafkajs has no zstd codec",
     ("kcat", "admin"): "kcat has no admin commands",
 }
-# Consumers that end on a retriable error. They are started again, as a supervisor would do.
-GIVES_UP = {
-    "kcat": "kcat ends when its coordinator moves while it fetches offsets",
-    "platformatic": "it retries a fetch as a whole, also when its partitions no longer have one leader",
+# Consumers that exit on a retriable error. The driver restarts them, as a supervisor would.
+EXITS_ON_ERROR = {
+    "kcat": "kcat exits when its coordinator moves while it fetches offsets",
+    "platformatic": "it retries a fetch as a whole, even when its partitions no longer share a leader",
 }
 RESTARTS_MAX = 8
 
@@ -38,20 +38,20 @@ class NotRun(Exception):
     """A toolchain is missing on this machine."""
 
 
-def need(*programs):
+def require_programs(*programs):
     for program in programs:
         if not shutil.which(program):
-            raise NotRun(f"no {program}")
+            raise NotRun(f"{program} is not installed")
 
 
-def build(work, folder, command):
-    shutil.copytree(SOURCES / folder, work / folder, dirs_exist_ok=True)
-    done = subprocess.run(command, shell=True, cwd=work / folder, capture_output=True, text=True)
-    assert done.returncode == 0, f"{command}: {(done.stdout + done.stderr)[-1000:]}"
+def build(work, directory, command):
+    shutil.copytree(SOURCES / directory, work / directory, dirs_exist_ok=True)
+    process = subprocess.run(command, shell=True, cwd=work / directory, capture_output=True, text=True)
+    assert process.returncode == 0, f"{command}: {(process.stdout + process.stderr)[-1000:]}"
 
 
 def newer_node(work):
-    """Finds the Node.js that @platformatic/kafka asks for: the machine's, or conda-forge's."""
+    """Finds a Node.js version that @platformatic/kafka supports: the installed one, or one from conda-forge."""
     version = tuple(map(int, subprocess.check_output(["node", "-p", "process.versions.node"]).split(b".")))
     if version >= (22, 22):
         return "node"
@@ -59,14 +59,14 @@ def newer_node(work):
     if not node.exists() and shutil.which("micromamba"):
         subprocess.run(["micromamba", "create", "-y", "-p", work / "nodejs", "-c", "conda-forge", "nodejs=24"], capture_output=True)
     if not node.exists():
-        raise NotRun("no node 22.22 or later")
+        raise NotRun("Node.js 22.22 or later is not installed")
     return node
 
 
 def install(name, work):
     """Returns the command that runs a client's program."""
     if name in ("java", "kafka-tools"):
-        need("java", "javac", "mvn")
+        require_programs("java", "javac", "mvn")
         build(work, "java", "[ path -nt pom.xml ] || mvn -q -B dependency:build-classpath -Dmdep.outputFile=path")
         path = f"{work}/java:{(work / 'java/path').read_text()}"
         env = ["env", f"CLASSPATH={path}", "JDK_JAVA_OPTIONS=-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"]
@@ -75,17 +75,17 @@ def install(name, work):
         build(work, "java", '[ Interop.class -nt Interop.java ] || javac -proc:none -cp "$(cat path)" Interop.java')
         return [*env, "java", "Interop"]
     if name in ("kafkajs", "platformatic"):
-        need("node", "npm")
+        require_programs("node", "npm")
         build(work, "node", "[ node_modules -nt package.json ] || npm install --no-audit")
         return ["node" if name == "kafkajs" else newer_node(work), work / f"node/{name}.js"]
     if name == "franz-go":
-        need("go")
+        require_programs("go")
         build(work, "go", "go build -buildvcs=false -o interop .")
         return [work / "go/interop"]
     if name == "kcat":
         if not shutil.which("kcat") and os.getuid() == 0 and os.environ.get("CI"):
             subprocess.run("apt-get install -y kcat || { apt-get update && apt-get install -y kcat; }", shell=True, capture_output=True)
-        need("kcat")
+        require_programs("kcat")
         return [SOURCES / "kcat.sh"]
     return [sys.executable, "-u", SOURCES / "python" / {"confluent-kafka": "confluent.py", "kafka-python": "kafka_python.py"}[name]]
 
@@ -96,7 +96,7 @@ class Program:
     count = itertools.count()
 
     def __init__(self, command, log, restarts_max):
-        self.out, self.err = (log.with_suffix(f".{next(self.count)}.{end}") for end in ("out", "err"))
+        self.out, self.err = (log.with_suffix(f".{next(self.count)}.{suffix}") for suffix in ("out", "err"))
         self.command, self.restarts, self.restarts_max = command, 0, restarts_max
         self.start()
 
@@ -120,13 +120,13 @@ class Program:
 
     def finish(self):
         self.process.stdin.close()
-        self.process.wait(PATIENCE)
+        self.process.wait(TIMEOUT)
         self.check(0)
         return self.out.read_text()
 
     def stop(self):
         self.process.terminate()
-        self.process.wait(PATIENCE)
+        self.process.wait(TIMEOUT)
         self.check(0, 128 + signal.SIGTERM)
 
     def records(self):
@@ -136,7 +136,7 @@ class Program:
             self.start()
         self.check(None)
         rows = [line.split("|", 2) for line in self.out.read_text().split("\n")[:-1] if "|" in line]
-        assert all(headers in ("h=1,h=2", "h:1,h:2") for _, headers, _ in rows), "headers came back changed"
+        assert all(headers in ("h=1,h=2", "h:1,h:2") for _, headers, _ in rows), "consumed headers differ from those produced"
         return [record for _, _, record in rows]
 
 
@@ -144,6 +144,6 @@ class Client:
     def __init__(self, name, work, cluster):
         self.name, self.logs, self.cluster, self.command = name, work / "logs", cluster, install(name, work)
 
-    def run(self, verb, *words):
-        restarts_max = RESTARTS_MAX if self.name in GIVES_UP else 0
-        return Program([*self.command, verb, self.cluster.servers, *words], self.logs / f"{self.name}-{verb}", restarts_max)
+    def run(self, subcommand, *args):
+        restarts_max = RESTARTS_MAX if self.name in EXITS_ON_ERROR else 0
+        return Program([*self.command, subcommand, self.cluster.servers, *args], self.logs / f"{self.name}-{subcommand}", restarts_max)

@@ -1,13 +1,13 @@
-"""Columns of the matrix: what every client is asked to do."""
+"""Columns of the matrix: the features that are tested with every client."""
 import threading
 import time
 
-from clients import GIVES_UP, LACKS, NAMES
-from cluster import HEADERS, PARTITIONS, result, until
+from clients import EXITS_ON_ERROR, NAMES, UNSUPPORTED
+from cluster import HEADERS, PARTITIONS, result, wait_until
 from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
 
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
-# Part of each value that every codec shortens.
+# Padding of each value that every codec can compress.
 FILLER = "." * 200
 
 
@@ -15,34 +15,34 @@ def lines(label, numbers):
     return [f"k{number % 10}|{label} {number} {FILLER}" for number in numbers]
 
 
-def same(found, expected):
+def assert_same_records(found, expected):
     lost, extra = len(set(expected) - set(found)), len(found) - len(set(found) & set(expected))
-    assert (lost, extra) == (0, 0), f"of {len(expected)} records {lost} are lost and {extra} duplicated or foreign"
+    assert (lost, extra) == (0, 0), f"of {len(expected)} records {lost} are lost and {extra} duplicated or unexpected"
 
 
 def writes(cluster, client, codec):
-    """Records arrive compressed as asked, and the native client reads them. `none` is sent without idempotence."""
+    """Records are stored with the requested codec, and the native client reads them. `none` is sent without idempotence."""
     sent = lines(client.name, range(30))
     with client.run("produce", codec, codec, "plain" if codec == "none" else "idempotent") as producer:
         producer.feed(sent)
         producer.finish()
-    same([line for line in cluster.read(codec) if f"|{client.name} " in line], sent)
+    assert_same_records([line for line in cluster.read(codec) if f"|{client.name} " in line], sent)
     has_plain_text = lambda: f"{client.name} 0 {FILLER}".encode() in cluster.stored(codec)
-    until(f"a batch with codec {codec}", lambda: has_plain_text() == (codec == "none"))
+    wait_until(f"a batch with codec {codec}", lambda: has_plain_text() == (codec == "none"))
 
 
 def reads(cluster, client):
-    """Keys, values and both headers of one name come back, whichever client wrote them with whichever codec."""
-    topics = [codec for codec in CODECS if (client.name, codec) not in LACKS]
+    """Keys, values and repeated headers are consumed intact, regardless of the producing client and the codec."""
+    topics = [codec for codec in CODECS if (client.name, codec) not in UNSUPPORTED]
     written = [line for topic in topics for line in cluster.read(topic)]
-    assert written, "no client has written"
+    assert written, "no client has produced records"
     with client.run("consume", ",".join(topics), f"{client.name}-reads") as consumer:
-        until("all records", lambda: len(consumer.records()) >= len(written))
-        assert sorted(consumer.records()) == sorted(written), "other records than were written"
+        wait_until("all records", lambda: len(consumer.records()) >= len(written))
+        assert sorted(consumer.records()) == sorted(written), "consumed records differ from those produced"
         consumer.stop()
 
 
-def spread(cluster, topic, label):
+def produce_to_all_partitions(cluster, topic, label):
     """Writes records to every partition."""
     sent = lines(label, range(30))
     pairs = enumerate(line.split("|") for line in sent)
@@ -51,31 +51,31 @@ def spread(cluster, topic, label):
 
 
 def rebalance(cluster, client):
-    """A second member takes partitions from the first, and gets all of them when that one leaves."""
+    """A second member takes partitions from the first, and gets all of them when the first leaves."""
     name = cluster.create(f"{client.name}-rebalance")
     with client.run("consume", name, name) as first:
-        sent = spread(cluster, name, "alone")
-        until("the first member's records", lambda: sent <= set(first.records()))
+        sent = produce_to_all_partitions(cluster, name, "alone")
+        wait_until("the first member's records", lambda: sent <= set(first.records()))
         with client.run("consume", name, name) as second:
-            until("two members with partitions", lambda: cluster.shares(name) == [1, 2])
-            sent = spread(cluster, name, "shared")
-            until("both members' records", lambda: sent <= set(first.records() + second.records()))
-            until("the second member's share", lambda: sent & set(second.records()))
+            wait_until("two members with partitions", lambda: cluster.assignment_sizes(name) == [1, 2])
+            sent = produce_to_all_partitions(cluster, name, "shared")
+            wait_until("both members' records", lambda: sent <= set(first.records() + second.records()))
+            wait_until("the second member's share", lambda: sent & set(second.records()))
             first.stop()
-            sent = spread(cluster, name, "left")
-            until("the second member to take over", lambda: sent <= set(second.records()))
+            sent = produce_to_all_partitions(cluster, name, "left")
+            wait_until("the second member to take over", lambda: sent <= set(second.records()))
             second.stop()
 
 
 def resume(cluster, client):
-    """A member that starts again gets exactly the records that came after its commit."""
+    """A restarted member receives exactly the records after its committed offsets."""
     name = cluster.create(f"{client.name}-resume")
-    for life in (1, 2):
-        sent = spread(cluster, name, f"life-{life}")
+    for run in (1, 2):
+        sent = produce_to_all_partitions(cluster, name, f"run-{run}")
         with client.run("consume", name, name) as consumer:
-            until("records", lambda: sent <= set(consumer.records()))
-            until("a commit", lambda: cluster.committed(name) == life * len(sent))
-            same(consumer.records(), sent)
+            wait_until("records", lambda: sent <= set(consumer.records()))
+            wait_until("a commit", lambda: cluster.committed(name) == run * len(sent))
+            assert_same_records(consumer.records(), sent)
             consumer.stop()
 
 
@@ -92,62 +92,62 @@ def admin(cluster, client):
         topics = cluster.admin.list_topics(timeout=5).topics
         return [len(topics[topic].partitions) if topic in topics else 0 for topic in (f"{name}-new", kept, old)]
 
-    until("the changed topics", lambda: partitions() == [2, 2, 0])
-    assert cluster.group(f"{name}-idle").state.name == "DEAD", "the group is still there"
+    wait_until("the changed topics", lambda: partitions() == [2, 2, 0])
+    assert cluster.group(f"{name}-idle").state.name == "DEAD", "the consumer group was not deleted"
 
 
 class Load:
-    """A producer and a group under `kill_under`. Topic and group have one name."""
+    """A producer and a consumer group that run during `kill_under_load`. The topic and the group share a name."""
 
     def __init__(self, cluster, name):
         self.cluster, self.name = cluster, cluster.create(f"{name}-killed")
         self.sent, self.received = 0, 0
-        self.is_over, self.is_killing = threading.Event(), threading.Event()
+        self.finished, self.kill_in_progress = threading.Event(), threading.Event()
 
     def pause(self, seconds):
-        """Waits between two records: briefly during a kill, else long enough to leave the cores to clients that start."""
-        time.sleep(seconds) if self.is_killing.is_set() else self.is_killing.wait(0.5)
+        """Waits between two records: briefly during a kill, otherwise long enough to leave CPU time for starting clients."""
+        time.sleep(seconds) if self.kill_in_progress.is_set() else self.kill_in_progress.wait(0.5)
 
     def targets(self):
         return {"leader": self.cluster.leader(self.name), "coordinator": self.cluster.coordinator(self.name)}
 
 
 def killed(load, client):
-    """The log has each record of an idempotent producer once, in the order of its key; the group gets each at least once."""
+    """Each record of an idempotent producer is stored once, in per-key order, and consumed at least once."""
     name, sent = load.name, []
-    codecs = [codec for codec in CODECS if (client.name, codec) not in LACKS]
+    codecs = [codec for codec in CODECS if (client.name, codec) not in UNSUPPORTED]
     codec = codecs[NAMES.index(client.name) % len(codecs)]
     with client.run("produce", name, codec, "idempotent") as producer, client.run("consume", name, name) as consumer:
-        while not load.is_over.is_set():
+        while not load.finished.is_set():
             sent += lines(name, range(len(sent), len(sent) + 3))
             producer.feed(sent[-3:])
             load.sent = len(sent)
             load.pause(0.03)
-            if not load.is_killing.is_set():
+            if not load.kill_in_progress.is_set():
                 load.received = len(set(consumer.records()))
         producer.finish()
         stored = load.cluster.read(name)
-        same(stored, sent)
+        assert_same_records(stored, sent)
         assert sorted(stored, key=lambda line: line[:2]) == sorted(sent, key=lambda line: line[:2]), "records of a key are reordered"
-        until("the group to have all records", lambda: set(consumer.records()) == set(sent))
-    return consumer.restarts and f"its consumer was started again {consumer.restarts} times: {GIVES_UP[client.name]}"
+        wait_until("the consumer group to receive all records", lambda: set(consumer.records()) == set(sent))
+    return consumer.restarts and f"the consumer was restarted {consumer.restarts} times: {EXITS_ON_ERROR[client.name]}"
 
 
-def kill_under(cluster, loads):
-    """Kills nodes until each load has lost a leader and its coordinator while records flowed. Returns the number of kills."""
-    due, kills = {(load, role) for load in loads for role in ("leader", "coordinator")}, 0
+def kill_under_load(cluster, loads):
+    """Kills nodes until each load has lost a leader and its coordinator while active. Returns the kill count."""
+    pending, kills = {(load, role) for load in loads for role in ("leader", "coordinator")}, 0
     while True:
         for load, sent in [(load, load.sent) for load in loads]:
-            until(f"records to flow in {load.name}", lambda: load.is_over.is_set() or load.received > sent)
-        if not due:
+            wait_until(f"records to flow in {load.name}", lambda: load.finished.is_set() or load.received > sent)
+        if not pending:
             return kills
-        nodes = {(load, role): node for load in loads for role, node in load.targets().items() if (load, role) in due}
+        nodes = {(load, role): node for load in loads for role, node in load.targets().items() if (load, role) in pending}
         victim = max(nodes.values(), key=list(nodes.values()).count)
         for load in loads:
-            load.is_killing.set()
+            load.kill_in_progress.set()
         for load, sent in [(load, load.sent) for load in loads]:
-            until("full load", lambda: load.is_over.is_set() or load.sent > sent + 20)
+            wait_until("full load", lambda: load.finished.is_set() or load.sent > sent + 20)
         cluster.kill(victim)
         for load in loads:
-            load.is_killing.clear()
-        due, kills = {target for target in due if nodes[target] != victim}, kills + 1
+            load.kill_in_progress.clear()
+        pending, kills = {target for target in pending if nodes[target] != victim}, kills + 1

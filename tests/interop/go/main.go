@@ -1,4 +1,4 @@
-// franz-go. ../driver/clients.py describes the verbs.
+// franz-go. ../driver/clients.py describes the subcommands.
 package main
 
 import (
@@ -54,9 +54,9 @@ func produce(topic, codec, mode string) {
 }
 
 func consume(topics, group string) {
-	const often = 500 * time.Millisecond
+	const interval = 500 * time.Millisecond
 	client := connect(kgo.ConsumerGroup(group), kgo.ConsumeTopics(strings.Split(topics, ",")...),
-		kgo.HeartbeatInterval(often), kgo.AutoCommitInterval(often), kgo.FetchMaxWait(often))
+		kgo.HeartbeatInterval(interval), kgo.AutoCommitInterval(interval), kgo.FetchMaxWait(interval))
 	defer client.Close()
 	running, stop := signal.NotifyContext(ctx, syscall.SIGTERM)
 	defer stop()
@@ -88,12 +88,12 @@ func admin(name string) {
 }
 
 func main() {
-	switch words := os.Args[3:]; os.Args[1] {
+	switch args := os.Args[3:]; os.Args[1] {
 	case "produce":
-		produce(words[0], words[1], words[2])
+		produce(args[0], args[1], args[2])
 	case "consume":
-		consume(words[0], words[1])
+		consume(args[0], args[1])
 	default:
-		admin(words[0])
+		admin(args[0])
 	}
 }

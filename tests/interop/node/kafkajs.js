@@ -10,8 +10,8 @@ async function produce(topic, codec, mode) {
   const compression = { none: CompressionTypes.None, gzip: CompressionTypes.GZIP, snappy: CompressionTypes.Snappy }[codec]
   const producer = kafka.producer({ idempotent: mode === 'idempotent', retry })
   await producer.connect()
-  for await (const some of input()) {
-    await producer.send({ topic, compression, messages: some.map(one => ({ ...one, headers: { h: ['1', '2'] } })) })
+  for await (const batch of input()) {
+    await producer.send({ topic, compression, messages: batch.map(message => ({ ...message, headers: { h: ['1', '2'] } })) })
   }
   await producer.disconnect()
 }
@@ -22,7 +22,7 @@ async function consume(topics, groupId) {
   await consumer.subscribe({ topics: topics.split(','), fromBeginning: true })
   await consumer.run({
     eachMessage: async ({ partition, message: { key, value, headers } }) =>
-      console.log([partition, headers.h.map(one => `h=${one}`), key, value].join('|')),
+      console.log([partition, headers.h.map(header => `h=${header}`), key, value].join('|')),
   })
   await terminated()
   await consumer.disconnect()

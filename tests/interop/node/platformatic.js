@@ -8,8 +8,8 @@ async function produce(topic, compression, mode) {
   const producer = new Producer({ ...base, compression, idempotent: mode === 'idempotent' })
   const headers = new Map(['1', '2'].map(value => [Buffer.from('h'), Buffer.from(value)]))
   const message = ({ key, value, partition }) => ({ topic, partition, key: Buffer.from(key), value: Buffer.from(value), headers })
-  for await (const some of input()) {
-    await producer.send({ messages: some.map(message) })
+  for await (const batch of input()) {
+    await producer.send({ messages: batch.map(message) })
   }
   await producer.close()
 }

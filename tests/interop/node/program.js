@@ -1,9 +1,9 @@
-// Input and command line of both clients' programs. ../driver/clients.py describes the verbs.
-const [verb, servers, ...words] = process.argv.slice(2)
+// Input and argument handling for both Node.js clients. ../driver/clients.py describes the subcommands.
+const [subcommand, servers, ...args] = process.argv.slice(2)
 
 exports.brokers = servers.split(',')
 
-// Yields the messages that have come, one partition at a time. @platformatic/kafka retries a failed request as a whole
+// Yields the messages read so far, one partition at a time. @platformatic/kafka retries a failed request as a whole
 // at the leader of its first partition, which never succeeds once the others have another leader.
 exports.input = async function* () {
   let rest = ''
@@ -11,14 +11,14 @@ exports.input = async function* () {
     const lines = (rest + chunk).split('\n')
     rest = lines.pop()
     const messages = lines.map(line => line.split('|')).map(([key, value]) => ({ key, value, partition: key.slice(1) % 3 }))
-    yield* [0, 1, 2].map(partition => messages.filter(one => one.partition === partition)).filter(some => some.length > 0)
+    yield* [0, 1, 2].map(partition => messages.filter(message => message.partition === partition)).filter(batch => batch.length > 0)
   }
 }
 
 exports.terminated = () => new Promise(resolve => process.once('SIGTERM', resolve))
 
-exports.run = verbs =>
-  verbs[verb](...words).then(
+exports.run = subcommands =>
+  subcommands[subcommand](...args).then(
     () => process.exit(0),
     error => {
       console.error(require('util').inspect(error, { depth: 6 }))

@@ -1,4 +1,4 @@
-"""confluent-kafka, which is librdkafka. ../driver/clients.py describes the verbs."""
+"""confluent-kafka, which is librdkafka. ../driver/clients.py describes the subcommands."""
 import signal
 import sys
 

@@ -1,4 +1,4 @@
-"""kafka-python. ../driver/clients.py describes the verbs."""
+"""kafka-python. ../driver/clients.py describes the subcommands."""
 import logging
 import signal
 import sys

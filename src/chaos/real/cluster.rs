@@ -488,7 +488,13 @@ mod tests {
 
     #[test]
     fn killing_non_dev_cluster_requires_cluster_flag() {
-        let file = |from_dev| ClusterFile { name: "shop".into(), ca: PathBuf::new(), nodes: Vec::new(), from_dev };
+        let file = |from_dev| ClusterFile {
+            name: "shop".into(),
+            ca: PathBuf::new(),
+            nodes: Vec::new(),
+            from_dev,
+            debug_build: false,
+        };
         assert!(ensure_killable(&file(false), false).unwrap_err().to_string().contains("--cluster FILE"));
         ensure_killable(&file(false), true).unwrap();
         ensure_killable(&file(true), false).unwrap();

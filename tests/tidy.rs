@@ -1,4 +1,4 @@
-//! Checks the module layers of `src/ARCHITECTURE.md` and the purity of state machines, based on the paths in the
+//! Checks the module layers (`docs/internals/architecture.md`) and the purity of state machines, by the paths in the
 //! source.
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]

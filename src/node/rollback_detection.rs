@@ -88,7 +88,7 @@ pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Ph
         if tokio::time::timeout(JOIN_TIMEOUT, phases.wait_for(Phase::Serving)).await.is_ok() {
             tracing::error!(
                 "a peer knows another copy of this node's data directory and may have records that this node lacks; \
-                 see \"Restoring from backups\" in config/README.md"
+                 see \"Restoring from backups\" in docs/operations/troubleshooting.md"
             );
             return;
         }
@@ -121,7 +121,8 @@ fn older_copy_error() -> NodeError {
     let reason = "the data directory is an older copy, and restarting will not fix this; if the other nodes can serve \
                without this one, start it with its newest directory, or move this directory aside so that they \
                replicate into an empty one. Otherwise stop all nodes, back up each directory, and read \"Restoring \
-               from backups\" in config/README.md before using `highwater serve --accept-older-copies`";
+               from backups\" in docs/operations/troubleshooting.md before using \
+               `highwater serve --accept-older-copies`";
     NodeError::Refused { why: reason.into() }
 }
 

@@ -13,7 +13,7 @@
 //! - Records go into the log as received, and out of it as slices. Only a batch's header may be rewritten.
 //! - Requests that change the cluster are authorised and logged like native ones ([`client::Client::call_broker`]).
 //!
-//! Not supported: transactions, SASL, share groups, quotas. `README.md` in this directory is the manual.
+//! Not supported: transactions, SASL, share groups, quotas. See `docs/reference/kafka-compatibility.md`.
 
 mod alter_configs;
 mod api_versions;

@@ -123,7 +123,7 @@ pub(super) enum Close {
     #[error(
         "these two nodes have seen different copies of the data directory of node {node}, so the cluster may have \
          two histories, each with acknowledged records; stop all nodes, back up each data directory, and choose one \
-         history: see \"Restoring from backups\" in config/README.md"
+         history: see \"Restoring from backups\" in docs/operations/troubleshooting.md"
     )]
     DivergedHistories { node: NodeId },
 }

@@ -27,6 +27,8 @@ use std::{
     sync::Arc,
 };
 
+pub use crate::released::node::metrics::*;
+
 /// The media type of [`Metrics::encode`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 

@@ -5,6 +5,10 @@
 
 use tokio::time::Instant;
 
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub use crate::released::clock::*;
+
 /// The monotonic clock's time.
 #[allow(clippy::disallowed_methods, reason = "the only place that reads the monotonic clock")]
 pub fn now() -> Instant {

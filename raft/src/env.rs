@@ -13,6 +13,9 @@ mod udp;
 pub(crate) use log_limiter::LogLimiter;
 pub use quic::{Datagrams, RandomConnectionIdGenerator, Socket};
 
+#[doc(hidden)]
+pub use crate::released::env::*;
+
 use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
 use std::{

@@ -15,6 +15,9 @@
 use crate::Payload;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+#[doc(hidden)]
+pub use crate::released::machine::*;
+
 /// The log position and timestamp of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryContext {

@@ -18,6 +18,8 @@ pub use groups::*;
 pub use queues::*;
 pub use topics::*;
 
+pub use crate::released::api::*;
+
 use bytes::{BufMut, BytesMut};
 use serde::Serialize;
 

@@ -14,6 +14,8 @@ mod permissions;
 
 pub use permissions::{Caller, Permission, authorize};
 
+pub use crate::released::node::auth::*;
+
 use crate::{advice::Advice, config::Listener};
 use std::net::SocketAddr;
 

@@ -29,6 +29,9 @@ pub use header::{HEADER_LEN, Header, PREFIX_LEN, Producer};
 pub use partitioner::{murmur2, partition_of_key};
 pub use records::{Record, RecordHeader, Records};
 
+#[doc(hidden)]
+pub use crate::released::batch::*;
+
 use crate::limits;
 use bytes::{BufMut, Bytes, BytesMut};
 use header::CRC_START;

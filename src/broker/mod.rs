@@ -15,6 +15,8 @@ mod topics;
 pub use crate::consumer_group::{CommittedOffset, classic};
 pub use queues::{AcquireResponse, Leaseholder};
 
+pub use crate::released::node::broker::*;
+
 use crate::{
     api::{self, Code, Done, Message, Refused},
     auth::{self, Caller, Permission},

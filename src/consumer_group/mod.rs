@@ -11,3 +11,5 @@ pub mod machine;
 mod observe;
 
 pub use handle::{ClusterView, CommittedOffset, GroupListing, GroupOffset, Groups};
+
+pub use crate::released::node::consumer_group::*;

@@ -8,6 +8,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
+pub use crate::released::node::placement::*;
+
 /// The leaderships and replicas that are placed on a node, by which the nodes for new Raft groups are chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeLoad {

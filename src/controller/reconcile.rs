@@ -10,6 +10,8 @@ use crate::types::NodeId;
 use highwater_raft::{GroupId, ReplicaId};
 use std::collections::BTreeMap;
 
+pub use crate::released::node::reconcile::*;
+
 /// An action that brings this node's replicas in line with the metadata. `plan` lists removals first: a node holds one
 /// replica of a group, so the old one must go before its replacement is created.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,6 +10,8 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+pub use crate::released::node::clocks::*;
+
 /// The request's timeout; a slower response says little about the time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 

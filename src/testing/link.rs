@@ -23,6 +23,9 @@ use std::{
 };
 use tokio::time::Instant;
 
+#[doc(hidden)]
+pub use crate::released::link::*;
+
 /// Maximum frames in flight to a client per stream; further ones wait at the node.
 const IN_FLIGHT_FRAMES_MAX: usize = 1_024;
 

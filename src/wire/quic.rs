@@ -33,6 +33,8 @@ use std::{
 };
 use tokio::time::{Instant, timeout, timeout_at};
 
+pub use crate::released::quic::*;
+
 /// Idle timeout: a connection on which nothing arrives for this long is dead.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between a client's keep-alive packets.

@@ -15,6 +15,9 @@ mod tests;
 
 pub use names::{NameChange, Names};
 
+#[doc(hidden)]
+pub use crate::released::disk::*;
+
 use crate::{
     disk::{Disk, File},
     env::Env,

@@ -9,6 +9,9 @@
 
 use crate::{log, transport};
 
+#[doc(hidden)]
+pub use crate::released::fuzz::*;
+
 /// A fuzz target.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {

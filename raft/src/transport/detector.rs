@@ -33,6 +33,9 @@ use tokio::{
     time::{Instant, MissedTickBehavior},
 };
 
+#[doc(hidden)]
+pub use crate::released::detector::*;
+
 /// The liveness of a peer, as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerLiveness {

@@ -29,6 +29,8 @@ pub use messages::{
     GroupDescription, GroupError, GroupOverview, JoinRequest, JoinResponse, MemberDescription, MemberIdentity,
     SyncRequest, SyncResponse, parse_subscription,
 };
+
+pub use crate::released::node::classic::*;
 pub(super) use messages::{Request, Responder};
 
 use crate::{limits, types::GroupName};

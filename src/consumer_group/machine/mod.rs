@@ -43,6 +43,8 @@ pub use roster::{OpaqueBytes, Roster, RosterMember};
 pub use spec::{GroupSpec, Kind};
 pub use state::{AssignedPartition, Group, Member, OffsetAndMetadata};
 
+pub use crate::consumer_group::released_machine::*;
+
 use crate::types::{Generation, GroupName, TopicId, TopicName};
 use bytes::Bytes;
 use highwater_raft::machine::{Command as Raw, Damaged, EntryContext, Machine};

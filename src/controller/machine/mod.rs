@@ -38,6 +38,8 @@ pub use settings::{
     COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SETTING_NAMES, SettingError, Settings,
 };
 
+pub use crate::controller::released_machine::*;
+
 use crate::limits;
 use bytes::Bytes;
 use highwater_raft::{

@@ -7,3 +7,5 @@ mod requests;
 mod stream;
 
 pub use listener::NativeListener;
+
+pub use crate::released::node::native::*;

@@ -40,6 +40,8 @@ pub use cursor::{
 pub use producers::{RESUME_PRODUCE, resume_produce};
 pub use reply::{CommandRejection, Reply};
 
+pub use crate::partition::released_machine::*;
+
 use crate::{
     batch::{Batch, BatchError, Header, Producer},
     limits,

@@ -33,6 +33,9 @@ pub use config::Mtu;
 pub use lineage::Lineages;
 pub use starts::{BOOTS_MAX, Boots};
 
+#[doc(hidden)]
+pub use crate::released::quic::*;
+
 use super::{
     Inbox, Lane, Network, Peer, SendError,
     tls::{Credentials, IdentityError, NodeIdentity},

@@ -5,7 +5,7 @@ use super::{
     output::OutputFormat,
 };
 use crate::{
-    config::{Address, Config, ListenerKind, Problems},
+    config::{Address, Config, Problems, Protocol},
     limits,
     types::NodeId,
 };
@@ -139,15 +139,15 @@ pub(super) fn cluster_file_from_config(path: &Path) -> anyhow::Result<ClusterFil
 }
 
 fn cluster_node(config: &Config, path: PathBuf) -> ClusterNode {
-    let advertised = |kind| {
-        let listener = config.listeners.0.iter().find(|listener| listener.kind == kind);
+    let advertised = |protocol| {
+        let listener = config.listeners.0.iter().find(|listener| listener.protocol() == protocol);
         listener.map(|listener| listener.advertised().to_string()).unwrap_or_default()
     };
     ClusterNode {
         id: config.node.id.0,
-        native: advertised(ListenerKind::Native),
-        http: advertised(ListenerKind::Http),
-        kafka: advertised(ListenerKind::Kafka),
+        native: advertised(Protocol::Native),
+        http: advertised(Protocol::Http),
+        kafka: advertised(Protocol::Kafka),
         config: path,
         pid: None,
     }
@@ -161,7 +161,7 @@ pub(super) fn dev_node(config: &Config) -> ClusterNode {
 /// Returns all addresses that a node listens on: UDP, then TCP.
 pub(super) fn listen_addresses(config: &Config) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
     let bind_addresses = |tcp: bool| {
-        let listeners = config.listeners.0.iter().filter(move |one| (one.kind != ListenerKind::Native) == tcp);
+        let listeners = config.listeners.0.iter().filter(move |one| one.protocol().uses_udp() != tcp);
         listeners.map(|listener| listener.bind)
     };
     (

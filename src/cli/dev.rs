@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     clock,
-    config::{Config, Listener, ListenerKind},
+    config::{Config, Listener, Protocol},
     limits,
 };
 use anyhow::{Context as _, bail};
@@ -180,7 +180,7 @@ fn prepare_cluster(args: &Args) -> anyhow::Result<ClusterFile> {
     let mut configs: Vec<Config> =
         (1..=args.nodes).map(|id| super::config::build_dev_config(port, args.nodes, id)).collect::<Result<_, _>>()?;
     for (config, port) in configs.iter_mut().zip(kafka_ports(args)?) {
-        config.listeners.0.push(Listener::new(ListenerKind::Kafka, ([127, 0, 0, 1], port).into()));
+        config.listeners.0.push(Listener::with_protocol(Protocol::Kafka, ([127, 0, 0, 1], port).into()));
     }
 
     if let Some(data_dir) =

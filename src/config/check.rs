@@ -1,6 +1,6 @@
 //! Validation of a parsed config: ranges of values, and consistency between keys.
 
-use super::{Address, Config, Listener, ListenerKind, load::ProblemReport};
+use super::{Address, Config, Listener, Protocol, load::ProblemReport};
 use crate::{limits, tls, types};
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -9,7 +9,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     let warning_for = |listener: &Listener| {
         let bind = listener.bind;
         let address = listener.advertised.as_ref()?;
-        let is_unreachable = address.is_loopback() && !bind.ip().is_loopback() && listener.kind != ListenerKind::Http;
+        let is_unreachable = address.is_loopback() && !bind.ip().is_loopback() && listener.protocol() != Protocol::Http;
         is_unreachable.then(|| {
             format!(
                 "the listener on {bind} advertises {address}, which clients on other machines cannot reach; \
@@ -149,14 +149,14 @@ fn check_listener(path: &str, listener: &Listener, report: &mut ProblemReport<'_
     if listener.client_certificates && listener.anonymous {
         report.add_for_key(&key("anonymous"), "anonymous and client_certificates are mutually exclusive; choose one");
     }
-    if listener.client_certificates && listener.kind == ListenerKind::Http {
+    if listener.client_certificates && listener.protocol() == Protocol::Http {
         report.add_for_key(
             &key("client_certificates"),
             "an http listener does not support TLS; bind it to loopback, or set anonymous = true",
         );
     } else if is_exposed && !listener.anonymous && !listener.client_certificates {
         let certificate_option =
-            if listener.kind == ListenerKind::Http { "" } else { ", set client_certificates = true" };
+            if listener.protocol() == Protocol::Http { "" } else { ", set client_certificates = true" };
         let message = format!(
             "{bind} is exposed to the network without authentication: \
              bind to 127.0.0.1{certificate_option}, or set anonymous = true to allow all clients"
@@ -169,7 +169,7 @@ fn check_listener(path: &str, listener: &Listener, report: &mut ProblemReport<'_
     }
 
     match &listener.advertised {
-        None if bind.ip().is_unspecified() && listener.kind != ListenerKind::Http => {
+        None if bind.ip().is_unspecified() && listener.protocol() != Protocol::Http => {
             let message = format!("{bind} listens on all interfaces: set `advertised` to the address that clients use");
             report.add_for_key(&key("bind"), &message);
         }
@@ -189,9 +189,9 @@ fn check_ports(config: &Config, report: &mut ProblemReport<'_>) {
     let mut tcp = Vec::new();
     for (i, listener) in config.listeners.0.iter().enumerate() {
         let bound = (format!("listener.{i}.bind"), listener.bind);
-        match listener.kind {
-            ListenerKind::Native => udp.push(bound),
-            ListenerKind::Http | ListenerKind::Kafka => tcp.push(bound),
+        match listener.protocol().uses_udp() {
+            true => udp.push(bound),
+            false => tcp.push(bound),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Reads a [`Config`] from text, and reports every problem with its line.
 
-use super::{Config, Listener, ListenerKind, Listeners, Seed, check};
+use super::{Config, Listener, Listeners, Protocol, Seed, check};
 use crate::advice::Advice;
 use serde::de::IntoDeserializer;
 use std::{collections::BTreeMap, fmt, ops::Range, path::Path};
@@ -124,7 +124,7 @@ impl Config {
             advertised: Some(address.clone()),
             client_ca: Some("clients.pem".into()),
             manage: false,
-            ..Listener::new(ListenerKind::Native, bind)
+            ..Listener::with_protocol(Protocol::Native, bind)
         };
 
         config.listeners = Listeners(vec![listener]);
@@ -155,15 +155,10 @@ fn decode_text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
 
 fn describe_error(error: &toml::de::Error) -> String {
     let message = error.message();
-    if let Some((kind, _)) = message.strip_prefix("unknown variant `").and_then(|rest| rest.split_once('`')) {
-        if kind == "console" {
-            return r#"kind "console" is not supported in this release; use "http" for health and metrics"#.into();
-        }
-        let suggestion = ["native", "kafka", "http"]
-            .into_iter()
-            .find(|known| strsim::damerau_levenshtein(&kind.to_lowercase(), known) <= 2);
-        let suggestion = suggestion.map_or(String::new(), |known| format!("; did you mean \"{known}\"?"));
-        return format!("unknown listener kind {kind:?}, expected \"native\", \"kafka\" or \"http\"{suggestion}");
+    // `Protocol` is the only enum in a config, and serde's message lists its variants.
+    let unknown_variant = message.strip_prefix("unknown variant `");
+    if let Some((kind, known)) = unknown_variant.and_then(|rest| rest.rsplit_once("`, expected one of ")) {
+        return describe_unknown_kind(kind, &known.replace('`', ""));
     }
 
     match message {
@@ -172,6 +167,20 @@ fn describe_error(error: &toml::de::Error) -> String {
         }
         message => message.to_owned(),
     }
+}
+
+/// Describes a listener kind that is not in the comma-separated list `known`.
+fn describe_unknown_kind(kind: &str, known: &str) -> String {
+    if kind == "console" {
+        return r#"kind "console" is not supported in this release; use "http" for health and metrics"#.into();
+    }
+
+    let similar = known.split(", ").find(|known| strsim::damerau_levenshtein(&kind.to_lowercase(), known) <= 2);
+    let suggestion = similar.map_or(String::new(), |known| format!("; did you mean {known:?}?"));
+
+    let mut expected: Vec<_> = known.split(", ").map(|known| format!("{known:?}")).collect();
+    let last = expected.pop().unwrap_or_default();
+    format!("unknown listener kind {kind:?}, expected {} or {last}{suggestion}", expected.join(", "))
 }
 
 /// Problems found so far, and the text that they are in.

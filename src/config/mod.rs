@@ -20,12 +20,17 @@
 
 mod address;
 mod check;
+mod listener;
 mod load;
 #[cfg(test)]
 mod tests;
 
 pub use address::Address;
+pub use listener::{Listener, ListenerKind, Protocol};
 pub use load::{Problem, Problems};
+
+#[doc(hidden)]
+pub use crate::released::config::*;
 
 use crate::{limits, types::NodeId};
 use serde::{Deserialize, Serialize};
@@ -117,55 +122,6 @@ pub struct Node {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Listeners(pub Vec<Listener>);
-
-/// `[[listener]]`: an address at which clients reach the node. It gains fields in later releases: start from
-/// [`Listener::new`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listener {
-    /// Protocol of the listener.
-    pub kind: ListenerKind,
-    /// Local address that the listener binds.
-    pub bind: SocketAddr,
-    /// Address advertised to clients. Default: `bind`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub advertised: Option<Address>,
-    /// Whether clients are admitted without a certificate. A loopback listener admits them anyway, unless
-    /// `client_certificates` is set.
-    #[serde(default)]
-    pub anonymous: bool,
-    /// Whether clients must present a certificate for this cluster (native and Kafka).
-    #[serde(default)]
-    pub client_certificates: bool,
-    /// Certificate of a separate CA that signs only clients' certificates. Default: the cluster's CA.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub client_ca: Option<PathBuf>,
-    /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete consumer
-    /// groups, move leaderships.
-    #[serde(default = "default_true", skip_serializing_if = "is_true")]
-    pub manage: bool,
-}
-
-const fn default_true() -> bool {
-    true
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
-const fn is_true(value: &bool) -> bool {
-    *value
-}
-
-/// Protocol of a listener.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ListenerKind {
-    /// Highwater's native protocol, over QUIC (UDP).
-    Native,
-    /// Health and metrics only, for monitors (TCP, without TLS). It is often unauthenticated, so nothing that shows
-    /// records or changes the cluster is ever served on this kind: the name `console` is reserved for that.
-    Http,
-    /// Apache Kafka's protocol, over TCP. A connection is encrypted if the client opens it with a TLS handshake.
-    Kafka,
-}
 
 /// `[tls]`: certificates and key, in files as `highwater cert` writes them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -330,9 +286,9 @@ impl Listeners {
     /// Returns the default listeners for a config file without `[[listener]]` tables: native and HTTP, on loopback.
     pub fn file_defaults() -> Self {
         Self(vec![
-            Listener::new(ListenerKind::Native, loopback(limits::PORT_NATIVE)),
+            Listener::with_protocol(Protocol::Native, loopback(limits::PORT_NATIVE)),
             #[cfg(feature = "http")]
-            Listener::new(ListenerKind::Http, loopback(limits::PORT_HTTP)),
+            Listener::with_protocol(Protocol::Http, loopback(limits::PORT_HTTP)),
         ])
     }
 }
@@ -515,26 +471,6 @@ impl Raft {
         fnv1a(&format!(
             "1\n{heartbeat_ms}\n{suspicion_ms}\n{election_ms_min}\n{election_ms_max}\n{rank_step_ms}\n{transfer_ms}\n"
         ))
-    }
-}
-
-impl Listener {
-    /// Creates a listener on `bind` with defaults for everything else.
-    pub const fn new(kind: ListenerKind, bind: SocketAddr) -> Self {
-        Self {
-            kind,
-            bind,
-            advertised: None,
-            anonymous: false,
-            client_certificates: false,
-            client_ca: None,
-            manage: true,
-        }
-    }
-
-    /// Address advertised to clients.
-    pub fn advertised(&self) -> Address {
-        self.advertised.clone().unwrap_or_else(|| self.bind.into())
     }
 }
 

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     advice::Advice as _,
     broker::Broker,
-    config::{Config, ListenerKind},
+    config::{Config, Protocol},
     consumer_group::Groups,
     controller::{
         Controller,
@@ -448,8 +448,8 @@ async fn open_listeners(
             error => listen_error(error.to_string()),
         };
 
-        let address = match listener.kind {
-            ListenerKind::Native => {
+        let address = match listener.protocol() {
+            Protocol::Native => {
                 let native = gateway.listen_native(listener, &certificates).map_err(convert_error)?;
                 let address = native.local_addr().map_err(|error| listen_error(error.to_string()))?;
                 let stopping = phases.clone();
@@ -460,14 +460,14 @@ async fn open_listeners(
                 address
             }
             #[cfg(feature = "http")]
-            ListenerKind::Http => {
+            Protocol::Http => {
                 let stopping = phases.clone();
                 let shutdown = async move { stopping.wait_for(Phase::Closing).await };
                 let opened = gateway::http::Admin::listen(listener, health.clone(), env, shutdown).await;
                 opened.map_err(convert_error)?.local_addr()
             }
             #[cfg(feature = "kafka")]
-            ListenerKind::Kafka => {
+            Protocol::Kafka => {
                 let opened = gateway.listen_kafka(listener, kafka_addresses.len(), &certificates).await;
                 let address = opened.map_err(convert_error)?;
                 kafka_addresses
@@ -475,9 +475,9 @@ async fn open_listeners(
                 address
             }
             #[cfg(not(feature = "http"))]
-            ListenerKind::Http => return Err(listen_error(missing_gateway("http"))),
+            Protocol::Http => return Err(listen_error(missing_gateway("http"))),
             #[cfg(not(feature = "kafka"))]
-            ListenerKind::Kafka => return Err(listen_error(missing_gateway("kafka"))),
+            Protocol::Kafka => return Err(listen_error(missing_gateway("kafka"))),
         };
         opened.push(address);
     }
@@ -496,16 +496,16 @@ fn missing_gateway(feature: &str) -> String {
 /// Returns the addresses advertised to other nodes and clients.
 fn advertised_addresses(config: &Config, listeners: &[SocketAddr], native: Option<String>) -> Addresses {
     let (peer, control) = config.advertised_to_peers();
-    let address_of = |kind| {
-        let found = config.listeners.0.iter().zip(listeners).find(|(listener, _)| listener.kind == kind);
+    let address_of = |protocol| {
+        let found = config.listeners.0.iter().zip(listeners).find(|(listener, _)| listener.protocol() == protocol);
         found.map(|(listener, bound)| {
             listener.advertised.as_ref().map_or_else(|| bound.to_string(), ToString::to_string)
         })
     };
     Addresses {
-        native: native.or_else(|| address_of(ListenerKind::Native)).unwrap_or_default(),
+        native: native.or_else(|| address_of(Protocol::Native)).unwrap_or_default(),
         peer: peer.to_string(),
         control: control.to_string(),
-        http: address_of(ListenerKind::Http).unwrap_or_default(),
+        http: address_of(Protocol::Http).unwrap_or_default(),
     }
 }

@@ -1,0 +1,200 @@
+//! `[[listener]]` tables and their protocols.
+//!
+//! **Invariant:** the node acts on [`Listener::protocol`]. [`ListenerKind`] is frozen, and only this module reads it.
+
+use super::Address;
+use serde::{Deserialize, Serialize};
+use std::{net::SocketAddr, path::PathBuf};
+
+/// Protocol of a listener: the value of `kind` in `[[listener]]`. Later releases add protocols.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Protocol {
+    /// Highwater's native protocol, over QUIC (UDP).
+    Native,
+    /// Apache Kafka's protocol, over TCP. A connection is encrypted if the client opens it with a TLS handshake.
+    Kafka,
+    /// Health and metrics only, for monitors (TCP, without TLS). It is often unauthenticated, so nothing that shows
+    /// records or changes the cluster is ever served on this protocol: the name `console` is reserved for that.
+    Http,
+}
+
+impl Protocol {
+    /// Whether a listener of this protocol binds a UDP port instead of a TCP port.
+    pub const fn uses_udp(self) -> bool {
+        matches!(self, Self::Native)
+    }
+}
+
+/// Coarse view of a listener's [`Protocol`]. This enum gains no variants; use [`Listener::protocol`] to tell all
+/// protocols apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ListenerKind {
+    /// [`Protocol::Native`].
+    Native,
+    /// [`Protocol::Http`].
+    Http,
+    /// [`Protocol::Kafka`], and every protocol without a variant here. Like Kafka's, such a listener gives access to
+    /// records, so a program must not mistake it for the harmless `Http`, or connect a native client to it.
+    Kafka,
+}
+
+/// `[[listener]]`: an address at which clients reach the node. It gains fields in later releases: start from
+/// [`Listener::with_protocol`] or [`Listener::new`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "ListenerTable", into = "ListenerTable")]
+pub struct Listener {
+    /// Coarse view of [`protocol`](Self::protocol). Assigning a different kind changes the protocol to that kind's.
+    pub kind: ListenerKind,
+    /// Local address that the listener binds.
+    pub bind: SocketAddr,
+    /// Address advertised to clients. Default: `bind`.
+    pub advertised: Option<Address>,
+    /// Whether clients are admitted without a certificate. A loopback listener admits them anyway, unless
+    /// `client_certificates` is set.
+    pub anonymous: bool,
+    /// Whether clients must present a certificate for this cluster (native and Kafka).
+    pub client_certificates: bool,
+    /// Certificate of a separate CA that signs only clients' certificates. Default: the cluster's CA.
+    pub client_ca: Option<PathBuf>,
+    /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete consumer
+    /// groups, move leaderships.
+    pub manage: bool,
+    /// The protocol, if `ListenerKind` has no variant for it. It is public only so that struct update syntax works.
+    #[doc(hidden)]
+    pub newer_protocol: Option<Protocol>,
+}
+
+impl Listener {
+    /// Creates a listener of this kind on `bind`, with defaults for everything else.
+    pub const fn new(kind: ListenerKind, bind: SocketAddr) -> Self {
+        Self {
+            kind,
+            bind,
+            advertised: None,
+            anonymous: false,
+            client_certificates: false,
+            client_ca: None,
+            manage: true,
+            newer_protocol: None,
+        }
+    }
+
+    /// Creates a listener of any protocol on `bind`, with defaults for everything else.
+    pub const fn with_protocol(protocol: Protocol, bind: SocketAddr) -> Self {
+        let (kind, newer_protocol) = match protocol {
+            Protocol::Native => (ListenerKind::Native, None),
+            Protocol::Http => (ListenerKind::Http, None),
+            Protocol::Kafka => (ListenerKind::Kafka, None),
+            #[allow(unreachable_patterns, reason = "this arm is for the variants that `Protocol` gains")]
+            newer => (ListenerKind::Kafka, Some(newer)),
+        };
+
+        let mut listener = Self::new(kind, bind);
+        listener.newer_protocol = newer_protocol;
+        listener
+    }
+
+    /// Returns the protocol that the listener serves.
+    pub fn protocol(&self) -> Protocol {
+        match self.kind {
+            ListenerKind::Native => Protocol::Native,
+            ListenerKind::Http => Protocol::Http,
+            ListenerKind::Kafka => self.newer_protocol.unwrap_or(Protocol::Kafka),
+        }
+    }
+
+    /// Address advertised to clients.
+    pub fn advertised(&self) -> Address {
+        self.advertised.clone().unwrap_or_else(|| self.bind.into())
+    }
+}
+
+/// A [`Listener`] as a file spells it, where `kind` names any protocol.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Listener", expecting = "a [[listener]] table")]
+struct ListenerTable {
+    kind: Protocol,
+    bind: SocketAddr,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    advertised: Option<Address>,
+    #[serde(default)]
+    anonymous: bool,
+    #[serde(default)]
+    client_certificates: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    client_ca: Option<PathBuf>,
+    #[serde(default = "default_true", skip_serializing_if = "is_true")]
+    manage: bool,
+}
+
+const fn default_true() -> bool {
+    true
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
+const fn is_true(value: &bool) -> bool {
+    *value
+}
+
+impl From<ListenerTable> for Listener {
+    fn from(table: ListenerTable) -> Self {
+        let ListenerTable { kind, bind, advertised, anonymous, client_certificates, client_ca, manage } = table;
+        Self { advertised, anonymous, client_certificates, client_ca, manage, ..Self::with_protocol(kind, bind) }
+    }
+}
+
+impl From<Listener> for ListenerTable {
+    fn from(listener: Listener) -> Self {
+        let kind = listener.protocol();
+        let Listener {
+            kind: _,
+            newer_protocol: _,
+            bind,
+            advertised,
+            anonymous,
+            client_certificates,
+            client_ca,
+            manage,
+        } = listener;
+        Self { kind, bind, advertised, anonymous, client_certificates, client_ca, manage }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::loopback;
+
+    #[test]
+    fn kind_and_protocol_agree_when_parsed_built_or_assigned() {
+        let bind = loopback(1);
+        for (name, kind, protocol) in [
+            ("native", ListenerKind::Native, Protocol::Native),
+            ("http", ListenerKind::Http, Protocol::Http),
+            ("kafka", ListenerKind::Kafka, Protocol::Kafka),
+        ] {
+            let parsed: Listener = toml::from_str(&format!("kind = {name:?}\nbind = \"{bind}\"")).unwrap();
+            assert_eq!((parsed.kind, parsed.protocol()), (kind, protocol));
+
+            assert_eq!(parsed, Listener::new(kind, bind));
+            assert_eq!(parsed, Listener::with_protocol(protocol, bind));
+            assert_eq!(parsed, Listener { kind, ..Listener::with_protocol(Protocol::Http, bind) });
+        }
+    }
+
+    #[test]
+    fn newer_protocol_holds_until_another_kind_is_assigned() {
+        // Every protocol has a kind, so `Http` plays the part of a newer one.
+        let mut listener =
+            Listener { newer_protocol: Some(Protocol::Http), ..Listener::new(ListenerKind::Kafka, loopback(1)) };
+        assert_eq!(listener.protocol(), Protocol::Http);
+        assert!(toml::to_string(&listener).unwrap().starts_with("kind = \"http\""));
+
+        listener.kind = ListenerKind::Native;
+        assert_eq!(listener.protocol(), Protocol::Native);
+        assert!(toml::to_string(&listener).unwrap().starts_with("kind = \"native\""));
+    }
+}

@@ -13,8 +13,8 @@ use crate::{
     advice::{Advice, Reaction},
     api::{
         AlterTopic, ClusterStatus, ClusterStatusAnswer, Code, CommitOffset, CreateTopic, DeleteGroup, DeleteTopic,
-        DescribeGroup, GroupDescription, GroupKind, GroupPartition, GroupSummary, ListGroups, ListOffsets, Message,
-        Metadata, OffsetQuery, Refused, ResetGroup, TopicMetadata, TransferLeader,
+        DescribeGroup, ErrorCode, GroupDescription, GroupKind, GroupPartition, GroupSummary, ListGroups, ListOffsets,
+        Message, Metadata, OffsetQuery, Refused, ResetGroup, TopicMetadata, TransferLeader,
     },
     clock,
     types::{Generation, GroupName, MemberId, NodeId, Position, TopicId, TopicName, TopicPartition},
@@ -127,6 +127,9 @@ pub struct GroupLag {
 }
 
 /// Error of an administrative request.
+///
+/// This enum gains no variants. A new kind of failure is a new [`ErrorCode`] in [`Request`](Self::Request) or
+/// [`Partition`](Self::Partition).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError {
     /// The topic could not be looked up.
@@ -158,12 +161,17 @@ pub enum AdminError {
 }
 
 impl AdminError {
-    /// Returns the broker's error code, or `None` if the error did not come from a broker.
+    /// Returns the class of [`error_code`](Self::error_code).
     pub fn code(&self) -> Option<Code> {
+        self.error_code().map(ErrorCode::class)
+    }
+
+    /// Returns the broker's error code, or `None` if the error did not come from a broker.
+    pub fn error_code(&self) -> Option<ErrorCode> {
         match self {
-            Self::Request(error) => error.code(),
-            Self::Partition { refused: rejection, .. } => Some(rejection.code),
-            Self::Lookup(LookupError::UnknownTopic { .. }) => Some(Code::UnknownTopic),
+            Self::Request(error) => error.error_code(),
+            Self::Partition { refused: rejection, .. } => Some(rejection.error_code()),
+            Self::Lookup(LookupError::UnknownTopic { .. }) => Some(ErrorCode::UNKNOWN_TOPIC),
             Self::Lookup(LookupError::Unreachable { .. }) | Self::NoLeader { .. } => None,
         }
     }
@@ -184,7 +192,7 @@ impl Advice for AdminError {
             Self::Lookup(error) => error.advice(),
             Self::Request(error) => error.advice(),
             Self::NoLeader { .. } => "restart enough nodes to restore a majority (highwater cluster status)".into(),
-            Self::Partition { refused: rejection, .. } => advice_for_code(rejection.code).into(),
+            Self::Partition { refused: rejection, .. } => advice_for_code(rejection.error_code()).into(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     advice::{Advice, Reaction},
-    api::{Code, Refused},
+    api::{Code, ErrorCode, Refused},
     batch::{BuildError, RecordsError},
     types::{GroupName, TopicName},
     wire::quic::CERTIFICATE_REQUIRED_MESSAGE,
@@ -10,6 +10,9 @@ use crate::{
 use std::time::Duration;
 
 /// Error of connecting to a cluster.
+///
+/// This enum gains no variants. A new kind of failure is described in [`Setup`](Self::Setup) if it is local, and in
+/// [`Unreachable`](Self::Unreachable) otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// No bootstrap address was specified.
@@ -59,6 +62,8 @@ impl Advice for ConnectError {
 }
 
 /// Error of a request to a node.
+///
+/// This enum gains no variants. A new kind of failure is a new [`ErrorCode`] in [`Refused`](Self::Refused).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// A broker rejected the request.
@@ -99,10 +104,15 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// Returns the broker's error code, or `None` if the error did not come from a broker.
+    /// Returns the class of [`error_code`](Self::error_code).
     pub fn code(&self) -> Option<Code> {
+        self.error_code().map(ErrorCode::class)
+    }
+
+    /// Returns the broker's error code, or `None` if the error did not come from a broker.
+    pub fn error_code(&self) -> Option<ErrorCode> {
         match self {
-            Self::Refused { refused: rejection } => Some(rejection.code),
+            Self::Refused { refused: rejection } => Some(rejection.error_code()),
             _ => None,
         }
     }
@@ -120,7 +130,7 @@ impl Advice for RequestError {
 
     fn advice(&self) -> String {
         match self {
-            Self::Refused { refused: rejection } => advice_for_code(rejection.code).into(),
+            Self::Refused { refused: rejection } => advice_for_code(rejection.error_code()).into(),
             Self::Unreachable { .. } => "check that the node is running and reachable from this host".into(),
             Self::TimedOut { .. } => "check whether the request took effect before retrying".into(),
             Self::Unexpected { .. } => {
@@ -132,6 +142,8 @@ impl Advice for RequestError {
 }
 
 /// Error of looking up a topic.
+///
+/// This enum gains no variants. A new kind of failure is described in [`Unreachable`](Self::Unreachable).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
     /// No node knows the topic.
@@ -169,6 +181,9 @@ impl Advice for LookupError {
 }
 
 /// Error of a record that was not accepted into a producer's buffer.
+///
+/// This enum gains no variants. A new kind of invalid record is a new [`BuildError`] in [`Record`](Self::Record); any
+/// other new failure is reported by the receipt, as a [`ProduceError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// The topic could not be looked up.
@@ -221,6 +236,9 @@ impl Advice for SendError {
 }
 
 /// Error of a record that a producer accepted into its buffer, but that was not acknowledged.
+///
+/// This enum gains no variants. A new kind of failure is a new [`ErrorCode`] in [`Refused`](Self::Refused), or a new
+/// [`BuildError`] in [`Batch`](Self::Batch).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProduceError {
     /// The broker rejected the batch with a non-retriable error. `maybe_appended` says whether the batch may still be
@@ -303,9 +321,11 @@ impl Advice for ProduceError {
 
     fn advice(&self) -> String {
         match self {
-            Self::Refused { refused: rejection, maybe_appended: false, .. } => advice_for_code(rejection.code).into(),
+            Self::Refused { refused: rejection, maybe_appended: false, .. } => {
+                advice_for_code(rejection.error_code()).into()
+            }
             Self::Refused { refused: rejection, .. } => {
-                let advice = advice_for_code(rejection.code);
+                let advice = advice_for_code(rejection.error_code());
                 format!("{advice}; check the end of the partition before resending: the batch may have been written")
             }
             Self::OutcomeUnknown { .. } => {
@@ -315,11 +335,13 @@ impl Advice for ProduceError {
                 "check the end of the partition before resending: the record may have been written".into()
             }
             Self::TimedOut { .. } => "check the cluster (highwater cluster status), then resend the record".into(),
-            Self::Offline { refused: rejection, maybe_appended: false, .. } => advice_for_code(rejection.code).into(),
+            Self::Offline { refused: rejection, maybe_appended: false, .. } => {
+                advice_for_code(rejection.error_code()).into()
+            }
             Self::Offline { refused: rejection, .. } => {
                 format!(
                     "{}; check the end of the partition before resending the record",
-                    advice_for_code(rejection.code)
+                    advice_for_code(rejection.error_code())
                 )
             }
             Self::Batch(error) => error.advice(),
@@ -329,6 +351,9 @@ impl Advice for ProduceError {
 }
 
 /// Error of consuming or committing.
+///
+/// This enum gains no variants. A new kind of failure is a new [`ErrorCode`] in [`Refused`](Self::Refused),
+/// [`Group`](Self::Group) or [`Request`](Self::Request).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConsumeError {
     /// The topic could not be looked up, or was deleted.
@@ -439,7 +464,7 @@ impl Advice for ConsumeError {
                     .into()
             }
             Self::Refused { refused: rejection, .. } | Self::Group { refused: rejection, .. } => {
-                advice_for_code(rejection.code).into()
+                advice_for_code(rejection.error_code()).into()
             }
             Self::UnknownPartition { topic, .. } => {
                 format!("check the topic's partitions (highwater topic describe {topic})")
@@ -455,7 +480,7 @@ impl Advice for ConsumeError {
     }
 }
 
-/// Returns how an application should react to this error code: retry, refresh its metadata, or give up.
+/// Returns how an application should react to errors of this class: retry, refresh its metadata, or give up.
 pub(super) fn reaction_for_code(code: Code) -> Reaction {
     match code {
         Code::NotLeader | Code::NotCoordinator | Code::ShuttingDown | Code::UnknownPartition | Code::OutcomeUnknown => {
@@ -487,39 +512,64 @@ pub(super) fn reaction_for_code(code: Code) -> Reaction {
 }
 
 /// Returns the advice that is shown to the user for this error code.
-pub(super) fn advice_for_code(code: Code) -> &'static str {
+pub(super) fn advice_for_code(code: ErrorCode) -> &'static str {
     match code {
-        Code::NotLeader | Code::NotCoordinator => "refresh the metadata to find the leader, then retry",
-        Code::OutcomeUnknown => {
+        ErrorCode::NOT_LEADER | ErrorCode::NOT_COORDINATOR => "refresh the metadata to find the leader, then retry",
+        ErrorCode::OUTCOME_UNKNOWN => {
             "resend the batch with the same sequence number to the new leader, which discards duplicates"
         }
-        Code::NotReady => "retry shortly: a leader election has just finished",
-        Code::ShuttingDown => "retry on another node",
-        Code::Overloaded => "reduce the load, or retry later",
-        Code::NoQuorum => "restart enough nodes to restore a majority (highwater cluster status)",
-        Code::TimedOut => "check whether the request took effect before retrying",
-        Code::DiskFull => "free up space in the node's data directory, or reduce retention",
-        Code::BadRequest | Code::Internal => "report this as a bug, and include the node's logs",
-        Code::UnsupportedVersion | Code::Unsupported => "use compatible client and broker versions",
-        Code::UnknownTopic => "create the topic, or check its name",
-        Code::UnknownPartition => "check the topic's partitions (highwater topic describe)",
-        Code::TopicExists => "choose another name, or use the existing topic",
-        Code::BadName => "use only letters, digits, '.', '_' and '-'",
-        Code::OffsetOutOfRange => "choose where to resume: earliest, latest or a specific offset",
-        Code::BatchTooLarge => "send smaller batches",
-        Code::BadBatch => {
+        ErrorCode::NOT_READY => "retry shortly: a leader election has just finished",
+        ErrorCode::SHUTTING_DOWN => "retry on another node",
+        ErrorCode::OVERLOADED => "reduce the load, or retry later",
+        ErrorCode::NO_QUORUM => "restart enough nodes to restore a majority (highwater cluster status)",
+        ErrorCode::TIMED_OUT => "check whether the request took effect before retrying",
+        ErrorCode::DISK_FULL => "free up space in the node's data directory, or reduce retention",
+        ErrorCode::BAD_REQUEST | ErrorCode::INTERNAL => "report this as a bug, and include the node's logs",
+        ErrorCode::UNSUPPORTED_VERSION | ErrorCode::UNSUPPORTED => "use compatible client and broker versions",
+        ErrorCode::UNKNOWN_TOPIC => "create the topic, or check its name",
+        ErrorCode::UNKNOWN_PARTITION => "check the topic's partitions (highwater topic describe)",
+        ErrorCode::TOPIC_EXISTS => "choose another name, or use the existing topic",
+        ErrorCode::BAD_NAME => "use only letters, digits, '.', '_' and '-'",
+        ErrorCode::OFFSET_OUT_OF_RANGE => "choose where to resume: earliest, latest or a specific offset",
+        ErrorCode::BATCH_TOO_LARGE => "send smaller batches",
+        ErrorCode::BAD_BATCH => {
             "fix the reported problem; if the application does not control it, report this as a bug: the client built \
              an invalid batch"
         }
-        Code::OutOfOrderSequence | Code::UnknownProducer | Code::ProducerFenced => "create a new producer",
-        Code::UnknownGroup => "check the consumer group's name (highwater group list)",
-        Code::UnknownMember | Code::StaleGeneration => "rejoin the consumer group",
-        Code::GroupNotEmpty => "stop the consumer group's members first",
-        Code::BadSetting => "choose a value that the cluster supports",
-        Code::Offline => {
+        ErrorCode::OUT_OF_ORDER_SEQUENCE | ErrorCode::UNKNOWN_PRODUCER | ErrorCode::PRODUCER_FENCED => {
+            "create a new producer"
+        }
+        ErrorCode::UNKNOWN_GROUP => "check the consumer group's name (highwater group list)",
+        ErrorCode::UNKNOWN_MEMBER | ErrorCode::STALE_GENERATION => "rejoin the consumer group",
+        ErrorCode::GROUP_NOT_EMPTY => "stop the consumer group's members first",
+        ErrorCode::BAD_SETTING => "choose a value that the cluster supports",
+        ErrorCode::OFFLINE => {
             "start one of these nodes with its original data directory, if that was only moved or not mounted; \
              otherwise back up the remaining data, then delete and recreate the topic"
         }
-        Code::Denied => "request the permission, or use another principal",
+        ErrorCode::DENIED => "request the permission, or use another principal",
+        // Every class has an arm above, so this recurses only once.
+        specific => advice_for_code(specific.class().into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::{AdminError, WorkError};
+
+    #[test]
+    fn future_code_is_exposed_exactly_and_handled_as_its_class() {
+        for &class in Code::ALL {
+            let future = ErrorCode::from(u16::from(class) * 1_000 + 999);
+            let error = RequestError::Refused { refused: Refused::with_error_code(future, "") };
+            let released = RequestError::Refused { refused: Refused::new(class, "") };
+            assert_eq!((error.reaction(), error.advice()), (released.reaction(), released.advice()));
+
+            let admin = AdminError::from(error.clone());
+            let work = WorkError::from(error.clone());
+            assert_eq!([error.error_code(), admin.error_code(), work.error_code()], [Some(future); 3]);
+            assert_eq!([error.code(), admin.code(), work.code()], [Some(class); 3]);
+        }
     }
 }

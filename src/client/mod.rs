@@ -114,8 +114,8 @@ pub use worker::{Failure, Job, Jobs, WorkError, Worker};
 
 // Types that appear in responses, re-exported so that applications need not know the protocol.
 pub use crate::api::{
-    Blocked, ClusterStatusAnswer as ClusterStatus, Code, GroupKind, GroupSummary, NodeStatus, PartitionMetadata,
-    QueuePartition, RecordState, Refused, ReplicaState, ReplicaStatus, Stage, TopicMetadata,
+    Blocked, ClusterStatusAnswer as ClusterStatus, Code, ErrorCode, GroupKind, GroupSummary, NodeStatus,
+    PartitionMetadata, QueuePartition, RecordState, Refused, ReplicaState, ReplicaStatus, Stage, TopicMetadata,
 };
 
 use crate::{

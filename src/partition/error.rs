@@ -72,7 +72,7 @@ impl ProduceError {
             Self::DiskFull => (Code::DiskFull, None, 0),
             Self::Gone => (Code::NotLeader, None, 0),
         };
-        Refused { code, message: self.to_string(), leader, leader_epoch }
+        Refused { leader, leader_epoch, ..Refused::new(code, self.to_string()) }
     }
 }
 
@@ -174,7 +174,7 @@ impl FetchError {
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
             Self::Corrupt { .. } | Self::Io { .. } => (Code::Internal, None, 0),
         };
-        Refused { code, message: self.to_string(), leader, leader_epoch }
+        Refused { leader, leader_epoch, ..Refused::new(code, self.to_string()) }
     }
 }
 
@@ -234,7 +234,7 @@ impl Unavailable {
             Self::NoQuorum => (Code::NoQuorum, None, 0),
             Self::Gone => (Code::NotLeader, None, 0),
         };
-        Refused { code, message: self.to_string(), leader, leader_epoch }
+        Refused { leader, leader_epoch, ..Refused::new(code, self.to_string()) }
     }
 }
 

@@ -5,7 +5,7 @@
 
 use crate::{
     advice::{Advice, Reaction},
-    api::{Code, Refused},
+    api::{Code, ErrorCode, Refused},
     client::{
         AdminError, ConsumeError, LookupError, RequestError,
         error::{advice_for_code, reaction_for_code},
@@ -83,12 +83,17 @@ impl WorkError {
         }
     }
 
-    /// Returns the error code of the broker's rejection; `None` when no broker rejected.
+    /// Returns the class of [`error_code`](Self::error_code).
     pub fn code(&self) -> Option<Code> {
+        self.error_code().map(ErrorCode::class)
+    }
+
+    /// Returns the broker's error code, or `None` if the error did not come from a broker.
+    pub fn error_code(&self) -> Option<ErrorCode> {
         match self {
-            Self::Request(error) => error.code(),
-            Self::Refused { refused: rejection, .. } => Some(rejection.code),
-            Self::Consume(ConsumeError::Refused { refused: rejection, .. }) => Some(rejection.code),
+            Self::Request(error) => error.error_code(),
+            Self::Refused { refused: rejection, .. } => Some(rejection.error_code()),
+            Self::Consume(ConsumeError::Refused { refused: rejection, .. }) => Some(rejection.error_code()),
             Self::Consume(_) => None,
             Self::Lookup(_) | Self::NoQueue { .. } | Self::Lost { .. } | Self::Closed => None,
         }
@@ -111,7 +116,7 @@ impl Advice for WorkError {
             Self::Lookup(error) => error.advice(),
             Self::Request(error) => error.advice(),
             Self::Consume(error) => error.advice(),
-            Self::Refused { refused: rejection, .. } => advice_for_code(rejection.code).into(),
+            Self::Refused { refused: rejection, .. } => advice_for_code(rejection.error_code()).into(),
             Self::NoQueue { group, topic } => {
                 let topic = topic.as_ref().map_or("TOPIC", |topic| topic.as_str());
                 format!("create it with `highwater topic alter {topic} --set queue.{group}=`, or check its name")

@@ -31,7 +31,7 @@ pub struct Producer {
     pub id: ProducerId,
     /// The producer's epoch: a higher epoch fences a lower one.
     pub epoch: u16,
-    /// Sequence number of the batch's first record, counted per producer and partition; wraps from `read_i32::MAX`
+    /// Sequence number of the batch's first record, counted per producer and partition; wraps from `i32::MAX`
     /// to 0.
     pub sequence: u32,
 }

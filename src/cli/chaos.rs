@@ -4,15 +4,18 @@ use super::{CommandContext, OutputFormat, output};
 use crate::chaos::real::{self, Report};
 use std::process::ExitCode;
 
-pub(super) fn run(context: CommandContext, args: real::Args) -> anyhow::Result<ExitCode> {
-    anyhow::ensure!(
-        args.scenario.is_none() || context.cluster.is_none(),
-        "a scenario starts its own nodes; omit either the scenario or --cluster"
-    );
-    context.load_identity()?;
+pub(super) fn run(context: CommandContext, mut args: real::Args) -> anyhow::Result<ExitCode> {
+    if let Some(problem) = usage_error(&context, &args) {
+        // Not exit code 1, which means that the run found anomalies.
+        output::eprint_line(format!("error: {problem}"));
+        return Ok(ExitCode::from(2));
+    }
 
     let json = args.json || context.output == OutputFormat::Json;
-    let args = real::Args { cluster: context.cluster, certificate: context.certificate, key: context.key, ..args };
+    // A scenario's nodes have a new CA, so a certificate from the environment does not apply to them.
+    if args.scenario.is_none() {
+        args = real::Args { cluster: context.cluster, certificate: context.certificate, key: context.key, ..args };
+    }
 
     // Client warnings are expected while nodes fail, and would hide the progress.
     super::logs::init("error,openraft=off,highwater=off,highwater_raft=off");
@@ -28,6 +31,13 @@ pub(super) fn run(context: CommandContext, args: real::Args) -> anyhow::Result<E
     // A closed pipe (`| head`) is ignored: the exit code is the verdict.
     let _ = output::print_line(if json { serde_json::to_string_pretty(&report)? } else { format_summary(&report) });
     Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn usage_error(context: &CommandContext, args: &real::Args) -> Option<&'static str> {
+    if args.scenario.is_some() {
+        return context.cluster.is_some().then_some("a scenario starts its own nodes; omit the scenario or --cluster");
+    }
+    (context.certificate.is_some() != context.key.is_some()).then_some("--certificate and --key must be given together")
 }
 
 fn format_summary(report: &Report) -> String {

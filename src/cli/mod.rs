@@ -233,11 +233,17 @@ fn parse_name_value(text: &str) -> Result<(String, String), String> {
 /// semicolon.
 pub(crate) fn advise(error: impl Advice + std::error::Error) -> anyhow::Error {
     match (error.to_string(), error.advice()) {
-        (text, _) if text.contains("; ") => anyhow::anyhow!(text),
+        (text, _) if has_advice(&text) => anyhow::anyhow!(text),
         // Nested brackets are hard to read.
         (text, advice) if advice.contains('(') => anyhow::anyhow!("{text}; {advice}"),
         (text, advice) => anyhow::anyhow!("{text} ({advice})"),
     }
+}
+
+/// Whether a message has advice after a semicolon. Semicolons in parentheses belong to details, such as a quoted cause.
+fn has_advice(message: &str) -> bool {
+    let mut prefixes = message.match_indices("; ").map(|(at, _)| &message[..at]);
+    prefixes.any(|prefix| prefix.matches('(').count() == prefix.matches(')').count())
 }
 
 /// Whether the error is a pipe closed by its reader (`| head`), which is not a failure.
@@ -264,6 +270,12 @@ mod tests {
 
     /// Values that `--from` and `--to` must reject as a position in a partition.
     const INVALID_POSITIONS: [&str; 9] = ["-1", "@-1", "@x", "@", "", "1.5", "first", "-g", "18446744073709551616"];
+
+    #[test]
+    fn semicolon_in_parentheses_is_not_taken_for_advice() {
+        assert!(has_advice("topic t does not exist (node 1); create it"));
+        assert!(!has_advice("delivery timed out (attempts: 3; last error: not the leader; refresh metadata)"));
+    }
 
     fn parse_error(words: &[&str]) -> String {
         Args::try_parse_from(words).err().map(|error| error.to_string()).unwrap_or_default()

@@ -21,7 +21,7 @@ pub enum ConnectError {
     /// No bootstrap address could be reached.
     #[error(
     "failed to connect to any node: {}",
-    attempts.iter().map(|(address, reason)| format!("{address}: {reason}")).collect::<Vec<_>>().join("; ")
+    attempts.iter().map(|(address, reason)| format!("{address}: {reason}")).collect::<Vec<_>>().join(", ")
     )]
     Unreachable {
         /// Each bootstrap address, with the reason why connecting to it failed.

@@ -242,8 +242,8 @@ impl DelayIndex {
 
 /// Returns a record's due time; 0 (at once) if its header is missing or not a number.
 fn due_time_ms(record: &Record) -> u64 {
-    let said = record.headers.iter().rfind(|header| header.name == SCHEDULE_HEADER);
-    said.and_then(|said| str::from_utf8(said.value.as_deref()?).ok()?.parse().ok()).unwrap_or(0)
+    let header = record.headers.iter().rfind(|header| header.name == SCHEDULE_HEADER);
+    header.and_then(|header| str::from_utf8(header.value.as_deref()?).ok()?.parse().ok()).unwrap_or(0)
 }
 
 impl DeadLetterForwarder {

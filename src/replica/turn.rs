@@ -236,8 +236,8 @@ impl<D: ReplicaLogic> Replica<D> {
     ) {
         match event {
             ReplicaEvent::Opened => self.status.open = true,
-            ReplicaEvent::Isolated { term, isolated: deaf } => {
-                self.isolated_in_term = deaf.then_some(term);
+            ReplicaEvent::Isolated { term, isolated } => {
+                self.isolated_in_term = isolated.then_some(term);
                 self.status.ready = self.is_ready();
             }
             ReplicaEvent::Close => output.transition = Transition::Close,

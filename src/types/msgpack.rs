@@ -58,6 +58,10 @@ impl<'de> Decoder<'de> {
         self.input.first().map(|byte| Marker::from_u8(*byte))
     }
 
+    fn is_at_array(&self) -> bool {
+        matches!(self.peek(), Some(Marker::FixArray(_) | Marker::Array16 | Marker::Array32))
+    }
+
     fn take(&mut self, len: usize) -> Result<&'de [u8], Error> {
         self.input.split_off(..len).ok_or_else(|| Error::InvalidDataRead(io::ErrorKind::UnexpectedEof.into()))
     }
@@ -143,7 +147,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         Token::Signed(value) => visitor.visit_i64(value),
     });
 
-    deserialize!(deserialize_str deserialize_string deserialize_bytes deserialize_byte_buf: |visitor| {
+    deserialize!(deserialize_str deserialize_string deserialize_byte_buf: |visitor| {
         Token::Str(text) => visitor.visit_borrowed_str(text),
         Token::Bin(bytes) => visitor.visit_borrowed_bytes(bytes),
     });
@@ -153,6 +157,10 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
         Token::Bin(name) => visitor.visit_bytes(name),
         Token::Unsigned(index) => visitor.visit_u64(index),
     });
+
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        if self.is_at_array() { self.deserialize_seq(visitor) } else { self.deserialize_byte_buf(visitor) }
+    }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if self.peek() != Some(Marker::Null) {
@@ -200,10 +208,7 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
     }
 
     fn deserialize_struct<V: Visitor<'de>>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value, Error> {
-        match self.peek() {
-            Some(Marker::FixArray(_) | Marker::Array16 | Marker::Array32) => self.deserialize_seq(visitor),
-            _ => self.deserialize_map(visitor),
-        }
+        if self.is_at_array() { self.deserialize_seq(visitor) } else { self.deserialize_map(visitor) }
     }
 
     /// A variant is its name, or a map of one entry from its name to its content.
@@ -358,6 +363,11 @@ mod tests {
 
             prop_assert_eq!(decode::<Vec<Sample>>(&bytes).ok(), rmp_serde::from_slice(&bytes).ok());
         }
+    }
+
+    #[test]
+    fn topic_id_decodes_from_an_array_of_integers() {
+        assert_eq!(decode::<TopicId>(&rmp_serde::to_vec(&[7_u16; 16]).unwrap()).unwrap(), TopicId([7; 16]));
     }
 
     #[test]

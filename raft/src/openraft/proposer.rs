@@ -1,6 +1,6 @@
 //! The task that feeds a group's proposals to Raft, in order.
 //!
-//! **Invariant:** Raft gets proposals in the order of [`Replica::run`]; each has exactly one outcome: it is
+//! **Invariant:** Raft gets proposals in the order of [`Replica::propose`]; each has exactly one outcome: it is
 //! applied, or rejected.
 //! The queue needs no bound, because the caller of `propose` limits the bytes of its pending proposals.
 

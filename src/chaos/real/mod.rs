@@ -236,6 +236,11 @@ async fn run_on_managed_cluster(
     scenario: &Scenario,
     unavailable_reason: impl AsyncFn(Capability, &Path) -> Option<String>,
 ) -> anyhow::Result<(Report, Timeline)> {
+    let minutes = args.minutes.unwrap_or(scenario.minutes);
+    let duration = Duration::try_from_secs_f64(60.0 * minutes).ok().filter(|duration| *duration <= DURATION_MAX);
+    let duration =
+        duration.with_context(|| format!("invalid minutes {minutes}: expected a number from 0 to a year"))?;
+
     let dir = prepare_work_dir(args.dir.as_deref())?;
     let unavailable = probe::find_unavailable(scenario, &args.require, &dir, unavailable_reason).await?;
     std::fs::write(dir.join(MARKER_FILE), "")?;
@@ -255,7 +260,6 @@ async fn run_on_managed_cluster(
     let managed = ManagedCluster::create(&dir, (scenario, args.port), net, disks, clocks, node_events).await?;
     let target = Target::Managed(Box::new(managed));
 
-    let duration = Duration::from_secs_f64(60.0 * args.minutes.unwrap_or(scenario.minutes));
     let (mut report, timeline) = match start_load(args, scenario, &target).await {
         Ok(load) => run_and_check(args, scenario, &target, duration, load, unavailable.keys().copied().collect()).await,
         Err(error) => (Report::failed(&error), Timeline::default()),

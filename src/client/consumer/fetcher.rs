@@ -59,7 +59,7 @@ const SUBSCRIPTIONS_PER_NODE_MAX: usize = 4;
 /// Time without a response to an offset lookup after which the client checks whether the partition's leader has
 /// changed.
 const LOOKUP_OVERDUE_THRESHOLD: Duration = Duration::from_millis(250);
-/// Interval at which topics that are consumed as a whole (`Builder::discover_partitions`) are checked for added
+/// Interval at which topics that are consumed as a whole (`Builder::follow`) are checked for added
 /// partitions.
 const PARTITION_DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
 

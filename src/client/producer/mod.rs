@@ -433,7 +433,7 @@ async fn init_producer_id(client: &ClientState) -> Result<ProducerIdentity, Requ
 
 /// Failure of [`flush`](Producer::flush): some batches are not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{failures} batches were not acknowledged; first error: {first}")]
+#[error("{failures} batches were not acknowledged, first error: {first}")]
 pub struct FlushError {
     /// Number of batches that were not acknowledged.
     pub failures: u64,

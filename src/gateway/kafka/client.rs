@@ -153,7 +153,7 @@ pub(super) fn to_kafka_epoch(epoch: u64) -> i32 {
     i32::try_from(epoch).unwrap_or(-1)
 }
 
-/// Converts an offset to Kafka's signed type, saturating at `read_i64::MAX`.
+/// Converts an offset to Kafka's signed type, saturating at `i64::MAX`.
 pub(super) fn to_kafka_offset(offset: u64) -> i64 {
     i64::try_from(offset).unwrap_or(i64::MAX)
 }

@@ -22,7 +22,7 @@ pub(super) const GROUP: i32 = READ | DELETE | DESCRIBE;
 pub(super) const CLUSTER: i32 =
     CREATE | ALTER | DESCRIBE | CLUSTER_ACTION | DESCRIBE_CONFIGS | ALTER_CONFIGS | IDEMPOTENT_WRITE;
 
-/// Returns those of `operations` that the client may use; `read_i32::MIN` if the request did not ask for them.
+/// Returns those of `operations` that the client may use; `i32::MIN` if the request did not ask for them.
 pub(super) fn authorized(client: &Client, operations: i32, is_requested: bool) -> i32 {
     match (is_requested, client.broker.caller().has_permission(Permission::Manage)) {
         (false, _) => i32::MIN,

@@ -145,10 +145,7 @@ fn with_timeout(
         let _permit = permit;
         match timeout(duration, response).await {
             Ok(response) => response.unwrap_or_else(Response::from),
-            Err(_) => {
-                Refused::new(Code::TimedOut, format!("request timed out after {} s; try again", duration.as_secs()))
-                    .into()
-            }
+            Err(_) => Refused::new(Code::TimedOut, format!("request timed out after {} s", duration.as_secs())).into(),
         }
     })
 }

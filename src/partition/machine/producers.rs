@@ -5,7 +5,7 @@
 //!                                    └──────── remembered ───────────┘
 //! ```
 //! * the expected batch is appended; a remembered one gets its original offset; anything else is rejected;
-//! * sequences wrap from `read_i32::MAX` to 0;
+//! * sequences wrap from `i32::MAX` to 0;
 //! * a higher epoch begins at 0 and fences the lower ones for good;
 //! * an unknown producer must begin at 0: a later sequence may be the retry of a batch that was forgotten. Only
 //!   [`resume_produce`] accepts any sequence from an unknown producer.
@@ -60,7 +60,7 @@ impl ProducerState {
     }
 }
 
-/// Returns `sequence + records`, wrapping from `read_i32::MAX` to 0.
+/// Returns `sequence + records`, wrapping from `i32::MAX` to 0.
 fn advance_sequence(sequence: u32, records: u32) -> u32 {
     u32::try_from((u64::from(sequence) + u64::from(records)) % SEQUENCE_MODULUS)
         .expect("sequence numbers are below 2^31")

@@ -80,7 +80,7 @@ pub enum CommandRejection {
     /// The bytes are not a batch that a producer may send.
     #[error(transparent)]
     BadBatch(#[from] BatchError),
-    /// The batch's offsets would exceed `read_i64::MAX`.
+    /// The batch's offsets would exceed `i64::MAX`.
     #[error("appending {records} records at offset {next_offset} would exceed the maximum offset")]
     OffsetOverflow {
         /// The offset that the batch's first record would get.

@@ -1,0 +1,36 @@
+//! Invalid arguments of `highwater chaos`, which must fail before any node starts.
+
+#![cfg(feature = "cli")]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::process::Command;
+
+const SCENARIO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/chaos/scenarios/kills.toml");
+
+/// Runs the command with a private key but no certificate in the environment; returns its exit code and stderr.
+fn chaos(args: &[&str]) -> (Option<i32>, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_highwater"));
+    command.current_dir(&dir).env("HIGHWATER_KEY", "client.key").env_remove("HIGHWATER_CERTIFICATE");
+
+    let output = command.arg("chaos").args(args).output().unwrap();
+    (output.status.code(), String::from_utf8(output.stderr).unwrap())
+}
+
+#[test]
+fn conflicting_options_exit_with_the_usage_code() {
+    for (args, expected) in [(&[SCENARIO, "--cluster", "dev.toml"][..], "its own nodes"), (&[], "given together")] {
+        let (code, stderr) = chaos(args);
+        assert_eq!(code, Some(2), "{stderr}");
+        assert!(stderr.contains(expected), "{stderr}");
+    }
+}
+
+#[test]
+fn scenario_with_invalid_minutes_is_rejected_without_a_panic() {
+    for minutes in ["--minutes=-1", "--minutes=NaN", "--minutes=1e17"] {
+        let (code, stderr) = chaos(&[SCENARIO, minutes]);
+        assert_eq!(code, Some(1), "{stderr}");
+        assert!(stderr.contains("invalid minutes"), "{stderr}");
+    }
+}

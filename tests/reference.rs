@@ -1,0 +1,227 @@
+//! Checks the reference pages in `docs/reference` against the code, and the links of the whole manual.
+//!
+//! The parts of a page between `<!-- generated -->` and `<!-- /generated -->` are built here; to rewrite them, run
+//! `UPDATE_DOCS=1 cargo test --test reference`. Hand-written tables must have a row for each name in the code.
+
+#![cfg(feature = "cli")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+#[path = "reference/command_line.rs"]
+mod command_line;
+#[path = "reference/links.rs"]
+mod links;
+#[path = "reference/page.rs"]
+mod page;
+#[path = "reference/protocol.rs"]
+mod protocol;
+
+use highwater::{
+    NodeId,
+    advice::Advice,
+    client::{ErrorCode, Refused, RequestError},
+    config::Config,
+    controller::machine::SETTING_NAMES,
+    metrics::{self, Metrics},
+    types::{QueueMode, QueueSpec},
+};
+use page::{assert_generated, assert_rows, between, declarations, doc_of, files, read, row, table};
+use std::collections::BTreeMap;
+
+#[test]
+fn configuration_page_matches_template() {
+    let template = read("config/highwater.toml");
+    let fields: Vec<_> = files("src/config", ".rs").iter().flat_map(|path| declarations(path)).collect();
+    let defaults = Config::parse("", "empty.toml").unwrap();
+    assert_eq!(Config::parse(&template, "highwater.toml").unwrap(), defaults);
+
+    let mut text = String::new();
+    let mut comment = String::new();
+    let mut sections = Vec::new();
+    let mut is_repeated = false;
+    for line in template.lines() {
+        if let Some(words) = line.strip_prefix("# ").filter(|words| !words.starts_with("---")) {
+            comment += &format!("{words} ");
+            continue;
+        }
+        if line == "#" {
+            continue;
+        }
+
+        let comment = std::mem::take(&mut comment);
+        if line.starts_with('[') {
+            is_repeated = sections.contains(&line);
+            sections.push(line);
+            if !is_repeated {
+                text += &format!("\n### `{line}`\n\n{}\n\n{}", comment.trim(), table("Key|Default|Description"));
+            }
+        } else if let Some((key, value)) = line.split_once(" = ").filter(|_| !is_repeated && !line.starts_with(' ')) {
+            let (key, default) = match key.strip_prefix('#') {
+                Some(optional) => (optional, "none".into()),
+                None if key == "seeds" => (key, "see [Seeds](#seeds)".into()),
+                None if key == "kind" || key == "bind" => (key, "required".into()),
+                None => (key, format!("`{value}`")),
+            };
+            let description = if comment.is_empty() { doc_of(&fields, &format!("pub {key}:")) } else { &comment };
+            text += &row(&[&format!("`{key}`"), &default, description]);
+        }
+    }
+
+    let listeners = defaults
+        .listeners
+        .0
+        .iter()
+        .map(|it| row(&[&format!("`{:?}`", it.kind).to_lowercase(), &format!("`{}`", it.bind)]));
+    assert_generated("configuration", &[text, table("Kind|Address") + &listeners.collect::<String>()]);
+    assert_rows("configuration", defaults.to_toml().lines().filter_map(|line| Some(line.split_once(" = ")?.0)));
+}
+
+#[test]
+fn topic_settings_page_lists_every_setting() {
+    let source = read("src/types/queue.rs");
+    let queue_options = source.lines().filter_map(|line| Some(line.trim().strip_prefix('"')?.split_once("\" =>")?.0));
+    let modes = QueueMode::ALL.map(QueueMode::name);
+
+    assert_rows("topic-settings", SETTING_NAMES.iter().copied());
+    assert_rows("topic-settings", queue_options);
+    assert_rows("topic-settings", modes);
+    assert_generated("topic-settings", &[format!("```text\n{}\n```", QueueSpec::default())]);
+}
+
+#[test]
+fn metrics_page_matches_registry() {
+    let scrape = scrape_every_metric();
+    for field in between(&read("src/metrics.rs"), "pub struct MetricFamilies {", "\n}").lines() {
+        if let Some((name, _)) = field.trim().strip_prefix("pub ").and_then(|field| field.split_once(':')) {
+            assert!(scrape.contains(&format!("highwater_{name}")), "give {name} a sample in scrape_every_metric");
+        }
+    }
+
+    let mut current = table("Metric|Type|Labels|Description");
+    let mut deprecated = table("Deprecated name|Use instead");
+    for family in scrape.split("# HELP ").skip(1) {
+        let [help, kind, sample] = family.lines().take(3).collect::<Vec<_>>().try_into().unwrap();
+        let (name, help) = help.split_once(' ').unwrap();
+        let labels = sample.split(['{', ',']).filter_map(|label| Some(format!("`{}`", label.split_once('=')?.0)));
+
+        let (kind, labels) = (kind.rsplit(' ').next().unwrap(), labels.collect::<Vec<_>>().join(", "));
+        match help.trim_end_matches('.').strip_prefix("Deprecated alias of ") {
+            Some(new) if kind == "counter" => deprecated += &row(&[&format!("`{name}`"), &format!("`{new}_total`")]),
+            Some(new) => deprecated += &row(&[&format!("`{name}`"), &format!("`{new}`")]),
+            None => current += &row(&[&format!("`{name}`"), kind, &labels, help]),
+        }
+    }
+
+    assert_generated("metrics", &[current, deprecated]);
+}
+
+/// Scrapes a registry in which each family with labels has a sample: an empty family is not exported.
+fn scrape_every_metric() -> String {
+    let registry = Metrics::new(NodeId(1));
+    macro_rules! add_sample {
+        ($labels:expr => $($family:ident),+) => { $(drop(registry.$family.get_or_create(&$labels));)+ };
+    }
+
+    let any = String::new;
+    add_sample!(metrics::ReasonLabel { reason: "" } => produce_rejected, connections_rejected);
+    add_sample!(metrics::TopicLabel { topic: any() } => topic_produce_records, topic_produce_bytes, topic_fetch_bytes);
+    add_sample!(metrics::ConsumerGroupLabels { group: any(), topic: any() } => group_lag_records, group_lag_seconds);
+    add_sample!(metrics::ListenerLabel { listener: any() } => certificate_expiration_timestamp_seconds);
+    add_sample!(metrics::PoolLabel { pool: "" } => pool_used_bytes, pool_size_bytes);
+    add_sample!(metrics::PeerStateLabel { state: "" } => peers);
+    metrics::to_prometheus_text(&registry.encode())
+}
+
+#[test]
+fn errors_page_matches_codes() {
+    let source = declarations("src/api/error.rs");
+
+    let mut text = table("Number|Name|Class|Meaning|Retriable|What to do");
+    for &code in ErrorCode::ALL {
+        let number = u16::from(code).to_string();
+        let declared = source.iter().find(|it| between(&it.line, " = ", ",").replace('_', "") == number).unwrap();
+        let advice = RequestError::Refused { refused: Refused::with_error_code(code, "") }.advice();
+        text += &row(&[
+            &number,
+            &format!("`{code}`"),
+            &format!("`{:?}`", code.class()),
+            &declared.doc,
+            if code.is_retriable() { "yes" } else { "no" },
+            &format!("{}.", capitalize(&advice)),
+        ]);
+    }
+
+    assert_generated("errors", &[text]);
+}
+
+#[test]
+fn limits_page_matches_constants() {
+    let header = table("Name|Value|Meaning and reason");
+    let mut values = BTreeMap::from([("i32::MAX".to_owned(), i32::MAX as u64)]);
+
+    let mut text = String::new();
+    for (file, title) in [("limits", ""), ("types/name", "Names"), ("types/queue", "Work queue options")] {
+        if !title.is_empty() {
+            text += &format!("\n## {title}\n\n{header}");
+        }
+
+        for declaration in declarations(&format!("src/{file}.rs")) {
+            if let Some(title) = declaration.line.strip_prefix("// ---- ") {
+                text += &format!("\n## {}\n\n{header}", capitalize(title.split([':', ';']).next().unwrap()));
+            }
+            let Some(constant) = declaration.line.strip_prefix("pub const ") else { continue };
+            let (name, expression) = (between(constant, "", ":"), between(constant, " = ", ";"));
+            if declaration.attributes.contains("doc(hidden)") {
+                continue;
+            }
+
+            let shown = if expression.starts_with('"') {
+                format!("`{}`", expression.trim_matches('"'))
+            } else {
+                let value = evaluate(expression, &values);
+                values.insert(name.into(), value);
+                format_value(name, value)
+            };
+            // The constants before the first section are units.
+            if !text.is_empty() {
+                text += &row(&[&format!("`{name}`"), &shown, &declaration.doc]);
+            }
+        }
+    }
+
+    assert_generated("limits", &[text]);
+}
+
+/// Evaluates a product or shift of numbers and known constants.
+fn evaluate(expression: &str, known: &BTreeMap<String, u64>) -> u64 {
+    if let Some((value, bits)) = expression.split_once(" << ") {
+        return evaluate(value, known) << evaluate(bits, known);
+    }
+
+    let factor = |factor: &str| {
+        let factor = factor.split(" as ").next().unwrap();
+        let value = known.get(factor).copied().or_else(|| factor.replace('_', "").parse().ok());
+        value.unwrap_or_else(|| panic!("cannot evaluate `{expression}`"))
+    };
+    expression.split(" * ").map(factor).product()
+}
+
+/// Formats a value in the largest unit that keeps it exact. The constant's name says what it measures.
+fn format_value(name: &str, value: u64) -> String {
+    let has = |word| name.split('_').any(|part| part == word);
+    let units: &[_] = match () {
+        () if has("PORT") => return value.to_string(),
+        () if has("BYTES") => &[(" GiB", 1 << 30), (" MiB", 1 << 20), (" KiB", 1 << 10), (" B", 1)],
+        () if has("MS") => &[(" d", 86_400_000), (" h", 3_600_000), (" min", 60_000), (" s", 1_000), (" ms", 1)],
+        () if has("US") => &[(" µs", 1)],
+        () => &[("", 1)],
+    };
+    let (unit, size) = units.iter().find(|(_, size)| value.is_multiple_of(*size)).unwrap();
+
+    let digits = (value / size).to_string();
+    let thousands: Vec<_> = digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy).collect();
+    format!("{}{unit}", thousands.join(","))
+}
+
+fn capitalize(text: &str) -> String {
+    text[..1].to_uppercase() + &text[1..]
+}

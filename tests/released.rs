@@ -1,66 +1,74 @@
-//! The Rust API as programs rely on it: the released examples, the names at the root, and the traits of its types.
+//! The Rust API as programs rely on it: the released programs, the names at the root, and the traits of its types.
 
+#![cfg(feature = "node")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+#[cfg(all(feature = "actix", feature = "testing"))]
+#[path = "released/runner.rs"]
+mod program_runs;
 
 use highwater::*;
 use std::{fmt::Debug, fs};
 
-/// Examples of the first release, each with the CRC-32C of its code. `cargo test` builds them, and CI runs them.
+/// The files in `released/programs/`, which are the examples as they were released, each with its CRC-32C.
 const RELEASED: &[(&str, u32)] = &[
-    ("common/mod", 0x7b74_122a),
-    ("consume", 0x60e6_05c4),
-    ("embedded", 0x0761_ccda),
-    ("embedded_actors", 0xde5d_9cfa),
-    ("group", 0xc6a9_5ff9),
-    ("listener", 0x1bd2_d5ad),
-    ("produce", 0xd1c9_8baa),
-    ("test_kit", 0xbb01_a0ec),
-    ("three_nodes", 0xc490_f6c2),
+    ("common/mod.rs", 0x1ca8_4f61),
+    ("connect.rs", 0xe227_1907),
+    ("consume.rs", 0x2c35_15d8),
+    ("embedded.rs", 0x54c2_d792),
+    ("embedded_actors.rs", 0xbf80_6678),
+    ("group.rs", 0x51d7_a302),
+    ("listener.rs", 0xae46_143a),
+    ("produce.rs", 0x2b3a_af42),
+    ("service.rs", 0xcb90_b258),
+    ("test_kit.rs", 0x74af_b1f6),
+    ("three_nodes.rs", 0x3bb1_1113),
+    ("worker.rs", 0xe29a_70e6),
 ];
 
 #[test]
-fn released_examples_are_not_adapted_to_changes() {
-    for (name, released) in RELEASED {
-        let text = fs::read_to_string(format!("{}/examples/{name}.rs", env!("CARGO_MANIFEST_DIR"))).unwrap();
-        let code: String = text.lines().map(str::trim).filter(|line| !line.starts_with("//")).collect();
-        let advice = "it stands for users' programs: keep the API that it uses, and show new API in a new example";
-        assert_eq!(crc32c::crc32c(code.as_bytes()), *released, "examples/{name}.rs has changed; {advice}");
+fn released_programs_are_unchanged() {
+    for (file, checksum) in RELEASED {
+        let path = format!("tests/released/programs/{file}");
+        let content = fs::read(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        let advice = "it represents users' programs: restore it, and keep the API that it uses working";
+        assert_eq!(crc32c::crc32c(&content), *checksum, "{path} has changed; {advice}");
     }
 }
 
 /// Types that a program can keep in a `#[derive(Debug)]` struct that threads share. The compiler checks them.
 const _: () = {
-    const fn shared<T: Debug + Send + Sync>() {}
-    shared::<(Client, Admin, Producer, Receipt, Consumer, Worker, Job, client::consumer::Listening)>();
-    shared::<(Record, RecordHeader, Delivery, Acked, Failure, NewTopic, NewQueue, Bytes)>();
-    shared::<(AckLevel, Compression, Credit, OutOfRange, Position, TopicName, GroupName, NodeId)>();
-    shared::<(client::Builder, client::producer::Builder, client::consumer::Builder)>();
-    shared::<(node::Node, node::Builder, embed::LocalCluster)>();
+    const fn assert_shareable<T: Debug + Send + Sync>() {}
+    assert_shareable::<(Client, Admin, Producer, Receipt, Consumer, Worker, Job, client::consumer::Listening)>();
+    assert_shareable::<(Record, RecordHeader, Delivery, Acked, Failure, NewTopic, NewQueue, Bytes)>();
+    assert_shareable::<(AckLevel, Compression, Credit, OutOfRange, Position, TopicName, GroupName, NodeId)>();
+    assert_shareable::<(client::Builder, client::producer::Builder, client::consumer::Builder)>();
+    assert_shareable::<(node::Node, node::Builder, embed::LocalCluster)>();
 };
 
 /// Expects the compiler's warning for each type whose value a program drops unused; a missing one fails the lints.
-macro_rules! dropped_values_are_warned_of {
+macro_rules! assert_must_use {
     ($($kind:ty),*) => {$(
         #[expect(unused_must_use, reason = "the warning is what is tested")]
-        const _: fn(fn() -> $kind) = |make| {
-            make();
+        const _: fn(fn() -> $kind) = |create| {
+            create();
         };
     )*};
 }
-dropped_values_are_warned_of!(Admin, Producer, Receipt, Consumer, client::consumer::Listening);
-dropped_values_are_warned_of!(client::Builder, client::producer::Builder, client::consumer::Builder, node::Builder);
+assert_must_use!(Admin, Producer, Receipt, Consumer, client::consumer::Listening);
+assert_must_use!(client::Builder, client::producer::Builder, client::consumer::Builder, node::Builder);
 
 #[cfg(feature = "testing")]
 #[test]
-fn an_unknown_topic_has_one_code_whatever_is_asked() {
-    const NOPE: TopicName = TopicName::from_static("nope");
+fn admin_requests_for_unknown_topic_return_same_code() {
+    const MISSING: TopicName = TopicName::from_static("missing");
     testing::TestCluster::builder().nodes(1).run(async |cluster| {
         let admin = cluster.client().await.admin();
         let errors = [
-            admin.describe_topic(&NOPE).await.unwrap_err(),
-            admin.alter_topic(&NOPE, Vec::new(), 2).await.unwrap_err(),
-            admin.list_offsets(&NOPE, Position::Latest).await.unwrap_err(),
-            admin.delete_topic(&NOPE).await.unwrap_err(),
+            admin.describe_topic(&MISSING).await.unwrap_err(),
+            admin.alter_topic(&MISSING, Vec::new(), 2).await.unwrap_err(),
+            admin.list_offsets(&MISSING, Position::Latest).await.unwrap_err(),
+            admin.delete_topic(&MISSING).await.unwrap_err(),
         ];
         assert_eq!(errors.map(|error| error.code()), [Some(client::Code::UnknownTopic); 4]);
     });

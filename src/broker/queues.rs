@@ -387,7 +387,7 @@ impl Broker {
                 .is_some_and(|schedule_header| parse_time_header(schedule_header).is_none_or(|at_ms| at_ms > latest_ms))
             {
                 let message = format!(
-                    "record header {SCHEDULE_HEADER} is not a timestamp at most ten years ahead; \
+                    "invalid record header {SCHEDULE_HEADER}: expected a time at most ten years ahead; \
                      send milliseconds since the Unix epoch"
                 );
                 return Err(Refused::new(Code::BadBatch, message));

@@ -3,6 +3,10 @@
 use crate::{GroupId, NodeId, ReplicaId};
 use std::time::Duration;
 
+fn describe_leader(hint: &Option<(ReplicaId, NodeId)>) -> String {
+    hint.map_or_else(|| "unknown".into(), |(replica, node)| format!("replica {replica} on node {node}"))
+}
+
 /// Why a Raft group could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -36,7 +40,7 @@ pub enum OpenError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
     /// This replica is not the leader; retry on the replica named in `hint`.
-    #[error("this replica is not the leader (leader: {hint:?})")]
+    #[error("this replica is not the leader (leader: {})", describe_leader(hint))]
     NotLeader {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
@@ -59,7 +63,7 @@ pub enum BarrierError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// This replica is not the leader; retry on the replica named in `hint`.
-    #[error("this replica is not the leader (leader: {hint:?})")]
+    #[error("this replica is not the leader (leader: {})", describe_leader(hint))]
     NotLeader {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
@@ -68,7 +72,7 @@ pub enum ChangeError {
     #[error("another membership change of this Raft group is in progress")]
     InProgress,
     /// The requested change is invalid.
-    #[error("{why}")]
+    #[error("invalid membership change: {why}")]
     Impossible {
         /// Description of the problem.
         why: String,
@@ -91,7 +95,7 @@ pub enum ChangeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// This replica is not the leader; retry on the replica named in `hint`.
-    #[error("this replica is not the leader (leader: {hint:?})")]
+    #[error("this replica is not the leader (leader: {})", describe_leader(hint))]
     NotLeader {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,

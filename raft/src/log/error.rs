@@ -10,7 +10,7 @@ pub enum OpenError {
     #[error("failed to open data directory: {0}")]
     Io(#[from] io::Error),
     /// Data that all groups depend on cannot be read: the directory's identity or its whole write-ahead log.
-    #[error("data directory: {file} is damaged: {why}")]
+    #[error("failed to open data directory: {file:?} is damaged: {why}")]
     Damaged {
         /// Name of the damaged file.
         file: String,

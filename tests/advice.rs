@@ -472,7 +472,7 @@ fn node_errors() -> Vec<NodeError> {
         NodeError::Replica(group::OpenError::Start { group: GroupId(7), why: "the disk is slow".into() }),
         NodeError::Network(quic::StartError::Mtu { mtu: 9_000, why: "larger packets are silently dropped" }),
         NodeError::Storage(io::Error::other("writing wal/7: no space left on device")),
-        NodeError::Identity("the certificate is for node 2, not for node 1".into()),
+        NodeError::Identity("the certificate is for node 2, expected node 1".into()),
         NodeError::Listen { what: "listener 127.0.0.1:7420".into(), why: "address in use".into() },
         NodeError::OtherConfig { node: NodeId(2), sections: "[raft]" },
         NodeError::OtherCluster { stored: 1, found: 2 },
@@ -487,7 +487,7 @@ fn partition_fetch_errors() -> Vec<FetchError> {
         FetchError::AboveHighWatermark { offset: 300, high_watermark: 200 },
         FetchError::NotLeader { leader: None, epoch: 7 },
         FetchError::NotReady { epoch: 7 },
-        FetchError::Corrupt { offset: 42, reason: "checksum".into() },
+        FetchError::Corrupt { offset: 42, reason: "checksum mismatch".into() },
         FetchError::Io { reason: "Input/output error".into() },
     ]
 }
@@ -536,7 +536,7 @@ fn client_produce_errors() -> Vec<client::ProduceError> {
         partition: 3,
         waited: Duration::from_secs(30),
         sends: 4,
-        last: "node 2 is not reachable".into(),
+        last: "node 2 is unreachable".into(),
         maybe_appended,
     };
     let too_large = |maybe_appended| ProduceError::Refused {
@@ -572,7 +572,7 @@ fn client_admin_errors() -> Vec<AdminError> {
         AdminError::Request(RequestError::Refused {
             refused: Refused::new(Code::TopicExists, "topic orders already exists"),
         }),
-        AdminError::NoLeader { topic: topic(), partition: 3, why: "node 2 is not reachable: it was shut down".into() },
+        AdminError::NoLeader { topic: topic(), partition: 3, why: "node 2 is unreachable: it was shut down".into() },
         AdminError::Partition { topic: topic(), partition: 3, refused: Refused::offline(&[NodeId(2), NodeId(3)], 3) },
     ]
 }
@@ -614,7 +614,7 @@ fn client_consume_errors() -> Vec<ConsumeError> {
         ConsumeError::Refused {
             topic: topic(),
             partition,
-            refused: Refused::new(Code::Internal, "damaged at offset 42"),
+            refused: Refused::new(Code::Internal, "the log is corrupt at offset 42"),
         },
         ConsumeError::Group { group: "billing".parse().unwrap(), refused: not_leader_error() },
         ConsumeError::Request(RequestError::Closed),

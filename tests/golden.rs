@@ -73,7 +73,8 @@ fn assert_golden_format<M: Machine<Reply: Debug> + Default>(
     let mut newer = written.to_vec();
     newer[0] += 100;
     let error = M::default().restore(&newer.into()).unwrap_err().to_string();
-    assert!(error.contains("of another release"), "{error}");
+    assert!(error.contains(&format!("unsupported format version {}", version + 100)), "{error}");
+    assert!(error.contains("run the release that wrote it"), "{error}");
 }
 
 #[test]

@@ -256,13 +256,13 @@ mod tests {
             assert!(message.contains(problem) && message.contains(advice), "{message}");
         };
 
-        assert_error(node("a", "b"), "certs/ca.pem", "`highwater cert` makes it");
-        assert_error(ca("A"), "\"A\"", "1 to 40 of a-z");
+        assert_error(node("a", "b"), "certs/ca.pem", "`highwater cert` creates it");
+        assert_error(ca("A"), "\"A\"", "1 to 40 characters from a-z");
 
         run(OutputFormat::Json, ca("a")).unwrap();
-        assert_error(ca("a"), "certs/ca.pem is there already", "use the CA that is there");
-        assert_error(node("b", "b"), "named \"b\"", "give the cluster's name");
-        assert_error(node("a", "b c"), "\"b c\"", "give a host name");
+        assert_error(ca("a"), "certs/ca.pem already exists", "use the existing CA");
+        assert_error(node("b", "b"), "for cluster \"b\"", "pass the name from [cluster]");
+        assert_error(node("a", "b c"), "\"b c\"", "specify a host name");
         assert_error(
             Command::Client { place: cert_options(&out, "a"), name: "B".into() },
             "\"B\"",
@@ -271,11 +271,11 @@ mod tests {
 
         // A directory below a regular file cannot be created.
         let below = cert_options(&out.join("ca.pem/below"), "a");
-        assert_error(Command::Ca { place: below }, "ca.pem/below", "may be written");
+        assert_error(Command::Ca { place: below }, "ca.pem/below", "is writable");
 
         let message = create_certificates(&out, "b", 1, |_| None).unwrap_err().to_string();
-        assert!(message.contains("give the cluster's name"), "{message}");
+        assert!(message.contains("pass the name from [cluster]"), "{message}");
         let message = create_certificates(&out, "a", 1, |_| Some("b c".into())).unwrap_err().to_string();
-        assert!(message.contains("give a host name"), "{message}");
+        assert!(message.contains("specify a host name"), "{message}");
     }
 }

@@ -386,6 +386,6 @@ mod tests {
             settings: Vec::new(),
             partitions: vec![online, lost],
         };
-        insta::assert_snapshot!(describe_offline_partitions(&topic).collect::<Vec<_>>().join("\n"), @"orders/1: the partition is offline, 2 of its 3 replicas are damaged or lost (node 2, node 3) (start one of these nodes with the data directory that it had, if that was only moved or not mounted; otherwise keep copies of what is left, delete the topic and create it again)");
+        insta::assert_snapshot!(describe_offline_partitions(&topic).collect::<Vec<_>>().join("\n"), @"orders/1: the partition is offline: 2 of its 3 replicas are damaged or lost (node 2, node 3) (start one of these nodes with its original data directory, if that was only moved or not mounted; otherwise back up the remaining data, then delete and recreate the topic)");
     }
 }

@@ -430,16 +430,21 @@ async fn invalid_requests_get_error_messages_and_stream_stays_open() {
         let cases: Vec<(Message, Vec<u8>, Code, &str)> = vec![
             (node.produce_request(0).into(), vec![], Code::BadRequest, "at least one record batch"),
             (node.produce_request(0).into(), intact[..40].to_vec(), Code::BadBatch, "40"),
-            (node.produce_request(0).into(), intact[..intact.len() - 1].to_vec(), Code::BadBatch, "announced"),
+            (
+                node.produce_request(0).into(),
+                intact[..intact.len() - 1].to_vec(),
+                Code::BadBatch,
+                "truncated: expected 106 bytes",
+            ),
             (node.produce_request(0).into(), wrong_checksum, Code::BadBatch, "checksum"),
-            (node.produce_request(0).into(), too_many, Code::BadBatch, "4 records"),
-            (node.produce_request(0).into(), large, Code::BatchTooLarge, "at most 1048576"),
+            (node.produce_request(0).into(), too_many, Code::BadBatch, "record count 4"),
+            (node.produce_request(0).into(), large, Code::BatchTooLarge, "the limit is 1048576"),
             (node.produce_request(0).into(), old_magic, Code::BadBatch, "magic"),
-            (unknown_topic.into(), intact.to_vec(), Code::UnknownTopic, "there is no topic"),
+            (unknown_topic.into(), intact.to_vec(), Code::UnknownTopic, "does not exist"),
             (unknown_partition.into(), intact.to_vec(), Code::UnknownPartition, "2 partitions"),
             (api::Metadata::default().into(), vec![1], Code::BadRequest, "unexpected body"),
-            (Hello::default().into(), vec![], Code::BadRequest, "another one"),
-            (api::Produced::default().into(), vec![], Code::BadRequest, "only a broker sends it"),
+            (Hello::default().into(), vec![], Code::BadRequest, "duplicate Hello"),
+            (api::Produced::default().into(), vec![], Code::BadRequest, "only brokers send this message"),
         ];
 
         for (message, body, code, expected_text) in cases {
@@ -828,7 +833,7 @@ async fn quic_serves_requests_and_malformed_frame_closes_only_its_connection() {
             let (mut send, _receive) = bad.quinn_connection().open_bi().await.unwrap();
             send.write_all(&bytes).await.unwrap();
             let reason = timeout(Duration::from_secs(10), bad.closed()).await.unwrap().0;
-            assert!(reason.contains("does not decode"), "{:?}: {reason}", message.kind());
+            assert!(reason.contains("failed to decode"), "{:?}: {reason}", message.kind());
         }
         assert_eq!(client.request(node.produce_request(0), Some(batch(1))).await.message.kind(), Kind::Produced);
 

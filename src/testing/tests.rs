@@ -313,7 +313,7 @@ fn assert_offline_partition_is_reported(seed: u64, leader_survives: bool) {
             text.contains("offline") && damaged.iter().all(|node| text.contains(&format!("node {node}"))),
             "{text}"
         );
-        assert!(error.advice().contains("delete the topic and create it again"), "{}", error.advice());
+        assert!(error.advice().contains("delete and recreate the topic"), "{}", error.advice());
 
         let is_offline = |error: &ConsumeError| match error {
             ConsumeError::Refused { refused, .. } => refused.code == Code::Offline,

@@ -178,7 +178,7 @@ async fn position_below_log_start_follows_out_of_range_policy() {
 
     let mut failing = with_policy(OutOfRange::Error).await.unwrap();
     let error = failing.poll(LONG_WAIT).await.unwrap_err();
-    assert_eq!(error.to_string(), "t/0 begins at offset 4, offset 2 is gone");
+    assert_eq!(error.to_string(), "offset 2 is out of range: t/0 starts at offset 4, and earlier records were deleted");
     assert_eq!(failing.poll(Duration::from_secs(1)).await.unwrap(), []);
     failing.seek(&topic, 0, Position::Earliest).unwrap();
     assert_eq!(poll_exactly(&mut failing, 7).await[0].offset, 4);
@@ -194,7 +194,7 @@ async fn position_past_log_end_follows_out_of_range_policy() {
 
     let mut failing = with_policy(OutOfRange::Error).await.unwrap();
     let error = failing.poll(LONG_WAIT).await.unwrap_err();
-    assert_eq!(error.to_string(), "t/0 ends at offset 3, offset 9 is not there yet");
+    assert_eq!(error.to_string(), "offset 9 is out of range: t/0 currently ends at offset 3");
     assert_eq!(failing.poll(LONG_WAIT).await.unwrap(), []);
     assert_eq!(cluster.with(|state| state.offset_queries.clone()), [Position::Offset(9)], "expected one offset query");
     assert_eq!(client.stats().fetch_requests, 1);

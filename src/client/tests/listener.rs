@@ -205,7 +205,7 @@ async fn stopping_failed_listener_returns_its_error() {
     let mut listening =
         consumer.listen(Credit::default(), recording_listener(&HandledRecords::default(), Duration::ZERO));
     let error = listening.failed().await;
-    assert_eq!(error.to_string(), "t/0 begins at offset 4, offset 2 is gone");
+    assert_eq!(error.to_string(), "offset 2 is out of range: t/0 starts at offset 4, and earlier records were deleted");
     assert_eq!(listening.failed().await, error);
     assert_eq!(listening.stop().await, Err(error));
 }

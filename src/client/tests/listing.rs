@@ -36,7 +36,7 @@ fn list_groups_reports_unreachable_nodes() {
         cluster.kill(nodes[1]);
         tokio::time::sleep(Duration::from_secs(5)).await;
         let error = client.admin().groups().await.unwrap_err();
-        assert!(error.to_string().contains("coordinators of consumer groups"), "{error}");
+        assert!(error.to_string().contains("consumer group coordinators have no reachable leader"), "{error}");
         drop(consumer);
     });
 }
@@ -155,7 +155,7 @@ fn consumer_is_out_of_range_past_log_end_but_never_at_log_end() {
             builder.assign([(orders.clone(), 0, Position::Offset(offset))]).await.unwrap()
         };
         let minute = Duration::from_secs(60);
-        let expected = "orders/0 ends at offset 1, offset 2 is not there yet";
+        let expected = "offset 2 is out of range: orders/0 currently ends at offset 1";
         assert_eq!(consumer_at(2).await.poll(minute).await.unwrap_err().to_string(), expected);
         let mut listening = consumer_at(2).await.listen(Credit::default(), |_| async {});
         assert_eq!(listening.failed().await.to_string(), expected);

@@ -76,7 +76,7 @@ fn records_deleted_by_retention_are_reported_and_not_counted_as_lag() {
         let removed = Notice::Removed { topic: topic(), partition: 0, offsets: 10..100 };
         let ignored = Notice::StartIgnored { topic: topic(), partition: 0, committed: 10 };
         assert_eq!(notices, [ignored, removed]);
-        let expected = "t/0: 90 records (offsets 10 to 99) went unread: removed before they were read";
+        let expected = "t/0: skipped 90 records (offsets 10 to 99): deleted before being consumed";
         assert_eq!(notices[1].to_string(), expected);
         assert_eq!(client.stats().records_removed, 90);
         consumer.close().await.unwrap();

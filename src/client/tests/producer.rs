@@ -511,7 +511,7 @@ async fn send_to_unknown_topic_or_partition_fails_fast() {
 
     let topic = cluster.create_topic("t", 2);
     let error = producer.send(Record::new(topic, "x").partition(2)).await.err().unwrap();
-    assert_eq!(error.to_string(), "topic t has partitions 0 to 1, not 2");
+    assert_eq!(error.to_string(), "partition 2 not found: topic t has partitions 0 to 1");
 }
 
 #[tokio::test(start_paused = true)]

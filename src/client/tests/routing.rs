@@ -240,7 +240,7 @@ async fn node_of_another_cluster_is_rejected() {
     let client = cluster.client().await;
     client.nodes().await.unwrap();
     let error = client.inner.cluster.connection(NodeId(2)).await.err().unwrap();
-    assert!(error.to_string().contains("another cluster"), "{error}");
+    assert!(error.to_string().contains("belongs to a different cluster"), "{error}");
 }
 
 /// `Duration::MAX` works as a timeout or linger time without overflow, since applications use it to mean "never".

@@ -32,7 +32,7 @@ async fn listener_task_failure_stops_the_node() {
 async fn session_or_read_task_failure_closes_the_connection() {
     run_local(async {
         let node = test_node().await;
-        for task in ["ConsumerSession", "a read of a session"] {
+        for task in ["ConsumerSession", "consumer session read"] {
             let mut client = node.client().await;
             client.request(node.produce_request(0), Some(batch(3))).await;
             run_pending_tasks().await;

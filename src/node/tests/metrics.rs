@@ -97,12 +97,13 @@ async fn every_metric_family_is_nonzero_under_load() {
         let pages: Vec<_> = world.running_nodes().map(|node| parse_families(&node.metrics())).collect();
         let declared: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.0.clone()).collect();
         let nonzero: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.1.clone()).collect();
-        // This gauge stays at 0 while all replicas are healthy.
-        let unhealthy_gauge = "highwater_replicas_unwell".to_owned();
-        assert!(declared.contains(&unhealthy_gauge), "{declared:?}");
-        let zero: Vec<_> = declared.difference(&nonzero).filter(|family| **family != unhealthy_gauge).collect();
+
+        // This gauge and its deprecated alias stay at 0 while all replicas are healthy.
+        let unhealthy_gauges = ["highwater_replicas_unhealthy", "highwater_replicas_unwell"].map(str::to_owned);
+        assert!(unhealthy_gauges.iter().all(|gauge| declared.contains(gauge)), "{declared:?}");
+        let zero: Vec<_> = declared.difference(&nonzero).filter(|family| !unhealthy_gauges.contains(family)).collect();
         assert!(zero.is_empty(), "metric families declared but never updated: {zero:?}");
-        assert_eq!(declared.len(), 27, "{declared:?}");
+        assert_eq!(declared.len(), 29, "{declared:?}");
     })
     .await;
 }

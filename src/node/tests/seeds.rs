@@ -96,8 +96,9 @@ async fn node_with_another_nodes_directory_fails_and_names_owner() {
         let network = world.hub.join(config.node.id.into(), boot, &env);
         let started = Node::builder(config).env(env).boot(boot).disk(disk).network(network).start().await;
 
-        let message = started.err().map(|error| error.to_string());
-        assert!(message.unwrap().contains("the data directory belongs to node 2, and the config says node 1; give"));
+        let message = started.err().unwrap().to_string();
+        let expected = "the data directory belongs to node 2, but the config has node id 1; set node.data_dir";
+        assert!(message.contains(expected), "{message}");
     })
     .await;
 }

@@ -23,7 +23,7 @@ async fn full_disk_rejects_produce_until_space_is_freed() {
         assert_eq!(error, ProduceError::DiskFull);
         assert_eq!(error.to_error_response().code, Code::DiskFull);
         assert!(error.to_error_response().code.is_retriable() && matches!(error.reaction(), Reaction::Retry { .. }));
-        assert!(error.advice().contains("free space"), "{}", error.advice());
+        assert!(error.advice().contains("free up disk space"), "{}", error.advice());
         assert_eq!(values(&read(&handle, 0).await), ["before"], "reads must still be served");
 
         // Nothing is written meanwhile: the node must notice the free space by itself.

@@ -81,5 +81,5 @@ fn entry_with_out_of_range_index_is_rejected() {
     };
 
     read(INDEX_END - 1).unwrap();
-    assert!(read(u64::MAX).unwrap_err().to_string().contains("an index that no log has"));
+    assert!(read(u64::MAX).unwrap_err().to_string().contains("has an out-of-range index"));
 }

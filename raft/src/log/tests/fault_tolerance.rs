@@ -125,9 +125,7 @@ async fn wal_recycling_continues_while_damaged_replica_remains() {
         for _ in 0..2 {
             node.kill();
             let directory = node.open().await;
-            assert!(
-                matches!(health(&directory, GROUP_B), Health::Faulty(reason) if reason.contains("does not verify"))
-            );
+            assert!(matches!(health(&directory, GROUP_B), Health::Faulty(reason) if reason.contains("is corrupt")));
             assert_eq!(health(&directory, GROUP_A), Health::Good);
         }
     })

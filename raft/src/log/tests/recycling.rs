@@ -65,7 +65,7 @@ async fn damage_found_by_recycler_affects_only_its_replica() {
             append(&group_a, vec![entry(i, 1, 9000)]).await.unwrap();
         }
         wait_for_seal().await;
-        assert!(group_b.fault().is_some_and(|reason| reason.contains("does not verify")), "{:?}", group_b.fault());
+        assert!(group_b.fault().is_some_and(|reason| reason.contains("is corrupt")), "{:?}", group_b.fault());
         assert_eq!(group_a.fault(), None);
         append(&group_a, vec![entry(60, 1, 9000)]).await.unwrap();
 

@@ -313,12 +313,12 @@ fn invalid_batches_are_rejected_without_changing_state() {
 
     let rejections: Vec<_> = bodies.into_iter().map(|body| rejection_of(body, &mut machine)).collect();
     insta::assert_snapshot!(rejections.join("\n"), @"
-        the record batch ends after 0 bytes, 61 were announced
-        the record batch ends after 60 bytes, 61 were announced
-        the record batch counts 0 records but its last offset delta is -1
-        the record batch counts -3 records but its last offset delta is -4
-        the record batch has attributes 0x0020, which no producer may set
-        the record batch has producer id 7, epoch -1 and sequence 0: either all or none are given
+        record batch is truncated: expected 61 bytes, got 0
+        record batch is truncated: expected 61 bytes, got 60
+        invalid record count 0 for a batch with last offset delta -1
+        invalid record count -3 for a batch with last offset delta -4
+        record batch attributes 0x0020 include flags that producers must not set
+        invalid producer id 7, epoch -1 and sequence 0 in record batch: set all or none
         ");
     assert_eq!(machine, PartitionMachine::default());
 }

@@ -116,7 +116,7 @@ fn too_many_attempts_are_rejected_with_limit_in_message() {
     TestCluster::builder().nodes(1).seed(51).run(|cluster| async move {
         let topic = NewTopic::new(jobs_topic()).setting("queue.workers", "attempts=65536");
         let message = cluster.client().await.admin().create_topic(topic).await.unwrap_err().to_string();
-        assert!(message.contains("attempts from 1 to 1000"), "{message}");
+        assert!(message.contains("attempts between 1 and 1000"), "{message}");
     });
 }
 
@@ -164,7 +164,7 @@ fn decompression_bomb_is_dead_lettered_with_reason() {
         assert_eq!(accept_jobs(&client, 2).await, [0, 1]);
         wait_for_state(&client, |state| state.dead == 1).await;
         let headers = dead_letter_headers(&dead_letters(&client).await[0], &["offset", "reason"]);
-        assert!(headers[0] == "1" && headers[1].contains("larger than allowed once it is decompressed"), "{headers:?}");
+        assert!(headers[0] == "1" && headers[1].contains("exceeds the decompressed size limit"), "{headers:?}");
     });
 }
 
@@ -179,7 +179,10 @@ fn schedule_delivers_past_times_immediately_and_rejects_far_future() {
         };
 
         let message = send(1 << 60).await.unwrap_err().to_string();
-        assert!(message.contains("deliver-at-ms is no time within ten years"), "{message}");
+        assert!(
+            message.contains("invalid record header deliver-at-ms: expected a time at most ten years ahead"),
+            "{message}"
+        );
         send(1).await.unwrap();
         assert_eq!(accept_jobs(&client, 1).await, [7]);
 
@@ -189,7 +192,7 @@ fn schedule_delivers_past_times_immediately_and_rejects_far_future() {
         assert_eq!(admin.describe_topic(&schedule).await.unwrap().partitions.len(), 2);
         admin.alter_topic(&schedule, vec![("queue.schedule".into(), None)], 0).await.unwrap();
         let message = admin.ensure_schedule(&jobs_topic()).await.unwrap_err().to_string();
-        assert!(message.contains("is not the schedule of jobs"), "{message}");
+        assert!(message.contains("an unrelated topic named jobs.later already exists"), "{message}");
     });
 }
 
@@ -199,6 +202,6 @@ fn cancel_in_unknown_partition_reports_valid_partitions() {
         let admin = setup(&cluster, 2, "", 0).await.admin();
         let schedule = admin.ensure_schedule(&jobs_topic()).await.unwrap();
         let error = admin.cancel(&schedule, 2, 0).await.unwrap_err();
-        assert!(error.to_string().contains("partitions 0 to 1, not 2"), "{error}");
+        assert!(error.to_string().contains("partition 2 not found: the topic has partitions 0 to 1"), "{error}");
     });
 }

@@ -331,7 +331,8 @@ fn pending_dead_letters_report_reason_while_their_topic_is_unavailable() {
         cluster.kill(only_replica);
 
         next_job(&mut start_worker(&client, 1).await).await.fail(Failure::dead("permanent failure")).await.unwrap();
-        let state = wait_for_state(&client, |state| state.stuck.starts_with("jobs.workers.dead takes no record")).await;
+        let state =
+            wait_for_state(&client, |state| state.stuck.starts_with("failed to append to jobs.workers.dead")).await;
         assert_eq!((state.dying, state.dead), (1, 0));
 
         cluster.start(only_replica).await;

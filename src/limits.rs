@@ -32,17 +32,17 @@ pub const ZSTD_WINDOW_LOG_MAX: u32 = 24;
 /// Maximum number of headers on a record that this crate builds. A decoded header takes 56 bytes of memory for as few
 /// as 2 encoded bytes.
 pub const RECORD_HEADERS_MAX: u32 = 1_024;
-/// Maximum number of headers on a record that is read: some of Kafka's clients write thousands.
+/// Maximum number of headers on a record that is read: some of Kafka clients write thousands.
 pub const RECORD_HEADERS_READ_MAX: u32 = 64 * KIB;
 
 // ---- releases
 
 /// Feature level of this release. Nodes exchange it, so that no log entry is written that replicas of an older release
 /// would reject; a node that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level
-/// 2 adds work queues and the replicated commands for Kafka's clients.
+/// 2 adds work queues and the replicated commands for Kafka clients.
 pub const FEATURE_LEVEL: u32 = 2;
 
-/// Feature level that the replicated commands for Kafka's clients need: deleting committed offsets, storing a consumer
+/// Feature level that the replicated commands for Kafka clients need: deleting committed offsets, storing a consumer
 /// group's members with their assignments, resuming a producer.
 pub const KAFKA_COMMANDS_SINCE: u32 = 2;
 
@@ -89,7 +89,7 @@ pub const PRODUCER_EXPIRY_MS: u64 = 24 * 3_600_000;
 /// Number of producers up to which a partition expires none: some Kafka clients never recover from being forgotten.
 pub const PRODUCERS_KEPT: u32 = 1_000;
 /// Number of a producer's latest batches whose offsets a partition remembers for responding to retries: as many as
-/// Kafka's clients have in flight.
+/// Kafka clients have in flight.
 pub const PRODUCER_BATCHES_REMEMBERED: u32 = 5;
 /// Time that a consumer group waits for a member that lost its connection, in milliseconds.
 pub const SESSION_GRACE_MS_DEFAULT: u64 = 10_000;
@@ -288,7 +288,7 @@ pub const PORT_CONTROL: u16 = 7_422;
 pub const PORT_HTTP: u16 = 7_423;
 /// Distance between the ports of neighbouring nodes of `dev`.
 pub const PORT_STEP: u16 = 10;
-/// Default TCP port for Kafka's protocol, where Kafka's clients expect it. Each further node of `dev` takes the next
+/// Default TCP port for Kafka's protocol, where Kafka clients expect it. Each further node of `dev` takes the next
 /// port.
 pub const PORT_KAFKA: u16 = 9_092;
 

@@ -36,5 +36,6 @@ fn man_prints_the_main_page_or_writes_one_page_per_command() {
     let temp = tempfile::tempdir().unwrap();
     let directory = temp.path().join("share/man1");
     generate(&["man", "--out", directory.to_str().unwrap()]);
-    assert!(fs::read_to_string(directory.join("highwater-topic-create.1")).unwrap().contains("partitions"));
+    let page = fs::read_to_string(directory.join("highwater-topic-create.1")).unwrap();
+    assert!(page.contains(r#".TH highwater-topic-create 1 " " "highwater "#) && page.contains("partitions"), "{page}");
 }

@@ -10,7 +10,7 @@ use std::{
     str::FromStr,
 };
 
-/// Codecs that producers of Highwater's own (native) client write. Batches of Kafka's clients may also have gzip or
+/// Codecs that producers of Highwater's own (native) client write. Batches of Kafka clients may also have gzip or
 /// snappy, which are read too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Compression {

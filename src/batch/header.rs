@@ -132,7 +132,7 @@ impl Header {
         Codec::from_id(id).ok_or(BatchError::Codec { id })
     }
 
-    /// Returns the records' compression. Fails for gzip and snappy, which only Kafka's clients write; such records can
+    /// Returns the records' compression. Fails for gzip and snappy, which only Kafka clients write; such records can
     /// still be read.
     pub fn compression(&self) -> Result<Compression, BatchError> {
         let id = (self.attributes & CODEC_MASK) as u8;

@@ -156,7 +156,7 @@ impl RecordDecoder<'_> {
         for _ in 0..self.read_header_count()? {
             let name =
                 self.read_field("invalid header name length")?.ok_or_else(|| self.malformed("null header name"))?;
-            // Kafka's clients may write any bytes as a name; invalid UTF-8 is replaced on reading, as Java's client
+            // Kafka clients may write any bytes as a name; invalid UTF-8 is replaced on reading, as Java's client
             // does.
             let name = String::from_utf8_lossy(&name).into_owned();
             headers.push(RecordHeader { name, value: self.read_field("invalid header value length")? });

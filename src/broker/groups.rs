@@ -88,7 +88,7 @@ impl Broker {
     }
 
     /// Raises the cluster to the feature level of [`limits::KAFKA_COMMANDS_SINCE`], which permits the log entries that
-    /// only Kafka's clients need. A raise needs a report from every node, so ordinary requests call this too and ignore
+    /// only Kafka clients need. A raise needs a report from every node, so ordinary requests call this too and ignore
     /// any error: the level is then raised before a node goes down.
     pub async fn enable_kafka_commands(&self) -> Result<(), Refused> {
         self.controller.require_level(limits::KAFKA_COMMANDS_SINCE, FEATURE_LEVEL_TIMEOUT).await

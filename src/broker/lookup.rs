@@ -122,7 +122,7 @@ impl Broker {
         self.controller.metadata().nodes.keys().copied().collect()
     }
 
-    /// Returns the addresses at which Kafka's clients reach the live nodes. `listener` is an index into the Kafka
+    /// Returns the addresses at which Kafka clients reach the live nodes. `listener` is an index into the Kafka
     /// listeners of each node's config.
     pub fn kafka_addresses(&self, listener: usize) -> BTreeMap<NodeId, String> {
         let address = |node| {

@@ -14,7 +14,7 @@ use std::process::ExitCode;
 /// Subcommands of `highwater cluster`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Show nodes, leaders, and replicas that are missing or under repair; exits with 1 if the cluster is unhealthy
+    /// Show nodes, leaders, and replicas under repair; exits with 1 if the cluster is unhealthy
     Status,
 }
 

@@ -103,8 +103,12 @@ fn check(output: OutputFormat, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> 
     } else {
         for CheckResult { file, node, cluster, problems, warnings } in &results {
             if let (Some(node), Some(cluster)) = (node, cluster) {
+                let verdict = match warnings.len() {
+                    0 => "no problems".into(),
+                    count => super::output::pluralize(count as u64, "warning"),
+                };
                 super::output::print_line(format!(
-                    "{}: node {node} of cluster {cluster:?}, no problems",
+                    "{}: node {node} of cluster {cluster:?}, {verdict}",
                     file.display()
                 ))?;
             }

@@ -4,6 +4,7 @@ use super::output;
 use anyhow::Context as _;
 use clap_complete::Shell;
 use std::{
+    fs,
     io::Write as _,
     path::{Path, PathBuf},
     process::ExitCode,
@@ -29,9 +30,10 @@ pub(super) fn run(command: Command) -> anyhow::Result<ExitCode> {
     let mut text = Vec::new();
     match command {
         Command::Completions { shell } => clap_complete::generate(shell, &mut super::command(), "highwater", &mut text),
-        Command::Man { out: None } => clap_mangen::Man::new(man_command()).render(&mut text)?,
+        Command::Man { out: None } => man_page(man_command()).render(&mut text)?,
         Command::Man { out: Some(directory) } => {
-            write_man_pages(&directory).with_context(|| format!("failed to write to {}", directory.display()))?;
+            let written = fs::create_dir_all(&directory).and_then(|()| write_man_pages(man_command(), &directory));
+            written.with_context(|| format!("failed to write to {}", directory.display()))?;
             output::eprint_line(format!("wrote man pages to {}", directory.display()));
         }
     }
@@ -41,10 +43,21 @@ pub(super) fn run(command: Command) -> anyhow::Result<ExitCode> {
 }
 
 fn man_command() -> clap::Command {
-    super::command().disable_help_subcommand(true)
+    let mut command = super::command().disable_help_subcommand(true);
+    // Gives subcommands their full names and the global options.
+    command.build();
+    command
 }
 
-fn write_man_pages(directory: &Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(directory)?;
-    clap_mangen::generate_to(man_command(), directory)
+fn man_page(command: clap::Command) -> clap_mangen::Man {
+    // The date is blank so that pages are reproducible. An empty one would shift the other fields of the title line.
+    clap_mangen::Man::new(command).date(" ").source(concat!("highwater ", env!("CARGO_PKG_VERSION")))
+}
+
+/// Writes the pages of a command and of all its visible subcommands.
+fn write_man_pages(command: clap::Command, directory: &Path) -> std::io::Result<()> {
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        write_man_pages(subcommand.clone(), directory)?;
+    }
+    man_page(command).generate_to(directory).map(drop)
 }

@@ -26,8 +26,8 @@ pub(super) enum Command {
         /// Number of replicas of each partition; 0 uses the cluster's default
         #[arg(long, default_value_t = 0)]
         replication_factor: u32,
-        /// Topic setting: retention.ms (also accepts a duration such as 7d), retention.bytes (-1: no limit),
-        /// max.batch.bytes, message.timestamp.after.max.ms, compression; can be repeated
+        /// Topic setting, such as retention.ms (also accepts a duration such as 7d), retention.bytes (-1: no limit),
+        /// max.batch.bytes, message.timestamp.after.max.ms or compression; can be repeated
         #[arg(long = "set", value_name = "NAME=VALUE", value_parser = parse_setting)]
         settings: Vec<(String, String)>,
         /// Add a work queue with this group name; can be repeated
@@ -35,7 +35,7 @@ pub(super) enum Command {
         queues: Vec<GroupName>,
         /// Which records can be processed concurrently: any, one per key (keyed), one per partition (exclusive), or one
         /// per partition and always by the same worker while others stand by (failover)
-        #[arg(long, value_name = "MODE", requires = "queues", help_heading = "Queue options")]
+        #[arg(long, value_name = "MODE", value_hint = clap::ValueHint::Other, requires = "queues", help_heading = "Queue options")]
         mode: Option<QueueMode>,
         /// Maximum delivery attempts before a record goes to the dead-letter topic [default: 5]
         #[arg(long, value_name = "N", requires = "queues", help_heading = "Queue options")]

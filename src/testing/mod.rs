@@ -7,7 +7,7 @@
 //!
 //! ```toml
 //! [dev-dependencies]
-//! highwater = { version = "0.1", features = ["testing"] }
+//! highwater = { path = "../highwater", features = ["testing"] }
 //! tokio = { version = "1", features = ["rt", "time"] }
 //! ```
 //!

@@ -83,7 +83,7 @@ impl EntryHeader {
     }
 
     /// Builds the entry from this header and its payload; `None` when the payload's length or CRC does not match.
-    pub(super) fn to_entry(&self, payload: Payload) -> Option<Entry> {
+    pub(super) fn to_entry(self, payload: Payload) -> Option<Entry> {
         let is_valid = payload.len() == self.len as usize && crc_matches(payload_crc(&payload), self.payload_crc);
         is_valid.then_some(Entry { index: self.id.index, term: self.id.term, kind: self.kind, payload })
     }

@@ -75,8 +75,8 @@ pub struct Expire {
     /// The member's id.
     #[serde(rename = "m")]
     pub member: MemberId,
-    /// The id of the expired session, from [`Effect::Watch`](super::Effect::Watch). A member that has rejoined since is
-    /// not removed.
+    /// The id of the expired session, from [`StartSessionTimer`](super::Effect::StartSessionTimer). A member that has
+    /// rejoined since is not removed.
     #[serde(rename = "i", default)]
     pub session_id: u64,
 }

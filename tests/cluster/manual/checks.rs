@@ -1,88 +1,30 @@
-//! Runs the commands in the documentation as a new user would type them.
+//! Behaviour that the manual describes in prose: supervision by `dev`, JSON output, start positions, and a cluster that
+//! runs from config files.
 
-use crate::support::{self, BINARY, ChildGuard, format_seconds};
+use super::{
+    page, read_page,
+    terminal::{DevCluster, Terminal, free_base_port},
+};
+use crate::support::{self, ChildGuard, format_seconds};
 use rustix::process::Signal;
 use std::{
     collections::BTreeSet,
     fs,
-    io::{BufRead as _, BufReader},
     net::{TcpListener, UdpSocket},
-    os::unix::fs::symlink,
-    path::Path,
-    process::{Command, Stdio},
     time::Instant,
 };
 
-/// The lines of the shell blocks under a heading of a page.
-fn documented_commands(page: &str, heading: &str) -> Vec<String> {
-    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
-    let section = text.split(&format!("\n## {heading}\n")).nth(1).unwrap().split("\n## ").next().unwrap();
-    let blocks = section.split("```sh\n").skip(1).map(|block| block.split("\n```").next().unwrap());
-    blocks.flat_map(str::lines).map(str::to_owned).collect()
-}
-
-/// A directory with the binary on the `PATH`, in which shell commands run as a user would type them.
-struct Terminal {
-    dir: tempfile::TempDir,
-}
-
-impl Terminal {
-    fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("bin")).unwrap();
-        symlink(BINARY, dir.path().join("bin/highwater")).unwrap();
-        Self { dir }
-    }
-
-    fn shell(&self, line: &str) -> Command {
-        let path = format!("{}:{}", self.dir.path().join("bin").display(), std::env::var("PATH").unwrap());
-        let mut command = Command::new("sh");
-        command.arg("-c").arg(line).current_dir(self.dir.path()).env("PATH", path).env_remove("HIGHWATER_CLUSTER");
-        command
-    }
-
-    fn run(&self, line: &str) -> (String, String) {
-        let output = self.shell(line).output().unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        let out = text(output.stdout);
-        let error = text(output.stderr);
-        assert!(output.status.success(), "$ {line}\n{out}{error}");
-        eprintln!("$ {line}");
-        (out, error)
-    }
-
-    fn run_json(&self, line: &str) -> serde_json::Value {
-        let (out, _) = self.run(&format!("highwater -o json {line}"));
-        serde_json::from_str(&out).unwrap_or_else(|error| panic!("{line}: {error}\n{out}"))
-    }
-}
-
 #[test]
-fn readme_quick_start_works() {
+fn commands_in_dev_banner_work() {
     let _guard = support::run_exclusively();
     let terminal = Terminal::new();
-    let lines = documented_commands("README.md", "Start");
-    assert_eq!(lines[0], "cargo run --release -- dev");
+    let dev = DevCluster::start(&terminal);
+    let readme = read_page("README.md");
 
-    let started = Instant::now();
-    let port = support::free_ports(3).into_iter().min().unwrap();
-    // `dev` uses consecutive ports.
-    let mut command = terminal.shell(&format!("exec highwater dev --port {port}"));
-    let mut dev = ChildGuard(command.stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().unwrap());
-    let mut banner = String::new();
-    let mut out = BufReader::new(dev.0.stdout.take().unwrap());
-    while !banner.contains("Ctrl-C stops it") {
-        assert_ne!(out.read_line(&mut banner).unwrap(), 0, "dev exited: {banner}");
-    }
-    eprintln!("dev is ready after {}", format_seconds(started.elapsed()));
-
-    let (stream_commands, queue_commands) =
-        lines.split_at(lines.iter().position(|line| line.contains("--queue")).unwrap());
-    for line in &stream_commands[1..] {
-        if line.starts_with("alias ") {
-            continue;
-        }
-        assert!(banner.contains(line.trim()), "dev did not print {line:?}:\n{banner}");
+    let commands: Vec<&str> = dev.banner.lines().filter(|line| line.contains(" highwater ")).map(str::trim).collect();
+    assert_eq!(commands.len(), 4, "{}", dev.banner);
+    for line in commands {
+        assert!(readme.contains(line), "README.md lacks {line:?}");
         let (out, error) = terminal.run(line);
         match line {
             line if line.contains("produce") => assert!(error.contains("1,000 records acknowledged"), "{error}"),
@@ -100,36 +42,38 @@ fn readme_quick_start_works() {
     // Records that a consumer group has consumed are not delivered again.
     let (out, error) = terminal.run("highwater consume orders -g billing");
     assert_eq!(out, "", "{error}");
+
     check_json_output(&terminal);
+    check_benchmarks(&terminal);
     check_positions_and_ack_levels(&terminal);
+    check_invalid_config(&terminal);
+    check_concurrent_workers(&terminal);
+    dev.stop();
+}
 
-    // A user would stop the worker with Ctrl-C; the test adds `--drain` instead.
-    let worker_output: String =
-        queue_commands.iter().map(|line| terminal.run(&line.replace(" -- ", " --drain -- ")).0).collect();
-    let done: BTreeSet<u32> =
-        worker_output.lines().filter_map(|line| line.strip_prefix("did ")?.parse().ok()).collect();
-    assert_eq!(done, (1..=100).collect(), "{worker_output}");
+#[test]
+fn dev_restarts_killed_node_and_stops_all_nodes_on_ctrl_c() {
+    let _guard = support::run_exclusively();
+    let terminal = Terminal::new();
+    let dev = DevCluster::start(&terminal);
+    let file = terminal.path("highwater-dev/dev.toml");
 
-    let file = terminal.dir.path().join("highwater-dev/dev.toml");
     let before = support::dev_pids(&file);
     support::kill(before[1]);
     let pids = support::wait_until("dev restarts the node", || {
         let pids = support::dev_pids(&file);
         (pids.len() == 3 && pids[1] != before[1]).then_some(pids)
     });
-    assert_eq!((pids[0], pids[2]), (before[0], before[2]), "the other nodes were not restarted");
+    assert_eq!((pids[0], pids[2]), (before[0], before[2]), "the other nodes must keep running");
     // `cluster status` fails while a node is down.
-    let is_healthy = || terminal.shell("highwater cluster status").output().unwrap().status.success();
-    support::wait_until("all three nodes are alive", || is_healthy().then_some(()));
+    support::wait_until("all three nodes are alive", || terminal.succeeds("highwater cluster status").then_some(()));
 
     let started = Instant::now();
-    dev.signal(Signal::INT);
-    let status = dev.wait_for_exit("dev stops");
-    assert!(status.success(), "{status}");
+    dev.stop();
     eprintln!("Ctrl-C: all stopped after {}", format_seconds(started.elapsed()));
     for pid in pids {
-        let alive = rustix::process::test_kill_process(rustix::process::Pid::from_raw(pid).unwrap()).is_ok();
-        assert!(!alive, "node process {pid} is still running");
+        let is_alive = rustix::process::test_kill_process(rustix::process::Pid::from_raw(pid).unwrap()).is_ok();
+        assert!(!is_alive, "node process {pid} is still running");
     }
 
     // Without the cluster, commands print advice.
@@ -142,8 +86,8 @@ fn readme_quick_start_works() {
 fn killing_dev_stops_all_nodes() {
     let _guard = support::run_exclusively();
     let terminal = Terminal::new();
-    let port = support::free_ports(3).into_iter().min().unwrap();
-    let file = terminal.dir.path().join("highwater-dev/dev.toml");
+    let port = free_base_port();
+    let file = terminal.path("highwater-dev/dev.toml");
 
     // Nodes are detected by their ports, since reaping orphaned processes may take a while.
     let is_free =
@@ -153,14 +97,8 @@ fn killing_dev_stops_all_nodes() {
 
     // The second round checks that all ports are free again.
     for _ in 0..2 {
-        let mut command = terminal.shell(&format!("exec highwater dev --port {port}"));
-        let out = terminal.dir.path().join("out");
-        command.stdout(fs::File::create(&out).unwrap()).stderr(Stdio::inherit());
-        let mut dev = ChildGuard(command.spawn().unwrap());
-        // Probing a port binds it briefly, so wait until the nodes have started.
-        support::wait_until("dev is ready", || {
-            fs::read_to_string(&out).unwrap().contains("Ctrl-C stops it").then_some(())
-        });
+        // Probing a port binds it briefly, so the nodes must have started before that.
+        let mut dev = DevCluster::start_at(&terminal, port).supervisor.process;
         support::wait_until("all nodes serve", || (free_port_count() == 0).then_some(()));
 
         let pids = support::dev_pids(&file);
@@ -171,8 +109,17 @@ fn killing_dev_stops_all_nodes() {
         eprintln!("dev was killed: nodes {pids:?} exited after {}", format_seconds(started.elapsed()));
     }
 
-    let log = fs::read_to_string(terminal.dir.path().join("highwater-dev/node-1.log")).unwrap();
-    assert_eq!(log.matches("the supervisor is gone").count(), 2, "{log}");
+    let log = fs::read_to_string(terminal.path("highwater-dev/node-1.log")).unwrap();
+    assert_eq!(log.matches("supervisor exited").count(), 2, "{log}");
+}
+
+/// Checks that concurrent workers together process every record.
+fn check_concurrent_workers(terminal: &Terminal) {
+    terminal.run("highwater topic create jobs --queue workers && seq 100 | highwater produce jobs");
+    let (out, _) = terminal.run(r#"highwater work jobs -g workers --workers 4 --drain -- sh -c 'read n; echo "$n"'"#);
+
+    let done: BTreeSet<u32> = out.lines().map(|line| line.parse().unwrap()).collect();
+    assert_eq!(done, (1..=100).collect(), "{out}");
 }
 
 /// Benchmark results of another broker.
@@ -201,7 +148,8 @@ fn check_json_output(terminal: &Terminal) {
     assert_eq!((lags.sum::<u64>(), group["lag"].as_u64()), (0, Some(0)), "{group}");
     assert_eq!((&group["start"], &group["members"]), (&"earliest".into(), &serde_json::json!([])), "{group}");
     let (table, _) = terminal.run("highwater group describe billing");
-    let heading = format!("group billing: 0 members, generation {}, starts at earliest, lag 0\n", group["generation"]);
+    let heading =
+        format!("consumer group billing: 0 members, generation {}, starts at earliest, lag 0\n", group["generation"]);
     assert!(table.starts_with(&heading), "{table}");
     assert_eq!(terminal.run_json("group reset billing --to earliest").as_array().unwrap().len(), 3);
     assert!(terminal.run_json("group delete billing").is_object());
@@ -215,27 +163,30 @@ fn check_json_output(terminal: &Terminal) {
         "{lines}"
     );
 
-    fs::write(terminal.dir.path().join("config-of-nobody.txt"), "a:1\nb:2\n").unwrap();
-    let sent = terminal.run_json("produce paid --file config-of-nobody.txt --key-separator :");
+    fs::write(terminal.path("keyed.txt"), "a:1\nb:2\n").unwrap();
+    let sent = terminal.run_json("produce paid --file keyed.txt --key-separator :");
     assert_eq!((sent["acknowledged"].as_u64(), sent["failed"].as_u64()), (Some(2), Some(0)), "{sent}");
     assert!(terminal.run_json("topic delete paid").is_object());
 
-    let created = terminal.run_json("cert ca --out certs-of-nobody");
+    let created = terminal.run_json("cert ca --out other-certs");
     assert!(created[0]["certificate"].as_str().is_some_and(|file| file.ends_with("ca.pem")), "{created}");
     let checked = terminal.run_json("config check highwater-dev/node-1.toml");
     assert_eq!((checked[0]["node"].as_u64(), checked[0]["problems"].as_array().map(Vec::len)), (Some(1), Some(0)));
+}
 
+/// Checks the JSON fields of the benchmarks.
+fn check_benchmarks(terminal: &Terminal) {
     let results = terminal.run_json("bench latency --records 20");
     assert!(results["disk"]["p50_ms"].is_number() && results["to_hand"]["p50_ms"].is_number(), "{results}");
     assert!(results["before_ack"].as_u64() <= Some(20) && results["wake_up"]["p50_ms"].is_number(), "{results}");
     let probed = results["disk"]["directory"].as_str().unwrap();
-    assert!(probed.ends_with("highwater-dev/node-1"), "probed where the nodes' data are: {probed}");
+    assert!(probed.ends_with("highwater-dev/node-1"), "expected a node's data directory: {probed}");
     let results = terminal.run_json("bench consume --megabytes 1");
     assert!(results["disk"]["p50_ms"].is_number() && results["write_mb_per_s"].is_number(), "{results}");
     let results = terminal.run_json("bench consume --topic orders");
     assert!(results["megabytes"].as_f64() > Some(0.0) && results["write_mb_per_s"].is_null(), "{results}");
 
-    fs::write(terminal.dir.path().join("peers"), PEER_RESULTS).unwrap();
+    fs::write(terminal.path("peers"), PEER_RESULTS).unwrap();
     let (lines, _) = terminal.run(
         "highwater -o json bench produce --inflight 8 --batch-bytes 4096 --partitions 2 --seconds 1 --warm 0 --beside peers",
     );
@@ -253,10 +204,10 @@ fn check_positions_and_ack_levels(terminal: &Terminal) {
     assert_eq!(terminal.run("highwater consume steps --from 5").0, "5\n6\n7\n8\n9\n");
     let (out, error) = terminal.run("highwater consume steps -g late --from latest");
     assert_eq!(out, "", "{error}");
-    assert!(error.contains("group late is new and starts at latest"), "{error}");
+    assert!(error.contains("new consumer group late starts at latest"), "{error}");
 
     for (level, expected) in
-        [("leader", "1 record acknowledged by their leaders alone"), ("none", "1 record sent, acknowledged by nobody")]
+        [("leader", "1 record acknowledged by the leader only"), ("none", "1 record sent without acknowledgement")]
     {
         let (_, error) = terminal.run(&format!("echo {level} | highwater produce steps --ack {level}"));
         assert!(error.contains(expected), "{error}");
@@ -267,7 +218,7 @@ fn check_positions_and_ack_levels(terminal: &Terminal) {
     }
     assert_eq!(terminal.run("highwater consume steps -g late").0, "leader\nnone\n");
 
-    let out = terminal.dir.path().join("followed");
+    let out = terminal.path("followed");
     let mut follow = terminal.shell("exec highwater consume steps --from latest --follow");
     let mut follow = ChildGuard(follow.stdout(fs::File::create(&out).unwrap()).spawn().unwrap());
     let followed = || fs::read_to_string(&out).unwrap();
@@ -279,8 +230,11 @@ fn check_positions_and_ack_levels(terminal: &Terminal) {
     assert!(followed().lines().all(|line| line == "new"), "expected only new records: {}", followed());
     follow.signal(Signal::INT);
     assert!(follow.wait_for_exit("Ctrl-C").success());
+}
 
-    fs::write(terminal.dir.path().join("bad.toml"), "[node]\nid = 1\ncolour = \"red\"\n").unwrap();
+/// Checks that `config check` reports problems by file and line.
+fn check_invalid_config(terminal: &Terminal) {
+    fs::write(terminal.path("bad.toml"), "[node]\nid = 1\ncolour = \"red\"\n").unwrap();
     let checked = terminal.shell("highwater config check bad.toml").output().unwrap();
     let error = String::from_utf8(checked.stderr).unwrap();
     assert_eq!(checked.status.code(), Some(1), "{error}");
@@ -294,22 +248,29 @@ fn check_positions_and_ack_levels(terminal: &Terminal) {
     assert_eq!(expected(1).count(), 0, "{checked}");
 }
 
+/// Returns the commands of the deployment page's section "On one machine".
+fn deployment_commands() -> Vec<String> {
+    let text = read_page("docs/operations/deployment.md");
+    let (_, section) = text.split_once("# On one machine\n").expect("the page has this heading");
+    let section = section.split("\n## ").next().unwrap();
+    page::parse_blocks(section).into_iter().flat_map(|block| block.commands).collect()
+}
+
 #[test]
 fn documented_cluster_from_config_files_works() {
     let _guard = support::run_exclusively();
     let terminal = Terminal::new();
     let ports = support::free_ports(3);
-    fs::create_dir(terminal.dir.path().join("config")).unwrap();
+    fs::create_dir(terminal.path("config")).unwrap();
     for id in 1..=3 {
-        fs::write(terminal.dir.path().join(format!("config/node-{id}.toml")), support::node_config(id, &ports, 3))
-            .unwrap();
+        fs::write(terminal.path(format!("config/node-{id}.toml")), support::node_config(id, &ports, 3)).unwrap();
     }
 
     let (checked, _) = terminal.run("highwater config check config/node-1.toml config/node-2.toml config/node-3.toml");
     assert_eq!(checked.matches("no problems").count(), 3, "{checked}");
 
     let mut nodes = Vec::new();
-    for line in documented_commands("config/README.md", "On one machine") {
+    for line in deployment_commands() {
         match line.as_str() {
             serve if serve.starts_with("highwater serve ") => {
                 nodes.push(ChildGuard(terminal.shell(&format!("exec {serve} 2>{}.log", nodes.len())).spawn().unwrap()))

@@ -311,7 +311,7 @@ const _: () = {
     assert!(WAL_FILE_BYTES_DEV <= WAL_FILE_BYTES_DEFAULT);
     assert!(WAL_FILE_BYTES_DEV >= 4 * BATCH_BYTES_MAX as u64, "a WAL file must hold a flush of several batches");
     assert!(SEGMENT_BYTES_DEFAULT >= WAL_FILE_BYTES_DEFAULT);
-    assert!(HEARTBEAT_MS_DEFAULT * 2 <= SUSPICION_MS_DEFAULT, "one lost heartbeat must not make a node suspected");
+    assert!(HEARTBEAT_MS_DEFAULT * 2 <= SUSPICION_MS_DEFAULT, "one lost heartbeat must not mark a node as failed");
     assert!(
         SUSPICION_MS_DEFAULT <= ELECTION_MS_MAX_DEFAULT,
         "a failed leader must be suspected by the time its lease expires"

@@ -237,7 +237,8 @@ pub fn test_one(args: &SingleBugArgs, mut print: impl FnMut(String)) -> anyhow::
 fn reject_debug_assertions(debug_assertions: bool) -> anyhow::Result<()> {
     anyhow::ensure!(
         !debug_assertions,
-        "debug assertions would stop injected bugs before a history shows them: run without debug assertions \
+        "debug assertions are enabled and would panic on injected bugs before the checker can detect them: \
+         run without debug assertions \
          (cargo run --release -p highwater-chaos --features injected-bugs -- injected-bugs)"
     );
     Ok(())
@@ -312,7 +313,7 @@ pub fn test_all(args: &Args, mut print: impl FnMut(String)) -> anyhow::Result<bo
     let total = selected.len();
     let seconds = started.elapsed().as_secs();
     print(match args.clean {
-        Some(runs) => format!("{passed}/{total} clean without their bug over {runs} seeds; {seconds} s"),
+        Some(runs) => format!("{passed}/{total} tests passed {runs} seeds with their bug disabled; {seconds} s"),
         None => format!("{}/{total} bugs caught; median seeds needed: {median}; {seconds} s", seeds_needed.len()),
     });
     Ok(passed == total)

@@ -55,7 +55,7 @@ impl Broker {
                 false => Err(Refused::new(
                     Code::BadRequest,
                     format!(
-                        "too many partitions in one request (maximum {}): list this offset in a separate request",
+                        "too many partitions in one request (maximum {}): query this partition in a separate request",
                         limits::PARTITIONS_PER_SESSION_MAX
                     ),
                 )),

@@ -95,12 +95,12 @@ pub async fn create_queue(harness: &impl QueueHarness, client: &Client, mode: Qu
         if error.code() == Some(crate::api::Code::TopicExists) {
             break;
         }
-        harness.set_wait_reason(format!("the creation of the queue's topic: {error}"));
+        harness.set_wait_reason(format!("the queue's topic to be created (last error: {error})"));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
     while let Err(error) = client.admin().ensure_schedule(&queue_topic()).await {
-        harness.set_wait_reason(format!("the creation of the schedule topic: {error}"));
+        harness.set_wait_reason(format!("the schedule topic to be created (last error: {error})"));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
@@ -265,7 +265,7 @@ async fn wait_until_drained(
         match admin.describe_queue(group, std::slice::from_ref(&topic), None).await {
             Ok(states) if states.iter().all(|it| it.state.unsettled == 0) => return states,
             states => {
-                harness.set_wait_reason(format!("{topic} to be drained: {states:?}"));
+                harness.set_wait_reason(format!("the queue of topic {topic} to drain (last state: {states:?})"));
                 for QueueState { partition, state, .. } in
                     states.into_iter().flatten().filter(|_| topic == schedule_topic())
                 {
@@ -294,7 +294,7 @@ async fn read_topic(harness: &impl QueueHarness, client: &Client, topic: &TopicN
         };
         match read_all.await {
             Ok(records) => return records,
-            Err(error) => harness.set_wait_reason(format!("the records of {topic}: {error}")),
+            Err(error) => harness.set_wait_reason(format!("a complete read of topic {topic} (last error: {error})")),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }

@@ -405,9 +405,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                     return Ok(());
                 }
                 if context.output == OutputFormat::Json {
-                    output::eprint_line(format!(
-                        "{group} is also a consumer group, which is shown only without `-o json`"
-                    ));
+                    output::eprint_line(format!("{group} is also a consumer group; omit `-o json` to see it"));
                     return Ok(());
                 }
             }

@@ -252,7 +252,7 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
             .unwrap_or_default();
         let count = output::pluralize(state.pending.len() as u64, "record");
         output::eprint_line(format!(
-            "error: interrupted with {count} unacknowledged, which may still have been written{reason}"
+            "error: interrupted while waiting for acknowledgement of {count}, which may still have been written{reason}"
         ));
     }
 

@@ -343,7 +343,8 @@ fn deletion_notices(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> 
         let name = &other.name;
         if dead_letter_topics.contains(name) {
             notices.push(format!(
-                "dead-letter topic {name} was kept; a new topic {topic} with the same queue would list its records"
+                "dead-letter topic {name} was kept; if you recreate {topic} with the same queue, the old dead letters \
+                 will be listed for it"
             ));
         } else if Some(name) == schedule.as_ref()
             && queues_of_topic(other).any(|(_, queue)| queue.mode == QueueMode::Schedule)

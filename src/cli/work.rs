@@ -278,7 +278,8 @@ impl JobRunner<'_> {
                 self.bar.suspend(|| output::eprint_line(problem.clone()));
             }
             if last_reported.is_some() && problem.is_none() {
-                self.bar.suspend(|| output::eprint_line("the queue has recovered".to_owned()));
+                self.bar
+                    .suspend(|| output::eprint_line("the previously reported queue problem is resolved".to_owned()));
             }
             last_reported = problem;
 

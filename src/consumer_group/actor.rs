@@ -579,7 +579,7 @@ impl ReplicaLogic for CoordinatorLogic {
 
         match request {
             Request::Authenticated(..) => {
-                unreachable!("authenticated requests are never nested, and were unwrapped above")
+                unreachable!("Request::Authenticated must not wrap another Request::Authenticated")
             }
             Request::Classic(request) => Self::handle_classic(term, machine, request, outbox),
             Request::TopicsChanged => self.propose_topics(term, machine, outbox),

@@ -26,7 +26,11 @@ impl Message for Work {
 pub async fn work_for(worker: Worker, recipient: Recipient<Work>) -> Result<(), WorkError> {
     let handler = move |record| {
         let handled = recipient.send(Work(record));
-        async move { handled.await.map_err(|error| Failure::again(format!("the actor is gone: {error}")))? }
+        async move {
+            handled
+                .await
+                .map_err(|error| Failure::again(format!("failed to send the record to the handler actor: {error}")))?
+        }
     };
     worker.run(handler).await
 }

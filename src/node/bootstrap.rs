@@ -168,7 +168,7 @@ impl ClusterDiscovery {
                 let cluster_id = self.env.random_u64() >> 1;
                 tracing::info!(
                     cluster_id = format!("{cluster_id:016x}"),
-                    "all seeds are empty; creating a new cluster"
+                    "no seed node has cluster data; creating a new cluster"
                 );
                 self.store_record(FOUNDING_KEY, FoundingRecord { cluster_id, founders }).await?;
             } else {

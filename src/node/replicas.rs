@@ -312,7 +312,7 @@ impl ReplicaManager {
                     tracing::warn!(
                         group = group.0,
                         reason = reason,
-                        "replica needs a damaged segment; waiting for repair"
+                        "replica cannot reopen because a log segment is damaged; waiting for repair"
                     );
                 } else {
                     let delay = restarts.record_failure(group, clock::now());

@@ -60,7 +60,8 @@ pub(super) async fn run(
                 tracing::warn!(
                     %partition,
                     until_ms,
-                    "a leader's clock was ahead; retention treats the records as new until that time"
+                    "a leader's clock was ahead and gave records a future timestamp; time-based retention does not \
+                     start counting their age before until_ms"
                 );
             }
         }

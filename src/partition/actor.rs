@@ -417,7 +417,7 @@ impl ReplicaLogic for PartitionLogic {
         let watermarks = self.shared.watermarks.read();
         debug_assert!(
             !self.waiters.is_satisfiable(watermarks.bytes_at_hw, watermarks.high_watermark),
-            "a satisfied waiter is still parked"
+            "a waiting fetch has enough data but was not woken"
         );
         let rollbacks = std::mem::take(&mut self.rollbacks);
         queues.and_then(|queues| queues.finish_turn(machine, status, &self.env, rollbacks, outbox))

@@ -129,7 +129,10 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
     pub(super) fn take_accepted(&mut self, n: u64) -> Vec<D::Slot> {
         let may_match = |entry: &InFlightProposal<D>| !(entry.failed && Bug::Unfenced.is_injected());
         let position = self.in_flight.iter().position(|entry| entry.n == n && may_match(entry));
-        assert!(position == Some(0) || Bug::Unfenced.is_injected(), "accepted entry {n} is not the oldest in flight");
+        assert!(
+            position == Some(0) || Bug::Unfenced.is_injected(),
+            "applied proposal {n} is not the oldest in-flight proposal"
+        );
         position.and_then(|position| self.in_flight.remove(position)).map(|entry| entry.slots).unwrap_or_default()
     }
 

@@ -486,7 +486,7 @@ impl ConsumerSession {
                 assert_eq!(
                     u64::from(prepared.delivery.records),
                     records,
-                    "delivery should match the reserved record count"
+                    "a delivery should contain as many records as were reserved for it"
                 );
                 let bytes = prepared.delivery.partition.bytes.into();
                 observe::delivered(self.session_id, stream_id, records, bytes);

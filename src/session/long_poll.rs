@@ -179,7 +179,7 @@ impl SessionMachine {
         effects: &mut Vec<Effect>,
     ) {
         let Some(pending) = self.fetches.get(&id) else { return };
-        assert!(!pending.is_parked(), "read completed for a parked fetch");
+        assert!(!pending.is_parked(), "a fetch that is waiting for new records should have no read in progress");
 
         let bytes_missing = pending.bytes_min().saturating_sub(summary.bytes);
         let records_missing = pending.records_min().saturating_sub(summary.records);
@@ -217,9 +217,13 @@ impl SessionMachine {
         snapshots: &[PartitionSnapshot],
         effects: &mut Vec<Effect>,
     ) {
-        assert!(missing > 0, "fetch with enough data should not park");
+        assert!(missing > 0, "a fetch that has enough data should not wait for more");
         let fetch = self.fetches[&id].fetch.clone();
-        assert_eq!(snapshots.len(), fetch.partitions.len(), "every partition should have a snapshot");
+        assert_eq!(
+            snapshots.len(),
+            fetch.partitions.len(),
+            "every partition in the fetch should have a state snapshot"
+        );
 
         let partition_count = u64::try_from(snapshots.len()).expect("partition count should fit in u64").max(1);
         let distance = (missing / (2 * partition_count)).max(1);

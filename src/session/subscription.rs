@@ -244,7 +244,11 @@ impl SessionMachine {
         effects: &mut Vec<Effect>,
     ) {
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
-        assert_eq!(subscription.reading.take(), Some(index), "completed read should be the one in progress");
+        assert_eq!(
+            subscription.reading.take(),
+            Some(index),
+            "a read completed for a partition that the subscription was not reading"
+        );
         let Some(entry) = &mut subscription.partitions[index] else {
             // The partition was removed during the read: discard the result.
             subscription.credit.complete_reservation(CreditAmount::default());

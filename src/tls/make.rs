@@ -108,7 +108,7 @@ impl KeySource {
                 // ring writes PKCS#8 version 2, which OpenSSL 3.0 and so most Kafka clients cannot read. The secret has
                 // the same offset.
                 let generated = KeyPair::generate_for(&PKCS_ED25519).map_err(rcgen_error)?.serialize_der();
-                assert_eq!(generated[5..16], der[5..], "unexpected PKCS#8 header before the secret");
+                assert_eq!(generated[5..16], der[5..], "the generated private key has an unexpected PKCS#8 header");
                 der.extend_from_slice(&generated[16..48]);
             }
             #[cfg(any(test, feature = "testing"))]

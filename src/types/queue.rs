@@ -140,10 +140,11 @@ impl FromStr for QueueSpec {
             };
 
             match name {
-                "id" => spec.id = check_range(value.parse().ok(), 0, u64::MAX, "as a number")?,
+                "id" => spec.id = check_range(value.parse().ok(), 0, u64::MAX, "with a numeric value")?,
                 "mode" => {
-                    spec.mode =
-                        value.parse().map_err(|_| format!("mode any, keyed, exclusive or failover, not {value:?}"))?;
+                    spec.mode = value.parse().map_err(|_| {
+                        format!("a queue mode (any, keyed, exclusive or failover) instead of {value:?}")
+                    })?;
                 }
                 "attempts" => {
                     let max = QUEUE_ATTEMPTS_MAX.into();
@@ -152,20 +153,24 @@ impl FromStr for QueueSpec {
                     spec.attempts_max = u32::try_from(attempts).unwrap_or(QUEUE_ATTEMPTS_MAX);
                 }
                 "backoff" => {
-                    spec.backoff_ms = check_range(parse_duration_ms(value), 0, QUEUE_BACKOFF_MS_MAX, "of at most 1h")?
+                    spec.backoff_ms =
+                        check_range(parse_duration_ms(value), 0, QUEUE_BACKOFF_MS_MAX, "with a duration of at most 1h")?
                 }
                 "lease" => {
                     spec.lease_ms = check_range(
                         parse_duration_ms(value),
                         QUEUE_LEASE_MS_MIN,
                         QUEUE_LEASE_MS_MAX,
-                        "between 1s and 12h",
+                        "with a duration between 1s and 12h",
                     )?;
                 }
-                "ttl" => spec.ttl_ms = Some(check_range(parse_duration_ms(value), 1_000, u64::MAX, "of at least 1s")?),
+                "ttl" => {
+                    spec.ttl_ms =
+                        Some(check_range(parse_duration_ms(value), 1_000, u64::MAX, "with a duration of at least 1s")?)
+                }
                 "start" => match value.parse() {
                     Ok(Position::Time(_)) | Err(_) => {
-                        return Err(format!("start at earliest, latest or an offset, not {value:?}"));
+                        return Err(format!("a start position (earliest, latest or an offset) instead of {value:?}"));
                     }
                     Ok(start) => spec.start = start,
                 },
@@ -174,7 +179,11 @@ impl FromStr for QueueSpec {
                     spec.dead_letter =
                         Some(topic.map_err(|error| format!("a valid dead-letter topic name ({error})"))?);
                 }
-                _ => return Err(format!("the keys mode, attempts, backoff, lease, ttl, start or dead, not {name:?}")),
+                _ => {
+                    return Err(format!(
+                        "a known queue option (mode, attempts, backoff, lease, ttl, start or dead) instead of {name:?}"
+                    ));
+                }
             }
         }
         Ok(spec)

@@ -170,7 +170,7 @@ fn stalled_command_reports_reason_and_exits_on_sigint() {
     let (code, stderr) = run.wait_for_exit("produce to a full disk");
     assert_eq!(code, Some(130), "{stderr}");
     assert!(
-        stderr.contains("0 records acknowledged") && stderr.contains("interrupted with 2 records unacknowledged"),
+        stderr.contains("0 records acknowledged") && stderr.contains("waiting for acknowledgement of 2 records"),
         "{stderr}"
     );
 

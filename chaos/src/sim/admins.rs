@@ -56,7 +56,7 @@ pub(super) async fn set_topic_setting(world: &World, client: &Client, process: u
     while let Err(error) =
         run_recorded(world, process, operation(), admin.alter_topic(&clients::topic(), setting(), 0)).await
     {
-        world.set_wait_reason(format!("setting {name} of the topic to {value}: {error}"));
+        world.set_wait_reason(format!("failed to set topic setting {name} to {value}: {error}"));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

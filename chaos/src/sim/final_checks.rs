@@ -108,7 +108,7 @@ async fn read_between(
         let positions: Vec<_> = logs.keys().map(|partition| next_offset(&logs, partition)).collect();
         match consumer.poll(Duration::from_millis(500)).await {
             Ok(records) => {
-                world.set_wait_reason(format!("reading up to {ends:?}, now at {positions:?}"));
+                world.set_wait_reason(format!("reading up to end offsets {ends:?}, now at offsets {positions:?}"));
                 for record in records {
                     logs.entry(record.partition).or_default().push((record.offset, workload::decode(&record)));
                 }
@@ -116,7 +116,7 @@ async fn read_between(
             Err(ConsumeError::OutOfRange { .. }) => return None,
             Err(error) => {
                 clients::record_damage(world, &error);
-                world.set_wait_reason(format!("reading up to {ends:?}, now at {positions:?}: {error}"));
+                world.set_wait_reason(format!("failed to read from offsets {positions:?} up to {ends:?}: {error}"));
             }
         }
     }

@@ -340,7 +340,7 @@ fn apply_lasting_fault(world: &World, node: u32, fault: &Fault) -> bool {
             world.with_disk(node, |disk| disk.slow_down_syncs(path_contains, *factor));
             world.set_slow_disk(node, *factor > 1);
         }
-        _ => unreachable!("not a lasting fault"),
+        _ => unreachable!("`apply_lasting_fault` was called with a fault that it does not handle"),
     }
 
     was_up

@@ -14,7 +14,10 @@ use std::{num::NonZeroU64, time::Duration};
 /// minutes: leaders reject records from further ahead, and a producer whose records are all rejected tests nothing
 /// else.
 const CLOCK_SKEW_S_MAX: u64 = 1_000;
-const _: () = assert!(2 * (CLOCK_SKEW_S_MAX + 600) * 1_000 < TIMESTAMP_AFTER_MS_DEFAULT, "clocks too far apart");
+const _: () = assert!(
+    2 * (CLOCK_SKEW_S_MAX + 600) * 1_000 < TIMESTAMP_AFTER_MS_DEFAULT,
+    "the maximum clock skew must be below the default message.timestamp.after.max.ms"
+);
 
 /// Estimated bytes per record in a fetch response, with the batch header: most records are alone in their batch.
 const RECORD_BYTES: u64 = 200;

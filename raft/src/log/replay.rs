@@ -122,9 +122,11 @@ impl Replay {
                     format!("corrupt record ({}) in WAL file {file:016x} at {position}", describe_record(item));
                 self.report_group_damage(group, (file, position), reason);
             }
-            (None, _) => {
-                self.report_directory_damage(file, position, "corrupt record that belongs to the whole data directory")
-            }
+            (None, _) => self.report_directory_damage(
+                file,
+                position,
+                "corrupt record affects all Raft groups in the data directory",
+            ),
         }
     }
 

@@ -195,6 +195,6 @@ pub(super) fn describe_record(item: &RecordDescriptor) -> String {
     match item.kind {
         kind::APPEND | kind::CARRY => format!("entries {}..{}", item.first, item.end),
         kind::VOTE => "a vote".into(),
-        other => format!("a record of kind {other} at {}", LogId { term: 0, index: item.first }.index),
+        other => format!("a record of kind {other} at index {}", LogId { term: 0, index: item.first }.index),
     }
 }

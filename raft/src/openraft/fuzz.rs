@@ -20,7 +20,12 @@ pub(crate) fn check_round_trip(selector: u8, data: &[u8]) {
             let reencode = |payload: &Payload| Request::decode(payload).map(|(route, request)| request.encode(route));
             let Ok(first) = reencode(&payload) else { return };
             assert_eq!(Request::decode_route(&payload).ok(), Request::decode_route(&first).ok());
-            assert!(first.len() <= payload.len(), "re-encoded {} bytes from {}", first.len(), payload.len());
+            assert!(
+                first.len() <= payload.len(),
+                "re-encoding grew the request to {} bytes from {}",
+                first.len(),
+                payload.len()
+            );
             assert_eq!(reencode(&first).expect("an encoded value must decode"), first);
         }
         1 => {

@@ -202,7 +202,7 @@ async fn handle_unary(replica: Arc<Replica>, request: Request, reply_sender: Rep
             raft.handle_transfer_leader(request).await.ok().map(|result| Reply::Transfer(result.is_ok()))
         }
         Request::Append { .. } | Request::Elect { .. } | Request::FindLeader => {
-            unreachable!("ordered requests are handled by `serve`")
+            unreachable!("`Append`, `Elect` and `FindLeader` requests are handled by `serve`")
         }
     };
 

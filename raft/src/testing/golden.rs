@@ -24,7 +24,7 @@ pub fn golden_text(name: &str, text: &str) {
     }
 
     let stored = fs::read_to_string(&path).unwrap_or_else(|error| panic!("failed to read {}: {error}", path.display()));
-    assert_eq!(text, stored, "{name}: the format changed; it needs a new version");
+    assert_eq!(text, stored, "{name}: encoding differs from the golden file; a format change needs a new version");
 }
 
 /// Reads the bytes of a golden file; for old formats, which this release reads but no longer writes.

@@ -89,7 +89,8 @@ fn check_queried_offsets<'h>(events: &'h [Event], anomalies: &mut Vec<Anomaly>) 
                 if let Some((kind, text)) =
                     offset_bounds.check_response(event.at, *requested_at, *offset, committed_since_reset)
                 {
-                    let text = format!("consumer group {group}: a query at {requested_at} µs returned {offset} {text}");
+                    let text =
+                        format!("consumer group {group}: offset query at {requested_at} µs returned {offset} {text}");
                     anomalies.push(anomaly(kind, *partition, text));
                 }
             }

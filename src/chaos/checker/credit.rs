@@ -34,7 +34,7 @@ pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
                     let sent = account.sent[i];
                     if sent > granted && sent - [*records, *bytes][i] <= granted {
                         let text =
-                            format!("node {} sent {sent} {unit}, but only {granted} were granted", event.process);
+                            format!("node {} sent {sent} {unit}, but had credit for only {granted}", event.process);
                         anomalies.push(anomaly("credit overdrawn", raft_group_as_partition(*stream), text));
                     }
                 }

@@ -60,7 +60,7 @@ pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
                 }
                 if applied_end > end {
                     let text = format!(
-                        "{subject} restarted with entries below {end}, but its state includes those below {applied_end}"
+                        "{subject} restarted with its log ending at {end}, but has applied entries up to {applied_end}"
                     );
                     anomalies.push(anomaly("state ahead of its log", raft_group_as_partition(*group), text));
                 }

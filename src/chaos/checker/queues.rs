@@ -55,7 +55,10 @@ pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
         if let EventKind::ScheduleTotals { released } = event.kind
             && released != checker.released.len() as u64
         {
-            let text = format!("the schedule reports {released} released jobs, but {} arrived", checker.released.len());
+            let text = format!(
+                "the broker reports {released} scheduled jobs as released, but {} arrived",
+                checker.released.len()
+            );
             anomalies.push(anomaly("left in none or two ways", 0, text));
         }
 

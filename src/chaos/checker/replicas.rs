@@ -39,7 +39,7 @@ fn check_final_content(events: &[Event], anomalies: &mut Vec<Anomaly>) {
         let expected = *first.entry(partition).or_insert(current);
         if (expected.1, expected.2, expected.3) != (current.1, current.2, current.3) {
             let text = format!(
-                "node {}: {}..{} {:016x}; node {}: {}..{} {:016x}",
+                "node {} has offsets {}..{} with digest {:016x}, but node {} has {}..{} with digest {:016x}",
                 expected.0, expected.1, expected.2, expected.3, current.0, current.1, current.2, current.3
             );
             anomalies.push(anomaly("replicas differ", partition, text));
@@ -69,7 +69,7 @@ fn check_digests(events: &[Event], anomalies: &mut Vec<Anomaly>) {
         let (node, first) = *digests.entry((group, index)).or_insert((event.process, digest));
         if first != digest {
             let text = format!(
-                "Raft group {group} at index {index}: node {node} has {first:016x}, node {} has {digest:016x}",
+                "Raft group {group} at index {index}: node {node} has digest {first:016x}, node {} has {digest:016x}",
                 event.process
             );
             anomalies.push(anomaly(kind, raft_group_as_partition(group), text));

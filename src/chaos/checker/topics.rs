@@ -23,7 +23,11 @@ pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
             }
             EventKind::TopicsListed { topics: listed, is_final } => {
                 for name in listed.keys().filter(|name| !topics.contains_key(name.as_str())) {
-                    anomalies.push(anomaly("topic of nobody", 0, format!("{name} exists at {} µs", event.at)));
+                    anomalies.push(anomaly(
+                        "topic of nobody",
+                        0,
+                        format!("topic {name} is listed at {} µs, but no client created it", event.at),
+                    ));
                 }
                 if *is_final {
                     for (name, topic) in &topics {

@@ -66,7 +66,7 @@ pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
 
         if let Some((partition, threshold, due)) = late {
             let text = format!(
-                "a waiter with threshold {threshold} on node {} was due at {} µs, \
+                "a waiting fetch reached its threshold {threshold} on node {} at {} µs, \
                  but had not been woken before {} µs",
                 event.process, due.at, event.at
             );

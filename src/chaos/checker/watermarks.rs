@@ -25,8 +25,9 @@ fn check_responses(events: &[Event], anomalies: &mut Vec<Anomaly>) {
             EventKind::WatermarkQueried { partition, requested_at, offset } => {
                 let bound = bounds.entry(*partition).or_default().highest_before(*requested_at);
                 if *offset < bound {
-                    let text =
-                        format!("a query at {requested_at} µs returned {offset} after {bound} had been observed");
+                    let text = format!(
+                        "high watermark query at {requested_at} µs returned {offset} after {bound} had been observed"
+                    );
                     anomalies.push(anomaly("watermark regressed", *partition, text));
                 }
                 (*partition, *offset)
@@ -55,8 +56,10 @@ fn check_replicas(events: &[Event], anomalies: &mut Vec<Anomaly>) {
             [("log start regressed", previous.0, current.0), ("watermark regressed", previous.1, current.1)]
         {
             if current < previous {
-                let text =
-                    format!("on node {} it dropped from {previous} to {current} at {} µs", event.process, event.at);
+                let text = format!(
+                    "on node {} the offset dropped from {previous} to {current} at {} µs",
+                    event.process, event.at
+                );
                 anomalies.push(anomaly(kind, *partition, text));
             }
         }
@@ -70,7 +73,10 @@ fn check_out_of_range(events: &[Event], index: &HistoryIndex, anomalies: &mut Ve
         let start = index.log_starts.get(partition).copied().unwrap_or(0);
         let end = log.keys().next_back().map_or(start, |last| last + 1);
         if (start..=end).contains(offset) {
-            let text = format!("process {} was at offset {offset}, and the log spans {start}..{end}", event.process);
+            let text = format!(
+                "process {} was told that offset {offset} is out of range, but the log spans {start}..{end}",
+                event.process
+            );
             anomalies.push(anomaly("false out-of-range", *partition, text));
         }
     }

@@ -27,7 +27,11 @@ fn check_offsets(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
     let mut locations: BTreeMap<Value, BTreeSet<(Partition, u64)>> = BTreeMap::new();
     for ((partition, offset), values) in &index.values_at_offset {
         if values.len() > 1 {
-            anomalies.push(anomaly("inconsistent offset", *partition, format!("offset {offset} holds {values:?}")));
+            anomalies.push(anomaly(
+                "inconsistent offset",
+                *partition,
+                format!("different values were seen at offset {offset}: {values:?}"),
+            ));
         }
         for value in values {
             locations.entry(*value).or_default().insert((*partition, *offset));
@@ -37,7 +41,11 @@ fn check_offsets(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
     for (value, locations) in locations {
         if locations.len() > 1 {
             let partition = locations.first().map_or(0, |location| location.0);
-            anomalies.push(anomaly("duplicate", partition, format!("value {value} is stored at {locations:?}")));
+            anomalies.push(anomaly(
+                "duplicate",
+                partition,
+                format!("value {value} is stored more than once, at (partition, offset) {locations:?}"),
+            ));
         }
     }
 }
@@ -94,7 +102,11 @@ fn check_in_final_read(
         // The value may have been appended and read after the final read.
         true => return None,
     };
-    Some(anomaly(kind, partition, format!("value {value} was {verb} at offset {offset}")))
+    Some(anomaly(
+        kind,
+        partition,
+        format!("value {value} was {verb} at offset {offset}, but the final read did not find it there"),
+    ))
 }
 
 /// Checks that every value in a log was sent to that partition. Garbage decodes to a value that no producer sends.

@@ -433,7 +433,7 @@ fn ensure_distinct_processes(nodes: &[ClusterNode]) -> anyhow::Result<()> {
     for ClusterNode { id, native, pid, .. } in nodes {
         let Some(pid) = pid else {
             bail!(
-                "no local process that this user can kill listens on {native} (node {id}); \
+                "cannot kill node {id}: found no local process on {native} that this user may signal; \
                  run `highwater chaos` on the nodes' machine, as their user or as root"
             );
         };

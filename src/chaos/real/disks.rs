@@ -79,7 +79,7 @@ impl Disks {
         let is_mounted = device(mount_point)? != device(&self.dir)?;
         anyhow::ensure!(
             is_mounted,
-            "nothing is mounted on {}, so no fault is injected into the underlying file system",
+            "nothing is mounted on {}, and injecting the fault would affect the host's file system",
             mount_point.display()
         );
         Ok(())

@@ -302,8 +302,10 @@ impl<'a> FaultInjector<'a> {
 
     async fn inject_disk_fault(&mut self, fault: &Fault) -> anyhow::Result<()> {
         let managed = self.target.managed()?;
-        let disks =
-            managed.disks.as_ref().ok_or_else(|| anyhow::anyhow!("this fault requires a file system per node"))?;
+        let disks = managed
+            .disks
+            .as_ref()
+            .ok_or_else(|| anyhow::anyhow!("disk faults require a separate file system for each node"))?;
         match *fault {
             Fault::PowerLoss { who, down_s } => {
                 let (victims, leaders) = self.choose_victims(who).await?;

@@ -239,7 +239,7 @@ async fn run_on_managed_cluster(
     let minutes = args.minutes.unwrap_or(scenario.minutes);
     let duration = Duration::try_from_secs_f64(60.0 * minutes).ok().filter(|duration| *duration <= DURATION_MAX);
     let duration =
-        duration.with_context(|| format!("invalid minutes {minutes}: expected a number from 0 to a year"))?;
+        duration.with_context(|| format!("invalid minutes {minutes}: expected a duration between 0 and one year"))?;
 
     let dir = prepare_work_dir(args.dir.as_deref())?;
     let unavailable = probe::find_unavailable(scenario, &args.require, &dir, unavailable_reason).await?;

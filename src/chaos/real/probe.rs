@@ -88,7 +88,7 @@ async fn probe_disk(probe_dir: &Path, inject: impl FnOnce(&Disks) -> anyhow::Res
     drop(disks);
 
     injected.and(restored)?;
-    anyhow::ensure!(was_lost, "an unsynced file survived the fault");
+    anyhow::ensure!(was_lost, "disk fault injection had no effect: an unsynced test file should have been lost");
     Ok(())
 }
 
@@ -107,13 +107,14 @@ fn inject_sync_error(disks: &Disks) -> anyhow::Result<()> {
     file.sync_all()?;
 
     disks.fail_io(1)?;
-    file.write_all_at(b"here", 0).context("the write failed, but only its sync should fail")?;
+    file.write_all_at(b"here", 0).context("the injected disk fault failed a write, but should fail only syncs")?;
     let error = file.sync_data().err().context("a sync succeeded on a failed device")?;
     anyhow::ensure!(
         error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()),
         "expected EIO from the sync, got: {error}"
     );
-    file.write_all_at(b"there", 4096).context("a write failed after the failed sync")
+    file.write_all_at(b"there", 4096)
+        .context("the injected disk fault failed a write after a sync, but should fail only syncs")
 }
 
 #[cfg(test)]

@@ -13,7 +13,8 @@ use std::{
 pub(super) fn evict_cluster_files(cluster: &ClusterFile) -> anyhow::Result<()> {
     anyhow::ensure!(
         cluster.from_dev,
-        "--cold requires a `highwater dev` cluster; omit it, or reboot the nodes' machines instead"
+        "--cold requires a `highwater dev` cluster; for other clusters, omit --cold and empty the page cache \
+         yourself, for example by rebooting the nodes' machines"
     );
     for node in &cluster.nodes {
         let data_dir = super::data_dir(node)?;

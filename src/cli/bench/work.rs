@@ -112,7 +112,7 @@ pub(in crate::cli) async fn run(context: CommandContext, args: WorkArgs) -> anyh
                     let accept = format_percentiles(*accept_ms);
                     let inflight = figures.inflight;
                     output::print_line(format!(
-                        "{inflight} in flight: send to delivery {delivery}; completion {accept}"
+                        "{inflight} jobs in flight: send-to-delivery latency {delivery}; completion latency {accept}"
                     ))?;
                 }
                 output::print_line(args.bed.format_probe(&disk))?;
@@ -273,7 +273,7 @@ async fn drain_backlog(
         let row = serde_json::json!({ "backlog": backlog, "batch": batch_size, "acks_per_s": rate, "acquire_ms": acquire_ms });
         let text = || {
             format!(
-                "backlog {backlog}, batch size {batch_size}: {rate} jobs/s; acquire {}",
+                "backlog {backlog}, batch size {batch_size}: {rate} jobs/s; acquire latency {}",
                 format_percentiles(acquire_ms)
             )
         };

@@ -89,7 +89,9 @@ async fn apply_start_position(
     }
     if !group.members.is_empty() {
         let start = time::format_position(group.start);
-        output::eprint_line(format!("--from is ignored while the consumer group has members; it starts at {start}"));
+        output::eprint_line(format!(
+            "--from is ignored while the consumer group has members; the group starts at {start}"
+        ));
         return Ok(false);
     }
 

@@ -338,7 +338,9 @@ impl Window {
             entry.in_flight = true;
             entry.sent_at = now;
             entry.attempts += 1;
-            let BatchContent::Sealed(batch) = &entry.content else { unreachable!("the batch was sealed above") };
+            let BatchContent::Sealed(batch) = &entry.content else {
+                unreachable!("a batch must be sealed before it is sent")
+            };
             return Some(OutgoingBatch { id: entry.id, batch: batch.bytes().clone(), is_retry: entry.attempts > 1 });
         }
         None

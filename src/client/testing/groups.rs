@@ -158,7 +158,10 @@ impl ConsumerGroup {
         for (i, offset) in commit.offsets.iter().enumerate() {
             let topic_partition = TopicPartition { topic: offset.topic, partition: offset.partition };
             if commit.member.is_some() && self.owners.get(&topic_partition) != commit.member.as_ref() {
-                rejections.push((u32::try_from(i).unwrap(), Refused::new(Code::StaleGeneration, "not the owner")));
+                rejections.push((
+                    u32::try_from(i).unwrap(),
+                    Refused::new(Code::StaleGeneration, "partition is not assigned to the member"),
+                ));
                 continue;
             }
             self.committed.insert(topic_partition, offset.offset);

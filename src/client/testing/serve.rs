@@ -34,7 +34,7 @@ async fn serve_stream(cluster: FakeCluster, node: NodeId, connection: Arc<Memory
         let is_unready = lock(&cluster.state).unready.contains(&node);
         let response = match frame.message {
             message if is_unready && !matches!(message, Message::Hello(_)) => {
-                Some((Refused::new(Code::NotReady, "this node has not joined yet").into(), Vec::new()))
+                Some((Refused::new(Code::NotReady, "this node has not joined the cluster yet").into(), Vec::new()))
             }
             Message::Subscribe(subscribe) => return serve_subscription(cluster, node, stream, subscribe).await,
             Message::Produce(produce) => handle_produce(&cluster, node, &connection, produce, body).await,
@@ -86,7 +86,7 @@ fn handle_request(cluster: &FakeCluster, node: NodeId, message: Message) -> Mess
                 let (rejection, offset) =
                     match state.partitions.get_mut(&topic_partition).unwrap().offset_at(query.position) {
                         Ok(offset) => (None, offset),
-                        Err(nearest) => (Some(Refused::new(Code::OffsetOutOfRange, "out of range")), nearest),
+                        Err(nearest) => (Some(Refused::new(Code::OffsetOutOfRange, "offset out of range")), nearest),
                     };
                 OffsetResult { error: rejection, offset, ..OffsetResult::default() }
             };
@@ -108,7 +108,10 @@ fn handle_request(cluster: &FakeCluster, node: NodeId, message: Message) -> Mess
             state.groups.entry(leave.group).or_default().leave(&leave.member);
             Done {}.into()
         }
-        other => Refused::new(Code::Unsupported, format!("{:?} is not scripted", other.kind())).into(),
+        other => {
+            Refused::new(Code::Unsupported, format!("the fake cluster does not support {:?} requests", other.kind()))
+                .into()
+        }
     })
 }
 

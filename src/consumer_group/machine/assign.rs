@@ -88,7 +88,7 @@ impl<'a> Assignor<'a> {
     fn update_member(&mut self, member: &'a MemberId, change: impl FnOnce(&mut BTreeSet<TopicPartition>) -> bool) {
         let held = self.held.get_mut(member).expect("every member has a partition set");
         let before = held.len();
-        assert!(change(held), "only a free partition can be assigned, and only a held one unassigned");
+        assert!(change(held), "cannot assign a partition to a member twice, or unassign one that it does not hold");
         let after = held.len();
 
         let update_load = |set: &mut BTreeSet<(usize, &'a MemberId)>| {

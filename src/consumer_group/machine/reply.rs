@@ -121,7 +121,7 @@ pub enum Rejection {
         members: u32,
     },
     /// The join asked for `Kind::Lease`, which is never accepted: a work queue has no members and cannot be joined.
-    #[error("cannot join {group} for leases: a work queue has no members")]
+    #[error("cannot join {group} as a queue worker: work queues have no group membership")]
     LeasesUnsupported {
         /// The consumer group.
         group: GroupName,

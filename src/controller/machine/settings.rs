@@ -202,7 +202,10 @@ impl Settings {
 
         let spec = value.parse::<QueueSpec>().map_err(|expected| invalid(value, expected))?;
         if !self.0.contains_key(name) && self.queues().count() >= limits::QUEUES_PER_TOPIC_MAX {
-            let expected = format!("another topic: this one already has {} queues", limits::QUEUES_PER_TOPIC_MAX);
+            let expected = format!(
+                "a different topic for the queue: this topic has reached the limit of {} queues",
+                limits::QUEUES_PER_TOPIC_MAX
+            );
             return Err(invalid(value, expected));
         }
         self.0.insert(name.into(), spec.to_string());
@@ -219,7 +222,7 @@ impl Settings {
         if others >= KAFKA_SETTINGS_MAX || name.len() + value.len() > KAFKA_SETTING_BYTES_MAX {
             let expected = format!(
                 "at most {KAFKA_SETTING_BYTES_MAX} bytes for name and value together, \
-                 and at most {KAFKA_SETTINGS_MAX} such settings per topic"
+                 and at most {KAFKA_SETTINGS_MAX} Kafka settings per topic"
             );
             return Err(SettingError::InvalidValue { name: KAFKA_NAME_PATTERN, value: value.into(), expected });
         }

@@ -38,9 +38,10 @@ impl SimpleHandler for DescribeConfigsRequest {
                 // An empty name asks for the dynamic defaults of all brokers, of which there are none.
                 RESOURCE_BROKER if resource_name.is_empty() => Ok(Vec::new()),
                 RESOURCE_BROKER if *resource_name == *client.broker.node().to_string() => Ok(broker_configs(client)),
-                RESOURCE_BROKER => {
-                    Err((ErrorCode::InvalidRequest, "unexpected broker id; send the request to that broker"))
-                }
+                RESOURCE_BROKER => Err((
+                    ErrorCode::InvalidRequest,
+                    "cannot describe another broker's configs; send the request to that broker",
+                )),
                 _ => Err((ErrorCode::InvalidRequest, "unsupported resource type: expected topic or broker")),
             };
 

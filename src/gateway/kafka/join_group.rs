@@ -43,7 +43,11 @@ impl SimpleHandler for JoinGroupRequest {
         let subscription = self.protocols.first().filter(|_| *self.protocol_type == *"consumer");
         let topics = subscription.and_then(|protocol| parse_subscription(&protocol.metadata)).unwrap_or_default();
         if let Some(topic) = topics.into_iter().find(has_queue) {
-            tracing::info!(%group, topic, "rejected Kafka JoinGroup: group id names a work queue of the topic");
+            tracing::info!(
+                %group,
+                topic,
+                "rejected Kafka JoinGroup: a subscribed topic has a work queue with the same name as the group"
+            );
             return error_response(ErrorCode::InconsistentGroupProtocol, self.member_id);
         }
 

@@ -158,7 +158,9 @@ async fn next_response(waiting: &mut VecDeque<InFlightRequest>) -> (InFlightRequ
         std::mem::replace(&mut pending.response, PendingResponse::Deferred(Box::pin(std::future::pending()))),
     ) {
         (Some(response), _) | (None, PendingResponse::Ready(response)) => response,
-        (None, PendingResponse::Deferred(_)) => unreachable!("deferred response was awaited above"),
+        (None, PendingResponse::Deferred(_)) => {
+            unreachable!("a deferred response must be resolved once it has been awaited")
+        }
     };
     (pending, response)
 }

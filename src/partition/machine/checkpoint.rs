@@ -113,7 +113,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
         states.insert(id, ProducerState { epoch, timestamp_ms: stamp_ms, batches: batches.collect() });
     }
     let producers = ProducerTable::from_map(states)
-        .ok_or_else(|| damaged("a producer has no batches, or two share the same last batch".into()))?;
+        .ok_or_else(|| damaged("a producer has no batches, or two producers have the same last batch".into()))?;
 
     let queues = queues.into_iter().map(|(queue, cursor)| Ok((queue, cursor.validate(log_start, next_offset)?)));
     let queues = queues.collect::<Result<_, _>>().map_err(damaged)?;

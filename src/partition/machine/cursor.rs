@@ -568,7 +568,10 @@ impl QueueCursor {
         for (first, run) in &self.runs.unsettled {
             let is_settled = run.state == DeliveryState::Settled;
             if *first < end || run.end <= *first || run.end > next_offset || (is_settled && *first == self.start) {
-                return Err(format!("invalid queue run {first}..{} after offset {end}", run.end));
+                return Err(format!(
+                    "invalid offset range {first}..{} in the queue state (previous range ends at {end})",
+                    run.end
+                ));
             }
             end = run.end;
             match run.state {

@@ -138,7 +138,7 @@ pub struct LeaseGrant {
 }
 
 /// A pending notification that records are available; cancelled on drop.
-#[must_use = "a dropped watch is cancelled"]
+#[must_use = "dropping a `Watch` cancels its notification that records are available"]
 pub struct Watch {
     handle: Handle,
     queue: u64,

@@ -407,7 +407,7 @@ impl FuzzedMachine for ControllerMachine {
         assert_eq!(
             before.version == after.version,
             before == after,
-            "the version should change exactly when the metadata does"
+            "the metadata version should change if and only if the metadata changes"
         );
         let mut ids = BTreeSet::new();
         for replica in after.groups.values().flat_map(|group| &group.replicas) {
@@ -551,7 +551,7 @@ impl FuzzedMachine for CoordinatorMachine {
         assert!(before.topics_version() <= after.topics_version());
         if matches!(reply, group::Reply::Rejected(rejection) if !matches!(rejection, group::Rejection::NotEmpty { .. }))
         {
-            assert_eq!(before.groups(), after.groups(), "{reply:?} changed the state");
+            assert_eq!(before.groups(), after.groups(), "a rejected command changed the consumer groups: {reply:?}");
         }
 
         for (name, group) in after.groups() {

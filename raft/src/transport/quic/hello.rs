@@ -112,8 +112,8 @@ pub(super) enum Close {
     )]
     DuplicateNode { node: NodeId, existing: String, duplicate: String },
     #[error(
-        "node {node} runs on an older copy of its data directory, from before its start number {known_start}, and lacks \
-         the writes acknowledged since; see its log for recovery steps"
+        "node {node} runs on an older copy of its data directory, made before the node's startup #{known_start}, \
+         and lacks the writes acknowledged since; see its log for recovery steps"
     )]
     OlderCopy { node: NodeId, known_start: u64 },
     #[error(

@@ -50,7 +50,7 @@ impl Cursors {
             CursorState::ResolvingLogEnd(_) => Position::Latest,
             CursorState::VerifyingPosition => Position::Offset(target.offset),
             CursorState::ConfirmingStart(_) | CursorState::Active | CursorState::Failed => {
-                unreachable!("only cursors that need a lookup were selected")
+                unreachable!("a cursor that needs no offset lookup was selected for one")
             }
         };
         (targets.into_iter().map(|target| (target, position(&target))).collect(), next_due)

@@ -462,7 +462,7 @@ fn join_rejects_lease_kind_and_exceeded_limits() {
     }
     out.push(apply(Command::Join(join("g"))));
     insta::assert_snapshot!(out.join("\n"), @"
-        rejected: cannot join queue for leases: a work queue has no members
+        rejected: cannot join queue as a queue worker: work queues have no group membership
         rejected: subscription to 1001 topics exceeds the limit of 1000
         rejected: consumer group g has reached the limit of 1000 members
         ");

@@ -163,7 +163,7 @@ pub struct ListenerLabel {
     pub listener: String,
 }
 
-/// Metric label that names a topic, or is [`OTHER_TOPICS`].
+/// Metric label that names a topic, or is [`OTHER_TOPICS_LABEL`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct TopicLabel {
     /// The topic's name.
@@ -180,7 +180,7 @@ pub struct ConsumerGroupLabels {
 }
 
 /// Label value shared by all topics without a label of their own; it is not a valid topic name.
-pub const OTHER_TOPICS: &str = "(others)";
+pub const OTHER_TOPICS_LABEL: &str = "(others)";
 
 /// Metric label that names a memory pool: a budget of bytes for requests in flight, or a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -208,7 +208,8 @@ impl Metrics {
         Self(Arc::new(MetricsInner { registry, families, topics: RwLock::default() }))
     }
 
-    /// Returns a topic's label: its name for the first `METRIC_LABEL_VALUES_MAX` topics, `OTHER_TOPICS` for the rest.
+    /// Returns a topic's label: its name for the first `METRIC_LABEL_VALUES_MAX` topics, `OTHER_TOPICS_LABEL` for the
+    /// rest.
     pub fn topic_label(&self, name: &str) -> TopicLabel {
         let topics = &self.0.topics;
         let is_known = topics.read().contains(name);
@@ -216,7 +217,7 @@ impl Metrics {
             let mut topics = topics.write();
             topics.len() < limits::METRIC_LABEL_VALUES_MAX && (topics.insert(name.to_owned()) || topics.contains(name))
         };
-        TopicLabel { topic: if has_own_label { name } else { OTHER_TOPICS }.to_owned() }
+        TopicLabel { topic: if has_own_label { name } else { OTHER_TOPICS_LABEL }.to_owned() }
     }
 
     /// Drops the series of deleted topics, which frees their labels for other topics.

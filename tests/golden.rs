@@ -101,7 +101,7 @@ fn partition_machine_format_matches_golden_files() {
         "partition",
         partition::CHECKPOINT_VERSION,
         "",
-        &[&QUEUE_COMMAND_KINDS[..], &[partition::RESUME_PRODUCE]].concat(),
+        &[&QUEUE_COMMAND_KINDS[..], &[partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER]].concat(),
         &commands,
     );
 
@@ -144,7 +144,7 @@ fn partition_machine_format_matches_golden_files() {
         DetachQueue { queue: 65, version: 0 }.command(),
     ];
 
-    let other_kinds = [partition::TRIM, partition::EXPIRE_PRODUCERS, partition::RESUME_PRODUCE];
+    let other_kinds = [partition::TRIM, partition::EXPIRE_PRODUCERS, partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER];
     let version = partition::CHECKPOINT_VERSION_QUEUES;
     assert_golden_format::<partition::PartitionMachine>("partition-queues", version, "", &other_kinds, &commands);
 }

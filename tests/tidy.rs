@@ -159,7 +159,7 @@ fn check_purity(file: &str, path: &[&str]) -> Option<&'static str> {
 }
 
 #[test]
-fn rules_detect_injected_violations() {
+fn layering_and_purity_rules_detect_injected_violations() {
     let violations_in = |file: &str, text: &str| violations(&Source::new(file, text));
     let bad = [
         ("src/batch/mod.rs", "use crate::wire;"),

@@ -8,7 +8,7 @@
 //! own process, since an injected bug affects the whole process. The process prints a status line before each run, so
 //! that a run that never ends can be killed, which fails the test.
 
-use crate::sim::{self, LIVELOCK, Options, Script};
+use crate::sim::{self, LIVELOCK_MESSAGE_PREFIX, Options, Script};
 use anyhow::Context as _;
 use highwater_util::Bug;
 use parking_lot::Mutex;
@@ -28,11 +28,11 @@ const SCRIPTS_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/controls");
 const SEARCH_SEEDS_DEFAULT: &str = "100";
 
 /// Maximum number of seeds to try per bug, unless `--search` or `--clean` gives a number.
-const SEEDS_MAX: u64 = 40;
+const SEEDS_PER_BUG_MAX: u64 = 40;
 
 /// Maximum length of a script's fault phase in virtual seconds, so that its two runs, with and without the bug, take a
 /// few seconds.
-const SECONDS_MAX: u64 = 30;
+const FAULT_PHASE_SECONDS_MAX: u64 = 30;
 
 /// Wall-time limit of one run, for an endless loop within one poll, which no poll budget catches. The longest runs take
 /// a few seconds of CPU; the limit leaves room for a run at the lowest priority on a busy machine.
@@ -130,7 +130,10 @@ impl TestStatus {
     }
 
     fn with_killed_run(self, Run { seed, injected }: Run) -> Self {
-        let reason = format!("{LIVELOCK}: killed after exceeding the wall-time limit of {} s", RUN_TIMEOUT.as_secs());
+        let reason = format!(
+            "{LIVELOCK_MESSAGE_PREFIX}: killed after exceeding the wall-time limit of {} s",
+            RUN_TIMEOUT.as_secs()
+        );
         let killed = Self { run: None, seconds: self.seconds + RUN_TIMEOUT.as_secs_f64(), ..self };
         // A killed run proves nothing even with the bug injected: the clean run of the same seed never happens.
         let run = if injected { "with" } else { "without" };
@@ -143,17 +146,17 @@ impl TestStatus {
 /// # Errors
 /// When no bug has this name.
 pub fn inject(name: &str) -> anyhow::Result<()> {
-    switch(find_bug(name)?, true);
+    set_bug_injected(find_bug(name)?, true);
     Ok(())
 }
 
 #[cfg(feature = "injected-bugs")]
-fn switch(bug: Bug, on: bool) {
+fn set_bug_injected(bug: Bug, on: bool) {
     bug.set_injected(on);
 }
 
 #[cfg(not(feature = "injected-bugs"))]
-fn switch(bug: Bug, _: bool) {
+fn set_bug_injected(bug: Bug, _: bool) {
     unreachable!("cannot inject {}: built without the feature `injected-bugs`", bug.name());
 }
 
@@ -184,7 +187,7 @@ pub fn test_one(args: &SingleBugArgs, mut print: impl FnMut(String)) -> anyhow::
             seconds,
             ..test_status.clone()
         })?);
-        switch(bug, injected);
+        set_bug_injected(bug, injected);
         let outcome = sim::run(&Options { seed, ..script.options() }).map_err(anyhow::Error::msg)?;
         test_status.runs += u64::from(injected || args.clean);
         anyhow::Ok(outcome)
@@ -194,7 +197,7 @@ pub fn test_one(args: &SingleBugArgs, mut print: impl FnMut(String)) -> anyhow::
         for seed in first..first + args.runs {
             let outcome = run(&mut test_status, seed, true)?;
             test_status.other_failures += outcome.failures.len();
-            test_status.evidence = outcome.evidence();
+            test_status.evidence = outcome.injected_bug_evidence();
             test_status.evidence.retain(|line| {
                 script.expected_anomaly.as_ref().is_none_or(|rule| line.contains(&format!(" x {rule} in ")))
             });
@@ -248,8 +251,8 @@ fn read_script(dir: &Path, bug: Bug) -> anyhow::Result<Script> {
     let path = dir.join(format!("{}.json", bug.name()));
     let script = Script::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
     anyhow::ensure!(
-        script.seconds <= SECONDS_MAX,
-        "{}: `seconds` exceeds the maximum of {SECONDS_MAX}",
+        script.seconds <= FAULT_PHASE_SECONDS_MAX,
+        "{}: `seconds` exceeds the maximum of {FAULT_PHASE_SECONDS_MAX}",
         path.display()
     );
     Ok(script)
@@ -273,7 +276,7 @@ pub fn test_all(args: &Args, mut print: impl FnMut(String)) -> anyhow::Result<bo
         command.args(["injected-bug", bug.name(), "--directory"]).arg(&args.folder);
         match args.search.or(args.clean) {
             Some(runs) => command.args(["--seed", "1", "--runs", &runs.to_string()]),
-            None => command.args(["--runs", &SEEDS_MAX.to_string()]),
+            None => command.args(["--runs", &SEEDS_PER_BUG_MAX.to_string()]),
         };
         if args.clean.is_some() {
             command.arg("--clean");
@@ -371,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bugs_and_scripts_match_one_to_one() {
+    fn every_injected_bug_has_exactly_one_script() {
         let files = std::fs::read_dir(SCRIPTS_DIR).unwrap().map(|file| file.unwrap().path());
         let mut files = files.filter(|path| path.extension().is_some_and(|kind| kind == "json")).count();
         for bug in Bug::ALL {
@@ -405,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn killed_run_does_not_count_as_detection() {
+    fn timed_out_run_does_not_count_as_detecting_the_bug() {
         let result = spawn_shell("exit 0").wait().unwrap();
         let test_status = TestStatus { runs: 2, seconds: 1.5, ..TestStatus::default() };
         let to_json = |test_status: &TestStatus| serde_json::to_string(test_status).unwrap();

@@ -46,7 +46,7 @@ pub struct SeedArgs {
     #[arg(long)]
     pub uneven: bool,
     /// Run every N-th seed with QUIC and TLS over simulated UDP; 1: all, 0: none
-    #[arg(long, default_value_t = sim::FULL_MODE_EVERY, value_name = "N")]
+    #[arg(long, default_value_t = sim::FULL_MODE_SEED_INTERVAL, value_name = "N")]
     pub full_every: u64,
 }
 
@@ -64,7 +64,7 @@ impl SeedArgs {
         self.options(self.seed).seconds
     }
 
-    fn spawn_block(&self, seed: u64, runs: u64, jobs: u64) -> anyhow::Result<SeedBlock> {
+    fn spawn_seed_range_process(&self, seed: u64, runs: u64, jobs: u64) -> anyhow::Result<SeedRangeProcess> {
         let mut command = Command::new(std::env::current_exe()?);
         let numbers = [seed, runs, jobs, self.seconds(), self.full_every].map(|number| number.to_string());
         command.args(["sim", "--totals"]).args(self.brief.then_some("--brief")).args(self.uneven.then_some("--uneven"));
@@ -77,18 +77,18 @@ impl SeedArgs {
             .stderr(Stdio::null())
             .spawn()
             .context("failed to start a simulation process")?;
-        Ok(SeedBlock { seed, runs, child })
+        Ok(SeedRangeProcess { seed, runs, child })
     }
 }
 
 /// A child process that simulates `runs` consecutive seeds, from `seed` on.
-struct SeedBlock {
+struct SeedRangeProcess {
     seed: u64,
     runs: u64,
     child: Child,
 }
 
-impl SeedBlock {
+impl SeedRangeProcess {
     /// Waits for the process and reports its failed seeds.
     fn wait(self, print: &mut impl FnMut(String)) -> anyhow::Result<Totals> {
         let Self { seed, runs, child } = self;
@@ -133,7 +133,7 @@ pub fn run(args: &Args, mut print: impl FnMut(String)) -> anyhow::Result<bool> {
             if runs == 0 {
                 break;
             }
-            running.push_back(args.which.spawn_block(next, runs, 1)?);
+            running.push_back(args.which.spawn_seed_range_process(next, runs, 1)?);
             next += runs;
         }
 

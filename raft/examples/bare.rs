@@ -52,7 +52,7 @@ use tokio::{
 
 type Fallible<T = ()> = Result<T, Box<dyn Error>>;
 
-const CLUSTER: &str = "bare";
+const CLUSTER_NAME: &str = "bare";
 /// Payload bytes of one entry, unless one request is larger.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// File size and number of writes of the disk probe.
@@ -132,7 +132,7 @@ impl Node {
         let boot = BootId(env.random_u64());
         let read = |name: String| std::fs::read(directory_path.join(name));
         let identity = NodeIdentity {
-            cluster_name: CLUSTER.into(),
+            cluster_name: CLUSTER_NAME.into(),
             node: NodeId(node),
             ca_pem: read("ca.pem".into())?,
             cert_pem: read(format!("{node}.pem"))?,
@@ -317,8 +317,8 @@ fn generate_certificates(directory: &Path, nodes: u32) -> Fallible {
 
     for node in 1..=nodes {
         let key = key()?;
-        let mut params = CertificateParams::new(vec![dns_name(CLUSTER, NodeId(node))])?;
-        params.subject_alt_names.push(SanType::URI(uri_name(CLUSTER, NodeId(node)).try_into()?));
+        let mut params = CertificateParams::new(vec![dns_name(CLUSTER_NAME, NodeId(node))])?;
+        params.subject_alt_names.push(SanType::URI(uri_name(CLUSTER_NAME, NodeId(node)).try_into()?));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         std::fs::write(directory.join(format!("{node}.pem")), params.signed_by(&key, &ca)?.pem())?;
         std::fs::write(directory.join(format!("{node}.key")), key.serialize_pem())?;

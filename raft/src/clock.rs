@@ -32,7 +32,7 @@ mod auto_advance {
 
     /// Number of scales from which a simulated clock step is drawn: up to the maximum step, up to half of it, up to a
     /// quarter, and so on.
-    const STEP_SCALES: u64 = 8;
+    const CLOCK_STEP_MAGNITUDE_COUNT: u64 = 8;
 
     thread_local! {
         static STEP: Cell<Option<(u64, u64)>> = const { Cell::new(None) };
@@ -47,7 +47,8 @@ mod auto_advance {
     pub(super) fn advance() {
         let Some((mut seed, max)) = STEP.get() else { return };
         // Most steps are short, and a few are long.
-        let nanos = (crate::env::splitmix(&mut seed) % max) >> (crate::env::splitmix(&mut seed) % STEP_SCALES);
+        let nanos =
+            (crate::env::splitmix(&mut seed) % max) >> (crate::env::splitmix(&mut seed) % CLOCK_STEP_MAGNITUDE_COUNT);
         STEP.set(Some((seed, max)));
         // `advance` moves the clock at its first poll and then only yields to other tasks, so one poll is enough.
         let _ = pin!(tokio::time::advance(Duration::from_nanos(nanos))).poll(&mut Context::from_waker(Waker::noop()));

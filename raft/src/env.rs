@@ -222,10 +222,10 @@ impl Env {
 
 /// Task polls between two checks of the sockets on a busy runtime: each check is a system call, and handles all that
 /// arrived meanwhile.
-const EVENT_INTERVAL: u32 = 128;
+const TASK_POLLS_PER_IO_CHECK: u32 = 128;
 /// Task polls between two checks for tasks woken by another thread (after a flush, say). An empty check costs next to
 /// nothing.
-const GLOBAL_QUEUE_INTERVAL: u32 = 8;
+const TASK_POLLS_PER_GLOBAL_QUEUE_CHECK: u32 = 8;
 
 /// Advances the splitmix64 generator `state` and returns its next random number.
 pub(crate) fn splitmix(state: &mut u64) -> u64 {
@@ -240,7 +240,7 @@ pub(crate) fn splitmix(state: &mut u64) -> u64 {
 /// each wake-up between it and the runtime is a system call.
 fn local_runtime(enable_drivers: fn(&mut Builder) -> &mut Builder) -> std::io::Result<LocalRuntime> {
     let mut builder = Builder::new_current_thread();
-    builder.event_interval(EVENT_INTERVAL).global_queue_interval(GLOBAL_QUEUE_INTERVAL);
+    builder.event_interval(TASK_POLLS_PER_IO_CHECK).global_queue_interval(TASK_POLLS_PER_GLOBAL_QUEUE_CHECK);
     enable_drivers(&mut builder).build_local(LocalOptions::default())
 }
 
@@ -410,7 +410,7 @@ pub fn limit_polls(per_second: Option<u64>) -> bool {
 }
 
 /// Charges one poll to this thread's budget and returns whether the task may be polled.
-fn charge_poll() -> bool {
+fn try_consume_poll_budget() -> bool {
     let Some(mut budget) = BUDGET.get() else { return true };
     if budget.remaining == 0 {
         let now = tokio::time::Instant::now();
@@ -430,7 +430,7 @@ impl<F: Future> Future for TaggedFuture<F> {
             self.set.tasks().paused_wakers.push(cx.waker().clone());
             return Poll::Pending;
         }
-        if !charge_poll() {
+        if !try_consume_poll_budget() {
             return Poll::Pending;
         }
 
@@ -455,7 +455,7 @@ mod tests {
     use std::{cell::Cell, rc::Rc};
 
     #[test]
-    fn compute_does_not_block_other_tasks_on_calling_thread() {
+    fn offloaded_computation_does_not_block_other_tasks() {
         let (sender, receiver) = std::sync::mpsc::channel();
         let env = Env::real();
         let computation = env.compute(move || receiver.recv_timeout(Duration::from_secs(60)));
@@ -491,7 +491,7 @@ mod tests {
             tokio::task::spawn_local(count).await.unwrap()
         });
 
-        assert!(delay_max <= GLOBAL_QUEUE_INTERVAL, "{delay_max}");
+        assert!(delay_max <= TASK_POLLS_PER_GLOBAL_QUEUE_CHECK, "{delay_max}");
     }
 
     #[tokio::test(start_paused = true)]

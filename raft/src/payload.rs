@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slice_and_reader_match_concatenated_parts() {
+    fn multi_part_payload_reads_like_one_contiguous_buffer() {
         let payload = Payload::new(["abc", "", "defg", "h"].map(|s| Bytes::from_static(s.as_bytes())));
         let expected = b"abcdefgh";
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Count of numbers that each class has for its specific codes.
-const CLASS_SIZE: u16 = 1_000;
+const CODES_PER_ERROR_CLASS: u16 = 1_000;
 
 /// Error code of a rejected request. Later releases add codes, and a client receives them even if it has no constant
 /// for them.
@@ -147,7 +147,7 @@ error_codes! {
 impl ErrorCode {
     /// Returns the code's class, or [`Code::Internal`] for a number outside all classes.
     pub fn class(self) -> Code {
-        Code::from(if self.0 < CLASS_SIZE { self.0 } else { self.0 / CLASS_SIZE })
+        Code::from(if self.0 < CODES_PER_ERROR_CLASS { self.0 } else { self.0 / CODES_PER_ERROR_CLASS })
     }
 
     /// Whether the same request may succeed later, at the same node or another.
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn future_code_reaches_new_clients_exactly_and_released_clients_as_its_class() {
+    fn unknown_error_code_is_kept_by_new_clients_and_generalized_for_old_ones() {
         for (number, class, is_retriable) in [(15_999, Code::Overloaded, true), (28_999, Code::Denied, false)] {
             let future = ErrorCode::from(number);
             let error = Refused::with_error_code(future, "over quota");
@@ -337,19 +337,19 @@ mod tests {
     }
 
     #[test]
-    fn assigning_another_class_overrides_the_specific_code() {
+    fn changing_error_class_discards_the_specific_error_code() {
         let error = Refused { code: Code::NotReady, ..Refused::with_error_code(15_999.into(), "over quota") };
         assert_eq!(error.error_code(), ErrorCode::NOT_READY);
     }
 
     #[test]
-    fn known_codes_have_unique_names_and_lie_in_a_class() {
+    fn every_error_code_has_a_unique_name_and_an_error_class() {
         let names: BTreeSet<_> = ErrorCode::ALL.iter().map(|code| code.name().unwrap()).collect();
         assert_eq!(names.len(), ErrorCode::ALL.len());
 
         for code in ErrorCode::ALL {
             let class = u16::from(code.class());
-            assert!(code.0 == class || code.0 / CLASS_SIZE == class, "{code} needs a number in a class");
+            assert!(code.0 == class || code.0 / CODES_PER_ERROR_CLASS == class, "{code} needs a number in a class");
         }
     }
 

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn listener_without_manage_denies_only_admin_requests() {
+    fn listener_without_manage_permission_denies_only_admin_requests() {
         let name: crate::types::TopicName = "orders".parse().unwrap();
         let delete = Message::from(api::DeleteTopic { name, id: None });
         assert_eq!(authorize(&caller(true), &delete), Ok(()));

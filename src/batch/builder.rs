@@ -81,8 +81,8 @@ impl Builder {
     /// Returns an upper bound of the batch's uncompressed size in bytes, if a record with this key and value and no
     /// headers were added.
     pub fn bytes_with(&self, key: Option<&[u8]>, value: Option<&[u8]>) -> usize {
-        const VARINTS_MAX: usize = 5 + 1 + 10 + 5 + 5 + 5 + 1;
-        self.bytes_len() + VARINTS_MAX + key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len)
+        const RECORD_OVERHEAD_BYTES_MAX: usize = 5 + 1 + 10 + 5 + 5 + 5 + 1;
+        self.bytes_len() + RECORD_OVERHEAD_BYTES_MAX + key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len)
     }
 
     /// Returns the batch's uncompressed size in bytes, if this record were added.

@@ -201,15 +201,15 @@ fn peek_header(bytes: &[u8]) -> Result<(Header, usize), BatchError> {
 
 /// Iterates over the consecutive batches in `bytes`, each checked by [`Batch::parse`]. Ends at the first error.
 pub fn split(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
-    split_raw(bytes).map(|raw_batch| raw_batch.and_then(Batch::parse))
+    split_into_raw_batches(bytes).map(|raw_batch| raw_batch.and_then(Batch::parse))
 }
 
 /// Iterates like [`split`], but checks each batch only by [`Batch::trusted`].
 pub fn split_trusted(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
-    split_raw(bytes).map(|raw_batch| raw_batch.and_then(Batch::trusted))
+    split_into_raw_batches(bytes).map(|raw_batch| raw_batch.and_then(Batch::trusted))
 }
 
-fn split_raw(mut rest: Bytes) -> impl Iterator<Item = Result<Bytes, BatchError>> {
+fn split_into_raw_batches(mut rest: Bytes) -> impl Iterator<Item = Result<Bytes, BatchError>> {
     std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;

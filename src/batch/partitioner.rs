@@ -12,26 +12,26 @@ pub fn partition_of_key(key: &[u8], partitions: u32) -> u32 {
 
 /// MurmurHash2, 32 bits, with Kafka's seed.
 pub fn murmur2(bytes: &[u8]) -> u32 {
-    const SEED: u32 = 0x9747_b28c;
-    const M: u32 = 0x5bd1_e995;
+    const MURMUR2_SEED: u32 = 0x9747_b28c;
+    const MURMUR2_MULTIPLIER: u32 = 0x5bd1_e995;
     // Kafka's own code hashes the length as an i32: a key never comes near 2^32.
-    let mut hash = SEED ^ u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+    let mut hash = MURMUR2_SEED ^ u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     let (words, tail) = bytes.as_chunks::<4>();
 
     for word in words {
-        let mut k = u32::from_le_bytes(*word).wrapping_mul(M);
+        let mut k = u32::from_le_bytes(*word).wrapping_mul(MURMUR2_MULTIPLIER);
         k ^= k >> 24;
-        hash = hash.wrapping_mul(M) ^ k.wrapping_mul(M);
+        hash = hash.wrapping_mul(MURMUR2_MULTIPLIER) ^ k.wrapping_mul(MURMUR2_MULTIPLIER);
     }
     if !tail.is_empty() {
         for (i, byte) in tail.iter().enumerate() {
             hash ^= u32::from(*byte) << (8 * i);
         }
-        hash = hash.wrapping_mul(M);
+        hash = hash.wrapping_mul(MURMUR2_MULTIPLIER);
     }
 
     hash ^= hash >> 13;
-    hash = hash.wrapping_mul(M);
+    hash = hash.wrapping_mul(MURMUR2_MULTIPLIER);
     hash ^ (hash >> 15)
 }
 

@@ -145,7 +145,7 @@ fn zstd_frame_with_oversized_window_is_decompressed() {
 }
 
 #[test]
-fn patching_offset_and_epoch_copies_only_the_prefix() {
+fn patching_offset_and_epoch_does_not_copy_the_records() {
     let golden = golden!("lz4");
     let (prefix, rest) = patch_offset_and_epoch(&golden, 1_234_567, 9);
     assert_eq!((prefix.len(), rest.as_ptr()), (PREFIX_LEN, golden[PREFIX_LEN..].as_ptr()));

@@ -20,28 +20,32 @@ const COORDINATOR_ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const COORDINATOR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest wait for the controller to raise the cluster's feature level, which decides what kinds of log entry may be
 /// written.
-const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(2);
+const FEATURE_LEVEL_UPGRADE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Separator between a member's id and the digest of its owner's certificate name, and the length of that digest.
-const OWNER_SEPARATOR: &str = ".of-";
-const OWNER_DIGEST_BYTES: usize = 12;
+const CERTIFICATE_DIGEST_SEPARATOR: &str = ".of-";
+const CERTIFICATE_DIGEST_BYTES: usize = 12;
 
 /// Whether a member's id ends in the digest of a certificate's name, which makes that certificate its owner.
-fn has_owner(member: &str) -> bool {
-    member.rsplit_once(OWNER_SEPARATOR).is_some_and(|(_, digest)| digest.len() == 2 * OWNER_DIGEST_BYTES)
+fn is_member_bound_to_certificate(member: &str) -> bool {
+    member
+        .rsplit_once(CERTIFICATE_DIGEST_SEPARATOR)
+        .is_some_and(|(_, digest)| digest.len() == 2 * CERTIFICATE_DIGEST_BYTES)
 }
 
 impl Broker {
     /// Returns the suffix that marks member ids as owned by the caller's certificate; `None` for a caller without a
     /// certificate.
-    pub fn owner_suffix(&self) -> Option<String> {
+    pub fn member_id_certificate_suffix(&self) -> Option<String> {
         let digest = ring::digest::digest(&ring::digest::SHA256, self.caller.certificate.as_ref()?.as_bytes());
-        let hex: String = digest.as_ref()[..OWNER_DIGEST_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
-        Some(format!("{OWNER_SEPARATOR}{hex}"))
+        let hex: String =
+            digest.as_ref()[..CERTIFICATE_DIGEST_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
+        Some(format!("{CERTIFICATE_DIGEST_SEPARATOR}{hex}"))
     }
 
     /// Whether the caller may use a member id: the id is owned by the caller's certificate, or by none.
-    pub fn may_act_as(&self, member: &str) -> bool {
-        !has_owner(member) || self.owner_suffix().is_some_and(|suffix| member.ends_with(suffix.as_str()))
+    pub fn may_use_member_id(&self, member: &str) -> bool {
+        !is_member_bound_to_certificate(member)
+            || self.member_id_certificate_suffix().is_some_and(|suffix| member.ends_with(suffix.as_str()))
     }
 
     /// Fills in the configured session timeout if the join request specifies none.
@@ -54,7 +58,7 @@ impl Broker {
 
     /// Returns an error if the group's name is that of a work queue of one of the join's topics. As an ordinary
     /// consumer, the member would read all records and take none out of the queue.
-    pub(super) fn queue_conflict_error(&self, join: &api::Join) -> Option<Refused> {
+    pub(super) fn queue_name_conflict_error(&self, join: &api::Join) -> Option<Refused> {
         let has_queue =
             |topic: &&TopicName| self.topic_id(topic.as_str()).is_some_and(|topic| self.has_queue(topic, &join.group));
         let topic = join.topics.iter().find(has_queue)?;
@@ -78,7 +82,7 @@ impl Broker {
     }
 
     /// Deletes committed offsets for a Kafka client that commits "no offset".
-    pub async fn delete_offsets_classic(
+    pub async fn delete_offsets_for_kafka_client(
         &self,
         identity: classic::MemberIdentity,
         partitions: Vec<TopicPartition>,
@@ -91,7 +95,7 @@ impl Broker {
     /// only Kafka clients need. A raise needs a report from every node, so ordinary requests call this too and ignore
     /// any error: the level is then raised before a node goes down.
     pub async fn enable_kafka_commands(&self) -> Result<(), Refused> {
-        self.controller.require_level(limits::KAFKA_COMMANDS_SINCE, FEATURE_LEVEL_TIMEOUT).await
+        self.controller.ensure_feature_level(limits::KAFKA_COMMANDS_SINCE, FEATURE_LEVEL_UPGRADE_TIMEOUT).await
     }
 
     /// Whether a partition exists.

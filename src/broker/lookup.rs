@@ -16,7 +16,7 @@ impl Broker {
     /// Waits until this node knows its cluster's topics.
     pub async fn wait_for_metadata(&self) {
         // The wait fails only when the node stops.
-        let _ = self.controller.watch_version().wait_for(|version| *version > 0).await;
+        let _ = self.controller.watch_metadata_version().wait_for(|version| *version > 0).await;
     }
 
     /// Finds the id of a topic.

@@ -101,7 +101,7 @@ impl Broker {
     /// Creates the handle for one client, once the handshake has identified it.
     #[must_use]
     pub fn for_caller(&self, caller: Caller) -> Self {
-        let groups = self.groups.for_certificate(caller.certificate.as_deref());
+        let groups = self.groups.with_client_certificate_name(caller.certificate.as_deref());
         Self { caller: Arc::new(caller), groups, ..self.clone() }
     }
 
@@ -244,11 +244,11 @@ impl Broker {
             Message::DeleteRecords(delete) => self.delete_records(&delete).await?.into(),
             Message::DeleteOffsets(delete) => self.delete_offsets(delete).await?.into(),
             Message::FindGroup(find) => self.find_coordinator(&find).into(),
-            Message::Join(join) if let Some(error) = self.queue_conflict_error(&join) => return Err(error),
+            Message::Join(join) if let Some(error) = self.queue_name_conflict_error(&join) => return Err(error),
             Message::Join(join) => self.groups.join(self.with_default_session_timeout(join)).await?.into(),
             Message::Heartbeat(heartbeat) => self.groups.heartbeat(heartbeat).await?.into(),
             Message::Leave(leave) => self.groups.leave(leave).await?.into(),
-            Message::Start(start) => self.groups.start(start).await?.into(),
+            Message::Start(start) => self.groups.set_start_offsets(start).await?.into(),
             Message::Commit(commit) => self.groups.commit(commit).await?.into(),
             Message::ListGroups(_) => self.list_groups().await?.into(),
             Message::DescribeGroup(describe) => self.groups.describe(describe).await?.into(),

@@ -68,7 +68,7 @@ impl Broker {
         batches: Vec<Batch>,
         permit: BytePermit,
     ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
-        self.produce_at(produce, batches, permit, self.log_append_time(produce.topic))
+        self.produce_with_append_time(produce, batches, permit, self.log_append_time(produce.topic))
     }
 
     /// Returns the timestamp for records appended now to a `LogAppendTime` topic, in milliseconds since 1970; `None`
@@ -80,7 +80,7 @@ impl Broker {
 
     /// Like [`produce`](Self::produce), for a caller that reports the [`log_append_time`](Self::log_append_time) to its
     /// client.
-    pub fn produce_at(
+    pub fn produce_with_append_time(
         &self,
         produce: &api::Produce,
         mut batches: Vec<Batch>,
@@ -108,9 +108,10 @@ impl Broker {
         .boxed()
     }
 
-    /// Like [`produce_at`](Self::produce_at), but accepts any sequence number if the partition does not know the
-    /// batch's idempotent producer. [`enable_kafka_commands`](Self::enable_kafka_commands) must have succeeded.
-    pub fn resume_producer(
+    /// Like [`produce_with_append_time`](Self::produce_with_append_time), but accepts any sequence number if the
+    /// partition does not know the batch's idempotent producer. [`enable_kafka_commands`](Self::enable_kafka_commands)
+    /// must have succeeded.
+    pub fn produce_allowing_unknown_producer(
         &self,
         produce: &api::Produce,
         batch: Batch,
@@ -122,11 +123,11 @@ impl Broker {
             set_log_append_time(&mut stamped, log_append_time).and_then(|()| self.validate_batches(produce, &stamped));
         let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
         if let Ok(handle) = validated.and_then(|()| self.find_partition(partition)) {
-            handle.propose(machine::resume_produce(stamped[0].bytes().clone()));
+            handle.propose(machine::produce_allowing_unknown_producer(stamped[0].bytes().clone()));
         }
 
         // The ordinary produce that follows is a duplicate, so it returns the batch's offset, or else the error.
-        self.produce_at(produce, vec![batch], permit, log_append_time)
+        self.produce_with_append_time(produce, vec![batch], permit, log_append_time)
     }
 
     /// Whether this node leads the partition but can never commit, because most replicas are damaged. A newly elected
@@ -188,7 +189,7 @@ impl Broker {
 
         let max_timestamp = batches.iter().map(|batch| batch.header().max_timestamp).max();
         self.check_timestamp(produce.topic, max_timestamp.unwrap_or(-1))?;
-        self.check_schedule(produce.topic, batches)?;
+        self.validate_scheduled_records(produce.topic, batches)?;
 
         let max_bytes = topic.settings.batch_bytes_max() as usize;
         match batches.iter().map(|batch| batch.bytes().len()).max() {

@@ -8,7 +8,7 @@ use crate::{
     api::{self, AcquiredPartition, Code, Lease, Refused, SettledPartition, Verdict},
     batch::Batch,
     clock, limits,
-    partition::{Handle, PackedRecords, Role, Unavailable, parse_time_header},
+    partition::{Handle, LeasedRecordsToSend, Role, Unavailable, parse_time_header},
     quota,
     runtime::BytePermit,
     types::{GroupName, QueueMode, SCHEDULE_HEADER, TopicId, TopicPartition},
@@ -210,7 +210,7 @@ impl Broker {
                 Err(pool_full) => {
                     return_leases(holder, queue, partition_result.leases);
                     match response.body.is_empty() {
-                        true => return Err(quota::overloaded(&pool_full)),
+                        true => return Err(quota::overloaded_error(&pool_full)),
                         false => return Ok(()),
                     }
                 }
@@ -256,7 +256,7 @@ impl Broker {
             let grant = grant.map_err(|error| self.unavailable_error(queue, &error))?;
             if let (true, Some(from)) = (grant.leases.is_empty(), grant.keys_from) {
                 match self.partitions.record_tables().read_keys(handle, from, &self.env).await {
-                    Ok(keys) => handle.supply_keys(*id, from, keys),
+                    Ok(keys) => handle.supply_record_key_hashes(*id, from, keys),
                     Err(api_error) if api_error.code == Code::OffsetOutOfRange => {}
                     Err(api_error) => return Err(api_error),
                 }
@@ -266,7 +266,12 @@ impl Broker {
                 return Ok(None);
             }
 
-            let packed = match self.partitions.record_tables().pack(handle, &grant.leases, bytes_max, &self.env).await {
+            let packed = match self
+                .partitions
+                .record_tables()
+                .read_leased_records(handle, &grant.leases, bytes_max, &self.env)
+                .await
+            {
                 Ok(packed) => packed,
                 Err(api_error) => {
                     return_leases(holder, queue, grant.leases);
@@ -274,7 +279,7 @@ impl Broker {
                     return if api_error.code == Code::OffsetOutOfRange { Ok(None) } else { Err(api_error) };
                 }
             };
-            let PackedRecords { leased, body, bytes: charged_bytes, expired, surplus } = packed;
+            let LeasedRecordsToSend { leased, body, bytes: charged_bytes, expired, surplus } = packed;
             return_leases(holder, queue, surplus);
             settle_undelivered(holder, queue, expired, &Verdict::Expire);
             if leased.is_empty() {
@@ -318,7 +323,7 @@ impl Broker {
                     let (pending, queue) = pending?;
                     pending.await.map_err(|error| broker.unavailable_error(&queue, &error))
                 };
-                to_settled_partition(pending.await)
+                to_partition_settle_result(pending.await)
             }
         };
 
@@ -345,7 +350,7 @@ impl Broker {
         });
 
         let result = join_all(renewals.collect::<Vec<_>>()).await;
-        Ok(api::Settled { partitions: result.into_iter().map(to_settled_partition).collect() })
+        Ok(api::Settled { partitions: result.into_iter().map(to_partition_settle_result).collect() })
     }
 
     pub(super) async fn describe_queue(&self, describe: api::DescribeQueue) -> Result<api::QueueDescription, Refused> {
@@ -364,7 +369,7 @@ impl Broker {
 
     /// Rejects records that a queue in `Schedule` mode would never deliver: unreadable records, and those with an
     /// invalid delivery time.
-    pub(super) fn check_schedule(&self, topic: TopicId, batches: &[Batch]) -> Result<(), Refused> {
+    pub(super) fn validate_scheduled_records(&self, topic: TopicId, batches: &[Batch]) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
         let mut queues = metadata.topic(topic).into_iter().flat_map(|topic| topic.settings.queues());
         if !queues.any(|(_, queue)| queue.mode == QueueMode::Schedule) {
@@ -409,7 +414,7 @@ impl Broker {
     }
 }
 
-fn to_settled_partition(result: Result<Vec<api::SettleResult>, Refused>) -> SettledPartition {
+fn to_partition_settle_result(result: Result<Vec<api::SettleResult>, Refused>) -> SettledPartition {
     SettledPartition { error: result.as_ref().err().cloned(), results: result.unwrap_or_default() }
 }
 

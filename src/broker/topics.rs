@@ -30,21 +30,24 @@ const COALESCE_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Broker {
     /// Returns a counter that rises with each change of the metadata or of a leader that this node learns of.
-    pub(super) fn change_count(&self) -> u64 {
-        *self.controller.leaders().subscribe().borrow() + *self.controller.watch_version().borrow()
+    pub(super) fn metadata_change_count(&self) -> u64 {
+        *self.controller.leaders().subscribe().borrow() + *self.controller.watch_metadata_version().borrow()
     }
 
     /// Waits for a change of metadata or leaders that the client has not seen, up to the request's `wait_ms`.
     pub(super) async fn wait_for_metadata_change(&self, request: &api::Metadata) {
         // Respond at once if the client has no earlier response, or if this node has no metadata yet.
-        if request.wait_ms == 0 || request.last_change_count == 0 || *self.controller.watch_version().borrow() == 0 {
+        if request.wait_ms == 0
+            || request.last_change_count == 0
+            || *self.controller.watch_metadata_version().borrow() == 0
+        {
             return;
         }
 
         let mut leaders = self.controller.leaders().subscribe();
-        let mut metadata = self.controller.watch_version();
+        let mut metadata = self.controller.watch_metadata_version();
         let changed = async {
-            while self.change_count() == request.last_change_count {
+            while self.metadata_change_count() == request.last_change_count {
                 tokio::select! {
                     biased;
                     result = leaders.changed() => if result.is_err() { return },
@@ -65,7 +68,7 @@ impl Broker {
 
     pub(super) fn metadata(&self, request: &api::Metadata) -> Result<api::MetadataAnswer, Refused> {
         // The counter is read before the metadata: a change in between is reported twice rather than never.
-        let change_count = self.change_count();
+        let change_count = self.metadata_change_count();
         let metadata = self.controller.metadata();
         if metadata.version == 0 {
             return Err(Refused::new(Code::NotReady, "this node has not joined its cluster yet: try again"));

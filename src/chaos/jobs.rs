@@ -15,23 +15,23 @@ use std::{rc::Rc, time::Duration};
 /// Partitions of the queue's topic.
 const PARTITIONS: u32 = 2;
 /// Number of distinct keys. Jobs of one key wait for each other if the queue's mode requires it.
-const KEYS: u64 = 11;
+const DISTINCT_KEY_COUNT: u64 = 11;
 /// A job whose number is a multiple of this always fails.
-const FAILING_JOB_EVERY: u64 = 5;
+const FAILING_JOB_ONE_IN: u64 = 5;
 /// A job whose number is a multiple of this is scheduled for delivery up to a second later.
-const SCHEDULED_JOB_EVERY: u64 = 3;
+const SCHEDULED_JOB_ONE_IN: u64 = 3;
 /// While faults are injected, one attempt in this many, at random, takes longer than a leader election.
 const SLOW_ATTEMPT_ONE_IN: u64 = 60;
 /// Maximum number of jobs that a worker holds at a time.
-const CREDIT: usize = 3;
+const JOBS_PER_WORKER_MAX: usize = 3;
 /// Id in the history of the client that sends the jobs.
-pub const PRODUCER: u32 = 71;
+pub const PRODUCER_CLIENT_ID: u32 = 71;
 /// Ids in the history of the workers.
-pub const WORKERS: std::ops::Range<u32> = 72..75;
+pub const WORKER_CLIENT_IDS: std::ops::Range<u32> = 72..75;
 /// Id in the history of the client that records the final outcomes of the jobs.
-const AUDITOR: u32 = 98;
+const AUDITOR_CLIENT_ID: u32 = 98;
 /// Lease time, after which a silent worker loses its jobs.
-const LEASE: Duration = Duration::from_secs(5);
+const LEASE_DURATION: Duration = Duration::from_secs(5);
 
 /// The interface that the queue workload needs from a simulated or real run.
 #[allow(async_fn_in_trait, reason = "workloads run on one thread, so their futures need not be Send")]
@@ -85,7 +85,7 @@ fn worker_group() -> GroupName {
 pub async fn create_queue(harness: &impl QueueHarness, client: &Client, mode: QueueMode) {
     let queue = NewQueue::new(worker_group(), [queue_topic()])
         .mode(mode)
-        .lease(LEASE)
+        .lease(LEASE_DURATION)
         .backoff(Duration::from_millis(50))
         .attempts(3);
     let (name, spec) = queue.setting();
@@ -109,8 +109,8 @@ pub async fn create_queue(harness: &impl QueueHarness, client: &Client, mode: Qu
         0,
         EventKind::QueueCreated {
             is_keyed,
-            credit: CREDIT,
-            lease_ms: u64::try_from(LEASE.as_millis()).unwrap_or(u64::MAX),
+            credit: JOBS_PER_WORKER_MAX,
+            lease_ms: u64::try_from(LEASE_DURATION.as_millis()).unwrap_or(u64::MAX),
         },
     );
 }
@@ -122,10 +122,10 @@ pub async fn produce(harness: Rc<impl QueueHarness>, process: u32) {
 
     let mut n = 0_u64;
     while !harness.faults_stopped() {
-        let record = Record::new(queue_topic(), n.to_string()).key((n % KEYS).to_string());
+        let record = Record::new(queue_topic(), n.to_string()).key((n % DISTINCT_KEY_COUNT).to_string());
         let at_ms = harness.env().now_ms() + harness.env().random_below(1_000);
         let record =
-            if n.is_multiple_of(SCHEDULED_JOB_EVERY) { record.deliver_at(&schedule_topic(), at_ms) } else { record };
+            if n.is_multiple_of(SCHEDULED_JOB_ONE_IN) { record.deliver_at(&schedule_topic(), at_ms) } else { record };
         if let Ok(receipt) = producer.send(record).await {
             let _ = receipt.await;
         }
@@ -170,9 +170,9 @@ async fn process_job(harness: Rc<impl QueueHarness>, process: u32, mut job: Job)
         return;
     }
 
-    if n.is_multiple_of(FAILING_JOB_EVERY) || harness.env().random_below(10) == 0 {
+    if n.is_multiple_of(FAILING_JOB_ONE_IN) || harness.env().random_below(10) == 0 {
         let failure = Failure::again("injected failure");
-        let failure = if n.is_multiple_of(FAILING_JOB_EVERY) { failure } else { failure.after(duration) };
+        let failure = if n.is_multiple_of(FAILING_JOB_ONE_IN) { failure } else { failure.after(duration) };
         if job.fail(failure).await.is_ok() {
             harness.record(process, EventKind::JobFailed { partition, offset });
         }
@@ -185,7 +185,8 @@ async fn process_job(harness: Rc<impl QueueHarness>, process: u32, mut job: Job)
 pub async fn run_worker(harness: Rc<impl QueueHarness>, process: u32) {
     let mut client = harness.connect(process).await;
     while !harness.is_drained() {
-        let Ok(mut jobs) = client.worker(worker_group()).topics([queue_topic()]).concurrency(CREDIT).jobs().await
+        let Ok(mut jobs) =
+            client.worker(worker_group()).topics([queue_topic()]).concurrency(JOBS_PER_WORKER_MAX).jobs().await
         else {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
@@ -208,7 +209,7 @@ pub async fn run_worker(harness: Rc<impl QueueHarness>, process: u32) {
         } else {
             let closed = jobs.close();
             while running.join_next().await.is_some() {}
-            let _ = tokio::time::timeout(LEASE, closed).await;
+            let _ = tokio::time::timeout(LEASE_DURATION, closed).await;
         }
     }
 
@@ -216,40 +217,46 @@ pub async fn run_worker(harness: Rc<impl QueueHarness>, process: u32) {
 }
 
 /// Waits until schedule and queue are empty, and records the jobs' outcomes.
-pub async fn finish(harness: &impl QueueHarness) {
-    let client = harness.connect(AUDITOR).await;
+pub async fn drain_and_record_outcomes(harness: &impl QueueHarness) {
+    let client = harness.connect(AUDITOR_CLIENT_ID).await;
     let scheduled = wait_until_drained(harness, &client, &Admin::schedule_group(), schedule_topic()).await;
     // A schedule counts the jobs that it released as dead.
-    harness.record(AUDITOR, EventKind::ScheduleTotals { released: scheduled.iter().map(|it| it.state.dead).sum() });
+    harness.record(
+        AUDITOR_CLIENT_ID,
+        EventKind::ScheduleTotals { released: scheduled.iter().map(|it| it.state.dead).sum() },
+    );
 
     for QueueState { partition, state, .. } in
         wait_until_drained(harness, &client, &worker_group(), queue_topic()).await
     {
         let settled = [state.accepted, state.dead, state.expired, state.purged];
-        harness.record(AUDITOR, EventKind::QueueTotals { partition, end: state.end, settled });
+        harness.record(AUDITOR_CLIENT_ID, EventKind::QueueTotals { partition, end: state.end, settled });
     }
 
-    for job in
-        read_topic(harness, &client, &queue_topic()).await.iter().filter(|job| header(job, SCHEDULE_HEADER).is_some())
+    for job in read_topic(harness, &client, &queue_topic())
+        .await
+        .iter()
+        .filter(|job| header_value(job, SCHEDULE_HEADER).is_some())
     {
         harness.record(
-            AUDITOR,
+            AUDITOR_CLIENT_ID,
             EventKind::JobReleased { partition: job.partition, job: parse_number(job.value.as_deref()) },
         );
     }
 
     for dead_letter in read_topic(harness, &client, &"work.workers.dead".parse().expect("a valid topic name")).await {
-        let partition = u32::try_from(parse_number(header(&dead_letter, "dead-letter-partition"))).unwrap_or(u32::MAX);
+        let partition =
+            u32::try_from(parse_number(header_value(&dead_letter, "dead-letter-partition"))).unwrap_or(u32::MAX);
         harness.record(
-            AUDITOR,
-            EventKind::DeadLetter { partition, offset: parse_number(header(&dead_letter, "dead-letter-offset")) },
+            AUDITOR_CLIENT_ID,
+            EventKind::DeadLetter { partition, offset: parse_number(header_value(&dead_letter, "dead-letter-offset")) },
         );
     }
 
     client.close();
 }
 
-fn header<'a>(record: &'a Delivery, name: &str) -> Option<&'a [u8]> {
+fn header_value<'a>(record: &'a Delivery, name: &str) -> Option<&'a [u8]> {
     record.headers.iter().find(|header| header.name == name)?.value.as_deref()
 }
 

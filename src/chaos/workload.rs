@@ -71,7 +71,7 @@ pub async fn read_replica(
     range: Range<u64>,
     on_damaged: impl Fn(String),
 ) -> Result<ReplicaSummary, String> {
-    let mut stream = connection.open().await.map_err(describe_closed)?;
+    let mut stream = connection.open().await.map_err(describe_closed_stream)?;
     let hello = Hello { version_min: 1, version_max: 1, client_name: "replica reader".into() };
     match request(&mut stream, hello).await?.message {
         Message::Welcome(welcome) if welcome.node == node => {}
@@ -120,11 +120,11 @@ pub async fn read_replica(
 }
 
 async fn request(stream: &mut FrameStream, message: impl Into<Message>) -> Result<Frame, String> {
-    stream.sender.send(vec![Frame::new(0, message)]).await.map_err(describe_closed)?;
-    stream.receiver.receive().await.map_err(describe_closed)
+    stream.sender.send(vec![Frame::new(0, message)]).await.map_err(describe_closed_stream)?;
+    stream.receiver.receive().await.map_err(describe_closed_stream)
 }
 
-fn describe_closed(error: StreamClosed) -> String {
+fn describe_closed_stream(error: StreamClosed) -> String {
     error.to_string()
 }
 
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_intact_payload_has_a_value() {
+    fn corrupt_or_wrong_length_payload_does_not_parse() {
         let encoded = encode(7);
         assert_eq!(parse_value(&encoded), Some(7));
         let mut torn = encoded.clone();

@@ -76,12 +76,12 @@ pub(super) struct CertOptions {
 const NODE_ID_END: i64 = limits::NODE_ID_END as i64;
 
 impl CertOptions {
-    fn days_or(&self, default: u32) -> u32 {
+    fn validity_days_or(&self, default: u32) -> u32 {
         self.days.unwrap_or(default)
     }
 
     /// Returns the command to suggest next, with this directory and cluster name.
-    fn next_command(&self) -> String {
+    fn suggested_next_command(&self) -> String {
         let mut command = format!("highwater cert node --out {}", output::shell_quote(&self.out.display().to_string()));
         if self.cluster_name != CLUSTER_NAME_DEFAULT {
             command += &format!(" --cluster-name {}", self.cluster_name);
@@ -91,7 +91,7 @@ impl CertOptions {
 }
 
 pub(super) fn run(output: OutputFormat, command: Command) -> anyhow::Result<ExitCode> {
-    let created = execute(command).map_err(super::advise)?;
+    let created = execute(command).map_err(super::error_with_advice)?;
     output.print_value(&created, || {
         let files = created.iter().flat_map(|created| [Some(&created.certificate), created.key.as_ref()]).flatten();
         files.map(|file| file.display().to_string()).collect::<Vec<_>>().join("\n")
@@ -105,15 +105,15 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
 
     match command {
         Command::Ca { place } => {
-            let written =
-                Authority::create(&place.cluster_name, place.days_or(FOR_DAYS_DEFAULT), now_ms)?.write(&place.out)?;
+            let written = Authority::create(&place.cluster_name, place.validity_days_or(FOR_DAYS_DEFAULT), now_ms)?
+                .write(&place.out)?;
             created.push(CertFiles::from(written));
-            super::output::eprint_line(format!("next: {}", place.next_command()));
+            super::output::eprint_line(format!("next: {}", place.suggested_next_command()));
         }
         Command::Node { place, nodes, hosts } => {
             let authority = Authority::read(&place.out, &place.cluster_name, now_ms)?;
             for node in nodes {
-                let issued = authority.issue_node(NodeId(node), &hosts, place.days_or(FOR_DAYS_DEFAULT))?;
+                let issued = authority.issue_node(NodeId(node), &hosts, place.validity_days_or(FOR_DAYS_DEFAULT))?;
                 created.push(CertFiles::from(issued.write(&place.out, &format!("node-{node}"))?));
                 super::output::eprint_line(format!(
                     "to run node {node} on another machine, copy ca.pem, node-{node}.pem and node-{node}.key there, \
@@ -123,7 +123,7 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
         }
         Command::Client { place, name } => {
             let authority = Authority::read(&place.out, &place.cluster_name, now_ms)?;
-            let issued = authority.issue_client(&name, place.days_or(CLIENT_FOR_DAYS_DEFAULT))?;
+            let issued = authority.issue_client(&name, place.validity_days_or(CLIENT_FOR_DAYS_DEFAULT))?;
             created.push(CertFiles::from(issued.write(&place.out, &format!("client-{name}"))?));
         }
         Command::Revoke { place, certificates } => {
@@ -147,17 +147,17 @@ pub fn create_certificates(
 ) -> anyhow::Result<()> {
     let now_ms = Env::real().now_ms();
     let authority = if directory.join("ca.pem").exists() {
-        Authority::read(directory, cluster, now_ms).map_err(super::advise)?
+        Authority::read(directory, cluster, now_ms).map_err(super::error_with_advice)?
     } else {
-        let created = Authority::create(cluster, FOR_DAYS_DEFAULT, now_ms).map_err(super::advise)?;
-        created.write(directory).map_err(super::advise)?;
+        let created = Authority::create(cluster, FOR_DAYS_DEFAULT, now_ms).map_err(super::error_with_advice)?;
+        created.write(directory).map_err(super::error_with_advice)?;
         created
     };
 
     for node in 1..=u32::from(nodes) {
         let hosts: Vec<String> = host(node).into_iter().collect();
-        let issued = authority.issue_node(NodeId(node), &hosts, FOR_DAYS_DEFAULT).map_err(super::advise)?;
-        issued.write(directory, &format!("node-{node}")).map_err(super::advise)?;
+        let issued = authority.issue_node(NodeId(node), &hosts, FOR_DAYS_DEFAULT).map_err(super::error_with_advice)?;
+        issued.write(directory, &format!("node-{node}")).map_err(super::error_with_advice)?;
     }
     Ok(())
 }
@@ -196,7 +196,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("of prod");
         let place = CertOptions { cluster_name: "prod".into(), out, days: Some(1) };
-        let next = place.next_command();
+        let next = place.suggested_next_command();
         let rest = next.strip_prefix("highwater cert node --out ").unwrap();
         let rest = rest.strip_prefix(&format!("'{}'", place.out.display())).unwrap();
 
@@ -207,7 +207,7 @@ mod tests {
 
         assert!(
             CertOptions { cluster_name: CLUSTER_NAME_DEFAULT.into(), out: "certs".into(), days: None }
-                .next_command()
+                .suggested_next_command()
                 .contains("--out certs --node 1")
         );
     }

@@ -101,8 +101,9 @@ struct ClusterSummary {
 
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
     let Command::Status = command;
-    let response =
-        context.with_client(async |client| client.admin().cluster_status().await.map_err(super::advise)).await?;
+    let response = context
+        .with_client(async |client| client.admin().cluster_status().await.map_err(super::error_with_advice))
+        .await?;
     anyhow::ensure!(
         !response.nodes.is_empty(),
         "the responding node has not joined its cluster yet (start the other nodes; if they are running, read this \

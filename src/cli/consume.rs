@@ -10,7 +10,7 @@ use super::{
     record::Separator,
     signals::ShutdownSignals,
     time,
-    waiting::{with_wait_notice, with_wait_notice_above_bar},
+    waiting::{with_wait_notice, with_wait_notice_above_progress_bar},
 };
 use crate::{
     client::{Admin, Client, ConsumeError, Consumer, Delivery, consumer::Notice},
@@ -72,7 +72,7 @@ const IDLE_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// committing the offsets.
 const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time that a group member may take to process polled records: a person may be reading them in a pager.
-const PROCESS_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
+const PROCESSING_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
     let mut signals = ShutdownSignals::install()?;
@@ -95,9 +95,10 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
     let bar = reader.bar.clone();
     let idle = reader.idle.clone();
     let mut read_result =
-        with_wait_notice_above_bar(&bar, || idle.notice(&args), reader.print_records(&mut signals)).await;
+        with_wait_notice_above_progress_bar(&bar, || idle.notice(&args), reader.print_records(&mut signals)).await;
     reader.bar.finish_and_clear();
-    let is_pipe_closed_early = args.group.is_some() && reader.rewind_unread(&mut read_result, &mut signals).await;
+    let is_pipe_closed_early =
+        args.group.is_some() && reader.rewind_to_unread_records(&mut read_result, &mut signals).await;
 
     let TopicReader { consumer, consumed_count, .. } = reader;
     let was_interrupted = matches!(read_result, Ok(Some(_)));
@@ -109,7 +110,7 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
         tokio::select! {
             biased;
             _ = signals.recv() => Err(commit_error()),
-            close_result = close_result => close_result.map_err(super::advise),
+            close_result = close_result => close_result.map_err(super::error_with_advice),
             () = tokio::time::sleep(close_timeout) => Err(commit_error()),
         }
     };
@@ -195,12 +196,12 @@ struct TopicReader<'a> {
 impl<'a> TopicReader<'a> {
     async fn start(context: &CommandContext, client: &Client, args: &'a Args) -> anyhow::Result<Self> {
         // Fails early for an unknown topic: a group may subscribe to one, and would wait until it is created.
-        let topic = client.topic(&args.topic).await.map_err(super::advise)?;
+        let topic = client.topic(&args.topic).await.map_err(super::error_with_advice)?;
         let admin = client.admin();
 
         let mut remaining: BTreeMap<u32, u64> = match args.follow || args.count.is_some() {
             true => BTreeMap::new(),
-            false => admin.list_offsets(&args.topic, Position::Latest).await.map_err(super::advise)?,
+            false => admin.list_offsets(&args.topic, Position::Latest).await.map_err(super::error_with_advice)?,
         };
         if let Some(warning) = args.from.and_then(time::future_time_warning) {
             output::eprint_line(warning);
@@ -221,7 +222,7 @@ impl<'a> TopicReader<'a> {
                         client.consumer().assign(assignments).await
                     }
                 };
-                (consumer.map_err(super::advise)?, BTreeMap::new())
+                (consumer.map_err(super::error_with_advice)?, BTreeMap::new())
             }
         };
         remaining.retain(|_, end| *end > 0);
@@ -262,17 +263,17 @@ impl<'a> TopicReader<'a> {
                 () = &mut end_committed => return Ok(None),
                 records = consumer.poll(POLL_TIMEOUT) => records,
             };
-            report_removed(consumer, &mut self.reported_removals);
+            report_retention_removals(consumer, &mut self.reported_removals);
 
             let mut records = match records {
                 Ok(records) if records.is_empty() => continue,
                 Ok(records) => records,
                 // The other partitions are still read, and the failed one resumes if it comes back.
                 Err(error) if args.follow && error.is_transient() => {
-                    output::eprint_line(super::advise(error));
+                    output::eprint_line(super::error_with_advice(error));
                     continue;
                 }
-                Err(error) => return Err(super::advise(error)),
+                Err(error) => return Err(super::error_with_advice(error)),
             };
 
             let wanted = args
@@ -302,9 +303,9 @@ impl<'a> TopicReader<'a> {
 
             if args.group.is_some() {
                 // Unprinted records were not consumed: the group resumes after the last printed line.
-                for first in first_per_partition(records[consumed.len()..].iter().chain(&excess)) {
+                for first in first_record_per_partition(records[consumed.len()..].iter().chain(&excess)) {
                     let from = Position::Offset(first.offset);
-                    consumer.seek(&args.topic, first.partition, from).map_err(super::advise)?;
+                    consumer.seek(&args.topic, first.partition, from).map_err(super::error_with_advice)?;
                 }
                 if let Some(Ok(lengths)) = &printed {
                     let lines = consumed.iter().zip(lengths);
@@ -322,7 +323,7 @@ impl<'a> TopicReader<'a> {
 
     /// Seeks a group member back to the records left unread in the stdout pipe. Returns whether the pipe's reader
     /// exited early.
-    async fn rewind_unread(
+    async fn rewind_to_unread_records(
         &mut self,
         read_result: &mut anyhow::Result<Option<u8>>,
         signals: &mut ShutdownSignals,
@@ -357,7 +358,7 @@ impl<'a> TopicReader<'a> {
 }
 
 /// Reports records that retention removed before they were read, except those already in `reported_removals`.
-fn report_removed(consumer: &Consumer, reported_removals: &mut BTreeMap<(String, u32), u64>) {
+fn report_retention_removals(consumer: &Consumer, reported_removals: &mut BTreeMap<(String, u32), u64>) {
     for notice in consumer.notices() {
         if let Notice::Removed { topic, partition, offsets } = &notice
             && reported_removals.remove(&(topic.to_string(), *partition)) != Some(offsets.end - offsets.start)
@@ -386,15 +387,15 @@ fn new_progress_bar(count: Option<u64>) -> ProgressBar {
 /// Checks that a requested offset is in range, before anything is read or a group is created.
 async fn check_offset_range(admin: &Admin, args: &Args, partitions: &[u32]) -> anyhow::Result<()> {
     let Some(Position::Offset(offset)) = args.from else { return Ok(()) };
-    let starts = admin.list_offsets(&args.topic, Position::Earliest).await.map_err(super::advise)?;
-    let ends = admin.list_offsets(&args.topic, Position::Latest).await.map_err(super::advise)?;
+    let starts = admin.list_offsets(&args.topic, Position::Earliest).await.map_err(super::error_with_advice)?;
+    let ends = admin.list_offsets(&args.topic, Position::Latest).await.map_err(super::error_with_advice)?;
     for &partition in partitions {
         let start = starts.get(&partition).copied();
         let end = ends.get(&partition).copied();
         let nearest = start.filter(|start| offset < *start).or(end.filter(|end| offset > *end));
         if let Some(nearest) = nearest {
             let topic = args.topic.clone();
-            return Err(super::advise(ConsumeError::OutOfRange { topic, partition, offset, nearest }));
+            return Err(super::error_with_advice(ConsumeError::OutOfRange { topic, partition, offset, nearest }));
         }
     }
     Ok(())
@@ -419,7 +420,7 @@ async fn wait_until_committed(admin: &Admin, group: Option<&GroupName>, topic: &
 }
 
 /// Returns the first record of each partition.
-fn first_per_partition<'a>(records: impl Iterator<Item = &'a Delivery>) -> Vec<&'a Delivery> {
+fn first_record_per_partition<'a>(records: impl Iterator<Item = &'a Delivery>) -> Vec<&'a Delivery> {
     let mut firsts: BTreeMap<u32, &Delivery> = BTreeMap::new();
     for record in records {
         firsts.entry(record.partition).or_insert(record);

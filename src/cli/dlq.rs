@@ -171,7 +171,7 @@ pub(super) async fn find_dead_letter_topic(
     group: &GroupName,
 ) -> anyhow::Result<Option<TopicName>> {
     let admin = client.admin();
-    let queues = admin.queues_of(group).await.map_err(super::advise)?;
+    let queues = admin.queues_of(group).await.map_err(super::error_with_advice)?;
     let queue = queues.get(topic).with_context(|| {
         format!("queue {group} not found in topic {topic}; list its queues with `highwater topic describe {topic}`")
     })?;
@@ -179,14 +179,14 @@ pub(super) async fn find_dead_letter_topic(
     Ok(admin
         .topics()
         .await
-        .map_err(super::advise)?
+        .map_err(super::error_with_advice)?
         .into_iter()
         .map(|topic| topic.name)
         .find(|name| *name == dead_letter_topic))
 }
 
-async fn find_only_queue(client: &Client, topic: &TopicName) -> anyhow::Result<GroupName> {
-    let described = client.admin().describe_topic(topic).await.map_err(super::advise)?;
+async fn find_sole_queue_of_topic(client: &Client, topic: &TopicName) -> anyhow::Result<GroupName> {
+    let described = client.admin().describe_topic(topic).await.map_err(super::error_with_advice)?;
     let groups = described.settings.iter().filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING));
     match groups.collect::<Vec<_>>()[..] {
         [] => anyhow::bail!("topic {topic} has no work queue"),
@@ -200,14 +200,14 @@ async fn execute(context: &CommandContext, client: &Client, command: Command) ->
         &command;
     let group = match &which.group {
         Some(group) => group.clone(),
-        None => find_only_queue(client, &which.topic).await?,
+        None => find_sole_queue_of_topic(client, &which.topic).await?,
     };
 
     let qualifier = if which.matches_all() { "" } else { " that match the filter" };
     let empty_notice = format!("queue {group} of topic {} has no dead letters{qualifier}", which.topic);
     let browse = match find_dead_letter_topic(client, &which.topic, &group).await? {
         Some(dead_letter_topic) => {
-            Some(client.browse(&DLQ_GROUP.parse()?, &dead_letter_topic).await.map_err(super::advise)?)
+            Some(client.browse(&DLQ_GROUP.parse()?, &dead_letter_topic).await.map_err(super::error_with_advice)?)
         }
         None => None,
     };
@@ -255,10 +255,10 @@ async fn execute(context: &CommandContext, client: &Client, command: Command) ->
             while let Some(page) = pages.next_page().await? {
                 let mut receipts = Vec::new();
                 for (_, record) in &page {
-                    receipts.push(producer.send(to_replay_record(record, to)).await.map_err(super::advise)?);
+                    receipts.push(producer.send(to_replay_record(record, to)).await.map_err(super::error_with_advice)?);
                 }
                 for receipt in receipts {
-                    receipt.await.map_err(super::advise)?;
+                    receipt.await.map_err(super::error_with_advice)?;
                 }
 
                 // Records leave the list only after their copies are acknowledged, so that a crash loses none.
@@ -311,7 +311,7 @@ struct DeadLetterPages<'a> {
 impl DeadLetterPages<'_> {
     async fn next_page(&mut self) -> anyhow::Result<Option<Vec<(DeadLetter, Delivery)>>> {
         let Self { browse: Some(browse), filter, group, not_found, count } = self else { return Ok(None) };
-        while let Some(records) = browse.next().await.map_err(super::advise)? {
+        while let Some(records) = browse.next().await.map_err(super::error_with_advice)? {
             let letters = records.into_iter().map(|record| (DeadLetter::from(&record), record));
             let mut page: Vec<_> = letters.filter(|(letter, _)| letter.is_from_queue(&filter.topic, group)).collect();
             not_found.retain(|n| page.iter().all(|(letter, _)| letter.number != *n));
@@ -337,7 +337,7 @@ async fn purge_page(client: &Client, page: &[(DeadLetter, Delivery)]) -> anyhow:
 
     for ((topic, partition), ranges) in by_partition {
         let purged = client.admin().purge_queue(&DLQ_GROUP.parse()?, topic, partition, ranges).await;
-        purged.map_err(super::advise)?;
+        purged.map_err(super::error_with_advice)?;
     }
     Ok(())
 }

@@ -20,7 +20,7 @@ use std::{
 use tokio::time::timeout;
 
 /// Longest time that a command spends on finding out whether a consumer group and a work queue share a name.
-const NAME_CONFLICT_TIMEOUT: Duration = Duration::from_secs(3);
+const NAME_CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Subcommands of `highwater group`.
 #[derive(clap::Subcommand)]
@@ -100,8 +100,8 @@ fn work_queue_names(topics: &[TopicMetadata]) -> BTreeSet<String> {
 
 /// Returns the topics of the consumer group that has a work queue's name; `None` if there is none, or its coordinator
 /// does not respond in time.
-pub(super) async fn find_same_name_group_topics(admin: &Admin, queue: &GroupName) -> Option<BTreeSet<String>> {
-    let group = timeout(NAME_CONFLICT_TIMEOUT, admin.group_description(queue)).await.ok()?.ok()?;
+pub(super) async fn topics_of_group_named_like_queue(admin: &Admin, queue: &GroupName) -> Option<BTreeSet<String>> {
+    let group = timeout(NAME_CONFLICT_CHECK_TIMEOUT, admin.group_description(queue)).await.ok()?.ok()?;
     Some(group.partitions.into_iter().map(|partition| partition.name).collect())
 }
 
@@ -116,17 +116,17 @@ async fn add_queue_advice<T>(
     result: Result<T, AdminError>,
 ) -> anyhow::Result<T> {
     if result.as_ref().is_err_and(|error| error.code() != Some(Code::UnknownGroup)) {
-        return result.map_err(super::advise);
+        return result.map_err(super::error_with_advice);
     }
 
     // A success is not delayed long for a notice; an error is worth the client's full request timeout.
-    let lookup_timeout = if result.is_ok() { NAME_CONFLICT_TIMEOUT } else { Duration::MAX };
+    let lookup_timeout = if result.is_ok() { NAME_CONFLICT_CHECK_TIMEOUT } else { Duration::MAX };
     let mut topics = timeout(lookup_timeout, admin.topics()).await.ok().and_then(Result::ok).unwrap_or_default();
     let is_listed = work_queue_names(&topics).contains(group.as_str());
     topics.retain(|topic| is_listed && (topic_filter.is_empty() || topic_filter.contains(&topic.name)));
     let queue =
         topics.iter().find_map(|topic| Some((&topic.name, queues_of_topic(topic).find(|(name, _)| name == group)?.1)));
-    let Some((topic, queue)) = queue else { return result.map_err(super::advise) };
+    let Some((topic, queue)) = queue else { return result.map_err(super::error_with_advice) };
 
     let alter = format!("highwater topic alter {topic}");
     let setting = format!("{QUEUE_SETTING}{group}");
@@ -147,7 +147,7 @@ async fn add_queue_advice<T>(
 
 /// Lists the consumer groups, and warns if the list may be incomplete.
 pub(super) async fn list_consumer_groups(admin: &Admin) -> anyhow::Result<Vec<GroupSummary>> {
-    let found = admin.groups().await.map_err(super::advise)?;
+    let found = admin.groups().await.map_err(super::error_with_advice)?;
     for (node, error) in &found.missing {
         output::eprint_line(format!(
             "consumer groups coordinated by node {node} may be missing from the list: {error}"
@@ -272,7 +272,7 @@ async fn describe_queue(
     queues: BTreeMap<TopicName, QueueSpec>,
 ) -> anyhow::Result<()> {
     let topics: Vec<_> = queues.keys().cloned().collect();
-    let states = admin.describe_queue(group, &topics, None).await.map_err(super::advise)?;
+    let states = admin.describe_queue(group, &topics, None).await.map_err(super::error_with_advice)?;
     let rows: Vec<_> = states.into_iter().map(QueueRow::from).collect();
 
     if context.output == OutputFormat::Table {
@@ -333,7 +333,7 @@ impl Row for ResetOffsetRow {
 
 /// Subtracts from a group's lag the records that retention removed unread, and returns their number by topic and
 /// partition.
-pub(super) async fn subtract_removed_records(
+pub(super) async fn subtract_removed_records_from_lag(
     admin: &Admin,
     details: &mut GroupDetails,
 ) -> BTreeMap<(String, u32), u64> {
@@ -359,7 +359,7 @@ pub(super) async fn subtract_removed_records(
 }
 
 /// Formats the notice about records that retention removed before the group read them.
-pub(super) fn format_removed_notice(removed: &BTreeMap<(String, u32), u64>) -> Option<String> {
+pub(super) fn format_retention_notice(removed: &BTreeMap<(String, u32), u64>) -> Option<String> {
     let count = removed.values().sum();
     let were = if count == 1 { "was" } else { "were" };
     let records = output::pluralize(count, "record");
@@ -378,7 +378,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
         Command::List => {
             let groups = list_consumer_groups(&admin).await?;
             // Work queues are settings of their topics.
-            let topics = admin.topics().await.map_err(super::advise)?;
+            let topics = admin.topics().await.map_err(super::error_with_advice)?;
 
             let queue =
                 |group: String| GroupRow { group, kind: kind_name(GroupKind::Lease), members: None, generation: None };
@@ -398,10 +398,10 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 .print_rows(&rows, "no consumer groups; create one with `highwater consume TOPIC -g NAME`")?;
         }
         Command::Describe { group } => {
-            let queues = admin.queues_of(&group).await.map_err(super::advise)?;
+            let queues = admin.queues_of(&group).await.map_err(super::error_with_advice)?;
             if !queues.is_empty() {
                 describe_queue(context, &admin, &group, queues).await?;
-                if find_same_name_group_topics(&admin, &group).await.is_none() {
+                if topics_of_group_named_like_queue(&admin, &group).await.is_none() {
                     return Ok(());
                 }
                 if context.output == OutputFormat::Json {
@@ -410,8 +410,8 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 }
             }
 
-            let mut details = admin.describe_group(&group).await.map_err(super::advise)?;
-            let removed = subtract_removed_records(&admin, &mut details).await;
+            let mut details = admin.describe_group(&group).await.map_err(super::error_with_advice)?;
+            let removed = subtract_removed_records_from_lag(&admin, &mut details).await;
             let lag = details.lag();
 
             let rows = details.partitions.into_iter().map(|p| LagRow {
@@ -444,7 +444,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                         lag.map_or_else(|| "unknown".into(), output::format_count)
                     ))?;
                     context.output.print_rows(&description.partitions, "no records consumed yet")?;
-                    format_removed_notice(&removed).into_iter().for_each(output::eprint_line);
+                    format_retention_notice(&removed).into_iter().for_each(output::eprint_line);
                 }
             }
         }

@@ -148,9 +148,9 @@ impl CommandContext {
     /// Connects a client to the cluster.
     async fn connect(&self) -> anyhow::Result<Client> {
         let cluster = self.find_cluster()?;
-        let roots = Roots::read(&cluster.ca).map_err(advise)?;
+        let roots = Roots::read(&cluster.ca).map_err(error_with_advice)?;
         let identity = self.load_identity()?;
-        let tls = tls::client_config(&roots, identity.as_ref()).map_err(advise)?;
+        let tls = tls::client_config(&roots, identity.as_ref()).map_err(error_with_advice)?;
 
         let notice = || Some(format!("connecting to {}", cluster.addresses().join(" or ")));
         let client = waiting::with_wait_notice(notice, Client::connect(cluster.addresses(), tls)).await;
@@ -164,7 +164,7 @@ impl CommandContext {
     fn load_identity(&self) -> anyhow::Result<Option<Identity>> {
         match (&self.certificate, &self.key) {
             (None, None) => Ok(None),
-            (Some(certificate), Some(key)) => Identity::read(certificate, key).map(Some).map_err(advise),
+            (Some(certificate), Some(key)) => Identity::read(certificate, key).map(Some).map_err(error_with_advice),
             (Some(_), None) => anyhow::bail!("a client certificate requires its private key; add --key FILE"),
             (None, Some(_)) => anyhow::bail!("a private key requires its client certificate; add --certificate FILE"),
         }
@@ -231,7 +231,7 @@ fn parse_name_value(text: &str) -> Result<(String, String), String> {
 
 /// Appends an error's advice (what to do about it) to its message. A broker's error already has its advice, after a
 /// semicolon.
-pub(crate) fn advise(error: impl Advice + std::error::Error) -> anyhow::Error {
+pub(crate) fn error_with_advice(error: impl Advice + std::error::Error) -> anyhow::Error {
     match (error.to_string(), error.advice()) {
         (text, _) if has_advice(&text) => anyhow::anyhow!(text),
         // Nested brackets are hard to read.

@@ -9,7 +9,7 @@ use super::{
     CommandContext, output,
     record::{self, Separator},
     signals::ShutdownSignals,
-    waiting::{with_wait_notice, with_wait_notice_above_bar},
+    waiting::{with_wait_notice, with_wait_notice_above_progress_bar},
 };
 use crate::{
     batch::{Compression, RecordHeader},
@@ -145,15 +145,16 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
     // The topic is looked up first, so that an unknown one fails before the user types a line.
     let lookup =
         with_wait_notice(|| Some(format!("waiting for metadata of topic {}", args.topic)), client.topic(&args.topic));
-    lookup.await.map_err(super::advise)?;
+    lookup.await.map_err(super::error_with_advice)?;
 
     let target_topic = args.topic.clone();
     let deliver_at =
         args.at.or_else(|| args.delay.map(|delay| super::time::now_ms().cast_unsigned().saturating_add(delay)));
     args.at = deliver_at;
     if let Some(at) = deliver_at {
-        args.topic =
-            super::await_response(client.admin().ensure_schedule(&target_topic)).await.map_err(super::advise)?;
+        args.topic = super::await_response(client.admin().ensure_schedule(&target_topic))
+            .await
+            .map_err(super::error_with_advice)?;
         args.headers.push((SCHEDULE_HEADER.into(), at.to_string()));
     }
 
@@ -189,7 +190,7 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
     }
 
     let scheduled = deliver_at.map(|_| ScheduledRecords::new(target_topic.clone(), args.topic.clone(), context.output));
-    let explain = ScheduledRecords::explainer(scheduled.as_ref());
+    let explain = ScheduledRecords::schedule_topic_explainer(scheduled.as_ref());
     let mut state = ProduceState::new(new_progress_bar(total_bytes, target), scheduled);
     let bar = state.progress.clone();
     let stall_notice =
@@ -198,13 +199,13 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
     let (first_signal, send_result) = tokio::select! {
         biased;
         code = signals.recv() => (Some(code), Ok(())),
-        send_result = with_wait_notice_above_bar(&bar, stall_notice, state.send_lines(&producer, &args, &mut lines)) => (None, send_result),
+        send_result = with_wait_notice_above_progress_bar(&bar, stall_notice, state.send_lines(&producer, &args, &mut lines)) => (None, send_result),
     };
 
     let abort_signal = tokio::select! {
         biased;
         code = signals.recv() => Some(code),
-        is_complete = with_wait_notice_above_bar(&bar, stall_notice, state.await_all_receipts(first_signal.map(|_| SHUTDOWN_ACK_TIMEOUT))) => {
+        is_complete = with_wait_notice_above_progress_bar(&bar, stall_notice, state.await_all_receipts(first_signal.map(|_| SHUTDOWN_ACK_TIMEOUT))) => {
             if is_complete { None } else { first_signal }
         }
         // Lingering batches go out now; each failure shows in its receipt.
@@ -343,14 +344,14 @@ impl ProduceState {
                         Ok(receipt) => self.pending.push_back((self.lines, receipt)),
                         // These errors concern only this record; the next one may succeed.
                         Err(error @ (SendError::Record(_) | SendError::TooLarge { .. })) => {
-                            self.record_failure(self.lines, &super::advise(error).to_string());
+                            self.record_failure(self.lines, &super::error_with_advice(error).to_string());
                         }
                         // Records accepted before this error are in flight, and are still awaited.
                         Err(mut error) => {
                             if let Some(scheduled) = &self.scheduled {
                                 scheduled.replace_topic_name(&mut error);
                             }
-                            return Err(super::advise(error));
+                            return Err(super::error_with_advice(error));
                         }
                     },
                     Ok(None) => {}
@@ -395,7 +396,8 @@ impl ProduceState {
     fn record_failure(&mut self, line: u64, error: &str) {
         self.failed += 1;
         if self.first_failure.is_none() {
-            let message = ScheduledRecords::explainer(self.scheduled.as_ref())(format!("line {line}: {error}"));
+            let message =
+                ScheduledRecords::schedule_topic_explainer(self.scheduled.as_ref())(format!("line {line}: {error}"));
             self.progress.suspend(|| output::eprint_line(&message));
             self.first_failure = Some(message);
         }
@@ -417,7 +419,7 @@ impl ProduceState {
                     scheduled.record_id(line, &acked);
                 }
             }
-            Err(error) => self.record_failure(line, &super::advise(error).to_string()),
+            Err(error) => self.record_failure(line, &super::error_with_advice(error).to_string()),
         }
     }
 

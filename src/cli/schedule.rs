@@ -78,12 +78,12 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
 
 /// Returns the topic that holds this topic's scheduled records, if it exists; never creates it.
 async fn find_schedule_topic(admin: &Admin, topic: &TopicName) -> anyhow::Result<Option<TopicName>> {
-    admin.describe_topic(topic).await.map_err(super::advise)?;
-    let Ok(name) = topic.schedule_topic() else { return Ok(None) };
-    if admin.topics().await.map_err(super::advise)?.iter().all(|known| known.name != name) {
+    admin.describe_topic(topic).await.map_err(super::error_with_advice)?;
+    let Ok(name) = topic.scheduled_records_topic() else { return Ok(None) };
+    if admin.topics().await.map_err(super::error_with_advice)?.iter().all(|known| known.name != name) {
         return Ok(None);
     }
-    admin.ensure_schedule(topic).await.map(Some).map_err(super::advise)
+    admin.ensure_schedule(topic).await.map(Some).map_err(super::error_with_advice)
 }
 
 async fn execute(context: &CommandContext, client: &Client, command: Command) -> anyhow::Result<ExitCode> {
@@ -92,8 +92,9 @@ async fn execute(context: &CommandContext, client: &Client, command: Command) ->
         Command::List { topic } => {
             let mut rows: Vec<ScheduledRow> = Vec::new();
             if let Some(schedule) = find_schedule_topic(&admin, &topic).await? {
-                let mut pending = client.browse(&Admin::schedule_group(), &schedule).await.map_err(super::advise)?;
-                while let Some(records) = pending.next().await.map_err(super::advise)? {
+                let mut pending =
+                    client.browse(&Admin::schedule_group(), &schedule).await.map_err(super::error_with_advice)?;
+                while let Some(records) = pending.next().await.map_err(super::error_with_advice)? {
                     rows.extend(records.iter().map(ScheduledRow::from));
                 }
             }
@@ -111,8 +112,8 @@ async fn execute(context: &CommandContext, client: &Client, command: Command) ->
 
             // A partition without a reachable leader has no known end offset; that must not fail the ids of other
             // partitions.
-            let ends = admin.list_known_offsets(&schedule, Position::Latest).await.map_err(super::advise)?;
-            let partitions = admin.describe_topic(&schedule).await.map_err(super::advise)?.partitions.len();
+            let ends = admin.list_known_offsets(&schedule, Position::Latest).await.map_err(super::error_with_advice)?;
+            let partitions = admin.describe_topic(&schedule).await.map_err(super::error_with_advice)?.partitions.len();
             for (partition, offset) in &ids {
                 let exists = (*partition as usize) < partitions && ends.get(partition).is_none_or(|end| offset < end);
                 anyhow::ensure!(
@@ -124,7 +125,8 @@ async fn execute(context: &CommandContext, client: &Client, command: Command) ->
             let mut cancelled = Vec::new();
             let mut too_late = Vec::new();
             for (partition, offset) in ids {
-                let is_cancelled = admin.cancel(&schedule, partition, offset).await.map_err(super::advise)?;
+                let is_cancelled =
+                    admin.cancel(&schedule, partition, offset).await.map_err(super::error_with_advice)?;
                 (if is_cancelled { &mut cancelled } else { &mut too_late }).push(format!("{partition}:{offset}"));
             }
 

@@ -78,8 +78,11 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let mut drain = signal(SignalKind::terminate())?;
         let mut stop = signal(SignalKind::interrupt())?;
         let supervisor_pipe = args.supervised.then(open_supervisor_pipe).transpose()?;
-        let node =
-            Node::builder(config).accept_older_copies(args.accept_older_copies).start().await.map_err(super::advise)?;
+        let node = Node::builder(config)
+            .accept_older_copies(args.accept_older_copies)
+            .start()
+            .await
+            .map_err(super::error_with_advice)?;
 
         let result = tokio::select! {
             biased;
@@ -101,7 +104,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             result = node.run() => result,
         };
 
-        result.map(|()| ExitCode::SUCCESS).map_err(super::advise)
+        result.map(|()| ExitCode::SUCCESS).map_err(super::error_with_advice)
     })
 }
 
@@ -150,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ca_and_other_node_keys_in_the_key_directory_are_found() {
+    fn private_keys_of_ca_and_other_nodes_are_detected_in_key_directory() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = Config::default();
         config.tls.key = dir.path().join("node-1.key");

@@ -3,7 +3,7 @@
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Commands of other tools, with their equivalents here.
-const COMMANDS: [(&[&str], &str); 11] = [
+const COMMAND_SUGGESTIONS: [(&[&str], &str); 11] = [
     (&["status", "health", "info"], "highwater cluster status"),
     (&["start", "up", "run", "server"], "highwater dev (a local cluster) or highwater serve (one node)"),
     (
@@ -21,7 +21,7 @@ const COMMANDS: [(&[&str], &str); 11] = [
 ];
 
 /// Options of other tools, with their equivalents here.
-const OPTIONS: [(&[&str], &str); 8] = [
+const OPTION_SUGGESTIONS: [(&[&str], &str); 8] = [
     (&["--topic", "-t"], "the topic is a positional argument, as in `highwater consume orders`"),
     (&["-n", "-c", "--max-messages", "--limit", "--max"], "use --count N"),
     (
@@ -41,11 +41,12 @@ const OPTIONS: [(&[&str], &str); 8] = [
     (&["--format", "--json"], "use -o json"),
 ];
 
-/// Adds a suggestion to a usage error if the unknown command or option is in `COMMANDS` or `OPTIONS`.
+/// Adds a suggestion to a usage error if the unknown command or option is in `COMMAND_SUGGESTIONS` or
+/// `OPTION_SUGGESTIONS`.
 pub(super) fn add_suggestion(mut error: clap::Error) -> clap::Error {
     let (kind, suggestions) = match error.kind() {
-        ErrorKind::InvalidSubcommand => (ContextKind::InvalidSubcommand, &COMMANDS[..]),
-        ErrorKind::UnknownArgument => (ContextKind::InvalidArg, &OPTIONS[..]),
+        ErrorKind::InvalidSubcommand => (ContextKind::InvalidSubcommand, &COMMAND_SUGGESTIONS[..]),
+        ErrorKind::UnknownArgument => (ContextKind::InvalidArg, &OPTION_SUGGESTIONS[..]),
         _ => return error,
     };
 

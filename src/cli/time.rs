@@ -13,18 +13,18 @@ const UNIX_SECONDS_RANGE: std::ops::Range<i64> = 1_000_000_000..100_000_000_000;
 const UNIX_MILLIS_END: i64 = 100_000_000_000_000;
 
 /// The part of an error message that lists the accepted forms of a position.
-const EXPECTED_POSITION: &str = "expected earliest, latest, a non-negative offset, a time such as 2026-01-31T10:00Z or \
+const POSITION_SYNTAX_HINT: &str = "expected earliest, latest, a non-negative offset, a time such as 2026-01-31T10:00Z or \
                          @SECONDS since 1970, or an age such as 2h or 7d";
 
 /// Parses a position. Meant for arguments that allow a leading hyphen, so that `-1` gets this parser's error message.
 pub(super) fn parse_position(text: &str) -> Result<Position, String> {
-    parse_position_at(text, now_ms())
+    parse_position_relative_to(text, now_ms())
 }
 
-fn parse_position_at(text: &str, now_ms: i64) -> Result<Position, String> {
+fn parse_position_relative_to(text: &str, now_ms: i64) -> Result<Position, String> {
     if let Some(number) = text.strip_prefix('@') {
         let number = number.parse().ok().filter(|number: &i64| *number >= 0);
-        return match number.ok_or_else(|| format!("invalid time: {EXPECTED_POSITION}"))? {
+        return match number.ok_or_else(|| format!("invalid time: {POSITION_SYNTAX_HINT}"))? {
             seconds if UNIX_SECONDS_RANGE.contains(&seconds) => Ok(Position::Time(seconds * 1_000)),
             number if number < UNIX_MILLIS_END => Ok(Position::Time(number)),
             _ => Err(
@@ -44,7 +44,7 @@ fn parse_position_at(text: &str, now_ms: i64) -> Result<Position, String> {
 
     match parse_duration_ms(text.strip_prefix('-').unwrap_or(text)) {
         Some(ms) => Ok(Position::Time(now_ms.saturating_sub(ms).max(0))),
-        None => Err(format!("invalid position: {EXPECTED_POSITION}")),
+        None => Err(format!("invalid position: {POSITION_SYNTAX_HINT}")),
     }
 }
 
@@ -160,20 +160,20 @@ mod tests {
             ("@1769860800", NOW),
             ("@1769860800000", NOW),
         ] {
-            assert_eq!(parse_position_at(text, NOW), Ok(Position::Time(ms)), "{text:?}");
+            assert_eq!(parse_position_relative_to(text, NOW), Ok(Position::Time(ms)), "{text:?}");
         }
     }
 
     #[test]
     fn time_zone_name_without_utc_offset_is_rejected() {
-        assert!(parse_position_at("2026-01-31T11:00[Europe/Berlin]", NOW).is_err());
-        assert_eq!(parse_position_at("2026-01-31T13:00+01:00[Europe/Berlin]", NOW), Ok(Position::Time(NOW)));
+        assert!(parse_position_relative_to("2026-01-31T11:00[Europe/Berlin]", NOW).is_err());
+        assert_eq!(parse_position_relative_to("2026-01-31T13:00+01:00[Europe/Berlin]", NOW), Ok(Position::Time(NOW)));
     }
 
     #[test]
     fn microsecond_and_nanosecond_timestamps_are_rejected() {
         for text in ["@1769860800000000", "@1769860800000000000"] {
-            let message = parse_position_at(text, NOW).unwrap_err();
+            let message = parse_position_relative_to(text, NOW).unwrap_err();
             assert!(message.contains("seconds or milliseconds since 1970"), "{text}: {message}");
         }
     }

@@ -2,7 +2,7 @@
 
 use super::{
     CommandContext,
-    group::find_same_name_group_topics,
+    group::topics_of_group_named_like_queue,
     output::{self, Row, or_dash},
     time,
 };
@@ -169,7 +169,7 @@ fn describe_offline_partitions(topic: &TopicMetadata) -> impl Iterator<Item = St
         let rejection = Refused::offline(&metadata.damaged, metadata.replicas.len());
         let topic = topic.name.to_string();
         let partition = u32::try_from(partition).unwrap_or(u32::MAX);
-        super::advise(AdminError::Partition { topic, partition, refused: rejection }).to_string()
+        super::error_with_advice(AdminError::Partition { topic, partition, refused: rejection }).to_string()
     })
 }
 
@@ -207,8 +207,8 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             let new_topic = NewTopic::new(topic.clone()).partitions(partitions).replication_factor(replication_factor);
             let new_topic =
                 settings.iter().cloned().fold(new_topic, |new_topic, (name, value)| new_topic.setting(name, value));
-            let created = admin.create_topic(new_topic).await.map_err(super::advise)?;
-            let row = TopicRow::from(admin.describe_topic(&created.name).await.map_err(super::advise)?);
+            let created = admin.create_topic(new_topic).await.map_err(super::error_with_advice)?;
+            let row = TopicRow::from(admin.describe_topic(&created.name).await.map_err(super::error_with_advice)?);
 
             context.output.print_value(&row, || {
                 let partitions = output::pluralize(created.partitions.into(), "partition");
@@ -226,17 +226,17 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             context.print_hint(|| format!("next: ... | highwater produce {topic}, then {next_command}"));
         }
         Command::List => {
-            let topics = admin.topics().await.map_err(super::advise)?;
+            let topics = admin.topics().await.map_err(super::error_with_advice)?;
             let rows: Vec<_> = topics.into_iter().map(TopicRow::from).collect();
             context.output.print_rows(&rows, "no topics; create one with `highwater topic create NAME`")?;
         }
         Command::Describe { topic } => {
-            let described = admin.describe_topic(&topic).await.map_err(super::advise)?;
+            let described = admin.describe_topic(&topic).await.map_err(super::error_with_advice)?;
             let (start_offsets, end_offsets) = tokio::try_join!(
                 admin.list_known_offsets(&topic, Position::Earliest),
                 admin.list_known_offsets(&topic, Position::Latest),
             )
-            .map_err(super::advise)?;
+            .map_err(super::error_with_advice)?;
 
             let rows: Vec<_> = (0u32..)
                 .zip(&described.partitions)
@@ -271,7 +271,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
         Command::Alter { topic, settings, unset, partitions } => {
             let mut queues = Vec::new();
             if settings.iter().any(|(name, _)| name.starts_with(QUEUE_SETTING)) {
-                queues = admin.describe_topic(&topic).await.map_err(super::advise)?.settings;
+                queues = admin.describe_topic(&topic).await.map_err(super::error_with_advice)?.settings;
                 queues.retain(|(name, _)| name.starts_with(QUEUE_SETTING));
             }
 
@@ -286,14 +286,14 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 "nothing to change; use --set, --unset or --partitions"
             );
 
-            admin.alter_topic(&topic, changes, partitions).await.map_err(super::advise)?;
-            let row = TopicRow::from(admin.describe_topic(&topic).await.map_err(super::advise)?);
+            admin.alter_topic(&topic, changes, partitions).await.map_err(super::error_with_advice)?;
+            let row = TopicRow::from(admin.describe_topic(&topic).await.map_err(super::error_with_advice)?);
             context.output.print_rows(&[row], "")?;
             print_duration_hints(context, &settings);
 
             for (name, _) in settings.iter().filter(|(name, _)| queues.iter().all(|(known, _)| known != name)) {
                 let Some(Ok(group)) = name.strip_prefix(QUEUE_SETTING).map(str::parse) else { continue };
-                if find_same_name_group_topics(&admin, &group)
+                if topics_of_group_named_like_queue(&admin, &group)
                     .await
                     .is_some_and(|topics| topics.contains(topic.as_str()))
                 {
@@ -305,12 +305,12 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             }
         }
         Command::Delete { topic } => {
-            let before = admin.topics().await.map_err(super::advise)?;
+            let before = admin.topics().await.map_err(super::error_with_advice)?;
             admin.delete_topic(&topic).await.map_err(|error| match error.code() {
                 Some(Code::UnknownTopic) => {
                     anyhow::anyhow!("topic {topic} does not exist; list the topics with `highwater topic list`")
                 }
-                _ => super::advise(error),
+                _ => super::error_with_advice(error),
             })?;
 
             context
@@ -337,7 +337,7 @@ fn deletion_notices(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> 
     let dead_letter_topics: Vec<_> =
         queues.filter_map(|(group, queue)| queue.dead_letter_of(topic, &group).ok()).collect();
 
-    let schedule = topic.schedule_topic().ok();
+    let schedule = topic.scheduled_records_topic().ok();
     let mut notices = Vec::new();
     for other in before {
         let name = &other.name;

@@ -13,7 +13,7 @@ pub(super) async fn with_wait_notice<T>(notice: impl FnMut() -> Option<String>, 
 }
 
 /// Awaits `wait` like `with_wait_notice`, but hides the progress bar while a notice is printed.
-pub(super) async fn with_wait_notice_above_bar<T>(
+pub(super) async fn with_wait_notice_above_progress_bar<T>(
     bar: &ProgressBar,
     notice: impl FnMut() -> Option<String>,
     wait: impl Future<Output = T>,

@@ -73,7 +73,7 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
 async fn collect_histories(client: &Client, record: &RecordLocation) -> anyhow::Result<Vec<RecordHistory>> {
     let RecordLocation { topic, partition, offset } = record;
     let admin = client.admin();
-    let ends = admin.list_offsets(topic, Position::Latest).await.map_err(super::advise)?;
+    let ends = admin.list_offsets(topic, Position::Latest).await.map_err(super::error_with_advice)?;
     let end = ends.get(partition).copied();
     let end = end.ok_or_else(|| {
         anyhow::anyhow!("partition {partition} not found: topic {topic} has partitions 0 to {}", ends.len() - 1)
@@ -81,7 +81,7 @@ async fn collect_histories(client: &Client, record: &RecordLocation) -> anyhow::
     anyhow::ensure!(*offset < end, "offset {offset} does not exist yet: {topic}/{partition} ends at offset {end}");
 
     let mut histories = Vec::new();
-    let described = admin.describe_topic(topic).await.map_err(super::advise)?;
+    let described = admin.describe_topic(topic).await.map_err(super::error_with_advice)?;
     let groups = described.settings.iter().filter_map(|(name, _)| name.strip_prefix(crate::types::QUEUE_SETTING));
     for group in groups.filter_map(|group| group.parse::<GroupName>().ok()) {
         let queue = fetch_queue_state(client, record, &group).await?;
@@ -122,7 +122,7 @@ async fn fetch_queue_state(
 ) -> anyhow::Result<QueuePartition> {
     let RecordLocation { topic, partition, offset } = record;
     let states = client.admin().describe_queue(group, std::slice::from_ref(topic), Some(*offset)).await;
-    let found = states.map_err(super::advise)?.into_iter().find(|state| state.partition == *partition);
+    let found = states.map_err(super::error_with_advice)?.into_iter().find(|state| state.partition == *partition);
     found.map(|found| found.state).ok_or_else(|| anyhow::anyhow!("topic {topic} has no partition {partition}"))
 }
 
@@ -219,14 +219,14 @@ async fn find_dead_letter(
 ) -> anyhow::Result<Option<Delivery>> {
     let Some(dead) = dlq::find_dead_letter_topic(client, &record.topic, group).await? else { return Ok(None) };
     let origin = format!("{}/{}:{}", record.topic, record.partition, record.offset);
-    let mut reader = client.read_all(&dead).await.map_err(super::advise)?;
+    let mut reader = client.read_all(&dead).await.map_err(super::error_with_advice)?;
     let is_match = |dead: &Delivery| {
         let letter = DeadLetter::from(dead);
         letter.has_origin(&origin) && letter.is_from_queue(&record.topic, group)
     };
 
     let mut newest = None;
-    while let Some(records) = reader.next().await.map_err(super::advise)? {
+    while let Some(records) = reader.next().await.map_err(super::error_with_advice)? {
         newest = records.into_iter().rfind(is_match).or(newest);
     }
     Ok(newest)
@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settled_record_lists_only_outcomes_seen_in_the_partition() {
+    fn explanation_of_finished_job_lists_only_outcomes_seen_in_its_partition() {
         let queue =
             |accepted, expired| QueuePartition { end: 9, unsettled: 2, accepted, expired, ..Default::default() };
         assert_eq!(describe_outcome(&queue(4, 0), 3), "completed by a worker");

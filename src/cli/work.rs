@@ -5,7 +5,7 @@ use super::{
     CommandContext,
     output::{self, OutputFormat},
     signals::ShutdownSignals,
-    waiting::with_wait_notice_above_bar,
+    waiting::with_wait_notice_above_progress_bar,
 };
 use crate::{
     advice::{Advice as _, Reaction},
@@ -46,7 +46,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const STALL_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of consecutive checks that must find dead-lettering blocked before that is reported: a new dead-letter topic
 /// first has to elect a leader.
-const BLOCKED_CHECKS_MIN: u64 = 5;
+const BLOCKED_CHECKS_BEFORE_WARNING: u64 = 5;
 
 /// Arguments of `work`: the queue, and the command to run for each record.
 #[derive(clap::Args)]
@@ -138,8 +138,8 @@ async fn connect_and_work(context: CommandContext, args: Args) -> anyhow::Result
     let startup = async {
         let client = context.connect().await?;
         let worker = client.worker(args.group.clone()).topics([args.topic.clone()]).concurrency(args.workers.into());
-        let jobs = super::await_response(worker.jobs()).await.map_err(super::advise)?;
-        let queues = client.admin().queues_of(&args.group).await.map_err(super::advise)?;
+        let jobs = super::await_response(worker.jobs()).await.map_err(super::error_with_advice)?;
+        let queues = client.admin().queues_of(&args.group).await.map_err(super::error_with_advice)?;
         Ok::<_, anyhow::Error>((client, jobs, queues))
     };
     let (client, jobs, queues) = tokio::select! {
@@ -162,7 +162,7 @@ async fn connect_and_work(context: CommandContext, args: Args) -> anyhow::Result
     let mut counts = JobCounts::default();
     let kill_notify = tokio::sync::Notify::new();
     let idle_notice = || (!args.drain).then(|| "waiting for records (Ctrl-C to stop)".to_owned());
-    let result = with_wait_notice_above_bar(
+    let result = with_wait_notice_above_progress_bar(
         &runner.bar,
         idle_notice,
         runner.run_jobs(jobs, &client, &mut counts, &mut signals, &kill_notify),
@@ -207,7 +207,7 @@ impl JobRunner<'_> {
                 },
                 job = jobs.next() => match job {
                     Some(Ok(job)) => running.push(self.run_job(job, kill_notify)),
-                    Some(Err(error)) => break Err(super::advise(error)),
+                    Some(Err(error)) => break Err(super::error_with_advice(error)),
                     None => break Ok(()),
                 },
                 drained = &mut drained => break drained,
@@ -265,13 +265,13 @@ impl JobRunner<'_> {
                         states.into_iter().map(|partition| partition.state.stuck).find(|reason| !reason.is_empty());
                     blocked_checks = if blocked_reason.is_some() { blocked_checks + 1 } else { 0 };
                     blocked_reason
-                        .filter(|_| blocked_checks >= BLOCKED_CHECKS_MIN || last_reported.is_some())
+                        .filter(|_| blocked_checks >= BLOCKED_CHECKS_BEFORE_WARNING || last_reported.is_some())
                         .map(|reason| format!("dead-lettering is blocked: {reason}"))
                 }
                 Err(error) if *drain && matches!(error.reaction(), Reaction::Reject | Reaction::Stop) => {
-                    return Err(super::advise(error));
+                    return Err(super::error_with_advice(error));
                 }
-                Err(error) => Some(format!("waiting: {}", super::advise(error))),
+                Err(error) => Some(format!("waiting: {}", super::error_with_advice(error))),
             };
 
             if let Some(problem) = problem.as_ref().filter(|_| problem != last_reported) {
@@ -283,7 +283,7 @@ impl JobRunner<'_> {
             }
             last_reported = problem;
 
-            let may_be_blocked = (1..BLOCKED_CHECKS_MIN).contains(&blocked_checks);
+            let may_be_blocked = (1..BLOCKED_CHECKS_BEFORE_WARNING).contains(&blocked_checks);
             tokio::time::sleep(if *drain || may_be_blocked { DRAIN_POLL_INTERVAL } else { STALL_POLL_INTERVAL }).await;
         }
     }
@@ -297,7 +297,7 @@ impl JobRunner<'_> {
         let location = format!("{}/{}:{}", record.topic, record.partition, record.offset);
         let report = |message: String| self.bar.suspend(|| output::eprint_line(message));
         if let Err(error) = settle_result {
-            report(super::advise(error).to_string());
+            report(super::error_with_advice(error).to_string());
             return Ok(());
         }
 

@@ -330,7 +330,7 @@ impl Admin {
         let cluster = &self.client.cluster;
         let started = clock::now();
         loop {
-            let (_, frame) = cluster.call_any(Metadata { topics: topics.clone(), ..Metadata::default() }).await?;
+            let (_, frame) = cluster.call_any_node(Metadata { topics: topics.clone(), ..Metadata::default() }).await?;
             let Message::MetadataAnswer(response) = frame.message else {
                 return Err(unexpected_response_error("Metadata", &frame));
             };
@@ -694,7 +694,7 @@ impl Admin {
     /// # Errors
     /// Returns [`AdminError::Request`] if no node responds or the request is rejected.
     pub async fn cluster_status(&self) -> Result<ClusterStatusAnswer, AdminError> {
-        let (_, frame) = self.client.cluster.call_any(ClusterStatus {}).await?;
+        let (_, frame) = self.client.cluster.call_any_node(ClusterStatus {}).await?;
         match frame.message {
             Message::ClusterStatusAnswer(response) => Ok(response),
             other => Err(unexpected_response("the node", "ClusterStatus", &other).into()),

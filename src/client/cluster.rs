@@ -52,8 +52,8 @@ pub(super) const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
 pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), RETRY_DELAY_MAX);
 /// Shortest and longest ban on a leader that rejected a request. The ban doubles with each further rejection by the
 /// same leader.
-const BAN_DURATION_MIN: Duration = Duration::from_millis(50);
-const BAN_DURATION_MAX: Duration = Duration::from_secs(3);
+const LEADER_BAN_DURATION_MIN: Duration = Duration::from_millis(50);
+const LEADER_BAN_DURATION_MAX: Duration = Duration::from_secs(3);
 /// How long the client trusts metadata that reports a partition as offline. While requests are waiting, the metadata is
 /// refreshed sooner.
 const OFFLINE_STATUS_TTL: Duration = Duration::from_secs(1);
@@ -106,17 +106,17 @@ struct PartitionRoute {
 impl PartitionRoute {
     fn route(&self) -> Option<Route> {
         let route = Route { node: self.leader?, epoch: self.epoch };
-        let ban = self.ban_for(route);
+        let ban = self.leader_ban_for(route);
         ban.is_none_or(|ban| ban.until <= clock::now()).then_some(route)
     }
 
     /// Returns the ban that applies to this leader, even if the ban has expired.
-    fn ban_for(&self, route: Route) -> Option<LeaderBan> {
+    fn leader_ban_for(&self, route: Route) -> Option<LeaderBan> {
         self.ban.filter(|ban| route == ban.route || route.epoch < ban.route.epoch)
     }
 
-    /// Bans a leader that rejected a request: for longer with each rejection, and for `BAN_DURATION_MAX` at once if the
-    /// node shuts down.
+    /// Bans a leader that rejected a request: for longer with each rejection, and for `LEADER_BAN_DURATION_MAX` at once
+    /// if the node shuts down.
     fn ban_leader(&mut self, leader: Route, code: Code) {
         // A node that is short of memory or disk still leads, and a ban would hold up this client's other requests for
         // the partition.
@@ -125,7 +125,7 @@ impl PartitionRoute {
         }
 
         let now = clock::now();
-        let previous = self.ban_for(leader);
+        let previous = self.leader_ban_for(leader);
         if previous.is_some_and(|ban| now < ban.until || leader.epoch < ban.route.epoch) {
             // The rejected request was already in flight before the ban.
             return;
@@ -134,9 +134,9 @@ impl PartitionRoute {
         // A node that shuts down does not lead again.
         let is_permanent = code == Code::ShuttingDown || Bug::FencedTooLong.is_injected();
         let mut backoff = match previous {
-            _ if is_permanent => Backoff::new(BAN_DURATION_MAX, BAN_DURATION_MAX),
+            _ if is_permanent => Backoff::new(LEADER_BAN_DURATION_MAX, LEADER_BAN_DURATION_MAX),
             Some(ban) => ban.backoff,
-            None => Backoff::new(BAN_DURATION_MIN, BAN_DURATION_MAX),
+            None => Backoff::new(LEADER_BAN_DURATION_MIN, LEADER_BAN_DURATION_MAX),
         };
         let until = now + backoff.next_delay();
         self.ban = Some(LeaderBan { route: leader, until, backoff, is_repeat: previous.is_some() });
@@ -144,8 +144,8 @@ impl PartitionRoute {
 
     /// Whether requests to this leader are retries after an expired ban. They still count as such when a newer leader
     /// has become known before their response comes.
-    fn is_retry_after_ban(&self, route: Route) -> bool {
-        self.ban_for(route).is_some_and(|ban| ban.is_repeat || ban.until <= clock::now())
+    fn is_retry_after_leader_ban(&self, route: Route) -> bool {
+        self.leader_ban_for(route).is_some_and(|ban| ban.is_repeat || ban.until <= clock::now())
     }
 
     /// Stores a leader and its epoch unless they are older than the known ones; returns whether the known leader or
@@ -278,8 +278,8 @@ impl Cluster {
 
     /// Whether requests for the partition go to this leader as retries: it rejected one before, and its ban expired
     /// while no other leader was known.
-    pub(super) fn is_retry_after_ban(&self, partition: TopicPartition, route: Route) -> bool {
-        lock(&self.cache).routes.get(&partition).is_some_and(|entry| entry.is_retry_after_ban(route))
+    pub(super) fn is_retry_after_leader_ban(&self, partition: TopicPartition, route: Route) -> bool {
+        lock(&self.cache).routes.get(&partition).is_some_and(|entry| entry.is_retry_after_leader_ban(route))
     }
 
     /// Whether the topic exists, according to the newest metadata that this client has seen.
@@ -422,7 +422,7 @@ impl Cluster {
 
     /// Sends a request without side effects to any node, and to further nodes when that one is slow; retries until the
     /// request timeout.
-    pub(super) async fn call_any(&self, message: impl Into<Message>) -> Result<(NodeId, Frame), RequestError> {
+    pub(super) async fn call_any_node(&self, message: impl Into<Message>) -> Result<(NodeId, Frame), RequestError> {
         let (connection, frame) = self.call_with_retries(HEDGE_DELAY, message.into()).await?;
         Ok((connection.node(), frame))
     }
@@ -466,13 +466,13 @@ impl Cluster {
     /// Merges the metadata of the node that made a change, so that older metadata from other nodes is recognized as
     /// stale.
     async fn refresh_from(&self, connection: &NodeConnection) {
-        let (topics, _) = self.refresh_params();
+        let (topics, _) = self.metadata_request_params();
         let result = connection
             .call(Metadata { topics: Some(topics.clone()), ..Metadata::default() }, POST_MUTATION_REFRESH_TIMEOUT)
             .await;
         // The change has been applied even if this request fails.
         if let Ok(Frame { message: Message::MetadataAnswer(metadata), .. }) = result {
-            self.merge(connection.node(), metadata, &topics);
+            self.merge_metadata(connection.node(), metadata, &topics);
         }
     }
 
@@ -485,11 +485,11 @@ impl Cluster {
     /// A node that returned a retriable error is retried while other nodes have yet to respond.
     pub(super) async fn call_hedged(
         &self,
-        targets: Vec<Target>,
+        targets: Vec<RequestTarget>,
         hedge_delay: Duration,
-        message: impl Fn(&Target) -> Message,
+        message: impl Fn(&RequestTarget) -> Message,
     ) -> Result<(Arc<NodeConnection>, Frame), RequestError> {
-        let send = |to: Target, attempt: u32| {
+        let send = |to: RequestTarget, attempt: u32| {
             let message = message(&to);
             async move {
                 if let Some(retries) = attempt.checked_sub(1) {
@@ -540,12 +540,12 @@ impl Cluster {
 
     async fn call_target(
         &self,
-        target: &Target,
+        target: &RequestTarget,
         message: Message,
     ) -> Result<(Arc<NodeConnection>, Frame), RequestError> {
         let connection = match target {
-            Target::Node(node) => self.pool.connection(*node).await?,
-            Target::Address(address) => self.pool.bootstrap(address).await?,
+            RequestTarget::Node(node) => self.pool.connection(*node).await?,
+            RequestTarget::Address(address) => self.pool.bootstrap(address).await?,
         };
         let response = connection.call(message, self.request_timeout).await?;
         match &response.message {
@@ -559,21 +559,25 @@ impl Cluster {
 
     /// Returns the nodes to try, starting with a different one each time, so that a node that lags or hangs is not
     /// always first.
-    pub(super) fn targets(&self) -> Vec<Target> {
-        self.targets_from(self.next_target.fetch_add(1, Relaxed))
+    pub(super) fn targets(&self) -> Vec<RequestTarget> {
+        self.rotated_request_targets(self.next_target.fetch_add(1, Relaxed))
     }
 
-    pub(super) fn targets_from(&self, rotation: usize) -> Vec<Target> {
+    pub(super) fn rotated_request_targets(&self, rotation: usize) -> Vec<RequestTarget> {
         let mut nodes = self.pool.nodes();
         if let Some(rotation) = rotation.checked_rem(nodes.len()) {
             nodes.rotate_left(rotation);
         }
-        nodes.into_iter().map(Target::Node).chain(self.bootstrap.iter().cloned().map(Target::Address)).collect()
+        nodes
+            .into_iter()
+            .map(RequestTarget::Node)
+            .chain(self.bootstrap.iter().cloned().map(RequestTarget::Address))
+            .collect()
     }
 
     /// Returns the topics that a metadata request should name, and the last value of each node's metadata change
     /// counter.
-    pub(super) fn refresh_params(&self) -> (Vec<TopicName>, BTreeMap<NodeId, u64>) {
+    pub(super) fn metadata_request_params(&self) -> (Vec<TopicName>, BTreeMap<NodeId, u64>) {
         let cache = lock(&self.cache);
         (
             cache.tracked_topics.iter().chain(cache.pending_lookups.keys()).cloned().collect(),
@@ -582,7 +586,7 @@ impl Cluster {
     }
 
     /// Merges a node's metadata into the cached view; returns whether any of it was new.
-    pub(super) fn merge(&self, from: NodeId, response: MetadataAnswer, requested: &[TopicName]) -> bool {
+    pub(super) fn merge_metadata(&self, from: NodeId, response: MetadataAnswer, requested: &[TopicName]) -> bool {
         Counters::increment(&self.counters.metadata_answers);
         let mut leader_changes = 0;
 
@@ -673,7 +677,7 @@ impl Cluster {
     }
 }
 
-pub(super) enum Target {
+pub(super) enum RequestTarget {
     Node(NodeId),
     Address(String),
 }
@@ -683,18 +687,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn request_after_ban_still_counts_as_retry_after_leader_change() {
+    async fn request_to_previously_banned_leader_counts_as_retry_once_leader_changes() {
         let mut entry = PartitionRoute::default();
         let old_leader = Route { node: NodeId(1), epoch: 1 };
         entry.update_leader(Some(old_leader.node), old_leader.epoch);
         entry.ban_leader(old_leader, Code::NotLeader);
-        assert!(!entry.is_retry_after_ban(old_leader));
+        assert!(!entry.is_retry_after_leader_ban(old_leader));
 
-        tokio::time::advance(BAN_DURATION_MIN).await;
+        tokio::time::advance(LEADER_BAN_DURATION_MIN).await;
         assert_eq!(entry.route(), Some(old_leader));
 
         entry.update_leader(Some(NodeId(2)), 2);
-        assert!(entry.is_retry_after_ban(old_leader));
+        assert!(entry.is_retry_after_leader_ban(old_leader));
     }
 
     #[tokio::test(start_paused = true)]

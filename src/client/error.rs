@@ -559,7 +559,7 @@ mod tests {
     use crate::client::{AdminError, WorkError};
 
     #[test]
-    fn future_code_is_exposed_exactly_and_handled_as_its_class() {
+    fn unknown_error_code_is_preserved_and_handled_like_its_error_class() {
         for &class in Code::ALL {
             let future = ErrorCode::from(u16::from(class) * 1_000 + 999);
             let error = RequestError::Refused { refused: Refused::with_error_code(future, "") };

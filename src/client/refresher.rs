@@ -8,7 +8,7 @@
 //!   exponentially when they contain none.
 
 use super::{
-    cluster::{Cluster, HEDGE_DELAY, RETRY_BACKOFF, RETRY_DELAY_MAX, Target},
+    cluster::{Cluster, HEDGE_DELAY, RETRY_BACKOFF, RETRY_DELAY_MAX, RequestTarget},
     error::RequestError,
     pool::{lock, unexpected_response, unreachable_error},
 };
@@ -28,10 +28,11 @@ use tokio::{sync::mpsc, time::timeout};
 /// Longest time that a node holds a metadata request while nothing changes. It is shorter than `OFFLINE_STATUS_TTL` in
 /// `cluster.rs`, so that the client's knowledge of an offline partition is renewed before it expires.
 pub(super) const METADATA_LONG_POLL_TIMEOUT: Duration = Duration::from_millis(750);
-/// Number of consecutive quick responses above which a response with changes is followed by `BUSY_REFRESH_DELAY`. While
-/// many leaders move, every response has changes, and each costs the node work for all topics that the client uses.
-const QUICK_RESPONSES_MAX: u32 = 4;
-const BUSY_REFRESH_DELAY: Duration = Duration::from_millis(80);
+/// Number of consecutive quick responses above which a response with changes is followed by `THROTTLED_REFRESH_DELAY`.
+/// While many leaders move, every response has changes, and each costs the node work for all topics that the client
+/// uses.
+const QUICK_RESPONSES_BEFORE_THROTTLING: u32 = 4;
+const THROTTLED_REFRESH_DELAY: Duration = Duration::from_millis(80);
 /// Age at which metadata is refreshed without any other reason, as partitions may have been added.
 const METADATA_AGE_MAX: Duration = Duration::from_secs(60);
 
@@ -48,24 +49,25 @@ enum RefreshMode {
 impl Cluster {
     /// Fetches metadata; returns the node that responded, and whether anything changed.
     async fn fetch_metadata(&self, mode: RefreshMode) -> Result<(NodeId, bool), RequestError> {
-        let (topics, change_counts) = self.refresh_params();
+        let (topics, change_counts) = self.metadata_request_params();
         let (targets, wait, hedge_delay) = match mode {
             RefreshMode::Immediate => (self.targets(), Duration::ZERO, HEDGE_DELAY),
             RefreshMode::LongPoll { node: preferred } => {
                 // The same two nodes are polled for a while, as a node that is polled for the first time responds at
                 // once.
-                let mut targets = self.targets_from(usize::try_from(self.refresh_requests.load(Relaxed)).unwrap_or(0));
+                let mut targets =
+                    self.rotated_request_targets(usize::try_from(self.refresh_requests.load(Relaxed)).unwrap_or(0));
                 // Bootstrap addresses are for a client that knows no node. The sort is stable.
-                targets.retain(|target| matches!(target, Target::Node(_)));
-                targets.sort_by_key(|target| !matches!(target, Target::Node(node) if *node == preferred));
+                targets.retain(|target| matches!(target, RequestTarget::Node(_)));
+                targets.sort_by_key(|target| !matches!(target, RequestTarget::Node(node) if *node == preferred));
                 targets.truncate(2);
                 (targets, METADATA_LONG_POLL_TIMEOUT.min(self.request_timeout / 2), Duration::ZERO)
             }
         };
 
         let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
-        let message = |to: &Target| {
-            let after = if let Target::Node(node) = to { change_counts.get(node) } else { None };
+        let message = |to: &RequestTarget| {
+            let after = if let RequestTarget::Node(node) = to { change_counts.get(node) } else { None };
             Metadata { topics: Some(topics.clone()), wait_ms, last_change_count: after.copied().unwrap_or(0) }.into()
         };
 
@@ -84,7 +86,7 @@ impl Cluster {
         let Message::MetadataAnswer(response) = response.message else {
             return Err(unexpected_response(&format!("node {node}"), "Metadata", &response.message));
         };
-        Ok((node, self.merge(node, response, &topics)))
+        Ok((node, self.merge_metadata(node, response, &topics)))
     }
 }
 
@@ -151,8 +153,8 @@ async fn run_refresh_loop(cluster: &Weak<Cluster>, mut wake_receiver: mpsc::Rece
                 quick_responses = if is_quick { quick_responses + 1 } else { 0 };
                 match changed {
                     _ if !is_quick => backoff = RETRY_BACKOFF,
-                    true if quick_responses <= QUICK_RESPONSES_MAX => backoff = RETRY_BACKOFF,
-                    true => backoff = Backoff::new(BUSY_REFRESH_DELAY, RETRY_DELAY_MAX),
+                    true if quick_responses <= QUICK_RESPONSES_BEFORE_THROTTLING => backoff = RETRY_BACKOFF,
+                    true => backoff = Backoff::new(THROTTLED_REFRESH_DELAY, RETRY_DELAY_MAX),
                     false => _ = backoff.next_delay(),
                 }
                 mode = RefreshMode::LongPoll { node };

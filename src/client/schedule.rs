@@ -47,7 +47,7 @@ impl Admin {
             let rejection = crate::api::Refused::new(Code::BadName, message);
             AdminError::Request(RequestError::Refused { refused: rejection })
         };
-        let schedule = topic.schedule_topic().map_err(name_too_long)?;
+        let schedule = topic.scheduled_records_topic().map_err(name_too_long)?;
 
         let spec = QueueSpec { mode: QueueMode::Schedule, dead_letter: Some(topic.clone()), ..QueueSpec::default() };
         // With equal numbers of partitions a key's records wait in the partition that they will have.

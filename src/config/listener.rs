@@ -169,7 +169,7 @@ mod tests {
     use crate::config::loopback;
 
     #[test]
-    fn kind_and_protocol_agree_when_parsed_built_or_assigned() {
+    fn listener_kind_and_protocol_stay_consistent() {
         let bind = loopback(1);
         for (name, kind, protocol) in [
             ("native", ListenerKind::Native, Protocol::Native),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_protocol_holds_until_another_kind_is_assigned() {
+    fn changing_listener_kind_clears_protocol_override() {
         // Every protocol has a kind, so `Http` plays the part of a newer one.
         let mut listener =
             Listener { newer_protocol: Some(Protocol::Http), ..Listener::new(ListenerKind::Kafka, loopback(1)) };

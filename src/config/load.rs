@@ -113,7 +113,7 @@ impl Config {
 
     /// Creates a config in which every key has a value, even the optional ones. Serialized, it lists all keys that a
     /// file may have.
-    pub(super) fn with_every_key() -> Self {
+    pub(super) fn with_every_key_set() -> Self {
         let mut config = Self::default();
         let address: super::Address = config.node.peer_bind.into();
         config.node.peer_advertised = Some(address.clone());
@@ -254,7 +254,7 @@ struct KnownKeys(BTreeMap<String, Vec<String>>);
 
 impl KnownKeys {
     fn new() -> Self {
-        let all = toml::Table::try_from(Config::with_every_key()).expect("a config serializes to a TOML table");
+        let all = toml::Table::try_from(Config::with_every_key_set()).expect("a config serializes to a TOML table");
         let mut known = BTreeMap::new();
         collect_keys(&mut known, "", &all);
         Self(known)

@@ -486,7 +486,7 @@ mod digest_tests {
     }
 
     #[test]
-    fn digest_identifies_differing_cluster_and_raft_sections() {
+    fn config_digest_shows_which_section_differs_between_nodes() {
         assert_eq!(differing_sections(|_| ()), None, "per-node settings should not count as a config mismatch");
         assert_eq!(differing_sections(|c| c.log.cache_bytes += 1), None);
         assert_eq!(differing_sections(|c| c.cluster.home_groups = 4), Some("[cluster]"));

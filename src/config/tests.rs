@@ -49,7 +49,7 @@ fn template_lists_every_key() {
     let mut known = Default::default();
     let text = with_optional_keys(&read_shipped_file("highwater.toml"));
     collect_key_paths(&text.parse().unwrap(), "", &mut documented);
-    collect_key_paths(&toml::Table::try_from(Config::with_every_key()).unwrap(), "", &mut known);
+    collect_key_paths(&toml::Table::try_from(Config::with_every_key_set()).unwrap(), "", &mut known);
     assert_eq!(documented, known);
 
     let reported = problems(&text);
@@ -264,7 +264,7 @@ fn cluster_digest_depends_only_on_cluster_section() {
 }
 
 #[test]
-fn advertised_peer_addresses_come_from_key_seed_or_bind() {
+fn advertised_peer_address_falls_back_to_seed_entry_then_bind_address() {
     let mut config = Config::local(2, 3);
     assert_eq!(config.advertised_to_peers().0.to_string(), "127.0.0.1:7431");
     config.cluster.seeds[1].peer = "ten:7431".parse().unwrap();

@@ -299,7 +299,7 @@ impl CoordinatorLogic {
     /// Proposes the differences between the cluster's topics and the machine's. The first update is proposed even if
     /// there are no topics: otherwise the machine would take the first topic for one that predates its groups, and they
     /// would skip that topic's first records.
-    fn propose_topics(&self, term: &mut LeaderState, machine: &CoordinatorMachine, outbox: &mut Outbox<Self>) {
+    fn propose_topic_changes(&self, term: &mut LeaderState, machine: &CoordinatorMachine, outbox: &mut Outbox<Self>) {
         let known_version = machine.topics_version().max(term.proposed_topics_version);
         if self.view.metadata_version() <= known_version {
             return;
@@ -374,7 +374,7 @@ impl CoordinatorLogic {
                 Ok(()) => {
                     term.recently_updated_groups.insert(identity.group.clone());
                     let mut offsets: Vec<_> = offsets.into_iter().map(convert::to_commit_offset).collect();
-                    strip_metadata_if_full(machine, &mut offsets);
+                    strip_offset_metadata_if_at_limit(machine, &mut offsets);
                     let generation = Generation::default();
                     let commit =
                         machine::Commit { group: identity.group, member: None, generation, sequence: 0, offsets };
@@ -404,7 +404,7 @@ impl CoordinatorLogic {
         slot: ResponseSlot<api::HeartbeatAnswer>,
         outbox: &mut Outbox<Self>,
     ) {
-        observe::ownership_reported(&heartbeat);
+        observe::trace_ownership_reported(&heartbeat);
 
         let key = (heartbeat.group.clone(), heartbeat.member.clone());
         let now = clock::now();
@@ -430,7 +430,7 @@ impl CoordinatorLogic {
             owned,
         };
 
-        match machine.would_change(&report) {
+        match machine.reconcile_would_change_state(&report) {
             true => outbox.propose(Command::Reconcile(report).encode(), pending),
             false => outbox.barrier(pending),
         }
@@ -450,7 +450,7 @@ impl CoordinatorLogic {
             Some(_) => {
                 let response = group.and_then(|group| convert::to_heartbeat_response(machine, group, member));
                 if let Some(response) = &response {
-                    observe::assignment_sent(name, member, response);
+                    observe::trace_assignment_sent(name, member, response);
                 }
                 heartbeat.slot.respond(response.ok_or_else(|| convert::unknown_member_error(name, member)));
                 None
@@ -475,13 +475,15 @@ impl CoordinatorLogic {
         classic.restore(machine, now);
         classic.tick(now);
 
-        self.roster_outcomes.drain(..).for_each(|(group, retry_at)| classic.on_roster_outcome(group, retry_at));
+        self.roster_outcomes
+            .drain(..)
+            .for_each(|(group, retry_at)| classic.on_roster_proposal_outcome(group, retry_at));
         for command in classic.rosters_to_store(machine, self.view.feature_level(), now) {
             let slot = PendingRequest::Roster(command.group.clone());
             outbox.propose(Command::StoreRoster(command).encode(), slot);
         }
 
-        for group in classic.take_emptied().into_iter().filter(|group| machine.group(group).is_some()) {
+        for group in classic.take_emptied_groups().into_iter().filter(|group| machine.group(group).is_some()) {
             // An empty reset records in the log that the group was in use until now.
             outbox.propose(
                 Command::Reset(machine::Reset { group, offsets: Vec::new() }).encode(),
@@ -520,7 +522,7 @@ impl CoordinatorLogic {
 
 /// Strips client metadata from offsets about to be committed, once the coordinator stores
 /// `limits::COORDINATOR_METADATA_BYTES_MAX` of it.
-fn strip_metadata_if_full(machine: &CoordinatorMachine, offsets: &mut [machine::CommitOffset]) {
+fn strip_offset_metadata_if_at_limit(machine: &CoordinatorMachine, offsets: &mut [machine::CommitOffset]) {
     if machine.metadata_bytes() >= limits::COORDINATOR_METADATA_BYTES_MAX {
         offsets.iter_mut().for_each(|offset| offset.metadata.clear());
     }
@@ -540,7 +542,7 @@ impl ReplicaLogic for CoordinatorLogic {
         let mut term = LeaderState::default();
         let now = clock::now();
         machine.on_promoted().into_iter().for_each(|effect| term.apply_effect(effect, now));
-        self.propose_topics(&mut term, machine, outbox);
+        self.propose_topic_changes(&mut term, machine, outbox);
         term
     }
 
@@ -563,7 +565,7 @@ impl ReplicaLogic for CoordinatorLogic {
                 &Refused::new(Code::NotReady, "the consumer group coordinator has just moved to this node; try again"),
             );
         }
-        if let Some(name) = convert::new_reserved_group_name(machine, &request) {
+        if let Some(name) = convert::reserved_name_of_new_group(machine, &request) {
             return convert::reject(request, &Refused::reserved("consumer group", &name));
         }
 
@@ -582,7 +584,7 @@ impl ReplicaLogic for CoordinatorLogic {
                 unreachable!("Request::Authenticated must not wrap another Request::Authenticated")
             }
             Request::Classic(request) => Self::handle_classic(term, machine, request, outbox),
-            Request::TopicsChanged => self.propose_topics(term, machine, outbox),
+            Request::TopicsChanged => self.propose_topic_changes(term, machine, outbox),
             Request::DeleteIdleGroups { before_ms, renew_before_ms } => {
                 Self::delete_idle_groups(term, machine, before_ms, renew_before_ms, outbox)
             }
@@ -598,12 +600,15 @@ impl ReplicaLogic for CoordinatorLogic {
                     None => drop(term.recently_updated_groups.insert(commit.group.clone())),
                 }
                 let mut commit = convert::to_commit_command(commit);
-                strip_metadata_if_full(machine, &mut commit.offsets);
+                strip_offset_metadata_if_at_limit(machine, &mut commit.offsets);
                 outbox.propose(Command::Commit(commit).encode(), PendingRequest::Commit(slot));
             }
             Request::Heartbeat(heartbeat, slot) => Self::handle_heartbeat(term, machine, heartbeat, slot, outbox),
             Request::Start(start, slot) => {
-                outbox.propose(Command::Start(convert::to_start_command(start)).encode(), PendingRequest::Start(slot));
+                outbox.propose(
+                    Command::Start(convert::to_start_offsets_command(start)).encode(),
+                    PendingRequest::Start(slot),
+                );
             }
             Request::Describe(group, slot) => {
                 let classic = term.classic.describe(&group);
@@ -614,7 +619,7 @@ impl ReplicaLogic for CoordinatorLogic {
             Request::Reset(api::ResetGroup { group, offsets }, slot) => {
                 term.recently_updated_groups.insert(group.clone());
                 let mut offsets: Vec<_> = offsets.into_iter().map(convert::to_commit_offset).collect();
-                strip_metadata_if_full(machine, &mut offsets);
+                strip_offset_metadata_if_at_limit(machine, &mut offsets);
                 outbox.propose(Command::Reset(machine::Reset { group, offsets }).encode(), PendingRequest::Done(slot));
             }
             Request::DeleteOffsets(api::DeleteOffsets { group, partitions }, slot) => {
@@ -634,14 +639,14 @@ impl ReplicaLogic for CoordinatorLogic {
     }
 
     fn on_applied(&mut self, machine: &CoordinatorMachine, entry: &AppliedEntry<'_, Self>) -> EntryAnnotation {
-        observe::entry_applied(machine, entry);
+        observe::trace_entry_applied(machine, entry);
         EntryAnnotation::default()
     }
 
     fn on_restored(&mut self, _: &CoordinatorMachine) {}
 
     fn publish(&mut self, machine: &CoordinatorMachine, status: &RaftStatus) {
-        if self.last_leader.has_moved_here(status) && !machine.groups().is_empty() {
+        if self.last_leader.leadership_moved_to_this_node(status) && !machine.groups().is_empty() {
             observe::reached("group handed to a new coordinator");
         }
     }
@@ -673,7 +678,7 @@ impl ReplicaLogic for CoordinatorLogic {
         match slot {
             PendingRequest::Join(slot) => slot.respond(reply.and_then(convert::to_join_response)),
             PendingRequest::Done(slot) => slot.respond(reply.map(|_| api::Done {})),
-            PendingRequest::Start(slot) => slot.respond(reply.and_then(convert::to_start_response)),
+            PendingRequest::Start(slot) => slot.respond(reply.and_then(convert::to_start_offsets_response)),
             PendingRequest::Commit(slot) => slot.respond(reply.map(convert::to_commit_response)),
             PendingRequest::Heartbeat(heartbeat) => match reply {
                 Ok(_) => self.confirmed_heartbeats.push(heartbeat),
@@ -757,7 +762,7 @@ impl ReplicaLogic for CoordinatorLogic {
         if self.topics_retry_at.is_some_and(|deadline| deadline <= now) {
             self.topics_retry_at = None;
             term.proposed_topics_version = 0;
-            self.propose_topics(term, machine, outbox);
+            self.propose_topic_changes(term, machine, outbox);
         }
 
         self.process_heartbeats(term, machine, now);

@@ -27,7 +27,7 @@ pub(super) fn unknown_member_error(group: &GroupName, member: &MemberId) -> Refu
 /// Returns the group's name if the request would create a group with a reserved name; such groups that exist keep
 /// working. The check is made before proposing and not in apply, because replicas of different releases must apply an
 /// entry alike.
-pub(super) fn new_reserved_group_name(machine: &CoordinatorMachine, request: &Request) -> Option<String> {
+pub(super) fn reserved_name_of_new_group(machine: &CoordinatorMachine, request: &Request) -> Option<String> {
     let group = match request {
         Request::Join(api::Join { group, .. }, _)
         | Request::Start(api::Start { group, .. }, _)
@@ -95,7 +95,7 @@ pub(super) fn to_commit_command(commit: api::Commit) -> machine::Commit {
     }
 }
 
-pub(super) fn to_start_command(start: api::Start) -> machine::Start {
+pub(super) fn to_start_offsets_command(start: api::Start) -> machine::Start {
     let offset = |start_offset: api::StartOffset| {
         (TopicPartition { topic: start_offset.topic, partition: start_offset.partition }, start_offset.offset)
     };
@@ -103,7 +103,7 @@ pub(super) fn to_start_command(start: api::Start) -> machine::Start {
     machine::Start { group: start.group, member: start.member, generation: start.generation, offsets }
 }
 
-pub(super) fn to_start_response(reply: Option<Reply>) -> Result<api::Started, Refused> {
+pub(super) fn to_start_offsets_response(reply: Option<Reply>) -> Result<api::Started, Refused> {
     let offset = |(partition, offset): (TopicPartition, u64)| api::StartOffset {
         topic: partition.topic,
         partition: partition.partition,

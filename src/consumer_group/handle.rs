@@ -141,7 +141,7 @@ impl Groups {
     /// Returns a handle for a client with this certificate name. A native member that is used through it then rejects
     /// requests from clients with another name.
     #[must_use]
-    pub fn for_certificate(&self, name: Option<&str>) -> Self {
+    pub fn with_client_certificate_name(&self, name: Option<&str>) -> Self {
         Self { registry: self.registry.clone(), certificate: name.map(Arc::from) }
     }
 
@@ -265,7 +265,7 @@ impl Groups {
     }
 
     /// Sets the start offsets of partitions that have no committed offset, and returns the offsets in effect.
-    pub async fn start(&self, start: api::Start) -> Result<api::Started, Refused> {
+    pub async fn set_start_offsets(&self, start: api::Start) -> Result<api::Started, Refused> {
         let group = start.group.clone();
         self.call(&group, Duration::ZERO, |slot| Request::Start(start, slot)).await
     }

@@ -21,7 +21,7 @@ pub(super) struct LastLeader(Option<NodeId>);
 impl LastLeader {
     /// Whether leadership has just moved here from another node. False if this node is re-elected, or has just started
     /// and knows no earlier leader.
-    pub(super) fn has_moved_here(&mut self, status: &RaftStatus) -> bool {
+    pub(super) fn leadership_moved_to_this_node(&mut self, status: &RaftStatus) -> bool {
         let Some(leader) = status.leader else { return false };
         self.0.replace(leader).is_some_and(|last| last != leader) && status.leading
     }
@@ -29,7 +29,7 @@ impl LastLeader {
 
 /// Traces an assignment sent to a member.
 #[inline]
-pub(super) fn assignment_sent(group: &GroupName, member: &MemberId, answer: &api::HeartbeatAnswer) {
+pub(super) fn trace_assignment_sent(group: &GroupName, member: &MemberId, answer: &api::HeartbeatAnswer) {
     if is_on() {
         let partitions = format_partitions(answer.assigned.iter().map(|assigned| (assigned.topic, assigned.partition)));
         let generation = answer.generation.0;
@@ -42,7 +42,7 @@ pub(super) fn assignment_sent(group: &GroupName, member: &MemberId, answer: &api
 
 /// Traces a member's report of the partitions it consumes.
 #[inline]
-pub(super) fn ownership_reported(beat: &api::Heartbeat) {
+pub(super) fn trace_ownership_reported(beat: &api::Heartbeat) {
     if is_on() {
         let partitions = format_partitions(beat.owned.iter().map(|owned| (owned.topic, owned.partition)));
         let of = beat.group.as_str();
@@ -54,17 +54,17 @@ pub(super) fn ownership_reported(beat: &api::Heartbeat) {
 
 /// Traces the commits, resets and removed members of an applied entry.
 #[inline]
-pub(super) fn entry_applied(machine: &CoordinatorMachine, entry: &AppliedEntry<'_, CoordinatorLogic>) {
+pub(super) fn trace_entry_applied(machine: &CoordinatorMachine, entry: &AppliedEntry<'_, CoordinatorLogic>) {
     if is_on() {
         for (raw, reply) in entry.commands.iter().zip(entry.replies) {
             if let Some(Ok(command)) = Command::decode(raw) {
-                command_applied(machine, entry.at.index, &command, reply);
+                trace_command_applied(machine, entry.at.index, &command, reply);
             }
         }
     }
 }
 
-fn command_applied(machine: &CoordinatorMachine, index: u64, command: &Command, reply: &Reply) {
+fn trace_command_applied(machine: &CoordinatorMachine, index: u64, command: &Command, reply: &Reply) {
     let offset = |of: &GroupName, offset: &super::machine::CommitOffset, reset: bool| {
         let partition = offset.partition.to_string();
         tracing::trace!(
@@ -102,10 +102,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn move_is_detected_only_when_leadership_comes_from_another_node() {
+    fn coordinator_move_is_reported_only_when_leader_node_changes() {
         let mut last = LastLeader::default();
         let mut moves = |leader: Option<u32>, leading| {
-            last.has_moved_here(&RaftStatus { leader: leader.map(NodeId), leading, ..RaftStatus::default() })
+            last.leadership_moved_to_this_node(&RaftStatus {
+                leader: leader.map(NodeId),
+                leading,
+                ..RaftStatus::default()
+            })
         };
 
         assert!(!moves(Some(1), true), "the previous leader is unknown");

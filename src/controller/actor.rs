@@ -29,7 +29,7 @@ pub(super) enum Request {
     Execute(RawCommand, ReplySlot<Result<ExecuteResponse, ExecuteError>>),
 }
 
-pub(super) type ExecuteSlot = ReplySlot<Result<ExecuteResponse, ExecuteError>>;
+pub(super) type ExecuteReplySlot = ReplySlot<Result<ExecuteResponse, ExecuteError>>;
 
 pub(super) struct ControllerLogic {
     state: Arc<ControllerView>,
@@ -46,7 +46,7 @@ impl ControllerLogic {
     /// Returns the rejection for a delayed creation of a topic that was already deleted or rejected.
     fn reject_stale_creation(&self, machine: &ControllerMachine, command: &RawCommand) -> Option<Rejection> {
         let CreateTopic { name, .. } =
-            decode_creation(command).filter(|creation| self.retired_ids.contains(&creation.id))?;
+            decode_topic_creation(command).filter(|creation| self.retired_ids.contains(&creation.id))?;
         let exists = machine.metadata().topics.contains_key(&name);
         Some(if exists { Rejection::TopicExists { name } } else { Rejection::TopicDeleted { name } })
     }
@@ -67,7 +67,7 @@ impl ControllerLogic {
 }
 
 /// Decodes the command if it creates a topic.
-fn decode_creation(command: &RawCommand) -> Option<CreateTopic> {
+fn decode_topic_creation(command: &RawCommand) -> Option<CreateTopic> {
     match Command::decode(command)? {
         Ok(Command::CreateTopic(creation)) => Some(creation),
         _ => None,
@@ -77,7 +77,7 @@ fn decode_creation(command: &RawCommand) -> Option<CreateTopic> {
 impl ReplicaLogic for ControllerLogic {
     type Machine = ControllerMachine;
     type Request = Request;
-    type Slot = ExecuteSlot;
+    type Slot = ExecuteReplySlot;
     type TermState = ();
 
     fn next_offset(_: &ControllerMachine) -> u64 {
@@ -138,7 +138,7 @@ impl ReplicaLogic for ControllerLogic {
         let retired = entry.commands.iter().zip(entry.replies).filter_map(|(command, reply)| match reply {
             Reply::TopicDeleted { id } => Some(*id),
             Reply::Rejected(rejection) if !rejection.reaction().is_retriable() => {
-                decode_creation(command).map(|creation| creation.id)
+                decode_topic_creation(command).map(|creation| creation.id)
             }
             _ => None,
         });
@@ -155,13 +155,13 @@ impl ReplicaLogic for ControllerLogic {
         // others apply.
         let level = machine.feature_level();
         assert!(level <= limits::FEATURE_LEVEL, "unsupported cluster feature level {level}: upgrade this node");
-        self.state.publish_level(level);
-        self.state.publish(machine.metadata());
+        self.state.publish_feature_level(level);
+        self.state.publish_metadata(machine.metadata());
     }
 
     fn on_outcome(
         &mut self,
-        slot: ExecuteSlot,
+        slot: ExecuteReplySlot,
         outcome: Outcome<Self>,
         machine: &ControllerMachine,
         status: &RaftStatus,

@@ -54,11 +54,11 @@ pub(super) struct ControllerView {
 
 impl ControllerView {
     /// Records the cluster's committed feature level; a level lower than the known one is ignored.
-    pub(super) fn publish_level(&self, level: u32) {
+    pub(super) fn publish_feature_level(&self, level: u32) {
         self.feature_level.fetch_max(level, Relaxed);
     }
 
-    pub(super) fn publish(&self, metadata: Arc<Metadata>) {
+    pub(super) fn publish_metadata(&self, metadata: Arc<Metadata>) {
         let version = metadata.version;
         if self.metadata.load().version < version {
             self.metadata.store(metadata);
@@ -105,7 +105,7 @@ impl Controller {
 
     /// Raises the cluster's feature level to `level` if it is lower. A raise is rejected unless all nodes have reported
     /// that they know `level`; if no raise is needed, their reports do not matter.
-    pub async fn require_level(&self, level: u32, timeout: Duration) -> Result<(), Refused> {
+    pub async fn ensure_feature_level(&self, level: u32, timeout: Duration) -> Result<(), Refused> {
         if self.feature_level() >= level {
             return Ok(());
         }
@@ -129,12 +129,12 @@ impl Controller {
         self.execute(Command::RaiseFeatureLevel(RaiseFeatureLevel { level }), timeout)
             .await
             .map_err(|error| error.to_api_error())?;
-        self.0.publish_level(level);
+        self.0.publish_feature_level(level);
         Ok(())
     }
 
     /// Subscribes to changes of the version of [`Controller::metadata`].
-    pub fn watch_version(&self) -> watch::Receiver<u64> {
+    pub fn watch_metadata_version(&self) -> watch::Receiver<u64> {
         self.0.version.subscribe()
     }
 
@@ -174,7 +174,7 @@ impl Controller {
 
             match attempt {
                 Ok(ExecuteResponse { output, version }) => {
-                    let mut applied_version = self.watch_version();
+                    let mut applied_version = self.watch_metadata_version();
                     // If this node's metadata lags past the deadline, the result is still valid: the command's effect
                     // is just not visible here yet.
                     let _ = tokio::time::timeout_at(
@@ -250,7 +250,7 @@ impl Controller {
         if block.1 == 0 {
             let command = Command::AllocateProducerIds(AllocateProducerIds { node: self.0.node });
             match self.execute(command, timeout).await? {
-                CommandOutput::ProducerBlock { first, count } if is_valid_block(first, count) => {
+                CommandOutput::ProducerBlock { first, count } if is_valid_producer_id_block(first, count) => {
                     *block = (first.0, count)
                 }
                 _ => return Err(ExecuteError::TimedOut),
@@ -283,6 +283,6 @@ impl Controller {
 }
 
 /// Checks that a block of producer ids, which may come from another node, is a valid range.
-fn is_valid_block(first: ProducerId, count: u64) -> bool {
+fn is_valid_producer_id_block(first: ProducerId, count: u64) -> bool {
     first.0 >= 0 && count > 0 && first.0.checked_add_unsigned(count).is_some()
 }

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn last_slots_are_reserved_for_loopback_clients() {
+    fn last_connection_slots_are_reserved_for_loopback_clients() {
         let clients = ConnectionRegistry::new(200, Metrics::new(NodeId(1)));
         let admit_from = |n: u8| clients.admit(Some([10, 0, 0, n].into()));
         let slots: Vec<_> = (0..=u8::MAX).map_while(|n| admit_from(n).ok()).collect();

@@ -63,7 +63,7 @@ impl Admin {
     }
 }
 
-const INDEX: &str = "<!doctype html><title>Highwater</title><h1>Highwater</h1><ul>\
+const INDEX_PAGE_HTML: &str = "<!doctype html><title>Highwater</title><h1>Highwater</h1><ul>\
 <li><a href=\"/health\">/health</a>: liveness and readiness of this node\
 <li><a href=\"/health/live\">/health/live</a>: 503 when the process must be restarted\
 <li><a href=\"/health/ready\">/health/ready</a>: 503 when the node is not serving clients\
@@ -76,10 +76,16 @@ type Route = (&'static str, MethodRouter<Arc<dyn Health>>);
 /// cluster.
 fn route_table() -> Vec<Route> {
     vec![
-        ("/", get(async || Html(INDEX))),
+        ("/", get(async || Html(INDEX_PAGE_HTML))),
         ("/health", get(|State(node): State<Arc<dyn Health>>| async move { overall_health(&*node) })),
-        ("/health/live", get(|State(node): State<Arc<dyn Health>>| async move { check_response(node.liveness()) })),
-        ("/health/ready", get(|State(node): State<Arc<dyn Health>>| async move { check_response(node.readiness()) })),
+        (
+            "/health/live",
+            get(|State(node): State<Arc<dyn Health>>| async move { health_check_response(node.liveness()) }),
+        ),
+        (
+            "/health/ready",
+            get(|State(node): State<Arc<dyn Health>>| async move { health_check_response(node.readiness()) }),
+        ),
         ("/metrics", get(metrics)),
     ]
 }
@@ -92,7 +98,7 @@ fn build_router(node: Arc<dyn Health>) -> Router {
     router.with_state(node)
 }
 
-fn check_response(state: Result<(), String>) -> Response {
+fn health_check_response(state: Result<(), String>) -> Response {
     match state {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()).into_response(),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
@@ -241,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn health_reports_both_checks_and_is_ok_only_if_both_pass() {
+    async fn health_endpoint_is_ok_only_when_node_is_live_and_ready() {
         let failing = |reason: &str| -> Result<(), String> { Err(reason.to_owned()) };
         for (live, ready, status, body) in [
             (Ok(()), Ok(()), "200", "live: ok\nready: ok\n"),

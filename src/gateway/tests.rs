@@ -515,7 +515,7 @@ async fn list_offsets_resolves_positions_and_reports_errors_per_partition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_change_fails_fetches_subscriptions_and_produces_with_not_leader() {
+async fn leader_change_fails_pending_requests_with_not_leader_error() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;

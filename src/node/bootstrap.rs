@@ -32,9 +32,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-const FOUNDING_KEY: &str = "founding";
+const FOUNDING_RECORD_KEY: &str = "founding";
 /// Key of the note with the cluster's id, which every node, founders included, stores once it has joined the cluster.
-const CLUSTER_KEY: &str = "cluster";
+const CLUSTER_ID_KEY: &str = "cluster";
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -80,7 +80,7 @@ impl ClusterDiscovery {
         peer_client: Arc<dyn PeerClient>,
         env: Env,
     ) -> Self {
-        let stored = directory.metadata(FOUNDING_KEY).or_else(|| directory.metadata(CLUSTER_KEY));
+        let stored = directory.metadata(FOUNDING_RECORD_KEY).or_else(|| directory.metadata(CLUSTER_ID_KEY));
         let record = stored.and_then(|bytes| rmp_serde::from_slice(&bytes).ok());
         let node = config.node.id;
         let cluster = config.cluster.clone();
@@ -94,7 +94,7 @@ impl ClusterDiscovery {
     }
 
     /// Returns the founding node that owns this data directory, if that is another node.
-    pub(super) fn other_directory_owner(&self) -> Option<NodeId> {
+    pub(super) fn data_directory_owner_if_other_node(&self) -> Option<NodeId> {
         let founders = self.founding_record()?.founders;
         let owner = founders.iter().find(|(_, directory)| **directory == self.directory.id())?;
         Some(*owner.0).filter(|owner| *owner != self.node)
@@ -106,7 +106,7 @@ impl ClusterDiscovery {
     }
 
     /// Returns the founding record if this node is a founder and has not joined yet.
-    pub(super) fn pending_founding(&self) -> Option<FoundingRecord> {
+    pub(super) fn founding_record_if_not_joined(&self) -> Option<FoundingRecord> {
         let is_founder = |known: &FoundingRecord| known.founders.get(&self.node) == Some(&self.directory.id());
         self.founding_record().filter(|known| !self.has_joined() && is_founder(known))
     }
@@ -147,7 +147,7 @@ impl ClusterDiscovery {
         }
 
         loop {
-            if self.pending_founding().is_some() {
+            if self.founding_record_if_not_joined().is_some() {
                 return Ok(self.first_replica_id());
             }
 
@@ -158,7 +158,7 @@ impl ClusterDiscovery {
                 if founding.founders.get(&self.node) != Some(&self.directory.id()) {
                     return self.register(registration).await;
                 }
-                self.store_record(FOUNDING_KEY, founding).await?;
+                self.store_record(FOUNDING_RECORD_KEY, founding).await?;
             } else if responses.values().any(|status| status.cluster.is_some()) {
                 return self.register(registration).await;
             } else if responses.len() + 1 == self.cluster.seeds.len() && responses.keys().all(|seed| *seed > self.node)
@@ -170,7 +170,7 @@ impl ClusterDiscovery {
                     cluster_id = format!("{cluster_id:016x}"),
                     "no seed node has cluster data; creating a new cluster"
                 );
-                self.store_record(FOUNDING_KEY, FoundingRecord { cluster_id, founders }).await?;
+                self.store_record(FOUNDING_RECORD_KEY, FoundingRecord { cluster_id, founders }).await?;
             } else {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -202,19 +202,19 @@ impl ClusterDiscovery {
                 Err(NodeError::OtherCluster { stored: known.cluster_id, found: cluster_id })
             }
             _ if self.has_joined() => Ok(()),
-            _ => self.store_record(CLUSTER_KEY, FoundingRecord { cluster_id, founders: BTreeMap::new() }).await,
+            _ => self.store_record(CLUSTER_ID_KEY, FoundingRecord { cluster_id, founders: BTreeMap::new() }).await,
         }
     }
 
     /// Whether this data directory has joined an existing cluster, and so has had a replica of the controller group.
     pub(super) fn has_joined(&self) -> bool {
-        self.directory.metadata(CLUSTER_KEY).is_some()
+        self.directory.metadata(CLUSTER_ID_KEY).is_some()
     }
 
     async fn store_record(&self, key: &str, founding: FoundingRecord) -> Result<(), NodeError> {
         self.directory.set_metadata(key, encode(&founding)).await.map_err(NodeError::Storage)?;
         let mut known = self.record.lock();
-        if key == FOUNDING_KEY || known.is_none() {
+        if key == FOUNDING_RECORD_KEY || known.is_none() {
             *known = Some(founding);
         }
         Ok(())

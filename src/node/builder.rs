@@ -226,7 +226,7 @@ impl Builder {
         );
 
         let discovery = ClusterDiscovery::new(&config, directory.clone(), peer_client.clone(), env.clone());
-        if let Some(owner) = discovery.other_directory_owner() {
+        if let Some(owner) = discovery.data_directory_owner_if_other_node() {
             let rejection = Rejection::DirectoryMismatch { owner, node };
             return Err(NodeError::Refused { why: format!("{rejection}; {}", rejection.advice()) });
         }
@@ -412,7 +412,7 @@ async fn start_quic_network(
     options.advertised = Some((peer.to_string(), control.to_string()));
 
     if accept_older_copies {
-        rollback_detection::accept_older_copies(directory).await.map_err(NodeError::Storage)?;
+        rollback_detection::reset_rollback_detection(directory).await.map_err(NodeError::Storage)?;
     }
     rollback_detection::prepare_transport(directory, &mut options).await?;
     QuicNetwork::start(options, env.clone()).await.map_err(NodeError::Network)

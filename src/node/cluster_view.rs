@@ -41,6 +41,6 @@ impl ClusterView for Controller {
     }
 
     fn subscribe(&self) -> watch::Receiver<u64> {
-        Controller::watch_version(self)
+        Controller::watch_metadata_version(self)
     }
 }

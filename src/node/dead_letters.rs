@@ -93,10 +93,10 @@ pub(super) async fn run(
     env: Env,
 ) {
     let forwarder = DeadLetterForwarder { controller, peer_client, partitions, env };
-    let mut changed = forwarder.controller.watch_version();
+    let mut changed = forwarder.controller.watch_metadata_version();
     let mut in_progress = BTreeSet::new();
     let mut tasks = FuturesUnordered::new();
-    let mut delay_indexes: BTreeMap<TopicPartition, DelayIndex> = BTreeMap::new();
+    let mut delay_indexes: BTreeMap<TopicPartition, ScheduledRecordIndex> = BTreeMap::new();
 
     loop {
         let mut delay = IDLE_SCAN_INTERVAL;
@@ -155,14 +155,14 @@ pub(super) async fn run(
 
 /// The scheduled records that wait in one partition, by due time.
 #[derive(Default)]
-struct DelayIndex {
+struct ScheduledRecordIndex {
     /// The leader epoch in which this index was built; another leader may have released records since.
     epoch: u64,
     scanned_offset: u64,
     due: BTreeSet<(u64, u64)>,
 }
 
-impl DelayIndex {
+impl ScheduledRecordIndex {
     /// Returns when the next record is due, in milliseconds since 1970; 0 if the partition must be read first,
     /// `u64::MAX` if no record waits.
     fn next_due_ms(&self, handle: &Handle) -> u64 {
@@ -463,7 +463,7 @@ async fn append_locally(
     }
 
     let (slot, response) = ReplySlot::channel();
-    let permit = BytePermit::internal();
+    let permit = BytePermit::for_internal_request();
     handle.produce(Produce { ack: AckLevel::Quorum, batches: vec![batch], permit, slot });
     match tokio::time::timeout_at(clock::now() + REQUEST_TIMEOUT, response).await {
         Ok(response) => response.map(drop).map_err(|error| error.to_error_response()),

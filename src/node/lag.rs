@@ -61,7 +61,7 @@ pub(super) async fn run(
         let committed = groups.all_committed_offsets().await;
         let consumed: BTreeSet<_> = committed.iter().map(|commit| commit.partition).collect();
         histories.retain(|partition, _| consumed.contains(partition));
-        let spans = watermarks::fetch_ranges(consumed, &partitions, &controller, &*peer_client).await;
+        let spans = watermarks::fetch_offset_ranges(consumed, &partitions, &controller, &*peer_client).await;
         update_lag_metrics(&committed, &mut histories, &spans, &controller, &metrics);
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_age_counts_from_last_sample_before_its_append() {
+    fn record_age_is_estimated_from_high_watermark_samples() {
         let started = clock::now();
         let mut history = WatermarkHistory::default();
         let at = |seconds: u32| started + Duration::from_secs(1) * seconds;

@@ -20,7 +20,7 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sends leaders their topics' queues, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
-    let mut metadata = controller.watch_version();
+    let mut metadata = controller.watch_metadata_version();
     let mut leaders = controller.leaders().subscribe();
     loop {
         tokio::time::sleep(DEBOUNCE_DELAY).await;

@@ -40,7 +40,7 @@ use std::{
 };
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-const SEEN_VERSION_KEY: &str = "metadata-seen";
+const SEEN_METADATA_VERSION_KEY: &str = "metadata-seen";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The interval at which replicas are compared with the metadata even without a known change.
@@ -94,7 +94,7 @@ struct ManagerState {
 }
 
 impl ManagerState {
-    fn restarts(&self) -> MutexGuard<'_, RestartTracker> {
+    fn lock_restart_tracker(&self) -> MutexGuard<'_, RestartTracker> {
         self.restarts.lock()
     }
 }
@@ -149,27 +149,27 @@ impl ReplicaManager {
         self.0.hosted.lock().clone()
     }
 
-    fn restarts(&self) -> MutexGuard<'_, RestartTracker> {
-        self.0.restarts()
+    fn lock_restart_tracker(&self) -> MutexGuard<'_, RestartTracker> {
+        self.0.lock_restart_tracker()
     }
 
-    fn opening(&self) -> MutexGuard<'_, BTreeMap<GroupId, Option<FailedReplica>>> {
+    fn lock_opening_replicas(&self) -> MutexGuard<'_, BTreeMap<GroupId, Option<FailedReplica>>> {
         self.0.opening.lock()
     }
 
     /// The groups whose local replica failed more than once and stays closed for now.
     pub(super) fn groups_in_backoff(&self) -> BTreeSet<GroupId> {
-        self.restarts().groups_in_backoff(clock::now())
+        self.lock_restart_tracker().groups_in_backoff(clock::now())
     }
 
     /// The groups whose replica here is damaged and not replaced yet.
     pub(super) fn damaged_groups(&self) -> BTreeSet<GroupId> {
-        self.restarts().damaged.keys().copied().collect()
+        self.lock_restart_tracker().damaged.keys().copied().collect()
     }
 
     /// Returns the logs of running replicas and of those waiting for a segment's repair.
     pub(super) fn logs(&self) -> BTreeMap<GroupId, log::Group> {
-        let waiting = self.restarts().awaiting_repair.clone();
+        let waiting = self.lock_restart_tracker().awaiting_repair.clone();
         let closed = waiting.into_iter().filter_map(|group| Some((group, self.0.directory.group(group)?)));
         let open = self.hosted_replicas().into_iter().map(|(group, hosted)| (group, hosted.raft.log()));
         closed.chain(open).collect()
@@ -177,7 +177,7 @@ impl ReplicaManager {
 
     /// Whether a replica cannot be opened until its damaged segment is repaired.
     pub(super) fn awaits_repair(&self, group: GroupId) -> bool {
-        self.restarts().awaiting_repair.contains(&group)
+        self.lock_restart_tracker().awaiting_repair.contains(&group)
     }
 
     /// Makes the manager retry opening replicas, after a damaged log was repaired or marked faulty.
@@ -201,7 +201,7 @@ impl ReplicaManager {
 
     /// Returns the reason if a group's local replica, open or closed, is faulty: damaged beyond repair, so that it must
     /// be replaced.
-    pub(super) fn fault(&self, group: GroupId) -> Option<String> {
+    pub(super) fn fault_reason(&self, group: GroupId) -> Option<String> {
         self.0.directory.group(group).and_then(|log| log.fault())
     }
 
@@ -221,7 +221,7 @@ impl ReplicaManager {
                 GroupPurpose::Controller => (state.controller.start_replica(&state.env, identity), None),
                 GroupPurpose::Coordinator => (state.groups.start_replica(&state.env, identity), None),
                 GroupPurpose::Partition(partition) => {
-                    let served = state.restarts().served_watermarks(group, replica);
+                    let served = state.lock_restart_tracker().served_watermarks(group, replica);
                     let (handle, replica_handle) = Handle::start(&state.context, partition, replica, identity, served);
                     (replica_handle, Some(handle))
                 }
@@ -244,9 +244,9 @@ impl ReplicaManager {
         };
 
         let arbiter = self.0.arbiters.index_for(group.0);
-        self.opening().insert(group, None);
+        self.lock_opening_replicas().insert(group, None);
         let opened = self.0.arbiters.run(&self.0.env, arbiter, open).await;
-        let mut opening = self.opening();
+        let mut opening = self.lock_opening_replicas();
         let failed_replica = opening.remove(&group).flatten();
 
         let opened = opened.map_err(|e| NodeError::Threads(e.to_string()))?;
@@ -267,7 +267,7 @@ impl ReplicaManager {
             (GroupPurpose::Controller, _) => {}
         }
 
-        self.restarts().closing.insert(group);
+        self.lock_restart_tracker().closing.insert(group);
         hosted.replica_handle.close();
         // A separate task does the closing: the caller may be cancelled, and a half-closed replica could never be
         // opened again.
@@ -275,7 +275,7 @@ impl ReplicaManager {
         let (done, closed) = oneshot::channel::<()>();
         self.0.env.spawn(async move {
             hosted.raft.close().await;
-            this.restarts().closing.remove(&group);
+            this.lock_restart_tracker().closing.remove(&group);
             this.0.reconcile_needed.notify_one();
             drop(done);
         });
@@ -287,7 +287,7 @@ impl ReplicaManager {
     /// reopened, after a delay if it failed before.
     pub(super) async fn handle_failure(&self, FailedReplica { group, replica, reason }: FailedReplica) {
         let hosted = {
-            let mut opening = self.opening();
+            let mut opening = self.lock_opening_replicas();
             if let Some(failed_replica) = opening.get_mut(&group) {
                 failed_replica.get_or_insert(FailedReplica { group, replica, reason });
                 return;
@@ -300,12 +300,12 @@ impl ReplicaManager {
         };
 
         {
-            let mut restarts = self.restarts();
-            if let Some(reason) = self.fault(group) {
+            let mut restarts = self.lock_restart_tracker();
+            if let Some(reason) = self.fault_reason(group) {
                 restarts.damaged.insert(group, (replica, reason));
             } else {
                 if let Some(handle) = hosted.handle {
-                    restarts.keep_handle(group, replica, handle);
+                    restarts.keep_failed_replica_handle(group, replica, handle);
                 }
                 if self.has_damaged_segments(group) {
                     restarts.awaiting_repair.insert(group);
@@ -330,16 +330,19 @@ impl ReplicaManager {
         let group = controller::CONTROLLER_GROUP;
         let must_stay_closed =
             self.groups_in_backoff().contains(&group) || self.awaits_repair(group) && self.has_damaged_segments(group);
-        if must_stay_closed || self.hosted_replicas().contains_key(&group) || self.restarts().closing.contains(&group) {
+        if must_stay_closed
+            || self.hosted_replicas().contains_key(&group)
+            || self.lock_restart_tracker().closing.contains(&group)
+        {
             return Ok(());
         }
 
         let Some(log) = self.0.directory.group(group).filter(|log| log.fault().is_none()) else { return Ok(()) };
         let replica = log.replica();
         let Err(error) = self.open(group, replica, GroupPurpose::Controller).await else { return Ok(()) };
-        match self.fault(group) {
+        match self.fault_reason(group) {
             Some(reason) => self.report_failure(FailedReplica { group, replica, reason }),
-            None if self.has_damaged_segments(group) => drop(self.restarts().awaiting_repair.insert(group)),
+            None if self.has_damaged_segments(group) => drop(self.lock_restart_tracker().awaiting_repair.insert(group)),
             None => return Err(self.record_open_failure(group, error)),
         }
         Ok(())
@@ -348,7 +351,7 @@ impl ReplicaManager {
     /// Starts the back-off of a replica that failed to open; retrying without a delay would starve the node's other
     /// work.
     fn record_open_failure(&self, group: GroupId, error: NodeError) -> NodeError {
-        let delay = self.restarts().record_failure(group, clock::now());
+        let delay = self.lock_restart_tracker().record_failure(group, clock::now());
         tracing::error!(group = group.0, %error, delay = ?delay, "failed to open replica; retrying");
         error
     }
@@ -373,7 +376,7 @@ impl ReplicaManager {
 
     /// Reconciles the local replicas with the metadata for as long as the node runs.
     pub(super) async fn run_reconciler(self) -> Result<(), NodeError> {
-        let mut changed = self.0.controller.watch_version();
+        let mut changed = self.0.controller.watch_metadata_version();
         loop {
             changed.mark_unchanged();
             let started = clock::now();
@@ -384,8 +387,10 @@ impl ReplicaManager {
             let checked_at = if Bug::PauseForgotten.is_injected() { now } else { started };
             let next_run = match result {
                 // Damage is reported repeatedly, until the controller replaces the replica.
-                Ok(()) if !self.restarts().damaged.is_empty() => now + COMMAND_TIMEOUT,
-                Ok(()) => self.restarts().next_reopen_after(checked_at).unwrap_or(now + RECONCILE_INTERVAL),
+                Ok(()) if !self.lock_restart_tracker().damaged.is_empty() => now + COMMAND_TIMEOUT,
+                Ok(()) => {
+                    self.lock_restart_tracker().next_reopen_time_after(checked_at).unwrap_or(now + RECONCILE_INTERVAL)
+                }
                 Err(NodeError::Storage(error)) => return Err(NodeError::Storage(error)),
                 Err(error) => {
                     tracing::warn!(%error, "failed to reconcile replicas with the metadata; retrying");
@@ -410,7 +415,7 @@ impl ReplicaManager {
         let seen_version = self
             .0
             .directory
-            .metadata(SEEN_VERSION_KEY)
+            .metadata(SEEN_METADATA_VERSION_KEY)
             .and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
         let has_this_directory = |node: &controller::machine::Node| node.directory == Some(self.0.directory.id());
         if seen_version.is_some_and(|seen_version| metadata.version < seen_version)
@@ -438,13 +443,13 @@ impl ReplicaManager {
         let reopen =
             reconcile::plan(&metadata, self.0.controller.node(), &open.iter().map(|(g, h)| (*g, h.replica)).collect());
         if steps.is_empty() && reopen.is_empty() {
-            self.restarts().awaiting_repair.clear();
+            self.lock_restart_tracker().awaiting_repair.clear();
             return Ok(());
         }
 
         if seen_version != Some(metadata.version) {
             let version = Bytes::copy_from_slice(&metadata.version.to_be_bytes());
-            self.0.directory.set_metadata(SEEN_VERSION_KEY, version).await.map_err(NodeError::Storage)?;
+            self.0.directory.set_metadata(SEEN_METADATA_VERSION_KEY, version).await.map_err(NodeError::Storage)?;
         }
 
         // Removals can wait until the end, except that a replaced replica must be gone before its successor is created.
@@ -457,7 +462,7 @@ impl ReplicaManager {
         let (replaced, deleted): (Vec<_>, Vec<_>) = removed.partition(|group| will_host(*group));
         self.remove(&replaced).await?;
 
-        let known_damaged = std::mem::take(&mut self.restarts().damaged);
+        let known_damaged = std::mem::take(&mut self.lock_restart_tracker().damaged);
         let in_backoff = self.groups_in_backoff();
         let mut waiting = BTreeSet::new();
         let mut starts = Vec::new();
@@ -485,17 +490,17 @@ impl ReplicaManager {
                 continue;
             }
 
-            if in_backoff.contains(&group) || self.restarts().closing.contains(&group) {
+            if in_backoff.contains(&group) || self.lock_restart_tracker().closing.contains(&group) {
                 continue;
             }
-            if self.awaits_repair(group) && self.fault(group).is_none() && self.has_damaged_segments(group) {
+            if self.awaits_repair(group) && self.fault_reason(group).is_none() && self.has_damaged_segments(group) {
                 waiting.insert(group);
                 continue;
             }
 
             starts.push(async move {
                 let Err(error) = self.start_replica(group, replica, purpose, initial).await else { return Ok(None) };
-                match self.fault(group) {
+                match self.fault_reason(group) {
                     Some(reason) => self.report_damage(group, replica, &reason),
                     None if self.has_damaged_segments(group) => {
                         tracing::warn!(group = group.0, %error, "replica is waiting for a segment from a peer");
@@ -516,7 +521,7 @@ impl ReplicaManager {
                 Err(error) => result = Err(error),
             }
         }
-        self.restarts().awaiting_repair = waiting;
+        self.lock_restart_tracker().awaiting_repair = waiting;
 
         self.remove(&deleted[..deleted.len().min(CONCURRENT_REMOVALS_MAX)]).await?;
         if deleted.len() > CONCURRENT_REMOVALS_MAX {
@@ -564,7 +569,7 @@ impl ReplicaManager {
                 self.close(group).await;
                 self.0.controller.leaders().remove(group);
                 self.0.host.remove(group).await.map_err(NodeError::Storage)?;
-                self.restarts().forget(group);
+                self.lock_restart_tracker().forget(group);
                 Ok(())
             }
         };
@@ -573,7 +578,7 @@ impl ReplicaManager {
 
     /// Reports to the controller that a closed replica is damaged, so that the controller plans a replacement.
     fn report_damage(&self, group: GroupId, replica: ReplicaId, reason: &str) {
-        self.restarts().record_damage(group, replica, reason.to_owned());
+        self.lock_restart_tracker().mark_replica_damaged(group, replica, reason.to_owned());
         tracing::error!(
             group = group.0,
             replica = replica.0,

@@ -3,7 +3,7 @@
 //!
 //! | state of the replica | action |
 //! |---|---|
-//! | failed | reopened at once; after another failure within [`STABLE_PERIOD`], reopened with exponential back-off |
+//! | failed | reopened at once; after another failure within [`FAILURE_STREAK_RESET_PERIOD`], reopened with exponential back-off |
 //! | data is damaged | replaced by a new replica |
 //! | needs a damaged segment | stays closed until a peer's copy of the segment arrives |
 //!
@@ -21,10 +21,10 @@ use std::{
 use tokio::time::Instant;
 
 /// The running time after which a replica's earlier failures are forgotten.
-const STABLE_PERIOD: Duration = Duration::from_secs(600);
-/// The delays before reopening a replica that has failed again within `STABLE_PERIOD`, most likely because of something
-/// in its log.
-const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), STABLE_PERIOD);
+const FAILURE_STREAK_RESET_PERIOD: Duration = Duration::from_secs(600);
+/// The delays before reopening a replica that has failed again within `FAILURE_STREAK_RESET_PERIOD`, most likely
+/// because of something in its log.
+const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), FAILURE_STREAK_RESET_PERIOD);
 
 #[derive(Default)]
 pub(super) struct RestartTracker {
@@ -57,7 +57,7 @@ impl RestartTracker {
     /// Records a replica's failure and returns the delay before it is reopened.
     pub(super) fn record_failure(&mut self, group: GroupId, now: Instant) -> Duration {
         let streak = self.streaks.entry(group).or_insert(FailureStreak { count: 0, reopen_at: now });
-        if now.saturating_duration_since(streak.reopen_at) > STABLE_PERIOD {
+        if now.saturating_duration_since(streak.reopen_at) > FAILURE_STREAK_RESET_PERIOD {
             streak.count = 0;
         }
         let delay = match streak.count {
@@ -69,7 +69,7 @@ impl RestartTracker {
     }
 
     /// Records a replica as damaged and due for replacement.
-    pub(super) fn record_damage(&mut self, group: GroupId, replica: ReplicaId, reason: String) {
+    pub(super) fn mark_replica_damaged(&mut self, group: GroupId, replica: ReplicaId, reason: String) {
         self.streaks.remove(&group);
         self.damaged.insert(group, (replica, reason));
     }
@@ -88,12 +88,12 @@ impl RestartTracker {
     }
 
     /// Returns the earliest end of a back-off after `instant`.
-    pub(super) fn next_reopen_after(&self, instant: Instant) -> Option<Instant> {
+    pub(super) fn next_reopen_time_after(&self, instant: Instant) -> Option<Instant> {
         self.streaks.values().map(|streak| streak.reopen_at).filter(|reopen_at| *reopen_at > instant).min()
     }
 
     /// Keeps a failed replica's handle, to remember the watermarks it served.
-    pub(super) fn keep_handle(&mut self, group: GroupId, replica: ReplicaId, handle: Handle) {
+    pub(super) fn keep_failed_replica_handle(&mut self, group: GroupId, replica: ReplicaId, handle: Handle) {
         let watermarks = self.served_watermarks(group, replica);
         self.served_watermarks.insert(group, ServedWatermarks { replica, watermarks, last_handle: Some(handle) });
     }
@@ -129,7 +129,7 @@ mod tests {
         for _ in 0..9 {
             let delay = restarts.record_failure(group, now);
             assert_eq!(restarts.groups_in_backoff(now).contains(&group), !delay.is_zero());
-            assert_eq!(restarts.next_reopen_after(now), (!delay.is_zero()).then_some(now + delay));
+            assert_eq!(restarts.next_reopen_time_after(now), (!delay.is_zero()).then_some(now + delay));
             delays.push(delay.as_secs());
             // The replica fails again as soon as it is reopened.
             now += delay;
@@ -137,7 +137,7 @@ mod tests {
         }
 
         assert_eq!(delays, [0, 10, 20, 40, 80, 160, 320, 600, 600]);
-        assert_eq!(restarts.record_failure(group, now + STABLE_PERIOD + secs(1)), Duration::ZERO);
+        assert_eq!(restarts.record_failure(group, now + FAILURE_STREAK_RESET_PERIOD + secs(1)), Duration::ZERO);
         assert_eq!(restarts.record_failure(GroupId(8), now), Duration::ZERO, "each Raft group has its own back-off");
     }
 }

@@ -55,7 +55,7 @@ pub(super) async fn run(
 
         if let Some(now_ms) = now_ms {
             manager.groups().delete_idle_groups(now_ms);
-            let previous = std::mem::replace(&mut future_stamp, find_future_stamp(&manager, now_ms));
+            let previous = std::mem::replace(&mut future_stamp, find_future_timestamp(&manager, now_ms));
             if let Some((partition, until_ms)) = future_stamp.filter(|_| future_stamp != previous) {
                 tracing::warn!(
                     %partition,
@@ -70,10 +70,11 @@ pub(super) async fn run(
 
 /// Returns the partition whose last entry has the latest stamp, and that stamp in milliseconds since 1970, if the stamp
 /// is ahead of `now_ms` by more than the allowed clock skew.
-fn find_future_stamp(manager: &ReplicaManager, now_ms: u64) -> Option<(TopicPartition, u64)> {
+fn find_future_timestamp(manager: &ReplicaManager, now_ms: u64) -> Option<(TopicPartition, u64)> {
     let handles = manager.hosted_replicas().into_values().filter_map(|hosted| hosted.handle);
-    let latest =
-        handles.map(|handle| (handle.partition(), handle.timestamp_ms())).max_by_key(|(_, stamp_ms)| *stamp_ms);
+    let latest = handles
+        .map(|handle| (handle.partition(), handle.last_applied_timestamp_ms()))
+        .max_by_key(|(_, stamp_ms)| *stamp_ms);
     latest.filter(|(_, stamp_ms)| stamp_ms.saturating_sub(now_ms) > limits::CLOCK_SKEW_MS_MAX)
 }
 

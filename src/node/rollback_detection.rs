@@ -32,14 +32,14 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::{io, sync::Arc, time::Duration};
 
 /// Key of the data directory's note with the newest known start of each peer.
-const PEER_STARTS_KEY: &str = "peer.starts";
+const PEER_LATEST_BOOTS_KEY: &str = "peer.starts";
 /// Key of the data directory's note with the boot ids of this node's own last starts.
-const BOOTS_KEY: &str = "node.boots";
+const OWN_BOOT_IDS_KEY: &str = "node.boots";
 /// Key of the data directory's note with the last starts of other nodes' directories, seen directly or reported by
 /// peers.
-const LINEAGES_KEY: &str = "peer.lineages";
+const PEER_BOOT_HISTORIES_KEY: &str = "peer.lineages";
 /// Key of the directory's note that records whether a peer has rejected the directory as an older copy.
-const REJECTED_KEY: &str = "node.refused";
+const REJECTED_BY_PEER_KEY: &str = "node.refused";
 /// Time within which a node that a peer has rejected must start serving (which requires a majority of nodes); otherwise
 /// the node stops.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,40 +48,41 @@ const DUPLICATE_NODE_MESSAGE: &str = "another process is running with the same n
                           other process first and copy its directory again";
 
 /// Forgets the peers' starts and any rejection of this directory, durably.
-pub(super) async fn accept_older_copies(directory: &Directory) -> io::Result<()> {
-    store_peer_starts(directory, &PeerStarts::new(), &Lineages::default()).await?;
-    directory.set_metadata(REJECTED_KEY, encode(&false)).await
+pub(super) async fn reset_rollback_detection(directory: &Directory) -> io::Result<()> {
+    store_peer_boot_history(directory, &PeerStarts::new(), &Lineages::default()).await?;
+    directory.set_metadata(REJECTED_BY_PEER_KEY, encode(&false)).await
 }
 
 /// Records this start and gives the transport the starts that earlier runs have stored. Fails if a peer has rejected
 /// the directory.
 pub(super) async fn prepare_transport(directory: &Directory, options: &mut Options) -> Result<(), NodeError> {
-    if load_note(directory, REJECTED_KEY) {
-        return Err(older_copy_error());
+    if load_directory_metadata(directory, REJECTED_BY_PEER_KEY) {
+        return Err(rolled_back_directory_error());
     }
     options.directory = Some((directory.id(), directory.starts()));
     options.boots = store_boot_id(directory, options.boot).await.map_err(NodeError::Storage)?;
-    options.peer_starts = load_note(directory, PEER_STARTS_KEY);
-    options.lineages = load_note(directory, LINEAGES_KEY);
+    options.peer_starts = load_directory_metadata(directory, PEER_LATEST_BOOTS_KEY);
+    options.lineages = load_directory_metadata(directory, PEER_BOOT_HISTORIES_KEY);
     Ok(())
 }
 
 /// Durably adds this start's boot id to those of the directory's last starts, and returns them all.
 async fn store_boot_id(directory: &Directory, boot: BootId) -> io::Result<Boots> {
-    let mut boots: Boots = load_note(directory, BOOTS_KEY);
+    let mut boots: Boots = load_directory_metadata(directory, OWN_BOOT_IDS_KEY);
     boots.insert(directory.starts(), boot);
     while boots.len() > BOOTS_MAX {
         boots.pop_first();
     }
-    directory.set_metadata(BOOTS_KEY, encode(&boots)).await?;
+    directory.set_metadata(OWN_BOOT_IDS_KEY, encode(&boots)).await?;
     Ok(boots)
 }
 
 /// Stores peers' starts and handles rejections while the node runs. Storage errors are left to the storage monitor,
 /// which stops the node.
 pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: PhaseTracker, failure: FirstFailure) {
-    let persist_peer_starts =
-        async { while store_peer_starts(&directory, &quic.changed_starts().await, &quic.lineages()).await.is_ok() {} };
+    let persist_peer_starts = async {
+        while store_peer_boot_history(&directory, &quic.changed_starts().await, &quic.lineages()).await.is_ok() {}
+    };
 
     let watch_rollback = async {
         quic.rejected_as_older_copy().await;
@@ -92,8 +93,8 @@ pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Ph
             );
             return;
         }
-        let _ = directory.set_metadata(REJECTED_KEY, encode(&true)).await;
-        failure.report(older_copy_error());
+        let _ = directory.set_metadata(REJECTED_BY_PEER_KEY, encode(&true)).await;
+        failure.report(rolled_back_directory_error());
     };
 
     let watch_duplicate = async {
@@ -117,7 +118,7 @@ async fn wait_for_duplicate_node(quic: &QuicNetwork) {
     }
 }
 
-fn older_copy_error() -> NodeError {
+fn rolled_back_directory_error() -> NodeError {
     let reason = "the data directory is an older copy, and restarting will not fix this; if the other nodes can serve \
                without this one, start it with its newest directory, or move this directory aside so that they \
                replicate into an empty one. Otherwise stop all nodes, back up each directory, and read \"Restoring \
@@ -126,15 +127,15 @@ fn older_copy_error() -> NodeError {
     NodeError::Refused { why: reason.into() }
 }
 
-async fn store_peer_starts(directory: &Directory, starts: &PeerStarts, lineages: &Lineages) -> io::Result<()> {
+async fn store_peer_boot_history(directory: &Directory, starts: &PeerStarts, lineages: &Lineages) -> io::Result<()> {
     tokio::try_join!(
-        directory.set_metadata(PEER_STARTS_KEY, encode(starts)),
-        directory.set_metadata(LINEAGES_KEY, encode(lineages))
+        directory.set_metadata(PEER_LATEST_BOOTS_KEY, encode(starts)),
+        directory.set_metadata(PEER_BOOT_HISTORIES_KEY, encode(lineages))
     )
     .map(drop)
 }
 
-fn load_note<T: DeserializeOwned + Default>(directory: &Directory, key: &str) -> T {
+fn load_directory_metadata<T: DeserializeOwned + Default>(directory: &Directory, key: &str) -> T {
     directory.metadata(key).and_then(|bytes| decode(&bytes).ok()).unwrap_or_default()
 }
 
@@ -148,7 +149,7 @@ mod tests {
     use highwater_raft::{DirectoryId, NodeId, testing::golden};
 
     #[test]
-    fn peer_starts_and_boot_ids_keep_their_encoding() {
+    fn persisted_boot_history_keeps_its_encoding() {
         golden("log/peer-starts.hex", &encode(&PeerStarts::from([(NodeId(2), (BootId(0x1234), DirectoryId(7), 5))])));
         assert_eq!(encode(&Boots::from([(5, BootId(0x1234))])), Bytes::from_static(&[0x81, 5, 0xcd, 0x12, 0x34]));
     }

@@ -82,7 +82,7 @@ impl Startup {
             while let Some(failed_replica) = failures.recv().await {
                 match startup
                     .manager
-                    .fault(failed_replica.group)
+                    .fault_reason(failed_replica.group)
                     .filter(|_| failed_replica.group == controller::CONTROLLER_GROUP)
                 {
                     // The same failure may be reported more than once.
@@ -150,10 +150,11 @@ impl Startup {
         }
 
         let replica = self.discovery.find_or_found_cluster(registration.clone()).await?;
-        let founding = self.discovery.pending_founding().filter(|_| replica == self.discovery.first_replica_id());
+        let founding =
+            self.discovery.founding_record_if_not_joined().filter(|_| replica == self.discovery.first_replica_id());
         let initialized = match &founding {
             // A damaged replica gets no initial membership; opening the replica fails below, and it is replaced.
-            Some(founding) if self.manager.fault(controller::CONTROLLER_GROUP).is_none() => {
+            Some(founding) if self.manager.fault_reason(controller::CONTROLLER_GROUP).is_none() => {
                 let voters = founding.founders.keys().map(|node| (ReplicaId(node.0.into()), *node)).collect();
                 self.manager.write_initial_membership(controller::CONTROLLER_GROUP, replica, &voters).await?
             }
@@ -162,7 +163,7 @@ impl Startup {
 
         let raft = match self.manager.open(controller::CONTROLLER_GROUP, replica, GroupPurpose::Controller).await {
             Ok(raft) => raft,
-            Err(error) => match self.manager.fault(controller::CONTROLLER_GROUP) {
+            Err(error) => match self.manager.fault_reason(controller::CONTROLLER_GROUP) {
                 Some(reason) => self.replace_controller_replica(&reason).await?,
                 None => return Err(error),
             },
@@ -182,7 +183,7 @@ impl Startup {
 
     /// Joins the cluster and serves; ends only with an error.
     async fn serve(&self, raft: &Group, registration: RegisterNode) -> Result<(), NodeError> {
-        if let Some(founding) = self.discovery.pending_founding() {
+        if let Some(founding) = self.discovery.founding_record_if_not_joined() {
             self.bootstrap(&founding).await?;
         }
         if !self.discovery.has_joined() {
@@ -252,7 +253,7 @@ impl Startup {
     }
 
     async fn wait_for_cluster_id(&self) -> u64 {
-        let mut changed = self.controller.watch_version();
+        let mut changed = self.controller.watch_metadata_version();
         loop {
             if let Some(cluster_id) = self.controller.metadata().cluster_id {
                 return cluster_id;
@@ -329,7 +330,7 @@ impl Startup {
     }
 
     async fn watch_peer_addresses(self) {
-        let mut changed = self.controller.watch_version();
+        let mut changed = self.controller.watch_metadata_version();
         let mut nodes = None;
         loop {
             let metadata = self.controller.metadata();

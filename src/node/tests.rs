@@ -176,7 +176,7 @@ fn batch(value: &str) -> Batch {
 
 async fn produce(handle: &Handle, ack: AckLevel, value: &str) -> Result<Produced, ProduceError> {
     let (slot, response) = ReplySlot::channel();
-    handle.produce(Produce { ack, batches: vec![batch(value)], permit: BytePermit::internal(), slot });
+    handle.produce(Produce { ack, batches: vec![batch(value)], permit: BytePermit::for_internal_request(), slot });
     within_secs(20, response).await
 }
 
@@ -340,7 +340,7 @@ async fn storage_error_stops_node_with_error() {
         handle.produce(Produce {
             ack: AckLevel::Quorum,
             batches: vec![batch("lost")],
-            permit: BytePermit::internal(),
+            permit: BytePermit::for_internal_request(),
             slot,
         });
 

@@ -180,7 +180,7 @@ impl PartitionLogic {
         };
 
         if Bug::ReadAboveMark.is_injected() {
-            self.remember_proposed(machine, status.term, &batches);
+            self.remember_uncommitted_batches(machine, status.term, &batches);
         }
 
         let progress = ProduceProgress { remaining: batches.len(), flushed: 0, result: None, slot, _permit: permit };
@@ -260,10 +260,10 @@ impl ReplicaLogic for PartitionLogic {
             Request::Queue(request) => queues.handle_request(machine, status, &self.env, request, outbox),
             Request::EndOfEpoch(epoch, slot) => slot.respond(Ok(machine.end_of_epoch(epoch))),
             Request::ListProducers(slot) => slot.respond(Ok(machine.producers())),
-            // A `RESUME_PRODUCE` command carries a batch, so it is dropped whenever the produce request that follows it
-            // will be rejected.
+            // A `PRODUCE_ALLOWING_UNKNOWN_PRODUCER` command carries a batch, so it is dropped whenever the produce
+            // request that follows it will be rejected.
             Request::Propose(command)
-                if command.kind == machine::RESUME_PRODUCE
+                if command.kind == machine::PRODUCE_ALLOWING_UNKNOWN_PRODUCER
                     && (self.quorum_lost || self.directory.is_low_on_space()) => {}
             Request::Propose(command) => outbox.propose(command, PendingRequest::Internal),
             Request::ExpireProducers(expire) => {
@@ -323,7 +323,11 @@ impl ReplicaLogic for PartitionLogic {
         self.shared.timestamp_ms.store(machine.timestamp_ms(), Relaxed);
 
         let previous = self.shared.watermarks.read();
-        let end = if Bug::ReadAboveMark.is_injected() { self.serve_proposed(machine) } else { machine.next_offset() };
+        let end = if Bug::ReadAboveMark.is_injected() {
+            self.expose_uncommitted_batches(machine)
+        } else {
+            machine.next_offset()
+        };
         let watermarks = Watermarks {
             log_start: machine.log_start(),
             high_watermark: end,
@@ -348,7 +352,7 @@ impl ReplicaLogic for PartitionLogic {
         } else if previous.log_start != watermarks.log_start {
             self.waiters.queue_all_wakeups(WakeReason::Truncated);
         } else {
-            self.waiters.advance(watermarks.bytes_at_hw, watermarks.high_watermark);
+            self.waiters.queue_due_wakeups(watermarks.bytes_at_hw, watermarks.high_watermark);
         }
     }
 
@@ -416,7 +420,7 @@ impl ReplicaLogic for PartitionLogic {
         self.waiters.deliver_wakeups(|wakeup| observe::waiter_woken(&self.shared, wakeup));
         let watermarks = self.shared.watermarks.read();
         debug_assert!(
-            !self.waiters.is_satisfiable(watermarks.bytes_at_hw, watermarks.high_watermark),
+            !self.waiters.has_due_waiter(watermarks.bytes_at_hw, watermarks.high_watermark),
             "a waiting fetch has enough data but was not woken"
         );
         let rollbacks = std::mem::take(&mut self.rollbacks);
@@ -451,7 +455,7 @@ mod tests {
             ([appended(), appended()], appended()),
         ] {
             let (slot, response) = ReplySlot::channel();
-            let permit = BytePermit::internal();
+            let permit = BytePermit::for_internal_request();
             let progress =
                 ProduceProgress { remaining: 2, flushed: 0, result: None, slot: Some(slot), _permit: permit };
             let pending = PendingProduce { ack: AckLevel::Quorum, batches: 2, progress: RefCell::new(progress) };

@@ -219,7 +219,7 @@ impl Handle {
     }
 
     /// The time with which a leader stamped the last applied entry, in milliseconds since 1970. It never goes back.
-    pub(crate) fn timestamp_ms(&self) -> u64 {
+    pub(crate) fn last_applied_timestamp_ms(&self) -> u64 {
         self.0.timestamp_ms.load(Relaxed)
     }
 
@@ -511,7 +511,7 @@ mod tests {
     };
 
     #[tokio::test(start_paused = true)]
-    async fn read_of_entry_not_marked_applied_is_not_ready_rather_than_corrupt() {
+    async fn reading_unapplied_entry_returns_not_ready() {
         let read = async {
             let env = Env::simulated(1, 0, TaskSet::default());
             let disk = SimDisk::new(env.clone(), SimLimits::default());

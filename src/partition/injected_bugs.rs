@@ -47,15 +47,15 @@ impl PartitionLogic {
     /// `OffsetsAtPropose`: wraps `slot` so that the acknowledgement carries a guessed offset.
     pub(super) fn guess_offset(&self, machine: &PartitionMachine, batches: &[Batch], slot: ProduceSlot) -> ProduceSlot {
         let records = batches.iter().map(|batch| u64::from(batch.count())).sum();
-        let guess = self.with_guesses(|guesses| guesses.assign(machine, records));
+        let guess = self.with_offset_guesses(|guesses| guesses.assign(machine, records));
         ReplySlot::new(move |result: Result<Produced, ProduceError>| {
             slot.respond(result.map(|ack| Produced { base_offset: ack.base_offset.map(|_| guess), ..ack }));
         })
     }
 
-    /// `ReadAboveMark`: keeps proposed batches, at guessed offsets, for [`Self::serve_proposed`].
-    pub(super) fn remember_proposed(&self, machine: &PartitionMachine, term: u64, batches: &[Batch]) {
-        self.with_guesses(|guesses| {
+    /// `ReadAboveMark`: keeps proposed batches, at guessed offsets, for [`Self::expose_uncommitted_batches`].
+    pub(super) fn remember_uncommitted_batches(&self, machine: &PartitionMachine, term: u64, batches: &[Batch]) {
+        self.with_offset_guesses(|guesses| {
             for batch in batches {
                 let bytes = batch.clone().into_bytes();
                 let item = BatchIndexItem {
@@ -71,9 +71,9 @@ impl PartitionLogic {
     }
 
     /// `ReadAboveMark`: puts uncommitted batches into the tail cache, and returns a high watermark that covers them.
-    pub(super) fn serve_proposed(&self, machine: &PartitionMachine) -> u64 {
+    pub(super) fn expose_uncommitted_batches(&self, machine: &PartitionMachine) -> u64 {
         let tail = &self.shared.tail;
-        self.with_guesses(|guesses| {
+        self.with_offset_guesses(|guesses| {
             guesses.uncommitted.retain(|batch| batch.end_offset > machine.next_offset());
             for batch in &guesses.uncommitted {
                 // Caching an applied batch drops the uncommitted ones after it, so they may need to be cached again.
@@ -85,7 +85,7 @@ impl PartitionLogic {
         })
     }
 
-    fn with_guesses<T>(&self, f: impl FnOnce(&mut OffsetGuesses) -> T) -> T {
+    fn with_offset_guesses<T>(&self, f: impl FnOnce(&mut OffsetGuesses) -> T) -> T {
         let replica = Arc::downgrade(&self.shared);
         GUESSES.with_borrow_mut(|all| {
             all.retain(|(other, _)| other.strong_count() > 0);

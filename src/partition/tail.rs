@@ -24,11 +24,11 @@ use std::{
     },
 };
 
-const CHUNK_SLOTS: usize = 256;
+const BATCHES_PER_CHUNK_MAX: usize = 256;
 /// The bytes of batches at which a chunk is full. The limit keeps each eviction small even with large batches.
 const CHUNK_BYTES_MAX: u64 = 256 << 10;
 /// The bytes of memory that an empty chunk uses.
-const CHUNK_OVERHEAD_BYTES: u64 = (CHUNK_SLOTS * size_of::<OnceLock<ServedBatch>>()) as u64;
+const CHUNK_OVERHEAD_BYTES: u64 = (BATCHES_PER_CHUNK_MAX * size_of::<OnceLock<ServedBatch>>()) as u64;
 
 /// The memory budget that all tails of a node share. Clones refer to the same budget.
 #[derive(Clone)]
@@ -61,7 +61,7 @@ impl TailBudget {
         self.0.eviction_order.lock()
     }
 
-    fn register_chunk(&self, tail: &Arc<TailState>, chunk: &Arc<Chunk>) {
+    fn add_to_eviction_order(&self, tail: &Arc<TailState>, chunk: &Arc<Chunk>) {
         let mut order = self.lock_eviction_order();
         while order.front().is_some_and(|(_, chunk)| chunk.strong_count() == 0) {
             order.pop_front();
@@ -100,14 +100,14 @@ impl Chunk {
     fn new(first_offset: u64) -> Self {
         Self {
             first_offset,
-            slots: (0..CHUNK_SLOTS).map(|_| OnceLock::new()).collect(),
+            slots: (0..BATCHES_PER_CHUNK_MAX).map(|_| OnceLock::new()).collect(),
             filled: AtomicUsize::new(0),
             bytes: AtomicU64::new(CHUNK_OVERHEAD_BYTES),
         }
     }
 
     fn has_capacity(&self) -> bool {
-        self.filled.load(Ordering::Relaxed) < CHUNK_SLOTS
+        self.filled.load(Ordering::Relaxed) < BATCHES_PER_CHUNK_MAX
             && self.bytes.load(Ordering::Relaxed) < CHUNK_BYTES_MAX + CHUNK_OVERHEAD_BYTES
     }
 
@@ -116,7 +116,7 @@ impl Chunk {
     }
 
     /// Returns the index of the first slot whose batch contains `offset` or begins after it.
-    fn position(&self, offset: u64) -> usize {
+    fn slot_index_for_offset(&self, offset: u64) -> usize {
         let filled = self.filled.load(Ordering::Acquire);
         self.slots[..filled].partition_point(|slot| slot.get().is_some_and(|batch| batch.end_offset <= offset))
     }
@@ -189,7 +189,7 @@ impl TailCache {
     pub(super) fn push(&self, batch: ServedBatch) {
         let budget = &self.0.budget;
         if let Some(chunk) = self.0.append(batch) {
-            budget.register_chunk(&self.0, &chunk);
+            budget.add_to_eviction_order(&self.0, &chunk);
         }
         budget.evict_to_limit();
     }
@@ -208,7 +208,7 @@ impl TailCache {
 
         let mut out = Vec::new();
         let mut bytes = 0;
-        let first_slot = chunks[first_chunk].position(offset);
+        let first_slot = chunks[first_chunk].slot_index_for_offset(offset);
         for (n, chunk) in chunks[first_chunk..].iter().enumerate() {
             for batch in chunk.batches().skip(if n == 0 { first_slot } else { 0 }) {
                 let len = batch.bytes_len();
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn budget_evicts_oldest_chunks_across_partitions_for_any_batch_size() {
+    fn shared_cache_budget_evicts_oldest_batches_across_partitions() {
         for len in [20, 100, 16 << 10, 1 << 20] {
             let budget = TailBudget::new(4 << 20);
             let idle = TailCache::new(budget.clone());

@@ -145,7 +145,7 @@ impl Waiters {
 
     /// Queues wake-ups for all waiters whose threshold is reached now that the high watermark is at `offset`, with
     /// `bytes` below it.
-    pub fn advance(&mut self, bytes: u64, offset: u64) {
+    pub fn queue_due_wakeups(&mut self, bytes: u64, offset: u64) {
         for (map, current) in [(&mut self.by_bytes, bytes), (&mut self.by_offset, offset)] {
             while let Some(first) = map.first_entry()
                 && first.key().0 <= current
@@ -186,7 +186,7 @@ impl Waiters {
     }
 
     /// Whether a parked waiter's threshold is reached at these `bytes` and `offset`. Never true at the end of a turn.
-    pub fn is_satisfiable(&self, bytes: u64, offset: u64) -> bool {
+    pub fn has_due_waiter(&self, bytes: u64, offset: u64) -> bool {
         self.by_bytes.first_key_value().is_some_and(|(key, _)| key.0 <= bytes)
             || self.by_offset.first_key_value().is_some_and(|(key, _)| key.0 <= offset)
     }
@@ -248,7 +248,7 @@ mod tests {
         for (token, wake_target) in (1..).zip(&wake_targets) {
             waiters.park(WakeAt::Offset(1), Waiter::new(wake_target.clone(), token), 0, 0, false);
         }
-        waiters.advance(0, 1);
+        waiters.queue_due_wakeups(0, 1);
         waiters.deliver_wakeups(|_| ());
         assert!(wake_targets.iter().all(|wake_target| wake_target.0.lock().len() == 1));
     }
@@ -301,7 +301,7 @@ mod tests {
                     Step::Advance { bytes: more, records } => {
                         bytes += more;
                         offset += records;
-                        waiters.advance(bytes, offset);
+                        waiters.queue_due_wakeups(bytes, offset);
                     }
                     Step::WakeAll => waiters.queue_all_wakeups(WakeReason::RoleChanged),
                 }
@@ -310,7 +310,7 @@ mod tests {
                 for wakeup in wake_target.0.lock().drain(..) {
                     prop_assert!(waiting.remove(&wakeup.token), "{wakeup:?} woken twice or after being unparked");
                 }
-                prop_assert!(!waiters.is_satisfiable(bytes, offset));
+                prop_assert!(!waiters.has_due_waiter(bytes, offset));
                 prop_assert_eq!(waiters.len(), waiting.len());
             }
 

@@ -30,12 +30,12 @@ pub struct OffsetRange {
 /// ready to serve it.
 pub fn handle_request(partitions: &Partitions, request: &[u8]) -> Bytes {
     let requested: Vec<TopicPartition> = decode(request).unwrap_or_default();
-    encode(&requested.into_iter().map(|partition| local_range(partitions, partition)).collect::<Vec<_>>())
+    encode(&requested.into_iter().map(|partition| local_offset_range(partitions, partition)).collect::<Vec<_>>())
 }
 
 /// Returns the `OffsetRange` of each requested partition, from its replica on this node or else from its leader, with
 /// one request per node. Partitions without a response are left out.
-pub async fn fetch_ranges(
+pub async fn fetch_offset_ranges(
     requested: impl IntoIterator<Item = TopicPartition>,
     partitions: &Partitions,
     controller: &Controller,
@@ -49,7 +49,7 @@ pub async fn fetch_ranges(
     let mut found = BTreeMap::new();
     let mut by_leader = BTreeMap::<NodeId, Vec<_>>::new();
     for partition in requested {
-        if let Some(range) = local_range(partitions, partition) {
+        if let Some(range) = local_offset_range(partitions, partition) {
             found.insert(partition, range);
         } else if let Some(node) = leader(partition) {
             by_leader.entry(node).or_default().push(partition);
@@ -68,7 +68,7 @@ pub async fn fetch_ranges(
     found
 }
 
-fn local_range(partitions: &Partitions, partition: TopicPartition) -> Option<OffsetRange> {
+fn local_offset_range(partitions: &Partitions, partition: TopicPartition) -> Option<OffsetRange> {
     let watermarks = partitions.find(partition)?.watermarks();
     watermarks
         .ready

@@ -24,7 +24,7 @@ use crate::{
 const DECODED_SIZE_FACTOR: u64 = 4;
 /// Size in bytes of the longest request that `DECODED_SIZE_FACTOR` applies to. Longer requests count at their wire
 /// size, so that even the longest fits into the smallest pool.
-const SCALED_REQUEST_BYTES_MAX: u32 = limits::FRAME_MESSAGE_BYTES_MAX / 8;
+const DECODED_SIZE_FACTOR_CUTOFF_BYTES: u32 = limits::FRAME_MESSAGE_BYTES_MAX / 8;
 
 /// The memory pools of one node. Clones share the same pools.
 #[derive(Clone)]
@@ -71,17 +71,17 @@ impl Pools {
         match kind {
             Kind::Produce => self.produce.try_acquire(bytes),
             // Names and numbers take more memory once they are decoded.
-            _ if total_bytes <= SCALED_REQUEST_BYTES_MAX as usize => {
+            _ if total_bytes <= DECODED_SIZE_FACTOR_CUTOFF_BYTES as usize => {
                 self.control.try_acquire(DECODED_SIZE_FACTOR * bytes)
             }
             _ => self.control.try_acquire(bytes),
         }
-        .map_err(|full| overloaded(&full))
+        .map_err(|full| overloaded_error(&full))
     }
 }
 
 /// Converts a full pool to an `Overloaded` error.
-pub fn overloaded(full: &PoolFull) -> Refused {
+pub fn overloaded_error(full: &PoolFull) -> Refused {
     Refused::new(Code::Overloaded, format!("{full}; {}", full.advice()))
 }
 

@@ -66,7 +66,7 @@ impl EventQueue {
     }
 
     /// Sets whether passive events trigger a turn, including those already queued.
-    pub(super) fn set_eager(&self, eager: bool) {
+    pub(super) fn set_wake_on_every_event(&self, eager: bool) {
         let missed = match &mut *self.lock() {
             Some(state) => {
                 state.eager = eager;
@@ -84,7 +84,7 @@ impl EventQueue {
     }
 
     /// Takes the highest index flushed to this replica's disk since the last call.
-    pub(super) fn take_flushed(&self) -> Option<u64> {
+    pub(super) fn take_flushed_index(&self) -> Option<u64> {
         self.lock().as_mut()?.flushed.take()
     }
 

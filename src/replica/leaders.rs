@@ -38,10 +38,10 @@ struct LeaderTable {
 impl LeaderTable {
     /// Iterates over the leaders as reported to others: an isolated leader counts as none.
     fn visible_leaders(&self) -> impl Iterator<Item = (GroupId, Leader)> {
-        self.groups.iter().map(|(group, leader)| (*group, self.hide_if_isolated(*group, *leader)))
+        self.groups.iter().map(|(group, leader)| (*group, self.hide_leader_if_isolated(*group, *leader)))
     }
 
-    fn hide_if_isolated(&self, group: GroupId, leader: Leader) -> Leader {
+    fn hide_leader_if_isolated(&self, group: GroupId, leader: Leader) -> Leader {
         let is_isolated = self.isolated.get(&group) == Some(&leader.epoch);
         Leader { node: leader.node.filter(|_| !is_isolated), ..leader }
     }
@@ -78,7 +78,7 @@ impl Leaders {
     /// The leader of a Raft group, if one is known.
     pub fn get(&self, group: GroupId) -> Option<Leader> {
         let known = self.lock();
-        known.groups.get(&group).map(|leader| known.hide_if_isolated(group, *leader))
+        known.groups.get(&group).map(|leader| known.hide_leader_if_isolated(group, *leader))
     }
 
     /// Returns the Raft groups that `node` leads, each with its epoch.

@@ -20,7 +20,7 @@ pub(super) fn applied(identity: &ReplicaIdentity, entry: &Committed) {
 
 /// Traces a digest of the machine's state at the end of a log segment. Segments end at the same index on every replica.
 #[inline]
-pub(super) fn boundary(identity: &ReplicaIdentity, index: u64, state: &[u8]) {
+pub(super) fn state_at_segment_end(identity: &ReplicaIdentity, index: u64, state: &[u8]) {
     if highwater_raft::observe::is_on() {
         let group = identity.group.0;
         let replica = identity.replica.0;

@@ -104,7 +104,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
     }
 
     /// Records that the log has the proposal at `index`.
-    pub(super) fn mark_handed_over(&mut self, proposal: u64, index: u64) {
+    pub(super) fn mark_appended_to_log(&mut self, proposal: u64, index: u64) {
         if let Some(entry) = self.in_flight.iter_mut().find(|entry| entry.proposal == proposal) {
             entry.handed_over = true;
             entry.index = Some(index);

@@ -265,7 +265,7 @@ async fn waiting_commands_are_batched_into_next_entry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn passive_events_trigger_no_turn_unless_awaited() {
+async fn flush_event_wakes_replica_only_when_a_command_is_waiting() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;
@@ -442,7 +442,7 @@ async fn rejected_proposals_fail_without_retry_when_quorum_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_during_running_barrier_waits_for_next_round() {
+async fn barrier_requested_while_another_runs_waits_for_next_round() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;

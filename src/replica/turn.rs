@@ -38,10 +38,10 @@ pub(super) struct LeaderState<D: ReplicaLogic> {
     flush_wanted: bool,
     /// The last index flushed locally in this term; entries flushed in another term may have been truncated since.
     flushed_index: Option<u64>,
-    barriers: Barriers<D>,
+    barriers: PendingBarriers<D>,
 }
 
-struct Barriers<D: ReplicaLogic> {
+struct PendingBarriers<D: ReplicaLogic> {
     round: u64,
     running: bool,
     /// The end of the [`BARRIER_RETRY_DELAY`]. Set when a barrier fails that rejected proposals were waiting for; those
@@ -92,11 +92,11 @@ enum ApplyResult<D: ReplicaLogic> {
 impl<D: ReplicaLogic> LeaderState<D> {
     pub(super) fn new(replica: &mut Replica<D>) -> Self {
         let mut out = Outbox::default();
-        let _ = replica.events.take_flushed();
+        let _ = replica.events.take_flushed_index();
         let state = replica.logic.start_term(&replica.machine, &replica.status, &mut out);
 
         let barriers =
-            Barriers { round: 0, running: false, not_before: None, current: Vec::new(), waiting: Vec::new() };
+            PendingBarriers { round: 0, running: false, not_before: None, current: Vec::new(), waiting: Vec::new() };
         let proposals = ProposalQueue::default();
         let mut leader =
             Self { term: replica.status.term, state, proposals, flush_wanted: false, flushed_index: None, barriers };
@@ -145,7 +145,7 @@ impl<D: ReplicaLogic> Replica<D> {
             transition: Transition::Stay,
         };
 
-        if let Some(index) = self.events.take_flushed()
+        if let Some(index) = self.events.take_flushed_index()
             && let Some(leader) = leader.as_deref_mut()
         {
             leader.flushed_index = leader.flushed_index.max(Some(index));
@@ -219,7 +219,7 @@ impl<D: ReplicaLogic> Replica<D> {
             self.start_barrier(leader);
             leader.flush_wanted || leader.proposals.has_waiting()
         });
-        self.events.set_eager(eager);
+        self.events.set_wake_on_every_event(eager);
 
         for (done, response) in output.apply_responses.drain(..) {
             // Raft may have closed the group meanwhile: then the response is not needed.
@@ -250,7 +250,7 @@ impl<D: ReplicaLogic> Replica<D> {
                 let stamps = entries.iter().map(|entry| self.apply(entry, leader.as_deref_mut(), output)).collect();
                 let machine = checkpoint_after.then(|| self.checkpoint());
                 if let (Some(state), Some(last)) = (&machine, entries.last()) {
-                    observe::boundary(&self.identity, last.index, &state.machine);
+                    observe::state_at_segment_end(&self.identity, last.index, &state.machine);
                 }
                 output.apply_responses.push((done, AppliedAnswer { stamps, machine }));
             }
@@ -262,7 +262,7 @@ impl<D: ReplicaLogic> Replica<D> {
             }
             ReplicaEvent::Raft(Event::HandedOver { proposal, index }) => {
                 if let Some(leader) = leader {
-                    leader.proposals.mark_handed_over(proposal, index);
+                    leader.proposals.mark_appended_to_log(proposal, index);
                     self.notify_flushed(leader);
                 }
             }

@@ -132,7 +132,7 @@ pub struct BytePermit {
 impl BytePermit {
     /// Creates an empty permit for the broker's internal requests, whose memory is bounded by the work that causes
     /// them.
-    pub fn internal() -> Self {
+    pub fn for_internal_request() -> Self {
         Self { pool: None, bytes: 0 }
     }
 
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn share_limit_applies_once_pool_is_half_full() {
+    fn per_share_limit_applies_only_once_pool_is_half_full() {
         let pool = BytePool::new("whole", 100_000);
         let greedy = pool.share("share", 20_000);
         let modest = pool.share("share", 20_000);

@@ -43,7 +43,7 @@ const RUNNING: u8 = 2;
 const REARMED: u8 = 3;
 
 impl WakeState {
-    fn send_turn(&self) {
+    fn send_turn_message(&self) {
         if let Some(target) = &*self.target.load() {
             target.do_send(Turn);
         }
@@ -59,7 +59,7 @@ impl Wake {
             _ => None,
         };
         if self.0.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next) == Ok(IDLE) {
-            self.0.send_turn();
+            self.0.send_turn_message();
         }
     }
 
@@ -75,7 +75,7 @@ impl Wake {
         if exchanged == Err(REARMED) {
             self.0.state.store(ARMED, Ordering::Release);
             let state = self.0.clone();
-            env.spawn_local(async move { state.send_turn() });
+            env.spawn_local(async move { state.send_turn_message() });
         }
     }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_tasks_run_between_turns() {
+    async fn busy_actor_yields_to_other_tasks() {
         let log = Rc::<RefCell<Vec<_>>>::default();
         let actor_log = log.clone();
         let task_log = log.clone();

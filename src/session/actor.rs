@@ -8,7 +8,7 @@
 use super::{
     machine::{Effect, FetchId, Input, ReadOutcome, SessionMachine, StreamId, SubscriptionId},
     observe,
-    read::{FetchData, PreparedDelivery, read_for_fetch, read_for_subscription, removal_delivery},
+    read::{FetchData, PreparedDelivery, partition_removed_notice, read_for_fetch, read_for_subscription},
 };
 use crate::{
     api::{self, Code, Refused},
@@ -117,7 +117,7 @@ impl Session {
     }
 
     /// Adds credit to a stream's subscription.
-    pub fn grant(&self, stream_id: u64, grant: api::Grant) {
+    pub fn grant_credit(&self, stream_id: u64, grant: api::Grant) {
         self.actor.do_send(Request::Grant { stream_id, grant });
     }
 
@@ -132,7 +132,7 @@ impl Session {
     }
 
     /// Reports that `bytes` bytes of deliveries were written to the stream.
-    pub fn report_written(&self, stream_id: u64, bytes: u64) {
+    pub fn report_bytes_written(&self, stream_id: u64, bytes: u64) {
         self.actor.do_send(Request::Written { stream_id, bytes });
     }
 
@@ -254,7 +254,7 @@ pub(super) struct ConsumerSession {
     work_queue: VecDeque<WorkItem>,
     wake: Wake,
     timer: Option<(Instant, SpawnHandle)>,
-    addresses: Option<SelfAddresses>,
+    addresses: Option<SessionActorAddresses>,
     gauges: SessionGauges,
 }
 
@@ -284,7 +284,7 @@ impl Drop for SessionGauges {
     }
 }
 
-struct SelfAddresses {
+struct SessionActorAddresses {
     wake_target: Arc<dyn WakeTarget>,
     read_completions: Recipient<ReadCompleted>,
 }
@@ -386,11 +386,11 @@ impl ConsumerSession {
                 }
 
                 self.subscribers.insert(stream_id, Subscriber { correlation_id, pushes });
-                observe::granted(self.session_id, stream_id, true, subscribe.records, subscribe.bytes);
+                observe::credit_granted(self.session_id, stream_id, true, subscribe.records, subscribe.bytes);
                 Input::Subscribe { stream_id, id: self.next_id(), subscribe }
             }
             Request::Grant { stream_id, grant } => {
-                observe::granted(self.session_id, stream_id, false, grant.records, grant.bytes);
+                observe::credit_granted(self.session_id, stream_id, false, grant.records, grant.bytes);
                 Input::Grant { stream_id, records: grant.records, bytes: grant.bytes }
             }
             Request::Unsubscribe { stream_id, unsubscribe, slot } => {
@@ -499,7 +499,7 @@ impl ConsumerSession {
             }
             Effect::NotifyRemoval { stream_id, partition, rejection } => {
                 if let Some(Subscriber { correlation_id, pushes }) = self.subscribers.get(&stream_id) {
-                    let delivery = removal_delivery(&self.broker, &partition, rejection);
+                    let delivery = partition_removed_notice(&self.broker, &partition, rejection);
                     let _ = pushes.send(PushedDelivery {
                         correlation_id: *correlation_id,
                         delivery,
@@ -557,7 +557,7 @@ impl Actor for ConsumerSession {
     fn started(&mut self, context: &mut Self::Context) {
         let address = context.address();
         self.wake.set_target(address.clone().recipient());
-        self.addresses = Some(SelfAddresses {
+        self.addresses = Some(SessionActorAddresses {
             wake_target: Arc::new(SessionWakeTarget(address.clone().recipient())),
             read_completions: address.recipient(),
         });

@@ -40,7 +40,7 @@ enum FetchState {
 
 /// The state of a fetch's wait for more data, measured in bytes or in records.
 struct ParkedFetch {
-    unit: WaitUnit,
+    unit: FetchThresholdUnit,
     /// Bytes or records (see `unit`) that the fetch still lacks, by the last count.
     missing: u64,
     /// Value of `missing` at or below which a new round starts, with the waiters parked at a shorter distance.
@@ -50,13 +50,13 @@ struct ParkedFetch {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum WaitUnit {
+enum FetchThresholdUnit {
     Bytes,
     Records,
 }
 
-impl WaitUnit {
-    fn measure(self, snapshot: &PartitionSnapshot) -> u64 {
+impl FetchThresholdUnit {
+    fn end_position(self, snapshot: &PartitionSnapshot) -> u64 {
         match self {
             Self::Bytes => snapshot.cumulative_bytes,
             Self::Records => snapshot.high_watermark,
@@ -163,7 +163,7 @@ impl SessionMachine {
     }
 
     /// Completes a fetch with the available records, now or as soon as they are read.
-    pub(super) fn expedite_fetch(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
+    pub(super) fn complete_fetch_early(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
         let Some(pending) = self.fetches.get_mut(&id) else { return };
         pending.skip_wait = true;
         if pending.is_parked() {
@@ -204,15 +204,18 @@ impl SessionMachine {
         }
 
         // Both minimums must be met: wait for the bytes first, then check the records again.
-        let (unit, missing) =
-            if bytes_missing > 0 { (WaitUnit::Bytes, bytes_missing) } else { (WaitUnit::Records, records_missing) };
-        self.start_round(id, unit, missing, &summary.snapshots, effects);
+        let (unit, missing) = if bytes_missing > 0 {
+            (FetchThresholdUnit::Bytes, bytes_missing)
+        } else {
+            (FetchThresholdUnit::Records, records_missing)
+        };
+        self.park_fetch_waiters(id, unit, missing, &summary.snapshots, effects);
     }
 
-    fn start_round(
+    fn park_fetch_waiters(
         &mut self,
         id: FetchId,
-        unit: WaitUnit,
+        unit: FetchThresholdUnit,
         missing: u64,
         snapshots: &[PartitionSnapshot],
         effects: &mut Vec<Effect>,
@@ -232,7 +235,7 @@ impl SessionMachine {
             let (counted, wake_at) = if request.offset > snapshot.high_watermark {
                 (None, WakeAt::Offset(request.offset.saturating_add(1)))
             } else {
-                (Some(unit.measure(snapshot)), unit.wake_at(unit.measure(snapshot) + distance))
+                (Some(unit.end_position(snapshot)), unit.wake_at(unit.end_position(snapshot) + distance))
             };
             let token = self.park(WaiterOwner::Fetch(id, i), partition_of(request), wake_at, snapshot.epoch, effects);
             waiters.push(PartitionWaiter { token, epoch: snapshot.epoch, counted_up_to: counted });
@@ -265,7 +268,7 @@ impl SessionMachine {
             }
             ReaderPosition::Ahead(snapshot) if ready && snapshot.epoch == waiter.epoch => snapshot,
             // The client must see any other change.
-            _ => return self.expedite_fetch(id, effects),
+            _ => return self.complete_fetch_early(id, effects),
         };
 
         let Some(counted) = waiter.counted_up_to else {
@@ -273,7 +276,7 @@ impl SessionMachine {
             return self.start_read(id, effects);
         };
 
-        let current = parked.unit.measure(&snapshot);
+        let current = parked.unit.end_position(&snapshot);
         parked.missing = parked.missing.saturating_sub(current.saturating_sub(counted));
         waiter.counted_up_to = Some(current);
         if parked.missing == 0 {
@@ -298,11 +301,11 @@ impl SessionMachine {
             return;
         }
 
-        self.start_next_round(id, view, effects);
+        self.recount_and_repark_fetch(id, view, effects);
     }
 
     /// Recounts the data of all the fetch's partitions, and parks their waiters again at a shorter distance.
-    fn start_next_round(&mut self, id: FetchId, view: &impl PartitionView, effects: &mut Vec<Effect>) {
+    fn recount_and_repark_fetch(&mut self, id: FetchId, view: &impl PartitionView, effects: &mut Vec<Effect>) {
         let Some(pending) = self.fetches.get_mut(&id) else { return };
         let fetch = pending.fetch.clone();
         let FetchState::Parked(parked) = &mut pending.state else { return };
@@ -317,12 +320,12 @@ impl SessionMachine {
                 {
                     snapshot
                 }
-                _ => return self.expedite_fetch(id, effects),
+                _ => return self.complete_fetch_early(id, effects),
             };
             match waiter.counted_up_to {
                 Some(counted) => {
                     parked.missing =
-                        parked.missing.saturating_sub(parked.unit.measure(&snapshot).saturating_sub(counted));
+                        parked.missing.saturating_sub(parked.unit.end_position(&snapshot).saturating_sub(counted));
                 }
                 None if request.offset <= snapshot.high_watermark => return self.start_read(id, effects),
                 None => {}
@@ -340,7 +343,7 @@ impl SessionMachine {
         for token in tokens {
             self.unpark(token, effects);
         }
-        self.start_round(id, unit, missing, &snapshots, effects);
+        self.park_fetch_waiters(id, unit, missing, &snapshots, effects);
     }
 
     pub(super) fn reject_fetch(&mut self, id: FetchId, rejection: Refused, effects: &mut Vec<Effect>) {

@@ -229,12 +229,12 @@ impl SessionMachine {
             },
             Input::Deadline => self.expire_fetches(now, effects),
             Input::Subscribe { stream_id, id, subscribe } => self.subscribe(stream_id, id, subscribe, view, effects),
-            Input::Grant { stream_id, records, bytes } => self.grant(stream_id, records, bytes, view, effects),
+            Input::Grant { stream_id, records, bytes } => self.grant_credit(stream_id, records, bytes, view, effects),
             Input::Unsubscribe { stream_id, partitions } => self.unsubscribe(stream_id, &partitions, effects),
             Input::SubscriptionReadCompleted { subscription, index, outcome } => {
                 self.handle_subscription_read(subscription, index, outcome, view, effects)
             }
-            Input::Written { stream_id, bytes } => self.handle_written(stream_id, bytes, view, effects),
+            Input::Written { stream_id, bytes } => self.handle_bytes_written(stream_id, bytes, view, effects),
             Input::StreamClosed { stream_id } => {
                 self.rotations.remove(&stream_id);
                 self.unsubscribe(stream_id, &[], effects);
@@ -245,7 +245,7 @@ impl SessionMachine {
                     .map(|(id, _)| *id)
                     .collect();
                 for id in stream_fetches {
-                    self.expedite_fetch(id, effects);
+                    self.complete_fetch_early(id, effects);
                 }
             }
             Input::Drain => self.drain(effects),
@@ -267,7 +267,7 @@ impl SessionMachine {
             && at <= now
         {
             self.deadlines.pop_first();
-            self.expedite_fetch(id, effects);
+            self.complete_fetch_early(id, effects);
         }
     }
 

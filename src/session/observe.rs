@@ -8,7 +8,7 @@ pub(super) use highwater_raft::observe::reached;
 
 /// Traces credit that a client granted; `fresh` is true for the initial credit of a subscription.
 #[inline]
-pub(super) fn granted(session: u64, link: StreamId, fresh: bool, records: u32, bytes: u32) {
+pub(super) fn credit_granted(session: u64, link: StreamId, fresh: bool, records: u32, bytes: u32) {
     tracing::trace!(target: TARGET, fact = "granted", session, link, fresh, records, bytes);
 }
 

@@ -286,7 +286,7 @@ pub(super) struct PreparedDelivery {
 }
 
 /// Builds the delivery that notifies the client that a partition was removed from its subscription.
-pub(super) fn removal_delivery(broker: &Broker, request: &FetchPartition, rejection: Refused) -> api::Delivery {
+pub(super) fn partition_removed_notice(broker: &Broker, request: &FetchPartition, rejection: Refused) -> api::Delivery {
     api::Delivery {
         partition: partition_response(request, broker.snapshot(request).ok(), Some(rejection), 0),
         records: 0,

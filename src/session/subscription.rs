@@ -149,7 +149,7 @@ impl SessionMachine {
         self.schedule_reads(id, view, effects);
     }
 
-    pub(super) fn grant(
+    pub(super) fn grant_credit(
         &mut self,
         stream_id: StreamId,
         records: u32,
@@ -164,7 +164,7 @@ impl SessionMachine {
         }
     }
 
-    pub(super) fn handle_written(
+    pub(super) fn handle_bytes_written(
         &mut self,
         stream_id: StreamId,
         bytes: u64,

@@ -452,7 +452,7 @@ fn one_record_completes_all_fetches_waiting_for_any_data() {
 }
 
 #[test]
-fn fetch_with_large_bytes_min_parks_few_waiters() {
+fn fetch_with_large_min_bytes_is_not_woken_by_every_append() {
     let mut harness = Harness::new(100);
     harness.fetch(1, long_poll(1_000_000, 100));
 
@@ -578,7 +578,7 @@ fn drain_rejects_parked_and_new_fetches() {
 }
 
 #[test]
-fn fetch_reading_during_drain_completes_without_parking() {
+fn fetch_in_progress_at_drain_returns_without_waiting_for_min_bytes() {
     let mut harness = Harness::new(1);
     harness.append(0, 1, 10);
     let fetch = long_poll(1_000, 1);

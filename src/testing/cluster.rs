@@ -26,7 +26,7 @@ use std::{
 use tokio::{sync::oneshot, time::Instant};
 
 /// Wall-clock time at which clusters start, in milliseconds since 1970: 2026-01-01.
-const EPOCH_MS: u64 = 1_767_225_600_000;
+const START_TIME_UNIX_MS: u64 = 1_767_225_600_000;
 /// Virtual time for which the cluster's helpers wait for a condition; after that the test panics and names the
 /// condition.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -268,10 +268,10 @@ impl TestCluster {
 
 impl ClusterState {
     fn new(config: Builder) -> Self {
-        let env = Env::simulated(config.seed, EPOCH_MS, TaskSet::default());
+        let env = Env::simulated(config.seed, START_TIME_UNIX_MS, TaskSet::default());
         let hub = Hub::new(env.random_u64(), Timing::default());
         let new_slot = |node| {
-            let node_env = Env::simulated(env.random_u64(), EPOCH_MS, TaskSet::default());
+            let node_env = Env::simulated(env.random_u64(), START_TIME_UNIX_MS, TaskSet::default());
             let server =
                 Server::new(config.node_config(NodeId(node)), node_env, SimLimits::default(), Some(hub.clone()));
             (NodeId(node), NodeSlot { server, start_guard: None, stop_reason: None })
@@ -286,7 +286,7 @@ impl ClusterState {
 
     async fn start(self: &Rc<Self>, id: NodeId) -> Result<(), String> {
         let tasks = TaskSet::default();
-        let now_ms = EPOCH_MS + u64::try_from(self.started.elapsed().as_millis()).unwrap_or(0);
+        let now_ms = START_TIME_UNIX_MS + u64::try_from(self.started.elapsed().as_millis()).unwrap_or(0);
         let env = Env::simulated(self.env.random_u64(), now_ms, tasks.clone());
         let (start_guard, cancelled) = oneshot::channel();
 

@@ -422,7 +422,7 @@ mod tests {
 
     /// A large frame must count as arriving, or a client that waits for it gives up, asks again, and never gets it.
     #[tokio::test(start_paused = true)]
-    async fn slow_frame_counts_as_arriving_from_its_first_byte() {
+    async fn receiver_reports_slow_frame_in_progress_from_its_first_byte() {
         let (inner, node) = memory_connection();
         let directions = [(); 2].map(|()| Direction { rate: NonZeroU64::new(1_000), ..Direction::default() });
         let client =

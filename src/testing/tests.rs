@@ -219,7 +219,7 @@ async fn trace_scenario(cluster: TestCluster) -> Vec<String> {
 }
 
 #[test]
-fn seed_determines_trace_to_the_microsecond_under_faults() {
+fn same_seed_reproduces_same_trace_under_faults() {
     let run = |seed| TestCluster::builder().seed(seed).run(trace_scenario);
     let hash = |trace: &[String]| digest(trace.iter().map(String::as_bytes));
     let first = run(1);
@@ -233,7 +233,7 @@ fn seed_determines_trace_to_the_microsecond_under_faults() {
 }
 
 #[test]
-fn description_includes_nodes_seed_and_replay_advice() {
+fn cluster_description_includes_node_count_seed_and_replay_advice() {
     let builder = TestCluster::builder().nodes(5).seed(9);
     let description = "simulated cluster of 5 nodes with seed 9";
     assert_eq!(builder.describe(true), description);

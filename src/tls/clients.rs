@@ -1,6 +1,6 @@
 //! Verification of client certificates, and reading their names and expiry.
 
-use super::{Identity, Roots, TlsError, provider, read_file, server_config_with};
+use super::{Identity, Roots, TlsError, provider, read_file, server_config_with_verifier};
 use rustls::{
     CertificateError, DistinguishedName, Error, OtherError, ServerConfig,
     pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime, pem::PemObject},
@@ -59,7 +59,7 @@ pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result
         Ok(Arc::new(ClusterNameVerifier { inner, cluster: clients.cluster.clone(), allows_unnamed: clients.unnamed })
             as Arc<_>)
     });
-    server_config_with(identity, verifier.transpose()?)
+    server_config_with_verifier(identity, verifier.transpose()?)
 }
 
 /// Returns the name in a client's or node's certificate, without the URI scheme: `orders/client/shop`. For a

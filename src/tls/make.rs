@@ -124,17 +124,17 @@ impl KeySource {
 impl Authority {
     /// Creates a CA in memory. `now_ms` is the wall clock's time, in milliseconds since 1970.
     pub fn create(cluster: &str, for_days: u32, now_ms: u64) -> Result<Self, TlsError> {
-        Self::create_with(cluster, for_days, now_ms, KeySource::Random)
+        Self::create_with_key_source(cluster, for_days, now_ms, KeySource::Random)
     }
 
     /// Creates a CA whose keys and certificates are derived from the seed. The keys are predictable, so use it only in
     /// simulations.
     #[cfg(any(test, feature = "testing"))]
     pub fn seeded(cluster: &str, for_days: u32, seed: u64) -> Result<Self, TlsError> {
-        Self::create_with(cluster, for_days, 0, KeySource::Seeded(seed, Default::default()))
+        Self::create_with_key_source(cluster, for_days, 0, KeySource::Seeded(seed, Default::default()))
     }
 
-    fn create_with(cluster: &str, for_days: u32, now_ms: u64, keys: KeySource) -> Result<Self, TlsError> {
+    fn create_with_key_source(cluster: &str, for_days: u32, now_ms: u64, keys: KeySource) -> Result<Self, TlsError> {
         if !is_cluster_name(cluster) {
             return Err(TlsError::Name { what: "cluster", name: cluster.into() });
         }
@@ -282,7 +282,7 @@ impl Authority {
     /// Signs a client certificate whose subject alternative names are `uris`, instead of the URI that identifies a
     /// client of this cluster.
     #[cfg(test)]
-    pub(super) fn issue_foreign(&self, uris: &[&str]) -> Result<Issued, TlsError> {
+    pub(super) fn issue_with_custom_uris(&self, uris: &[&str]) -> Result<Issued, TlsError> {
         let mut leaf = CertificateParams::default();
         let uri = |uri: &&str| SanType::URI((*uri).try_into().expect("test URI must be valid"));
         leaf.subject_alt_names = uris.iter().map(uri).collect();

@@ -168,10 +168,10 @@ pub fn server_config(
             Some(verifier.map_err(to_tls_error)?)
         }
     };
-    server_config_with(identity, verifier)
+    server_config_with_verifier(identity, verifier)
 }
 
-fn server_config_with(
+fn server_config_with_verifier(
     identity: &Identity,
     clients: Option<Arc<dyn ClientCertVerifier>>,
 ) -> Result<ServerConfig, TlsError> {

@@ -239,11 +239,11 @@ fn listener_rejects_certificates_of_other_clusters() {
         "a node certificate works for clients too"
     );
 
-    let other = identity(ca.issue_foreign(&["highwater://b/client/shop"]).unwrap());
+    let other = identity(ca.issue_with_custom_uris(&["highwater://b/client/shop"]).unwrap());
     let error = try_handshake(&clients, &other).unwrap_err();
     assert!(error.contains(r#"the certificate is for cluster "b", expected "a""#), "{error}");
 
-    let unnamed = identity(ca.issue_foreign(&[]).unwrap());
+    let unnamed = identity(ca.issue_with_custom_uris(&[]).unwrap());
     let error = try_handshake(&clients, &unnamed).unwrap_err();
     assert!(error.contains(r#"has no client identity for cluster "a""#), "{error}");
 

@@ -96,7 +96,7 @@ impl<'de> Decoder<'de> {
     }
 
     /// Enters an array of `len` elements or a map of `len` entries.
-    fn enter(&mut self, len: u32) -> Result<Elements<'_, 'de>, Error> {
+    fn enter_collection(&mut self, len: u32) -> Result<Elements<'_, 'de>, Error> {
         if self.depth_left <= 1 {
             return Err(Error::DepthLimitExceeded);
         }
@@ -183,20 +183,20 @@ impl<'de> Deserializer<'de> for &mut Decoder<'de> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let mut elements = match self.token()? {
-            Token::Array(len) => self.enter(len)?,
+            Token::Array(len) => self.enter_collection(len)?,
             other => return Err(other.mismatch(&visitor)),
         };
         let value = visitor.visit_seq(&mut elements)?;
-        elements.leave().map(|()| value)
+        elements.leave_collection().map(|()| value)
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let mut entries = match self.token()? {
-            Token::Map(len) => self.enter(len)?,
+            Token::Map(len) => self.enter_collection(len)?,
             other => return Err(other.mismatch(&visitor)),
         };
         let value = visitor.visit_map(&mut entries)?;
-        entries.leave().map(|()| value)
+        entries.leave_collection().map(|()| value)
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Error> {
@@ -230,7 +230,7 @@ struct Elements<'a, 'de> {
 
 impl Elements<'_, '_> {
     /// Leaves the array or map, which the visitor must have read completely.
-    fn leave(self) -> Result<(), Error> {
+    fn leave_collection(self) -> Result<(), Error> {
         self.decoder.depth_left += 1;
         if self.left == 0 { Ok(()) } else { Err(Error::LengthMismatch(self.len - self.left)) }
     }

@@ -98,7 +98,7 @@ pub struct QueueSpec {
 impl TopicName {
     /// Returns the name of the topic in which records that are scheduled for this topic wait until they are due:
     /// `TOPIC.later`.
-    pub(crate) fn schedule_topic(&self) -> Result<Self, NameError> {
+    pub(crate) fn scheduled_records_topic(&self) -> Result<Self, NameError> {
         format!("{self}.later").parse()
     }
 }

@@ -191,7 +191,7 @@ struct MemoryReceiver {
 }
 
 impl MemoryReceiver {
-    fn admit(&mut self, frame: Frame) -> Frame {
+    fn apply_admission_check(&mut self, frame: Frame) -> Frame {
         let bytes = frame.body.iter().map(bytes::Bytes::len).sum();
         let body_len = u32::try_from(bytes).unwrap_or(u32::MAX);
         let header =
@@ -214,7 +214,7 @@ impl FrameReceiver for MemoryReceiver {
                 }),
                 error = wait_closed(&mut self.closed) => Err(error),
             };
-            frame.map(|frame| self.admit(frame))
+            frame.map(|frame| self.apply_admission_check(frame))
         })
     }
 

@@ -520,7 +520,7 @@ fn dev_stops_all_nodes_if_one_fails_to_start() {
 }
 
 #[test]
-fn interrupted_consume_exits_with_signal_code_unless_following() {
+fn interrupted_consume_exits_with_signal_code_except_in_follow_mode() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
@@ -671,7 +671,7 @@ fn interrupted_produce_flushes_accepted_records() {
 }
 
 #[test]
-fn chaos_needs_no_other_program_and_uses_global_options() {
+fn chaos_command_runs_standalone_and_honors_global_options() {
     let _guard = support::run_exclusively();
     // The binary is alone in this directory.
     let dir = tempfile::tempdir_in(Path::new(BINARY).parent().unwrap()).unwrap();

@@ -9,7 +9,7 @@ const PARTITIONS_PER_TOPIC: u64 = 100;
 const QUIESCE_TIME: Duration = Duration::from_secs(8);
 
 #[test]
-fn thousand_idle_raft_groups_stay_available_and_report_their_cost() {
+fn thousand_idle_raft_groups_stay_available() {
     let _guard = support::run_exclusively();
     let groups = support::env_or("HIGHWATER_GROUPS", 1_000);
     let duration = Duration::from_secs(support::env_or("HIGHWATER_IDLE_SECONDS", 10));

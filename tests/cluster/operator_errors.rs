@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use std::{fs, io::Write as _, os::unix::fs::PermissionsExt as _, process::Command};
 
 #[test]
-fn stale_disk_stays_rejected_across_restarts_and_newest_is_accepted() {
+fn stale_disk_copy_stays_rejected_until_current_disk_is_restored() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::start_three_nodes("\n[log]\nwal_file_bytes = 8388608\n");
     let data = cluster.data_dir(2);
@@ -61,7 +61,7 @@ fn stale_disk_stays_rejected_across_restarts_and_newest_is_accepted() {
 }
 
 #[test]
-fn stale_disk_is_rejected_after_starts_that_no_peer_observed() {
+fn stale_disk_copy_is_rejected_even_after_restarts_in_isolation() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::start_three_nodes("\n[log]\nwal_file_bytes = 8388608\n");
     let data = cluster.data_dir(2);
@@ -116,7 +116,7 @@ fn certificate_changed_during_startup_is_used_for_peers() {
 }
 
 #[test]
-fn startup_reports_empty_dir_and_lax_permissions_and_raises_fd_limit() {
+fn startup_logs_setup_warnings_and_raises_open_file_limit() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::start_one_node("");
     let count_notices = |cluster: &Cluster| {

@@ -119,7 +119,7 @@ fn is_within_allowance(before: [u64; 3], after: [u64; 3], allowance: u64, noise_
 }
 
 #[test]
-fn noise_tolerance_is_capped() {
+fn tolerance_for_measurement_noise_is_capped() {
     assert!(is_within_allowance([30, 30, 30], [35, 90, 0], 5, 5));
     assert!(!is_within_allowance([30, 30, 30], [36, 36, 36], 5, 5));
     assert!(is_within_allowance([30, 33, 90], [41, 41, 41], 5, 5), "median 33, noise 57 capped at 5, allowance 5");

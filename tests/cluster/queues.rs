@@ -119,7 +119,7 @@ fn two_workers_keep_key_order_while_a_node_is_killed() {
 }
 
 #[test]
-fn dlq_lists_shows_replays_and_purges_per_queue() {
+fn dead_letter_commands_operate_on_each_queue_separately() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     for topic in ["a", "b"] {
@@ -162,7 +162,7 @@ fn dlq_lists_shows_replays_and_purges_per_queue() {
 }
 
 #[test]
-fn scheduled_records_can_be_cancelled_or_reach_their_keys_partition() {
+fn scheduled_record_reaches_partition_of_its_key_unless_cancelled() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     run(&cluster, "topic create t");
@@ -244,7 +244,7 @@ fn queue_is_altered_and_recreated_through_topic_settings() {
 }
 
 #[test]
-fn why_lists_consumer_group_with_commits_only_in_other_partitions() {
+fn why_command_lists_group_that_committed_only_in_other_partitions() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     run(&cluster, "topic create t --partitions 2");

@@ -93,7 +93,7 @@ fn diverged_histories_stay_separate_until_operator_chooses_one() {
 }
 
 #[test]
-fn rejected_copy_exits_and_fails_to_restart() {
+fn node_restored_from_stale_copy_exits_and_cannot_restart() {
     let _guard = support::run_exclusively();
     let mut cluster = cluster_with_restored_node();
     assert!(is_rejected(&mut cluster, [2, 1], "older copy"));
@@ -110,7 +110,7 @@ fn rejected_copy_exits_and_fails_to_restart() {
 }
 
 #[test]
-fn accept_older_copies_persists_across_restart() {
+fn decision_to_accept_stale_data_copies_survives_restart() {
     let _guard = support::run_exclusively();
     let mut cluster = cluster_with_restored_node();
     start_accepting_older_copies(&mut cluster, 1);

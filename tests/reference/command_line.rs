@@ -4,7 +4,7 @@ use crate::page::{assert_generated, assert_rows, between, files, read, row, tabl
 use clap::{Arg, Command};
 
 #[test]
-fn command_line_page_matches_clap() {
+fn command_line_page_matches_cli_definition() {
     let mut program = highwater::cli::command();
     program.build();
 

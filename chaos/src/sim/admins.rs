@@ -13,7 +13,7 @@ use highwater::{
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 /// Runs an admin operation and records its outcome.
-pub(super) async fn run_recorded<T>(
+pub(super) async fn run_and_record_outcome<T>(
     world: &World,
     process: u32,
     operation: Operation,
@@ -40,12 +40,13 @@ pub(super) async fn create_topic(
     let operation = Operation::Create { topic: name.to_string(), partitions };
     let topic = NewTopic::new(name.clone()).partitions(partitions);
     let topic = retention_ms.into_iter().fold(topic, |topic, ms| topic.setting("retention.ms", ms.to_string()));
-    run_recorded(world, process, operation, client.admin().create_topic(topic)).await.map(drop)
+    run_and_record_outcome(world, process, operation, client.admin().create_topic(topic)).await.map(drop)
 }
 
 async fn alter_topic(world: &World, client: &Client, process: u32, name: &TopicName, partitions: u32) {
     let operation = Operation::Alter { topic: name.to_string(), partitions };
-    let _ = run_recorded(world, process, operation, client.admin().alter_topic(name, Vec::new(), partitions)).await;
+    let _ = run_and_record_outcome(world, process, operation, client.admin().alter_topic(name, Vec::new(), partitions))
+        .await;
 }
 
 /// Changes a setting of the run's topic, retrying until it succeeds.
@@ -54,7 +55,7 @@ pub(super) async fn set_topic_setting(world: &World, client: &Client, process: u
     let setting = || vec![(name.to_owned(), Some(value.to_owned()))];
     let admin = client.admin();
     while let Err(error) =
-        run_recorded(world, process, operation(), admin.alter_topic(&clients::topic(), setting(), 0)).await
+        run_and_record_outcome(world, process, operation(), admin.alter_topic(&clients::topic(), setting(), 0)).await
     {
         world.set_wait_reason(format!("failed to set topic setting {name} to {value}: {error}"));
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -92,7 +93,7 @@ pub(super) async fn churn_topics(world: Rc<World>, process: u32) {
         }
 
         let operation = Operation::Delete { topic: name.to_string() };
-        let _ = run_recorded(&world, process, operation, client.admin().delete_topic(&name)).await;
+        let _ = run_and_record_outcome(&world, process, operation, client.admin().delete_topic(&name)).await;
         if clients::random_below(&world, 4) == 0 {
             alter_topic(&world, &client, process, &name, 0).await;
         }
@@ -129,7 +130,7 @@ pub(super) async fn reset_offsets(world: Rc<World>, process: u32) {
             let admin = client.admin();
             let partitions = [(clients::topic(), partition)];
             let request = admin.reset_partitions(&group, &partitions, Position::Offset(offset));
-            let _ = run_recorded(&world, process, operation, request).await;
+            let _ = run_and_record_outcome(&world, process, operation, request).await;
         }
 
         for _ in 0..=clients::random_below(&world, 3) {
@@ -151,7 +152,7 @@ async fn consume(world: &World, client: &Client, process: u32, group: &GroupName
     for _ in 0..=clients::random_below(world, 3) {
         let polled = consumer.poll(Duration::from_millis(500)).await;
         let delivered = polled.unwrap_or_else(|error| {
-            clients::record_damage(world, &error);
+            clients::report_if_batch_damaged(world, &error);
             Vec::new()
         });
         commit(world, process, &consumer, &delivered).await;

@@ -46,19 +46,19 @@ pub(super) async fn connect(world: &World, process: u32) -> Client {
 /// Delay before a client retries after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Returns a producer's delivery timeout. That of `SHORT_TIMEOUT_PRODUCER` is short, so that some records time out
+/// Returns a producer's delivery timeout. That of `SHORT_TIMEOUT_PRODUCER_ID` is short, so that some records time out
 /// before they are sent and thus certainly fail; it still allows for a slow disk, so that records do not fail without a
 /// fault.
 fn delivery_timeout(world: &World, process: u32) -> Duration {
     let disk_allowance = Duration::from_micros(world.options.schedule.sync_us) * 40;
-    if process == SHORT_TIMEOUT_PRODUCER {
+    if process == SHORT_TIMEOUT_PRODUCER_ID {
         disk_allowance.max(Duration::from_millis(700 + 8 * world.perturbations().extra_latency_ms))
     } else {
         Duration::from_secs(30)
     }
 }
 
-const SHORT_TIMEOUT_PRODUCER: u32 = 3;
+const SHORT_TIMEOUT_PRODUCER_ID: u32 = 3;
 
 /// Runs a producer: sends records to random partitions until the fault phase ends, then waits for every outcome.
 pub(super) async fn run_producer(world: Rc<World>, process: u32) {
@@ -147,7 +147,7 @@ pub(super) async fn run_reader(world: Rc<World>, process: u32, busy: bool) {
                     break;
                 }
                 Some(Err(error)) => {
-                    record_damage(&world, &error);
+                    report_if_batch_damaged(&world, &error);
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             }
@@ -160,7 +160,7 @@ pub(super) async fn run_reader(world: Rc<World>, process: u32, busy: bool) {
 }
 
 /// Records a damaged batch as an anomaly, whatever the client does about it.
-pub(super) fn record_damage(world: &World, error: &ConsumeError) {
+pub(super) fn report_if_batch_damaged(world: &World, error: &ConsumeError) {
     if let ConsumeError::Damaged { partition, .. } = error {
         world.record(99, EventKind::DamagedBatch { partition: *partition, text: error.to_string() });
     }
@@ -173,10 +173,10 @@ thread_local! {
 
 /// Runs the listener: a slow push subscriber of all partitions, with little credit, which now and then restarts at the
 /// latest offsets. Its last subscription begins during the fault phase and must reach the records written after it.
-pub(super) async fn run_listener(world: Rc<World>, process: u32) {
+pub(super) async fn run_push_subscriber(world: Rc<World>, process: u32) {
     LISTENER_WORLD.set(Some(world.clone()));
     let client = connect(&world, process).await;
-    while !world.listener_caught_up() {
+    while !world.push_subscriber_caught_up() {
         // Retention may have removed the very record that the listener must reach.
         if world.faults_stopped() {
             for (partition, start) in
@@ -224,7 +224,7 @@ pub(super) async fn run_listener(world: Rc<World>, process: u32) {
         let lifetime = Duration::from_millis(2_000 + u64::from(random_below(&world, 18_000)));
         let finished = async {
             tokio::time::sleep(lifetime).await;
-            while world.faults_stopped() && !world.listener_caught_up() && !may_be_past() {
+            while world.faults_stopped() && !world.push_subscriber_caught_up() && !may_be_past() {
                 tokio::time::sleep(RETRY_DELAY).await;
                 world.set_wait_reason(format!("the listener is at offsets {:?}", world.listener_positions.borrow()));
             }
@@ -243,7 +243,7 @@ pub(super) async fn run_listener(world: Rc<World>, process: u32) {
                 world.record(process, EventKind::OutOfRange { partition, offset });
             }
             Some(error) => {
-                record_damage(&world, &error);
+                report_if_batch_damaged(&world, &error);
                 // A partition known to be offline fails at once, so wait before the retry.
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -367,7 +367,7 @@ pub(super) async fn run_group_member(world: Rc<World>, process: u32) {
                     }
                 }
                 Err(error) => {
-                    record_damage(&world, &error);
+                    report_if_batch_damaged(&world, &error);
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
             }

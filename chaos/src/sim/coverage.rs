@@ -67,11 +67,11 @@ pub struct Coverage {
 }
 
 /// Minimum number of crashes that lose bytes in a fault phase of 60 s.
-pub(super) const LOSSY_CRASHES_MIN: u64 = 5;
+pub(super) const DATA_LOSS_CRASHES_MIN: u64 = 5;
 /// Minimum number of network partitions in a fault phase of 60 s.
-pub(super) const PARTITIONS_MIN: u64 = 3;
+pub(super) const NETWORK_PARTITIONS_MIN: u64 = 3;
 /// Minimum coverage of a fault phase of 60 s: acknowledged records, crashes that lose bytes, partitions.
-const COVERAGE_MIN: [u64; 3] = [1_000, LOSSY_CRASHES_MIN, PARTITIONS_MIN];
+const COVERAGE_MIN: [u64; 3] = [1_000, DATA_LOSS_CRASHES_MIN, NETWORK_PARTITIONS_MIN];
 
 impl Coverage {
     /// Adds another run's counters.
@@ -119,7 +119,7 @@ impl Coverage {
 
     /// Describes the first counter that is below its minimum in `COVERAGE_MIN`, scaled by the length of the fault
     /// phase; `None` if there is none. A run of `FaultPattern::Brief` only needs the minimum of acknowledged records.
-    pub fn shortfall(&self, options: &Options) -> Option<String> {
+    pub fn describe_unmet_minimum(&self, options: &Options) -> Option<String> {
         let reached = [self.acked, self.lossy_crashes, self.partitions];
         let names = ["acknowledged records", "crashes that lose bytes", "network partitions"];
         let min = COVERAGE_MIN.map(|min| min * options.seconds / 60);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn unreached_lists_each_missing_point_and_fault_kind() {
+    fn unreached_coverage_points_and_fault_kinds_are_listed() {
         assert_eq!(Coverage::complete().unreached(), [""; 0]);
         for point in COVERAGE_POINTS.into_iter().chain(Fault::REQUIRED_KINDS) {
             let mut coverage = Coverage::complete();

@@ -115,7 +115,7 @@ async fn read_between(
             }
             Err(ConsumeError::OutOfRange { .. }) => return None,
             Err(error) => {
-                clients::record_damage(world, &error);
+                clients::report_if_batch_damaged(world, &error);
                 world.set_wait_reason(format!("failed to read from offsets {positions:?} up to {ends:?}: {error}"));
             }
         }

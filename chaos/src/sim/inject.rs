@@ -9,7 +9,7 @@ use std::{rc::Rc, time::Duration};
 
 /// Duration in milliseconds of the network partition that stands in for a broken connection when the simulation runs
 /// QUIC.
-const QUIC_BREAK_MS: u64 = 700;
+const QUIC_CONNECTION_OUTAGE_MS: u64 = 700;
 /// Period of `Fault::CpuThrottle` in milliseconds: the node is paused once per period, as under a CPU quota.
 const THROTTLE_PERIOD_MS: u64 = 100;
 /// Time allowed for a replica that failed twice to wait out its restart back-off and return.
@@ -111,7 +111,7 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
             down > 1
         }
         Fault::Isolate { node, clients, ms } => {
-            world.isolate(node);
+            world.isolate_node(node);
             if clients {
                 world.set_clients_blocked(node, true);
             }
@@ -136,7 +136,7 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
                 // QUIC connections survive a shorter gap.
                 world.partition(from, to);
                 world.set_clients_blocked(from, true);
-                let had_effect = heal_partition_after(world, vec![(from, to)], QUIC_BREAK_MS).await;
+                let had_effect = heal_partition_after(world, vec![(from, to)], QUIC_CONNECTION_OUTAGE_MS).await;
                 world.set_clients_blocked(from, false);
                 return had_effect;
             }
@@ -277,7 +277,7 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
             first && fail_replicas(world, node, interval_ms).await
         }
         Fault::CancelShutdown { node, cancel_after_ms, down_ms } => {
-            let had_effect = world.shut_down_with_cancel(node, Duration::from_millis(cancel_after_ms)).await;
+            let had_effect = world.cancel_and_retry_shutdown(node, Duration::from_millis(cancel_after_ms)).await;
             sleep_ms(down_ms).await;
             world.start(node).await;
             had_effect
@@ -317,7 +317,7 @@ fn apply_lasting_fault(world: &World, node: u32, fault: &Fault) -> bool {
     match fault {
         Fault::Disconnect { clients, .. } => {
             world.coverage.borrow_mut().partitions += u64::from(was_up);
-            world.isolate(node);
+            world.isolate_node(node);
             if *clients {
                 world.set_clients_blocked(node, true);
             }

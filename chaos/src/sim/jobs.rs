@@ -8,7 +8,7 @@ use crate::{
 use highwater::client::Client;
 use highwater_raft::env::Env;
 
-pub(super) use jobs::{PRODUCER, WORKERS, is_queue_topic, produce, run_worker};
+pub(super) use jobs::{PRODUCER_CLIENT_ID, WORKER_CLIENT_IDS, is_queue_topic, produce, run_worker};
 
 impl QueueHarness for World {
     fn record(&self, process: u32, event: EventKind) {
@@ -32,7 +32,7 @@ impl QueueHarness for World {
     }
 
     fn is_drained(&self) -> bool {
-        World::is_drained(self)
+        World::is_work_queue_drained(self)
     }
 }
 
@@ -44,5 +44,5 @@ pub(super) async fn create_queue(world: &World, client: &Client) {
 }
 
 pub(super) async fn finish(world: &World) {
-    jobs::finish(world).await;
+    jobs::drain_and_record_outcomes(world).await;
 }

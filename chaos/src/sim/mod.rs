@@ -94,7 +94,7 @@ pub enum FaultPattern {
 }
 
 /// Seeds that are multiples of this run in full mode.
-pub const FULL_MODE_EVERY: u64 = 7;
+pub const FULL_MODE_SEED_INTERVAL: u64 = 7;
 
 impl Options {
     /// Returns the options for a run of 60 virtual seconds. Every fourth seed has five nodes, every third a retention
@@ -109,7 +109,7 @@ impl Options {
             retention_ms: seed.is_multiple_of(3).then_some(8_000),
             schedule: Arc::default(),
             script: None,
-            full_mode: seed.is_multiple_of(FULL_MODE_EVERY),
+            full_mode: seed.is_multiple_of(FULL_MODE_SEED_INTERVAL),
             pattern: if seed.is_multiple_of(7) || seed.is_multiple_of(5) {
                 FaultPattern::Extended
             } else {
@@ -165,8 +165,8 @@ impl Outcome {
 
     /// Returns the findings that count as detecting an injected bug: anomalies, or a livelock. A panic or a stuck run
     /// does not count.
-    pub fn evidence(&self) -> Vec<String> {
-        let livelock = self.stuck.iter().filter(|stuck| stuck.starts_with(LIVELOCK));
+    pub fn injected_bug_evidence(&self) -> Vec<String> {
+        let livelock = self.stuck.iter().filter(|stuck| stuck.starts_with(LIVELOCK_MESSAGE_PREFIX));
         self.verdict.lines().chain(livelock.cloned()).collect()
     }
 }
@@ -177,7 +177,7 @@ thread_local! {
 }
 
 /// Prefix of the message of a run that was stopped for too many task polls or too much wall time.
-pub(crate) const LIVELOCK: &str = "livelock";
+pub(crate) const LIVELOCK_MESSAGE_PREFIX: &str = "livelock";
 
 /// Records a failure of the current run.
 fn record_failure(message: String) {
@@ -248,7 +248,7 @@ mod tests {
     use crate::history::EventKind;
 
     #[test]
-    fn anomaly_or_livelock_counts_as_evidence_but_panic_does_not() {
+    fn anomaly_or_livelock_is_evidence_of_a_bug_but_panic_is_not() {
         let coverage = Coverage::default();
         let faults = Vec::new();
         let history = History::default();
@@ -256,16 +256,16 @@ mod tests {
         let stuck = Some("the run panicked".into());
         let mut outcome = Outcome { verdict: checker::check(&history), stuck, failures, coverage, faults, history };
         assert!(outcome.verdict.is_clean() && !outcome.passed());
-        assert_eq!(outcome.evidence(), [""; 0]);
+        assert_eq!(outcome.injected_bug_evidence(), [""; 0]);
 
         outcome.stuck = Some("timed out after 90 virtual s waiting for fault injection to end".into());
-        assert_eq!(outcome.evidence(), [""; 0]);
-        outcome.stuck = Some(format!("{LIVELOCK}: task poll budget exceeded"));
-        assert_eq!(outcome.evidence(), ["livelock: task poll budget exceeded"]);
+        assert_eq!(outcome.injected_bug_evidence(), [""; 0]);
+        outcome.stuck = Some(format!("{LIVELOCK_MESSAGE_PREFIX}: task poll budget exceeded"));
+        assert_eq!(outcome.injected_bug_evidence(), ["livelock: task poll budget exceeded"]);
 
         outcome.history.push(0, 1, EventKind::SendOk { partition: 0, value: 10, offset: 0, epoch: 2 });
         outcome.history.push(1, 99, EventKind::FinalRead { partition: 0, start: 0, records: Vec::new() });
         outcome.verdict = checker::check(&outcome.history);
-        assert!(outcome.evidence().len() > 1, "{:?}", outcome.evidence());
+        assert!(outcome.injected_bug_evidence().len() > 1, "{:?}", outcome.injected_bug_evidence());
     }
 }

@@ -5,7 +5,7 @@
 
 use super::{
     FaultPattern,
-    coverage::{LOSSY_CRASHES_MIN, PARTITIONS_MIN},
+    coverage::{DATA_LOSS_CRASHES_MIN, NETWORK_PARTITIONS_MIN},
     faults::{Fault, NodeRef, OutageKind, Role, Step},
     inject::{self, RoleAssignment},
     net::NetworkQuality,
@@ -15,7 +15,7 @@ use super::{
 use std::rc::Rc;
 
 /// Weight of `FaultKind::Extended` in the extended and brief patterns.
-const EXTENDED_WEIGHT: usize = 8;
+const EXTENDED_FAULT_WEIGHT: usize = 8;
 
 /// Injects faults until the fault phase ends, then heals the cluster.
 pub(super) async fn run(world: Rc<World>) {
@@ -23,7 +23,7 @@ pub(super) async fn run(world: Rc<World>) {
     world.net.set_quality(world.options.schedule.baseline_network());
     match world.options.script.clone() {
         Some(script) => run_steps(&world, &mut roles, &script).await,
-        None if world.options.pattern == FaultPattern::Brief => inject_brief_pattern(&world, &mut roles).await,
+        None if world.options.pattern == FaultPattern::Brief => inject_short_fault_burst(&world, &mut roles).await,
         None => inject_random_faults(&world, &mut roles).await,
     }
 
@@ -55,17 +55,17 @@ async fn inject_random_faults(world: &Rc<World>, roles: &mut RoleAssignment) {
     let mut pool = Vec::new();
     while !world.faults_stopped() {
         if pool.is_empty() {
-            pool = schedule.pool();
+            pool = schedule.weighted_fault_kinds();
             if world.options.pattern == FaultPattern::Extended {
-                pool.extend([FaultKind::Extended; EXTENDED_WEIGHT]);
+                pool.extend([FaultKind::Extended; EXTENDED_FAULT_WEIGHT]);
             }
             pool.extend(perturbation_kinds(&schedule));
         }
 
         let kind = usize::try_from(world.env.random_below(pool.len() as u64)).unwrap_or(0);
-        let kind = kind_below_minimum(world).unwrap_or_else(|| pool.swap_remove(kind));
+        let kind = underrepresented_fault_kind(world).unwrap_or_else(|| pool.swap_remove(kind));
         let mut steps = match kind {
-            FaultKind::Sequence => draw_sequence(world, &schedule),
+            FaultKind::Sequence => draw_fault_sequence(world, &schedule),
             // Peers detect a restored backup in the handshake, which frames mode does not have.
             FaultKind::RestoreBackup if world.options.full_mode && world.can_lose_any_disk() => {
                 draw_backup_restore(world)
@@ -105,7 +105,7 @@ async fn record_and_run_steps(world: &Rc<World>, roles: &mut RoleAssignment, ste
 }
 
 /// Runs the brief pattern: a disk loss in three of four runs, then a few faults close together.
-async fn inject_brief_pattern(world: &Rc<World>, roles: &mut RoleAssignment) {
+async fn inject_short_fault_burst(world: &Rc<World>, roles: &mut RoleAssignment) {
     let pause_ms = random_between(world, 300, 3_000);
     let assign_roles = Fault::AssignRoles { partition: random_partition(world), random: world.env.random_below(2) };
     let mut steps = vec![Step { pause_ms, fault: assign_roles }];
@@ -116,8 +116,8 @@ async fn inject_brief_pattern(world: &Rc<World>, roles: &mut RoleAssignment) {
     }
     record_and_run_steps(world, roles, steps).await;
 
-    let mut pool = world.options.schedule.pool();
-    pool.extend([FaultKind::Extended; EXTENDED_WEIGHT]);
+    let mut pool = world.options.schedule.weighted_fault_kinds();
+    pool.extend([FaultKind::Extended; EXTENDED_FAULT_WEIGHT]);
     pool.extend(perturbation_kinds(&world.options.schedule));
 
     for _ in 0..=world.env.random_below(3) {
@@ -181,7 +181,7 @@ fn draw_backup_restore(world: &World) -> Vec<Step> {
 }
 
 /// Draws one of the schedule's fault sequences, and randomises its partition, follower order and delays.
-fn draw_sequence(world: &World, schedule: &FaultSchedule) -> Vec<Step> {
+fn draw_fault_sequence(world: &World, schedule: &FaultSchedule) -> Vec<Step> {
     let index = usize::try_from(world.env.random_below(schedule.sequences.len() as u64)).unwrap_or(0);
     let mut steps = schedule.sequences.get(index).cloned().unwrap_or_default();
     let loses_disk = |step: &Step| matches!(step.fault, Fault::Down { loses: OutageKind::Disk, .. });
@@ -201,14 +201,14 @@ fn draw_sequence(world: &World, schedule: &FaultSchedule) -> Vec<Step> {
 
 /// Returns a leader crash or a network partition if the run has had too few so far to reach its required
 /// minimum of them. Aims a little higher, so that the minimum is reached well before the end.
-fn kind_below_minimum(world: &World) -> Option<FaultKind> {
+fn underrepresented_fault_kind(world: &World) -> Option<FaultKind> {
     let total = world.options.seconds.max(1) * 1_000_000;
     let due = |min: u64| min * world.now_us() / total;
     let coverage = world.coverage.borrow();
     match () {
         () if world.options.seconds < 60 => None,
-        () if coverage.lossy_crashes < due(LOSSY_CRASHES_MIN + 2) => Some(FaultKind::CrashLeader),
-        () if coverage.partitions < due(PARTITIONS_MIN + 1) => Some(FaultKind::Isolate),
+        () if coverage.lossy_crashes < due(DATA_LOSS_CRASHES_MIN + 2) => Some(FaultKind::CrashLeader),
+        () if coverage.partitions < due(NETWORK_PARTITIONS_MIN + 1) => Some(FaultKind::Isolate),
         () => None,
     }
 }

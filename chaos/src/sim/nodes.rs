@@ -3,7 +3,7 @@
 use super::{
     Options,
     net::{self, Net},
-    quorum_guard::Damage,
+    quorum_guard::LatestDiskDamage,
     world::World,
 };
 use crate::history::EventKind;
@@ -21,7 +21,7 @@ use std::{cell::Cell, rc::Rc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
 
 /// Wall-clock time at which every simulation begins, in Unix milliseconds: 2026-01-01.
-pub(super) const EPOCH_MS: u64 = 1_767_225_600_000;
+pub(super) const SIMULATION_START_UNIX_MS: u64 = 1_767_225_600_000;
 /// Number of failed starts in a row after which a node counts as a failure of the run.
 const START_ATTEMPTS_MAX: u32 = 12;
 
@@ -73,7 +73,7 @@ pub(super) async fn restart_stopped_nodes(
         }
 
         world.record_fault(format!("node {id} stopped: {reason}"));
-        if world.is_rejected_backup(id, &reason) {
+        if world.is_rejected_as_stale_backup(id, &reason) {
             world.take_down(id, Outage::Killed);
             continue;
         }
@@ -88,7 +88,7 @@ pub(super) async fn restart_stopped_nodes(
 
 impl World {
     pub(super) fn new_env(&self, tasks: TaskSet) -> Env {
-        Env::simulated(self.env.random_u64(), EPOCH_MS + self.now_us() / 1000, tasks)
+        Env::simulated(self.env.random_u64(), SIMULATION_START_UNIX_MS + self.now_us() / 1000, tasks)
     }
 
     pub(super) fn is_current_incarnation(&self, node: u32, number: u64) -> bool {
@@ -106,7 +106,7 @@ impl World {
 
     /// Whether the error `reason` says that peers reject the node because its disk was restored from a backup. Such a
     /// node stays down until it gets an empty disk.
-    fn is_rejected_backup(&self, id: u32, reason: &str) -> bool {
+    fn is_rejected_as_stale_backup(&self, id: u32, reason: &str) -> bool {
         reason.contains("is an older copy") && self.with_slot(id, |slot| slot.restored_from_backup)
     }
 
@@ -148,7 +148,7 @@ impl World {
 
             self.net.detach(id);
             self.record_fault(format!("node {id} does not start: {reason}"));
-            if self.is_rejected_backup(id, &reason) {
+            if self.is_rejected_as_stale_backup(id, &reason) {
                 return;
             }
 
@@ -199,7 +199,7 @@ impl World {
         });
 
         let stopped = self.stop_sender.clone();
-        let cancels_run = self.cancels_run(number);
+        let cancels_run = self.should_cancel_node_run(number);
         tasks.spawn_local(async move {
             let result = tokio::select! {
                 biased;
@@ -238,7 +238,7 @@ impl World {
 
     /// Starts a node's shutdown and cancels it after `cancel_after`; a second shutdown must then finish. Returns
     /// whether the node was up.
-    pub(super) async fn shut_down_with_cancel(&self, id: u32, cancel_after: Duration) -> bool {
+    pub(super) async fn cancel_and_retry_shutdown(&self, id: u32, cancel_after: Duration) -> bool {
         let (Some(node), Some(tasks)) = (self.node(id), self.tasks_of(id)) else { return false };
         if let Some(incarnation) = self.nodes.borrow().get(&id).and_then(|slot| slot.incarnation.as_ref()) {
             incarnation.shutdown_requested.set(true);
@@ -277,7 +277,7 @@ impl World {
 
     /// Gives a node that is down an empty disk.
     pub(super) fn wipe(&self, id: u32) {
-        self.last_damage.set(Some(Damage { node: id, at: Instant::now(), whole_disk: true }));
+        self.last_damage.set(Some(LatestDiskDamage { node: id, at: Instant::now(), whole_disk: true }));
         self.record(id, EventKind::DiskWiped);
         self.voters.borrow_mut().on_disk_lost(id);
         self.disk_error_counts.borrow_mut().remove(&id);
@@ -336,7 +336,7 @@ impl World {
                 if path_contains.contains("wal") { Duration::ZERO } else { Duration::from_secs(86_400) };
             let now = Instant::now() + undetected_for;
             let at = self.last_damage.get().filter(|damage| damage.node == id).map_or(now, |damage| damage.at.max(now));
-            self.last_damage.set(Some(Damage { node: id, at, whole_disk: false }));
+            self.last_damage.set(Some(LatestDiskDamage { node: id, at, whole_disk: false }));
         }
         flipped
     }

@@ -13,22 +13,22 @@ use std::{num::NonZeroU64, time::Duration};
 /// Maximum error of a wall clock in seconds. Two clocks stay within an hour of each other even if each jumps by ten
 /// minutes: leaders reject records from further ahead, and a producer whose records are all rejected tests nothing
 /// else.
-const CLOCK_SKEW_S_MAX: u64 = 1_000;
+const CLOCK_SKEW_SECONDS_MAX: u64 = 1_000;
 const _: () = assert!(
-    2 * (CLOCK_SKEW_S_MAX + 600) * 1_000 < TIMESTAMP_AFTER_MS_DEFAULT,
+    2 * (CLOCK_SKEW_SECONDS_MAX + 600) * 1_000 < TIMESTAMP_AFTER_MS_DEFAULT,
     "the maximum clock skew must be below the default message.timestamp.after.max.ms"
 );
 
 /// Estimated bytes per record in a fetch response, with the batch header: most records are alone in their batch.
-const RECORD_BYTES: u64 = 200;
+const ESTIMATED_RECORD_BYTES: u64 = 200;
 /// Bytes that QUIC delivers per round trip in a simulation. Simulated datagrams overtake each other, which QUIC takes
 /// for loss, so its congestion window stays small.
 const QUIC_WINDOW_BYTES: u64 = 12_000;
 /// Number of polls needed to empty a busy reader's prefetch buffer.
-const POLLS_PER_BUFFER: u64 = 10;
+const POLLS_TO_DRAIN_PREFETCH_BUFFER: u64 = 10;
 /// Number of times that one partition may fill a busy reader's prefetch buffer before another is served: two fetches
 /// are in flight.
-const BUFFER_FILLS_PER_PARTITION: u64 = 2;
+const PREFETCH_FILLS_PER_PARTITION_MAX: u64 = 2;
 
 /// Settings of the perturbations. All zero: no time passes while code runs, and all links are equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,7 +81,7 @@ impl Perturbations {
             detection_skew_ms: one_of(&[0, 100, 1_000]),
             extra_latency_ms: one_of(&[0, 10, 60]),
             slow_link_bandwidth: one_of(&[0, 300_000, 1_000_000]),
-            clock_skew_s: one_of(&[0, 2, CLOCK_SKEW_S_MAX]),
+            clock_skew_s: one_of(&[0, 2, CLOCK_SKEW_SECONDS_MAX]),
             cancel_one_in: one_of(&[0, 5, 50]),
             busy_ms: one_of(&[0, 100, 400]),
         }
@@ -132,10 +132,14 @@ impl World {
             true => (QUIC_WINDOW_BYTES * 1_000).checked_div(2 * self.perturbations().extra_latency_ms),
             false => self.client_link(process, Duration::ZERO).rate.map(u64::from),
         };
-        let transfer_ms = rate.map_or(0, |rate| self.coverage.borrow().acked * RECORD_BYTES * 1_000 / rate);
+        let transfer_ms = rate.map_or(0, |rate| self.coverage.borrow().acked * ESTIMATED_RECORD_BYTES * 1_000 / rate);
         // A busy reader spends half of `busy_ms` per poll on average.
         transfer_ms
-            + if busy { BUFFER_FILLS_PER_PARTITION * POLLS_PER_BUFFER * self.perturbations().busy_ms / 2 } else { 0 }
+            + if busy {
+                PREFETCH_FILLS_PER_PARTITION_MAX * POLLS_TO_DRAIN_PREFETCH_BUFFER * self.perturbations().busy_ms / 2
+            } else {
+                0
+            }
     }
 
     /// Returns the error of a node's or client's wall clock, in milliseconds.
@@ -154,7 +158,7 @@ impl World {
     }
 
     /// Whether this incarnation of a node has its `Node::run` future dropped during shutdown.
-    pub(super) fn cancels_run(&self, incarnation: u64) -> bool {
+    pub(super) fn should_cancel_node_run(&self, incarnation: u64) -> bool {
         self.perturbations().cancel_one_in > 0 && self.derive_random("give up", incarnation, 2) == 0
     }
 

@@ -16,7 +16,7 @@ const BIT_FLIP_RECOVERY_TIME: Duration = Duration::from_secs(20);
 
 /// The most recent damage to any node's files.
 #[derive(Clone, Copy)]
-pub(super) struct Damage {
+pub(super) struct LatestDiskDamage {
     pub(super) node: u32,
     /// Time at which the damage is assumed to have begun.
     pub(super) at: Instant,
@@ -75,13 +75,13 @@ impl World {
     pub(super) fn pick_node_to_damage(&self) -> Option<u32> {
         let others_allowed = match self.last_damage.get() {
             // The lost voters must have been replaced, but the nodes need not know that yet.
-            Some(Damage { whole_disk: true, .. }) => self.lost_voters_replaced(),
+            Some(LatestDiskDamage { whole_disk: true, .. }) => self.lost_voters_replaced(),
             // A flipped bit takes a while to be noticed.
-            Some(Damage { at, .. }) => at.elapsed() >= BIT_FLIP_RECOVERY_TIME && self.is_fully_replicated(),
+            Some(LatestDiskDamage { at, .. }) => at.elapsed() >= BIT_FLIP_RECOVERY_TIME && self.is_fully_replicated(),
             None => self.is_fully_replicated(),
         };
         match self.last_damage.get() {
-            Some(Damage { node, .. }) if !others_allowed => Some(node),
+            Some(LatestDiskDamage { node, .. }) if !others_allowed => Some(node),
             _ if !others_allowed => None,
             _ => self
                 .all_running()
@@ -92,7 +92,7 @@ impl World {
     /// Picks the next node to lose its disk: any but the last that did. Returns `None` until all nodes are up and Raft
     /// has replaced the lost voters.
     pub(super) fn next_node_to_wipe(&self, random: u64) -> Option<u32> {
-        let Damage { node: last, whole_disk: true, .. } = self.last_damage.get()? else { return None };
+        let LatestDiskDamage { node: last, whole_disk: true, .. } = self.last_damage.get()? else { return None };
         let others: Vec<u32> = self.node_ids().filter(|node| *node != last).collect();
         let next =
             usize::try_from(random % (others.len() as u64).max(1)).ok().and_then(|index| others.get(index).copied());
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raft_group_is_intact_only_if_all_voters_are_on_existing_disks() {
+    fn raft_group_is_not_intact_while_any_voter_has_lost_its_disk() {
         let mut tracker = VoterTracker::default();
         let voters = |index, sets: &str| NodeEvent::Voters { group: 7, index, sets: sets.into() };
         let opened = |replica| NodeEvent::Opened { group: 7, replica, end: 0, applied_end: 0 };

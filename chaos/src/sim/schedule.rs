@@ -158,7 +158,7 @@ impl FaultSchedule {
     }
 
     /// Returns a full pool: each kind of fault, repeated as often as its weight.
-    pub(super) fn pool(&self) -> Vec<FaultKind> {
+    pub(super) fn weighted_fault_kinds(&self) -> Vec<FaultKind> {
         self.weights.iter().flat_map(|(kind, weight)| std::iter::repeat_n(*kind, *weight)).collect()
     }
 

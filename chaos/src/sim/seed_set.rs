@@ -78,7 +78,7 @@ impl Totals {
     fn from_run(options: &Options, outcome: &Outcome) -> Self {
         let seed_if = |condition: bool| condition.then_some(options.seed).into_iter().collect();
         let failed = seed_if(!outcome.passed());
-        let low_coverage = seed_if(outcome.coverage.shortfall(options).is_some());
+        let low_coverage = seed_if(outcome.coverage.describe_unmet_minimum(options).is_some());
         Self { runs: 1, failed, low_coverage, hash: outcome.history.hash(), coverage: outcome.coverage.clone() }
     }
 
@@ -123,7 +123,7 @@ impl SeedQueue {
     }
 
     /// Returns the first seed that was not started.
-    fn end(&self) -> u64 {
+    fn first_unstarted_seed(&self) -> u64 {
         *self.next.lock()
     }
 }
@@ -166,7 +166,7 @@ pub fn run_seeds(
         let mut totals = Totals::default();
         for seed in set.seed.. {
             let Some(result) = wait_for_result(seed, &mut waiting, &outcomes) else {
-                anyhow::ensure!(seed == queue.end(), "the run of seed {seed} panicked");
+                anyhow::ensure!(seed == queue.first_unstarted_seed(), "the run of seed {seed} panicked");
                 break;
             };
             let result = result.inspect_err(|_| stop.store(true, Relaxed));
@@ -232,7 +232,7 @@ fn wait_for_result(
 /// Prints a line for the seed, and one for each problem.
 fn report_run(options: &Options, outcome: &Outcome, print: &mut impl FnMut(String)) {
     let seed = options.seed;
-    let shortfall = outcome.coverage.shortfall(options);
+    let shortfall = outcome.coverage.describe_unmet_minimum(options);
     let status = match (outcome.passed(), &shortfall) {
         (false, _) => "WRONG",
         (true, Some(_)) => "mild",
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn seed_queue_continues_past_fixed_runs_until_deadline() {
+    async fn seed_queue_yields_extra_seeds_until_deadline() {
         let fixed = seed_queue(2, None);
         assert_eq!([(); 4].map(|()| fixed.take()), [Some(10), Some(11), None, None]);
 
@@ -269,7 +269,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(239)).await;
         assert_eq!(longer.take(), Some(14));
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!((longer.take(), longer.end()), (None, 15));
+        assert_eq!((longer.take(), longer.first_unstarted_seed()), (None, 15));
 
         let slow = seed_queue(2, Some(0.5));
         tokio::time::advance(Duration::from_secs(60)).await;
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn set_passes_when_all_seeds_pass_and_coverage_is_complete() {
+    fn seed_set_passes_when_all_seeds_pass_and_coverage_is_complete() {
         let set = SeedSet {
             seed: 1,
             runs: 1,
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn low_coverage_fails_set_only_for_seeds_in_fixed_range() {
+    fn low_coverage_is_a_failure_only_for_the_fixed_seeds() {
         let report = |seed, lossy_crashes, stuck| {
             let coverage = Coverage { acked: 9_000, partitions: 9, lossy_crashes, ..Coverage::default() };
             let history = crate::history::History::default();
@@ -353,10 +353,15 @@ mod tests {
     }
 
     #[test]
-    fn at_least_a_tenth_of_seeds_and_of_simulated_time_is_in_full_mode() {
+    fn full_mode_gets_at_least_a_tenth_of_seeds_and_simulated_time() {
         for (brief, runs) in [(false, 100), (true, 150)] {
-            let seeds =
-                SeedArgs { seed: 1, seconds: None, brief, uneven: false, full_every: super::super::FULL_MODE_EVERY };
+            let seeds = SeedArgs {
+                seed: 1,
+                seconds: None,
+                brief,
+                uneven: false,
+                full_every: super::super::FULL_MODE_SEED_INTERVAL,
+            };
             let mut full = (0, 0);
             let mut all = (0, 0);
             for options in (1..=runs).map(|seed| seeds.options(seed)) {

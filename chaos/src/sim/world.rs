@@ -9,9 +9,9 @@ use super::{
     coverage::{GROUP_RESET, SEND_FAILED, TOPIC_EXISTS},
     final_checks, jobs, nemesis,
     net::{ClientTransport, Net},
-    nodes::{EPOCH_MS, NodeSlot, restart_stopped_nodes},
+    nodes::{NodeSlot, SIMULATION_START_UNIX_MS, restart_stopped_nodes},
     pipeline,
-    quorum_guard::{Damage, VoterTracker},
+    quorum_guard::{LatestDiskDamage, VoterTracker},
     reachability::Reachability,
 };
 use crate::{
@@ -59,7 +59,7 @@ pub(super) struct World {
     wait_reason: RefCell<String>,
     pub(super) nodes: RefCell<BTreeMap<u32, NodeSlot>>,
     pub(super) last_incarnation: Cell<u64>,
-    pub(super) last_damage: Cell<Option<Damage>>,
+    pub(super) last_damage: Cell<Option<LatestDiskDamage>>,
     /// The highest metadata version that any node had when it stopped.
     pub(super) metadata_version_max: Cell<u64>,
     pub(super) voters: RefCell<VoterTracker>,
@@ -84,7 +84,7 @@ pub(super) struct World {
 /// Runs a simulation; returns what it got stuck on, if anything, its coverage counters, and the faults that it drew.
 pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Option<String>, Coverage, Vec<Step>) {
     let clients = TaskSet::default();
-    let env = Env::simulated(options.seed, EPOCH_MS, clients.clone());
+    let env = Env::simulated(options.seed, SIMULATION_START_UNIX_MS, clients.clone());
     let net = Net::new(&options, env.random_u64());
     let (stopped, stops) = mpsc::unbounded_channel();
     let world = Rc::new(World {
@@ -133,7 +133,8 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
     let stuck = run_phases(&world).await.err().map(|reason| format!("{reason}: {}", world.wait_reason.borrow()));
     restarts.abort();
     let livelock = highwater_raft::env::limit_polls(None);
-    let stuck = if livelock { Some(format!("{}: task poll budget exceeded", super::LIVELOCK)) } else { stuck };
+    let stuck =
+        if livelock { Some(format!("{}: task poll budget exceeded", super::LIVELOCK_MESSAGE_PREFIX)) } else { stuck };
 
     observe::set_sink(None);
     for node in world.node_ids() {
@@ -184,7 +185,7 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
     if world.perturbations().busy_ms > 0 {
         tasks.spawn_local(workload.tag(clients::run_reader(world.clone(), 13, true)));
     }
-    tasks.spawn_local(workload.tag(clients::run_listener(world.clone(), 12)));
+    tasks.spawn_local(workload.tag(clients::run_push_subscriber(world.clone(), 12)));
     tasks.spawn_local(workload.tag(clients::watch_offsets(world.clone(), 31)));
     if world.options.schedule.churn_topics {
         tasks.spawn_local(workload.tag(admins::churn_topics(world.clone(), 41)));
@@ -193,8 +194,8 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
 
     let mut workers = tokio::task::JoinSet::new();
     if world.options.queue.is_some() {
-        tasks.spawn_local(workload.tag(jobs::produce(world.clone(), jobs::PRODUCER)));
-        for process in jobs::WORKERS {
+        tasks.spawn_local(workload.tag(jobs::produce(world.clone(), jobs::PRODUCER_CLIENT_ID)));
+        for process in jobs::WORKER_CLIENT_IDS {
             workers.spawn_local(workload.tag(jobs::run_worker(world.clone(), process)));
         }
     }
@@ -328,9 +329,9 @@ impl World {
     /// Records a node's internal event in the history, and updates leaders, voters and coverage from it. `label` holds
     /// the incarnation and the node id.
     fn on_node_event(&self, label: u64, event: NodeEvent) {
-        self.voters.borrow_mut().on_event(node_of(label), &event);
+        self.voters.borrow_mut().on_event(node_id_from_label(label), &event);
         if matches!(event, NodeEvent::Faulty { .. }) {
-            self.record_disk_failures(node_of(label));
+            self.record_disk_failures(node_id_from_label(label));
         }
 
         match &event {
@@ -340,11 +341,11 @@ impl World {
             NodeEvent::Watermarks { group, partition, is_leader: true, .. }
                 if self.raft_groups.borrow().contains(group) =>
             {
-                self.leaders.borrow_mut().insert(*partition, (label >> 8, node_of(label)));
+                self.leaders.borrow_mut().insert(*partition, (label >> 8, node_id_from_label(label)));
             }
             _ => {}
         }
-        self.record(node_of(label), EventKind::Node { incarnation: label >> 8, node_event: event });
+        self.record(node_id_from_label(label), EventKind::Node { incarnation: label >> 8, node_event: event });
     }
 
     /// Returns the leader of a partition of the topic, if that node is up.
@@ -401,7 +402,7 @@ impl World {
 
     /// Whether the fault phase has ended and the listener (the push subscriber) has received each partition's record in
     /// `probe_offsets`.
-    pub(super) fn listener_caught_up(&self) -> bool {
+    pub(super) fn push_subscriber_caught_up(&self) -> bool {
         let positions = self.listener_positions.borrow();
         let probes = self.probe_offsets.borrow();
         let has = |partition| {
@@ -411,7 +412,7 @@ impl World {
     }
 
     /// Whether the work queue is empty and will get no more jobs.
-    pub(super) fn is_drained(&self) -> bool {
+    pub(super) fn is_work_queue_drained(&self) -> bool {
         self.drained.get()
     }
 
@@ -464,12 +465,12 @@ impl World {
     }
 
     /// Partitions a node from all others until healed.
-    pub(super) fn isolate(&self, node: u32) {
+    pub(super) fn isolate_node(&self, node: u32) {
         self.node_ids().filter(|other| *other != node).for_each(|other| self.partition(node, other));
     }
 }
 
-fn node_of(label: u64) -> u32 {
+fn node_id_from_label(label: u64) -> u32 {
     u32::try_from(label & 0xff).unwrap_or(0)
 }
 

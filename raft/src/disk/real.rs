@@ -201,7 +201,7 @@ pub(super) fn os_error_code(error: &io::Error) -> Option<i32> {
     error.get_ref()?.downcast_ref::<PathError>()?.error.raw_os_error()
 }
 
-fn ready<'a, T: Send + 'a>(result: io::Result<T>) -> BoxFuture<'a, io::Result<T>> {
+fn ready_future<'a, T: Send + 'a>(result: io::Result<T>) -> BoxFuture<'a, io::Result<T>> {
     Box::pin(std::future::ready(result))
 }
 
@@ -209,26 +209,26 @@ impl Disk for RealDisk {
     fn open<'a>(&'a self, path: &'a str, create: bool) -> BoxFuture<'a, io::Result<Arc<dyn File>>> {
         let path = self.path(path);
         let opened = fs::OpenOptions::new().read(true).write(true).create(create).truncate(false).open(&path);
-        ready(opened.map_err(|e| with_path(e, "open", &path)).map(|file| RealFile::new_shared(file, path)))
+        ready_future(opened.map_err(|e| with_path(e, "open", &path)).map(|file| RealFile::new_shared(file, path)))
     }
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
-        ready(self.list_blocking(path))
+        ready_future(self.list_blocking(path))
     }
     fn create_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         let path = self.path(path);
-        ready(fs::create_dir_all(&path).map_err(|e| with_path(e, "create", &path)))
+        ready_future(fs::create_dir_all(&path).map_err(|e| with_path(e, "create", &path)))
     }
     fn sync_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         let path = self.path(path);
-        ready(fsync_directory(&path).map_err(|e| with_path(e, "sync", &path)))
+        ready_future(fsync_directory(&path).map_err(|e| with_path(e, "sync", &path)))
     }
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>> {
         let from = self.path(from);
         let to = self.path(to);
-        ready(fs::rename(&from, &to).map_err(|e| with_path(e, "rename", &from)))
+        ready_future(fs::rename(&from, &to).map_err(|e| with_path(e, "rename", &from)))
     }
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
-        ready(self.remove_blocking(path))
+        ready_future(self.remove_blocking(path))
     }
     fn free_bytes(&self) -> io::Result<u64> {
         let fs = rustix::fs::statvfs(&self.root).map_err(|e| with_path(e.into(), "get free space of", &self.root))?;
@@ -362,25 +362,25 @@ fn write_all(file: &fs::File, mut position: u64, mut parts: &mut [IoSlice<'_>]) 
 
 impl File for RealFile {
     fn write_at<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
-        ready(self.write_blocking(position, parts).map_err(|e| with_path(e, "write", &self.path)))
+        ready_future(self.write_blocking(position, parts).map_err(|e| with_path(e, "write", &self.path)))
     }
     fn read_at<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>> {
-        ready(self.read_blocking(position, len).map_err(|e| with_path(e, "read", &self.path)))
+        ready_future(self.read_blocking(position, len).map_err(|e| with_path(e, "read", &self.path)))
     }
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
-        ready(self.file.sync_data().map_err(|e| with_path(e, "sync", &self.path)))
+        ready_future(self.file.sync_data().map_err(|e| with_path(e, "sync", &self.path)))
     }
     fn len<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>> {
-        ready(self.file.metadata().map(|m| m.len()).map_err(|e| with_path(e, "get length of", &self.path)))
+        ready_future(self.file.metadata().map(|m| m.len()).map_err(|e| with_path(e, "get length of", &self.path)))
     }
     fn set_len<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>> {
-        ready(self.file.set_len(len).map_err(|e| with_path(e, "set length of", &self.path)))
+        ready_future(self.file.set_len(len).map_err(|e| with_path(e, "set length of", &self.path)))
     }
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
-        ready(evict_page_cache(&self.file).map_err(|e| with_path(e, "evict cached pages of", &self.path)))
+        ready_future(evict_page_cache(&self.file).map_err(|e| with_path(e, "evict cached pages of", &self.path)))
     }
     fn write_blocks<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
-        ready(self.write_blocks_blocking(position, parts).map_err(|e| with_path(e, "write", &self.path)))
+        ready_future(self.write_blocks_blocking(position, parts).map_err(|e| with_path(e, "write", &self.path)))
     }
 }
 

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn logs_first_event_then_suppressed_count_after_interval() {
+    async fn repeated_events_are_counted_and_logged_once_per_interval() {
         let limiter = LogLimiter::default();
         assert_eq!([limiter.record(), limiter.record(), limiter.record()], [Some(1), None, None]);
         tokio::time::sleep(LOG_INTERVAL_MIN).await;

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn kill_hits_only_running_tasks_of_that_name() {
+    async fn kill_by_name_affects_only_running_tasks_with_that_name() {
         let [oldest, second, third, _other] =
             ["worker", "worker", "worker", "other"].map(|name| tokio::spawn(catch_panic(name, pending::<()>())));
         let killed = Err("worker panicked: killed by a test".to_owned());

@@ -46,7 +46,7 @@ impl Group {
     /// Runs a read-index barrier: confirms with a quorum that this replica still leads, then waits until all entries
     /// committed before the call are applied here. Returns the index of the last of those entries.
     pub async fn barrier(&self) -> Result<u64, BarrierError> {
-        self.replica.barrier().await
+        self.replica.read_index_barrier().await
     }
 
     /// Makes this replica campaign at once, while the other voters wait for the length of a leader lease. Meant for a

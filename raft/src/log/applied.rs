@@ -211,7 +211,7 @@ impl Group {
         let invalid_input = |message: String| io::Error::new(io::ErrorKind::InvalidInput, message);
         let (segment, next) =
             neighbors.ok_or_else(|| invalid_input(format!("no quarantined sealed segment starts at entry {first}")))?;
-        if !segment.is_covered_by(&next, &entries) {
+        if !segment.consists_of_entries(&next, &entries) {
             return Err(invalid_input(format!(
                 "invalid replacement segment: expected entries {first}..{} with offsets {}..{}",
                 next.first, segment.offset, next.offset
@@ -255,7 +255,7 @@ impl Group {
     /// are skipped.
     pub async fn find_time(&self, timestamp_ms: i64) -> io::Result<Option<u64>> {
         for _ in 0..super::group::READ_ATTEMPTS_MAX {
-            if let Some(found) = self.try_find_time(timestamp_ms).await? {
+            if let Some(found) = self.try_find_by_timestamp(timestamp_ms).await? {
                 return Ok(found);
             }
         }
@@ -264,7 +264,7 @@ impl Group {
 
     /// Makes one attempt of `find_time`. The outer `None` asks for another attempt, since entries were moved or trimmed
     /// meanwhile.
-    async fn try_find_time(&self, timestamp_ms: i64) -> io::Result<Option<Option<u64>>> {
+    async fn try_find_by_timestamp(&self, timestamp_ms: i64) -> io::Result<Option<Option<u64>>> {
         let (segments, log_start): (Vec<SegmentRange>, u64) = {
             let state = self.shared.state();
             let first = state.segments.partition_point(|s| s.offset <= state.start_offset).saturating_sub(1);

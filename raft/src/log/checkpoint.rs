@@ -21,7 +21,7 @@ use std::io;
 const MAGIC: u32 = 0x4843_5748;
 pub(super) const VERSION: u16 = 1;
 
-pub(super) fn restart_path(owner: ReplicaKey) -> String {
+pub(super) fn restart_checkpoint_path(owner: ReplicaKey) -> String {
     format!("{}/restart", replica_dir(owner))
 }
 

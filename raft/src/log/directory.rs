@@ -7,7 +7,7 @@ use super::{
     io::completion_channel,
     open::{self, OpenedDirectory},
     record::Record,
-    replay::{DAMAGE_REASON_KEY, REASSIGNED_ID_KEY},
+    replay::{DAMAGE_REASON_KEY, REASSIGNED_DIRECTORY_ID_KEY},
     state::{GroupState, SharedGroupState},
 };
 use crate::{DirectoryId, GroupId, ReplicaId, disk::Disk, env::Env};
@@ -69,8 +69,9 @@ impl Directory {
     /// Returns the directory's random id, stored at the first start. It changes when the directory as a whole is found
     /// damaged.
     pub fn id(&self) -> DirectoryId {
-        let reassigned_id =
-            self.metadata(REASSIGNED_ID_KEY).and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
+        let reassigned_id = self
+            .metadata(REASSIGNED_DIRECTORY_ID_KEY)
+            .and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
         reassigned_id.map_or(self.inner.core.context.id, DirectoryId)
     }
 
@@ -86,7 +87,7 @@ impl Directory {
         for (group, shared) in self.inner.core.context.groups().iter() {
             all.insert(*group, (shared.owner.replica, Health::Good));
         }
-        for (group, (replica, reason)) in self.lock_faulty().iter() {
+        for (group, (replica, reason)) in self.lock_faulty_groups().iter() {
             all.insert(*group, (*replica, Health::Faulty(reason.clone())));
         }
         all.into_iter().map(|(group, (replica, health))| (group, replica, health)).collect()
@@ -105,13 +106,13 @@ impl Directory {
             };
         }
 
-        let predecessor = self.lock_faulty().get(&group).map(|(replica, _)| *replica);
+        let predecessor = self.lock_faulty_groups().get(&group).map(|(replica, _)| *replica);
         if predecessor == Some(replica) {
             return Err(CreateError::Dead { group, replica });
         }
 
         self.inner.core.write_record(Some(group), Record::Create(replica)).await?;
-        self.lock_faulty().remove(&group);
+        self.lock_faulty_groups().remove(&group);
         if let Some(replica) = predecessor {
             self.submit_job(RecyclerJob::DeleteReplicaFiles(ReplicaKey { group, replica }));
         }
@@ -132,14 +133,14 @@ impl Directory {
     pub async fn remove(&self, group: GroupId) -> io::Result<()> {
         let _guard = self.inner.lock_group(group).await;
         let live = self.inner.core.context.groups().get(&group).cloned();
-        let faulty = self.lock_faulty().get(&group).map(|(replica, _)| *replica);
+        let faulty = self.lock_faulty_groups().get(&group).map(|(replica, _)| *replica);
         let Some(replica) = live.as_ref().map(|shared| shared.owner.replica).or(faulty) else { return Ok(()) };
         if let Some(shared) = live {
             shared.state().removed = true;
         }
         self.inner.core.write_record(Some(group), Record::Remove).await?;
         self.inner.core.context.groups().remove(&group);
-        self.lock_faulty().remove(&group);
+        self.lock_faulty_groups().remove(&group);
         self.submit_job(RecyclerJob::DeleteReplicaFiles(ReplicaKey { group, replica }));
         Ok(())
     }
@@ -215,7 +216,7 @@ impl Directory {
         let _ = self.inner.core.recycler_jobs.send(job);
     }
 
-    fn lock_faulty(&self) -> parking_lot::MutexGuard<'_, BTreeMap<GroupId, (ReplicaId, String)>> {
+    fn lock_faulty_groups(&self) -> parking_lot::MutexGuard<'_, BTreeMap<GroupId, (ReplicaId, String)>> {
         self.inner.faulty.lock()
     }
 

@@ -15,7 +15,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 pub(super) const ENTRY_HEADER_LEN: usize = 32;
 /// Exclusive upper bound of indexes. No log reaches it, so a higher index means damage, and adding one to a valid index
 /// cannot overflow.
-pub(super) const INDEX_END: u64 = 1 << 62;
+pub(super) const INDEX_UPPER_BOUND: u64 = 1 << 62;
 /// Average part size in bytes at or above which a payload's parts are shared instead of copied. Smaller parts are
 /// copied once, so that they pin no receive buffer and so that replication and apply find one part instead of a
 /// thousand.
@@ -74,7 +74,7 @@ impl EntryHeader {
         header.advance(3);
         let id = LogId { term: header.get_u64_le(), index: header.get_u64_le() };
         let payload_crc = header.get_u32_le();
-        (header.get_u32_le() == crc && id.index < INDEX_END).then_some(Self { len, kind, id, payload_crc })
+        (header.get_u32_le() == crc && id.index < INDEX_UPPER_BOUND).then_some(Self { len, kind, id, payload_crc })
     }
 
     /// Returns the encoded size of the entry in bytes: header plus payload.
@@ -112,7 +112,7 @@ pub(super) struct EncodedEntry {
 /// Encodes entries into one record. Payloads that consist of small parts (see `ZERO_COPY_PART_BYTES_MIN`) are copied
 /// into the record's own buffer; other payloads are shared.
 pub(super) fn encode(owner: ReplicaKey, entries: Vec<Entry>) -> EncodedEntries {
-    let copied_len = |e: &Entry| if is_small(&e.payload) { e.payload.len() } else { 0 };
+    let copied_len = |e: &Entry| if should_copy_payload(&e.payload) { e.payload.len() } else { 0 };
     let mut buffer = BytesMut::with_capacity(entries.iter().map(|e| ENTRY_HEADER_LEN + copied_len(e)).sum());
     let mut out = EncodedEntries { parts: Vec::new(), entries: Vec::with_capacity(entries.len()), len: 0 };
 
@@ -123,26 +123,26 @@ pub(super) fn encode(owner: ReplicaKey, entries: Vec<Entry>) -> EncodedEntries {
         let position = out.len;
         out.len += header.size();
         header.encode(owner, &mut buffer);
-        if is_small(&entry.payload) {
+        if should_copy_payload(&entry.payload) {
             pending.push((out.entries.len(), buffer.len(), entry.payload.len()));
             entry.payload.parts().iter().for_each(|part| buffer.extend_from_slice(part));
             out.entries.push(EncodedEntry { header, payload: Payload::default(), position });
         } else {
-            finish_part(&mut buffer, &mut pending, &mut out);
+            flush_buffer_to_output(&mut buffer, &mut pending, &mut out);
             out.parts.extend(entry.payload.parts().iter().cloned());
             out.entries.push(EncodedEntry { header, payload: entry.payload, position });
         }
     }
 
-    finish_part(&mut buffer, &mut pending, &mut out);
+    flush_buffer_to_output(&mut buffer, &mut pending, &mut out);
     out
 }
 
-fn is_small(payload: &Payload) -> bool {
+fn should_copy_payload(payload: &Payload) -> bool {
     payload.len() < ZERO_COPY_PART_BYTES_MIN * payload.parts().len().max(1)
 }
 
-fn finish_part(buffer: &mut BytesMut, pending: &mut Vec<(usize, usize, usize)>, out: &mut EncodedEntries) {
+fn flush_buffer_to_output(buffer: &mut BytesMut, pending: &mut Vec<(usize, usize, usize)>, out: &mut EncodedEntries) {
     if buffer.is_empty() {
         return;
     }

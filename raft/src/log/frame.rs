@@ -21,13 +21,13 @@ pub(super) const FRAME_HEADER_LEN: usize = 32;
 pub(super) const DESCRIPTOR_LEN: usize = 40;
 const FOOTER_LEN: usize = 20;
 const MAGIC: u32 = 0x4657_5748;
-/// Version of the frame format. Version 2 added the records `FAULTY` and `APPLIED`; version 1 is read too.
+/// Version of the frame format. Version 2 added the records `GROUP_FAULTY` and `APPLIED`; version 1 is read too.
 pub(super) const VERSION: u16 = 2;
 /// Flag of a seal: an empty frame, which only proves that the frame before it was synced.
 const FLAG_SEAL: u16 = 1;
 /// Exclusive upper bound of a frame's body length in bytes and of `sync_seq` (the flush's number). No real log reaches
 /// it, and sums of values below it cannot overflow.
-const FIELD_VALUE_END: u64 = 1 << 48;
+const HEADER_FIELD_UPPER_BOUND: u64 = 1 << 48;
 
 /// Seed of the CRCs in one WAL file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -207,7 +207,7 @@ pub(super) fn parse(seed: CrcSeed, bytes: &[u8]) -> ParsedHeader {
     let descriptors: Vec<RecordDescriptor> =
         bytes[FRAME_HEADER_LEN..checksummed_len].chunks_exact(DESCRIPTOR_LEN).map(decode_descriptor).collect();
     let sum = descriptors.iter().try_fold(0u64, |sum, i| sum.checked_add(i.len));
-    if sum != Some(body_len) || body_len >= FIELD_VALUE_END || sync_seq >= FIELD_VALUE_END {
+    if sum != Some(body_len) || body_len >= HEADER_FIELD_UPPER_BOUND || sync_seq >= HEADER_FIELD_UPPER_BOUND {
         return ParsedHeader::Invalid;
     }
 

@@ -113,7 +113,7 @@ impl Group {
     /// Checks that entries from index `next` on may be truncated. Applied entries may not: they were committed, so a
     /// peer that wants them truncated has lost them, and this log may have the last copy.
     pub fn check_truncation(&self, next: u64) -> io::Result<()> {
-        let Some(applied) = self.shared.state().applied_from(next) else { return Ok(()) };
+        let Some(applied) = self.shared.state().last_applied_if_at_least(next) else { return Ok(()) };
         let ReplicaKey { group, replica } = self.shared.owner;
         Err(io::Error::other(format!(
             "replica {replica} of Raft group {group} stopped to preserve its log: it was asked to truncate from entry \
@@ -143,7 +143,7 @@ impl Group {
 
     /// Moves the purge point to `upto`; `done` is called when that is durable.
     pub fn purge(&self, upto: LogId, done: Done) {
-        self.update_state(self.with_job_on_success(RecyclerJob::DeletePurgedSegments, upto, done), |state| {
+        self.update_state(self.with_recycler_job_on_success(RecyclerJob::DeletePurgedSegments, upto, done), |state| {
             let skip = state.purge(upto);
             Record::Purge { upto, skip }
         });
@@ -155,15 +155,23 @@ impl Group {
         if self.shared.state().conflicts_with(checkpoint.last) {
             self.truncate(checkpoint.last.index + 1, Box::new(|_| ()));
         }
-        self.update_state(self.with_job_on_success(RecyclerJob::PersistInstall, checkpoint.last, done), |state| {
-            state.install(&checkpoint);
-            Record::Install(checkpoint)
-        });
+        self.update_state(
+            self.with_recycler_job_on_success(RecyclerJob::PersistInstall, checkpoint.last, done),
+            |state| {
+                state.install(&checkpoint);
+                Record::Install(checkpoint)
+            },
+        );
     }
 
     /// Wraps `done`, so that a success also queues `job` for the recycler thread, which does the log's background file
     /// work.
-    fn with_job_on_success(&self, job: fn(Arc<SharedGroupState>, LogId) -> RecyclerJob, id: LogId, done: Done) -> Done {
+    fn with_recycler_job_on_success(
+        &self,
+        job: fn(Arc<SharedGroupState>, LogId) -> RecyclerJob,
+        id: LogId,
+        done: Done,
+    ) -> Done {
         let jobs = self.core.recycler_jobs.clone();
         let shared = self.shared.clone();
         Box::new(move |result| {
@@ -201,7 +209,7 @@ impl Group {
                 return Ok(entries);
             }
 
-            let more = self.read_run(next, to, bytes_max - bytes).await?;
+            let more = self.read_contiguous_entries(next, to, bytes_max - bytes).await?;
             if more.is_empty() {
                 return Ok(entries);
             }
@@ -218,7 +226,7 @@ impl Group {
 
     /// Reads the entry at `from` and the following ones that are in the same kind of storage (memory, WAL file or
     /// segment).
-    async fn read_run(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
+    async fn read_contiguous_entries(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         for _ in 0..READ_ATTEMPTS_MAX {
             let planned = plan_read(&self.shared.state(), from, to, bytes_max)?;
             match planned {

@@ -47,7 +47,7 @@ pub(super) async fn load_group(
     let pending_install = state.installed.as_ref().map(|checkpoint| checkpoint.last);
     let shared = SharedGroupState::new(owner, state);
     if let Some(last) = pending_install {
-        wal_recycler::persist_install(context, &shared, last).await?;
+        wal_recycler::persist_installed_checkpoint(context, &shared, last).await?;
     }
     Ok(Ok(shared))
 }
@@ -158,7 +158,7 @@ async fn load_restart_checkpoint(
     owner: ReplicaKey,
     state: &mut GroupState,
 ) -> io::Result<Result<(), String>> {
-    let stored = match read_checkpoint(context, owner, &checkpoint::restart_path(owner)).await? {
+    let stored = match read_checkpoint(context, owner, &checkpoint::restart_checkpoint_path(owner)).await? {
         Ok(stored) => stored,
         Err(reason) => return Ok(Err(reason)),
     };

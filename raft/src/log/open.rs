@@ -102,7 +102,7 @@ async fn recover_identity(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenEr
         return Ok(None);
     }
 
-    let Some((id, _)) = wal_files::read_newest(disk).await? else {
+    let Some((id, _)) = wal_files::read_newest_file_marker(disk).await? else {
         let reason = "the file is missing but the directory contains records: restore the file, or move the directory \
                    away to start empty";
         return Err(OpenError::Damaged { file: IDENTITY_FILE.into(), why: reason.into() });
@@ -195,9 +195,9 @@ async fn create_first_wal_file(
     wal.metadata.insert(START_COUNT_KEY.into(), Bytes::copy_from_slice(&starts.to_be_bytes()));
 
     let tail_file = recovered.tail_file;
-    let (old_locations, records) = recovered.take_tail();
+    let (old_locations, records) = recovered.take_tail_as_records();
     let positions = wal.write_first_frame(&records).await?;
-    recovered.relocate(&old_locations, tail_file, sequence, &positions);
+    recovered.update_entry_locations(&old_locations, tail_file, sequence, &positions);
     Ok((wal, recovered, jobs_rx))
 }
 

@@ -7,7 +7,7 @@
 //! point* is the last entry that Raft has dropped. The *open* segment is a group's last one, which is still being
 //! written.
 
-use super::{Checkpoint, LogId, entry::INDEX_END};
+use super::{Checkpoint, LogId, entry::INDEX_UPPER_BOUND};
 use crate::{GroupId, ReplicaId};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::collections::BTreeMap;
@@ -20,18 +20,18 @@ pub(super) mod kind {
     pub(crate) const APPEND: u8 = 1;
     /// Kind of a record with entries copied from an older WAL file that retires. They replace the entries at their own
     /// indexes and no others.
-    pub(crate) const CARRY: u8 = 2;
+    pub(crate) const CARRIED_FORWARD_ENTRIES: u8 = 2;
     pub(crate) const VOTE: u8 = 3;
     pub(crate) const TRUNCATE: u8 = 4;
     pub(crate) const PURGE: u8 = 5;
-    pub(crate) const INSTALL: u8 = 6;
+    pub(crate) const INSTALL_CHECKPOINT: u8 = 6;
     pub(crate) const CREATE: u8 = 7;
     pub(crate) const REMOVE: u8 = 8;
     pub(crate) const METADATA: u8 = 9;
-    pub(crate) const MOVED: u8 = 10;
-    pub(crate) const RETIRED: u8 = 11;
-    pub(crate) const TABLE: u8 = 12;
-    pub(crate) const FAULTY: u8 = 13;
+    pub(crate) const MOVED_TO_SEGMENTS: u8 = 10;
+    pub(crate) const WAL_FILES_RETIRED: u8 = 11;
+    pub(crate) const HARD_STATE_TABLE: u8 = 12;
+    pub(crate) const GROUP_FAULTY: u8 = 13;
     pub(crate) const APPLIED: u8 = 14;
 }
 
@@ -113,7 +113,7 @@ pub(super) struct StateTable {
 
 impl HardState {
     /// Last entry that the group is known to have applied.
-    pub(super) fn known_applied(&self) -> Option<LogId> {
+    pub(super) fn last_known_applied(&self) -> Option<LogId> {
         self.applied.max(self.moved.as_ref().map(|moved| moved.upto))
     }
 
@@ -159,14 +159,14 @@ impl Record {
             Record::Vote(_) => kind::VOTE,
             Record::Truncate { .. } => kind::TRUNCATE,
             Record::Purge { .. } => kind::PURGE,
-            Record::Install(_) => kind::INSTALL,
+            Record::Install(_) => kind::INSTALL_CHECKPOINT,
             Record::Create(_) => kind::CREATE,
             Record::Remove => kind::REMOVE,
             Record::Metadata { .. } => kind::METADATA,
-            Record::MovedToSegments(_) => kind::MOVED,
-            Record::Retired { .. } => kind::RETIRED,
-            Record::Table(_) => kind::TABLE,
-            Record::Faulty(_) => kind::FAULTY,
+            Record::MovedToSegments(_) => kind::MOVED_TO_SEGMENTS,
+            Record::Retired { .. } => kind::WAL_FILES_RETIRED,
+            Record::Table(_) => kind::HARD_STATE_TABLE,
+            Record::Faulty(_) => kind::GROUP_FAULTY,
             Record::Applied(_) => kind::APPLIED,
         }
     }
@@ -205,14 +205,14 @@ impl Record {
         let record = match kind {
             kind::TRUNCATE => Record::Truncate { next: reader.u64()? },
             kind::PURGE => Record::Purge { upto: reader.id()?, skip: reader.u8()? != 0 },
-            kind::INSTALL => Record::Install(read_checkpoint(&mut reader)?),
+            kind::INSTALL_CHECKPOINT => Record::Install(read_checkpoint(&mut reader)?),
             kind::CREATE => Record::Create(ReplicaId(reader.u64()?)),
             kind::REMOVE => Record::Remove,
             kind::METADATA => Record::Metadata { key: reader.string()?, value: reader.bytes()? },
-            kind::MOVED => Record::MovedToSegments(read_segment_progress(&mut reader)?),
-            kind::RETIRED => Record::Retired { next: reader.u64()? },
-            kind::TABLE => Record::Table(read_table(&mut reader)?),
-            kind::FAULTY => Record::Faulty(reader.string()?),
+            kind::MOVED_TO_SEGMENTS => Record::MovedToSegments(read_segment_progress(&mut reader)?),
+            kind::WAL_FILES_RETIRED => Record::Retired { next: reader.u64()? },
+            kind::HARD_STATE_TABLE => Record::Table(read_table(&mut reader)?),
+            kind::GROUP_FAULTY => Record::Faulty(reader.string()?),
             kind::APPLIED => Record::Applied(reader.id()?),
             _ => return None,
         };
@@ -342,7 +342,7 @@ impl FieldReader {
     }
     pub(super) fn id(&mut self) -> Option<LogId> {
         let id = LogId { term: self.u64()?, index: self.u64()? };
-        (id.index < INDEX_END).then_some(id)
+        (id.index < INDEX_UPPER_BOUND).then_some(id)
     }
     pub(super) fn bytes(&mut self) -> Option<Bytes> {
         let len = self.u32()? as usize;

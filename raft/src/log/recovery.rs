@@ -148,7 +148,7 @@ async fn find_newest_file(
     for sequence in sequences.iter().rev() {
         let (scan, file) = scan_file(disk, id, *sequence).await?;
         let first = match scan.elements.first() {
-            Some(ScanElement::Frame(frame)) if frame.position == 0 => frame.table(),
+            Some(ScanElement::Frame(frame)) if frame.position == 0 => frame.hard_state_table(),
             _ => None,
         };
 
@@ -224,7 +224,7 @@ impl RecoveredWal {
     /// Takes the tail, rewritten as records for the first frame of the next file. The records restate only those
     /// effects of the tail that the table lacks, and replaying them twice changes nothing. Returns the old location
     /// (group, position, length) of each record, and the records.
-    pub(super) fn take_tail(&mut self) -> (Vec<(u64, u64, u64)>, Vec<EncodedRecord>) {
+    pub(super) fn take_tail_as_records(&mut self) -> (Vec<(u64, u64, u64)>, Vec<EncodedRecord>) {
         let tail = std::mem::take(&mut self.tail);
         let Some(tail_start) = tail.iter().map(|(_, start, ..)| *start).min() else { return Default::default() };
         let in_tail = |entry: &ReplayedEntry| entry.file == self.tail_file && entry.position >= tail_start;
@@ -242,8 +242,9 @@ impl RecoveredWal {
             let next = after_older_entries
                 .unwrap_or_else(|| replayed.hard_state.moved.as_ref().map_or(0, |moved| moved.upto.index + 1));
             let mut records = vec![Record::Truncate { next }];
-            let has_install =
-                tail.iter().any(|(record_group, .., encoded)| *record_group == group && encoded.kind == kind::INSTALL);
+            let has_install = tail
+                .iter()
+                .any(|(record_group, .., encoded)| *record_group == group && encoded.kind == kind::INSTALL_CHECKPOINT);
             if let Some(checkpoint) = replayed.installed.clone().filter(|_| has_install) {
                 records.push(Record::Install(checkpoint));
                 records.extend(replayed.hard_state.purged.map(|upto| Record::Purge { upto, skip: false }));
@@ -255,9 +256,12 @@ impl RecoveredWal {
         }
 
         for (group, start, len, encoded) in &tail {
-            let (Some(replayed), kind::APPEND | kind::CARRY) = (healthy_group(*group), encoded.kind) else { continue };
+            let (Some(replayed), kind::APPEND | kind::CARRIED_FORWARD_ENTRIES) = (healthy_group(*group), encoded.kind)
+            else {
+                continue;
+            };
             let in_record = |entry: &&ReplayedEntry| in_tail(entry) && (*start..start + len).contains(&entry.position);
-            for run in split_into_runs(replayed.entries.values().filter(in_record)) {
+            for run in split_into_contiguous_runs(replayed.entries.values().filter(in_record)) {
                 let first = run[0];
                 let last = run[run.len() - 1];
                 let range = first.position..last.position + last.header.size();
@@ -267,7 +271,7 @@ impl RecoveredWal {
                     vec![encoded.parts[0].slice(position_in_record(range.start)..position_in_record(range.end))];
                 let first = first.header.id.index;
                 let end = last.header.id.index + 1;
-                let encoded = EncodedRecord { group: *group, kind: kind::CARRY, first, end, parts };
+                let encoded = EncodedRecord { group: *group, kind: kind::CARRIED_FORWARD_ENTRIES, first, end, parts };
                 carried.push(((*group, range.start, range.end - range.start), encoded));
             }
         }
@@ -277,7 +281,7 @@ impl RecoveredWal {
 
     /// Updates entry locations after the tail was copied: the record at `old_locations[i]` in `old_file` is now at
     /// `new_positions[i]` in `new_file`.
-    pub(super) fn relocate(
+    pub(super) fn update_entry_locations(
         &mut self,
         old_locations: &[(u64, u64, u64)],
         old_file: u64,
@@ -285,13 +289,13 @@ impl RecoveredWal {
         new_positions: &[u64],
     ) {
         for ((group, start, len), to) in old_locations.iter().zip(new_positions) {
-            self.replay.relocate(GroupId(*group), (old_file, *start, *len), (new_file, *to));
+            self.replay.update_entry_locations(GroupId(*group), (old_file, *start, *len), (new_file, *to));
         }
     }
 }
 
 /// Splits entries into runs that are consecutive both by index and by position in their file.
-fn split_into_runs<'k>(entries: impl Iterator<Item = &'k ReplayedEntry>) -> Vec<Vec<&'k ReplayedEntry>> {
+fn split_into_contiguous_runs<'k>(entries: impl Iterator<Item = &'k ReplayedEntry>) -> Vec<Vec<&'k ReplayedEntry>> {
     let mut runs: Vec<Vec<&ReplayedEntry>> = Vec::new();
     for entry in entries {
         match runs.last_mut() {
@@ -307,19 +311,19 @@ fn first_needed_sequence(newest: &FileScan) -> u64 {
         newest.elements.iter().filter_map(|e| if let ScanElement::Frame(frame) = e { Some(frame) } else { None });
     let records = frames.flat_map(|f| f.descriptors.iter().enumerate().map(move |(i, (item, _))| (f, i, item.kind)));
     let retired =
-        records.filter(|(_, _, kind)| *kind == kind::RETIRED).filter_map(|(frame, i, _)| {
-            match Record::decode(kind::RETIRED, frame.control_records.get(&i)?.clone())? {
+        records.filter(|(_, _, kind)| *kind == kind::WAL_FILES_RETIRED).filter_map(
+            |(frame, i, _)| match Record::decode(kind::WAL_FILES_RETIRED, frame.control_records.get(&i)?.clone())? {
                 Record::Retired { next } => Some(next),
                 _ => None,
-            }
-        });
+            },
+        );
     retired.max().unwrap_or(0)
 }
 
 fn tail_records(frame: &ScannedFrame) -> Vec<(u64, u64, u64, EncodedRecord)> {
     let bytes: BTreeMap<usize, _> =
         frame.control_records.iter().chain(&frame.entry_records).map(|(i, b)| (*i, b.clone())).collect();
-    let records = frame.descriptors.iter().enumerate().filter(|(_, (item, _))| item.kind != kind::TABLE);
+    let records = frame.descriptors.iter().enumerate().filter(|(_, (item, _))| item.kind != kind::HARD_STATE_TABLE);
     records
         .filter_map(|(i, (item, start))| {
             let parts = vec![bytes.get(&i)?.clone()];

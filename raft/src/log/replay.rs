@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Metadata key of the description of damage to the directory as a whole.
 pub(super) const DAMAGE_REASON_KEY: &str = "log.damaged";
 /// Metadata key of the id that the directory was given after it was found damaged as a whole.
-pub(super) const REASSIGNED_ID_KEY: &str = "log.life";
+pub(super) const REASSIGNED_DIRECTORY_ID_KEY: &str = "log.life";
 
 /// State of groups and metadata after the records replayed so far.
 #[derive(Default)]
@@ -145,12 +145,12 @@ impl Replay {
     fn apply_to_directory(&mut self, record: Record) {
         match record {
             Record::Metadata { key, value } => drop(self.metadata.insert(key, value)),
-            Record::Table(table) => self.apply_table(table),
+            Record::Table(table) => self.apply_hard_state_table(table),
             _ => {}
         }
     }
 
-    fn apply_table(&mut self, table: StateTable) {
+    fn apply_hard_state_table(&mut self, table: StateTable) {
         self.metadata = table.metadata;
         self.known_damage.extend(table.damage_locations);
         self.groups.retain(|group, _| table.groups.contains_key(group));
@@ -166,7 +166,7 @@ impl Replay {
             // An installed checkpoint above the purge point is of an earlier replica of the same id.
             replayed.installed =
                 replayed.installed.take().filter(|installed| replayed.hard_state.purged >= Some(installed.last));
-            replayed.drop_moved();
+            replayed.drop_entries_moved_to_segments();
         }
     }
 
@@ -194,7 +194,7 @@ impl Replay {
     pub(super) fn finish(&mut self, new_id: impl FnOnce() -> DirectoryId) {
         if let Some(reason) = &self.directory_fault {
             self.metadata.insert(DAMAGE_REASON_KEY.into(), reason.clone().into());
-            self.metadata.insert(REASSIGNED_ID_KEY.into(), Bytes::copy_from_slice(&new_id().0.to_be_bytes()));
+            self.metadata.insert(REASSIGNED_DIRECTORY_ID_KEY.into(), Bytes::copy_from_slice(&new_id().0.to_be_bytes()));
         }
         for replayed in self.groups.values_mut() {
             if let Some(reason) = &self.directory_fault {
@@ -210,7 +210,12 @@ impl Replay {
 
     /// Updates the locations of a group's entries whose bytes `from..from + len` of `file` were copied to position `to`
     /// of `new_file`.
-    pub(super) fn relocate(&mut self, group: GroupId, (file, from, len): (u64, u64, u64), (new_file, to): (u64, u64)) {
+    pub(super) fn update_entry_locations(
+        &mut self,
+        group: GroupId,
+        (file, from, len): (u64, u64, u64),
+        (new_file, to): (u64, u64),
+    ) {
         let Some(replayed) = self.groups.get_mut(&group) else { return };
         for entry in replayed.entries.values_mut() {
             if entry.file == file && (from..from + len).contains(&entry.position) {
@@ -229,7 +234,7 @@ impl ReplayedGroup {
         for (header, position) in entries {
             self.entries.insert(header.id.index, ReplayedEntry { header, file, position });
         }
-        self.drop_moved();
+        self.drop_entries_moved_to_segments();
     }
 
     fn apply_record(&mut self, record: Record) {
@@ -239,10 +244,10 @@ impl ReplayedGroup {
             Record::Install(checkpoint) => self.installed = Some(checkpoint),
             _ => {}
         }
-        self.drop_moved();
+        self.drop_entries_moved_to_segments();
     }
 
-    fn drop_moved(&mut self) {
+    fn drop_entries_moved_to_segments(&mut self) {
         if let Some(moved) = &self.hard_state.moved {
             self.entries = self.entries.split_off(&(moved.upto.index + 1));
         }

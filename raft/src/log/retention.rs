@@ -26,7 +26,7 @@ impl Group {
         while low + 1 < high {
             let probe = if first_kept_offset.is_none() && high == end { low + step } else { low + (high - low) / 2 };
             let probe = probe.min(high - 1);
-            match self.first_with_records(probe, high).await? {
+            match self.first_entry_with_records(probe, high).await? {
                 Some(applied) if !keeps(&applied.entry) => {
                     low = applied.entry.index;
                     step *= 2;
@@ -41,7 +41,7 @@ impl Group {
     }
 
     /// Finds the first entry of `from..to` that has records.
-    async fn first_with_records(&self, mut from: u64, to: u64) -> io::Result<Option<Applied>> {
+    async fn first_entry_with_records(&self, mut from: u64, to: u64) -> io::Result<Option<Applied>> {
         while from < to {
             let applied = self.read_range(from, to, 1).await.map_err(into_io_error)?;
             let Some(last) = applied.last() else { return Ok(None) };

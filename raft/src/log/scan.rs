@@ -131,7 +131,7 @@ fn read_frame(seed: CrcSeed, position: u64, header: &FrameHeader, frame_bytes: &
             range.filter(|(_, end)| *end <= frame_bytes.len()).map(|(start, end)| frame_bytes.slice(start..end));
         match record {
             Some(record) if frame::is_record_valid(seed, item, &record) => {
-                if matches!(item.kind, kind::APPEND | kind::CARRY) {
+                if matches!(item.kind, kind::APPEND | kind::CARRIED_FORWARD_ENTRIES) {
                     frame.entry_records.insert(i, record);
                 } else {
                     // Copied: votes, metadata and checkpoints stay in memory and must not keep the whole file there.
@@ -157,7 +157,7 @@ pub(super) enum ParsedRecord {
 
 impl ScannedFrame {
     /// Returns the table (the hard state of all groups, which starts each WAL file) if it is this frame's first record.
-    pub(super) fn table(&self) -> Option<Record> {
+    pub(super) fn hard_state_table(&self) -> Option<Record> {
         let (item, _) = self.descriptors.first()?;
         Record::decode(item.kind, self.control_records.get(&0)?.clone()).filter(|r| matches!(r, Record::Table(_)))
     }
@@ -179,7 +179,7 @@ impl ScannedFrame {
             }
             let base = self.position + start;
             let entries = headers.into_iter().map(|(header, position)| (header, base + position)).collect();
-            return Some(ParsedRecord::Entries { is_carried: item.kind == kind::CARRY, entries });
+            return Some(ParsedRecord::Entries { is_carried: item.kind == kind::CARRIED_FORWARD_ENTRIES, entries });
         }
         Record::decode(item.kind, self.control_records.get(&i)?.clone()).map(ParsedRecord::Record)
     }
@@ -193,7 +193,7 @@ pub(super) fn group_of(item: &RecordDescriptor) -> Option<GroupId> {
 /// Describes a record for error messages.
 pub(super) fn describe_record(item: &RecordDescriptor) -> String {
     match item.kind {
-        kind::APPEND | kind::CARRY => format!("entries {}..{}", item.first, item.end),
+        kind::APPEND | kind::CARRIED_FORWARD_ENTRIES => format!("entries {}..{}", item.first, item.end),
         kind::VOTE => "a vote".into(),
         other => format!("a record of kind {other} at index {}", LogId { term: 0, index: item.first }.index),
     }

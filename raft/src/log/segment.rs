@@ -19,7 +19,7 @@
 
 use super::{
     Applied, Entry, LogId, Stamp,
-    entry::{INDEX_END, ReplicaKey, payload_crc},
+    entry::{INDEX_UPPER_BOUND, ReplicaKey, payload_crc},
     frame::crc_matches,
     index::{SEGMENT_HEADER_LEN, SparseIndex},
     io::{GROUPS_DIR, corruption_error},
@@ -105,7 +105,7 @@ impl Segment {
 
     /// Whether `entries` are exactly the content of this segment, given the segment `next` that follows it: their
     /// indexes, terms and offsets must lead without a gap from the start of this segment to the start of `next`.
-    pub(super) fn is_covered_by(&self, next: &Segment, entries: &[Applied]) -> bool {
+    pub(super) fn consists_of_entries(&self, next: &Segment, entries: &[Applied]) -> bool {
         let mut last = self.base;
         let mut offset = self.offset;
         for Applied { entry, stamp } in entries {
@@ -322,7 +322,7 @@ impl SegmentCursor {
         let offset = header.get_u64_le();
         let offset_end = header.get_u64_le();
         let max_timestamp = header.get_i64_le();
-        if index >= INDEX_END {
+        if index >= INDEX_UPPER_BOUND {
             return Err(self.corrupt_entry_error("has an out-of-range index"));
         }
 

@@ -49,16 +49,19 @@ struct BatchEntry {
 
 /// Moves all applied entries into segments. Durable on return, unless a checkpoint was installed or the group removed
 /// meanwhile.
-pub(super) async fn move_applied(
+pub(super) async fn move_applied_to_segments(
     context: &DirectoryContext,
     core: &DirectoryCore,
     shared: &SharedGroupState,
 ) -> io::Result<()> {
-    if write_applied(context, shared).await? { record_progress(core, shared).await } else { Ok(()) }
+    if write_applied_to_segments(context, shared).await? { record_progress(core, shared).await } else { Ok(()) }
 }
 
 /// Writes applied entries to segments, without recording that in the WAL. Returns whether there were any.
-pub(super) async fn write_applied(context: &DirectoryContext, shared: &SharedGroupState) -> io::Result<bool> {
+pub(super) async fn write_applied_to_segments(
+    context: &DirectoryContext,
+    shared: &SharedGroupState,
+) -> io::Result<bool> {
     let mut wrote_any = false;
     loop {
         let batch = next_batch(&shared.state());
@@ -213,7 +216,7 @@ fn publish_write(shared: &SharedGroupState, segment_resets: u32, len: u64, added
             state.moved_offset = stamp.offset_end;
         }
     }
-    state.drop_moved();
+    state.drop_entries_moved_to_segments();
 }
 
 /// Seals the open segment, whose file has `bytes` bytes: writes the next segment's base checkpoint, then the sealed
@@ -274,7 +277,7 @@ async fn record_progress(core: &DirectoryCore, shared: &SharedGroupState) -> io:
             segment_first: open.first,
             segment_len: open.len,
             segment_offset: open.offset,
-            terms: state.terms_upto(upto.index),
+            terms: state.term_starts_up_to(upto.index),
         };
         core.try_submit(WalOpBody::Record(Some(shared.owner.group), Record::MovedToSegments(moved)), done)
     };

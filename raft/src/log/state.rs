@@ -193,7 +193,7 @@ impl GroupState {
     }
 
     /// Last entry that this or an earlier process has applied, if its index is `next` or higher.
-    pub(super) fn applied_from(&self, next: u64) -> Option<LogId> {
+    pub(super) fn last_applied_if_at_least(&self, next: u64) -> Option<LogId> {
         self.applied.max(self.applied_before_restart).filter(|applied| applied.index >= next)
     }
 
@@ -303,11 +303,11 @@ impl GroupState {
                 slot.payload = None;
             }
         }
-        self.drop_moved();
+        self.drop_entries_moved_to_segments();
     }
 
     /// Drops slots at the front whose entries are in segments and not cached.
-    pub(super) fn drop_moved(&mut self) {
+    pub(super) fn drop_entries_moved_to_segments(&mut self) {
         while self.slots.front().is_some_and(|s| s.location == EntryLocation::Segment && s.payload.is_none()) {
             self.slots.pop_front();
             self.first += 1;
@@ -336,7 +336,7 @@ impl GroupState {
     }
 
     /// First entry of each term up to `upto`.
-    pub(super) fn terms_upto(&self, upto: u64) -> Vec<LogId> {
+    pub(super) fn term_starts_up_to(&self, upto: u64) -> Vec<LogId> {
         self.terms.iter().copied().filter(|id| id.index <= upto).collect()
     }
 }

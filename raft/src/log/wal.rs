@@ -201,7 +201,7 @@ impl WalWriter {
         self.context.gauges.start_flush_timer();
         match self.write_batch(&batch).await {
             Ok((positions, rotated)) => {
-                self.complete(batch, &positions);
+                self.complete_synced_ops(batch, &positions);
                 self.schedule_recycler_jobs(rotated);
                 Ok(())
             }
@@ -245,7 +245,7 @@ impl WalWriter {
         self.digest = frame.digest;
         let start = self.position;
         self.position += frame.len;
-        self.bytes_since_retire += self.bytes_toward_retire(frame_records, frame.len);
+        self.bytes_since_retire += self.bytes_counted_for_recycling(frame_records, frame.len);
 
         self.context.files.set_end(self.sequence, self.position);
         self.context.gauges.record_flush(self.sync_seq);
@@ -269,7 +269,7 @@ impl WalWriter {
     /// Seals the last flush with one more frame, which proves to recovery that the flush was synced. The frame holds
     /// new `Applied` records; if the flush is already `sealed` and there are none, nothing is written.
     async fn seal(&mut self, sealed: bool) -> io::Result<()> {
-        let mut records = self.new_applied_records();
+        let mut records = self.applied_index_records();
         if sealed && records.is_empty() {
             return Ok(());
         }
@@ -288,7 +288,7 @@ impl WalWriter {
 
     /// Returns an `Applied` record for each group that has applied entries since its last such record, so that later
     /// starts reject a truncation of those entries.
-    fn new_applied_records(&mut self) -> Vec<EncodedRecord> {
+    fn applied_index_records(&mut self) -> Vec<EncodedRecord> {
         let mut records = Vec::new();
         let groups = &mut self.groups;
         self.applying.retain(|group, shared| {
@@ -297,7 +297,7 @@ impl WalWriter {
                 let state = shared.state();
                 (state.applied, state.last, state.removed)
             };
-            if !removed && applied > hard_state.known_applied() {
+            if !removed && applied > hard_state.last_known_applied() {
                 hard_state.applied = applied;
                 records.extend(applied.map(|upto| EncodedRecord::from_record(Some(*group), &Record::Applied(upto))));
             }
@@ -315,7 +315,7 @@ impl WalWriter {
             .filter(|(_, hard_state)| hard_state.applied > hard_state.moved.as_ref().map(|moved| moved.upto));
         let applied = applied.filter_map(|(group, hard_state)| Some((*group, hard_state.applied?)));
         let applied = applied.map(|(group, upto)| EncodedRecord::from_record(Some(group), &Record::Applied(upto)));
-        std::iter::once(self.table_record()).chain(applied).collect()
+        std::iter::once(self.hard_state_table_record()).chain(applied).collect()
     }
 
     /// Switches to the next file; all frames of the current one are synced. Returns the records that must come first in
@@ -331,8 +331,8 @@ impl WalWriter {
         Ok(preamble)
     }
 
-    fn table_record(&self) -> EncodedRecord {
-        let files = self.context.files.ends().into_iter();
+    fn hard_state_table_record(&self) -> EncodedRecord {
+        let files = self.context.files.end_positions().into_iter();
         let files = files.filter(|(sequence, end)| *sequence >= self.retired_below && *end > 0).collect();
         let table = StateTable {
             files,
@@ -349,7 +349,7 @@ impl WalWriter {
     fn schedule_recycler_jobs(&mut self, rotated: bool) {
         let is_due = rotated || self.context.files.totals().0 > self.context.options.wal_files_max;
         if is_due && self.bytes_since_retire >= self.context.options.wal_file_bytes / 2 {
-            let files = self.context.files.ends();
+            let files = self.context.files.end_positions();
             let full_files = files.len().saturating_sub(1);
             if full_files > FULL_FILES_RETAINED {
                 self.bytes_since_retire = 0;
@@ -364,14 +364,19 @@ impl WalWriter {
     /// Returns how many of a frame's `len` bytes count towards `bytes_since_retire`, which triggers the recycler's next
     /// round. The recycler's own records, and seals that follow only those, do not count: otherwise each round would
     /// trigger the next, and a long run of unapplied entries would be copied for ever.
-    fn bytes_toward_retire(&self, frame_records: &[FrameRecord<'_>], len: u64) -> u64 {
+    fn bytes_counted_for_recycling(&self, frame_records: &[FrameRecord<'_>], len: u64) -> u64 {
         if frame_records.is_empty() {
             return if self.bytes_since_retire > 0 { len } else { 0 };
         }
         let is_internal = |frame_record: &&FrameRecord<'_>| {
             matches!(
                 frame_record.kind,
-                kind::CARRY | kind::MOVED | kind::RETIRED | kind::TABLE | kind::FAULTY | kind::APPLIED
+                kind::CARRIED_FORWARD_ENTRIES
+                    | kind::MOVED_TO_SEGMENTS
+                    | kind::WAL_FILES_RETIRED
+                    | kind::HARD_STATE_TABLE
+                    | kind::GROUP_FAULTY
+                    | kind::APPLIED
             )
         };
         if frame_records.iter().all(|frame_record| is_internal(&frame_record)) {
@@ -382,7 +387,7 @@ impl WalWriter {
 
     /// Completes synced operations: updates hard state and entry locations, calls `done` in order, then shrinks the
     /// cache.
-    fn complete(&mut self, batch: Vec<WalOp>, positions: &[u64]) {
+    fn complete_synced_ops(&mut self, batch: Vec<WalOp>, positions: &[u64]) {
         for (op, start) in batch.into_iter().zip(positions) {
             match op.body {
                 WalOpBody::Append(append) => self.complete_append(append, *start, op.done),
@@ -431,7 +436,7 @@ fn to_frame_record<'a>(body: &'a WalOpBody, encoded: Option<&'a Bytes>) -> Optio
     match (body, encoded) {
         (WalOpBody::Append(append), _) => {
             let AppendOp { first, end, len, carried_from, parts, .. } = append;
-            let kind = if carried_from.is_some() { kind::CARRY } else { kind::APPEND };
+            let kind = if carried_from.is_some() { kind::CARRIED_FORWARD_ENTRIES } else { kind::APPEND };
             Some(FrameRecord { group: append.shared.owner.group.0, kind, first: *first, end: *end, parts, len: *len })
         }
         (WalOpBody::Record(group, record), Some(bytes)) => {

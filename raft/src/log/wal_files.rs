@@ -29,9 +29,9 @@ pub(super) const WAL_DIR: &str = "wal";
 pub(super) const SPARES_MAX: usize = 2;
 /// Exclusive upper bound of WAL file sequence numbers. No directory reaches it, so adding one to a valid number cannot
 /// overflow.
-const SEQUENCE_END: u64 = 1 << 62;
+const SEQUENCE_UPPER_BOUND: u64 = 1 << 62;
 const ZERO_FILL_CHUNK_BYTES: usize = 1 << 20;
-pub(super) const NEWEST_PATH: &str = "wal/newest";
+pub(super) const NEWEST_FILE_MARKER_PATH: &str = "wal/newest";
 const MAGIC: u32 = 0x4e57_5748;
 /// Format version of the file `wal/newest`.
 pub(super) const VERSION: u16 = 1;
@@ -43,7 +43,9 @@ pub(super) fn path(sequence: u64) -> String {
 /// Parses the sequence in the name of a WAL file.
 pub(super) fn parse_sequence(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".wal")?;
-    (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok())?.filter(|sequence| *sequence < SEQUENCE_END)
+    (digits.len() == 16)
+        .then(|| u64::from_str_radix(digits, 16).ok())?
+        .filter(|sequence| *sequence < SEQUENCE_UPPER_BOUND)
 }
 
 /// Open WAL files whose records are still needed, by sequence number; the file with the highest number is being
@@ -77,7 +79,7 @@ impl LiveWalFiles {
         self.lock().remove(&sequence);
     }
     /// Returns the sequence number and the end in bytes of each file, ascending.
-    pub(super) fn ends(&self) -> Vec<(u64, u64)> {
+    pub(super) fn end_positions(&self) -> Vec<(u64, u64)> {
         self.lock().iter().map(|(sequence, live)| (*sequence, live.end)).collect()
     }
     /// Returns the number of files and the total bytes written to them.
@@ -106,7 +108,7 @@ impl SpareFiles {
     }
 }
 
-pub(super) fn encode_newest(id: DirectoryId, sequence: u64) -> Bytes {
+pub(super) fn encode_newest_file_marker(id: DirectoryId, sequence: u64) -> Bytes {
     let mut out = BytesMut::with_capacity(28);
     out.put_u32_le(MAGIC);
     out.put_u16_le(VERSION);
@@ -121,11 +123,11 @@ pub(super) fn encode_newest(id: DirectoryId, sequence: u64) -> Bytes {
 /// Returns the newest WAL file's sequence from `wal/newest`. A damaged `wal/newest` is ignored, so a second fault (a
 /// lost WAL file) would go unnoticed.
 pub(super) async fn newest_sequence(disk: &dyn Disk, id: DirectoryId) -> io::Result<Option<u64>> {
-    let recorded = read_newest(disk).await?;
+    let recorded = read_newest_file_marker(disk).await?;
     let newest = recorded.filter(|(directory_id, _)| *directory_id == id).map(|(_, sequence)| sequence);
     if newest.is_none() {
         tracing::warn!(
-            path = NEWEST_PATH,
+            path = NEWEST_FILE_MARKER_PATH,
             "file is missing or invalid: cannot check whether the newest WAL file was lost"
         );
     }
@@ -134,8 +136,8 @@ pub(super) async fn newest_sequence(disk: &dyn Disk, id: DirectoryId) -> io::Res
 
 /// Reads the directory's id and the sequence of its newest file from `wal/newest`; `None` when that is missing or
 /// damaged.
-pub(super) async fn read_newest(disk: &dyn Disk) -> io::Result<Option<(DirectoryId, u64)>> {
-    let file = match disk.open(NEWEST_PATH, false).await {
+pub(super) async fn read_newest_file_marker(disk: &dyn Disk) -> io::Result<Option<(DirectoryId, u64)>> {
+    let file = match disk.open(NEWEST_FILE_MARKER_PATH, false).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other?,
     };
@@ -143,7 +145,7 @@ pub(super) async fn read_newest(disk: &dyn Disk) -> io::Result<Option<(Directory
     let read_u64 = |position: usize| bytes.get(position..position + 8).map_or(0, |mut part| part.get_u64_le());
     let id = DirectoryId(read_u64(8));
     let sequence = read_u64(16);
-    Ok((bytes == encode_newest(id, sequence) && sequence < SEQUENCE_END).then_some((id, sequence)))
+    Ok((bytes == encode_newest_file_marker(id, sequence) && sequence < SEQUENCE_UPPER_BOUND).then_some((id, sequence)))
 }
 
 /// Creates the file of a new sequence, from a spare if there is one. Its name and `wal/newest` are durable on return.
@@ -159,7 +161,7 @@ pub(super) async fn create(
     }
     let file = disk.open(&path, true).await?;
     disk.sync_directory(WAL_DIR).await?;
-    write_atomically(disk, WAL_DIR, NEWEST_PATH, encode_newest(id, sequence)).await?;
+    write_atomically(disk, WAL_DIR, NEWEST_FILE_MARKER_PATH, encode_newest_file_marker(id, sequence)).await?;
     Ok(file)
 }
 

@@ -17,7 +17,7 @@ use super::{
     reader::{self, WalEntryRef},
     record::Record,
     segment::{self, Segment},
-    segment_writer::move_applied,
+    segment_writer::move_applied_to_segments,
     state::{EntryLocation, SharedGroupState},
     wal_files,
 };
@@ -37,10 +37,10 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 /// would wait for that owner.
 const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum payload bytes that are carried forward in one WAL record, unless a single entry is larger.
-const CARRY_BYTES_MAX: usize = 1 << 20;
+const COPY_FORWARD_BYTES_MAX: usize = 1 << 20;
 /// Number of attempts to move one group's entries out of a WAL file; after them the file stays until the next `Retire`
 /// job.
-const DRAIN_ROUNDS_MAX: usize = 4;
+const FILE_DRAIN_ATTEMPTS_MAX: usize = 4;
 
 pub(super) struct WalRecycler {
     context: Arc<DirectoryContext>,
@@ -80,7 +80,9 @@ impl WalRecycler {
         match job {
             RecyclerJob::Retire(upto) => self.retire(upto).await,
             RecyclerJob::CreateSpare => self.ensure_spare().await,
-            RecyclerJob::PersistInstall(shared, last) => persist_install(&self.context, &shared, last).await,
+            RecyclerJob::PersistInstall(shared, last) => {
+                persist_installed_checkpoint(&self.context, &shared, last).await
+            }
             RecyclerJob::DeletePurgedSegments(shared, upto) => self.delete_purged_segments(&shared, upto).await,
             RecyclerJob::DeleteReplicaFiles(owner) => self.context.disk.remove(&segment::replica_dir(owner)).await,
             RecyclerJob::Barrier(tx) => {
@@ -95,7 +97,7 @@ impl WalRecycler {
             return Ok(());
         }
         self.spares_created += 1;
-        let newest = self.context.files.ends().last().map_or(0, |(sequence, _)| *sequence);
+        let newest = self.context.files.end_positions().last().map_or(0, |(sequence, _)| *sequence);
         let name = (newest << 8) | (self.spares_created & 0xff) | (1 << 63);
         wal_files::create_spare(&*self.context.disk, &self.context.spares, name, self.context.options.wal_file_bytes)
             .await
@@ -104,7 +106,7 @@ impl WalRecycler {
     /// Retires the WAL files with numbers up to `upto`, oldest first. Stops early after a file of which more than a
     /// quarter had to be carried forward.
     async fn retire(&mut self, upto: u64) -> io::Result<()> {
-        let files = self.context.files.ends();
+        let files = self.context.files.end_positions();
         let normal_len = self.context.options.wal_file_bytes.next_multiple_of(BLOCK);
         for (file, end) in files.iter().filter(|(file, _)| *file <= upto) {
             let core = self.core.upgrade().ok_or_else(closed_error)?;
@@ -158,28 +160,28 @@ impl WalRecycler {
 
         let mut carried = 0;
         let mut rounds = 0;
-        while needs_file(shared, file) {
+        while group_needs_wal_file(shared, file) {
             rounds += 1;
-            if rounds > DRAIN_ROUNDS_MAX {
+            if rounds > FILE_DRAIN_ATTEMPTS_MAX {
                 return Ok(None);
             }
             if rounds == 1 {
-                self.move_and_checkpoint(core, shared).await?;
+                self.move_to_segments_and_checkpoint(core, shared).await?;
             }
             if Bug::RecycledEarly.is_injected() {
                 break;
             }
-            carried += self.carry_forward(core, shared, file).await?;
+            carried += self.copy_entries_to_newest_file(core, shared, file).await?;
         }
         Ok(Some(carried))
     }
 
     /// Moves applied entries to segments. Then saves the state machine's checkpoint as the restart checkpoint, if it is
     /// newer than the saved one and all entries that it covers are in segments.
-    async fn move_and_checkpoint(&self, core: &DirectoryCore, shared: &SharedGroupState) -> io::Result<()> {
+    async fn move_to_segments_and_checkpoint(&self, core: &DirectoryCore, shared: &SharedGroupState) -> io::Result<()> {
         let candidate = request_checkpoint(shared).await;
-        inject_checkpoint_ahead(&self.context, shared.owner, candidate.as_ref()).await?;
-        move_applied(&self.context, core, shared).await?;
+        inject_early_checkpoint_bug(&self.context, shared.owner, candidate.as_ref()).await?;
+        move_applied_to_segments(&self.context, core, shared).await?;
 
         let Some(candidate) = candidate else { return Ok(()) };
         let should_save = {
@@ -189,8 +191,13 @@ impl WalRecycler {
         };
 
         if should_save {
-            checkpoint::write(&*self.context.disk, shared.owner, &checkpoint::restart_path(shared.owner), &candidate)
-                .await?;
+            checkpoint::write(
+                &*self.context.disk,
+                shared.owner,
+                &checkpoint::restart_checkpoint_path(shared.owner),
+                &candidate,
+            )
+            .await?;
             let mut state = shared.state();
             if state.restart_checkpoint.as_ref().is_none_or(|saved| saved.last < candidate.last) {
                 state.restart_checkpoint = Some(candidate);
@@ -200,9 +207,14 @@ impl WalRecycler {
     }
 
     /// Carries a group's entries in the WAL file `file` forward to the newest file. Returns their size in bytes.
-    async fn carry_forward(&self, core: &DirectoryCore, shared: &Arc<SharedGroupState>, file: u64) -> io::Result<u64> {
+    async fn copy_entries_to_newest_file(
+        &self,
+        core: &DirectoryCore,
+        shared: &Arc<SharedGroupState>,
+        file: u64,
+    ) -> io::Result<u64> {
         let mut bytes = 0;
-        while let Some(wal_entries) = next_run_to_carry(shared, file) {
+        while let Some(wal_entries) = next_entries_to_copy_forward(shared, file) {
             let cached = wal_entries
                 .iter()
                 .map(|c| shared.state().slot(c.header.id.index)?.cached_entry())
@@ -216,7 +228,7 @@ impl WalRecycler {
             };
             bytes += wal_entries.iter().map(|wal_entry| wal_entry.header.size()).sum::<u64>();
             observe::reached("tail carried forward");
-            queue_carry(core, shared, file, &wal_entries, entries).await?;
+            enqueue_copy_forward(core, shared, file, &wal_entries, entries).await?;
         }
         Ok(bytes)
     }
@@ -235,7 +247,7 @@ impl WalRecycler {
 }
 
 /// With the injected bug `CheckpointAhead`, saves the restart checkpoint before the entries that it covers are durable.
-async fn inject_checkpoint_ahead(
+async fn inject_early_checkpoint_bug(
     context: &DirectoryContext,
     owner: ReplicaKey,
     candidate: Option<&Checkpoint>,
@@ -243,7 +255,7 @@ async fn inject_checkpoint_ahead(
     let (true, Some(candidate)) = (Bug::CheckpointAhead.is_injected(), candidate) else { return Ok(()) };
     context.disk.create_directory(&segment::replica_dir(owner)).await?;
     context.disk.sync_directory(super::io::GROUPS_DIR).await?;
-    checkpoint::write(&*context.disk, owner, &checkpoint::restart_path(owner), candidate).await
+    checkpoint::write(&*context.disk, owner, &checkpoint::restart_checkpoint_path(owner), candidate).await
 }
 
 /// Returns whether a replica is faulty. If so, records that in the WAL, so that the next start knows it without the
@@ -280,7 +292,7 @@ pub(super) async fn remove_segments(
 }
 
 /// Whether a group still needs a WAL file.
-fn needs_file(shared: &SharedGroupState, file: u64) -> bool {
+fn group_needs_wal_file(shared: &SharedGroupState, file: u64) -> bool {
     let state = shared.state();
     !state.removed
         && state.slots.iter().any(|slot| matches!(slot.location, EntryLocation::Wal { file: f, .. } if f == file))
@@ -315,9 +327,9 @@ async fn request_checkpoint(shared: &SharedGroupState) -> Option<Checkpoint> {
     result.ok().flatten()
 }
 
-/// Returns the next consecutive entries that are still stored in `file`, up to `CARRY_BYTES_MAX` of payload but at
-/// least one.
-fn next_run_to_carry(shared: &SharedGroupState, file: u64) -> Option<Vec<WalEntryRef>> {
+/// Returns the next consecutive entries that are still stored in `file`, up to `COPY_FORWARD_BYTES_MAX` of payload but
+/// at least one.
+fn next_entries_to_copy_forward(shared: &SharedGroupState, file: u64) -> Option<Vec<WalEntryRef>> {
     let state = shared.state();
     let mut run: Vec<WalEntryRef> = Vec::new();
     let mut bytes = 0;
@@ -325,7 +337,7 @@ fn next_run_to_carry(shared: &SharedGroupState, file: u64) -> Option<Vec<WalEntr
         match slot.location {
             EntryLocation::Wal { file: f, position } if f == file => {
                 bytes += slot.header.len as usize;
-                if bytes > CARRY_BYTES_MAX && !run.is_empty() {
+                if bytes > COPY_FORWARD_BYTES_MAX && !run.is_empty() {
                     break;
                 }
                 run.push(WalEntryRef { header: slot.header, file, position });
@@ -337,7 +349,7 @@ fn next_run_to_carry(shared: &SharedGroupState, file: u64) -> Option<Vec<WalEntr
     (!run.is_empty() && !state.removed).then_some(run)
 }
 
-async fn queue_carry(
+async fn enqueue_copy_forward(
     core: &DirectoryCore,
     shared: &Arc<SharedGroupState>,
     file: u64,
@@ -383,7 +395,7 @@ async fn queue_carry(
 /// Writes the checkpoint that was installed at `last` to checkpoint files, so that the WAL file with the install record
 /// can retire, and deletes the segments that the checkpoint replaced. A later install, which may not be durable yet,
 /// has a job of its own.
-pub(super) async fn persist_install(
+pub(super) async fn persist_installed_checkpoint(
     context: &DirectoryContext,
     shared: &SharedGroupState,
     last: LogId,
@@ -404,7 +416,7 @@ pub(super) async fn persist_install(
     let first = Segment::starting_after(Some(checkpoint.last), checkpoint.offset);
     checkpoint::write(&*context.disk, owner, &first.base_path(owner), &checkpoint).await?;
     if !has_newer_restart {
-        checkpoint::write(&*context.disk, owner, &checkpoint::restart_path(owner), &checkpoint).await?;
+        checkpoint::write(&*context.disk, owner, &checkpoint::restart_checkpoint_path(owner), &checkpoint).await?;
     }
 
     remove_segments_below(context, owner, first.first).await?;

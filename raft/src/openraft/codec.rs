@@ -575,7 +575,7 @@ mod tests {
 
     /// Every kind of request, reply and entry that decodes needs a sample, or no golden file would pin its encoding.
     #[test]
-    fn samples_cover_every_kind() {
+    fn golden_samples_cover_every_request_reply_and_entry_kind() {
         fn known_kinds<T>(decode: impl Fn(u8) -> Result<T, DecodeError>) -> Vec<u8> {
             let unknown =
                 |DecodeError(reason): DecodeError| reason.starts_with("unknown ") && reason.contains(" kind ");

@@ -19,13 +19,13 @@ type Completion = (Done, io::Result<()>);
 
 /// A node's completion channels, one per runtime.
 #[derive(Default)]
-pub(super) struct Completions(Mutex<HashMap<ThreadId, mpsc::WeakUnboundedSender<Completion>>>);
+pub(super) struct IoCompletionChannels(Mutex<HashMap<ThreadId, mpsc::WeakUnboundedSender<Completion>>>);
 
 /// The completion channel to one runtime. Clones share it; it closes with the last one.
 #[derive(Clone)]
 pub(super) struct CompletionSender(mpsc::UnboundedSender<Completion>);
 
-impl Completions {
+impl IoCompletionChannels {
     /// Returns the channel to the current runtime, which is single-threaded.
     pub(super) fn sender_for_current_runtime(&self, env: &Env) -> CompletionSender {
         let mut channels = self.0.lock();
@@ -73,7 +73,7 @@ mod tests {
 
     #[tokio::test]
     async fn completions_from_another_thread_run_in_order_on_the_runtime() {
-        let completions = Completions::default();
+        let completions = IoCompletionChannels::default();
         let sender = completions.sender_for_current_runtime(&Env::real());
         let other = completions.sender_for_current_runtime(&Env::real());
         assert!(sender.0.same_channel(&other.0), "expected one channel per runtime");
@@ -104,7 +104,7 @@ mod tests {
     #[tokio::test]
     async fn panicking_callback_fails_node_but_later_callbacks_run() {
         let env = Env::real();
-        let sender = Completions::default().sender_for_current_runtime(&env);
+        let sender = IoCompletionChannels::default().sender_for_current_runtime(&env);
         let (done, completed) = oneshot::channel();
         sender.wrap(|_| panic!("injected panic"))(Ok(()));
         sender.wrap(move |_| done.send(()).unwrap())(Ok(()));
@@ -113,8 +113,8 @@ mod tests {
     }
 
     #[test]
-    fn dropped_runtime_discards_completions_and_new_runtime_gets_new_channel() {
-        let completions = Completions::default();
+    fn completions_are_discarded_for_dropped_runtime_but_run_on_new_one() {
+        let completions = IoCompletionChannels::default();
         let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
         let late_callback = runtime().block_on(async {
             completions

@@ -71,7 +71,7 @@ const ELECTION_REQUEST_RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Factor on a simulated delay: the number of drivers assumed to run before this one when the failure detector wakes
 /// all of them at once.
-const WAKEUP_DELAY_FACTOR: u32 = 50;
+const SIMULATED_WAKEUP_DELAY_FACTOR: u32 = 50;
 
 type LivenessMap = BTreeMap<NodeId, PeerLiveness>;
 
@@ -158,7 +158,7 @@ pub(super) async fn run(replica: Arc<Replica>, mut commands: mpsc::UnboundedRece
             changed = roles.changed() => if changed.is_err() { return },
             changed = liveness.changed() => match (changed, replica.env.injected_delay()) {
                 (Err(_), _) => return,
-                (Ok(()), Some(delay)) => tokio::time::sleep(delay * WAKEUP_DELAY_FACTOR).await,
+                (Ok(()), Some(delay)) => tokio::time::sleep(delay * SIMULATED_WAKEUP_DELAY_FACTOR).await,
                 (Ok(()), None) => {}
             },
             changed = last_activity.changed(), if idle => if changed.is_err() { return },
@@ -217,7 +217,7 @@ impl ElectionDriver {
             });
         }
 
-        let mut returned = self.returned_replicas(role, liveness);
+        let mut returned = self.newly_recovered_replicas(role, liveness);
         returned.append(&mut self.restarted_replicas);
         let any_returned = !returned.is_empty();
         if any_returned {
@@ -243,7 +243,7 @@ impl ElectionDriver {
         } else if !active {
             self.active_since = None;
         }
-        if let Some(until) = self.pause_if_quorum_lost(now, role) {
+        if let Some(until) = self.pause_heartbeats_if_quorum_lost(now, role) {
             return Some(until);
         }
 
@@ -265,7 +265,7 @@ impl ElectionDriver {
     /// Pauses the heartbeats of a leader that gets no responses from a quorum, and returns when the pause ends.
     /// Followers that still received them would reject other candidates forever. The pause lasts two leases; the leader
     /// then sends heartbeats for one lease to probe for a quorum.
-    fn pause_if_quorum_lost(&mut self, now: Instant, role: &Role) -> Option<Instant> {
+    fn pause_heartbeats_if_quorum_lost(&mut self, now: Instant, role: &Role) -> Option<Instant> {
         let lease = self.timing().election_max;
         let quorum_timeout = self.backoff.scale(lease);
 
@@ -317,11 +317,10 @@ impl ElectionDriver {
     }
 
     /// Returns the replicas whose node has restarted or recovered from a suspicion since the previous step.
-    fn returned_replicas(&self, role: &Role, liveness: &LivenessMap) -> Vec<ReplicaId> {
-        let returned = role
-            .members
-            .iter()
-            .filter(|(_, member)| has_returned(self.previous_liveness.get(&member.node), liveness.get(&member.node)));
+    fn newly_recovered_replicas(&self, role: &Role, liveness: &LivenessMap) -> Vec<ReplicaId> {
+        let returned = role.members.iter().filter(|(_, member)| {
+            has_restarted_or_recovered(self.previous_liveness.get(&member.node), liveness.get(&member.node))
+        });
         returned.map(|(replica, _)| *replica).collect()
     }
 
@@ -368,7 +367,7 @@ impl ElectionDriver {
                 return Some(until.min(next.max(now) + self.timing().heartbeat_min));
             }
             LeaderStatus::Dead if self.campaigns_first => Duration::ZERO,
-            LeaderStatus::Dead => self.rank(role, liveness) * self.backoff.scale(self.timing().rank_step),
+            LeaderStatus::Dead => self.campaign_rank(role, liveness) * self.backoff.scale(self.timing().rank_step),
         };
 
         let lease = self.timing().election_max;
@@ -491,12 +490,12 @@ impl ElectionDriver {
         self.replica.shared.log.last().is_none_or(|last| last.index == 0)
     }
 
-    fn rank(&self, role: &Role, liveness: &LivenessMap) -> u32 {
+    fn campaign_rank(&self, role: &Role, liveness: &LivenessMap) -> u32 {
         let shared = &self.replica.shared;
         let is_live = |node: NodeId| {
             node == shared.net.node || liveness.get(&node).is_some_and(|peer| peer.state == State::Alive)
         };
-        rank(shared.group, shared.replica, &role.members, is_live)
+        campaign_rank(shared.group, shared.replica, &role.members, is_live)
     }
 
     fn clear_election(&mut self) {
@@ -509,7 +508,7 @@ impl ElectionDriver {
 }
 
 /// Counts the live voters that campaign before `replica`. The order is that of replica ids, rotated by the group id.
-fn rank(
+fn campaign_rank(
     group: GroupId,
     replica: ReplicaId,
     members: &BTreeMap<ReplicaId, Member>,
@@ -539,7 +538,7 @@ enum LeaderStatus {
 
 /// Whether a node has restarted or recovered since the last check, even from a suspicion that started and ended in
 /// between.
-fn has_returned(previous: Option<&PeerLiveness>, current: Option<&PeerLiveness>) -> bool {
+fn has_restarted_or_recovered(previous: Option<&PeerLiveness>, current: Option<&PeerLiveness>) -> bool {
     match (previous, current) {
         (Some(previous), Some(current)) if current.state == State::Alive => {
             let was_suspected = previous.suspicions != current.suspicions && !Bug::SuspicionUnseen.is_injected();
@@ -611,12 +610,12 @@ mod tests {
 
     fn ranks(group: u64, n: u32, is_live: impl Fn(NodeId) -> bool) -> Vec<u32> {
         let members = members(n);
-        let voters = (1..n).map(|id| rank(GroupId(group), ReplicaId(id.into()), &members, &is_live));
+        let voters = (1..n).map(|id| campaign_rank(GroupId(group), ReplicaId(id.into()), &members, &is_live));
         voters.collect()
     }
 
     #[test]
-    fn ranks_follow_replica_ids_rotated_by_group_id() {
+    fn campaign_order_is_replica_id_order_rotated_by_group_id() {
         let all_live = |_| true;
         assert_eq!(ranks(0, 4, all_live), [0, 1, 2]);
         assert_eq!(ranks(1, 4, all_live), [2, 0, 1]);
@@ -626,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn rank_skips_dead_voters() {
+    fn campaign_order_skips_dead_voters() {
         let all_except = |dead: u32| move |node: NodeId| node != NodeId(dead);
         assert_eq!(
             ranks(0, 4, all_except(1)),
@@ -638,27 +637,27 @@ mod tests {
     }
 
     #[test]
-    fn returned_node_is_detected_even_if_suspicion_was_not_observed() {
+    fn peer_recovery_is_detected_even_if_outage_fell_between_checks() {
         let peer = |boot, state, suspicions| PeerLiveness { boot: Some(BootId(boot)), state, suspicions };
         let suspected = State::Suspected(Suspicion::Silent);
         let alive = peer(1, State::Alive, 4);
-        let returned = |now: PeerLiveness| has_returned(Some(&peer(1, State::Alive, 4)), Some(&now));
+        let returned = |now: PeerLiveness| has_restarted_or_recovered(Some(&peer(1, State::Alive, 4)), Some(&now));
 
         assert!(!returned(alive) && !returned(peer(1, suspected, 5)));
         assert!(returned(peer(1, State::Alive, 5)), "a suspicion between two checks must reset the backoff");
         assert!(returned(peer(2, State::Alive, 4)));
         assert!(
-            has_returned(Some(&peer(1, suspected, 5)), Some(&peer(1, State::Alive, 5)))
-                && has_returned(None, Some(&alive))
+            has_restarted_or_recovered(Some(&peer(1, suspected, 5)), Some(&peer(1, State::Alive, 5)))
+                && has_restarted_or_recovered(None, Some(&alive))
         );
-        assert!(!has_returned(Some(&alive), None));
+        assert!(!has_restarted_or_recovered(Some(&alive), None));
     }
 
     #[test]
-    fn rank_skips_learners() {
+    fn campaign_order_skips_learners() {
         let voter = |id: u64| Member { node: NodeId(9), voter: id != 2 };
         let members = (1..=3).map(|id| (ReplicaId(id), voter(id))).collect();
-        assert_eq!(rank(GroupId(0), ReplicaId(3), &members, |_| true), 1);
-        assert_eq!(rank(GroupId(0), ReplicaId(5), &BTreeMap::new(), |_| true), 0);
+        assert_eq!(campaign_rank(GroupId(0), ReplicaId(3), &members, |_| true), 1);
+        assert_eq!(campaign_rank(GroupId(0), ReplicaId(5), &BTreeMap::new(), |_| true), 0);
     }
 }

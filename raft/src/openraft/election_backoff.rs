@@ -16,9 +16,9 @@ use tokio::time::Instant;
 /// Number of failed terms that cause no backoff yet, since an occasional split vote is normal.
 const FAILED_TERMS_TOLERATED: u32 = 2;
 /// Maximum factor by which the backoff scales a timeout.
-const SCALE_MAX: u32 = 8;
+const TIMEOUT_MULTIPLIER_MAX: u32 = 8;
 /// Time for which a term must last without a failure before its leader counts as stable.
-const STABLE_TERM_MIN: Duration = Duration::from_secs(10);
+const STABLE_TERM_DURATION_MIN: Duration = Duration::from_secs(10);
 
 /// The election backoff of one replica.
 #[derive(Default)]
@@ -38,7 +38,7 @@ impl ElectionBackoff {
         };
 
         let had_leader = committed_term >= Some(last_term);
-        if had_leader && now - since >= STABLE_TERM_MIN {
+        if had_leader && now - since >= STABLE_TERM_DURATION_MIN {
             self.failed_terms = 0;
         }
         if term != last_term {
@@ -56,7 +56,8 @@ impl ElectionBackoff {
 
     /// Scales a timeout by the current backoff.
     pub(super) fn scale(&self, timeout: Duration) -> Duration {
-        Backoff::new(timeout, timeout * SCALE_MAX).delay(self.failed_terms.saturating_sub(FAILED_TERMS_TOLERATED))
+        Backoff::new(timeout, timeout * TIMEOUT_MULTIPLIER_MAX)
+            .delay(self.failed_terms.saturating_sub(FAILED_TERMS_TOLERATED))
     }
 }
 
@@ -80,7 +81,7 @@ mod tests {
 
         assert_eq!(timeouts(&mut backoff, 0..=8), [1, 1, 1, 1, 2, 4, 8, 8, 8]);
 
-        // A leader that commits but is lost before `STABLE_TERM_MIN` leaves the backoff as it is.
+        // A leader that commits but is lost before `STABLE_TERM_DURATION_MIN` leaves the backoff as it is.
         backoff.update(start + 9 * SECOND, 8, Some(8));
         backoff.update(start + 10 * SECOND, 9, Some(8));
         assert_eq!(backoff.scale(SECOND), 8 * SECOND);
@@ -89,11 +90,11 @@ mod tests {
     }
 
     #[test]
-    fn stable_term_resets_backoff_even_if_observed_only_after_it_ended() {
+    fn long_lived_term_resets_backoff_even_if_noticed_late() {
         let mut backoff = ElectionBackoff::default();
         let start = Instant::now();
         (1..=9).for_each(|term| backoff.update(start, term, None));
-        backoff.update(start + STABLE_TERM_MIN, 10, Some(9));
+        backoff.update(start + STABLE_TERM_DURATION_MIN, 10, Some(9));
         assert_eq!(backoff.scale(SECOND), SECOND);
     }
 

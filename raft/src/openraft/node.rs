@@ -4,7 +4,7 @@
 
 use super::{
     codec::to_log_entry,
-    completions::Completions,
+    completions::IoCompletionChannels,
     rate_limiter::RateLimiter,
     replica::Replica,
     serve::Demux,
@@ -82,7 +82,7 @@ pub(crate) struct RaftNode {
     pub(crate) net: Arc<NodeNetwork>,
     detector: Detector,
     demux: Arc<Demux>,
-    completions: Completions,
+    completions: IoCompletionChannels,
     replicas: Mutex<BTreeMap<GroupId, ReplicaSlot>>,
     /// Notified when the opening of a group succeeds or fails.
     open_finished: Notify,
@@ -147,7 +147,7 @@ impl RaftNode {
             net,
             detector,
             demux,
-            completions: Completions::default(),
+            completions: IoCompletionChannels::default(),
             replicas: Mutex::default(),
             open_finished: Notify::new(),
             closed_unflushed: Mutex::default(),
@@ -229,14 +229,14 @@ impl RaftNode {
     /// Flushes the log of a reopened group: a starting replica assumes that its whole log is durable, and would
     /// acknowledge it.
     async fn flush_if_reopened(&self, group: GroupId, log: &log::Group) -> io::Result<()> {
-        if self.lock_closed_unflushed().contains(&group) {
+        if self.lock_groups_closed_without_flush().contains(&group) {
             append_and_flush(log, Vec::new()).await?;
-            self.lock_closed_unflushed().remove(&group);
+            self.lock_groups_closed_without_flush().remove(&group);
         }
         Ok(())
     }
 
-    fn lock_closed_unflushed(&self) -> MutexGuard<'_, BTreeSet<GroupId>> {
+    fn lock_groups_closed_without_flush(&self) -> MutexGuard<'_, BTreeSet<GroupId>> {
         self.closed_unflushed.lock()
     }
 
@@ -251,7 +251,7 @@ impl RaftNode {
         self.wait_until_opened(group).await;
         self.demux.remove(group);
         if let Some(replica) = self.replica(group) {
-            self.lock_closed_unflushed().insert(group);
+            self.lock_groups_closed_without_flush().insert(group);
             replica.stop().await;
             self.lock_replicas().remove(&group);
         }
@@ -271,7 +271,7 @@ impl RaftNode {
 
     pub(crate) async fn remove(&self, group: GroupId) -> io::Result<()> {
         self.close(group).await;
-        self.lock_closed_unflushed().remove(&group);
+        self.lock_groups_closed_without_flush().remove(&group);
         self.directory.remove(group).await
     }
 

@@ -33,7 +33,7 @@ const COMPACTION_TIMEOUT: Duration = Duration::from_secs(10);
 impl Replica {
     /// Confirms with a quorum that this replica still leads, and waits until all that is committed is applied (a
     /// read-index barrier); see [`crate::group::Group::barrier`].
-    pub(crate) async fn barrier(&self) -> Result<u64, BarrierError> {
+    pub(crate) async fn read_index_barrier(&self) -> Result<u64, BarrierError> {
         let timeout = self.shared.options.timing.election_max;
         if self.are_heartbeats_paused() {
             return Err(BarrierError::NoQuorum { after: Duration::ZERO });
@@ -78,7 +78,7 @@ impl Replica {
         change: impl Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
     ) -> Result<(), ChangeError> {
         // The barrier renews the leader lease, which expires in an idle group; without a lease a change is rejected.
-        match self.barrier().await {
+        match self.read_index_barrier().await {
             Ok(_) | Err(BarrierError::NoQuorum { .. }) => {}
             Err(BarrierError::NotLeader { hint }) => return Err(ChangeError::NotLeader { hint }),
             Err(BarrierError::Gone { why: reason }) => return Err(ChangeError::Gone { why: reason }),
@@ -88,7 +88,7 @@ impl Replica {
         match tokio::time::timeout(MEMBERSHIP_CHANGE_TIMEOUT, change).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(error))) => Err(to_change_error(error)),
-            Ok(Err(RaftError::Fatal(fatal))) => Err(fatal_to_change_error(&fatal)),
+            Ok(Err(RaftError::Fatal(fatal))) => Err(change_error_from_fatal(&fatal)),
             Err(_) => Err(ChangeError::TimedOut { after: MEMBERSHIP_CHANGE_TIMEOUT }),
         }
     }
@@ -216,6 +216,6 @@ fn to_change_error(error: ClientWriteError<TypeConfig>) -> ChangeError {
     }
 }
 
-fn fatal_to_change_error(fatal: &Fatal<TypeConfig>) -> ChangeError {
+fn change_error_from_fatal(fatal: &Fatal<TypeConfig>) -> ChangeError {
     ChangeError::Gone { why: fatal.to_string() }
 }

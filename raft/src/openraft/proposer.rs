@@ -34,7 +34,7 @@ pub(super) async fn run(replica: Arc<Replica>, mut proposals: mpsc::UnboundedRec
             && is_lease_expiring(&replica)
         {
             // The barrier renews the lease. It is tried once; if no quorum responds, Raft rejects the proposal.
-            let _ = replica.barrier().await;
+            let _ = replica.read_index_barrier().await;
         }
         last_proposal_at = Some(now);
         replica.last_activity.send_replace(now);

@@ -193,12 +193,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
-        Ok(key_log_ids(&self.0.log.terms(), from_openraft_log_id(range.start()), from_openraft_log_id(range.end())))
+        Ok(last_log_id_of_each_term(
+            &self.0.log.terms(),
+            from_openraft_log_id(range.start()),
+            from_openraft_log_id(range.end()),
+        ))
     }
 }
 
 /// Returns the id of the last entry of each term within `first..=last`. `terms` lists the first entry of each term.
-fn key_log_ids(terms: &[log::LogId], first: log::LogId, last: log::LogId) -> Vec<LogId> {
+fn last_log_id_of_each_term(terms: &[log::LogId], first: log::LogId, last: log::LogId) -> Vec<LogId> {
     let mut ids = Vec::new();
     for (i, start) in terms.iter().enumerate() {
         let end = terms.get(i + 1).map_or(last.index, |next| (next.index - 1).min(last.index));
@@ -308,7 +312,10 @@ mod tests {
     fn key_log_ids_returns_last_entry_of_each_term() {
         let id = |term, index| log::LogId { term, index };
         let keys = |terms: &[log::LogId], first, last| {
-            key_log_ids(terms, first, last).iter().map(|id| (id.leader_id.term, id.index)).collect::<Vec<_>>()
+            last_log_id_of_each_term(terms, first, last)
+                .iter()
+                .map(|id| (id.leader_id.term, id.index))
+                .collect::<Vec<_>>()
         };
         // Term 2 has entries 2–3 and term 5 has 4–5, as in openraft's own example.
         assert_eq!(keys(&[id(2, 2), id(5, 4)], id(2, 2), id(5, 5)), [(2, 3), (5, 5)]);

@@ -140,7 +140,7 @@ impl<'c, S> AppendPipeline<'c, S> {
 
     /// Sends an append, or holds it back if it has no entries, is not the stream's first and `commit_hold` is not zero.
     /// Either way, an append that was held back before is dropped.
-    fn send_or_hold(&mut self, append: AppendEntriesRequest<TypeConfig>) {
+    fn send_or_defer_append(&mut self, append: AppendEntriesRequest<TypeConfig>) {
         let previously_held = self.held_commit.take();
         let hold = self.client.shared.options.commit_hold;
 
@@ -207,7 +207,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
             if this.in_flight.is_empty()
                 && let Some(append) = this.awaiting_lane_switch.take()
             {
-                this.send_or_hold(append);
+                this.send_or_defer_append(append);
                 continue;
             }
 
@@ -240,7 +240,7 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
                         this.close();
                         return Poll::Ready(Some(Err(ReplicaCallError::Suspected { node: this.client.node }.into())));
                     }
-                    this.send_or_hold(append);
+                    this.send_or_defer_append(append);
                 }
                 Poll::Ready(None) => this.input = None,
                 Poll::Pending => match this.held_commit.take() {

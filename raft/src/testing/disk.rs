@@ -169,7 +169,7 @@ impl DiskState {
         self.inodes.get_mut(&id).expect("an open file must have an inode")
     }
 
-    fn record_step(&mut self, step: impl FnOnce() -> Step) {
+    fn append_to_journal(&mut self, step: impl FnOnce() -> Step) {
         if let Some(journal) = &mut self.journal {
             journal.push(step());
         }
@@ -445,10 +445,10 @@ impl SimDisk {
         Ok(())
     }
 
-    fn change_names(&self, change: NameChange) {
+    fn apply_namespace_change(&self, change: NameChange) {
         let mut state = self.state();
         state.names.apply(&change);
-        state.record_step(|| Step::Named(change.clone()));
+        state.append_to_journal(|| Step::Named(change.clone()));
         state.pending_names.push(change);
     }
 }
@@ -523,7 +523,7 @@ impl Disk for SimDisk {
                     let id = state.last_inode;
                     state.inodes.insert(id, Inode::default());
                     drop(state);
-                    self.change_names(NameChange::Link(path.into(), id));
+                    self.apply_namespace_change(NameChange::Link(path.into(), id));
                     id
                 }
             };
@@ -556,7 +556,10 @@ impl Disk for SimDisk {
                 let state = self.state();
                 ancestors(path).filter(|directory| !state.names.has_directory(directory)).collect()
             };
-            missing.into_iter().rev().for_each(|directory| self.change_names(NameChange::MakeFolder(directory.into())));
+            missing
+                .into_iter()
+                .rev()
+                .for_each(|directory| self.apply_namespace_change(NameChange::MakeFolder(directory.into())));
             Ok(())
         })
     }
@@ -572,7 +575,7 @@ impl Disk for SimDisk {
             for change in &synced {
                 state.durable_names.apply(change);
             }
-            state.record_step(|| Step::FolderSynced(path.into()));
+            state.append_to_journal(|| Step::FolderSynced(path.into()));
             Ok(())
         })
     }
@@ -581,7 +584,7 @@ impl Disk for SimDisk {
         Box::pin(async move {
             self.simulate_latency(self.limits.access_max).await;
             if self.state().names.files.contains_key(from) {
-                self.change_names(NameChange::Rename(from.into(), to.into()));
+                self.apply_namespace_change(NameChange::Rename(from.into(), to.into()));
                 return Ok(());
             }
             Err(not_found(from))
@@ -600,7 +603,7 @@ impl Disk for SimDisk {
                     state.names.directories.iter().rev().filter(is_removed).cloned().map(NameChange::RemoveFolder);
                 files.chain(directories).collect()
             };
-            removals.into_iter().for_each(|change| self.change_names(change));
+            removals.into_iter().for_each(|change| self.apply_namespace_change(change));
             Ok(())
         })
     }
@@ -667,7 +670,7 @@ impl File for SimFile {
             self.check_capacity(position + bytes.len() as u64)?;
             {
                 let mut state = self.disk.state();
-                state.record_step(|| Step::Wrote { inode: self.inode, position, bytes: bytes.clone().into() });
+                state.append_to_journal(|| Step::Wrote { inode: self.inode, position, bytes: bytes.clone().into() });
                 let inode = state.inode(self.inode);
                 write_into(&mut inode.current, position, &bytes);
                 inode.pending.push(FileChange::Write(position, bytes));
@@ -716,7 +719,7 @@ impl File for SimFile {
                 return Err(io::Error::other(format!("simulated sync failure on {}", self.path)));
             }
 
-            state.record_step(|| Step::Synced { inode: self.inode, changes: change_count });
+            state.append_to_journal(|| Step::Synced { inode: self.inode, changes: change_count });
             let inode = state.inode(self.inode);
             for change in inode.pending.drain(..change_count) {
                 match change {
@@ -740,7 +743,7 @@ impl File for SimFile {
             self.disk.simulate_latency(self.disk.limits.access_max).await;
             self.check_capacity(len)?;
             let mut state = self.disk.state();
-            state.record_step(|| Step::Length { inode: self.inode, len });
+            state.append_to_journal(|| Step::Length { inode: self.inode, len });
             let inode = state.inode(self.inode);
             let len = usize::try_from(len).expect("simulated files are small");
             inode.current.resize(len, 0);

@@ -136,7 +136,7 @@ impl Wire {
     /// or the host is cut.
     pub fn join(&self, host: IpAddr) -> Arc<SimHost> {
         let mut state = self.state();
-        state.cut(host);
+        state.disconnect_host(host);
         let incarnation = state.next_id();
         state.hosts.insert(host, incarnation);
         Arc::new(SimHost { wire: self.clone(), address: host, incarnation })
@@ -144,7 +144,7 @@ impl Wire {
 
     /// Ends a host's current boot: nothing that it sends from now on is delivered, and its sockets are gone.
     pub fn cut(&self, host: IpAddr) {
-        self.state().cut(host);
+        self.state().disconnect_host(host);
     }
 
     /// Makes `host:port` resolve to these addresses, in order.
@@ -205,7 +205,7 @@ impl NetworkState {
         self.last_id
     }
 
-    fn cut(&mut self, host: IpAddr) {
+    fn disconnect_host(&mut self, host: IpAddr) {
         let Some(incarnation) = self.hosts.remove(&host) else { return };
         let sequence = self.next_id();
         self.cut_sequences.insert(incarnation, sequence);

@@ -123,17 +123,19 @@ pub struct Heartbeat {
 }
 
 const HEARTBEAT_VERSION: u8 = 1;
-const NO_FLUSH: u32 = u32::MAX;
+const NO_FLUSH_IN_PROGRESS: u32 = u32::MAX;
 
 impl Heartbeat {
     /// Encodes the heartbeat as `version u8 │ boot u64 │ flush ms u32 │ arbiters u16 │ age ms u32 each`, little-endian.
     fn encode(&self) -> Payload {
-        let ms = |age: &Duration| u32::try_from(age.as_millis()).unwrap_or(NO_FLUSH - 1).min(NO_FLUSH - 1);
+        let ms = |age: &Duration| {
+            u32::try_from(age.as_millis()).unwrap_or(NO_FLUSH_IN_PROGRESS - 1).min(NO_FLUSH_IN_PROGRESS - 1)
+        };
         let arbiters = &self.vouched.arbiters[..self.vouched.arbiters.len().min(usize::from(u16::MAX))];
         let mut bytes = BytesMut::with_capacity(15 + 4 * arbiters.len());
         bytes.put_u8(HEARTBEAT_VERSION);
         bytes.put_u64_le(self.boot.0);
-        bytes.put_u32_le(self.vouched.flush.as_ref().map_or(NO_FLUSH, ms));
+        bytes.put_u32_le(self.vouched.flush.as_ref().map_or(NO_FLUSH_IN_PROGRESS, ms));
         bytes.put_u16_le(u16::try_from(arbiters.len()).unwrap_or(u16::MAX));
         arbiters.iter().for_each(|age| bytes.put_u32_le(ms(age)));
         bytes.freeze().into()
@@ -150,7 +152,7 @@ impl Heartbeat {
         }
 
         let boot = BootId(u64::from_le_bytes(bytes.get(1..9)?.try_into().ok()?));
-        let flush = if u32_at(9)? == NO_FLUSH { None } else { age_at(9) };
+        let flush = if u32_at(9)? == NO_FLUSH_IN_PROGRESS { None } else { age_at(9) };
         let count = usize::from(u16::from_le_bytes(bytes.get(13..15)?.try_into().ok()?));
         let arbiters = (0..count).map(|i| age_at(15 + 4 * i)).collect::<Option<_>>()?;
         Some(Heartbeat { boot, vouched: HealthReport { arbiters, flush } })
@@ -219,7 +221,7 @@ impl PeerState {
 
     /// Records a heartbeat of a replaced boot. Returns whether that boot has kept sending for the time `suspicion`
     /// while its successor was silent.
-    fn record_replaced_boot(&mut self, now: Instant, boot: BootId, suspicion: Duration) -> bool {
+    fn record_stale_boot_heartbeat(&mut self, now: Instant, boot: BootId, suspicion: Duration) -> bool {
         let continues_series =
             |(series_boot, _, last): &(BootId, Instant, Instant)| *series_boot == boot && now - *last < suspicion;
         let since = self.replaced_boot_series.filter(continues_series).map_or(now, |(_, since, _)| since);
@@ -229,7 +231,7 @@ impl PeerState {
 }
 
 /// Number of replaced boot ids remembered per peer: heartbeats of older boots are long gone from every buffer.
-const REPLACED_BOOTS_MAX: usize = 8;
+const PREVIOUS_BOOT_IDS_MAX: usize = 8;
 
 impl Machine {
     /// Creates a machine without peers.
@@ -268,7 +270,7 @@ impl Machine {
     fn on_heartbeat(&mut self, now: Instant, from: NodeId, heartbeat: &Heartbeat) -> Vec<Output> {
         let Some(peer) = self.peers.get_mut(&from) else { return Vec::new() };
         if peer.replaced_boots.contains(&heartbeat.boot) {
-            if !peer.record_replaced_boot(now, heartbeat.boot, self.timing.suspicion) {
+            if !peer.record_stale_boot_heartbeat(now, heartbeat.boot, self.timing.suspicion) {
                 return Vec::new();
             }
             peer.replaced_boots.retain(|boot| *boot != heartbeat.boot);
@@ -286,7 +288,7 @@ impl Machine {
         match (previous.boot, peer.liveness.state) {
             (Some(old), _) if old != heartbeat.boot => {
                 peer.replaced_boots.push(old);
-                if peer.replaced_boots.len() > REPLACED_BOOTS_MAX {
+                if peer.replaced_boots.len() > PREVIOUS_BOOT_IDS_MAX {
                     peer.replaced_boots.remove(0);
                 }
                 outputs.push(Output::Forsake(from, PeerLoss::Replaced(heartbeat.boot)));
@@ -485,8 +487,8 @@ pub(crate) fn fuzz(data: &[u8]) {
     let encoded = heartbeat.encode();
     assert!(encoded.len() <= payload.len(), "re-encoding gave {} bytes, original had {}", encoded.len(), payload.len());
 
-    // Encoding caps ages below `NO_FLUSH`, the marker for no flush.
-    let age_max = Duration::from_millis(u64::from(NO_FLUSH - 1));
+    // Encoding caps ages below `NO_FLUSH_IN_PROGRESS`, the marker for no flush.
+    let age_max = Duration::from_millis(u64::from(NO_FLUSH_IN_PROGRESS - 1));
     heartbeat.vouched.arbiters.iter_mut().for_each(|age| *age = age_max.min(*age));
     assert_eq!(Heartbeat::decode(&encoded).as_ref(), Some(&heartbeat));
 

@@ -304,7 +304,7 @@ impl RpcState {
         }
     }
 
-    fn unreported_losses(&self) -> MutexGuard<'_, BTreeMap<(NodeId, Lane), VecDeque<Header>>> {
+    fn lock_unreported_lost_responses(&self) -> MutexGuard<'_, BTreeMap<(NodeId, Lane), VecDeque<Header>>> {
         self.unreported_losses.lock()
     }
 
@@ -313,7 +313,7 @@ impl RpcState {
         // A lost `Dropped` notice does not count as another lost response.
         self.lost_responses.fetch_add(u64::from(header.kind != MessageKind::Dropped), Relaxed);
 
-        let mut unreported = self.unreported_losses();
+        let mut unreported = self.lock_unreported_lost_responses();
         // Try again under the lock: if the lane came up since the failed send, `flush_lost_responses` has already run
         // without this call.
         let dropped = Header { kind: MessageKind::Dropped, ..header };
@@ -331,7 +331,7 @@ impl RpcState {
     /// Notifies the peer `to` which responses on `lane` were lost, now that the lane is up again. The callers may have
     /// given up since.
     fn flush_lost_responses(&self, to: NodeId, lane: Lane) {
-        let Some(calls) = self.unreported_losses().remove(&(to, lane)) else { return };
+        let Some(calls) = self.lock_unreported_lost_responses().remove(&(to, lane)) else { return };
         for header in calls {
             let dropped = Header { kind: MessageKind::Dropped, ..header };
             match self.network.send(to, lane, header.key, dropped.prepend_to(&Payload::default())) {

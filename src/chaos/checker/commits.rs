@@ -155,7 +155,7 @@ impl OffsetBounds {
     }
 
     /// Returns the lowest target of the resets that may still take effect.
-    fn lowest_pending_target(&self) -> Option<u64> {
+    fn lowest_pending_reset_offset(&self) -> Option<u64> {
         let pending = self.pending_by_offset.first().map(|(offset, _)| *offset);
         pending.into_iter().chain(self.lowest_unknown_reset).min()
     }
@@ -163,7 +163,7 @@ impl OffsetBounds {
     fn complete_reset(&mut self, process: u32, at: u64, offset: u64) {
         self.remove_pending_reset(process);
         (self.lower_bounds, self.reset_at) = (LowerBounds::default(), at);
-        self.exact = Some(offset).filter(|_| self.lowest_pending_target().is_none());
+        self.exact = Some(offset).filter(|_| self.lowest_pending_reset_offset().is_none());
         // Dated a microsecond earlier, so that the bound also holds for a request made in the same microsecond.
         self.lower_bounds.record(at.saturating_sub(1), offset);
     }
@@ -189,7 +189,7 @@ impl OffsetBounds {
             return None;
         }
 
-        let pending_target = self.lowest_pending_target();
+        let pending_target = self.lowest_pending_reset_offset();
         if let Some(exact) =
             self.exact.filter(|exact| !committed_since_reset && pending_target.is_none() && *exact != offset)
         {

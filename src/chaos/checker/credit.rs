@@ -6,20 +6,20 @@ use crate::chaos::history::{Event, EventKind, NodeEvent};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
-struct CreditAccount {
+struct FlowControlTotals {
     granted: [u64; 2],
     sent: [u64; 2],
 }
 
 pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
-    let mut accounts: BTreeMap<(u64, u64, u64), CreditAccount> = BTreeMap::new();
+    let mut accounts: BTreeMap<(u64, u64, u64), FlowControlTotals> = BTreeMap::new();
     for event in events {
         let EventKind::Node { incarnation, node_event } = &event.kind else { continue };
         match node_event {
             NodeEvent::CreditGranted { session, stream, is_initial, records, bytes } => {
                 let account = accounts.entry((*incarnation, *session, *stream)).or_default();
                 if *is_initial {
-                    *account = CreditAccount::default();
+                    *account = FlowControlTotals::default();
                 }
                 account.granted[0] += records;
                 account.granted[1] += bytes;

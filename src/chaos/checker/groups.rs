@@ -75,7 +75,7 @@ pub(super) fn check_ownership(events: &[Event], anomalies: &mut Vec<Anomaly>) ->
                 }
             }
             NodeEvent::OwnershipReported { group_name, member, generation, partitions } => {
-                groups.entry(group_name).or_default().record_report(member, *generation, partitions);
+                groups.entry(group_name).or_default().record_reported_partitions(member, *generation, partitions);
             }
             NodeEvent::MemberRemoved { group_name, member, generation, index } => {
                 groups.entry(group_name).or_default().remove_member(member, *generation, *index);
@@ -114,7 +114,7 @@ impl<'h> Ownership<'h> {
         overlaps
     }
 
-    fn record_report(&mut self, member: &str, generation: u64, partitions: &str) {
+    fn record_reported_partitions(&mut self, member: &str, generation: u64, partitions: &str) {
         let listed: BTreeSet<&str> = partitions.split_whitespace().collect();
         let Some(held) = self.held.get_mut(member) else { return };
         self.examined += (held.len() + listed.len()) as u64;

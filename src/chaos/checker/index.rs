@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The time and source of the first evidence that a value is in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct FirstSeen {
+pub(super) struct FirstObservation {
     pub(super) at: u64,
     /// Whether the evidence is a read rather than an acknowledgement.
     pub(super) by_read: bool,
@@ -22,14 +22,14 @@ pub(super) struct SendInfo {
 }
 
 /// Time from send to acknowledgement, in microseconds, from which a send counts as late.
-const LATE_SEND_US: u64 = 5_000_000;
+const LATE_ACK_THRESHOLD_US: u64 = 5_000_000;
 
 #[derive(Default)]
 pub(super) struct HistoryIndex {
     pub(super) sent: u64,
     pub(super) redelivered: u64,
-    /// Number of sends without an acknowledgement; `sends_late` counts those acknowledged after [`LATE_SEND_US`] or
-    /// more.
+    /// Number of sends without an acknowledgement; `sends_late` counts those acknowledged after
+    /// [`LATE_ACK_THRESHOLD_US`] or more.
     pub(super) sends_failed: u64,
     pub(super) sends_late: u64,
     /// The values in the order in which they were sent, by producer id and partition.
@@ -41,7 +41,7 @@ pub(super) struct HistoryIndex {
     /// All values that any acknowledgement or read showed at an offset, by partition and offset.
     pub(super) values_at_offset: BTreeMap<(Partition, u64), BTreeSet<Value>>,
     /// The first evidence that each value is in the log.
-    pub(super) first_seen: BTreeMap<Value, FirstSeen>,
+    pub(super) first_seen: BTreeMap<Value, FirstObservation>,
     /// Ids of the consumer groups that had a member.
     pub(super) groups: BTreeSet<u32>,
     /// The leader epochs that deliveries reported, by partition and offset.
@@ -77,7 +77,7 @@ impl HistoryIndex {
             }
             EventKind::SendOk { partition, value, offset, epoch } => {
                 let is_late =
-                    self.sends.get(value).is_some_and(|sent| event.at.saturating_sub(sent.at) >= LATE_SEND_US);
+                    self.sends.get(value).is_some_and(|sent| event.at.saturating_sub(sent.at) >= LATE_ACK_THRESHOLD_US);
                 self.sends_late += u64::from(is_late);
                 self.ack_epochs.insert((*partition, *offset), *epoch);
                 self.acked.insert(*value, (*partition, *offset));
@@ -120,6 +120,6 @@ impl HistoryIndex {
 
     fn record_value(&mut self, at: u64, partition: Partition, offset: u64, value: Value, by_read: bool) {
         self.values_at_offset.entry((partition, offset)).or_default().insert(value);
-        self.first_seen.entry(value).or_insert(FirstSeen { at, by_read });
+        self.first_seen.entry(value).or_insert(FirstObservation { at, by_read });
     }
 }

@@ -21,16 +21,16 @@ const WRITE_GAP_MAX_US: u64 = 10_000_000;
 /// producers' records.
 const STARVATION_MAX_US: u64 = 2_000_000;
 /// Time by which a record's outcome (acknowledgement or failure) may come later than its producer's delivery timeout.
-const OUTCOME_GRACE_US: u64 = 1_000_000;
+const DELIVERY_TIMEOUT_GRACE_US: u64 = 1_000_000;
 /// Failures of sends that are at most this far apart count as those of one batch, whose timeout runs from its first
 /// record.
 const SAME_BATCH_WINDOW_US: u64 = 10_000;
 /// Time after a fault during which sends may fail.
-const FAULT_GRACE_US: u64 = 5_000_000;
+const POST_FAULT_GRACE_US: u64 = 5_000_000;
 /// Time after a leader change during which sends may fail.
 const ELECTION_GRACE_US: u64 = 1_500_000;
 /// Number of elections of one Raft group within [`ELECTION_CHURN_WINDOW_US`] that is an anomaly when there is no fault.
-const ELECTION_CHURN_COUNT: usize = 4;
+const ELECTION_CHURN_THRESHOLD: usize = 4;
 const ELECTION_CHURN_WINDOW_US: u64 = 10_000_000;
 
 pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
@@ -87,7 +87,7 @@ fn group_process_id(group: u32) -> u32 {
     u32::MAX - group
 }
 
-fn is_group(process: u32) -> bool {
+fn is_consumer_group_process(process: u32) -> bool {
     process > u32::MAX / 2
 }
 
@@ -125,14 +125,14 @@ impl LivenessChecker {
                 self.producers.entry((process, *partition)).or_default().pending.insert(*value, now);
             }
             EventKind::SendOk { partition, value, offset, .. } => {
-                self.record_outcome(now, (process, *partition), *value, true, anomalies);
+                self.record_send_outcome(now, (process, *partition), *value, true, anomalies);
                 let acked = self.acked.entry(*partition).or_default();
                 if acked.last().is_none_or(|(last_offset, _)| last_offset < offset) {
                     acked.push((*offset, now));
                 }
             }
             EventKind::SendFail { partition, value } | EventKind::SendInfo { partition, value } => {
-                self.record_outcome(now, (process, *partition), *value, false, anomalies);
+                self.record_send_outcome(now, (process, *partition), *value, false, anomalies);
             }
             EventKind::Seek { partition } => {
                 self.readers.insert((process, *partition), ReaderState { next_offset: None, last_delivery_at: now });
@@ -183,17 +183,17 @@ impl LivenessChecker {
         let fault_free_since = self.reachability.fault_free_since();
         let elections = self.elections.entry(group).or_default();
         elections.push_back(now);
-        if elections.len() > ELECTION_CHURN_COUNT {
+        if elections.len() > ELECTION_CHURN_THRESHOLD {
             elections.pop_front();
         }
 
         let first = elections.front().copied().unwrap_or(now);
-        if elections.len() == ELECTION_CHURN_COUNT
+        if elections.len() == ELECTION_CHURN_THRESHOLD
             && now - first <= ELECTION_CHURN_WINDOW_US
-            && fault_free_since.is_some_and(|fault_free_since| fault_free_since + FAULT_GRACE_US <= first)
+            && fault_free_since.is_some_and(|fault_free_since| fault_free_since + POST_FAULT_GRACE_US <= first)
         {
             let text = format!(
-                "Raft group {group} had {ELECTION_CHURN_COUNT} elections within {} while no fault was active",
+                "Raft group {group} had {ELECTION_CHURN_THRESHOLD} elections within {} while no fault was active",
                 format_seconds(now - first)
             );
             anomalies.push(anomaly("leaders restless", raft_group_as_partition(group), text));
@@ -202,7 +202,7 @@ impl LivenessChecker {
     }
 
     /// Records the outcome of a send, and reports it if it is late or an unexplained failure.
-    fn record_outcome(
+    fn record_send_outcome(
         &mut self,
         now: u64,
         key: (u32, Partition),
@@ -230,7 +230,7 @@ impl LivenessChecker {
         let oldest = producer.last_failure.1;
         let (process, partition) = key;
         let timeout = self.timeouts.get(&process).copied().unwrap_or(u64::MAX);
-        anomalies.extend(late_outcome(now - sent_at, timeout, process, partition));
+        anomalies.extend(delivery_timeout_anomaly(now - sent_at, timeout, process, partition));
 
         if is_acked && self.is_starved(partition, from, now) {
             let text = format!(
@@ -246,7 +246,7 @@ impl LivenessChecker {
             .get(partition as usize)
             .and_then(|group| self.elections.get(group)?.back().copied());
         let stable_since =
-            (self.reachability.changed_at + FAULT_GRACE_US).max(elected_at.unwrap_or(0) + ELECTION_GRACE_US);
+            (self.reachability.changed_at + POST_FAULT_GRACE_US).max(elected_at.unwrap_or(0) + ELECTION_GRACE_US);
         if !is_acked && stable_since <= oldest && self.available_since(key).is_some() {
             let text = format!(
                 "process {process}: a send failed after {} while no fault was active",
@@ -265,7 +265,7 @@ impl LivenessChecker {
             && self
                 .reachability
                 .fault_free_since()
-                .is_some_and(|fault_free_since| fault_free_since + FAULT_GRACE_US <= from)
+                .is_some_and(|fault_free_since| fault_free_since + POST_FAULT_GRACE_US <= from)
             && (0..4).all(|quarter| count(quarter) > count(quarter + 1))
     }
 
@@ -274,8 +274,11 @@ impl LivenessChecker {
         self.check_reader(now, key, anomalies);
         if let Some(reader) = self.readers.get_mut(&key) {
             // Records may be redelivered to a consumer group, so its position only increases.
-            let next =
-                if is_group(key.0) { reader.next_offset.max(Some(last_offset + 1)) } else { Some(last_offset + 1) };
+            let next = if is_consumer_group_process(key.0) {
+                reader.next_offset.max(Some(last_offset + 1))
+            } else {
+                Some(last_offset + 1)
+            };
             *reader = ReaderState { next_offset: next, last_delivery_at: now };
         }
     }
@@ -306,7 +309,7 @@ impl LivenessChecker {
         }
 
         let timeout = self.timeouts.get(&process).copied().unwrap_or(u64::MAX);
-        let late = late_outcome(now - sent_at, timeout, process, partition);
+        let late = delivery_timeout_anomaly(now - sent_at, timeout, process, partition);
         let gap = self
             .available_since(key)
             .map(|since| now.saturating_sub(since.max(from)))
@@ -334,7 +337,7 @@ impl LivenessChecker {
         let (process, partition) = key;
         let Some(ReaderState { next_offset, last_delivery_at }) = self.readers.get(&key) else { return };
 
-        let wait_max = if is_group(process) { GROUP_READ_WAIT_MAX_US } else { READ_WAIT_MAX_US };
+        let wait_max = if is_consumer_group_process(process) { GROUP_READ_WAIT_MAX_US } else { READ_WAIT_MAX_US };
         let wait_max = wait_max + self.timeouts.get(&process).copied().unwrap_or(0);
         if now - last_delivery_at <= wait_max {
             return;
@@ -357,7 +360,7 @@ impl LivenessChecker {
             return;
         }
 
-        let subject = if is_group(process) {
+        let subject = if is_consumer_group_process(process) {
             format!("consumer group {}", u32::MAX - process)
         } else {
             format!("process {process}")
@@ -377,7 +380,7 @@ impl LivenessChecker {
         }
 
         let (process, partition) = key;
-        let since = match is_group(process) {
+        let since = match is_consumer_group_process(process) {
             // A consumer group depends on many members and on a coordinator elsewhere, so it must progress only while
             // there is no fault.
             true => self.reachability.fault_free_since(),
@@ -386,7 +389,7 @@ impl LivenessChecker {
                     .membership
                     .partition_voters(partition)
                     .unwrap_or_else(|| self.reachability.all_nodes_as_voters());
-                Some(connected_at.max(self.reachability.majority_since(&sets, &locations)?))
+                Some(connected_at.max(self.reachability.majority_connected_since(&sets, &locations)?))
             }),
         };
 
@@ -395,9 +398,10 @@ impl LivenessChecker {
     }
 }
 
-/// Returns an anomaly if a record's `age` exceeds its producer's delivery `timeout` by more than `OUTCOME_GRACE_US`.
-fn late_outcome(age: u64, timeout: u64, process: u32, partition: Partition) -> Option<Anomaly> {
-    let is_late = age > timeout.saturating_add(OUTCOME_GRACE_US);
+/// Returns an anomaly if a record's `age` exceeds its producer's delivery `timeout` by more than
+/// `DELIVERY_TIMEOUT_GRACE_US`.
+fn delivery_timeout_anomaly(age: u64, timeout: u64, process: u32, partition: Partition) -> Option<Anomaly> {
+    let is_late = age > timeout.saturating_add(DELIVERY_TIMEOUT_GRACE_US);
     let text = || {
         format!(
             "process {process}: a send with a timeout of {} had no outcome for {}",
@@ -485,7 +489,7 @@ impl Reachability {
     }
 
     /// Returns the earliest time since which a majority of each set has been up and connected.
-    fn majority_since(&self, sets: &[BTreeSet<u64>], locations: &[ReplicaLocation]) -> Option<u64> {
+    fn majority_connected_since(&self, sets: &[BTreeSet<u64>], locations: &[ReplicaLocation]) -> Option<u64> {
         let up = locations
             .iter()
             .filter_map(|location| Some((location, self.node_available_since(location.node)?.max(location.since))));

@@ -2,7 +2,7 @@
 
 use super::{
     Anomaly, anomaly,
-    index::{FirstSeen, HistoryIndex},
+    index::{FirstObservation, HistoryIndex},
 };
 use crate::chaos::history::{Event, EventKind, Partition, Value};
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ pub(super) fn check(events: &[Event], index: &HistoryIndex, anomalies: &mut Vec<
     check_send_order(index, anomalies);
     check_polls(events, anomalies);
     check_member_polls(events, index, anomalies);
-    check_cycles(index, anomalies);
+    check_real_time_order(index, anomalies);
 }
 
 fn check_send_order(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
@@ -98,7 +98,7 @@ fn check_member_polls(events: &[Event], index: &HistoryIndex, anomalies: &mut Ve
             |suffix: String| format!("process {} received offset {previous} and then {offset}{suffix}", event.process);
         if offset <= previous {
             anomalies.push(anomaly("internal nonmonotonic poll", partition, text(String::new())));
-        } else if let Some(skipped) = first_acked_between(index, partition, previous + 1, offset) {
+        } else if let Some(skipped) = first_acked_offset_between(index, partition, previous + 1, offset) {
             let suffix = format!("; offset {skipped} was acknowledged");
             anomalies.push(anomaly("internal poll skip", partition, text(suffix)));
         }
@@ -106,7 +106,7 @@ fn check_member_polls(events: &[Event], index: &HistoryIndex, anomalies: &mut Ve
 }
 
 /// Returns the first acknowledged offset in `from..end` that retention has not removed.
-fn first_acked_between(index: &HistoryIndex, partition: Partition, from: u64, end: u64) -> Option<u64> {
+fn first_acked_offset_between(index: &HistoryIndex, partition: Partition, from: u64, end: u64) -> Option<u64> {
     let log_start = if index.retention { index.log_starts.get(&partition).copied().unwrap_or(end) } else { 0 };
     let from = from.max(log_start).min(end);
     let mut acked = index.ack_epochs.range((partition, from)..(partition, end));
@@ -114,9 +114,9 @@ fn first_acked_between(index: &HistoryIndex, partition: Partition, from: u64, en
 }
 
 /// Checks, from the end of each log, that no value was acknowledged or read before a value at a lower offset was sent.
-fn check_cycles(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+fn check_real_time_order(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
     for (partition, log) in &index.final_reads {
-        let mut earliest: Option<(FirstSeen, Value, u64)> = None;
+        let mut earliest: Option<(FirstObservation, Value, u64)> = None;
         for (offset, value) in log.iter().rev() {
             if let (Some((first_seen, later_value, later_offset)), Some(sent)) = (earliest, index.sends.get(value))
                 && first_seen.at < sent.at

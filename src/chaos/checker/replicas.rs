@@ -49,11 +49,11 @@ fn check_final_content(events: &[Event], anomalies: &mut Vec<Anomaly>) {
 
 /// Per Raft group and log index, the first node that reported a digest, and that digest. Later digests must match, also
 /// after restarts.
-type FirstDigests = BTreeMap<(u64, u64), (u32, u64)>;
+type FirstDigestByLogIndex = BTreeMap<(u64, u64), (u32, u64)>;
 
 fn check_digests(events: &[Event], anomalies: &mut Vec<Anomaly>) {
-    let mut entries = FirstDigests::new();
-    let mut states = FirstDigests::new();
+    let mut entries = FirstDigestByLogIndex::new();
+    let mut states = FirstDigestByLogIndex::new();
     for event in events {
         let EventKind::Node { node_event, .. } = &event.kind else { continue };
         let (kind, digests, (group, index, digest)) = match node_event {

@@ -128,7 +128,7 @@ fn verdict_lists_shortest_evidence_first() {
 }
 
 #[test]
-fn read_value_missing_from_final_read_is_lost() {
+fn consumed_record_missing_from_final_read_counts_as_lost() {
     use EventKind::*;
     // The send of 13 has an unknown outcome; the value is read at offset 1.
     let events_with = |read: EventKind, start: u64, final_read: &[(u64, Value)]| {

@@ -112,7 +112,7 @@ impl TopicState {
             self.adjust_pending_count(previous, |count| count - 1);
         }
         self.adjust_pending_count(change, |count| count + 1);
-        self.widen_states();
+        self.allow_for_pending_changes();
     }
 
     /// Applies `adjust` to the count of creations or of deletions that may still take effect, whichever `change` is.
@@ -127,7 +127,7 @@ impl TopicState {
 
     /// Marks the topic as possibly present if a creation may still take effect, and as possibly absent if a deletion
     /// may.
-    fn widen_states(&mut self) {
+    fn allow_for_pending_changes(&mut self) {
         self.may_be_present |= self.may_be_absent && self.pending_creations > 0;
         self.may_be_absent |= self.may_be_present && self.pending_deletions > 0;
     }
@@ -151,7 +151,7 @@ impl TopicState {
             _ => None,
         };
         (self.may_be_present, self.may_be_absent) = (exists || !was_exclusive, !exists || !was_exclusive);
-        self.widen_states();
+        self.allow_for_pending_changes();
         violation.filter(|_| was_exclusive)
     }
 

@@ -20,7 +20,7 @@ struct ReplicaWaiters {
     waiting: [BTreeSet<(u64, u64)>; 2],
     by_token: BTreeMap<u64, Waiter>,
     /// Waiters whose threshold is reached but that have not been woken yet, ordered by when they became due.
-    due: BTreeSet<(DueTime, u64)>,
+    due: BTreeSet<(WakeupDueTime, u64)>,
     /// Number of times that the replica reported its watermarks.
     turns: u64,
 }
@@ -30,12 +30,12 @@ struct Waiter {
     unit: usize,
     threshold: u64,
     /// Moment at which the waiter's threshold was reached.
-    due: Option<DueTime>,
+    due: Option<WakeupDueTime>,
 }
 
 /// The time and the replica's turn at which a threshold was reached.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct DueTime {
+struct WakeupDueTime {
     at: u64,
     turns: u64,
 }
@@ -49,7 +49,7 @@ pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
         let late = match node_event {
             NodeEvent::Watermarks { group, bytes, high_watermark, .. } => {
                 let replica = replicas.entry((*incarnation, *group)).or_default();
-                replica.advance(event.at, *bytes, *high_watermark);
+                replica.advance_log_position(event.at, *bytes, *high_watermark);
                 replica.pop_overdue(event.at, is_real_time)
             }
             NodeEvent::Parked { group, partition, token, by_bytes, threshold } => {
@@ -59,7 +59,7 @@ pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
             }
             NodeEvent::Woken { group, token, .. } | NodeEvent::Unparked { group, token } => {
                 let replica = replicas.entry((*incarnation, *group)).or_default();
-                replica.remove(*token).filter(|(_, _, due)| replica.is_late(*due, event.at, is_real_time))
+                replica.remove(*token).filter(|(_, _, due)| replica.is_wakeup_late(*due, event.at, is_real_time))
             }
             _ => None,
         };
@@ -82,7 +82,7 @@ impl ReplicaWaiters {
 
     fn park(&mut self, now: u64, token: u64, partition: Partition, unit: usize, threshold: u64) {
         self.remove(token);
-        let due = (self.position(unit) >= threshold).then_some(DueTime { at: now, turns: self.turns });
+        let due = (self.position(unit) >= threshold).then_some(WakeupDueTime { at: now, turns: self.turns });
         match due {
             Some(due) => self.due.insert((due, token)),
             None => self.waiting[unit].insert((threshold, token)),
@@ -90,10 +90,10 @@ impl ReplicaWaiters {
         self.by_token.insert(token, Waiter { partition, unit, threshold, due });
     }
 
-    fn advance(&mut self, now: u64, bytes: u64, offset: u64) {
+    fn advance_log_position(&mut self, now: u64, bytes: u64, offset: u64) {
         (self.bytes, self.offset) = (bytes, offset);
         self.turns += 1;
-        let due = DueTime { at: now, turns: self.turns };
+        let due = WakeupDueTime { at: now, turns: self.turns };
 
         for unit in 0..2 {
             let position = self.position(unit);
@@ -110,7 +110,7 @@ impl ReplicaWaiters {
     }
 
     /// Removes a waiter; if it was due, returns its partition, its threshold and when that was reached.
-    fn remove(&mut self, token: u64) -> Option<(Partition, u64, DueTime)> {
+    fn remove(&mut self, token: u64) -> Option<(Partition, u64, WakeupDueTime)> {
         let Waiter { partition, unit, threshold, due } = self.by_token.remove(&token)?;
         self.waiting[unit].remove(&(threshold, token));
         let due = due?;
@@ -118,13 +118,13 @@ impl ReplicaWaiters {
         Some((partition, threshold, due))
     }
 
-    fn is_late(&self, due: DueTime, now: u64, is_real_time: bool) -> bool {
+    fn is_wakeup_late(&self, due: WakeupDueTime, now: u64, is_real_time: bool) -> bool {
         if is_real_time { self.turns >= due.turns + 2 } else { due.at < now }
     }
 
     /// Removes and returns an overdue waiter, so that each is reported once.
-    fn pop_overdue(&mut self, now: u64, is_real_time: bool) -> Option<(Partition, u64, DueTime)> {
-        let (_, token) = self.due.first().copied().filter(|(due, _)| self.is_late(*due, now, is_real_time))?;
+    fn pop_overdue(&mut self, now: u64, is_real_time: bool) -> Option<(Partition, u64, WakeupDueTime)> {
+        let (_, token) = self.due.first().copied().filter(|(due, _)| self.is_wakeup_late(*due, now, is_real_time))?;
         self.remove(token)
     }
 }

@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Time limit for a request after healing. It allows for an election, the reopening of a replica, and a producer's
 /// retries.
-const HEALED_LATENCY_MAX_US: u64 = 20_000_000;
+const LATENCY_AFTER_HEALING_MAX_US: u64 = 20_000_000;
 
 pub(super) fn check(events: &[Event], index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
     check_latency_after_healing(events, anomalies);
     check_epochs(index, anomalies);
     check_offsets(index, anomalies);
     check_lost_writes(index, anomalies);
-    check_unsent_values(index, anomalies);
+    check_all_values_were_sent(index, anomalies);
     check_aborted_reads(index, anomalies);
-    check_gaps(index, anomalies);
+    check_offset_gaps(index, anomalies);
 
     let damaged = index.damaged.iter().map(|(partition, text)| anomaly("damaged batch", *partition, text.clone()));
     anomalies.extend(damaged);
@@ -55,7 +55,7 @@ fn check_lost_writes(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
     let mut unread: BTreeMap<Partition, u64> = BTreeMap::new();
     for (value, (partition, offset)) in &index.acked {
         match index.final_reads.get(partition) {
-            Some(log) => anomalies.extend(check_in_final_read(index, log, (*partition, *offset), *value, true)),
+            Some(log) => anomalies.extend(check_value_in_final_read(index, log, (*partition, *offset), *value, true)),
             None => *unread.entry(*partition).or_default() += 1,
         }
     }
@@ -67,8 +67,9 @@ fn check_lost_writes(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
             index.sends.contains_key(*value) && !index.acked.contains_key(*value) && !index.failed.contains(*value)
         };
         let unknown = values.iter().filter(unknown);
-        anomalies
-            .extend(unknown.filter_map(|value| check_in_final_read(index, log, (*partition, *offset), *value, false)));
+        anomalies.extend(
+            unknown.filter_map(|value| check_value_in_final_read(index, log, (*partition, *offset), *value, false)),
+        );
     }
 
     // A final read must cover all partitions. A run that never reached its final read reports that itself.
@@ -79,7 +80,7 @@ fn check_lost_writes(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
 }
 
 /// Returns the anomaly, if any, when a value known to be at an offset is missing from the final read.
-fn check_in_final_read(
+fn check_value_in_final_read(
     index: &HistoryIndex,
     log: &BTreeMap<u64, Value>,
     (partition, offset): (Partition, u64),
@@ -110,7 +111,7 @@ fn check_in_final_read(
 }
 
 /// Checks that every value in a log was sent to that partition. Garbage decodes to a value that no producer sends.
-fn check_unsent_values(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+fn check_all_values_were_sent(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
     for ((partition, offset), values) in &index.values_at_offset {
         let is_unsent = |value: &&Value| index.sends.get(*value).is_none_or(|sent| sent.partition != *partition);
         for value in values.iter().filter(is_unsent) {
@@ -125,7 +126,7 @@ fn check_latency_after_healing(events: &[Event], anomalies: &mut Vec<Anomaly>) {
     let Some(healed_at) = healed_at else { return };
     for event in events {
         let EventKind::Served { description, requested_at } = &event.kind else { continue };
-        if *requested_at >= healed_at && event.at - requested_at > HEALED_LATENCY_MAX_US {
+        if *requested_at >= healed_at && event.at - requested_at > LATENCY_AFTER_HEALING_MAX_US {
             let text =
                 format!("{description} took {} s after all faults were healed", (event.at - requested_at) / 1_000_000);
             anomalies.push(anomaly("served late", 0, text));
@@ -169,7 +170,7 @@ fn check_aborted_reads(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
     }
 }
 
-fn check_gaps(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+fn check_offset_gaps(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
     for (partition, log) in &index.final_reads {
         let offsets: Vec<u64> = log.keys().copied().collect();
         if let Some(pair) = offsets.windows(2).find(|pair| pair[1] != pair[0] + 1) {

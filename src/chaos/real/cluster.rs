@@ -33,7 +33,7 @@ const FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
 const PORTS_PER_NODE: u16 = 10;
 
 /// The cluster that faults are injected into.
-pub(super) enum Target {
+pub(super) enum TargetCluster {
     /// Nodes of `highwater dev`, which restarts them; with the path of the cluster file, if one was given.
     Dev(Option<PathBuf>),
     /// Nodes that run from config files on this machine, under a supervisor such as systemd.
@@ -42,7 +42,7 @@ pub(super) enum Target {
     Managed(Box<ManagedCluster>),
 }
 
-impl Target {
+impl TargetCluster {
     pub(super) fn cluster_file(&self) -> anyhow::Result<ClusterFile> {
         match self {
             Self::Dev(path) => {
@@ -211,7 +211,7 @@ impl ManagedCluster {
 
             if let ClusterNetwork::Proxies(proxies) = &net {
                 let mut forwards = vec![(4, config.node.peer_bind), (5, config.node.control_bind)];
-                if scenario.cuts_clients() {
+                if scenario.cuts_off_clients() {
                     let native = &mut config.listeners.0[0];
                     native.advertised = Some(address(id, 6).into());
                     forwards.push((6, native.bind));
@@ -471,7 +471,7 @@ mod tests {
         let check_hosts = |hosts: [&str; 2]| {
             let nodes = hosts.into_iter().zip(1..).map(|(host, id)| node(id, host)).collect();
             let file = ClusterFile { name: "x".into(), ca: PathBuf::new(), nodes, from_dev: false, debug_build: false };
-            ensure_distinct_processes(&Target::Supervised(RefCell::new(file)).cluster_file().unwrap().nodes)
+            ensure_distinct_processes(&TargetCluster::Supervised(RefCell::new(file)).cluster_file().unwrap().nodes)
                 .map_err(|e| e.to_string())
         };
 

@@ -19,7 +19,7 @@ use tokio::process::Command;
 /// Size of a node's file system in bytes; the image is sparse.
 const DISK_BYTES: u64 = 2 << 30;
 /// Size in bytes of the medium: the lower file system, which holds the image of the node's.
-const MEDIUM_BYTES: u64 = DISK_BYTES + DISK_BYTES / 4;
+const BACKING_FILE_SYSTEM_BYTES: u64 = DISK_BYTES + DISK_BYTES / 4;
 
 /// File systems of one cluster, each mounted in a separate directory.
 pub(super) struct Disks {
@@ -33,7 +33,7 @@ impl Disks {
         let disks = Self { dir: dir.to_owned(), nodes, fillers: std::cell::RefCell::default() };
         for node in 1..=u32::from(nodes) {
             for (image, mount_point, size) in [
-                (disks.medium_image(node), disks.medium_mount_point(node), MEDIUM_BYTES),
+                (disks.backing_image(node), disks.backing_mount_point(node), BACKING_FILE_SYSTEM_BYTES),
                 (disks.image(node), disks.mount_point(node), DISK_BYTES),
             ] {
                 File::create(&image)?.set_len(size)?;
@@ -51,20 +51,20 @@ impl Disks {
     }
 
     fn image(&self, node: u32) -> PathBuf {
-        self.medium_mount_point(node).join("disk.ext4")
+        self.backing_mount_point(node).join("disk.ext4")
     }
 
-    fn medium_mount_point(&self, node: u32) -> PathBuf {
+    fn backing_mount_point(&self, node: u32) -> PathBuf {
         self.dir.join(format!("medium-{node}"))
     }
 
-    fn medium_image(&self, node: u32) -> PathBuf {
+    fn backing_image(&self, node: u32) -> PathBuf {
         self.dir.join(format!("medium-{node}.ext4"))
     }
 
     /// Cuts the power: nothing more is written, not even the journal, and the disk's cache is lost.
     pub(super) fn cut_power(&self, node: u32) -> anyhow::Result<()> {
-        for at in [self.mount_point(node), self.medium_mount_point(node)] {
+        for at in [self.mount_point(node), self.backing_mount_point(node)] {
             self.ensure_mount_point(&at)?;
             let cut = File::open(&at).and_then(|mount_point| sys::shut_down_file_system(&mount_point));
             cut.with_context(|| format!("failed to cut power to {}", at.display()))?;
@@ -88,20 +88,21 @@ impl Disks {
     /// Makes the medium fail all I/O. Writes still succeed, into the disk's cache; the first call to fail is
     /// `fdatasync`, with `EIO`, and the unwritten data is lost, as on a failing disk.
     pub(super) fn fail_io(&self, node: u32) -> anyhow::Result<()> {
-        self.ensure_mount_point(&self.medium_mount_point(node))?;
-        let link = sys::block_device_link(std::fs::metadata(self.medium_mount_point(node))?.dev())?;
+        self.ensure_mount_point(&self.backing_mount_point(node))?;
+        let link = sys::block_device_link(std::fs::metadata(self.backing_mount_point(node))?.dev())?;
         let name = link.file_name().context("the mounted file system has no block device")?;
         let device = File::options().read(true).write(true).open(Path::new("/dev").join(name))?;
-        sys::shrink_loop_device(&device)
-            .with_context(|| format!("failed to shrink the loop device of {}", self.medium_mount_point(node).display()))
+        sys::shrink_loop_device(&device).with_context(|| {
+            format!("failed to shrink the loop device of {}", self.backing_mount_point(node).display())
+        })
     }
 
     /// Restores the node's disk after `cut_power` or `fail_io`, by remounting both file systems. No file may be open on
     /// them.
     pub(super) async fn restore(&self, node: u32) -> anyhow::Result<()> {
         run_command("umount", &[self.mount_point(node).as_ref()]).await?;
-        run_command("umount", &[self.medium_mount_point(node).as_ref()]).await?;
-        mount(&self.medium_image(node), &self.medium_mount_point(node)).await?;
+        run_command("umount", &[self.backing_mount_point(node).as_ref()]).await?;
+        mount(&self.backing_image(node), &self.backing_mount_point(node)).await?;
         mount(&self.image(node), &self.mount_point(node)).await
     }
 
@@ -138,7 +139,7 @@ impl Drop for Disks {
     /// Unmounts all file systems, even with files open on them.
     fn drop(&mut self) {
         for node in 1..=u32::from(self.nodes) {
-            for mount_point in [self.mount_point(node), self.medium_mount_point(node)] {
+            for mount_point in [self.mount_point(node), self.backing_mount_point(node)] {
                 if self.ensure_mount_point(&mount_point).is_ok() {
                     let _ = std::process::Command::new("umount").arg("-l").arg(mount_point).output();
                 }
@@ -236,7 +237,7 @@ mod tests {
     fn fault_guard_rejects_directory_that_is_not_a_mount_point() {
         let dir = tempfile::tempdir().unwrap();
         let disks = Disks { dir: dir.path().to_owned(), nodes: 1, fillers: std::cell::RefCell::default() };
-        for mount_point in [disks.mount_point(1), disks.medium_mount_point(1)] {
+        for mount_point in [disks.mount_point(1), disks.backing_mount_point(1)] {
             std::fs::create_dir(&mount_point).unwrap();
             // The guard of `cut_power` and `fail_io`, called directly, so that this test can do no harm.
             assert!(

@@ -11,7 +11,7 @@ const FAILOVER_WINDOW: Duration = Duration::from_secs(5);
 /// A gap that begins less than this before the next fault is not attributed to the previous failure.
 const NEXT_FAULT_MARGIN: Duration = Duration::from_millis(100);
 /// Limit on a record's total wait for its acknowledgement, counting only time in which no fault is active.
-pub(super) const FAULT_FREE_WAIT_MAX: Duration = Duration::from_secs(10);
+pub(super) const FAULT_FREE_ACK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The times of faults and of the node failures that they caused.
 pub(super) struct WriteGaps {
@@ -45,7 +45,7 @@ impl WriteGaps {
 
     /// Returns the partition and the wait of the record that waited longest outside of faults. The checker counts each
     /// wait separately after a fault, so it misses a stall that spans several short pauses.
-    pub(super) fn longest_fault_free_wait(&self, acks: &[Ack]) -> Option<(u32, Duration)> {
+    pub(super) fn longest_fault_free_ack_wait(&self, acks: &[Ack]) -> Option<(u32, Duration)> {
         let fault_free_wait = |ack: &Ack| {
             let finished_count = self.fault_ends.partition_point(|healed| *healed <= ack.sent_at);
             let faults = self
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_of_unrecovered_partition_lasts_until_end_of_load() {
+    fn write_gap_lasts_until_load_ends_if_partition_never_recovers() {
         let start = Instant::now();
         let mut gaps = WriteGaps::new(start);
         gaps.record_node_failure(start + ms(1_000), vec![0, 1]);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn in_flight_acks_do_not_hide_gap() {
+    fn acks_in_flight_at_node_failure_do_not_hide_write_gap() {
         let start = Instant::now();
         let mut gaps = WriteGaps::new(start);
         gaps.record_node_failure(start + ms(1_000), vec![0]);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_is_attributed_to_preceding_fault() {
+    fn write_gap_is_attributed_to_preceding_fault() {
         let start = Instant::now();
         let mut gaps = WriteGaps::new(start);
         for at in [1_000, 3_000, 10_000] {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn fault_free_wait_accumulates_across_faults() {
+    fn ack_wait_counts_only_time_without_active_faults() {
         let start = Instant::now();
         let mut gaps = WriteGaps::new(start);
         // A fault of 6 s after each pause of 4 s.
@@ -175,7 +175,7 @@ mod tests {
         }
         for (sent, at, expected) in [(4_500, 11_000, 1_000), (3_000, 35_000, 13_000), (41_000, 42_000, 1_000)] {
             let ack = Ack { partition: 3, sent_at: start + ms(sent), acked_at: start + ms(at) };
-            assert_eq!(gaps.longest_fault_free_wait(&[ack]), Some((3, ms(expected))));
+            assert_eq!(gaps.longest_fault_free_ack_wait(&[ack]), Some((3, ms(expected))));
         }
     }
 

@@ -15,7 +15,8 @@ const MARGIN_BOTTOM: f64 = 24.0;
 const MARGIN_TOP: f64 = 14.0;
 
 /// Suffixes by which a fault event's text is recognised as the end of a fault rather than its start.
-const RECOVERY_SUFFIXES: [&str; 4] = ["was resumed", "was healed", "was restarted", "has free disk space again"];
+const RECOVERY_MESSAGE_SUFFIXES: [&str; 4] =
+    ["was resumed", "was healed", "was restarted", "has free disk space again"];
 
 const STYLE: &str = "\
 :root{color-scheme:light dark;--ink:#1c2430;--soft:#68727f;--line:#d9dee5;--paper:#fff;--sea:#1769aa;--foam:#8cc4ee;--bad:#c2321f;--good:#1c7c4a}\
@@ -133,11 +134,12 @@ fn render_chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -
 
     for (at, text) in faults {
         let at = x(micros_to_seconds(*at));
-        let stroke =
-            match RECOVERY_SUFFIXES.iter().any(|end| text.ends_with(end)) && !text.contains("exited on its own") {
-                true => "stroke='var(--good)'",
-                false => "stroke='var(--bad)' stroke-width=1.4 stroke-dasharray='3 3'",
-            };
+        let stroke = match RECOVERY_MESSAGE_SUFFIXES.iter().any(|end| text.ends_with(end))
+            && !text.contains("exited on its own")
+        {
+            true => "stroke='var(--good)'",
+            false => "stroke='var(--bad)' stroke-width=1.4 stroke-dasharray='3 3'",
+        };
         let _ = write!(
             svg,
             "<path d='M{at:.1} {MARGIN_TOP}V{:.0}' {stroke}><title>{}</title></path>",
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn steady_load_plots_flat_and_recovery_is_not_marked_as_fault() {
+    fn plot_is_flat_for_steady_load_and_does_not_mark_restart_as_fault() {
         // 50 a second, for 2.1 s.
         let acked = (0..105).map(|n| (Duration::from_millis(n * 20), Duration::from_millis(1))).collect();
         let faults = vec![(500_000, "node 1 was killed".into()), (900_000, "node 1 was restarted".into())];

@@ -1,10 +1,10 @@
 //! Injects a scenario's faults into a cluster, one after the other, until the time is up.
 
 use super::{
-    cluster::{NodeExit, Target},
+    cluster::{NodeExit, TargetCluster},
     gaps::WriteGaps,
     load::Load,
-    net::{self, CLIENTS, LinkRule, LinkRules},
+    net::{self, CLIENTS_PSEUDO_NODE_ID, LinkRule, LinkRules},
     scenario::{Capability, Fault, FaultTarget, Scenario},
 };
 use indicatif::{ProgressBar, ProgressStyle};
@@ -30,7 +30,7 @@ pub(super) struct InjectionResults {
 
 pub(super) struct FaultInjector<'a> {
     scenario: &'a Scenario,
-    target: &'a Target,
+    target: &'a TargetCluster,
     load: &'a Rc<Load>,
     /// Features that the machine lacks, such as loop devices; faults that need one are skipped.
     unavailable: BTreeSet<Capability>,
@@ -47,7 +47,7 @@ fn secs(seconds: f64) -> Duration {
 impl<'a> FaultInjector<'a> {
     pub(super) fn new(
         scenario: &'a Scenario,
-        target: &'a Target,
+        target: &'a TargetCluster,
         load: &'a Rc<Load>,
         unavailable: BTreeSet<Capability>,
     ) -> Self {
@@ -69,8 +69,10 @@ impl<'a> FaultInjector<'a> {
 
         self.load.record_healthy_nodes(self.target.node_ids()?);
         loop {
-            let until = Instant::now() + self.scenario.pause();
-            let fault = schedule.next().filter(|fault| until + self.scenario.pause() / 2 + fault_duration(fault) < end);
+            let until = Instant::now() + self.scenario.pause_between_faults();
+            let fault = schedule
+                .next()
+                .filter(|fault| until + self.scenario.pause_between_faults() / 2 + fault_duration(fault) < end);
             let Some(fault) = fault else { break };
             self.wait(until - Instant::now()).await?;
 
@@ -110,7 +112,7 @@ impl<'a> FaultInjector<'a> {
 
     /// Restarts the nodes that exited on their own, and records their exits.
     pub(super) fn restart_exited_nodes(&mut self) -> anyhow::Result<()> {
-        let Target::Managed(managed) = self.target else { return Ok(()) };
+        let TargetCluster::Managed(managed) = self.target else { return Ok(()) };
         managed.restart_exited()?.into_iter().for_each(|exit| self.record_exit(&exit));
         Ok(())
     }
@@ -170,7 +172,7 @@ impl<'a> FaultInjector<'a> {
                     }
                 }
 
-                let already_exited = self.reap(&victims).await?;
+                let already_exited = self.reap_killed_nodes(&victims).await?;
                 killed.retain(|node| !already_exited.contains(node));
                 if let Some(kind) = kill_label(who, &victims, &killed, &leaders) {
                     self.count_fault(kind);
@@ -257,8 +259,8 @@ impl<'a> FaultInjector<'a> {
             }
             Fault::CutClients { who, .. } => {
                 let (victims, _) = self.choose_victims(who).await?;
-                let inbound = net::cut_links(&[CLIENTS], &victims);
-                let outbound = net::cut_links(&victims, &[CLIENTS]);
+                let inbound = net::cut_links(&[CLIENTS_PSEUDO_NODE_ID], &victims);
+                let outbound = net::cut_links(&victims, &[CLIENTS_PSEUDO_NODE_ID]);
                 managed.net.set_rules(inbound.into_iter().chain(outbound).collect())?;
                 self.count_fault("cut clients");
                 victims.iter().for_each(|node| self.record_node_fault(*node, "was cut off from clients"));
@@ -380,8 +382,8 @@ impl<'a> FaultInjector<'a> {
     }
 
     /// Reaps killed nodes; returns those that had already exited on their own.
-    async fn reap(&mut self, nodes: &[u32]) -> anyhow::Result<Vec<u32>> {
-        let Target::Managed(managed) = self.target else { return Ok(Vec::new()) };
+    async fn reap_killed_nodes(&mut self, nodes: &[u32]) -> anyhow::Result<Vec<u32>> {
+        let TargetCluster::Managed(managed) = self.target else { return Ok(Vec::new()) };
         let mut already_exited = Vec::new();
         for node in nodes {
             if let Some(exit) = managed.kill(*node).await? {
@@ -395,7 +397,7 @@ impl<'a> FaultInjector<'a> {
     /// Restarts the nodes after `down_s` seconds if this run owns them; otherwise waits for their supervisor to restart
     /// them.
     async fn restart(&self, nodes: &[u32], down_s: f64) -> anyhow::Result<()> {
-        let Target::Managed(managed) = self.target else { return self.target.wait_for_restart(nodes).await };
+        let TargetCluster::Managed(managed) = self.target else { return self.target.wait_for_restart(nodes).await };
         tokio::time::sleep(secs(down_s)).await;
         for node in nodes {
             managed.spawn(*node)?;
@@ -448,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fault_is_labelled_of_all_only_if_all_nodes_were_up() {
+    fn fault_is_labelled_cluster_wide_only_if_it_hit_every_node() {
         let all = [1, 2, 3];
         let leaders = BTreeMap::from([(0, 2), (1, 2)]);
         let kill = |who, killed: &[u32]| kill_label(who, &all, killed, &leaders);

@@ -79,7 +79,7 @@ const IN_FLIGHT_MAX: usize = 2_000;
 /// The consumer group's id in the history.
 const GROUP: u32 = 1;
 /// Id in the history of the client that creates, lists and deletes the topic.
-const ADMIN: u32 = 203;
+const ADMIN_CLIENT_ID: u32 = 203;
 /// Time for which a node's topic list may be stale after the last fault.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for removing an interrupted run's topic and group: longer than the session timeout of the group's
@@ -133,9 +133,9 @@ impl Load {
         operation: Operation,
         request: impl Future<Output = Result<T, AdminError>>,
     ) -> Result<T, AdminError> {
-        self.record(ADMIN, EventKind::Admin { operation: operation.clone() });
+        self.record(ADMIN_CLIENT_ID, EventKind::Admin { operation: operation.clone() });
         let result = request.await;
-        self.record(ADMIN, admin_outcome(operation, &result));
+        self.record(ADMIN_CLIENT_ID, admin_outcome(operation, &result));
         result
     }
 
@@ -155,7 +155,7 @@ impl Load {
                     let topics: BTreeMap<_, _> =
                         ours.map(|topic| (topic.name.to_string(), count(topic.partitions.len()))).collect();
                     let is_final = is_expired || expected(!topics.is_empty());
-                    self.record(ADMIN, EventKind::TopicsListed { topics, is_final });
+                    self.record(ADMIN_CLIENT_ID, EventKind::TopicsListed { topics, is_final });
                     if is_final {
                         return Ok(());
                     }
@@ -328,7 +328,7 @@ impl Load {
     /// Runs a member of the consumer group until `wait_for_readers` stops the readers.
     pub(super) async fn consume(self: Rc<Self>, process: u32) -> anyhow::Result<()> {
         let builder = self.client.consumer().start(Position::Earliest);
-        let mut consumer = builder.subscribe(self.group()?, [self.topic.clone()]).await?;
+        let mut consumer = builder.subscribe(self.consumer_group_name()?, [self.topic.clone()]).await?;
         self.record(process, EventKind::Joined { group: GROUP });
 
         while !self.caught_up.get() {
@@ -348,7 +348,7 @@ impl Load {
         Ok(consumer.close().await?)
     }
 
-    fn group(&self) -> anyhow::Result<GroupName> {
+    fn consumer_group_name(&self) -> anyhow::Result<GroupName> {
         Ok(format!("{}-readers", self.topic).parse()?)
     }
 
@@ -365,7 +365,7 @@ impl Load {
     /// Waits, once producers have stopped, for all readers to catch up, and stops them. After a timeout, returns a
     /// description of each lag.
     pub(super) async fn wait_for_readers(&self) -> anyhow::Result<Vec<String>> {
-        let group = self.group()?;
+        let group = self.consumer_group_name()?;
         let ends = end_offsets(&self.client, &self.topic).await?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
@@ -404,7 +404,7 @@ impl Load {
 
         self.compare_replicas(&ends).await?;
         self.delete_topic().await?;
-        self.client.admin().delete_group(&self.group()?).await?;
+        self.client.admin().delete_group(&self.consumer_group_name()?).await?;
 
         self.observer_client.close();
         self.client.close();
@@ -412,7 +412,7 @@ impl Load {
     }
 
     /// Deletes the topic and consumer group of an interrupted run; prints a hint if that fails.
-    pub(super) async fn clean_up_interrupted(&self) {
+    pub(super) async fn clean_up_interrupted_run(&self) {
         if !matches!(tokio::time::timeout(CLEANUP_TIMEOUT, self.delete_topic_and_group()).await, Ok(Ok(()))) {
             eprintln!(
                 "topic {0} and consumer group {0}-readers may still exist; \
@@ -425,7 +425,7 @@ impl Load {
 
     async fn delete_topic_and_group(&self) -> anyhow::Result<()> {
         let admin = self.client.admin();
-        let group = self.group()?;
+        let group = self.consumer_group_name()?;
         admin.delete_topic(&self.topic).await?;
         // The group's members stopped with the run, but their sessions expire only a little later.
         while let Err(error) = admin.delete_group(&group).await {

@@ -38,7 +38,7 @@ use crate::{
     types::{Position, TopicName},
 };
 use anyhow::Context as _;
-use cluster::{ManagedCluster, Target};
+use cluster::{ManagedCluster, TargetCluster};
 use disks::Disks;
 use html::Timeline;
 use injector::{FaultInjector, InjectionResults};
@@ -133,7 +133,7 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// The error message for `--node-events` without a scenario.
-const NODE_EVENTS_WITHOUT_SCENARIO: &str = "--node-events requires a scenario: nodes must record their internal events from \
+const NODE_EVENTS_NEED_SCENARIO_MESSAGE: &str = "--node-events requires a scenario: nodes must record their internal events from \
     startup, and only a scenario starts its own nodes; pass a file from chaos/scenarios, or omit --node-events";
 
 /// Longest duration that an option accepts.
@@ -146,7 +146,7 @@ const DURATION_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 /// When there is no such cluster or scenario, the machine lacks a capability named by `--require`, or results cannot be
 /// written.
 pub async fn run(args: Args) -> anyhow::Result<Result<Report, Interrupted>> {
-    anyhow::ensure!(!args.facts || args.scenario.is_some(), NODE_EVENTS_WITHOUT_SCENARIO);
+    anyhow::ensure!(!args.facts || args.scenario.is_some(), NODE_EVENTS_NEED_SCENARIO_MESSAGE);
     [Some(&args.html), args.history.as_ref()].into_iter().flatten().try_for_each(|path| ensure_writable(path))?;
 
     let scenario = match &args.scenario {
@@ -170,14 +170,14 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Interrupted>> {
             result = run_on_managed_cluster(&args, &scenario, probe::unavailable_reason) => result?,
         },
         None => {
-            let target = Target::find_running(args.cluster.as_deref())?;
+            let target = TargetCluster::find_running(args.cluster.as_deref())?;
             let load = start_load(&args, &scenario, &target).await?;
             tokio::select! {
                 biased;
                 interrupted = wait_for_signal() => {
                     // A second signal skips the cleanup.
                     tokio::select! {
-                        () = load.clean_up_interrupted() => {}
+                        () = load.clean_up_interrupted_run() => {}
                         _ = self::wait_for_signal() => {}
                     }
                     return Ok(Err(interrupted));
@@ -206,7 +206,7 @@ fn ensure_writable(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Name of the marker file that identifies a directory as created by a run, so that a later run may reuse it.
-const MARKER_FILE: &str = ".highwater-chaos";
+const WORK_DIR_MARKER_FILE: &str = ".highwater-chaos";
 
 /// Returns the run's working directory, whose content the run may remove. The directory must be new, empty, or from an
 /// earlier run.
@@ -220,7 +220,7 @@ fn prepare_work_dir(requested: Option<&Path>) -> anyhow::Result<PathBuf> {
     };
 
     std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
-    let is_free = dir.join(MARKER_FILE).exists() || std::fs::read_dir(dir)?.next().is_none();
+    let is_free = dir.join(WORK_DIR_MARKER_FILE).exists() || std::fs::read_dir(dir)?.next().is_none();
     anyhow::ensure!(
         is_free,
         "{} contains files that are not from an earlier run; choose a new or empty directory with --dir",
@@ -242,8 +242,8 @@ async fn run_on_managed_cluster(
         duration.with_context(|| format!("invalid minutes {minutes}: expected a duration between 0 and one year"))?;
 
     let dir = prepare_work_dir(args.dir.as_deref())?;
-    let unavailable = probe::find_unavailable(scenario, &args.require, &dir, unavailable_reason).await?;
-    std::fs::write(dir.join(MARKER_FILE), "")?;
+    let unavailable = probe::find_unavailable_capabilities(scenario, &args.require, &dir, unavailable_reason).await?;
+    std::fs::write(dir.join(WORK_DIR_MARKER_FILE), "")?;
 
     let needed: BTreeSet<Capability> =
         scenario.required_capabilities().into_iter().filter(|n| !unavailable.contains_key(n)).collect();
@@ -258,15 +258,15 @@ async fn run_on_managed_cluster(
     };
     let node_events = args.facts.then(|| NodeEventFiles::create(&dir)).transpose()?;
     let managed = ManagedCluster::create(&dir, (scenario, args.port), net, disks, clocks, node_events).await?;
-    let target = Target::Managed(Box::new(managed));
+    let target = TargetCluster::Managed(Box::new(managed));
 
     let (mut report, timeline) = match start_load(args, scenario, &target).await {
         Ok(load) => run_and_check(args, scenario, &target, duration, load, unavailable.keys().copied().collect()).await,
-        Err(error) => (Report::failed(&error), Timeline::default()),
+        Err(error) => (Report::from_startup_error(&error), Timeline::default()),
     };
 
     drop(target);
-    report.check_required(&args.require);
+    report.check_required_capabilities_used(&args.require);
     report.not_applied = unavailable.iter().map(|(capability, reason)| format!("{capability:?}: {reason}")).collect();
     match report.passed() && args.dir.is_none() {
         true => std::fs::remove_dir_all(&dir)?,
@@ -276,8 +276,8 @@ async fn run_on_managed_cluster(
 }
 
 /// Connects to the cluster, after starting its nodes if the run owns them, and creates the load's topic.
-async fn start_load(args: &Args, scenario: &Scenario, target: &Target) -> anyhow::Result<Rc<Load>> {
-    if let Target::Managed(managed) = target {
+async fn start_load(args: &Args, scenario: &Scenario, target: &TargetCluster) -> anyhow::Result<Rc<Load>> {
+    if let TargetCluster::Managed(managed) = target {
         managed.start().await?;
     }
 
@@ -304,7 +304,7 @@ async fn start_load(args: &Args, scenario: &Scenario, target: &Target) -> anyhow
 async fn run_and_check(
     args: &Args,
     scenario: &Scenario,
-    target: &Target,
+    target: &TargetCluster,
     duration: Duration,
     load: Rc<Load>,
     unavailable: BTreeSet<Capability>,
@@ -328,7 +328,7 @@ async fn run_and_check(
         faults,
         node_events,
         jobs_done: scenario.queue.map(|_| checker::count_done_jobs(&history.events)),
-        datagrams_lost: target.managed().map_or(0, |managed| managed.net.dropped()),
+        datagrams_lost: target.managed().map_or(0, |managed| managed.net.dropped_packet_count()),
         failures,
         failovers: gaps.failover_count(),
         gap_p50_ms,
@@ -339,8 +339,8 @@ async fn run_and_check(
 }
 
 /// Stops the nodes and merges their internal events into the history; returns the number of those events.
-async fn merge_node_events(target: &Target, history: &mut History, origin_us: u64) -> anyhow::Result<u64> {
-    let Target::Managed(managed) = target else { return Ok(0) };
+async fn merge_node_events(target: &TargetCluster, history: &mut History, origin_us: u64) -> anyhow::Result<u64> {
+    let TargetCluster::Managed(managed) = target else { return Ok(0) };
     let Some(node_events) = &managed.node_events else { return Ok(0) };
     managed.kill_all().await?;
     node_events.merge_into(history, origin_us)
@@ -354,7 +354,7 @@ fn write_history(history: &History, path: &Path) -> anyhow::Result<()> {
 /// Runs producers and readers during the faults, then reads everything again.
 async fn inject_under_load(
     scenario: &Scenario,
-    target: &Target,
+    target: &TargetCluster,
     load: &Rc<Load>,
     injector: &mut FaultInjector<'_>,
     duration: Duration,
@@ -389,8 +389,8 @@ async fn inject_under_load(
     let stalled = injector
         .results
         .gaps
-        .longest_fault_free_wait(&load.acks())
-        .filter(|(_, wait)| *wait > gaps::FAULT_FREE_WAIT_MAX);
+        .longest_fault_free_ack_wait(&load.acks())
+        .filter(|(_, wait)| *wait > gaps::FAULT_FREE_ACK_WAIT_MAX);
     let describe =
         |(partition, wait)| format!("a record of partition {partition} waited {wait:.1?} while no fault was active");
     injector.results.failures.extend(stalled.map(describe));
@@ -418,7 +418,7 @@ async fn end_offsets(client: &Client, topic: &TopicName) -> anyhow::Result<BTree
 
 /// Reports a skipped test. Writes to stderr directly, since the test harness captures only the print macros.
 #[cfg(test)]
-fn report_skipped(reason: &str) {
+fn report_skipped_test(reason: &str) {
     use std::io::Write as _;
     let line = format!("not run: {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
     let _ = std::io::stderr().write_all(line.as_bytes());
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requiring_capability_unused_by_scenario_fails() {
+    async fn run_fails_if_scenario_does_not_use_a_required_capability() {
         let dir = tempfile::tempdir().unwrap();
         let argv = [&kills_scenario().0, "--require", "disk-full", "--dir", dir.path().to_str().unwrap()];
         let error = run(parse_args(&argv)).await.unwrap_err().to_string();
@@ -453,7 +453,7 @@ mod tests {
         std::fs::write(dir.path().join("node-1.toml"), "mine").unwrap();
         let error = prepare_work_dir(Some(dir.path())).unwrap_err().to_string();
         assert!(error.contains("choose a new or empty directory"), "{error}");
-        std::fs::write(dir.path().join(MARKER_FILE), "").unwrap();
+        std::fs::write(dir.path().join(WORK_DIR_MARKER_FILE), "").unwrap();
         prepare_work_dir(Some(dir.path())).unwrap();
         prepare_work_dir(Some(&dir.path().join("new"))).unwrap();
     }

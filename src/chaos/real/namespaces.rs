@@ -72,7 +72,7 @@ impl Namespaces {
 
     /// Replaces all rules that drop, duplicate or delay packets between nodes.
     pub(super) fn set_rules(&self, rules: &LinkRules) -> anyhow::Result<()> {
-        self.dropped.set(self.dropped());
+        self.dropped.set(self.dropped_packet_count());
         run_command("nft", &["-f", "-"], &build_ruleset(rules))?;
 
         for node in 1..=u32::try_from(self.nodes.len()).unwrap_or(0) {
@@ -87,7 +87,7 @@ impl Namespaces {
     }
 
     /// Returns the number of packets that rules have dropped.
-    pub(super) fn dropped(&self) -> u64 {
+    pub(super) fn dropped_packet_count(&self) -> u64 {
         let listing =
             run_command("nft", &["list", "tables"], "").and_then(|tables| match tables.contains("bridge chaos") {
                 true => run_command("nft", &["list", "table", "bridge", "chaos"], ""),
@@ -211,11 +211,11 @@ fn build_ruleset(rules: &LinkRules) -> String {
         if cut {
             let _ = writeln!(drop_rules, "{link} counter drop");
         } else if loss_percent > 0 {
-            let _ = writeln!(drop_rules, "{link} {}counter drop", random_match(loss_percent));
+            let _ = writeln!(drop_rules, "{link} {}counter drop", nft_random_packet_match(loss_percent));
         }
 
         if !cut && duplicate_percent > 0 {
-            let selector = format!("ip daddr {} {}", address(*to), random_match(duplicate_percent));
+            let selector = format!("ip daddr {} {}", address(*to), nft_random_packet_match(duplicate_percent));
             let _ = writeln!(duplicate_chains, "  chain from_{from}_to_{to} {{");
             let _ = writeln!(
                 duplicate_chains,
@@ -234,7 +234,7 @@ fn build_ruleset(rules: &LinkRules) -> String {
 }
 
 /// Builds an `nft` match for `percent` of the packets.
-fn random_match(percent: u32) -> String {
+fn nft_random_packet_match(percent: u32) -> String {
     if percent < 100 { format!("numgen random mod 100 < {percent} ") } else { String::new() }
 }
 
@@ -247,7 +247,7 @@ fn sum_counters(listing: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chaos::real::report_skipped;
+    use crate::chaos::real::report_skipped_test;
     use std::{net::UdpSocket, time::Duration};
 
     #[test]
@@ -266,7 +266,7 @@ mod tests {
     fn namespace_rules_apply_per_direction() {
         let namespaces = match Namespaces::create(2) {
             Ok(namespaces) => namespaces,
-            Err(error) => return report_skipped(&format!("{error:#}")),
+            Err(error) => return report_skipped_test(&format!("{error:#}")),
         };
         let bind =
             |node| namespaces.run_in_namespace(node, || UdpSocket::bind((address(node), 9000))).unwrap().unwrap();
@@ -287,7 +287,7 @@ mod tests {
         namespaces.set_rules(&[((1, 2), LinkRule { cut: true, ..LinkRule::default() })].into()).unwrap();
         send(&one, &two, 0);
         send(&two, &one, 1);
-        assert_eq!(namespaces.dropped(), 1);
+        assert_eq!(namespaces.dropped_packet_count(), 1);
 
         namespaces.set_rules(&[((1, 2), LinkRule { duplicate_percent: 100, ..LinkRule::default() })].into()).unwrap();
         send(&one, &two, 2);
@@ -303,6 +303,6 @@ mod tests {
         let arrives =
             || one.send_to(b"hello", two.local_addr().unwrap()).is_ok() && two.recv_from(&mut [0; 16]).is_ok();
         assert!((0..600).any(|_| arrives()));
-        assert_eq!(namespaces.dropped(), 1, "the drop count must survive rule changes");
+        assert_eq!(namespaces.dropped_packet_count(), 1, "the drop count must survive rule changes");
     }
 }

@@ -19,7 +19,7 @@ pub(super) struct LinkRule {
 pub(super) type LinkRules = BTreeMap<(u32, u32), LinkRule>;
 
 /// The pseudo node id that stands for all clients in a proxy rule.
-pub(super) const CLIENTS: u32 = 0;
+pub(super) const CLIENTS_PSEUDO_NODE_ID: u32 = 0;
 
 /// The network between a cluster's nodes: UDP proxies, or Linux network namespaces.
 pub(super) enum ClusterNetwork {
@@ -65,10 +65,10 @@ impl ClusterNetwork {
     }
 
     /// Returns the number of dropped datagrams.
-    pub(super) fn dropped(&self) -> u64 {
+    pub(super) fn dropped_packet_count(&self) -> u64 {
         match self {
-            Self::Proxies(proxies) => proxies.dropped(),
-            Self::Namespaces(namespaces) => namespaces.dropped(),
+            Self::Proxies(proxies) => proxies.dropped_packet_count(),
+            Self::Namespaces(namespaces) => namespaces.dropped_packet_count(),
         }
     }
 

@@ -11,7 +11,7 @@ use tokio::process::Command;
 ///
 /// # Errors
 /// When a missing capability is required, or a required one is not needed by the scenario.
-pub(super) async fn find_unavailable(
+pub(super) async fn find_unavailable_capabilities(
     scenario: &Scenario,
     require: &[Capability],
     dir: &Path,
@@ -64,15 +64,15 @@ pub(super) async fn unavailable_reason(capability: Capability, dir: &Path) -> Op
 
 /// Checks that a process under libfaketime sees a shifted clock.
 async fn probe_clock(library: &Path, file: &Path) -> anyhow::Result<()> {
-    const AHEAD_S: u64 = 1_000_000;
-    cluster::write_clock_offset(file, i64::try_from(AHEAD_S)?)?;
+    const CLOCK_OFFSET_S: u64 = 1_000_000;
+    cluster::write_clock_offset(file, i64::try_from(CLOCK_OFFSET_S)?)?;
     let mut date = Command::new("date");
     cluster::use_fake_clock(&mut date, library, file);
 
     let output = date.arg("+%s").output().await.context("failed to run `date`")?;
     let printed: u64 =
         String::from_utf8_lossy(&output.stdout).trim().parse().context("`date` did not print a number")?;
-    let expected = Env::real().now_ms() / 1_000 + AHEAD_S;
+    let expected = Env::real().now_ms() / 1_000 + CLOCK_OFFSET_S;
     anyhow::ensure!(printed.abs_diff(expected) < 60, "preloading {} did not shift the clock", library.display());
     Ok(())
 }
@@ -98,12 +98,12 @@ fn inject_power_loss(disks: &Disks) -> anyhow::Result<()> {
 }
 
 /// Content of the probe's file, which is synced before the disk is made to fail.
-const SYNCED: [u8; 8192] = [b'.'; 8192];
+const SYNCED_FILE_CONTENT: [u8; 8192] = [b'.'; 8192];
 
 /// Checks that a failed disk fails syncs but not writes, on a file that does not grow, like the write-ahead log's.
 fn inject_sync_error(disks: &Disks) -> anyhow::Result<()> {
     let file = std::fs::File::create(disks.mount_point(1).join("kept"))?;
-    file.write_all_at(&SYNCED, 0)?;
+    file.write_all_at(&SYNCED_FILE_CONTENT, 0)?;
     file.sync_all()?;
 
     disks.fail_io(1)?;
@@ -120,7 +120,7 @@ fn inject_sync_error(disks: &Disks) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::chaos::real::report_skipped;
+    use crate::chaos::real::report_skipped_test;
 
     async fn no_clock(capability: Capability, _: &Path) -> Option<String> {
         (capability == Capability::Clock).then(|| "no faketime".into())
@@ -131,15 +131,18 @@ mod tests {
         let power = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios/power.toml");
         let scenario = Scenario::read(&power).unwrap();
         let dir = Path::new(".");
-        let unavailable = find_unavailable(&scenario, &[Capability::PowerLoss], dir, no_clock).await.unwrap();
+        let unavailable =
+            find_unavailable_capabilities(&scenario, &[Capability::PowerLoss], dir, no_clock).await.unwrap();
         assert_eq!(unavailable, BTreeMap::from([(Capability::Clock, "no faketime".to_owned())]));
         let error =
-            find_unavailable(&scenario, &[Capability::PowerLoss, Capability::Clock], dir, no_clock).await.unwrap_err();
+            find_unavailable_capabilities(&scenario, &[Capability::PowerLoss, Capability::Clock], dir, no_clock)
+                .await
+                .unwrap_err();
         assert_eq!(error.to_string(), "Clock is required, but unavailable on this machine: no faketime");
     }
 
     #[tokio::test]
-    async fn clock_probe_rejects_ineffective_library() {
+    async fn clock_probe_rejects_libfaketime_that_does_not_shift_the_clock() {
         let dir = tempfile::tempdir().unwrap();
         let library = dir.path().join("libfaketime.so.1");
         std::fs::write(&library, "").unwrap();
@@ -147,7 +150,7 @@ mod tests {
         assert!(error.contains("did not shift the clock"), "{error}");
         match cluster::find_libfaketime() {
             Some(library) => probe_clock(&library, &dir.path().join("clock")).await.unwrap(),
-            None => report_skipped("faketime is not installed"),
+            None => report_skipped_test("faketime is not installed"),
         }
     }
 
@@ -158,12 +161,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disks = match Disks::create(dir.path(), 1).await {
             Ok(disks) => disks,
-            Err(error) => return report_skipped(&format!("{error:#}")),
+            Err(error) => return report_skipped_test(&format!("{error:#}")),
         };
         inject_sync_error(&disks).unwrap();
         disks.restore(1).await.unwrap();
         let content = std::fs::read(disks.mount_point(1).join("kept")).unwrap();
-        assert!(content == SYNCED, "the file must contain the synced data and none of the later writes");
+        assert!(content == SYNCED_FILE_CONTENT, "the file must contain the synced data and none of the later writes");
         drop(disks);
     }
 }

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn running_process_is_not_stopped() {
+    fn running_process_is_not_reported_as_stopped() {
         let pid = i32::try_from(std::process::id()).unwrap();
         assert!(!is_stopped(pid));
     }

@@ -8,7 +8,7 @@
 //! Nodes dial from the ports that they listen on, so the source address identifies the sender; any other address is a
 //! client's. No privileges are needed.
 
-use super::net::{CLIENTS, LinkRules};
+use super::net::{CLIENTS_PSEUDO_NODE_ID, LinkRules};
 use highwater_raft::env::Env;
 use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, rc::Rc, time::Duration};
 use tokio::net::UdpSocket;
@@ -48,7 +48,7 @@ impl Proxies {
     }
 
     /// Returns the number of dropped datagrams.
-    pub(super) fn dropped(&self) -> u64 {
+    pub(super) fn dropped_packet_count(&self) -> u64 {
         *self.0.dropped.borrow()
     }
 
@@ -59,7 +59,7 @@ impl Proxies {
             // An ICMP error for an earlier datagram surfaces here when a node is down; it is ignored.
             let Ok((len, source)) = front.recv_from(&mut buffer).await else { continue };
 
-            let from = self.0.nodes.borrow().get(&source).copied().unwrap_or(CLIENTS);
+            let from = self.0.nodes.borrow().get(&source).copied().unwrap_or(CLIENTS_PSEUDO_NODE_ID);
             let relay = match relays.get(&source) {
                 Some(relay) => relay.clone(),
                 None => {
@@ -176,7 +176,7 @@ mod tests {
                     tokio::time::timeout(timeout, one.recv_from(&mut buffer)).await.is_err(),
                     "the return path is cut"
                 );
-                assert_eq!(proxies.dropped(), 1);
+                assert_eq!(proxies.dropped_packet_count(), 1);
 
                 proxies.set_rules(LinkRules::new());
                 two.send_to(b"there", relay_address).await.unwrap();
@@ -184,11 +184,11 @@ mod tests {
 
                 // Cutting clients off does not affect nodes.
                 let client = bind().await;
-                proxies.set_rules(cut_links(&[CLIENTS], &[2]));
+                proxies.set_rules(cut_links(&[CLIENTS_PSEUDO_NODE_ID], &[2]));
                 client.send_to(b"lost", front).await.unwrap();
                 one.send_to(b"heard", front).await.unwrap();
                 assert_eq!(two.recv_from(&mut buffer).await.unwrap(), (5, relay_address));
-                assert_eq!(proxies.dropped(), 2);
+                assert_eq!(proxies.dropped_packet_count(), 2);
             })
             .await;
     }

@@ -74,13 +74,13 @@ impl Report {
     }
 
     /// Builds the report of a run that failed to start.
-    pub(super) fn failed(error: &anyhow::Error) -> Self {
+    pub(super) fn from_startup_error(error: &anyhow::Error) -> Self {
         Self { failures: vec![format!("{error:#}")], ..Self::default() }
     }
 
     /// Adds a failure for each capability (machine feature, such as namespaces) that `--require` names and no injected
     /// fault used.
-    pub(super) fn check_required(&mut self, required: &[Capability]) {
+    pub(super) fn check_required_capabilities_used(&mut self, required: &[Capability]) {
         let unused = required
             .iter()
             .filter(|capability| capability.fault_names().iter().all(|kind| !self.faults.contains_key(kind)));
@@ -173,9 +173,9 @@ mod tests {
     fn required_capability_must_be_used_by_a_fault() {
         let mut report =
             Report { acked: 1, faults: [("power loss of all", 2), ("mute", 1)].into(), ..Report::default() };
-        report.check_required(&[Capability::PowerLoss, Capability::Netns]);
+        report.check_required_capabilities_used(&[Capability::PowerLoss, Capability::Netns]);
         assert!(report.passed(), "{report:?}");
-        report.check_required(&[Capability::PowerLoss, Capability::Clock, Capability::Delay]);
+        report.check_required_capabilities_used(&[Capability::PowerLoss, Capability::Clock, Capability::Delay]);
         assert_eq!(
             report.failures,
             ["Clock is required, but no injected fault used it", "Delay is required, but no injected fault used it"]

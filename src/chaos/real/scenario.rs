@@ -89,7 +89,7 @@ pub enum Fault {
         /// The target of the fault.
         who: FaultTarget,
         /// Seconds until the node is restarted.
-        #[serde(default = "default_down_s")]
+        #[serde(default = "default_downtime_s")]
         down_s: f64,
     },
     /// The node's process is paused with SIGSTOP, and resumed later with SIGCONT.
@@ -162,7 +162,7 @@ pub enum Fault {
         /// The target of the fault.
         who: FaultTarget,
         /// Seconds until the node is restarted.
-        #[serde(default = "default_down_s")]
+        #[serde(default = "default_downtime_s")]
         down_s: f64,
     },
     /// The node's device fails: writes succeed in memory, but `fdatasync` and reads of uncached data fail with `EIO`.
@@ -187,7 +187,7 @@ pub enum Fault {
     },
 }
 
-fn default_down_s() -> f64 {
+fn default_downtime_s() -> f64 {
     1.0
 }
 
@@ -270,7 +270,7 @@ impl Scenario {
             "the `unplug` fault requires network = \"namespaces\""
         );
         anyhow::ensure!(
-            !scenario.cuts_clients() || scenario.network == Network::Proxies,
+            !scenario.cuts_off_clients() || scenario.network == Network::Proxies,
             "the `cut_clients` fault requires network = \"proxies\""
         );
 
@@ -294,12 +294,12 @@ impl Scenario {
     }
 
     /// Whether a fault cuts clients off, so that their traffic must be intercepted too.
-    pub(super) fn cuts_clients(&self) -> bool {
+    pub(super) fn cuts_off_clients(&self) -> bool {
         self.faults.iter().any(|fault| matches!(fault, Fault::CutClients { .. }))
     }
 
     /// Returns the pause between faults.
-    pub fn pause(&self) -> Duration {
+    pub fn pause_between_faults(&self) -> Duration {
         Duration::from_secs_f64(self.pause_s)
     }
 }

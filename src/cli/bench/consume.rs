@@ -2,7 +2,7 @@
 
 use super::{SetupArgs, page_cache, probe::DiskLatency, with_temp_topic};
 use crate::{
-    cli::{CommandContext, advise, output, waiting::with_wait_notice},
+    cli::{CommandContext, error_with_advice, output, waiting::with_wait_notice},
     client::{Client, Record},
     clock,
     types::{Position, TopicName},
@@ -109,7 +109,7 @@ impl Quantiles {
 const MEGABYTES_MAX: u64 = 1 << 20;
 /// Delay before the first record, in which the consumer finds its partitions and its first fetch begins to wait at the
 /// broker.
-const FETCH_PARK_DELAY: Duration = Duration::from_millis(200);
+const CONSUMER_WARMUP_DELAY: Duration = Duration::from_millis(200);
 /// Longest wait of the consumer for records that it expects; after that the benchmark fails.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of sent records whose acknowledgement has not been awaited; the producer's buffer bounds their bytes.
@@ -120,12 +120,12 @@ pub(in crate::cli) async fn run(context: CommandContext, args: ConsumeArgs) -> a
     let disk = args.bed.probe_disk(&context)?;
 
     let result = match &args.topic {
-        Some(topic) => read_twice(&context, &args, &client, topic, None, disk).await,
+        Some(topic) => read_topic_twice(&context, &args, &client, topic, None, disk).await,
         None => {
             with_temp_topic(&client, &args.bed, async |topic: TopicName, _: u32| {
                 let notice = || Some(format!("writing {} MB, then reading it twice", args.megabytes));
                 let write_time = with_wait_notice(notice, fill_topic(&client, &topic, &args)).await?;
-                read_twice(&context, &args, &client, &topic, Some(write_time), disk).await
+                read_topic_twice(&context, &args, &client, &topic, Some(write_time), disk).await
             })
             .await
         }
@@ -136,7 +136,7 @@ pub(in crate::cli) async fn run(context: CommandContext, args: ConsumeArgs) -> a
 }
 
 /// Reads the topic twice and prints the results. `write_time` is the time that filling the topic took.
-async fn read_twice(
+async fn read_topic_twice(
     context: &CommandContext,
     args: &ConsumeArgs,
     client: &Client,
@@ -183,20 +183,20 @@ async fn fill_topic(client: &Client, topic: &TopicName, args: &ConsumeArgs) -> a
     let mut pending = VecDeque::new();
     for n in 0..(args.megabytes * 1_000_000).div_ceil(args.bed.size.max(1) as u64) {
         let record = Record::new(topic.clone(), value.clone()).key(Bytes::copy_from_slice(&n.to_be_bytes()));
-        pending.push_back(producer.send(record).await.map_err(advise)?);
+        pending.push_back(producer.send(record).await.map_err(error_with_advice)?);
         if pending.len() > PENDING_RECEIPTS_MAX
             && let Some(receipt) = pending.pop_front()
         {
-            receipt.await.map_err(advise)?;
+            receipt.await.map_err(error_with_advice)?;
         }
     }
 
-    producer.close().await.map_err(advise)?;
+    producer.close().await.map_err(error_with_advice)?;
     let elapsed = start.elapsed();
 
     // A record that failed before the close is reported only by its receipt.
     for receipt in pending {
-        receipt.await.map_err(advise)?;
+        receipt.await.map_err(error_with_advice)?;
     }
     Ok(elapsed)
 }
@@ -216,8 +216,8 @@ impl ReadSample {
 /// Reads the topic up to its current end.
 async fn read_topic(client: &Client, topic: &TopicName) -> anyhow::Result<ReadSample> {
     let admin = client.admin();
-    let start_offsets = admin.list_offsets(topic, Position::Earliest).await.map_err(advise)?;
-    let end_offsets = admin.list_offsets(topic, Position::Latest).await.map_err(advise)?;
+    let start_offsets = admin.list_offsets(topic, Position::Earliest).await.map_err(error_with_advice)?;
+    let end_offsets = admin.list_offsets(topic, Position::Latest).await.map_err(error_with_advice)?;
     let mut remaining: BTreeMap<u32, u64> =
         end_offsets.into_iter().filter(|(at, end)| start_offsets.get(at).is_none_or(|start| start < end)).collect();
     anyhow::ensure!(!remaining.is_empty(), "topic {topic} is empty; produce to it first, or omit --topic");
@@ -225,11 +225,12 @@ async fn read_topic(client: &Client, topic: &TopicName) -> anyhow::Result<ReadSa
     let start = clock::now();
     let assignments: Vec<_> =
         remaining.keys().map(|partition| (topic.clone(), *partition, Position::Earliest)).collect();
-    let mut consumer = client.consumer().poll_records_max(10_000).assign(assignments).await.map_err(advise)?;
+    let mut consumer =
+        client.consumer().poll_records_max(10_000).assign(assignments).await.map_err(error_with_advice)?;
 
     let mut bytes = 0;
     while !remaining.is_empty() {
-        let records = consumer.poll(POLL_TIMEOUT).await.map_err(advise)?;
+        let records = consumer.poll(POLL_TIMEOUT).await.map_err(error_with_advice)?;
         let seconds = POLL_TIMEOUT.as_secs();
         anyhow::ensure!(
             !records.is_empty(),
@@ -244,7 +245,7 @@ async fn read_topic(client: &Client, topic: &TopicName) -> anyhow::Result<ReadSa
         }
     }
 
-    consumer.close().await.map_err(advise)?;
+    consumer.close().await.map_err(error_with_advice)?;
     #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     let megabytes = bytes as f64 / 1e6;
     Ok(ReadSample { megabytes, elapsed: start.elapsed() })
@@ -277,7 +278,7 @@ async fn measure_latency(
 ) -> anyhow::Result<ExitCode> {
     let producer = client.producer().linger(Duration::ZERO).build();
     let assignments = (0..args.bed.partitions).map(|partition| (topic.clone(), partition, Position::Earliest));
-    let mut consumer = consumer_client.consumer().assign(assignments).await.map_err(advise)?;
+    let mut consumer = consumer_client.consumer().assign(assignments).await.map_err(error_with_advice)?;
     let value = Bytes::from(vec![b'x'; args.bed.size]);
 
     let new_histogram = || Histogram::<u64>::new_with_bounds(1, 600_000_000, 3);
@@ -285,20 +286,20 @@ async fn measure_latency(
     let mut ack_latency = new_histogram()?;
     let mut wake_up_latency = new_histogram()?;
     let mut delivered_before_ack = 0;
-    let mut park_delay = FETCH_PARK_DELAY;
+    let mut park_delay = CONSUMER_WARMUP_DELAY;
 
     for n in 0..args.records {
         tokio::time::sleep(park_delay).await;
         let sent_at = clock::now();
         let record = Record::new(topic.clone(), value.clone()).key(Bytes::copy_from_slice(&n.to_be_bytes()));
-        let receipt = producer.send(record).await.map_err(advise)?;
+        let receipt = producer.send(record).await.map_err(error_with_advice)?;
 
         let acked = async {
-            receipt.await.map_err(advise)?;
+            receipt.await.map_err(error_with_advice)?;
             anyhow::Ok(sent_at.elapsed())
         };
         let delivered = async {
-            let records = consumer.poll(POLL_TIMEOUT).await.map_err(advise)?;
+            let records = consumer.poll(POLL_TIMEOUT).await.map_err(error_with_advice)?;
             let reason = || producer.stalled(POLL_TIMEOUT / 2).map(|error| format!(": {error}")).unwrap_or_default();
             anyhow::ensure!(
                 !records.is_empty(),
@@ -319,8 +320,8 @@ async fn measure_latency(
         park_delay = acked.max(delivered);
     }
 
-    consumer.close().await.map_err(advise)?;
-    producer.close().await.map_err(advise)?;
+    consumer.close().await.map_err(error_with_advice)?;
+    producer.close().await.map_err(error_with_advice)?;
 
     let result = LatencyResult {
         records: args.records,

@@ -49,7 +49,7 @@ pub(super) struct SetupArgs {
     #[arg(long, default_value_t = 0)]
     replicas: u32,
     /// Size of each record's value, in bytes
-    #[arg(long, default_value_t = 1024, value_parser = positive_up_to(SIZE_BYTES_MAX))]
+    #[arg(long, default_value_t = 1024, value_parser = positive_integer_parser(SIZE_BYTES_MAX))]
     size: usize,
     /// Directory in which to measure raw disk latency; choose one on the nodes' disk [default: the data directory of a
     /// `dev` node, else the current directory]
@@ -91,7 +91,7 @@ pub(super) struct ProduceArgs {
     #[command(flatten)]
     bed: SetupArgs,
     /// Numbers of records in flight; one run for each
-    #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = positive_up_to(INFLIGHT_MAX))]
+    #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = positive_integer_parser(INFLIGHT_MAX))]
     inflight: Vec<usize>,
     /// Seconds to measure in each run
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
@@ -101,7 +101,7 @@ pub(super) struct ProduceArgs {
     warm: u64,
     /// Batch size in bytes; --inflight is raised to fill two batches per partition [default: determined by the records
     /// in flight, at most 262144]
-    #[arg(long, value_parser = positive_up_to(SIZE_BYTES_MAX))]
+    #[arg(long, value_parser = positive_integer_parser(SIZE_BYTES_MAX))]
     batch_bytes: Option<usize>,
     /// How long a batch waits for more records, in milliseconds [default: 0; with --batch-bytes, until it is full]
     #[arg(long)]
@@ -119,7 +119,7 @@ const INFLIGHT_MAX: u64 = 1_000_000;
 const SECONDS_MAX: u64 = 7 * 24 * 3_600;
 
 /// Builds a parser for `1..=max`; zero would leave nothing to measure.
-fn positive_up_to(max: u64) -> clap::builder::RangedU64ValueParser<usize> {
+fn positive_integer_parser(max: u64) -> clap::builder::RangedU64ValueParser<usize> {
     clap::builder::RangedU64ValueParser::new().range(1..=max)
 }
 
@@ -191,7 +191,7 @@ async fn with_temp_topic(
             code = signals.recv() => Ok(ExitCode::from(code)),
             result = measure(name.clone(), created.replication_factor) => result,
         },
-        Err(error) => Err(super::advise(error)),
+        Err(error) => Err(super::error_with_advice(error)),
     };
 
     let deleted = tokio::select! {
@@ -216,7 +216,7 @@ async fn with_temp_topic(
 async fn delete_temp_topic(admin: &Admin, name: &TopicName) -> anyhow::Result<()> {
     match admin.delete_topic(name).await {
         Err(error) if error.code() == Some(Code::UnknownTopic) => Ok(()),
-        deleted => deleted.map_err(super::advise),
+        deleted => deleted.map_err(super::error_with_advice),
     }
 }
 
@@ -233,7 +233,7 @@ async fn run_produce(context: CommandContext, args: ProduceArgs) -> anyhow::Resu
     let peer_results = args.beside.as_deref().map(read_peer_results).transpose()?.unwrap_or_default();
     let disk = args.bed.probe_disk(&context)?;
     let idle_rss_mb = ResourceUsage::sample(&context.find_cluster()?).map(|usage| usage.node_rss_mb);
-    let baseline = Baseline { disk, idle_rss_mb, binary_mb: usage::binary_mb() };
+    let baseline = Baseline { disk, idle_rss_mb, binary_mb: usage::executable_size_mb() };
 
     let result = with_temp_topic(&client, &args.bed, async |topic: TopicName, replicas: u32| {
         let mut results = Vec::new();
@@ -295,8 +295,8 @@ async fn measure_run(
         async move {
             let mut record = Record::new(topic, value).key(Bytes::copy_from_slice(&task.to_be_bytes()));
             record.partition = partitions.map(|partitions| u32::try_from(task).unwrap_or(0) % partitions);
-            let receipt = producer.send(record).await.map_err(|error| super::advise(error).to_string())?;
-            receipt.await.map_err(|error| super::advise(error).to_string())?;
+            let receipt = producer.send(record).await.map_err(|error| super::error_with_advice(error).to_string())?;
+            receipt.await.map_err(|error| super::error_with_advice(error).to_string())?;
             count.set(count.get() + 1);
             Ok::<_, String>(())
         }
@@ -321,7 +321,7 @@ async fn measure_run(
     result.binary_mb = baseline.binary_mb;
     result.disk = Some(baseline.disk.clone());
 
-    producer.close().await.map_err(super::advise)?;
+    producer.close().await.map_err(super::error_with_advice)?;
     Ok(result)
 }
 
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn warning_names_the_side_that_is_a_debug_build() {
+    fn debug_build_warning_says_whether_client_or_cluster_is_unoptimized() {
         assert_eq!(debug_build_warning(false, false), None);
         assert!(debug_build_warning(true, false).unwrap().starts_with("warning: this program is an unoptimized"));
         assert!(debug_build_warning(false, true).unwrap().starts_with("warning: the cluster runs an unoptimized"));
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_bytes_raises_inflight_to_fill_batches() {
+    fn batch_bytes_option_raises_in_flight_limit_to_fill_batches() {
         let plain = parse_args(&["--partitions", "300"]);
         assert_eq!((plain.effective_inflight(1_000), plain.linger()), (1_000, Duration::ZERO));
         let full = parse_args(&["--partitions", "300", "--batch-bytes", "16384"]);

@@ -2,10 +2,11 @@
 //! it before sending the next.
 
 use super::{
-    INFLIGHT_MAX, ResourceUsage, SECONDS_MAX, SetupArgs, load, load::RunParams, positive_up_to, with_temp_topic,
+    INFLIGHT_MAX, ResourceUsage, SECONDS_MAX, SetupArgs, load, load::RunParams, positive_integer_parser,
+    with_temp_topic,
 };
 use crate::{
-    cli::{CommandContext, advise, output},
+    cli::{CommandContext, error_with_advice, output},
     client::{Client, Failure, Job, NewQueue, Record},
     clock,
     types::{Position, QUEUE_ATTEMPTS_MAX, QueueMode, TopicName},
@@ -22,7 +23,7 @@ use tokio::{sync::oneshot, time::Instant};
 /// Upper limit of `--workers`, and of `--readers`.
 const CLIENTS_MAX: u64 = 256;
 /// Key of the records that `--blocked` produces; the workers fail every attempt at them.
-const BLOCKED_KEY: &str = "blocked";
+const ALWAYS_FAILING_KEY: &str = "blocked";
 
 /// Arguments of `bench work`.
 #[derive(clap::Args)]
@@ -30,19 +31,19 @@ pub(in crate::cli) struct WorkArgs {
     #[command(flatten)]
     bed: SetupArgs,
     /// Numbers of records in flight (produced, not yet completed); one run for each
-    #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = positive_up_to(INFLIGHT_MAX))]
+    #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = positive_integer_parser(INFLIGHT_MAX))]
     unsettled: Vec<usize>,
     /// Queue mode: any, keyed, exclusive or failover
     #[arg(long, default_value = "any")]
     mode: QueueMode,
     /// Number of workers, each with its own connection; they share the records in flight
-    #[arg(long, default_value_t = 1, value_parser = positive_up_to(CLIENTS_MAX))]
+    #[arg(long, default_value_t = 1, value_parser = positive_integer_parser(CLIENTS_MAX))]
     workers: usize,
     /// Percentage of jobs that fail once and are retried immediately
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100))]
     releases: u64,
     /// Number of consumers that read the topic as a stream during the benchmark
-    #[arg(long, value_parser = positive_up_to(CLIENTS_MAX))]
+    #[arg(long, value_parser = positive_integer_parser(CLIENTS_MAX))]
     readers: Option<usize>,
     /// Number of records to produce first under a key that always fails; requires --mode keyed
     #[arg(long, value_name = "RECORDS", requires = "mode")]
@@ -80,14 +81,14 @@ pub(in crate::cli) async fn run(context: CommandContext, args: WorkArgs) -> anyh
 
     let result = with_temp_topic(&client, &args.bed, async |topic: TopicName, replicas: u32| {
         let queue = NewQueue::new("bench".parse()?, [topic.clone()]).mode(args.mode).attempts(QUEUE_ATTEMPTS_MAX);
-        client.admin().ensure_queue(queue).await.map_err(advise)?;
+        client.admin().ensure_queue(queue).await.map_err(error_with_advice)?;
 
         let record = Record::new(topic.clone(), vec![b'x'; args.bed.size]);
         if let Some(backlog) = args.backlog {
-            produce_copies(&client, &record, backlog).await?;
+            produce_record_copies(&client, &record, backlog).await?;
             return drain_backlog(&context, &args, &extra_clients[0], &topic, backlog).await;
         }
-        produce_copies(&client, &record.key(BLOCKED_KEY), args.blocked.unwrap_or(0)).await?;
+        produce_record_copies(&client, &record.key(ALWAYS_FAILING_KEY), args.blocked.unwrap_or(0)).await?;
 
         let mut rows = Vec::new();
         for unsettled in &args.unsettled {
@@ -141,10 +142,10 @@ async fn measure_run(
     for client in workers {
         let worker =
             client.worker("bench".parse()?).topics([topic.clone()]).concurrency(unsettled.div_ceil(args.workers));
-        jobs.push(worker.jobs().await.map_err(advise)?);
+        jobs.push(worker.jobs().await.map_err(error_with_advice)?);
     }
 
-    let reading = try_join_all(readers.iter().map(|client| read_stream(client, topic, args.bed.partitions)));
+    let reading = try_join_all(readers.iter().map(|client| run_plain_consumer(client, topic, args.bed.partitions)));
     let measure_from = clock::now() + Duration::from_secs(args.warm);
     let in_flight = InFlightJobs::default();
     let mut delivery_latency = new_histogram()?;
@@ -164,8 +165,8 @@ async fn measure_run(
             let (done, completed) = oneshot::channel();
             in_flight.borrow_mut().insert(sender_id, (clock::now(), done));
             let record = Record::new(topic, value).key(Bytes::copy_from_slice(&sender_id.to_be_bytes()));
-            let receipt = producer.send(record).await.map_err(|error| advise(error).to_string())?;
-            receipt.await.map_err(|error| advise(error).to_string())?;
+            let receipt = producer.send(record).await.map_err(|error| error_with_advice(error).to_string())?;
+            receipt.await.map_err(|error| error_with_advice(error).to_string())?;
             completed.await.map_err(|_| "the worker stopped".to_owned())
         }
     };
@@ -181,7 +182,7 @@ async fn measure_run(
                     let is_released = job.record.attempt == 1 && job.record.offset * args.releases % 100 < args.releases;
                     settling.push(async move {
                         let (sender_id, result) = match sender_id {
-                            None => (None, job.fail(Failure::again(BLOCKED_KEY)).await),
+                            None => (None, job.fail(Failure::again(ALWAYS_FAILING_KEY)).await),
                             _ if is_released => (None, job.fail(Failure::again("retry").after(Duration::ZERO)).await),
                             _ => (sender_id, job.done().await),
                         };
@@ -217,7 +218,7 @@ async fn measure_run(
     };
 
     join_all(jobs.into_iter().map(|jobs| jobs.close())).await;
-    producer.close().await.map_err(advise)?;
+    producer.close().await.map_err(error_with_advice)?;
     Ok(WorkResult {
         result: figures,
         delivery_ms: percentiles(&delivery_latency),
@@ -226,20 +227,20 @@ async fn measure_run(
 }
 
 /// Reads the topic's new records with a plain consumer; returns only with an error.
-async fn read_stream(client: &Client, topic: &TopicName, partitions: u32) -> anyhow::Result<()> {
+async fn run_plain_consumer(client: &Client, topic: &TopicName, partitions: u32) -> anyhow::Result<()> {
     let assignments = (0..partitions).map(|partition| (topic.clone(), partition, Position::Latest));
-    let mut consumer = client.consumer().assign(assignments).await.map_err(advise)?;
+    let mut consumer = client.consumer().assign(assignments).await.map_err(error_with_advice)?;
     loop {
-        consumer.poll(Duration::from_secs(1)).await.map_err(advise)?;
+        consumer.poll(Duration::from_secs(1)).await.map_err(error_with_advice)?;
     }
 }
 
-async fn produce_copies(client: &Client, record: &Record, records: u64) -> anyhow::Result<()> {
+async fn produce_record_copies(client: &Client, record: &Record, records: u64) -> anyhow::Result<()> {
     let producer = client.producer().build();
     for _ in 0..records {
-        drop(producer.send(record.clone()).await.map_err(advise)?);
+        drop(producer.send(record.clone()).await.map_err(error_with_advice)?);
     }
-    producer.close().await.map(drop).map_err(advise)
+    producer.close().await.map(drop).map_err(error_with_advice)
 }
 
 /// Drains a backlog one batch at a time, and prints the rate and the latency of acquiring a batch.
@@ -252,17 +253,17 @@ async fn drain_backlog(
 ) -> anyhow::Result<ExitCode> {
     for batch_size in &args.unsettled {
         let worker = client.worker("bench".parse()?).topics([topic.clone()]).concurrency(*batch_size);
-        let mut jobs = worker.jobs().await.map_err(advise)?;
+        let mut jobs = worker.jobs().await.map_err(error_with_advice)?;
 
         let backlog = remaining;
         let started = clock::now();
         let mut acquire_latency = new_histogram()?;
         while remaining > 0 && (clock::now() - started).as_secs() < args.seconds {
             let requested_at = clock::now();
-            let Some(batch) = jobs.batch(*batch_size).await.transpose().map_err(advise)? else { break };
+            let Some(batch) = jobs.batch(*batch_size).await.transpose().map_err(error_with_advice)? else { break };
             record_latency(&mut acquire_latency, clock::now() - requested_at);
             remaining = remaining.saturating_sub(batch.len() as u64);
-            Job::done_all(batch).await.map_err(advise)?;
+            Job::done_all(batch).await.map_err(error_with_advice)?;
         }
 
         let elapsed_ms = u64::try_from((clock::now() - started).as_millis()).unwrap_or(u64::MAX);

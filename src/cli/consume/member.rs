@@ -1,9 +1,9 @@
 //! `highwater consume` as a member of a consumer group: chooses where the group starts or resumes, and reports that
 //! before the first record.
 
-use super::{Args, PROCESS_TIME_MAX, check_offset_range};
+use super::{Args, PROCESSING_TIME_MAX, check_offset_range};
 use crate::{
-    cli::{advise, group, output, time},
+    cli::{error_with_advice, group, output, time},
     client::{Admin, Client, Code, Consumer, GroupDetails, Topic},
     types::{GroupName, Position},
 };
@@ -21,7 +21,7 @@ pub(super) async fn join(
 ) -> anyhow::Result<(Consumer, BTreeMap<(String, u32), u64>)> {
     let admin = client.admin();
     let from = args.from.unwrap_or(Position::Earliest);
-    let mut builder = client.consumer().process_time_max(PROCESS_TIME_MAX);
+    let mut builder = client.consumer().process_time_max(PROCESSING_TIME_MAX);
     let mut removed = BTreeMap::new();
 
     match find_group(&admin, group).await? {
@@ -29,8 +29,8 @@ pub(super) async fn join(
             if args.from.is_some() && apply_start_position(&admin, args, &details, topic, from).await? {
                 details = find_group(&admin, group).await?.unwrap_or(details);
             }
-            removed = group::subtract_removed_records(&admin, &mut details).await;
-            group::format_removed_notice(&removed).into_iter().for_each(output::eprint_line);
+            removed = group::subtract_removed_records_from_lag(&admin, &mut details).await;
+            group::format_retention_notice(&removed).into_iter().for_each(output::eprint_line);
             let lag = details.lag().map_or_else(|| "unknown".into(), output::format_count);
             output::eprint_line(format!("consumer group {group} resumes from its committed offsets (lag {lag})"));
 
@@ -49,7 +49,7 @@ pub(super) async fn join(
         }
     }
 
-    Ok((builder.subscribe(group.clone(), [args.topic.clone()]).await.map_err(advise)?, removed))
+    Ok((builder.subscribe(group.clone(), [args.topic.clone()]).await.map_err(error_with_advice)?, removed))
 }
 
 /// Describes the group; `None` if it does not exist.
@@ -57,7 +57,7 @@ async fn find_group(admin: &Admin, group: &GroupName) -> anyhow::Result<Option<G
     match admin.describe_group(group).await {
         Ok(details) => Ok(Some(details)),
         Err(error) if error.code() == Some(Code::UnknownGroup) => Ok(None),
-        Err(error) => Err(advise(error)),
+        Err(error) => Err(error_with_advice(error)),
     }
 }
 
@@ -97,6 +97,6 @@ async fn apply_start_position(
 
     check_offset_range(admin, args, &unread).await?;
     let unread: Vec<_> = unread.into_iter().map(|partition| (args.topic.clone(), partition)).collect();
-    admin.reset_partitions(&group.group, &unread, from).await.map_err(advise)?;
+    admin.reset_partitions(&group.group, &unread, from).await.map_err(error_with_advice)?;
     Ok(true)
 }

@@ -60,7 +60,7 @@ impl ScheduledRecords {
 
     /// Returns a function that appends an explanation to messages that name the schedule topic. The name is not
     /// replaced, since that topic has its own leaders and settings.
-    pub(super) fn explainer(scheduled: Option<&Self>) -> impl Fn(String) -> String + use<> {
+    pub(super) fn schedule_topic_explainer(scheduled: Option<&Self>) -> impl Fn(String) -> String + use<> {
         let names = scheduled.map(|it| (it.schedule_topic.clone(), it.topic.clone()));
         move |message| match names.as_ref().filter(|(schedule, _)| message.contains(schedule.as_str())) {
             Some((schedule, topic)) => {

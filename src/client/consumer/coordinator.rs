@@ -22,7 +22,7 @@ use tokio::time::Instant;
 /// Timeout of one attempt at a request that is not parked; the next attempt may find another coordinator.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time by which a response must be overdue before the client checks whether the coordinator has moved.
-const OVERDUE_THRESHOLD: Duration = Duration::from_millis(250);
+const RESPONSE_OVERDUE_THRESHOLD: Duration = Duration::from_millis(250);
 /// Interval between coordinator lookups while a response is overdue.
 const COORDINATOR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delays between retries of a request to the coordinator.
@@ -84,7 +84,7 @@ impl Coordinator {
         let response = tokio::select! {
             biased;
             response = call => response,
-            new_coordinator = self.wait_for_new_coordinator(inner, coordinator, max_wait + OVERDUE_THRESHOLD) => Err(RequestError::Unreachable {
+            new_coordinator = self.wait_for_new_coordinator(inner, coordinator, max_wait + RESPONSE_OVERDUE_THRESHOLD) => Err(RequestError::Unreachable {
                 node: format!("node {coordinator} (coordinator of consumer group {})", self.group),
                 why: format!("the coordinator moved to node {new_coordinator}"),
             }),
@@ -118,7 +118,7 @@ impl Coordinator {
 
     async fn find_coordinator(&self, inner: &ClientState) -> Result<NodeId, RequestError> {
         let group = &self.group;
-        let (node, frame) = inner.cluster.call_any(FindGroup { group: group.clone() }).await?;
+        let (node, frame) = inner.cluster.call_any_node(FindGroup { group: group.clone() }).await?;
         let Message::GroupFound(found) = frame.message else {
             return Err(unexpected_response(&format!("node {node}"), "FindGroup", &frame.message));
         };

@@ -72,14 +72,14 @@ impl CreditLedger {
     }
 
     /// Returns the credit that is used by records which have arrived and are not handled yet, over all subscriptions.
-    pub(super) fn unhandled(&self) -> u32 {
+    pub(super) fn unhandled_record_credit(&self) -> u32 {
         self.shares.values().fold(0, |sum, share| sum.saturating_add(share.unhandled))
     }
 
     /// Finds an idle subscription with more than its share of credit, while another cannot get enough for one batch.
     /// Credit cannot be taken back, so the caller has to restart that subscription.
-    pub(super) fn find_idle_over_share(&self) -> Option<u64> {
-        let (share_max, available) = self.share_max_and_available();
+    pub(super) fn find_idle_subscription_with_excess_credit(&self) -> Option<u64> {
+        let (share_max, available) = self.max_share_and_ungranted_credit();
         let active = || self.shares.iter().filter(|(_, share)| !share.is_closed);
         if active().all(|(_, share)| share.outstanding.saturating_add(available) >= self.share_min) {
             return None;
@@ -90,7 +90,7 @@ impl CreditLedger {
     }
 
     /// Returns the largest share that a subscription may have, and the credit that is not granted.
-    fn share_max_and_available(&self) -> (u32, u32) {
+    fn max_share_and_ungranted_credit(&self) -> (u32, u32) {
         let active_count = self.shares.values().filter(|share| !share.is_closed).count();
         let active_count = u32::try_from(active_count).unwrap_or(u32::MAX).max(1);
         let share_max = (self.total / active_count).max(self.share_min);
@@ -103,7 +103,7 @@ impl CreditLedger {
     /// avoid one message per record. The exception is a subscription with nothing left to handle and less than
     /// `share_min`: its next batch might never fit.
     pub(super) fn grant_available(&mut self) -> Vec<(u64, u32)> {
-        let (share_max, mut available) = self.share_max_and_available();
+        let (share_max, mut available) = self.max_share_and_ungranted_credit();
         let mut grants = Vec::new();
 
         for (subscription_id, share) in self.shares.iter_mut().filter(|(_, share)| !share.is_closed) {
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(ledger.grant_available(), [(1, 1), (2, 5)]);
 
         ledger.close_subscription(1);
-        assert_eq!(ledger.unhandled(), 4);
+        assert_eq!(ledger.unhandled_record_credit(), 4);
         assert_eq!(
             ledger.grant_available(),
             [],
@@ -152,22 +152,32 @@ mod tests {
     fn idle_first_subscription_does_not_starve_later_ones() {
         let mut ledger = CreditLedger::new(40, 1);
         ledger.open_subscription(1);
-        assert_eq!((ledger.grant_available(), ledger.find_idle_over_share()), (vec![(1, 40)], None));
+        assert_eq!(
+            (ledger.grant_available(), ledger.find_idle_subscription_with_excess_credit()),
+            (vec![(1, 40)], None)
+        );
 
         ledger.open_subscription(2);
-        assert_eq!((ledger.find_idle_over_share(), ledger.grant_available()), (Some(1), vec![]));
+        assert_eq!((ledger.find_idle_subscription_with_excess_credit(), ledger.grant_available()), (Some(1), vec![]));
 
         ledger.record_received(1, 40);
-        assert_eq!(ledger.find_idle_over_share(), None, "subscription 1 is not idle");
+        assert_eq!(ledger.find_idle_subscription_with_excess_credit(), None, "subscription 1 is not idle");
         ledger.record_handled(1, 40);
         assert_eq!(ledger.grant_available(), [(1, 20), (2, 20)]);
 
         ledger.open_subscription(3);
-        assert_eq!(ledger.find_idle_over_share(), Some(2), "subscription 2 exceeds the new share of 13");
+        assert_eq!(
+            ledger.find_idle_subscription_with_excess_credit(),
+            Some(2),
+            "subscription 2 exceeds the new share of 13"
+        );
 
         ledger.close_subscription(2);
         ledger.open_subscription(4);
-        assert_eq!((ledger.find_idle_over_share(), ledger.grant_available()), (None, vec![(3, 13), (4, 7)]));
+        assert_eq!(
+            (ledger.find_idle_subscription_with_excess_credit(), ledger.grant_available()),
+            (None, vec![(3, 13), (4, 7)])
+        );
     }
 
     #[test]
@@ -190,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn subscription_below_minimum_share_is_not_starved_by_idle_one() {
+    fn idle_subscription_cannot_starve_another_of_its_minimum_credit() {
         let mut ledger = CreditLedger::new(2_000, 1_000);
         ledger.open_subscription(1);
         assert_eq!(ledger.grant_available(), [(1, 2_000)]);
@@ -198,18 +208,21 @@ mod tests {
         ledger.record_received(1, 600);
         ledger.record_handled(1, 600);
         ledger.open_subscription(2);
-        assert_eq!(ledger.find_idle_over_share(), Some(1), "only 600 remain for subscription 2");
+        assert_eq!(ledger.find_idle_subscription_with_excess_credit(), Some(1), "only 600 remain for subscription 2");
         assert_eq!(ledger.grant_available(), [(2, 600)]);
-        assert_eq!(ledger.find_idle_over_share(), Some(1));
+        assert_eq!(ledger.find_idle_subscription_with_excess_credit(), Some(1));
 
         ledger.close_subscription(1);
         ledger.open_subscription(3);
-        assert_eq!((ledger.find_idle_over_share(), ledger.grant_available()), (None, vec![(2, 400), (3, 1_000)]));
-        assert_eq!(ledger.find_idle_over_share(), None);
+        assert_eq!(
+            (ledger.find_idle_subscription_with_excess_credit(), ledger.grant_available()),
+            (None, vec![(2, 400), (3, 1_000)])
+        );
+        assert_eq!(ledger.find_idle_subscription_with_excess_credit(), None);
     }
 
     #[test]
-    fn every_subscription_gets_at_least_the_minimum_share() {
+    fn every_subscription_gets_at_least_the_minimum_credit() {
         let mut ledger = CreditLedger::new(100, 1_000);
         ledger.open_subscription(1);
         ledger.open_subscription(2);

@@ -156,7 +156,7 @@ impl Fetcher {
         // The mode is read under the cursors' lock, as a change of mode also resets their fetch positions.
         let mode = self.shared.mode()?;
         let (targets, next_fetch_at) = cursors.due_fetches(now);
-        let (due_lookups, next_lookup_at) = cursors.due_lookups(now);
+        let (due_lookups, next_lookup_at) = cursors.due_offset_lookups(now);
         drop(cursors);
 
         let mut wake_at = [next_fetch_at, next_lookup_at, next_discovery_at].into_iter().flatten().min();
@@ -362,7 +362,7 @@ impl Fetcher {
         });
         self.pending_requests.push(completed.boxed());
 
-        targets.iter().for_each(|(target, route)| self.shared.record_request(target.partition, *route));
+        targets.iter().for_each(|(target, route)| self.shared.count_partition_request(target.partition, *route));
         let route_epochs = targets.iter().map(|(target, route)| (target.partition, route.epoch)).collect();
         let targets = targets.into_iter().map(|(target, _)| (target.partition, target)).collect();
         self.fetches.insert(id, InFlightFetch { node, targets, route_epochs, reserved_bytes: capacity, abort });
@@ -382,7 +382,7 @@ impl Fetcher {
             ((target.partition, target.version), InFlightLookup { id, route: *leader, sent_at: at })
         };
         self.lookups.extend(lookups.iter().map(in_flight_entry));
-        lookups.iter().for_each(|(target, _, route)| self.shared.record_request(target.partition, *route));
+        lookups.iter().for_each(|(target, _, route)| self.shared.count_partition_request(target.partition, *route));
 
         let inner = self.shared.inner.clone();
         let response =
@@ -538,7 +538,7 @@ impl Fetcher {
         self.subscriptions.retain(|id, subscription| {
             let is_active = !subscription.partitions.is_empty();
             if !is_active {
-                self.shared.close_credit(*id);
+                self.shared.close_subscription_in_credit_ledgers(*id);
             }
             is_active
         });
@@ -552,7 +552,7 @@ impl Fetcher {
                 if at_node.len() >= SUBSCRIPTIONS_PER_NODE_MAX {
                     for id in at_node {
                         self.subscriptions.remove(&id);
-                        self.shared.close_credit(id);
+                        self.shared.close_subscription_in_credit_ledgers(id);
                     }
                     uncovered.clone_from(targets);
                 }
@@ -560,7 +560,7 @@ impl Fetcher {
                 let id = self.next_id;
                 self.next_id += 1;
                 Counters::increment(&self.shared.inner.counters.subscriptions);
-                self.shared.open_credit(id);
+                self.shared.add_subscription_to_credit_ledgers(id);
                 let subscription =
                     push::subscribe(id, *node, uncovered, self.shared.clone(), self.subscription_events.0.clone());
                 self.subscriptions.insert(id, subscription);
@@ -569,9 +569,9 @@ impl Fetcher {
 
         // Free credit is granted first, so that the search for a subscription with too much sees the final shares.
         self.shared.grant_credit(&self.subscriptions);
-        if let Some(id) = self.shared.find_idle_over_share() {
+        if let Some(id) = self.shared.find_idle_subscription_with_excess_credit() {
             self.subscriptions.remove(&id);
-            self.shared.close_credit(id);
+            self.shared.close_subscription_in_credit_ledgers(id);
             self.update_subscriptions(by_node);
         }
     }
@@ -585,7 +585,7 @@ impl Fetcher {
             }
             push::SubscriptionEvent::Closed { id, error } => {
                 if let Some(subscription) = self.subscriptions.remove(&id) {
-                    self.shared.close_credit(id);
+                    self.shared.close_subscription_in_credit_ledgers(id);
                     self.handle_node_failure(subscription.node, &error);
                 }
             }

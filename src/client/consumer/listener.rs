@@ -40,12 +40,12 @@ where
     R: Future<Output = Result<(), E>> + Send + 'static,
     E: Display + 'static,
 {
-    Fallible(handler)
+    FallibleHandler(handler)
 }
 
-struct Fallible<F>(F);
+struct FallibleHandler<F>(F);
 
-impl<F, R, E> Listener for Fallible<F>
+impl<F, R, E> Listener for FallibleHandler<F>
 where
     F: FnMut(Delivery) -> R + Send + 'static,
     R: Future<Output = Result<(), E>> + Send + 'static,
@@ -120,7 +120,7 @@ impl Listening {
 
     /// Number of records that were sent to this listener and are not handled yet.
     pub fn held(&self) -> u32 {
-        lock(&self.shared.ledgers).as_ref().map_or(0, |ledgers| ledgers.records.unhandled())
+        lock(&self.shared.ledgers).as_ref().map_or(0, |ledgers| ledgers.records.unhandled_record_credit())
     }
 
     /// Lists the partitions that are consumed now, as topic name and partition number.
@@ -206,28 +206,28 @@ async fn wait_for_stop(stopped: &mut watch::Receiver<bool>) {
 }
 
 impl super::ConsumerState {
-    pub(super) fn open_credit(&self, subscription_id: u64) {
+    pub(super) fn add_subscription_to_credit_ledgers(&self, subscription_id: u64) {
         if let Some(ledgers) = &mut *lock(&self.ledgers) {
             ledgers.records.open_subscription(subscription_id);
             ledgers.bytes.open_subscription(subscription_id);
         }
     }
 
-    pub(super) fn close_credit(&self, subscription_id: u64) {
+    pub(super) fn close_subscription_in_credit_ledgers(&self, subscription_id: u64) {
         if let Some(ledgers) = &mut *lock(&self.ledgers) {
             ledgers.records.close_subscription(subscription_id);
             ledgers.bytes.close_subscription(subscription_id);
         }
     }
 
-    pub(super) fn record_credit_received(&self, subscription_id: u64, records: u32, bytes: u32) {
+    pub(super) fn charge_credit_for_received_records(&self, subscription_id: u64, records: u32, bytes: u32) {
         if let Some(ledgers) = &mut *lock(&self.ledgers) {
             ledgers.records.record_received(subscription_id, records);
             ledgers.bytes.record_received(subscription_id, bytes);
         }
     }
 
-    pub(super) fn record_credit_handled(&self, subscription_id: u64, records: u32, bytes: u32) {
+    pub(super) fn free_credit_for_handled_records(&self, subscription_id: u64, records: u32, bytes: u32) {
         if let Some(ledgers) = &mut *lock(&self.ledgers) {
             ledgers.records.record_handled(subscription_id, records);
             ledgers.bytes.record_handled(subscription_id, bytes);
@@ -235,17 +235,20 @@ impl super::ConsumerState {
         self.fetcher_wakeup.notify_one();
     }
 
-    pub(super) fn find_idle_over_share(&self) -> Option<u64> {
+    pub(super) fn find_idle_subscription_with_excess_credit(&self) -> Option<u64> {
         let ledgers = lock(&self.ledgers);
         let ledgers = ledgers.as_ref()?;
-        ledgers.records.find_idle_over_share().or_else(|| ledgers.bytes.find_idle_over_share())
+        ledgers
+            .records
+            .find_idle_subscription_with_excess_credit()
+            .or_else(|| ledgers.bytes.find_idle_subscription_with_excess_credit())
     }
 
     /// Frees the credit of handled or dropped records in the ledgers, and wakes the fetching task to grant it again.
     pub(super) fn release_freed_credit(&self) {
         let freed = lock(&self.cursors).take_freed_credit();
         for (subscription_id, (records, bytes)) in freed {
-            self.record_credit_handled(subscription_id, records, bytes);
+            self.free_credit_for_handled_records(subscription_id, records, bytes);
         }
     }
 

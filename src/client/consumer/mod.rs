@@ -30,7 +30,7 @@ use crate::{
     types::{Generation, MemberId, Position, TopicName, TopicPartition},
 };
 use credit::CreditLedger;
-use cursors::{CommitScope, Cursors};
+use cursors::{CommitScope, PartitionCursors};
 use futures_util::{Stream, task::AtomicWaker};
 use member::Membership;
 use parking_lot::Mutex;
@@ -74,7 +74,7 @@ struct CreditLedgers {
 struct ConsumerState {
     inner: Arc<ClientState>,
     options: Options,
-    cursors: Mutex<Cursors>,
+    cursors: Mutex<PartitionCursors>,
     errors: Mutex<VecDeque<ConsumeError>>,
     notices: Mutex<notice::NoticeQueue>,
     /// Topics that are consumed as a whole, including partitions added later; empty in a group, where the coordinator
@@ -110,7 +110,7 @@ impl ConsumerState {
         membership: Option<Arc<Membership>>,
     ) -> Self {
         Self {
-            cursors: Mutex::new(Cursors::new(options.out_of_range)),
+            cursors: Mutex::new(PartitionCursors::new(options.out_of_range)),
             inner,
             options,
             errors: Mutex::default(),
@@ -366,7 +366,7 @@ impl Consumer {
         &self,
         topic: &TopicName,
         partition: u32,
-        update: impl FnOnce(&mut Cursors, TopicPartition),
+        update: impl FnOnce(&mut PartitionCursors, TopicPartition),
     ) -> Result<(), ConsumeError> {
         let mut cursors = lock(&self.shared.cursors);
         let key = cursors.find(topic, partition);

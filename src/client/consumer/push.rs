@@ -115,7 +115,7 @@ async fn run_subscription(
         RequestError::Unreachable { node: format!("node {node}"), why: reason }
     };
 
-    targets.values().for_each(|(target, route)| shared.record_request(target.partition, *route));
+    targets.values().for_each(|(target, route)| shared.count_partition_request(target.partition, *route));
     sender.send(vec![Frame::new(0, subscribe)]).await.map_err(on_stream_closed)?;
 
     loop {
@@ -153,11 +153,11 @@ fn handle_delivery(
     events: &mpsc::UnboundedSender<SubscriptionEvent>,
 ) {
     let response = delivery.partition;
-    shared.record_credit_received(id, delivery.records, response.bytes);
+    shared.charge_credit_for_received_records(id, delivery.records, response.bytes);
 
     let partition = TopicPartition { topic: response.topic, partition: response.partition };
     let Some((target, route)) = targets.get_mut(&partition) else {
-        return shared.record_credit_handled(id, delivery.records, response.bytes);
+        return shared.free_credit_for_handled_records(id, delivery.records, response.bytes);
     };
 
     if let Some(rejection) = &response.error {

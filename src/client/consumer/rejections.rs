@@ -42,10 +42,10 @@ impl ConsumeError {
 impl ConsumerState {
     /// Records a request for a partition. Counts it in `sent_after_refusal` if this leader has rejected the partition
     /// already, unless it is a deliberate retry.
-    pub(super) fn record_request(&self, partition: TopicPartition, route: Route) {
+    pub(super) fn count_partition_request(&self, partition: TopicPartition, route: Route) {
         let after_rejection =
             lock(&self.last_rejections).get(&partition).is_some_and(|(rejected_by, _)| *rejected_by == route);
-        let after_rejection = after_rejection && !self.inner.cluster.is_retry_after_ban(partition, route);
+        let after_rejection = after_rejection && !self.inner.cluster.is_retry_after_leader_ban(partition, route);
         Counters::add(&self.inner.counters.sent_after_refusal, u64::from(after_rejection));
     }
 
@@ -73,7 +73,8 @@ impl ConsumerState {
                 if rejection.code == Code::NotLeader {
                     let entry = (route, target.version);
                     let is_repeated = lock(&self.last_rejections).insert(target.partition, entry) == Some(entry);
-                    let is_repeated = is_repeated && !self.inner.cluster.is_retry_after_ban(target.partition, route);
+                    let is_repeated =
+                        is_repeated && !self.inner.cluster.is_retry_after_leader_ban(target.partition, route);
                     Counters::add(&self.inner.counters.refused_twice, u64::from(is_repeated));
                 }
                 self.inner.cluster.handle_rejection(target.partition, route, rejection);

@@ -33,7 +33,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::{Notify, OnceCell, Semaphore};
-use window::{BatchSettings, ProducerIdentity, RecordRef, Window};
+use window::{BatchSettings, ProducerIdentity, RecordRef, SendWindow};
 
 /// Maximum number of batches that an idempotent producer has in flight per partition. A partition remembers as many
 /// batches of each producer to detect duplicates.
@@ -272,7 +272,7 @@ impl Producer {
             ProduceError::TimedOut { waited, .. } => *waited,
             _ => Duration::ZERO,
         };
-        buffers.values().filter_map(|buffer| lock(&buffer.window).stalled(threshold, now)).max_by_key(waited)
+        buffers.values().filter_map(|buffer| lock(&buffer.window).stall_error(threshold, now)).max_by_key(waited)
     }
 
     /// Returns the client's `Host`, its source of clock and randomness, which also runs the producer's tasks.
@@ -349,7 +349,8 @@ impl ProducerState {
 
         let buffer = buffers.entry(key).or_insert_with(|| {
             let destination = Arc::new(Destination { topic: topic.clone(), partition });
-            let window = Mutex::new(Window::new(self.settings.clone(), destination.clone(), self.unreported.clone()));
+            let window =
+                Mutex::new(SendWindow::new(self.settings.clone(), destination.clone(), self.unreported.clone()));
             let buffer =
                 Arc::new(PartitionBuffer { destination, window, wake: Notify::new(), closing: AtomicBool::new(false) });
             let sender = PartitionSender::new(buffer.clone(), self.client.clone(), self.producer_ids.clone(), self.ack);
@@ -422,7 +423,7 @@ impl ProducerIdSource {
 }
 
 async fn init_producer_id(client: &ClientState) -> Result<ProducerIdentity, RequestError> {
-    let (node, response) = client.cluster.call_any(InitProducer {}).await?;
+    let (node, response) = client.cluster.call_any_node(InitProducer {}).await?;
     match response.message {
         Message::ProducerReady(ready) => {
             Ok(ProducerIdentity { id: ready.producer, epoch: u16::try_from(ready.epoch).unwrap_or(0) })
@@ -477,7 +478,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stalled_reports_batch_that_waits_beyond_linger() {
+    async fn batch_waiting_beyond_linger_is_reported_as_stalled() {
         let world = FakeCluster::new(1);
         let name = world.create_topic("t", 1);
         let client = world.client().await;

@@ -1,11 +1,11 @@
 //! The task that sends a producer's batches to one partition. It carries out the decisions of the partition's
-//! [`Window`], the state machine with the unacknowledged batches: finds the leader, sends, waits for responses, and
+//! [`SendWindow`], the state machine with the unacknowledged batches: finds the leader, sends, waits for responses, and
 //! times batches out.
 
 use super::{
     ProducerIdSource,
     receipt::Destination,
-    window::{HoldReason, NextSend, ProduceResult, ResponseSummary, Window},
+    window::{NextSend, ProduceResult, ResponseSummary, SendPauseReason, SendWindow},
 };
 use crate::{
     api::{Code, Message, Produce, Produced},
@@ -51,7 +51,7 @@ const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// sender.
 pub(super) struct PartitionBuffer {
     pub(super) destination: Arc<Destination>,
-    pub(super) window: Mutex<Window>,
+    pub(super) window: Mutex<SendWindow>,
     pub(super) wake: Notify,
     pub(super) closing: AtomicBool,
 }
@@ -165,7 +165,7 @@ impl PartitionSender {
                 self.last_connection.as_ref().and_then(|(sent, _)| route.filter(|route| route.epoch > sent.epoch));
             // Right after a rejection the responses to the other batches are on their way: they show which batches are
             // in the log.
-            let responses_expected = window.is_held() && now < since + LEADER_CHECK_DELAY;
+            let responses_expected = window.is_sending_paused() && now < since + LEADER_CHECK_DELAY;
             if let Some(route) = new_leader.filter(|_| !responses_expected) {
                 window.abandon_in_flight(&format!("leadership moved to node {}", route.node));
                 self.in_flight.clear();
@@ -175,15 +175,15 @@ impl PartitionSender {
             }
         }
 
-        if let Some((hold, consecutive_holds)) = window.release_hold() {
+        if let Some((hold, consecutive_holds)) = window.try_resume_sending() {
             match hold {
-                HoldReason::Backoff => {
+                SendPauseReason::Backoff => {
                     self.backoff_until = Some(now + RESEND_BACKOFF.delay(consecutive_holds));
                     self.client.cluster.request_refresh();
                 }
-                HoldReason::Reconnect => self.client.cluster.request_refresh(),
+                SendPauseReason::Reconnect => self.client.cluster.request_refresh(),
                 // The rejection has already triggered a metadata refresh, unless it named the leader.
-                HoldReason::Split | HoldReason::Reroute | HoldReason::BumpEpoch => {}
+                SendPauseReason::Split | SendPauseReason::Reroute | SendPauseReason::BumpEpoch => {}
             }
         }
     }
@@ -197,7 +197,7 @@ impl PartitionSender {
 
         let (needs_identity, needs_new_id) = {
             let window = lock(&self.buffer.window);
-            (window.needs_identity(), window.needs_new_id())
+            (window.needs_identity(), window.needs_new_producer_id())
         };
         if needs_identity {
             match self.producer_ids.identity(&self.client, needs_new_id).await {
@@ -250,7 +250,7 @@ impl PartitionSender {
         }
 
         let counters = &self.client.counters;
-        if self.rejected_by == Some(route) && !self.client.cluster.is_retry_after_ban(self.partition, route) {
+        if self.rejected_by == Some(route) && !self.client.cluster.is_retry_after_leader_ban(self.partition, route) {
             Counters::increment(&counters.sent_after_refusal);
         }
 
@@ -340,7 +340,7 @@ impl PartitionSender {
             }
             Some(ResponseSummary::NotLeader { is_repeat }) => {
                 Counters::increment(&counters.produce_refused_not_leader);
-                let is_repeat = is_repeat && !self.client.cluster.is_retry_after_ban(self.partition, from);
+                let is_repeat = is_repeat && !self.client.cluster.is_retry_after_leader_ban(self.partition, from);
                 Counters::add(&counters.refused_twice, u64::from(is_repeat));
                 self.rejected_by = Some(from);
                 if let Some(rejection) = rejection {

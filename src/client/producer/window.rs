@@ -9,7 +9,7 @@
 //! ```
 //! **Invariants**
 //! - batches are sent in the order of their records, and numbered in that order when they are first sent;
-//! - after a rejection or a lost response nothing is sent (see [`HoldReason`]) until every batch in flight has a
+//! - after a rejection or a lost response nothing is sent (see [`SendPauseReason`]) until every batch in flight has a
 //!   response or is abandoned; then all unacknowledged batches are resent, from the front;
 //! - a batch with an unknown outcome is only ever sent again under its own sequence number. Before the sequence
 //!   restarts, such batches fail ([`ProduceError::OutcomeUnknown`]), so nothing is in the log twice;
@@ -63,7 +63,7 @@ pub(super) struct ProducerIdentity {
 
 /// Reason why sending is suspended; when two apply, the later variant takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum HoldReason {
+pub(super) enum SendPauseReason {
     /// A batch is too large, and has to be split.
     Split,
     /// The rejection is transient: the same node may accept the batch after a delay.
@@ -133,7 +133,7 @@ impl PendingBatch {
     }
 }
 
-pub(super) struct Window {
+pub(super) struct SendWindow {
     /// Settings as the application chose them for the producer.
     configured: BatchSettings,
     /// Settings in effect: `configured`, adjusted to the topic's compression and batch size limit.
@@ -148,13 +148,13 @@ pub(super) struct Window {
     next_sequence: u32,
     /// Whether the epochs of the producer id are used up, so that a fresh one is needed.
     needs_new_id: bool,
-    hold: Option<HoldReason>,
+    hold: Option<SendPauseReason>,
     out_of_order_errors: u32,
     /// Number of holds since the last acknowledgement; the delay before a retry grows with it.
     consecutive_holds: u32,
 }
 
-impl Window {
+impl SendWindow {
     pub(super) fn new(
         configured: BatchSettings,
         destination: Arc<Destination>,
@@ -289,7 +289,7 @@ impl Window {
     }
 
     /// Whether the epochs of the producer id are used up, so that a fresh one is needed.
-    pub(super) fn needs_new_id(&self) -> bool {
+    pub(super) fn needs_new_producer_id(&self) -> bool {
         self.needs_new_id
     }
 
@@ -391,7 +391,7 @@ impl Window {
             }
             ProduceResult::Lost(reason) => {
                 self.mark_outcome_unknown(index, reason);
-                self.start_hold(HoldReason::Reconnect);
+                self.pause_sending(SendPauseReason::Reconnect);
                 None
             }
             ProduceResult::Rejected(rejection) => {
@@ -402,38 +402,44 @@ impl Window {
                         if rejection.code == Code::OutcomeUnknown {
                             self.mark_outcome_unknown(index, rejection.message);
                         }
-                        self.start_hold(HoldReason::Reroute);
+                        self.pause_sending(SendPauseReason::Reroute);
                         return Some(ResponseSummary::NotLeader { is_repeat });
                     }
                     // A lagging node may not know the topic yet. If it was deleted, the next metadata refresh shows
                     // that.
                     Code::NotReady | Code::Overloaded | Code::DiskFull | Code::UnknownTopic => {
-                        self.start_hold(HoldReason::Backoff)
+                        self.pause_sending(SendPauseReason::Backoff)
                     }
                     Code::NoQuorum | Code::TimedOut | Code::Internal => {
                         self.mark_outcome_unknown(index, rejection.message);
-                        self.start_hold(HoldReason::Backoff);
+                        self.pause_sending(SendPauseReason::Backoff);
                     }
                     Code::ShuttingDown => {
                         self.mark_outcome_unknown(index, rejection.message);
-                        self.start_hold(HoldReason::Reroute);
+                        self.pause_sending(SendPauseReason::Reroute);
                         return Some(ResponseSummary::NotLeader { is_repeat: false });
                     }
                     Code::OutOfOrderSequence => {
                         self.out_of_order_errors += u32::from(is_oldest);
                         let is_persistent = self.out_of_order_errors >= OUT_OF_ORDER_ERRORS_MAX;
-                        self.start_hold(if is_persistent { HoldReason::BumpEpoch } else { HoldReason::Backoff });
+                        self.pause_sending(if is_persistent {
+                            SendPauseReason::BumpEpoch
+                        } else {
+                            SendPauseReason::Backoff
+                        });
                     }
                     Code::Offline => self.fail_unavailable(&rejection),
                     Code::BatchTooLarge if entry.record_count() > 1 && !entry.maybe_appended => {
                         entry.too_large = true;
-                        self.start_hold(HoldReason::Split);
+                        self.pause_sending(SendPauseReason::Split);
                     }
                     // For a later batch this only means that earlier ones are not in the log yet; for the first, the
                     // partition has lost the producer's state.
-                    Code::UnknownProducer => {
-                        self.start_hold(if is_oldest { HoldReason::BumpEpoch } else { HoldReason::Backoff })
-                    }
+                    Code::UnknownProducer => self.pause_sending(if is_oldest {
+                        SendPauseReason::BumpEpoch
+                    } else {
+                        SendPauseReason::Backoff
+                    }),
                     _ => {
                         let maybe_appended = entry.maybe_appended;
                         let topic = self.destination.topic.name.clone();
@@ -443,7 +449,7 @@ impl Window {
                             ProduceError::Refused { topic, partition, refused: rejection, maybe_appended },
                         );
                         if self.settings.idempotent {
-                            self.start_hold(HoldReason::BumpEpoch);
+                            self.pause_sending(SendPauseReason::BumpEpoch);
                         }
                     }
                 }
@@ -484,11 +490,11 @@ impl Window {
         }
 
         if has_sequence_gap {
-            self.start_hold(HoldReason::BumpEpoch);
+            self.pause_sending(SendPauseReason::BumpEpoch);
         }
     }
 
-    fn start_hold(&mut self, hold: HoldReason) {
+    fn pause_sending(&mut self, hold: SendPauseReason) {
         if self.hold.is_none() {
             self.consecutive_holds += 1;
         }
@@ -497,13 +503,13 @@ impl Window {
 
     /// Ends the current hold once nothing is in flight; returns its reason, and the number of holds since the last
     /// acknowledgement.
-    pub(super) fn release_hold(&mut self) -> Option<(HoldReason, u32)> {
+    pub(super) fn try_resume_sending(&mut self) -> Option<(SendPauseReason, u32)> {
         if self.in_flight() > 0 {
             return None;
         }
 
         let hold = self.hold.take()?;
-        if hold == HoldReason::BumpEpoch {
+        if hold == SendPauseReason::BumpEpoch {
             self.bump_epoch();
         }
 
@@ -610,7 +616,7 @@ impl Window {
 
     /// Returns the timeout error that the oldest batch would get if it expired now; `None` unless that batch has
     /// waited for `threshold` beyond its linger time.
-    pub(super) fn stalled(&self, threshold: Duration, now: Instant) -> Option<ProduceError> {
+    pub(super) fn stall_error(&self, threshold: Duration, now: Instant) -> Option<ProduceError> {
         let min_age = self.settings.linger.saturating_add(threshold);
         let entry = self.entries.front().filter(|entry| now.duration_since(entry.created_at) >= min_age)?;
         Some(self.timeout_error(entry, now))
@@ -645,7 +651,7 @@ impl Window {
         }
 
         if has_sequence_gap {
-            self.hold = self.hold.filter(|hold| *hold != HoldReason::BumpEpoch);
+            self.hold = self.hold.filter(|hold| *hold != SendPauseReason::BumpEpoch);
             self.bump_epoch();
         }
     }
@@ -661,7 +667,7 @@ impl Window {
     }
 
     /// Whether sending is suspended by a hold.
-    pub(super) fn is_held(&self) -> bool {
+    pub(super) fn is_sending_paused(&self) -> bool {
         self.hold.is_some()
     }
 

@@ -40,7 +40,7 @@ impl ConsumerGroup {
     }
 
     /// Returns a name such as `member-1` from the member's index in `members`, since its real id is random.
-    fn alias(&self, member: &MemberId) -> String {
+    fn member_alias(&self, member: &MemberId) -> String {
         let index = self.members.iter().position(|m| m == member);
         index.map_or_else(|| "unknown member".into(), |index| format!("member-{}", index + 1))
     }
@@ -53,7 +53,7 @@ impl ConsumerGroup {
         let session_ms =
             if join.session_timeout_ms == 0 { self.session_ms.unwrap_or(10_000) } else { join.session_timeout_ms };
         let start = *self.start_position.get_or_insert(join.start.unwrap_or(Position::Latest));
-        self.events.push(format!("{} joins", self.alias(&member_id)));
+        self.events.push(format!("{} joins", self.member_alias(&member_id)));
         self.generation += 1;
         Joined { member: member_id, session_timeout_ms: session_ms, created: false, start }
     }
@@ -94,7 +94,7 @@ impl ConsumerGroup {
                 for topic_partition in
                     released.into_iter().filter(|topic_partition| !target.iter().any(|(_, t)| t == topic_partition))
                 {
-                    let alias = self.alias(member);
+                    let alias = self.member_alias(member);
                     self.events.push(format!(
                         "{alias} released {} at {:?}",
                         topic_partition.partition,
@@ -142,7 +142,7 @@ impl ConsumerGroup {
             }
         }
         if !self.ignores_start_offsets {
-            self.events.push(format!("{} starts {} partitions", self.alias(&start.member), offsets.len()));
+            self.events.push(format!("{} starts {} partitions", self.member_alias(&start.member), offsets.len()));
         }
         Started { offsets }
     }
@@ -170,7 +170,7 @@ impl ConsumerGroup {
     }
 
     pub(super) fn leave(&mut self, member: &MemberId) {
-        self.events.push(format!("{} leaves", self.alias(member)));
+        self.events.push(format!("{} leaves", self.member_alias(member)));
         self.members.retain(|m| m != member);
         self.owners.retain(|_, owner| owner != member);
         self.generation += 1;
@@ -183,7 +183,7 @@ impl ConsumerGroup {
             .filter(|(_, owner)| *owner == member)
             .map(|(topic_partition, _)| (*topic_partition, DELIVERED_UNKNOWN));
         self.delivered.extend(owned.collect::<Vec<_>>());
-        self.events.push(format!("{} expires", self.alias(member)));
+        self.events.push(format!("{} expires", self.member_alias(member)));
         self.leave(member);
     }
 }

@@ -49,12 +49,12 @@ impl FakeCluster {
     /// Creates a topic whose partitions get their leaders round-robin from the nodes.
     pub(super) fn create_topic(&self, name: &str, partitions: u32) -> TopicName {
         let name: TopicName = name.parse().unwrap();
-        self.with(|state| state.create_topic(name.clone(), partitions));
+        self.with_state(|state| state.create_topic(name.clone(), partitions));
         name
     }
 
     /// Reads or changes the state, and wakes parked requests.
-    pub(super) fn with<T>(&self, change: impl FnOnce(&mut ClusterState) -> T) -> T {
+    pub(super) fn with_state<T>(&self, change: impl FnOnce(&mut ClusterState) -> T) -> T {
         let result = change(&mut lock(&self.state));
         self.changes.send_modify(|n| *n += 1);
         result
@@ -70,12 +70,12 @@ impl FakeCluster {
     /// Makes a node silent: new dials hang, requests get no response, and its connections stay open, so clients see no
     /// error.
     pub(super) fn silence(&self, node: u32) {
-        self.with(|state| state.silent.insert(NodeId(node)));
+        self.with_state(|state| state.silent.insert(NodeId(node)));
     }
 
     /// Makes a silenced node respond again, on new connections.
     pub(super) fn restore(&self, node: u32) {
-        self.with(|state| state.silent.remove(&NodeId(node)));
+        self.with_state(|state| state.silent.remove(&NodeId(node)));
         self.disconnect(node);
     }
 
@@ -90,7 +90,7 @@ impl Dialer for FakeCluster {
         let cluster = self.clone();
         let node = NodeId(address.trim_start_matches("node-").parse().unwrap());
         Box::pin(async move {
-            let (dial_delay, bandwidth) = cluster.with(|state| (state.dial_delay, state.bandwidth));
+            let (dial_delay, bandwidth) = cluster.with_state(|state| (state.dial_delay, state.bandwidth));
             tokio::time::sleep(dial_delay).await;
 
             if lock(&cluster.state).silent.contains(&node) {

@@ -47,7 +47,7 @@ async fn serve_stream(cluster: FakeCluster, node: NodeId, connection: Arc<Memory
                 let wait_ms = if lock(&cluster.state).skips_metadata_wait { 0 } else { metadata.wait_ms };
                 let changed = changes.wait_for(|_| lock(&cluster.state).change_counter() != metadata.last_change_count);
                 let _ = tokio::time::timeout(Duration::from_millis(wait_ms.into()), changed).await;
-                Some((cluster.with(|state| state.metadata(metadata.topics.as_deref())).into(), Vec::new()))
+                Some((cluster.with_state(|state| state.metadata(metadata.topics.as_deref())).into(), Vec::new()))
             }
             Message::Heartbeat(heartbeat) => Some((handle_heartbeat(&cluster, node, &heartbeat).await, Vec::new())),
             message => Some((handle_request(&cluster, node, message), Vec::new())),
@@ -67,7 +67,7 @@ async fn serve_stream(cluster: FakeCluster, node: NodeId, connection: Arc<Memory
 }
 
 fn handle_request(cluster: &FakeCluster, node: NodeId, message: Message) -> Message {
-    cluster.with(|state| match message {
+    cluster.with_state(|state| match message {
         Message::Hello(_) => {
             let cluster_id = if state.wrong_cluster_id.contains(&node) { 2 } else { 1 };
             Welcome { version: 1, node, cluster_id, batch_bytes_max: 1 << 20 }.into()
@@ -163,7 +163,7 @@ async fn handle_produce(
 ) -> Option<(Message, Vec<Bytes>)> {
     let topic_partition = TopicPartition { topic: produce.topic, partition: produce.partition };
     let sequence = crate::batch::Header::read(&body).map_or(0, |header| header.base_sequence.unsigned_abs());
-    let fault = cluster.with(|state| {
+    let fault = cluster.with_state(|state| {
         state.produce_requests.push((topic_partition, node, sequence));
         state.faults.pop_front().unwrap_or(Fault::None)
     });
@@ -175,14 +175,14 @@ async fn handle_produce(
     let reject = |code: Code| Message::from(Refused::new(code, format!("scripted: {code:?}")));
 
     let message = match fault {
-        Fault::None => cluster.with(append),
+        Fault::None => cluster.with_state(append),
         Fault::Reject(code) => reject(code),
         Fault::AppendAndReject(code) => {
-            let _ = cluster.with(append);
+            let _ = cluster.with_state(append);
             reject(code)
         }
         Fault::AppendAndDisconnect => {
-            let _ = cluster.with(append);
+            let _ = cluster.with_state(append);
             connection.close("connection closed after the append");
             return None;
         }
@@ -192,16 +192,16 @@ async fn handle_produce(
         }
         Fault::Delay(delay) => {
             tokio::time::sleep(delay).await;
-            cluster.with(append)
+            cluster.with_state(append)
         }
         Fault::AppendAndMoveLeader(new_leader) => {
-            cluster.with(|state| {
+            cluster.with_state(|state| {
                 let _ = append(state);
                 state.move_leader(topic_partition, new_leader);
             });
             reject(Code::OutcomeUnknown)
         }
-        Fault::MoveLeader(new_leader) => cluster.with(|state| {
+        Fault::MoveLeader(new_leader) => cluster.with_state(|state| {
             state.move_leader(topic_partition, new_leader);
             append(state)
         }),
@@ -284,14 +284,14 @@ struct SubscriptionGuard(FakeCluster);
 
 impl Drop for SubscriptionGuard {
     fn drop(&mut self) {
-        self.0.with(|state| state.open_subscriptions -= 1);
+        self.0.with_state(|state| state.open_subscriptions -= 1);
     }
 }
 
 /// Serves a push subscription: delivers records within the credit (records and bytes) that the client grants, and
 /// records the largest unused record credit in `unused_credit_max`.
 async fn serve_subscription(cluster: FakeCluster, node: NodeId, mut stream: FrameStream, subscribe: Subscribe) {
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         (state.subscriptions_total, state.open_subscriptions) =
             (state.subscriptions_total + 1, state.open_subscriptions + 1)
     });
@@ -349,7 +349,7 @@ async fn serve_subscription(cluster: FakeCluster, node: NodeId, mut stream: Fram
                 Ok(Message::Grant(grant)) => {
                     records += u64::from(grant.records);
                     bytes += u64::from(grant.bytes);
-                    cluster.with(|state| state.unused_credit_max = state.unused_credit_max.max(records));
+                    cluster.with_state(|state| state.unused_credit_max = state.unused_credit_max.max(records));
                 }
                 Ok(Message::Unsubscribe(unsubscribe)) => {
                     subscribed.retain(|request| !unsubscribe.partitions.contains(&(request.topic, request.partition)));

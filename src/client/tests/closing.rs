@@ -117,7 +117,7 @@ async fn listener_continues_after_receiving_task_is_aborted() {
     });
 
     for nth in 0..2 {
-        cluster.with(|state| state.append(&topic, 0, &["x"]));
+        cluster.with_state(|state| state.append(&topic, 0, &["x"]));
         tokio::time::sleep(SHORT_WAIT).await;
         assert_eq!(*lock(&delivered), (0..=nth).collect::<Vec<_>>());
         lock(&host.tasks).last().unwrap().abort();

@@ -40,7 +40,7 @@ async fn poll_exactly(consumer: &mut Consumer, n: usize) -> Vec<Delivery> {
 async fn consumer_reads_in_order_and_long_polls_at_log_end() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 3);
-    cluster.with(|state| (0..3).for_each(|p| state.append(&topic, p, &["a", "b", "c"])));
+    cluster.with_state(|state| (0..3).for_each(|p| state.append(&topic, p, &["a", "b", "c"])));
     let client = cluster.client().await;
     let mut consumer = assigned_consumer(&client, &topic, 3, Position::Earliest).await;
 
@@ -60,7 +60,7 @@ async fn consumer_reads_in_order_and_long_polls_at_log_end() {
     let started = Instant::now();
     let (next, ()) = tokio::join!(consumer.poll(LONG_WAIT), async {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        cluster.with(|state| state.append(&topic, 1, &["d"]));
+        cluster.with_state(|state| state.append(&topic, 1, &["d"]));
     });
     assert_eq!(next.unwrap().iter().map(value_of).collect::<Vec<_>>(), ["d"]);
     assert!(started.elapsed() < Duration::from_millis(2_050), "{:?}", started.elapsed());
@@ -73,7 +73,7 @@ async fn consumer_reads_in_order_and_long_polls_at_log_end() {
 async fn consumer_starts_at_assigned_or_seek_position() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.append(&topic, 0, &["0", "1", "2", "3", "4"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["0", "1", "2", "3", "4"]));
     let client = cluster.client().await;
 
     let mut consumer = assigned_consumer(&client, &topic, 1, Position::Offset(3)).await;
@@ -85,7 +85,7 @@ async fn consumer_starts_at_assigned_or_seek_position() {
 
     let mut latest = assigned_consumer(&client, &topic, 1, Position::Latest).await;
     assert_eq!(latest.poll(Duration::from_secs(1)).await.unwrap(), []);
-    cluster.with(|state| state.append(&topic, 0, &["5"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["5"]));
     assert_eq!(poll_exactly(&mut latest, 1).await[0].offset, 5);
 
     let unknown = client.consumer().assign([(topic.clone(), 1, Position::Earliest)]).await.err();
@@ -100,7 +100,7 @@ async fn paused_partition_delivers_nothing_while_others_continue() {
     let mut consumer = assigned_consumer(&client, &topic, 2, Position::Earliest).await;
 
     consumer.pause(&topic, 0).unwrap();
-    cluster.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["x", "y"])));
+    cluster.with_state(|state| (0..2).for_each(|p| state.append(&topic, p, &["x", "y"])));
     assert!(poll_exactly(&mut consumer, 2).await.iter().all(|d| d.partition == 1));
     assert_eq!(consumer.poll(Duration::from_secs(1)).await.unwrap(), []);
 
@@ -119,19 +119,19 @@ async fn consumer_follows_leader_across_moves_disconnects_and_silent_nodes() {
     let mut expected = 0;
     for round in 0..6u32 {
         match round {
-            1 => cluster.with(|state| state.set_leader(&topic, 0, 2)),
+            1 => cluster.with_state(|state| state.set_leader(&topic, 0, 2)),
             2 => cluster.disconnect(2),
-            3 => cluster.with(|state| state.set_leader(&topic, 0, 3)),
+            3 => cluster.with_state(|state| state.set_leader(&topic, 0, 3)),
             4 => {
                 cluster.silence(3);
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                cluster.with(|state| state.set_leader(&topic, 0, 1));
+                cluster.with_state(|state| state.set_leader(&topic, 0, 1));
             }
             5 => cluster.restore(3),
             _ => {}
         }
 
-        cluster.with(|state| state.append(&topic, 0, &["x", "y"]));
+        cluster.with_state(|state| state.append(&topic, 0, &["x", "y"]));
         let started = Instant::now();
         let records = poll_exactly(&mut consumer, 2).await;
         assert_eq!(records.iter().map(|d| d.offset).collect::<Vec<_>>(), [expected, expected + 1], "round {round}");
@@ -149,7 +149,7 @@ async fn position_below_log_start_follows_out_of_range_policy() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     for n in 0..10 {
-        cluster.with(|state| state.append(&topic, 0, &[&n.to_string()]));
+        cluster.with_state(|state| state.append(&topic, 0, &[&n.to_string()]));
     }
 
     let apply_retention = |state: &mut crate::client::testing::ClusterState| {
@@ -158,7 +158,7 @@ async fn position_below_log_start_follows_out_of_range_policy() {
         partition.start_offset = 4;
         partition.log.retain(|(base, _)| *base >= 4);
     };
-    cluster.with(apply_retention);
+    cluster.with_state(apply_retention);
 
     let client = cluster.client().await;
     let with_policy = |policy| client.consumer().out_of_range(policy).assign([(topic.clone(), 0, Position::Offset(2))]);
@@ -173,7 +173,7 @@ async fn position_below_log_start_follows_out_of_range_policy() {
     assert_eq!(latest.poll(Duration::from_secs(1)).await.unwrap(), []);
     assert_eq!(latest.notices(), [removed]);
     assert_eq!(client.stats().records_removed, 4);
-    cluster.with(|state| state.append(&topic, 0, &["10"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["10"]));
     assert_eq!(poll_exactly(&mut latest, 1).await[0].offset, 10);
 
     let mut failing = with_policy(OutOfRange::Error).await.unwrap();
@@ -188,7 +188,7 @@ async fn position_below_log_start_follows_out_of_range_policy() {
 async fn position_past_log_end_follows_out_of_range_policy() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.append(&topic, 0, &["0", "1", "2"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["0", "1", "2"]));
     let client = cluster.client().await;
     let with_policy = |policy| client.consumer().out_of_range(policy).assign([(topic.clone(), 0, Position::Offset(9))]);
 
@@ -196,7 +196,11 @@ async fn position_past_log_end_follows_out_of_range_policy() {
     let error = failing.poll(LONG_WAIT).await.unwrap_err();
     assert_eq!(error.to_string(), "offset 9 is out of range: t/0 currently ends at offset 3");
     assert_eq!(failing.poll(LONG_WAIT).await.unwrap(), []);
-    assert_eq!(cluster.with(|state| state.offset_queries.clone()), [Position::Offset(9)], "expected one offset query");
+    assert_eq!(
+        cluster.with_state(|state| state.offset_queries.clone()),
+        [Position::Offset(9)],
+        "expected one offset query"
+    );
     assert_eq!(client.stats().fetch_requests, 1);
     failing.seek(&topic, 0, Position::Offset(2)).unwrap();
     assert_eq!(poll_exactly(&mut failing, 1).await[0].offset, 2);
@@ -206,7 +210,7 @@ async fn position_past_log_end_follows_out_of_range_policy() {
 
     let mut latest = with_policy(OutOfRange::Latest).await.unwrap();
     assert_eq!(latest.poll(Duration::from_secs(1)).await.unwrap(), []);
-    cluster.with(|state| state.append(&topic, 0, &["3"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["3"]));
     assert_eq!(poll_exactly(&mut latest, 1).await[0].offset, 3);
 }
 
@@ -216,22 +220,22 @@ async fn position_past_log_end_follows_out_of_range_policy() {
 async fn position_is_kept_when_new_leader_has_stale_high_watermark() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.append(&topic, 0, &["0", "1", "2"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["0", "1", "2"]));
     let client = cluster.client().await;
     let builder = client.consumer().out_of_range(OutOfRange::Error);
     let mut consumer = builder.assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
     poll_exactly(&mut consumer, 3).await;
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         state.set_leader(&topic, 0, 2);
         let topic_partition = state.topic_partition(&topic, 0);
         state.partitions.get_mut(&topic_partition).unwrap().stale_high_watermark = Some(1);
     });
 
     assert_eq!(consumer.poll(LONG_WAIT).await.unwrap(), []);
-    assert_eq!(cluster.with(|state| state.offset_queries.clone()), [Position::Earliest, Position::Offset(3)]);
+    assert_eq!(cluster.with_state(|state| state.offset_queries.clone()), [Position::Earliest, Position::Offset(3)]);
     assert_eq!(consumer.position(&topic, 0), Some(3));
-    cluster.with(|state| state.append(&topic, 0, &["3"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["3"]));
     assert_eq!(poll_exactly(&mut consumer, 1).await[0].offset, 3);
 }
 
@@ -239,13 +243,13 @@ async fn position_is_kept_when_new_leader_has_stale_high_watermark() {
 async fn prefetched_records_are_delivered_after_retention_deletes_them() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.append(&topic, 0, &["0", "1", "2", "3", "4"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["0", "1", "2", "3", "4"]));
     let client = cluster.client().await;
     let builder = client.consumer().poll_records_max(1);
     let mut consumer = builder.assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
     assert_eq!(poll_exactly(&mut consumer, 1).await[0].offset, 0);
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         (5..10).for_each(|n| state.append(&topic, 0, &[&n.to_string()]));
         let topic_partition = state.topic_partition(&topic, 0);
         let partition = state.partitions.get_mut(&topic_partition).unwrap();
@@ -266,7 +270,7 @@ async fn prefetch_is_limited_by_buffer_size() {
     let topic = cluster.create_topic("t", 1);
     let text = "x".repeat(10_000);
     for _ in 0..100 {
-        cluster.with(|state| state.append(&topic, 0, &[&text]));
+        cluster.with_state(|state| state.append(&topic, 0, &[&text]));
     }
 
     let client = cluster.client().await;
@@ -275,9 +279,9 @@ async fn prefetch_is_limited_by_buffer_size() {
     assert_eq!(consumer.poll(LONG_WAIT).await.unwrap().len(), 1);
 
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(cluster.with(|state| state.fetch_bytes_max) <= 100_000);
+    assert!(cluster.with_state(|state| state.fetch_bytes_max) <= 100_000);
     let fetch_offset_max = |cluster: &FakeCluster| {
-        cluster.with(|state| state.fetches.iter().flat_map(|(_, p)| p.iter().map(|(_, o)| *o)).max())
+        cluster.with_state(|state| state.fetches.iter().flat_map(|(_, p)| p.iter().map(|(_, o)| *o)).max())
     };
     assert!(fetch_offset_max(&cluster).unwrap() <= 11, "{:?}", fetch_offset_max(&cluster));
 
@@ -291,7 +295,7 @@ async fn one_byte_prefetch_buffer_limits_fetches_and_makes_progress() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 3);
     let text = "x".repeat(60_000);
-    cluster.with(|state| (0..100).for_each(|n| state.append(&topic, n % 3, &[&text])));
+    cluster.with_state(|state| (0..100).for_each(|n| state.append(&topic, n % 3, &[&text])));
     let client = cluster.client().await;
     let assignments = (0..3).map(|partition| (topic.clone(), partition, Position::Earliest));
     let mut consumer = client.consumer().prefetch_bytes(1).poll_records_max(1).assign(assignments).await.unwrap();
@@ -299,7 +303,7 @@ async fn one_byte_prefetch_buffer_limits_fetches_and_makes_progress() {
     assert_eq!(consumer.poll(LONG_WAIT).await.unwrap().len(), 1);
     tokio::time::sleep(Duration::from_secs(5)).await;
     let fetch_offset_max =
-        cluster.with(|state| state.fetches.iter().flat_map(|(_, p)| p.iter().map(|(_, o)| *o)).max());
+        cluster.with_state(|state| state.fetches.iter().flat_map(|(_, p)| p.iter().map(|(_, o)| *o)).max());
     assert!(fetch_offset_max <= Some(3), "{fetch_offset_max:?}");
 
     for _ in 1..100 {
@@ -311,7 +315,7 @@ async fn one_byte_prefetch_buffer_limits_fetches_and_makes_progress() {
 async fn consumer_implements_stream() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
-    cluster.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["a", "b"])));
+    cluster.with_state(|state| (0..2).for_each(|p| state.append(&topic, p, &["a", "b"])));
     let client = cluster.client().await;
     let consumer = assigned_consumer(&client, &topic, 2, Position::Earliest).await;
     let records: Vec<_> = consumer.take(4).map(|d| value_of(&d.unwrap())).collect().await;
@@ -323,10 +327,10 @@ async fn consumer_implements_stream() {
 async fn corrupt_batch_is_reported_and_not_delivered() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.append(&topic, 0, &["good"]));
-    cluster.with(|state| state.append(&topic, 0, &["bad"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["good"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["bad"]));
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let topic_partition = state.topic_partition(&topic, 0);
         let (_, batch) = &mut state.partitions.get_mut(&topic_partition).unwrap().log[1];
         let mut bytes = batch.bytes().to_vec();
@@ -354,7 +358,7 @@ async fn consumer_with_small_buffer_catches_up_from_all_leaders() {
     let topic = cluster.create_topic("t", 3);
     let text = "x".repeat(10_000);
     for _ in 0..100 {
-        cluster.with(|state| (0..3).for_each(|p| state.append(&topic, p, &[&text])));
+        cluster.with_state(|state| (0..3).for_each(|p| state.append(&topic, p, &[&text])));
     }
 
     let client = cluster.client().await;
@@ -378,10 +382,10 @@ async fn rejected_partition_does_not_restart_slow_fetch() {
     let topic = cluster.create_topic("t", 2);
     let text = "x".repeat(100_000);
     for _ in 0..120 {
-        cluster.with(|state| state.append(&topic, 0, &[&text]));
+        cluster.with_state(|state| state.append(&topic, 0, &[&text]));
     }
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let offline = state.topic_partition(&topic, 1);
         // The offline partition is requested again each second.
         state.failing_partitions.insert(offline, Code::Offline);
@@ -404,7 +408,7 @@ async fn rejected_partition_does_not_restart_slow_fetch() {
 async fn pending_offset_lookup_moves_to_new_leader() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.append(&topic, 0, &["a"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["a"]));
     let client = cluster.client().await;
     client.topic(&topic).await.unwrap();
 
@@ -413,7 +417,7 @@ async fn pending_offset_lookup_moves_to_new_leader() {
     let started = Instant::now();
     let (records, ()) = tokio::join!(poll_exactly(&mut consumer, 1), async {
         tokio::time::sleep(Duration::from_millis(800)).await;
-        cluster.with(|state| state.set_leader(&topic, 0, 2));
+        cluster.with_state(|state| state.set_leader(&topic, 0, 2));
     });
     assert_eq!(records[0].offset, 0);
     assert!(started.elapsed() < Duration::from_millis(1_200), "{:?}", started.elapsed());
@@ -466,24 +470,24 @@ async fn unreadable_partition_is_reported_once_and_resumes_after_repair() {
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
     let mut consumer = assigned_consumer(&client, &topic, 2, Position::Earliest).await;
-    let damaged = cluster.with(|state| state.topic_partition(&topic, 1));
+    let damaged = cluster.with_state(|state| state.topic_partition(&topic, 1));
 
     // A short failure is not reported: the node may repair the log from its peers.
-    cluster.with(|state| state.failing_partitions.insert(damaged, Code::Internal));
+    cluster.with_state(|state| state.failing_partitions.insert(damaged, Code::Internal));
     assert_eq!(consumer.poll(Duration::from_secs(3)).await.unwrap(), []);
-    cluster.with(|state| state.failing_partitions.remove(&damaged));
+    cluster.with_state(|state| state.failing_partitions.remove(&damaged));
     assert_eq!(consumer.poll(Duration::from_secs(3)).await.unwrap(), []);
 
-    cluster.with(|state| state.failing_partitions.insert(damaged, Code::Internal));
+    cluster.with_state(|state| state.failing_partitions.insert(damaged, Code::Internal));
     let started = Instant::now();
     let result = consumer.poll(Duration::from_secs(60)).await;
     assert!(matches!(&result, Err(ConsumeError::Refused { partition: 1, .. })), "{result:?}");
     assert!(started.elapsed() > Duration::from_secs(4), "{:?}", started.elapsed());
     assert_eq!(consumer.poll(Duration::from_secs(60)).await.unwrap(), [], "the error should be reported once");
 
-    cluster.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["a"])));
+    cluster.with_state(|state| (0..2).for_each(|p| state.append(&topic, p, &["a"])));
     assert_eq!(poll_exactly(&mut consumer, 1).await[0].partition, 0);
-    cluster.with(|state| state.failing_partitions.remove(&damaged));
+    cluster.with_state(|state| state.failing_partitions.remove(&damaged));
     assert_eq!(poll_exactly(&mut consumer, 1).await[0].partition, 1);
 }
 
@@ -492,7 +496,7 @@ async fn unreadable_partition_is_reported_once_and_resumes_after_repair() {
 async fn records_round_trip_with_every_compression() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.set_settings(&topic, &[("compression", "zstd")]));
+    cluster.with_state(|state| state.set_settings(&topic, &[("compression", "zstd")]));
     let client = cluster.client().await;
     let text = Bytes::from("x".repeat(5_000));
     let empty = Some(Bytes::new());
@@ -524,8 +528,9 @@ async fn records_round_trip_with_every_compression() {
         }
     }
 
-    let used: std::collections::BTreeSet<_> = cluster
-        .with(|state| state.batches(&topic, 0).iter().map(|(_, compression)| format!("{compression:?}")).collect());
+    let used: std::collections::BTreeSet<_> = cluster.with_state(|state| {
+        state.batches(&topic, 0).iter().map(|(_, compression)| format!("{compression:?}")).collect()
+    });
     assert_eq!(used.into_iter().collect::<Vec<_>>(), ["Lz4", "None", "Zstd"]);
 
     let mut consumer = assigned_consumer(&client, &topic, 1, Position::Earliest).await;
@@ -544,12 +549,12 @@ async fn consumer_reads_partitions_added_to_followed_topic() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 1);
     let other = cluster.create_topic("other", 1);
-    cluster.with(|state| state.append(&topic, 0, &["before"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["before"]));
     let client = cluster.client().await;
 
     // The client's metadata predates the partitions that are added before the consumer starts.
     client.topic(&topic).await.unwrap();
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         state.add_partitions(&topic, 2);
         state.append(&topic, 1, &["before"]);
     });
@@ -557,7 +562,7 @@ async fn consumer_reads_partitions_added_to_followed_topic() {
     let mut consumer = client.consumer().follow([topic.clone(), other.clone()], Position::Latest).await.unwrap();
     assert_eq!(consumer.poll(Duration::from_secs(1)).await.unwrap(), []);
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         state.add_partitions(&topic, 4);
         (0..4).for_each(|p| state.append(&topic, p, &["a", "b"]));
         state.append(&other, 0, &["c"]);

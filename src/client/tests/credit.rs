@@ -33,7 +33,7 @@ async fn large_batch_after_small_one_is_delivered_with_minimum_credit() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     for kib in [200, 900, 100, 1_000] {
-        cluster.with(|state| state.append(&topic, 0, &["x".repeat(kib << 10).as_str()]));
+        cluster.with_state(|state| state.append(&topic, 0, &["x".repeat(kib << 10).as_str()]));
     }
 
     let client = cluster.client().await;
@@ -48,11 +48,11 @@ async fn large_batch_after_small_one_is_delivered_with_minimum_credit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn listener_resumes_after_polls_and_stays_within_credit() {
+async fn switching_from_poll_to_listener_keeps_position_and_credit_limit() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     for n in 0..100 {
-        cluster.with(|state| state.append(&topic, 0, &[&n.to_string()]));
+        cluster.with_state(|state| state.append(&topic, 0, &[&n.to_string()]));
     }
     let client = cluster.client().await;
     let builder = client.consumer().poll_records_max(3);
@@ -73,7 +73,7 @@ async fn listener_resumes_after_polls_and_stays_within_credit() {
     }
 
     assert!((1..=10).contains(&held_max), "{held_max}");
-    assert!(cluster.with(|state| state.unused_credit_max) <= 10);
+    assert!(cluster.with_state(|state| state.unused_credit_max) <= 10);
     assert_eq!(*handled_offsets.lock(), (3..100).collect::<Vec<_>>());
     assert_eq!(client.stats().subscriptions, 1);
     listening.stop().await.unwrap();
@@ -85,7 +85,7 @@ async fn reconnect_grants_no_credit_for_unhandled_records() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     for n in 0..60 {
-        cluster.with(|state| state.append(&topic, 0, &[&n.to_string()]));
+        cluster.with_state(|state| state.append(&topic, 0, &[&n.to_string()]));
     }
 
     let client = cluster.client().await;
@@ -101,7 +101,7 @@ async fn reconnect_grants_no_credit_for_unhandled_records() {
             cluster.disconnect(1);
         }
         let handled = handled_offsets.lock().len() as u64;
-        outstanding_max = outstanding_max.max(cluster.with(|state| state.pushed_records).saturating_sub(handled));
+        outstanding_max = outstanding_max.max(cluster.with_state(|state| state.pushed_records).saturating_sub(handled));
     }
 
     assert_eq!(*handled_offsets.lock(), (0..60).collect::<Vec<_>>());

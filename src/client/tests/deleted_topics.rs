@@ -11,7 +11,7 @@ const LONG_WAIT: Duration = Duration::from_secs(20);
 const SHORT_WAIT: Duration = Duration::from_millis(500);
 
 fn delete_topic(cluster: &FakeCluster, topic: &TopicName) {
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let (id, _) = state.topics.remove(topic).unwrap();
         state.partitions.retain(|topic_partition, _| topic_partition.topic != id);
         state.metadata_version += 1;
@@ -30,7 +30,7 @@ fn unknown_topic_error(topic: &TopicName) -> ConsumeError {
 async fn consumer_reports_deleted_topic_once_and_stops_fetching() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.append(&topic, 0, &["a"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["a"]));
     let client = cluster.client().await;
     let mut consumer = assigned_consumer(&client, &topic).await;
     assert_eq!(consumer.poll(LONG_WAIT).await.unwrap().len(), 1);
@@ -104,7 +104,7 @@ async fn listener_reports_deleted_topic() {
 
 /// Assigns these partitions to the consumer group's only member.
 fn assign(cluster: &FakeCluster, partitions: &[(&TopicName, u32)]) {
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let assigned: Vec<_> = partitions
             .iter()
             .map(|(topic, partition)| ((*topic).clone(), state.topic_partition(topic, *partition)))
@@ -140,7 +140,7 @@ async fn group_member_continues_with_other_topics_and_recreated_topic() {
     let topic = cluster.create_topic("t", 2);
     let kept = cluster.create_topic("kept", 1);
     let next = cluster.create_topic("next", 2);
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         state.append(&topic, 1, &["a"]);
         state.append(&kept, 0, &["b"]);
     });
@@ -154,17 +154,17 @@ async fn group_member_continues_with_other_topics_and_recreated_topic() {
     // The topic is deleted, but the coordinator still assigns it.
     delete_topic(&cluster, &topic);
     let fetch_count = || {
-        let fetches = cluster.with(|state| state.fetches.clone());
+        let fetches = cluster.with_state(|state| state.fetches.clone());
         fetches.iter().filter(|(_, partitions)| partitions.iter().any(|(partition, _)| *partition == 1)).count()
     };
     let before = fetch_count();
     assert_eq!(consumer.poll(Duration::from_secs(5)).await.unwrap(), []);
     assert!(fetch_count() <= before + 10, "{} fetches of the deleted topic", fetch_count() - before);
-    cluster.with(|state| state.append(&kept, 0, &["c"]));
+    cluster.with_state(|state| state.append(&kept, 0, &["c"]));
     assert_eq!(poll_values(&mut consumer, 1).await, ["c"]);
 
     // A new topic is created under the same name.
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let created = state.topics.remove(&next).unwrap();
         state.topics.insert(topic.clone(), created);
         state.metadata_version += 1;
@@ -172,7 +172,7 @@ async fn group_member_continues_with_other_topics_and_recreated_topic() {
     });
     assign(&cluster, &[(&topic, 1), (&kept, 0)]);
     assert_eq!(poll_values(&mut consumer, 1).await, ["d"]);
-    cluster.with(|state| state.append(&topic, 1, &["e"]));
+    cluster.with_state(|state| state.append(&topic, 1, &["e"]));
     assert_eq!(poll_values(&mut consumer, 1).await, ["e"]);
     assert_eq!(client.stats().records_redelivered, 0);
 }

@@ -19,7 +19,7 @@ fn group_name() -> GroupName {
 /// Sets the consumer group's assignment from a text like `"member-1: 0 1, member-2: 2"`; members are numbered in their
 /// order of joining.
 fn assign(cluster: &FakeCluster, topic: &TopicName, text: &str) {
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let mut assignments = Assignments::new();
         for line in text.split(", ") {
             let (member, partitions) = line.split_once(':').unwrap();
@@ -33,11 +33,13 @@ fn assign(cluster: &FakeCluster, topic: &TopicName, text: &str) {
 }
 
 fn committed_offset(cluster: &FakeCluster, topic: &TopicName, partition: u32) -> Option<u64> {
-    cluster.with(|state| state.groups[&group_name()].committed.get(&state.topic_partition(topic, partition)).copied())
+    cluster.with_state(|state| {
+        state.groups[&group_name()].committed.get(&state.topic_partition(topic, partition)).copied()
+    })
 }
 
 fn append_to_partitions(cluster: &FakeCluster, topic: &TopicName, partitions: u32, values: &[&str]) {
-    cluster.with(|state| (0..partitions).for_each(|p| state.append(topic, p, values)));
+    cluster.with_state(|state| (0..partitions).for_each(|p| state.append(topic, p, values)));
 }
 
 async fn poll_exactly(consumer: &mut Consumer, n: usize) -> Vec<(u32, u64, bool)> {
@@ -106,13 +108,13 @@ async fn rebalance_commits_revoked_partition_first_and_keeps_fetching_others() {
     assert_eq!(poll_exactly(&mut first, 1).await, [(0, 2, false)]);
     assert_eq!(poll_exactly(&mut second, 1).await, [(1, 2, false)]);
 
-    let events = cluster.with(|state| state.groups[&group_name()].events.clone());
+    let events = cluster.with_state(|state| state.groups[&group_name()].events.clone());
     let expected =
         ["member-1 joins", "member-1 starts 2 partitions", "member-2 joins", "member-1 released 1 at Some(2)"];
     assert_eq!(events, expected);
 
     // Partition 0 was not fetched twice: it continued at offset 2 in the fetch that was in flight.
-    let initial_fetches = cluster.with(|state| {
+    let initial_fetches = cluster.with_state(|state| {
         let fetches =
             state.fetches.iter().flat_map(|(_, requested)| requested.iter().filter(|(p, o)| (*p, *o) == (0, 0)));
         fetches.count()
@@ -158,7 +160,7 @@ async fn new_owner_marks_possibly_delivered_records_as_redelivered() {
     poll_exactly(&mut first, 3).await;
     let member = first.member().unwrap();
     drop(first);
-    cluster.with(|state| state.groups.get_mut(&group_name()).unwrap().expire(&member));
+    cluster.with_state(|state| state.groups.get_mut(&group_name()).unwrap().expire(&member));
 
     let mut second = join().subscribe(group_name(), [topic.clone()]).await.unwrap();
     assign(&cluster, &topic, "member-1: 0");
@@ -183,7 +185,7 @@ async fn coordinator_change_keeps_membership_and_offsets() {
     assign(&cluster, &topic, "member-1: 0");
     poll_exactly(&mut consumer, 1).await;
 
-    cluster.with(|state| state.coordinator = crate::types::NodeId(2));
+    cluster.with_state(|state| state.coordinator = crate::types::NodeId(2));
     cluster.disconnect(1);
     append_to_partitions(&cluster, &topic, 1, &["b"]);
     assert_eq!(poll_exactly(&mut consumer, 1).await, [(0, 1, false)]);
@@ -209,7 +211,7 @@ async fn expired_member_rejoins_and_resumes_at_committed_offset() {
     poll_exactly(&mut consumer, 1).await;
 
     let member = consumer.member().unwrap();
-    cluster.with(|state| state.groups.get_mut(&group_name()).unwrap().expire(&member));
+    cluster.with_state(|state| state.groups.get_mut(&group_name()).unwrap().expire(&member));
     assert_eq!(poll_exactly(&mut consumer, 1).await[0].1, 2, "uncommitted records should be redelivered");
     assert_eq!(client.stats().joins, 2);
 }
@@ -241,7 +243,7 @@ async fn delivery_pauses_when_coordinator_is_silent_for_session_timeout() {
 async fn member_without_session_timeout_uses_coordinator_default() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
-    cluster.with(|state| state.groups.entry(group_name()).or_default().session_ms = Some(3_000));
+    cluster.with_state(|state| state.groups.entry(group_name()).or_default().session_ms = Some(3_000));
     let client = cluster.client().await;
     let mut consumer =
         client.consumer().start(Position::Earliest).subscribe(group_name(), [topic.clone()]).await.unwrap();
@@ -300,7 +302,7 @@ async fn coordinator_outage_causes_no_redelivery() {
 async fn partition_revoked_during_coordinator_outage_marks_redeliveries() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
-    cluster.with(|state| state.append(&topic, 1, &["a", "b", "c"]));
+    cluster.with_state(|state| state.append(&topic, 1, &["a", "b", "c"]));
     let client = cluster.client().await;
     let join = || client.consumer().start(Position::Earliest).auto_commit(None);
     let mut first = join().subscribe(group_name(), [topic.clone()]).await.unwrap();
@@ -313,7 +315,7 @@ async fn partition_revoked_during_coordinator_outage_marks_redeliveries() {
     cluster.silence(1);
     assert_eq!(first.poll(Duration::from_secs(20)).await.unwrap(), []);
     assign(&cluster, &topic, "member-1: 0, member-2: 1");
-    cluster.with(|state| state.coordinator = crate::types::NodeId(2));
+    cluster.with_state(|state| state.coordinator = crate::types::NodeId(2));
 
     let (first, second) = tokio::join!(first.poll(Duration::from_secs(5)), poll_exactly(&mut second, 3));
     assert_eq!(first.unwrap(), []);
@@ -337,7 +339,7 @@ async fn frequent_coordinator_changes_lose_and_duplicate_no_records() {
         let new = (round + 1) % 3 + 1;
         // The coordinator and all leaders move. The old node is alternately silenced or disconnected, and is restored
         // in the next round.
-        cluster.with(|state| {
+        cluster.with_state(|state| {
             (0..3).for_each(|p| state.set_leader(&topic, p, new));
             state.coordinator = crate::types::NodeId(new);
         });
@@ -381,27 +383,27 @@ async fn delivery_waits_until_coordinator_confirms_start_offsets() {
     let join = || client.consumer().start(Position::Latest).auto_commit(None);
     let mut first = join().subscribe(group_name(), [topic.clone()]).await.unwrap();
 
-    cluster.with(|state| state.groups.get_mut(&group_name()).unwrap().ignores_start_offsets = true);
+    cluster.with_state(|state| state.groups.get_mut(&group_name()).unwrap().ignores_start_offsets = true);
     assign(&cluster, &topic, "member-1: 0 1");
     assert_eq!(first.poll(SHORT_WAIT).await.unwrap(), []);
     append_to_partitions(&cluster, &topic, 2, &["a", "b"]);
     assert_eq!(first.poll(Duration::from_secs(3)).await.unwrap(), []);
 
-    cluster.with(|state| state.groups.get_mut(&group_name()).unwrap().ignores_start_offsets = false);
+    cluster.with_state(|state| state.groups.get_mut(&group_name()).unwrap().ignores_start_offsets = false);
     assert_eq!(poll_exactly(&mut first, 4).await, [(0, 1, false), (0, 2, false), (1, 1, false), (1, 2, false)]);
     assert_eq!((committed_offset(&cluster, &topic, 0), committed_offset(&cluster, &topic, 1)), (Some(1), Some(1)));
 
     // The member stops without a commit: its successor starts at the same offsets, not at the later end of the log.
     let member = first.member().unwrap();
     drop(first);
-    cluster.with(|state| state.groups.get_mut(&group_name()).unwrap().expire(&member));
+    cluster.with_state(|state| state.groups.get_mut(&group_name()).unwrap().expire(&member));
     let mut second = join().subscribe(group_name(), [topic.clone()]).await.unwrap();
     assign(&cluster, &topic, "member-1: 0 1");
     assert_eq!(poll_exactly(&mut second, 4).await, [(0, 1, true), (0, 2, true), (1, 1, true), (1, 2, true)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn seek_before_start_offset_is_confirmed_takes_precedence() {
+async fn seek_overrides_unconfirmed_start_offset() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a", "b", "c"]);
@@ -409,13 +411,13 @@ async fn seek_before_start_offset_is_confirmed_takes_precedence() {
     let builder = client.consumer().start(Position::Latest).auto_commit(None);
     let mut consumer = builder.subscribe(group_name(), [topic.clone()]).await.unwrap();
 
-    cluster.with(|state| state.groups.get_mut(&group_name()).unwrap().ignores_start_offsets = true);
+    cluster.with_state(|state| state.groups.get_mut(&group_name()).unwrap().ignores_start_offsets = true);
     assign(&cluster, &topic, "member-1: 0");
     assert_eq!(consumer.poll(SHORT_WAIT).await.unwrap(), []);
     consumer.seek(&topic, 0, Position::Offset(1)).unwrap();
 
     // The coordinator stored the start offset that the member sent before the seek, but its response was lost.
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let topic_partition = state.topic_partition(&topic, 0);
         let group = state.groups.get_mut(&group_name()).unwrap();
         group.committed.insert(topic_partition, 3);
@@ -473,12 +475,12 @@ async fn commit_async_covers_only_records_delivered_before_call() {
     consumer.close().await.unwrap();
     tokio::time::sleep(SHORT_WAIT).await;
     assert_eq!(committed_offset(&cluster, &topic, 0), Some(6));
-    let events = cluster.with(|state| state.groups[&group_name()].events.clone());
+    let events = cluster.with_state(|state| state.groups[&group_name()].events.clone());
     assert_eq!(events.last().map(String::as_str), Some("member-1 leaves"));
 }
 
 fn member_count(cluster: &FakeCluster) -> usize {
-    cluster.with(|state| state.groups[&group_name()].members.len())
+    cluster.with_state(|state| state.groups[&group_name()].members.len())
 }
 
 /// A member whose application stops polling loses its partitions to other members, and joins again at its next poll.
@@ -561,7 +563,7 @@ async fn dropped_consumer_commits_processed_records_and_leaves_group() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn duration_max_settings_do_not_stall_member() {
+async fn maximum_duration_settings_do_not_stall_member() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a"]);
@@ -577,7 +579,7 @@ async fn duration_max_settings_do_not_stall_member() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seek_before_start_offset_is_confirmed_does_not_wait_for_heartbeat() {
+async fn seek_right_after_assignment_does_not_wait_for_heartbeat() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a", "b"]);
@@ -633,7 +635,7 @@ async fn start_position_applies_only_without_committed_offset() {
     let builder = client.consumer().start(Position::Latest);
     let mut second = builder.subscribe(group_name(), [topic.clone(), fresh.clone()]).await.unwrap();
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let assigned = [&topic, &fresh].map(|topic| (topic.clone(), state.topic_partition(topic, 0)));
         let group = state.groups.get_mut(&group_name()).unwrap();
         let assignments = [(group.members[0].clone(), assigned.to_vec())].into();
@@ -705,7 +707,7 @@ async fn cancelled_subscribe_removes_member_from_group() {
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
     let joined =
-        || cluster.with(|state| state.groups.get(&group_name()).is_some_and(|group| !group.members.is_empty()));
+        || cluster.with_state(|state| state.groups.get(&group_name()).is_some_and(|group| !group.members.is_empty()));
 
     {
         let mut subscribing = std::pin::pin!(client.consumer().subscribe(group_name(), [topic.clone()]));

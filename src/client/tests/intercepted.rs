@@ -162,7 +162,7 @@ fn group_name() -> GroupName {
 async fn join_as_only_member(cluster: &FakeCluster, client: &Client, topic: &TopicName) -> Consumer {
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group_name(), [topic.clone()]).await.unwrap();
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let topic_partition = (topic.clone(), state.topic_partition(topic, 0));
         let group = state.groups.get_mut(&group_name()).unwrap();
         let assignments = [(group.members[0].clone(), vec![topic_partition])].into();
@@ -211,7 +211,7 @@ async fn member_looks_up_coordinator_before_late_heartbeat_times_out() {
 
     // A heartbeat has just been parked, for a fifth of a session. Another node is the coordinator from now on.
     cluster.silence(1);
-    cluster.with(|state| state.coordinator = NodeId(2));
+    cluster.with_state(|state| state.coordinator = NodeId(2));
     assert_eq!(consumer.poll(Duration::from_millis(2_100)).await.unwrap(), []);
     assert_eq!(interceptor.request_count(Kind::FindGroup), 1, "the heartbeat should not be overdue yet");
     assert_eq!(consumer.poll(Duration::from_millis(500)).await.unwrap(), []);
@@ -241,7 +241,7 @@ async fn consumer_stops_fetching_from_node_that_is_shutting_down() {
     let interceptor = Interceptor::default();
     let client = interceptor.client(&cluster).await;
     let mut consumer = client.consumer().assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
-    cluster.with(|state| state.append(&topic, 0, &["a"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["a"]));
     assert_eq!(consumer.poll(Duration::from_secs(20)).await.unwrap().len(), 1);
 
     interceptor.mark_shutting_down(1);
@@ -250,7 +250,7 @@ async fn consumer_stops_fetching_from_node_that_is_shutting_down() {
     let fetches = interceptor.request_count(Kind::Fetch) - before;
     assert_eq!(fetches, 1, "expected only one fetch after the parked one");
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         state.set_leader(&topic, 0, 2);
         state.append(&topic, 0, &["b"]);
     });

@@ -35,7 +35,7 @@ async fn slow_listener_stays_within_credit() {
     let values: Vec<_> = (0..50).map(|n| n.to_string()).collect();
     let values: Vec<_> = values.iter().map(String::as_str).collect();
     // Batches of 50 records, five times the credit.
-    cluster.with(|state| (0..12).for_each(|p| state.append(&topic, p, &values)));
+    cluster.with_state(|state| (0..12).for_each(|p| state.append(&topic, p, &values)));
 
     let client = cluster.client().await;
     let handled = HandledRecords::default();
@@ -50,7 +50,7 @@ async fn slow_listener_stays_within_credit() {
     }
 
     assert!((1..=10).contains(&held_max), "{held_max}");
-    assert!(cluster.with(|state| state.unused_credit_max) <= 10);
+    assert!(cluster.with_state(|state| state.unused_credit_max) <= 10);
     let handled = handled.lock().clone();
     assert_eq!(handled.len(), 600);
     for partition in 0..12 {
@@ -78,12 +78,12 @@ async fn listener_follows_leader_changes() {
 
     for round in 0..4u32 {
         match round {
-            1 => cluster.with(|state| state.set_leader(&topic, 0, 2)),
+            1 => cluster.with_state(|state| state.set_leader(&topic, 0, 2)),
             2 => cluster.disconnect(2),
-            3 => cluster.with(|state| state.set_leader(&topic, 0, 1)),
+            3 => cluster.with_state(|state| state.set_leader(&topic, 0, 1)),
             _ => {}
         }
-        cluster.with(|state| state.append(&topic, 0, &["x"]));
+        cluster.with_state(|state| state.append(&topic, 0, &["x"]));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 
@@ -104,11 +104,11 @@ async fn listener_fails_over_from_silent_leader() {
     let consumer = client.consumer().assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
     let listening = consumer.listen(Credit::default(), recording_listener(&handled, Duration::ZERO));
 
-    cluster.with(|state| state.append(&topic, 0, &["a"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["a"]));
     tokio::time::sleep(Duration::from_secs(10)).await;
 
     cluster.silence(1);
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         state.set_leader(&topic, 0, 2);
         state.append(&topic, 0, &["b"]);
     });
@@ -119,7 +119,7 @@ async fn listener_fails_over_from_silent_leader() {
 
 /// Subscriptions at one node are merged, since each takes one of a connection's few streams and a share of the credit.
 #[tokio::test(start_paused = true)]
-async fn partitions_moved_one_by_one_share_subscriptions() {
+async fn subscriptions_are_merged_when_partitions_move_to_same_leader() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 40);
     let client = cluster.client().await;
@@ -128,14 +128,14 @@ async fn partitions_moved_one_by_one_share_subscriptions() {
     let listening = consumer.listen(Credit::default(), recording_listener(&handled, Duration::ZERO));
 
     for partition in (0..40).step_by(2) {
-        cluster.with(|state| {
+        cluster.with_state(|state| {
             state.set_leader(&topic, partition, 2);
             (0..40).for_each(|p| state.append(&topic, p, &["x"]));
         });
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
 
-    let subscribed = cluster.with(|state| state.open_subscriptions);
+    let subscribed = cluster.with_state(|state| state.open_subscriptions);
     assert!((1..=4).contains(&subscribed), "{subscribed}");
     let mut handled = std::mem::take(&mut *handled.lock());
     handled.sort_unstable();
@@ -151,13 +151,13 @@ async fn partitions_moved_one_by_one_share_subscriptions() {
 async fn assert_listener_commits_and_leaves(stop: impl AsyncFnOnce(Listening)) {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.append(&topic, 0, &["a", "b", "c"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["a", "b", "c"]));
     let client = cluster.client().await;
     let group: crate::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let topic_partition = (topic.clone(), state.topic_partition(&topic, 0));
         let group = state.groups.get_mut(&group).unwrap();
         let assignments = [(group.members[0].clone(), vec![topic_partition])].into();
@@ -170,7 +170,7 @@ async fn assert_listener_commits_and_leaves(stop: impl AsyncFnOnce(Listening)) {
     stop(listening).await;
 
     assert_eq!(handled.lock().len(), 2, "the record in progress should be finished");
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let group = &state.groups[&group];
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [2]);
         assert_eq!(group.members, [], "the member should have left");
@@ -195,7 +195,7 @@ async fn dropped_listener_commits_handled_records_and_leaves_group() {
 async fn stopping_failed_listener_returns_its_error() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let topic_partition = state.topic_partition(&topic, 0);
         state.partitions.get_mut(&topic_partition).unwrap().start_offset = 4;
     });
@@ -211,7 +211,7 @@ async fn stopping_failed_listener_returns_its_error() {
 }
 
 fn set_partition_error(cluster: &FakeCluster, topic: &crate::types::TopicName, partition: u32, code: Option<Code>) {
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let topic_partition = state.topic_partition(topic, partition);
         match code {
             Some(code) => state.failing_partitions.insert(topic_partition, code),
@@ -241,7 +241,7 @@ async fn listener_survives_offline_partition() {
         set_partition_error(&cluster, &topic, 1, Some(code));
         cluster.disconnect(2);
         tokio::time::sleep(Duration::from_secs(60)).await;
-        cluster.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["x"])));
+        cluster.with_state(|state| (0..2).for_each(|p| state.append(&topic, p, &["x"])));
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(handled.lock().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0], "{code:?}");
 
@@ -262,13 +262,13 @@ async fn listener_survives_offline_partition() {
 async fn failed_listener_commits_and_leaves_group() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 2);
-    cluster.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["a"])));
+    cluster.with_state(|state| (0..2).for_each(|p| state.append(&topic, p, &["a"])));
     let client = cluster.client().await;
     let group: crate::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest).auto_commit(Some(Duration::from_secs(3_600)));
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let assignment = (0..2).map(|p| (topic.clone(), state.topic_partition(&topic, p))).collect();
         let group = state.groups.get_mut(&group).unwrap();
         let assignments = [(group.members[0].clone(), assignment)].into();
@@ -284,7 +284,7 @@ async fn failed_listener_commits_and_leaves_group() {
     cluster.disconnect(1);
     let error = tokio::time::timeout(Duration::from_secs(20), listening.failed()).await.unwrap();
     assert!(matches!(error, ConsumeError::Refused { partition: 1, .. }), "{error:?}");
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let group = &state.groups[&group];
         assert_eq!(group.members, [], "the member should have left");
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [1, 1]);
@@ -310,13 +310,13 @@ async fn assert_listener_stops_before_second_record(
 ) {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.append(&topic, 0, &["a", "b", "c"]));
+    cluster.with_state(|state| state.append(&topic, 0, &["a", "b", "c"]));
     let client = cluster.client().await;
     let group: crate::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let topic_partition = (topic.clone(), state.topic_partition(&topic, 0));
         let group = state.groups.get_mut(&group).unwrap();
         let assignments = [(group.members[0].clone(), vec![topic_partition])].into();
@@ -326,7 +326,7 @@ async fn assert_listener_stops_before_second_record(
     let mut listening = consumer.listen(Credit::default(), listener);
     assert_eq!(listening.failed().await, ConsumeError::Closed);
     tokio::time::sleep(leave_delay).await;
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let group = &state.groups[&group];
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [1]);
         assert_eq!(group.members, [], "the member should have left");

@@ -141,7 +141,7 @@ fn reset_group_past_log_end_fails_immediately() {
 }
 
 #[test]
-fn consumer_is_out_of_range_past_log_end_but_never_at_log_end() {
+fn offset_past_log_end_is_out_of_range_but_log_end_is_not() {
     TestCluster::builder().seed(34).run(|cluster| async move {
         let client = cluster.client().await;
         let orders: TopicName = "orders".parse().unwrap();

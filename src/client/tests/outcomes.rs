@@ -18,7 +18,7 @@ const SHORT_WAIT: Duration = Duration::from_secs(1);
 async fn single_node_cluster(settings: &[(&str, &str)]) -> (FakeCluster, TopicName, Client) {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.set_settings(&topic, settings));
+    cluster.with_state(|state| state.set_settings(&topic, settings));
     let client = cluster.client().await;
     (cluster, topic, client)
 }
@@ -77,8 +77,9 @@ async fn flush_reports_failures_of_dropped_receipts() {
     let (cluster, topic, client) = single_node_cluster(&[]).await;
     let producer = client.producer().batch_bytes(1).build();
     let send = || producer.send(Record::new(topic.clone(), "x"));
-    cluster
-        .with(|state| state.faults.extend([Fault::Reject(Code::BadBatch), Fault::None, Fault::Reject(Code::BadBatch)]));
+    cluster.with_state(|state| {
+        state.faults.extend([Fault::Reject(Code::BadBatch), Fault::None, Fault::Reject(Code::BadBatch)])
+    });
 
     drop(send().await.unwrap());
     tokio::time::sleep(SHORT_WAIT).await;
@@ -92,7 +93,7 @@ async fn flush_reports_failures_of_dropped_receipts() {
     assert!(matches!(error.first, ProduceError::Refused { .. }), "{error}");
     producer.flush().await.unwrap();
 
-    cluster.with(|state| state.faults.push_back(Fault::Reject(Code::BadBatch)));
+    cluster.with_state(|state| state.faults.push_back(Fault::Reject(Code::BadBatch)));
     drop(send().await.unwrap());
     tokio::time::sleep(SHORT_WAIT).await;
     assert_eq!(producer.close().await.unwrap_err().failures, 1);
@@ -105,7 +106,7 @@ async fn cancelled_flush_does_not_lose_failures() {
     let producer = client.producer().batch_bytes(1).idempotent(false).build();
     let send = || producer.send(Record::new(topic.clone(), "x"));
     let rejection = || Fault::Reject(Code::BadBatch);
-    cluster.with(|state| state.faults.extend([rejection(), rejection(), Fault::Delay(SHORT_WAIT * 3)]));
+    cluster.with_state(|state| state.faults.extend([rejection(), rejection(), Fault::Delay(SHORT_WAIT * 3)]));
     drop(send().await.unwrap());
     tokio::time::sleep(SHORT_WAIT).await;
     drop((send().await.unwrap(), send().await.unwrap()));
@@ -124,8 +125,8 @@ async fn headers_count_towards_batch_size() {
         drop(producer.send(Record::new(topic.clone(), "x").header("source", vec![b'y'; 400])).await.unwrap());
     }
     producer.flush().await.unwrap();
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)).len(), 30);
-    assert_eq!(cluster.with(|state| state.oversized_batches), 0);
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)).len(), 30);
+    assert_eq!(cluster.with_state(|state| state.oversized_batches), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -136,7 +137,7 @@ async fn maximum_batch_size_works_with_small_records() {
         drop(producer.send(Record::new(topic.clone(), vec![b'x'; 200]).header("a", vec![b'y'; 200])).await.unwrap());
     }
     producer.flush().await.unwrap();
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)).len(), 3_000);
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)).len(), 3_000);
 }
 
 /// The topic's `max.batch.bytes` is lowered while batches of the old size wait: they are split, and all records arrive
@@ -150,28 +151,28 @@ async fn batches_are_split_after_size_limit_is_lowered() {
         let send = |n: u32| producer.send(Record::new(topic.clone(), value(n)));
         send(0).await.unwrap().await.unwrap();
 
-        cluster.with(|state| state.faults.push_back(Fault::Delay(Duration::from_millis(300))));
+        cluster.with_state(|state| state.faults.push_back(Fault::Delay(Duration::from_millis(300))));
         let mut receipts = Vec::new();
         for n in 1..2_000 {
             receipts.push(send(n).await.unwrap());
         }
-        cluster.with(|state| state.set_settings(&topic, &[("max.batch.bytes", "2048")]));
+        cluster.with_state(|state| state.set_settings(&topic, &[("max.batch.bytes", "2048")]));
 
         for (n, receipt) in (1..).zip(receipts) {
             let acked = receipt.await.unwrap_or_else(|error| panic!("record {n}: {error}"));
             assert_eq!(acked.offset, Some(n));
         }
         let expected: Vec<_> = (0..2_000).map(value).collect();
-        assert_eq!(cluster.with(|state| state.values(&topic, 0)), expected);
+        assert_eq!(cluster.with_state(|state| state.values(&topic, 0)), expected);
 
         // The producer now knows the new limit, so no further batch is rejected.
-        let rejected = cluster.with(|state| state.oversized_batches);
+        let rejected = cluster.with_state(|state| state.oversized_batches);
         assert!(rejected > 0);
         for n in 0..100 {
             drop(send(n).await.unwrap());
         }
         producer.flush().await.unwrap();
-        assert_eq!(cluster.with(|state| state.oversized_batches), rejected);
+        assert_eq!(cluster.with_state(|state| state.oversized_batches), rejected);
     }
 }
 
@@ -179,7 +180,7 @@ async fn batches_are_split_after_size_limit_is_lowered() {
 async fn oversized_record_fails_without_affecting_others() {
     let (cluster, topic, client) = single_node_cluster(&[]).await;
     let producer = client.producer().linger(Duration::from_millis(10)).build();
-    cluster.with(|state| state.set_settings(&topic, &[("max.batch.bytes", "1024")]));
+    cluster.with_state(|state| state.set_settings(&topic, &[("max.batch.bytes", "1024")]));
 
     let mut receipts = Vec::new();
     for n in 0..8 {
@@ -193,7 +194,7 @@ async fn oversized_record_fails_without_affecting_others() {
             outcome => drop(outcome.unwrap()),
         }
     }
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)).len(), 7);
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)).len(), 7);
 }
 
 #[tokio::test(start_paused = true)]
@@ -220,7 +221,7 @@ async fn keyless_records_avoid_offline_partition() {
     let record = || Record::new(topic.clone(), "x");
     let first = producer.send(record()).await.unwrap().await.unwrap().partition;
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         let topic_partition = state.topic_partition(&topic, first);
         state.offline.insert(topic_partition);
         state.metadata_version += 1;
@@ -286,7 +287,8 @@ async fn consumer_reads_log_with_mixed_compression() {
         producer.send(Record::new(topic.clone(), values[value].clone())).await.unwrap().await.unwrap();
     }
 
-    let codecs: Vec<_> = cluster.with(|state| state.batches(&topic, 0)).into_iter().map(|(_, codec)| codec).collect();
+    let codecs: Vec<_> =
+        cluster.with_state(|state| state.batches(&topic, 0)).into_iter().map(|(_, codec)| codec).collect();
     assert_eq!(codecs, [Compression::Zstd, Compression::Lz4, Compression::None]);
 
     let mut consumer = client.consumer().assign([(topic, 0, Position::Earliest)]).await.unwrap();
@@ -329,7 +331,7 @@ mod publisher {
 
         LocalSet::new().run_until(published).await;
         let expected: Vec<_> = (0..20).map(|n| n.to_string()).collect();
-        assert_eq!(cluster.with(|state| state.values(&topic, 0)), expected);
+        assert_eq!(cluster.with_state(|state| state.values(&topic, 0)), expected);
     }
 
     /// Records for a missing partition of an existing topic fail without delaying the records for its other partition.
@@ -347,7 +349,7 @@ mod publisher {
             assert!(started.elapsed() < Duration::from_millis(500), "{:?}", started.elapsed());
         };
         LocalSet::new().run_until(published).await;
-        assert_eq!(cluster.with(|state| state.values(&topic, 0)).len(), 100);
+        assert_eq!(cluster.with_state(|state| state.values(&topic, 0)).len(), 100);
     }
 
     #[tokio::test(start_paused = true)]

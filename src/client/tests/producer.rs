@@ -49,7 +49,7 @@ fn number_strings(values: std::ops::Range<u32>) -> Vec<String> {
 async fn assert_survives_faults(faults: &[Fault]) -> (FakeCluster, Client) {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.faults.extend(faults.iter().cloned()));
+    cluster.with_state(|state| state.faults.extend(faults.iter().cloned()));
     let client = cluster.client().await;
     let producer = unbatched_producer(&client);
 
@@ -59,7 +59,7 @@ async fn assert_survives_faults(faults: &[Fault]) -> (FakeCluster, Client) {
         assert_eq!(acked.offset, Some(i as u64), "after {faults:?}");
     }
 
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)), number_strings(0..40), "after {faults:?}");
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)), number_strings(0..40), "after {faults:?}");
     let stats = client.stats();
     assert_eq!((stats.refused_twice, stats.sent_after_refusal), (0, 0), "after {faults:?}: {stats:?}");
     (cluster, client)
@@ -123,12 +123,12 @@ async fn batch_is_sent_when_linger_expires_between_clock_reads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn producer_follows_moved_leader_with_one_rejection_per_request() {
+async fn producer_stops_sending_to_old_leader_after_first_rejection() {
     let (cluster, client) = assert_survives_faults(&[Fault::None, Fault::None, Fault::MoveLeader(2)]).await;
     let rejected = client.stats().produce_refused_not_leader;
     assert!((1..=5).contains(&rejected), "expected 1 to 5 in-flight requests to be rejected, got {rejected}");
     // Requests that node 1 saw after its first rejection were already in flight then.
-    let requests = cluster.with(|state| state.produce_requests.clone());
+    let requests = cluster.with_state(|state| state.produce_requests.clone());
     let node_1_sequences: Vec<_> =
         requests.iter().filter(|(_, node, _)| node.0 == 1).map(|(_, _, sequence)| *sequence).collect();
     assert_eq!(node_1_sequences, (0..u32::try_from(2 + rejected).unwrap()).collect::<Vec<_>>());
@@ -198,13 +198,13 @@ async fn producer_fails_over_from_silent_leader() {
     cluster.silence(1);
     let receipts = send_range(&producer, &topic, 3..10).await;
     tokio::time::sleep(Duration::from_millis(800)).await;
-    cluster.with(|state| state.set_leader(&topic, 0, 2));
+    cluster.with_state(|state| state.set_leader(&topic, 0, 2));
     let elected = Instant::now();
     for receipt in receipts {
         receipt.await.unwrap();
     }
     assert!(elected.elapsed() < FAILOVER_TIME_MAX, "{:?}", elected.elapsed());
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)), number_strings(0..10));
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)), number_strings(0..10));
 }
 
 /// Time that a producer may take to switch to a new leader: a few network delays for metadata, dial and batch, plus one
@@ -223,9 +223,9 @@ async fn producer_discovers_new_leader_immediately_after_election() {
         let campaign = Duration::from_millis(60);
         tokio::time::sleep(wait - campaign).await;
         // A new epoch without a leader changes the metadata, but gives the client no route.
-        cluster.with(|state| state.set_leader(&topic, 0, 1));
+        cluster.with_state(|state| state.set_leader(&topic, 0, 1));
         tokio::time::sleep(campaign).await;
-        cluster.with(|state| state.set_leader(&topic, 0, 3));
+        cluster.with_state(|state| state.set_leader(&topic, 0, 3));
 
         let elected = Instant::now();
         for receipt in receipts {
@@ -251,13 +251,13 @@ async fn producer_discovers_new_leader_immediately_after_election() {
 async fn metadata_requests_back_off_when_nodes_do_not_long_poll() {
     let (cluster, topic, client, producer) = setup().await;
     let before = client.stats().metadata_answers;
-    cluster.with(|state| state.skips_metadata_wait = true);
+    cluster.with_state(|state| state.skips_metadata_wait = true);
     cluster.silence(1);
     let receipts = send_range(&producer, &topic, 3..10).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     let metadata_responses = client.stats().metadata_answers - before;
     assert!(metadata_responses <= 5_000 / 250 + 5, "{metadata_responses} metadata responses");
-    cluster.with(|state| state.set_leader(&topic, 0, 2));
+    cluster.with_state(|state| state.set_leader(&topic, 0, 2));
     for receipt in receipts {
         receipt.await.unwrap();
     }
@@ -282,7 +282,7 @@ async fn producer_finds_new_leader_while_dial_to_old_leader_hangs() {
     let (cluster, topic, _client, producer) = setup().await;
     cluster.silence(1);
     cluster.disconnect(1);
-    cluster.with(|state| state.set_leader(&topic, 0, 2));
+    cluster.with_state(|state| state.set_leader(&topic, 0, 2));
     tokio::time::sleep(Duration::from_secs(5)).await;
     let started = Instant::now();
     for receipt in send_range(&producer, &topic, 3..10).await {
@@ -296,7 +296,7 @@ async fn producer_finds_new_leader_while_dial_to_old_leader_hangs() {
 async fn idempotent_producer_has_at_most_five_batches_in_flight() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.faults.push_back(Fault::Delay(Duration::from_millis(200))));
+    cluster.with_state(|state| state.faults.push_back(Fault::Delay(Duration::from_millis(200))));
     let client = cluster.client().await;
     let producer = unbatched_producer(&client);
     let receipts = send_range(&producer, &topic, 0..20).await;
@@ -312,8 +312,9 @@ async fn idempotent_producer_has_at_most_five_batches_in_flight() {
 async fn non_idempotent_producer_has_one_batch_in_flight() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster
-        .with(|state| state.faults.extend([Fault::Delay(Duration::from_millis(200)), Fault::Reject(Code::Overloaded)]));
+    cluster.with_state(|state| {
+        state.faults.extend([Fault::Delay(Duration::from_millis(200)), Fault::Reject(Code::Overloaded)])
+    });
     let client = cluster.client().await;
     let producer = client.producer().batch_bytes(1).idempotent(false).build();
     let receipts = send_range(&producer, &topic, 0..20).await;
@@ -322,7 +323,7 @@ async fn non_idempotent_producer_has_one_batch_in_flight() {
     for receipt in receipts {
         receipt.await.unwrap();
     }
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)), number_strings(0..20));
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)), number_strings(0..20));
 }
 
 #[tokio::test(start_paused = true)]
@@ -351,7 +352,7 @@ async fn linger_batches_records_and_flush_skips_linger() {
 async fn send_waits_when_buffer_is_full() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.faults.push_back(Fault::Delay(Duration::from_millis(300))));
+    cluster.with_state(|state| state.faults.push_back(Fault::Delay(Duration::from_millis(300))));
     let client = cluster.client().await;
     let producer = client.producer().buffer_bytes(4_000).batch_bytes(1).build();
     let record = || Record::new(topic.clone(), vec![0; 936]).partition(0);
@@ -374,7 +375,7 @@ async fn send_waits_when_buffer_is_full() {
 async fn delivery_timeout_error_reports_attempts_and_last_error() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.faults.extend(std::iter::repeat_n(Fault::Reject(Code::NoQuorum), 1_000)));
+    cluster.with_state(|state| state.faults.extend(std::iter::repeat_n(Fault::Reject(Code::NoQuorum), 1_000)));
     let client = cluster.client().await;
     let producer = client.producer().delivery_timeout(Duration::from_secs(3)).build();
 
@@ -389,11 +390,11 @@ async fn delivery_timeout_error_reports_attempts_and_last_error() {
     tokio::time::sleep(Duration::from_secs(60)).await;
 
     // Later records get new sequence numbers.
-    cluster.with(|state| state.faults.clear());
+    cluster.with_state(|state| state.faults.clear());
     for receipt in send_range(&producer, &topic, 1..5).await {
         receipt.await.unwrap();
     }
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)), number_strings(1..5));
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)), number_strings(1..5));
 }
 
 #[tokio::test(start_paused = true)]
@@ -406,20 +407,20 @@ async fn expired_producer_continues_with_new_epoch() {
         receipt.await.unwrap();
     }
 
-    cluster.with(|state| state.partitions.values_mut().for_each(|partition| partition.producers.clear()));
+    cluster.with_state(|state| state.partitions.values_mut().for_each(|partition| partition.producers.clear()));
     for receipt in send_range(&producer, &topic, 10..20).await {
         receipt.await.unwrap();
     }
 
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)), number_strings(0..20));
-    let producer_epochs = cluster.with(|state| {
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)), number_strings(0..20));
+    let producer_epochs = cluster.with_state(|state| {
         state.partitions.values().flat_map(|partition| partition.producers.keys().copied()).collect::<Vec<_>>()
     });
     assert_eq!(producer_epochs, [(crate::types::ProducerId(101), 1)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn expired_producer_fails_possibly_appended_batch_with_unknown_outcome() {
+async fn expired_producer_reports_unknown_outcome_for_possibly_appended_batch() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
@@ -428,7 +429,7 @@ async fn expired_producer_fails_possibly_appended_batch_with_unknown_outcome() {
         receipt.await.unwrap();
     }
 
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         state.faults.extend([Fault::AppendAndReject(Code::TimedOut), Fault::Reject(Code::UnknownProducer)]);
     });
     let receipt = send_range(&producer, &topic, 2..3).await.remove(0);
@@ -437,14 +438,14 @@ async fn expired_producer_fails_possibly_appended_batch_with_unknown_outcome() {
     for receipt in send_range(&producer, &topic, 3..6).await {
         receipt.await.unwrap();
     }
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)), number_strings(0..6));
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)), number_strings(0..6));
 }
 
 #[tokio::test(start_paused = true)]
 async fn non_idempotent_producer_does_not_retry_unknown_outcome() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.faults.extend([Fault::None, Fault::AppendAndReject(Code::OutcomeUnknown)]));
+    cluster.with_state(|state| state.faults.extend([Fault::None, Fault::AppendAndReject(Code::OutcomeUnknown)]));
     let client = cluster.client().await;
     let producer = client.producer().idempotent(false).batch_bytes(1).build();
 
@@ -456,7 +457,7 @@ async fn non_idempotent_producer_does_not_retry_unknown_outcome() {
             outcome => drop(outcome.unwrap()),
         }
     }
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)), number_strings(0..5));
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)), number_strings(0..5));
 }
 
 #[tokio::test(start_paused = true)]
@@ -464,7 +465,7 @@ async fn producer_defaults_to_topic_compression_and_batch_size() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let settings = [("compression", "zstd"), ("max.batch.bytes", "2048")];
-    cluster.with(|state| state.set_settings(&topic, &settings));
+    cluster.with_state(|state| state.set_settings(&topic, &settings));
     let client = cluster.client().await;
     let producer = client.producer().linger(Duration::from_millis(5)).build();
 
@@ -474,7 +475,7 @@ async fn producer_defaults_to_topic_compression_and_batch_size() {
     }
     producer.flush().await.unwrap();
 
-    let sizes = cluster.with(|state| state.batches(&topic, 0));
+    let sizes = cluster.with_state(|state| state.batches(&topic, 0));
     assert!(sizes.len() > 3, "{sizes:?}");
     assert!(sizes.iter().all(|(len, codec)| *len < 1_000 && *codec == Compression::Zstd), "{sizes:?}");
 }
@@ -483,7 +484,7 @@ async fn producer_defaults_to_topic_compression_and_batch_size() {
 async fn rejected_batch_fails_without_affecting_others() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
-    cluster.with(|state| state.faults.extend([Fault::None, Fault::None, Fault::Reject(Code::BadBatch)]));
+    cluster.with_state(|state| state.faults.extend([Fault::None, Fault::None, Fault::Reject(Code::BadBatch)]));
     let client = cluster.client().await;
     let producer = unbatched_producer(&client);
 
@@ -496,7 +497,7 @@ async fn rejected_batch_fails_without_affecting_others() {
     }
 
     let expected: Vec<_> = number_strings(0..20).into_iter().filter(|n| n != "2").collect();
-    assert_eq!(cluster.with(|state| state.values(&topic, 0)), expected);
+    assert_eq!(cluster.with_state(|state| state.values(&topic, 0)), expected);
 }
 
 #[tokio::test(start_paused = true)]
@@ -535,7 +536,7 @@ async fn producer_can_send_to_added_partition() {
     let producer = client.producer().build();
     let record_for = |partition| Record::new(topic.clone(), "x").partition(partition);
     producer.send(record_for(1)).await.unwrap().await.unwrap();
-    cluster.with(|state| state.add_partitions(&topic, 4));
+    cluster.with_state(|state| state.add_partitions(&topic, 4));
     producer.send(record_for(3)).await.unwrap().await.unwrap();
 }
 
@@ -549,7 +550,7 @@ async fn keys_spread_over_added_partitions_after_metadata_refresh() {
     let producer = client.producer().build();
     let keyed = |n: u32| Record::new(topic.clone(), "x").key(n.to_be_bytes().to_vec());
     producer.send(keyed(0)).await.unwrap().await.unwrap();
-    cluster.with(|state| state.add_partitions(&topic, 8));
+    cluster.with_state(|state| state.add_partitions(&topic, 8));
     tokio::time::sleep(Duration::from_secs(61)).await;
     let mut chosen = std::collections::BTreeSet::new();
     for n in 0..100 {

@@ -4,7 +4,7 @@ use crate::{
     api::{Code, FindGroup, InitProducer, Message, Refused},
     client::{
         Client, LookupError, Record, RequestError,
-        cluster::{Route, Target},
+        cluster::{RequestTarget, Route},
         testing::{FakeCluster, Fault, TestHost},
     },
     types::{NodeId, Position, TopicName, TopicPartition},
@@ -23,7 +23,7 @@ async fn slow_fetch_response_does_not_time_out() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let large = "x".repeat(LARGE_RECORD_BYTES);
-    cluster.with(|state| {
+    cluster.with_state(|state| {
         (0..12).for_each(|_| state.append(&topic, 0, &[&large]));
         state.bandwidth = Some(BYTES_PER_SECOND);
     });
@@ -45,7 +45,7 @@ async fn slow_fetch_response_does_not_time_out() {
 async fn batches_on_slow_connection_are_not_retried() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 16);
-    cluster.with(|state| state.bandwidth = Some(BYTES_PER_SECOND / 10));
+    cluster.with_state(|state| state.bandwidth = Some(BYTES_PER_SECOND / 10));
     let client = cluster.client().await;
     let producer = client.producer().build();
 
@@ -68,7 +68,7 @@ async fn requests_rotate_their_first_target_node() {
     let client = cluster.client().await;
     client.nodes().await.unwrap();
     let first = || match client.inner.cluster.targets().into_iter().next() {
-        Some(Target::Node(node)) => node,
+        Some(RequestTarget::Node(node)) => node,
         _ => panic!("the first target should be a known node"),
     };
     let mut first_targets = [first(), first(), first()];
@@ -79,11 +79,11 @@ async fn requests_rotate_their_first_target_node() {
 #[tokio::test(start_paused = true)]
 async fn coordinator_lookup_skips_nodes_that_know_no_coordinator() {
     let cluster = FakeCluster::new(3);
-    cluster.with(|state| state.without_coordinator.extend([NodeId(1), NodeId(2)]));
+    cluster.with_state(|state| state.without_coordinator.extend([NodeId(1), NodeId(2)]));
     let client = cluster.client().await;
     client.nodes().await.unwrap();
     for _ in 0..6 {
-        let found = client.inner.cluster.call_any(FindGroup { group: "g".parse().unwrap() }).await.unwrap().1;
+        let found = client.inner.cluster.call_any_node(FindGroup { group: "g".parse().unwrap() }).await.unwrap().1;
         let Message::GroupFound(found) = found.message else { panic!("{found:?}") };
         assert_eq!(found.node, Some(NodeId(1)));
     }
@@ -100,7 +100,7 @@ async fn new_leader_returning_not_leader_is_retried_promptly() {
         let producer = client.producer().build();
         let record = || Record::new(topic.clone(), "x");
         producer.send(record()).await.unwrap().await.unwrap();
-        cluster.with(|state| state.faults.extend(vec![Fault::Reject(Code::NotLeader); rejections]));
+        cluster.with_state(|state| state.faults.extend(vec![Fault::Reject(Code::NotLeader); rejections]));
         let started = Instant::now();
         producer.send(record()).await.unwrap().await.unwrap();
         assert!(
@@ -141,12 +141,12 @@ async fn unready_nodes_are_retried_before_silent_node_times_out() {
         }
 
         cluster.silence(silent);
-        cluster.with(|state| state.unready.extend([1, 2, 3].map(NodeId)));
+        cluster.with_state(|state| state.unready.extend([1, 2, 3].map(NodeId)));
         let started = Instant::now();
-        let request = tokio::spawn(async move { client.inner.cluster.call_any(InitProducer {}).await.map(drop) });
+        let request = tokio::spawn(async move { client.inner.cluster.call_any_node(InitProducer {}).await.map(drop) });
 
         tokio::time::sleep(Duration::from_millis(1_500)).await;
-        cluster.with(|state| state.unready.clear());
+        cluster.with_state(|state| state.unready.clear());
         request.await.unwrap().unwrap();
         assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
     }
@@ -159,7 +159,7 @@ async fn unrelated_metadata_changes_do_not_cancel_dial() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
-    cluster.with(|state| state.dial_delay = Duration::from_millis(100));
+    cluster.with_state(|state| state.dial_delay = Duration::from_millis(100));
     let producer = client.producer().build();
 
     // Metadata lookups dial too, so the test waits until they are over.
@@ -223,20 +223,20 @@ async fn unrelated_leader_changes_cause_few_metadata_requests() {
 
     let before = client.stats().metadata_answers;
     for round in 0..200 {
-        cluster.with(|state| state.set_leader(&others, 0, round % 2 + 2));
+        cluster.with_state(|state| state.set_leader(&others, 0, round % 2 + 2));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let metadata_responses = client.stats().metadata_answers - before;
     assert!(metadata_responses <= 20, "{metadata_responses} metadata responses in one second");
 
-    cluster.with(|state| state.set_leader(&topic, 0, 2));
+    cluster.with_state(|state| state.set_leader(&topic, 0, 2));
     receipt.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_of_another_cluster_is_rejected() {
     let cluster = FakeCluster::new(2);
-    cluster.with(|state| state.wrong_cluster_id.insert(NodeId(2)));
+    cluster.with_state(|state| state.wrong_cluster_id.insert(NodeId(2)));
     let client = cluster.client().await;
     client.nodes().await.unwrap();
     let error = client.inner.cluster.connection(NodeId(2)).await.err().unwrap();
@@ -245,7 +245,7 @@ async fn node_of_another_cluster_is_rejected() {
 
 /// `Duration::MAX` works as a timeout or linger time without overflow, since applications use it to mean "never".
 #[tokio::test(start_paused = true)]
-async fn duration_max_settings_do_not_overflow() {
+async fn maximum_duration_settings_do_not_overflow() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let builder = Client::builder().dialer(Arc::new(cluster.clone())).host(Arc::new(TestHost::new(7)));
@@ -268,7 +268,7 @@ async fn duration_max_settings_do_not_overflow() {
 async fn closed_client_returns_closed_instead_of_earlier_dial_error() {
     let cluster = FakeCluster::new(1);
     let client = cluster.client().await;
-    cluster.with(|state| state.down.insert(NodeId(1)));
+    cluster.with_state(|state| state.down.insert(NodeId(1)));
     cluster.disconnect(1);
     // This request makes the client notice that the connection is gone.
     let _ = client.nodes().await;

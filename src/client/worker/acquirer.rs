@@ -224,7 +224,7 @@ impl Acquirer {
         self.shared.inner.host.spawn(Box::pin(async move {
             drop(
                 response_tx
-                    .send(request.await.map(|frame| UnclaimedResponse { frame, settlements: Some(settlements) })),
+                    .send(request.await.map(|frame| AcquireResponseGuard { frame, settlements: Some(settlements) })),
             );
         }));
 
@@ -392,13 +392,13 @@ impl Acquirer {
 
 /// Response to an `Acquire` request whose records have not become jobs yet. If it is dropped in that state, the records
 /// return to their queue unprocessed.
-struct UnclaimedResponse {
+struct AcquireResponseGuard {
     frame: Frame,
     /// Channel on which the records are returned to their queue; `None` once the records become jobs.
     settlements: Option<mpsc::UnboundedSender<Settlement>>,
 }
 
-impl Drop for UnclaimedResponse {
+impl Drop for AcquireResponseGuard {
     fn drop(&mut self) {
         if let (Message::Acquired(acquired), Some(settlements)) = (&self.frame.message, &self.settlements) {
             acquired.partitions.iter().for_each(|partition_response| return_records(partition_response, settlements));

@@ -108,7 +108,7 @@ fn failed_topic_update_is_retried_after_a_delay() {
 }
 
 #[test]
-fn empty_topic_list_is_proposed_only_once_metadata_exists() {
+fn empty_topic_list_is_not_proposed_before_metadata_arrives() {
     let proposed = |version| {
         TestLeader::new(StaticClusterView { version, ..StaticClusterView::default() }).term.proposed_topics_version
     };
@@ -182,7 +182,7 @@ async fn join_rejects_reserved_name_unless_group_exists() {
 }
 
 #[test]
-fn commit_metadata_is_dropped_once_coordinator_limit_is_reached() {
+fn offset_metadata_is_dropped_when_coordinator_reaches_its_size_limit() {
     let topic = TopicId([1; 16]);
     let stamp_ms = 0;
     let mut machine = CoordinatorMachine::default();
@@ -211,7 +211,7 @@ fn commit_metadata_is_dropped_once_coordinator_limit_is_reached() {
     };
     for group in 0..40 {
         let mut offsets: Vec<_> = (0..1_000).map(offset).collect();
-        strip_metadata_if_full(&machine, &mut offsets);
+        strip_offset_metadata_if_at_limit(&machine, &mut offsets);
         let group = format!("group-{group}").parse().unwrap();
         apply(
             &mut machine,

@@ -52,9 +52,9 @@ pub(super) struct ClassicGroups {
     /// Each group's next deadline.
     deadlines: BTreeSet<(Instant, GroupName)>,
     total_bytes: usize,
-    /// Groups that have lost their last member since the last call to `take_emptied`.
+    /// Groups that have lost their last member since the last call to `take_emptied_groups`.
     emptied_groups: Vec<GroupName>,
-    store: store::RosterSync,
+    store: store::RosterPersistenceState,
 }
 
 impl ClassicGroups {
@@ -69,7 +69,7 @@ impl ClassicGroups {
     }
 
     /// Takes the groups that have lost their last member since the previous call.
-    pub(super) fn take_emptied(&mut self) -> Vec<GroupName> {
+    pub(super) fn take_emptied_groups(&mut self) -> Vec<GroupName> {
         std::mem::take(&mut self.emptied_groups)
     }
 
@@ -202,7 +202,7 @@ impl ClassicGroups {
             new_deadline.into_iter().for_each(|deadline| _ = self.deadlines.insert((deadline, name.clone())));
         }
 
-        if group.needs_store() || (had_members && group.member_count() == 0) {
+        if group.has_unstored_roster() || (had_members && group.member_count() == 0) {
             self.store.dirty_groups.insert(name.clone());
         }
         if group.member_count() == 0 {

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 const ROSTER_BYTES_MAX: usize = limits::BATCH_BYTES_MAX as usize;
 
 #[derive(Default)]
-pub(super) struct RosterSync {
+pub(super) struct RosterPersistenceState {
     is_restored: bool,
     /// The cluster's feature level when rosters were last checked.
     feature_level: u32,
@@ -94,7 +94,7 @@ impl ClassicGroups {
 
     /// Records that a group's roster proposal has its outcome. After a failure, `retry_at` is the time until which
     /// proposing is paused.
-    pub(in crate::consumer_group) fn on_roster_outcome(&mut self, name: GroupName, retry_at: Option<Instant>) {
+    pub(in crate::consumer_group) fn on_roster_proposal_outcome(&mut self, name: GroupName, retry_at: Option<Instant>) {
         self.store.in_flight.remove(&name);
         self.store.dirty_groups.insert(name);
         self.store.paused_until = self.store.paused_until.or(retry_at);

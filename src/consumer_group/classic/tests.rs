@@ -65,7 +65,7 @@ impl TestCoordinator {
     /// Applies the commands that the coordinator proposes to store its groups' stable generations (rosters).
     fn store_rosters(&mut self) {
         for store in self.proposals() {
-            self.classic.on_roster_outcome(store.group.clone(), None);
+            self.classic.on_roster_proposal_outcome(store.group.clone(), None);
             self.machine.apply(
                 EntryContext { index: 1, term: 1, stamp_ms: 0 },
                 &Command::StoreRoster(store).encode(),
@@ -190,7 +190,7 @@ fn member_without_heartbeats_expires() {
 
     assert_eq!(coordinator.classic.leave(&"g".parse().unwrap(), &[("a".into(), None)], coordinator.now), [Ok(())]);
     assert_eq!((coordinator.classic.group_and_member_counts(), coordinator.classic.next_deadline()), ((0, 0), None));
-    assert_eq!(coordinator.classic.take_emptied(), ["g".parse().unwrap()]);
+    assert_eq!(coordinator.classic.take_emptied_groups(), ["g".parse().unwrap()]);
     assert_eq!(
         coordinator.classic.validate_commit(&identity("", -1), coordinator.now),
         Ok(()),
@@ -396,7 +396,7 @@ fn failover_restores_last_stable_generation() {
 }
 
 #[test]
-fn roster_is_stored_once_feature_level_is_raised() {
+fn group_membership_is_persisted_once_feature_level_allows_it() {
     let mut coordinator = TestCoordinator::new();
     let _joined = coordinator.join("a", |_| ());
     coordinator.advance_ms(500);
@@ -410,7 +410,7 @@ fn roster_is_stored_once_feature_level_is_raised() {
 }
 
 #[test]
-fn sync_response_waits_for_retry_of_failed_roster_proposal() {
+fn sync_group_response_waits_until_membership_is_persisted() {
     let mut coordinator = TestCoordinator::new();
     let _joined = coordinator.join("a", |_| ());
     coordinator.advance_ms(500);
@@ -418,7 +418,7 @@ fn sync_response_waits_for_retry_of_failed_roster_proposal() {
 
     let store = coordinator.proposals().remove(0);
     let retry_at = coordinator.now + Duration::from_millis(200);
-    coordinator.classic.on_roster_outcome(store.group, Some(retry_at));
+    coordinator.classic.on_roster_proposal_outcome(store.group, Some(retry_at));
     assert!(coordinator.proposals().is_empty() && is_pending(&mut synced));
     assert_eq!(coordinator.classic.next_deadline(), Some(retry_at));
 
@@ -428,7 +428,7 @@ fn sync_response_waits_for_retry_of_failed_roster_proposal() {
 }
 
 #[test]
-fn oversized_roster_removes_previously_stored_roster() {
+fn group_too_large_to_persist_is_forgotten_after_failover() {
     let mut coordinator = TestCoordinator::with_two_members();
     let large = Bytes::from(vec![0; 600 << 10]);
     let _joined = ["a", "b"]
@@ -464,7 +464,7 @@ fn static_member_is_not_fenced_by_its_old_id_after_failover() {
 }
 
 #[test]
-fn roster_encoding_matches_golden_files() {
+fn persisted_membership_matches_golden_files() {
     let machine = TestCoordinator::with_two_members().machine;
     let (group, roster) = machine.rosters().clone().pop_first().unwrap();
     let command = Command::StoreRoster(StoreRoster { group, roster: Some(roster) }).encode();

@@ -17,7 +17,7 @@ pub const RECONCILE: u8 = 4;
 /// Number that identifies the [`Commit`] command in the log.
 pub const COMMIT: u8 = 5;
 /// Number that identifies the [`Start`] command in the log.
-pub const START: u8 = 6;
+pub const SET_START_OFFSETS: u8 = 6;
 /// Number that identifies the [`Reset`] command in the log.
 pub const RESET: u8 = 7;
 /// Number that identifies the [`Delete`] command in the log.
@@ -261,7 +261,7 @@ impl Command {
             Self::Expire(command) => (EXPIRE, encode(command)),
             Self::Reconcile(command) => (RECONCILE, encode(command)),
             Self::Commit(command) => (COMMIT, encode(command)),
-            Self::Start(command) => (START, encode(command)),
+            Self::Start(command) => (SET_START_OFFSETS, encode(command)),
             Self::Reset(command) => (RESET, encode(command)),
             Self::Delete(command) => (DELETE, encode(command)),
             Self::TopicsChanged(command) => (TOPICS_CHANGED, encode(command)),
@@ -279,7 +279,7 @@ impl Command {
             EXPIRE => decode(&raw.body).map(Self::Expire),
             RECONCILE => decode(&raw.body).map(Self::Reconcile),
             COMMIT => decode(&raw.body).map(Self::Commit),
-            START => decode(&raw.body).map(Self::Start),
+            SET_START_OFFSETS => decode(&raw.body).map(Self::Start),
             RESET => decode(&raw.body).map(Self::Reset),
             DELETE => decode(&raw.body).map(Self::Delete),
             TOPICS_CHANGED => decode(&raw.body).map(Self::TopicsChanged),

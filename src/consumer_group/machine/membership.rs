@@ -83,7 +83,7 @@ impl CoordinatorMachine {
 
     pub(super) fn reconcile(&mut self, command: &Reconcile, effects: &mut Vec<Effect>) -> Result<Reply, Rejection> {
         let group = self.group_with_member(&command.group, &command.member)?;
-        for (partition, delivered) in group.new_deliveries(command) {
+        for (partition, delivered) in group.advanced_delivery_offsets(command) {
             let progress = group.progress.entry(partition).or_default();
             progress.record_delivered(delivered);
         }
@@ -93,7 +93,7 @@ impl CoordinatorMachine {
             group.release(*partition);
         }
         if !released.is_empty() {
-            let changed_members = group.grant_unowned(BTreeSet::new());
+            let changed_members = group.grant_unowned_partitions(BTreeSet::new());
             push_assignment_changed(&command.group, group, changed_members, effects);
         }
 
@@ -101,10 +101,10 @@ impl CoordinatorMachine {
     }
 
     /// Whether a member's report would change the state; if not, it need not be proposed.
-    pub fn would_change(&self, command: &Reconcile) -> bool {
+    pub fn reconcile_would_change_state(&self, command: &Reconcile) -> bool {
         let group = self.groups.get(&command.group).filter(|group| group.members.contains_key(&command.member));
         group.is_some_and(|group| {
-            !group.new_deliveries(command).is_empty() || !group.released_partitions(command).is_empty()
+            !group.advanced_delivery_offsets(command).is_empty() || !group.released_partitions(command).is_empty()
         })
     }
 
@@ -221,7 +221,7 @@ impl Group {
             }
         }
 
-        self.grant_unowned(changed_members)
+        self.grant_unowned_partitions(changed_members)
     }
 
     /// Removes the owners of partitions whose topics were deleted. Returns the members that lost a partition.
@@ -232,7 +232,7 @@ impl Group {
 
     /// Grants each partition without an owner to its target. `changed_members` holds the members whose assignment the
     /// caller has changed; it is returned with the new owners added. A new generation starts unless that set is empty.
-    fn grant_unowned(&mut self, mut changed_members: BTreeSet<MemberId>) -> BTreeSet<MemberId> {
+    fn grant_unowned_partitions(&mut self, mut changed_members: BTreeSet<MemberId>) -> BTreeSet<MemberId> {
         let granted = Generation(self.generation.0 + 1);
         for (partition, member) in &self.target {
             self.owners.entry(*partition).or_insert_with(|| {
@@ -273,7 +273,7 @@ impl Group {
 
     /// Returns the member's partitions, with the reported offsets, in which its report shows deliveries beyond those
     /// recorded.
-    fn new_deliveries(&self, command: &Reconcile) -> Vec<(TopicPartition, u64)> {
+    fn advanced_delivery_offsets(&self, command: &Reconcile) -> Vec<(TopicPartition, u64)> {
         let is_new = |partition: &TopicPartition, delivered: u64| match self.progress.get(partition) {
             Some(progress) => {
                 delivered > progress.delivered

@@ -35,8 +35,8 @@ pub use assign::assign;
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use command::{
     COMMIT, Command, Commit, CommitOffset, DELETE, DELETE_OFFSETS, Delete, DeleteOffsets, EXPIRE, Expire, JOIN, Join,
-    LEAVE, Leave, RECONCILE, RESET, Reconcile, Reset, START, STORE_ROSTER, Start, StoreRoster, TOPICS_CHANGED,
-    TopicInfo, TopicsChanged,
+    LEAVE, Leave, RECONCILE, RESET, Reconcile, Reset, SET_START_OFFSETS, STORE_ROSTER, Start, StoreRoster,
+    TOPICS_CHANGED, TopicInfo, TopicsChanged,
 };
 pub use reply::{Effect, Rejection, Reply};
 pub use roster::{OpaqueBytes, Roster, RosterMember};
@@ -128,7 +128,7 @@ impl CoordinatorMachine {
             Command::Expire(command) => self.expire(&command, effects),
             Command::Reconcile(command) => self.reconcile(&command, effects),
             Command::Commit(command) => self.commit(command),
-            Command::Start(command) => self.start(&command),
+            Command::Start(command) => self.set_start_offsets(&command),
             Command::Reset(command) => self.reset(command),
             Command::Delete(command) => self.delete(&command),
             Command::TopicsChanged(command) => Ok(self.topics_changed(command, effects)),

@@ -50,7 +50,7 @@ impl CoordinatorMachine {
         Ok(Reply::Committed { rejected })
     }
 
-    pub(super) fn start(&mut self, command: &Start) -> Result<Reply, Rejection> {
+    pub(super) fn set_start_offsets(&mut self, command: &Start) -> Result<Reply, Rejection> {
         let is_valid = |(partition, offset): &(TopicPartition, u64)| {
             partition_exists(&self.topics, *partition) && i64::try_from(*offset).is_ok()
         };

@@ -196,7 +196,7 @@ impl Group {
     }
 
     /// Returns a partition's intended owner.
-    pub fn target(&self, partition: TopicPartition) -> Option<&MemberId> {
+    pub fn target_owner(&self, partition: TopicPartition) -> Option<&MemberId> {
         self.target.get(&partition)
     }
 

@@ -39,10 +39,10 @@ const KAFKA_SETTINGS_MAX: usize = 32;
 const KAFKA_SETTING_BYTES_MAX: usize = 256;
 /// Name of the setting that keeps records past their retention: `groups` keeps those that a queue has not settled,
 /// `none` keeps none.
-const RETENTION_HOLD: &str = "retention.hold";
+const RETENTION_HOLD_SETTING: &str = "retention.hold";
 /// Name of the setting for the partition size up to which unsettled records outlast their retention: bytes, or
 /// `unlimited` (also `-1`).
-const RETENTION_HOLD_BYTES: &str = "retention.hold.bytes";
+const RETENTION_HOLD_BYTES_SETTING: &str = "retention.hold.bytes";
 /// Names of all settings except `queue.GROUP` and `kafka.NAME`.
 pub const SETTING_NAMES: &[&str] = &[
     COMPRESSION,
@@ -50,14 +50,14 @@ pub const SETTING_NAMES: &[&str] = &[
     TIMESTAMP_AFTER_MAX_MS,
     TIMESTAMP_TYPE,
     RETENTION_BYTES,
-    RETENTION_HOLD,
-    RETENTION_HOLD_BYTES,
+    RETENTION_HOLD_SETTING,
+    RETENTION_HOLD_BYTES_SETTING,
     RETENTION_MS,
 ];
 
 /// Settings that replicas of an older release reject, each with the lowest [`limits::FEATURE_LEVEL`] that knows it.
-const GATED_SETTINGS: &[(&str, u32)] =
-    &[(TIMESTAMP_AFTER_MAX_MS, 1), (TIMESTAMP_TYPE, 2), (RETENTION_HOLD, 2), (RETENTION_HOLD_BYTES, 2)];
+const SETTING_MIN_FEATURE_LEVELS: &[(&str, u32)] =
+    &[(TIMESTAMP_AFTER_MAX_MS, 1), (TIMESTAMP_TYPE, 2), (RETENTION_HOLD_SETTING, 2), (RETENTION_HOLD_BYTES_SETTING, 2)];
 /// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
 const QUEUE_NAME_PATTERN: &str = "queue.GROUP";
 
@@ -71,7 +71,7 @@ pub(super) fn feature_gate(name: &str) -> Option<(&'static str, u32)> {
     if name.starts_with(KAFKA_PREFIX) {
         return Some((KAFKA_NAME_PATTERN, 2));
     }
-    GATED_SETTINGS.iter().find(|(gated, _)| *gated == name).copied()
+    SETTING_MIN_FEATURE_LEVELS.iter().find(|(gated, _)| *gated == name).copied()
 }
 
 /// The reason why a setting was rejected.
@@ -131,12 +131,12 @@ impl Settings {
 
     /// Whether records that a queue has not settled are kept past their retention.
     pub fn retains_unsettled_records(&self) -> bool {
-        self.0.get(RETENTION_HOLD).is_none_or(|value| value != "none")
+        self.0.get(RETENTION_HOLD_SETTING).is_none_or(|value| value != "none")
     }
 
     /// Returns the partition size in bytes up to which unsettled records outlast their retention; `None` is unlimited.
     pub fn retention_hold_bytes(&self) -> Option<u64> {
-        self.get_limit(RETENTION_HOLD_BYTES, None)
+        self.get_limit(RETENTION_HOLD_BYTES_SETTING, None)
     }
 
     /// The maximum size of a batch, in bytes.
@@ -249,7 +249,12 @@ impl Settings {
 
     /// Sets a setting as the cluster's feature `level` allows. A setting that needs a higher level is rejected as
     /// unknown, just as replicas of an older release reject it.
-    pub(super) fn set_at_level(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
+    pub(super) fn set_at_feature_level(
+        &mut self,
+        name: &str,
+        value: Option<&str>,
+        level: u32,
+    ) -> Result<(), SettingError> {
         match feature_gate(name) {
             Some((_, required_level)) if required_level > level => Err(unknown_setting(name)),
             _ => self.set(name, value),
@@ -281,8 +286,8 @@ fn validate_value(name: &'static str, value: &str) -> Result<String, SettingErro
         }
         TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
         TIMESTAMP_TYPE => Err(invalid(format!("CreateTime or {LOG_APPEND_TIME}"))),
-        RETENTION_HOLD if ["groups", "none"].contains(&value) => Ok(value.into()),
-        RETENTION_HOLD => Err(invalid("groups or none".into())),
+        RETENTION_HOLD_SETTING if ["groups", "none"].contains(&value) => Ok(value.into()),
+        RETENTION_HOLD_SETTING => Err(invalid("groups or none".into())),
         _ if value == UNLIMITED || value == "-1" => Ok(UNLIMITED.into()),
         _ => match number.filter(|n| *n > 0) {
             Some(n) => Ok(n.to_string()),

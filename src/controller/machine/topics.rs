@@ -16,7 +16,7 @@ impl ControllerMachine {
         let CreateTopic { name, id, partitions, replication_factor, settings, avoid } = command;
         self.require_cluster_id()?;
         match self.metadata.topics.get(&name) {
-            Some(topic) if topic.id == id => return Ok(created_reply(topic)),
+            Some(topic) if topic.id == id => return Ok(topic_created_reply(topic)),
             Some(_) => return Err(Rejection::TopicExists { name }),
             None if self.metadata.names.contains_key(&id) => return Err(Rejection::TopicIdExists { id }),
             None => {}
@@ -25,12 +25,14 @@ impl ControllerMachine {
         let partitions = if partitions == 0 { limits::PARTITIONS_DEFAULT } else { partitions };
         let replication_factor = self.resolve_replication_factor(replication_factor)?;
         let mut validated = Settings::default();
-        settings.iter().try_for_each(|(name, value)| validated.set_at_level(name, Some(value), self.feature_level))?;
+        settings
+            .iter()
+            .try_for_each(|(name, value)| validated.set_at_feature_level(name, Some(value), self.feature_level))?;
         validated.assign_queue_ids(&Settings::default(), self.metadata.version + 1);
 
         let groups = self.place_partitions(id, 0..partitions, replication_factor, &avoid)?;
         let topic = Topic { id, replication_factor, settings: validated, partitions: groups.keys().copied().collect() };
-        let reply = created_reply(&topic);
+        let reply = topic_created_reply(&topic);
 
         let metadata = self.edit_metadata();
         metadata.names.insert(id, name.clone());
@@ -44,9 +46,9 @@ impl ControllerMachine {
         let topic = self.metadata.topics.get(&name).ok_or_else(|| Rejection::UnknownTopic { name: name.clone() })?;
 
         let mut altered = topic.clone();
-        settings
-            .iter()
-            .try_for_each(|(name, value)| altered.settings.set_at_level(name, value.as_deref(), self.feature_level))?;
+        settings.iter().try_for_each(|(name, value)| {
+            altered.settings.set_at_feature_level(name, value.as_deref(), self.feature_level)
+        })?;
         altered.settings.assign_queue_ids(&topic.settings, self.metadata.version + 1);
 
         let current = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
@@ -77,7 +79,7 @@ impl ControllerMachine {
             let mut queues = topic.settings.queues().map(|(_, queue)| queue);
             queues.any(|queue| queue.mode == QueueMode::Schedule && queue.dead_letter.as_ref() == Some(&command.name))
         };
-        if let Ok(schedule) = command.name.schedule_topic()
+        if let Ok(schedule) = command.name.scheduled_records_topic()
             && self.metadata.topics.get(&schedule).is_some_and(is_schedule)
         {
             self.remove_topic(&schedule);
@@ -143,7 +145,7 @@ impl ControllerMachine {
     }
 }
 
-fn created_reply(topic: &Topic) -> Reply {
+fn topic_created_reply(topic: &Topic) -> Reply {
     let partitions = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
     Reply::TopicCreated { id: topic.id, partitions, replication_factor: topic.replication_factor }
 }

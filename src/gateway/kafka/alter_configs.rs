@@ -121,7 +121,7 @@ fn translate_edits(current: &[(String, String)], edits: Vec<ConfigEdit<'_>>) -> 
             (SET, _) => value.map(str::to_owned),
             (DELETE, _) => None,
             (APPEND | SUBTRACT, Some(items)) if setting.config_type == ConfigType::List => {
-                let old_items = setting.value_in(current).unwrap_or(setting.default).split(',');
+                let old_items = setting.value_from_settings(current).unwrap_or(setting.default).split(',');
                 let retained = old_items.filter(|old| !old.is_empty() && items.split(',').all(|item| item != *old));
                 Some(retained.chain((operation == APPEND).then_some(items)).collect::<Vec<_>>().join(","))
             }
@@ -131,7 +131,7 @@ fn translate_edits(current: &[(String, String)], edits: Vec<ConfigEdit<'_>>) -> 
                 )));
             }
         };
-        setting.add_change(value.as_deref(), &mut changes).map_err(invalid_config)?;
+        setting.add_setting_changes(value.as_deref(), &mut changes).map_err(invalid_config)?;
     }
     Ok(changes)
 }

@@ -4,7 +4,7 @@ use super::{
     apis::SUPPORTED,
     client::Client,
     error::ErrorCode,
-    handler::{PendingResponse, RawRequest, RequestHandler, close_with, encode_response},
+    handler::{PendingResponse, RawRequest, RequestHandler, close_connection_with, encode_response},
     wire::{ApiVersionsRequest, ApiVersionsResponse, api_versions_response::ApiVersion, message},
 };
 use futures_util::FutureExt;
@@ -23,7 +23,7 @@ impl RequestHandler for ApiVersionsRequest {
                     (ErrorCode::InvalidRequest, raw.version)
                 }
                 Ok(_) => (ErrorCode::None, raw.version),
-                Err(reason) => return close_with(reason),
+                Err(reason) => return close_connection_with(reason),
             },
             _ => (ErrorCode::UnsupportedVersion, 0),
         };

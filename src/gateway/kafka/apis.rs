@@ -2,7 +2,7 @@
 
 use super::{
     client::Client,
-    handler::{PendingResponse, RawRequest, RequestHandler, close_with},
+    handler::{PendingResponse, RawRequest, RequestHandler, close_connection_with},
     wire,
 };
 use crate::{api::Kind, auth::Permission, limits};
@@ -26,7 +26,7 @@ macro_rules! apis {
         async fn dispatch_by_key(client: &Rc<Client>, call: RawRequest) -> PendingResponse {
             match call.api_key {
                 $($($key => <wire::$request as RequestHandler>::start(client, call).await,)*)*
-                key => close_with(format!("unsupported API key {key}")),
+                key => close_connection_with(format!("unsupported API key {key}")),
             }
         }
 
@@ -124,12 +124,14 @@ pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
 pub(super) async fn dispatch(client: &Rc<Client>, raw: RawRequest) -> PendingResponse {
     let RawRequest { api_key: key, version, .. } = raw;
     let Some(spec) = find_api(key, version) else {
-        return close_with(format!("unsupported request: API key {key}, version {version}"));
+        return close_connection_with(format!("unsupported request: API key {key}, version {version}"));
     };
     match client.broker.caller().check_permission(spec.kind) {
         // An administrative request is denied item by item, in `Client::call_broker`: its client expects a code for
         // each topic or consumer group.
-        Err(error) if Permission::required_for(spec.kind) != Some(Permission::Manage) => close_with(error.message),
+        Err(error) if Permission::required_for(spec.kind) != Some(Permission::Manage) => {
+            close_connection_with(error.message)
+        }
         _ => dispatch_by_key(client, raw).await,
     }
 }

@@ -115,7 +115,7 @@ pub(super) fn member_identity(
     generation: i32,
 ) -> Result<MemberIdentity, ErrorCode> {
     let group = group_id::parse(group).map_err(|_| ErrorCode::InvalidGroupId)?;
-    if !client.broker.may_act_as(member) {
+    if !client.broker.may_use_member_id(member) {
         // On this code a client whose certificate was replaced rejoins.
         return Err(ErrorCode::UnknownMemberId);
     }

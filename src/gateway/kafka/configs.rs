@@ -42,7 +42,7 @@ pub(super) struct ConfigDef {
     pub(super) mapping: ConfigMapping,
 }
 
-const fn define(
+const fn define_config(
     name: &'static str,
     config_type: ConfigType,
     default: &'static str,
@@ -55,45 +55,50 @@ const LONG_MAX: &str = "9223372036854775807";
 
 /// All topic configs of Kafka 4.2.
 pub(super) const TOPIC_CONFIGS: &[ConfigDef] = &[
-    define("cleanup.policy", ConfigType::List, "delete", ConfigMapping::DefaultOnly),
-    define("compression.gzip.level", ConfigType::Int, "-1", ConfigMapping::StoredOnly),
-    define("compression.lz4.level", ConfigType::Int, "9", ConfigMapping::StoredOnly),
-    define("compression.type", ConfigType::String, "producer", ConfigMapping::Native("compression")),
-    define("compression.zstd.level", ConfigType::Int, "3", ConfigMapping::StoredOnly),
-    define("delete.retention.ms", ConfigType::Long, "86400000", ConfigMapping::StoredOnly),
-    define("file.delete.delay.ms", ConfigType::Long, "60000", ConfigMapping::StoredOnly),
-    define("flush.messages", ConfigType::Long, "1", ConfigMapping::StoredOnly),
-    define("flush.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
-    define("follower.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
-    define("index.interval.bytes", ConfigType::Int, "4096", ConfigMapping::StoredOnly),
-    define("leader.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
-    define("local.retention.bytes", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
-    define("local.retention.ms", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
-    define("max.compaction.lag.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
-    define("max.message.bytes", ConfigType::Int, "1048576", ConfigMapping::Native("max.batch.bytes")),
-    define(
+    define_config("cleanup.policy", ConfigType::List, "delete", ConfigMapping::DefaultOnly),
+    define_config("compression.gzip.level", ConfigType::Int, "-1", ConfigMapping::StoredOnly),
+    define_config("compression.lz4.level", ConfigType::Int, "9", ConfigMapping::StoredOnly),
+    define_config("compression.type", ConfigType::String, "producer", ConfigMapping::Native("compression")),
+    define_config("compression.zstd.level", ConfigType::Int, "3", ConfigMapping::StoredOnly),
+    define_config("delete.retention.ms", ConfigType::Long, "86400000", ConfigMapping::StoredOnly),
+    define_config("file.delete.delay.ms", ConfigType::Long, "60000", ConfigMapping::StoredOnly),
+    define_config("flush.messages", ConfigType::Long, "1", ConfigMapping::StoredOnly),
+    define_config("flush.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define_config("follower.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
+    define_config("index.interval.bytes", ConfigType::Int, "4096", ConfigMapping::StoredOnly),
+    define_config("leader.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
+    define_config("local.retention.bytes", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
+    define_config("local.retention.ms", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
+    define_config("max.compaction.lag.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define_config("max.message.bytes", ConfigType::Int, "1048576", ConfigMapping::Native("max.batch.bytes")),
+    define_config(
         "message.timestamp.after.max.ms",
         ConfigType::Long,
         "3600000",
         ConfigMapping::Native("message.timestamp.after.max.ms"),
     ),
-    define("message.timestamp.before.max.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
-    define("message.timestamp.type", ConfigType::String, "CreateTime", ConfigMapping::Native("message.timestamp.type")),
-    define("min.cleanable.dirty.ratio", ConfigType::Double, "0.5", ConfigMapping::StoredOnly),
-    define("min.compaction.lag.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
+    define_config("message.timestamp.before.max.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define_config(
+        "message.timestamp.type",
+        ConfigType::String,
+        "CreateTime",
+        ConfigMapping::Native("message.timestamp.type"),
+    ),
+    define_config("min.cleanable.dirty.ratio", ConfigType::Double, "0.5", ConfigMapping::StoredOnly),
+    define_config("min.compaction.lag.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
     // A majority has each record before it is acknowledged, whatever this says.
-    define("min.insync.replicas", ConfigType::Int, "2", ConfigMapping::StoredOnly),
-    define("preallocate", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
-    define("remote.log.copy.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
-    define("remote.log.delete.on.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
-    define("remote.storage.enable", ConfigType::Boolean, "false", ConfigMapping::DefaultOnly),
-    define("retention.bytes", ConfigType::Long, "-1", ConfigMapping::Native("retention.bytes")),
-    define("retention.ms", ConfigType::Long, "604800000", ConfigMapping::Native("retention.ms")),
-    define("segment.bytes", ConfigType::Int, "134217728", ConfigMapping::StoredOnly),
-    define("segment.index.bytes", ConfigType::Int, "10485760", ConfigMapping::StoredOnly),
-    define("segment.jitter.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
-    define("segment.ms", ConfigType::Long, "604800000", ConfigMapping::StoredOnly),
-    define("unclean.leader.election.enable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("min.insync.replicas", ConfigType::Int, "2", ConfigMapping::StoredOnly),
+    define_config("preallocate", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("remote.log.copy.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("remote.log.delete.on.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("remote.storage.enable", ConfigType::Boolean, "false", ConfigMapping::DefaultOnly),
+    define_config("retention.bytes", ConfigType::Long, "-1", ConfigMapping::Native("retention.bytes")),
+    define_config("retention.ms", ConfigType::Long, "604800000", ConfigMapping::Native("retention.ms")),
+    define_config("segment.bytes", ConfigType::Int, "134217728", ConfigMapping::StoredOnly),
+    define_config("segment.index.bytes", ConfigType::Int, "10485760", ConfigMapping::StoredOnly),
+    define_config("segment.jitter.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
+    define_config("segment.ms", ConfigType::Long, "604800000", ConfigMapping::StoredOnly),
+    define_config("unclean.leader.election.enable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
 ];
 
 /// The value that means "no limit" in [`ConfigMapping::Native`] settings; Kafka writes it as −1.
@@ -134,7 +139,7 @@ impl ConfigDef {
 
     /// Validates a value for this config, and adds to `changes` the topic settings that store it; `None` restores the
     /// default.
-    pub(super) fn add_change(&self, value: Option<&str>, changes: &mut SettingChanges) -> Result<(), String> {
+    pub(super) fn add_setting_changes(&self, value: Option<&str>, changes: &mut SettingChanges) -> Result<(), String> {
         let value = value.map(str::trim);
         value.map_or(Ok(()), |value| self.validate(value))?;
 
@@ -175,7 +180,7 @@ impl ConfigDef {
 
     /// Returns this config's value among a topic's `settings`, in Kafka's notation; `None` if the topic does not set
     /// it.
-    pub(super) fn value_in<'a>(&self, settings: &'a [(String, String)]) -> Option<&'a str> {
+    pub(super) fn value_from_settings<'a>(&self, settings: &'a [(String, String)]) -> Option<&'a str> {
         let find = |name: &str| settings.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
         let native = if let ConfigMapping::Native(name) = self.mapping { find(name) } else { None };
         match native {

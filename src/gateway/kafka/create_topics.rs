@@ -82,7 +82,7 @@ fn describe_topic_configs(client: &Client, settings: &TopicSettings, replicas: u
 fn translate_configs(client: &Client, topic: &CreatableTopic) -> Result<TopicSettings, String> {
     let mut changes = SettingChanges::new();
     for config in &topic.configs {
-        configs::find_config(&config.name)?.add_change(config.value.as_deref(), &mut changes)?;
+        configs::find_config(&config.name)?.add_setting_changes(config.value.as_deref(), &mut changes)?;
     }
     changes
         .iter()

@@ -115,7 +115,7 @@ pub(super) fn describe_config(
         _ => setting.default.into(),
     };
     let source = if *default == *setting.default { SOURCE_DEFAULT } else { SOURCE_STATIC_BROKER };
-    let topic_value = setting.value_in(settings).map(StrBytes::from);
+    let topic_value = setting.value_from_settings(settings).map(StrBytes::from);
 
     let synonym = |value: &StrBytes, source| {
         message!(DescribeConfigsSynonym { name: setting.name.into(), value: Some(value.clone()), source })

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 /// Kafka's code for a preferred election, which wants the first replica as leader; the other type, unclean, accepts any
 /// leader.
-const PREFERRED: i8 = 0;
+const ELECTION_TYPE_PREFERRED: i8 = 0;
 
 impl SimpleHandler for ElectLeadersRequest {
     async fn handle(self, client: &Client, _: i16) -> ElectLeadersResponse {
@@ -51,7 +51,9 @@ impl SimpleHandler for ElectLeadersRequest {
 
 fn election_result(partition: &PartitionMetadata, election_type: i8) -> ErrorCode {
     match (election_type, partition.leader.as_ref()) {
-        (PREFERRED, leader) if leader != partition.replicas.first() => ErrorCode::PreferredLeaderNotAvailable,
+        (ELECTION_TYPE_PREFERRED, leader) if leader != partition.replicas.first() => {
+            ErrorCode::PreferredLeaderNotAvailable
+        }
         (_, None) => ErrorCode::EligibleLeadersNotAvailable,
         (_, Some(_)) => ErrorCode::ElectionNotNeeded,
     }

@@ -92,18 +92,18 @@ impl From<&GroupError> for ErrorCode {
 
 /// Requests whose responses may carry only certain error codes: Java clients fail on a code that they do not expect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RestrictedApi {
+pub(super) enum ApiWithLimitedErrorCodes {
     OffsetFetch,
     InitProducerId,
 }
 
 impl ErrorCode {
     /// Maps this code to an equivalent that clients expect in a response of `api`.
-    pub(super) fn for_api(self, api: RestrictedApi) -> Self {
+    pub(super) fn for_api(self, api: ApiWithLimitedErrorCodes) -> Self {
         match (self, api) {
-            (Self::CoordinatorNotAvailable, RestrictedApi::OffsetFetch) => Self::CoordinatorLoadInProgress,
+            (Self::CoordinatorNotAvailable, ApiWithLimitedErrorCodes::OffsetFetch) => Self::CoordinatorLoadInProgress,
             // On these two codes a producer would look for a transaction coordinator, and there is none.
-            (Self::NotCoordinator | Self::CoordinatorNotAvailable, RestrictedApi::InitProducerId) => {
+            (Self::NotCoordinator | Self::CoordinatorNotAvailable, ApiWithLimitedErrorCodes::InitProducerId) => {
                 Self::CoordinatorLoadInProgress
             }
             (code, _) => code,
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn coordinator_election_returns_only_retriable_error_codes() {
-        use {Code as C, ErrorCode as E, RestrictedApi as A};
+        use {ApiWithLimitedErrorCodes as A, Code as C, ErrorCode as E};
         let client_code = |code, api| ErrorCode::from_broker(&Refused::new(code, ""), ErrorScope::Group).for_api(api);
         assert_eq!(
             [C::NotReady, C::NoQuorum].map(|code| client_code(code, A::OffsetFetch)),

@@ -28,7 +28,7 @@ const RESERVE_STEP_BYTES: usize = limits::BATCH_BYTES_MAX as usize + (64 << 10);
 /// none.
 const INITIAL_RESERVE_BYTES: usize = 4 << 10;
 /// Interval at which a connection that has used up its share of a pool tries again.
-const SHARE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+const MEMORY_QUOTA_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Longest wait for the first request of a new connection.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest idle time between two requests: the default of Kafka's `connections.max.idle.ms`.
@@ -36,7 +36,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Longest wait for the next bytes of a partly received frame.
 const PARTIAL_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest wait for capacity in a frame's pool. Meanwhile the socket's buffers fill up, which slows the client.
-const RESERVE_TIMEOUT: Duration = Duration::from_secs(10);
+const MEMORY_RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reader of a connection's request frames.
 pub(super) struct FrameReader<R> {
@@ -76,12 +76,13 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
 
         let pool = if key == PRODUCE { self.pools.produce.clone() } else { self.pools.control.clone() };
-        let mut permit = reserve(&pool, len.min(INITIAL_RESERVE_BYTES), 0).await?;
+        let mut permit = reserve_frame_memory(&pool, len.min(INITIAL_RESERVE_BYTES), 0).await?;
         self.fill(&mut bytes, len.min(INITIAL_RESERVE_BYTES)).await?;
         while bytes.len() < len {
             let step = (len - bytes.len()).min(BUFFER_STEP_BYTES);
             if bytes.len() + step > usize::try_from(permit.bytes()).unwrap_or(usize::MAX) {
-                let more = reserve(&pool, (len - bytes.len()).min(RESERVE_STEP_BYTES), permit.bytes()).await?;
+                let more =
+                    reserve_frame_memory(&pool, (len - bytes.len()).min(RESERVE_STEP_BYTES), permit.bytes()).await?;
                 permit.merge(more);
             }
             let end = bytes.len() + step;
@@ -113,18 +114,18 @@ fn read_error(error: &io::Error) -> CloseReason {
 }
 
 /// Reserves `bytes` of the pool for a frame that holds `held` bytes of the pool already.
-async fn reserve(pool: &BytePool, bytes: usize, held: u64) -> Result<BytePermit, CloseReason> {
+async fn reserve_frame_memory(pool: &BytePool, bytes: usize, held: u64) -> Result<BytePermit, CloseReason> {
     let reservation = async {
         loop {
             match pool.try_acquire(bytes as u64) {
                 Ok(permit) => return permit,
                 // The pool's wait queue ignores shares, so only a connection's oldest request may join it.
                 Err(_) if pool.used() <= held => return pool.acquire(bytes as u64).await,
-                Err(_) => tokio::time::sleep(SHARE_RETRY_INTERVAL).await,
+                Err(_) => tokio::time::sleep(MEMORY_QUOTA_RETRY_INTERVAL).await,
             }
         }
     };
-    let result = timeout(RESERVE_TIMEOUT, reservation).await;
+    let result = timeout(MEMORY_RESERVATION_TIMEOUT, reservation).await;
     result.map_err(|_| "timed out waiting for memory in the request pool".into())
 }
 
@@ -136,7 +137,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test(start_paused = true)]
-    async fn large_frames_are_accepted_only_for_supported_non_handshake_requests() {
+    async fn large_frame_is_rejected_for_handshakes_and_unsupported_requests() {
         for (key, version, is_read) in
             [(18, 3, false), (36, 1, false), (200, 0, false), (0, 0, false), (0, 3, true), (3, 1, true)]
         {
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_connection_cannot_fill_pool_by_length_prefix_or_pipelining() {
+    async fn one_connection_cannot_exhaust_the_memory_pool() {
         let pools = Pools::new(&config::Pools::default());
         let mut frame = vec![0; 4 + (1 << 20)];
         frame[..6].copy_from_slice(&[0, 0x10, 0, 0, 0, 3]);
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn concurrent_requests_larger_than_pool_together_do_not_deadlock() {
+    async fn requests_competing_for_pool_memory_do_not_deadlock() {
         const LEN: usize = 1 << 20;
         let pools = Pools::new(&config::Pools { produce_bytes: 3 << 19, ..config::Pools::default() });
 

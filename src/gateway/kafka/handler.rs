@@ -109,7 +109,7 @@ pub(super) fn encode_response<R: RequestResponsePair>(
 }
 
 /// Returns a pending response that closes the connection after the responses to all earlier requests.
-pub(super) fn close_with(reason: impl Into<CloseReason>) -> PendingResponse {
+pub(super) fn close_connection_with(reason: impl Into<CloseReason>) -> PendingResponse {
     std::future::ready(Err(reason.into())).boxed_local()
 }
 

@@ -2,7 +2,7 @@
 
 use super::{
     client::Client,
-    error::{ErrorCode, ErrorScope, RestrictedApi},
+    error::{ApiWithLimitedErrorCodes, ErrorCode, ErrorScope},
     handler::SimpleHandler,
     wire::{InitProducerIdRequest, InitProducerIdResponse, message},
 };
@@ -23,9 +23,9 @@ impl SimpleHandler for InitProducerIdRequest {
                 message!(InitProducerIdResponse { producer_id: ready.producer.0, producer_epoch: ready.epoch })
             }
             Ok(_) => error_response(ErrorCode::UnknownServerError),
-            Err(error) => {
-                error_response(ErrorCode::from_broker(&error, ErrorScope::Group).for_api(RestrictedApi::InitProducerId))
-            }
+            Err(error) => error_response(
+                ErrorCode::from_broker(&error, ErrorScope::Group).for_api(ApiWithLimitedErrorCodes::InitProducerId),
+            ),
         }
     }
 }

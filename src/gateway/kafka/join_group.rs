@@ -34,7 +34,7 @@ impl SimpleHandler for JoinGroupRequest {
         let Ok(group) = group_id::parse(&self.group_id) else {
             return error_response(ErrorCode::InvalidGroupId, self.member_id);
         };
-        if !client.broker.may_act_as(&self.member_id) {
+        if !client.broker.may_use_member_id(&self.member_id) {
             return error_response(ErrorCode::UnknownMemberId, self.member_id);
         }
 
@@ -55,7 +55,7 @@ impl SimpleHandler for JoinGroupRequest {
         let session = ms(self.session_timeout_ms);
         let client_name =
             if client.broker.caller().client.is_empty() { "member" } else { &client.broker.caller().client };
-        let owner = client.broker.owner_suffix().unwrap_or_default();
+        let owner = client.broker.member_id_certificate_suffix().unwrap_or_default();
         let join = JoinRequest {
             group,
             member: self.member_id.to_string(),

@@ -98,7 +98,7 @@ impl SimpleHandler for OffsetCommitRequest {
         match committed {
             Ok((identity, committed)) => {
                 if !deleted.is_empty() {
-                    let code = group_error_code(client.broker.delete_offsets_classic(identity, deleted).await);
+                    let code = group_error_code(client.broker.delete_offsets_for_kafka_client(identity, deleted).await);
                     delete_indexes.into_iter().for_each(|place| set_error_code(place, code));
                 }
                 for (place, error) in committed.errors {

@@ -2,7 +2,7 @@
 
 use super::{
     client::{Client, to_kafka_offset},
-    error::{ErrorCode, ErrorScope, RestrictedApi},
+    error::{ApiWithLimitedErrorCodes, ErrorCode, ErrorScope},
     group_id,
     handler::{SimpleHandler, dedup_by_key},
     wire::{
@@ -100,7 +100,7 @@ async fn fetch_group_offsets(
                 client.broker.topic_name(topic).is_some()
             })
         })
-        .map_err(|code| code.for_api(RestrictedApi::OffsetFetch));
+        .map_err(|code| code.for_api(ApiWithLimitedErrorCodes::OffsetFetch));
     let (committed, code) = match committed {
         Ok(committed) => (committed, ErrorCode::None),
         Err(code) => (Vec::new(), code),
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offset_of_topic_missing_from_local_metadata_returns_retriable_error() {
+    fn offset_fetch_for_locally_unknown_topic_returns_retriable_error() {
         let at = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
         let committed = vec![CommittedOffset { partition: at, offset: 7, leader_epoch: 1, metadata: String::new() }];
         let check = |requests_unknown_topic, has_name| {

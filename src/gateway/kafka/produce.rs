@@ -4,7 +4,7 @@ use super::{
     client::{Client, to_kafka_offset},
     configs::TIMESTAMP_BEFORE_MAX_MS,
     error::{ApiError, ErrorCode, ErrorScope},
-    handler::{CloseReason, PendingResponse, RawRequest, RequestHandler, close_with, encode_response},
+    handler::{CloseReason, PendingResponse, RawRequest, RequestHandler, close_connection_with, encode_response},
     records,
     wire::{
         ProduceRequest, ProduceResponse, StrBytes, Uuid, message,
@@ -28,7 +28,7 @@ pub(super) mod sequences;
 /// The first version that names topics by their ids.
 const TOPIC_ID_MIN_VERSION: i16 = 13;
 /// Kafka's value for an unknown offset or timestamp.
-const UNKNOWN: i64 = -1;
+const UNKNOWN_OFFSET_OR_TIMESTAMP: i64 = -1;
 
 /// A batch that was handed to its partition and awaits its acknowledgement.
 struct PendingBatch {
@@ -50,7 +50,7 @@ impl RequestHandler for ProduceRequest {
         let RawRequest { version, correlation_id, frame, mut permit, .. } = raw;
         let mut request = match decode::decode_request(frame, version) {
             Ok(request) => request,
-            Err(error) => return close_with(format!("failed to decode Produce v{version}: {error}")),
+            Err(error) => return close_connection_with(format!("failed to decode Produce v{version}: {error}")),
         };
 
         let mut topics = Vec::new();
@@ -150,8 +150,8 @@ fn produce_partition(
     let producer = batch.producer();
     let resumes = |producer| client.sequences.borrow_mut().record_arrival(partition, producer, clock::now());
     let produced = match producer.is_some_and(resumes) {
-        true => client.broker.resume_producer(&produce, batch, permit, log_append_time),
-        false => client.broker.produce_at(&produce, vec![batch], permit, log_append_time),
+        true => client.broker.produce_allowing_unknown_producer(&produce, batch, permit, log_append_time),
+        false => client.broker.produce_with_append_time(&produce, vec![batch], permit, log_append_time),
     };
     Ok(PendingBatch { partition, producer, log_append_time, produced })
 }
@@ -164,7 +164,7 @@ fn check_timestamps(client: &Client, topic: TopicId, batch: &Batch) -> Result<()
     match batch
         .records()
         .flatten()
-        .find(|record| record.timestamp != UNKNOWN && record.timestamp < oldest.cast_signed())
+        .find(|record| record.timestamp != UNKNOWN_OFFSET_OR_TIMESTAMP && record.timestamp < oldest.cast_signed())
     {
         Some(record) => {
             Err(format!("timestamp {} is older than message.timestamp.before.max.ms allows", record.timestamp))
@@ -198,9 +198,9 @@ async fn partition_response(
                     };
                     return message!(PartitionProduceResponse {
                         index,
-                        base_offset: produced.base_offset.map_or(UNKNOWN, to_kafka_offset),
-                        log_append_time_ms: time.unwrap_or(UNKNOWN),
-                        log_start_offset: log_start.unwrap_or(UNKNOWN),
+                        base_offset: produced.base_offset.map_or(UNKNOWN_OFFSET_OR_TIMESTAMP, to_kafka_offset),
+                        log_append_time_ms: time.unwrap_or(UNKNOWN_OFFSET_OR_TIMESTAMP),
+                        log_start_offset: log_start.unwrap_or(UNKNOWN_OFFSET_OR_TIMESTAMP),
                     });
                 }
                 Err(refused) => (to_api_error(client, partition, producer, refused).await, log_start),
@@ -212,9 +212,9 @@ async fn partition_response(
     message!(PartitionProduceResponse {
         index,
         error_code: code.into(),
-        base_offset: UNKNOWN,
-        log_append_time_ms: UNKNOWN,
-        log_start_offset: log_start.unwrap_or(UNKNOWN),
+        base_offset: UNKNOWN_OFFSET_OR_TIMESTAMP,
+        log_append_time_ms: UNKNOWN_OFFSET_OR_TIMESTAMP,
+        log_start_offset: log_start.unwrap_or(UNKNOWN_OFFSET_OR_TIMESTAMP),
         error_message: (version >= 8).then(|| message.into()),
     })
 }

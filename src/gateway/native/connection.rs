@@ -2,7 +2,7 @@
 
 use super::{
     requests::RequestDispatcher,
-    stream::{AdmissionQueue, Response, read_requests, write_responses},
+    stream::{FrameReservationQueue, Response, read_requests, write_responses},
 };
 use crate::{
     api::{Code, Kind, Message, Refused, Welcome},
@@ -123,7 +123,7 @@ impl Gateway {
         pools: &Pools,
         slot: &mut ConnectionSlot,
         caller: &mut Caller,
-    ) -> Result<((FrameStream, AdmissionQueue), u16), StreamClosed> {
+    ) -> Result<((FrameStream, FrameReservationQueue), u16), StreamClosed> {
         let timed_out = |_| StreamClosed(format!("timed out after {} s waiting for Hello", HELLO_TIMEOUT.as_secs()));
         let hello = async {
             let (mut stream, admissions) =
@@ -191,7 +191,7 @@ impl Gateway {
         &self,
         stream_id: u64,
         stream: FrameStream,
-        admissions: AdmissionQueue,
+        admissions: FrameReservationQueue,
         connection: &Arc<dyn Connection>,
         (broker, header_bytes_max): (&Broker, u32),
         (session, holder): (&Session, &Leaseholder),
@@ -232,7 +232,7 @@ impl Gateway {
         let mut closed = closed;
         let writing = async move {
             let writing = write_responses(stream.sender, request_receiver, push_receiver, |bytes| {
-                writer_session.report_written(stream_id, bytes)
+                writer_session.report_bytes_written(stream_id, bytes)
             });
             tokio::select! {
                 biased;
@@ -253,8 +253,8 @@ fn install_admission_check(
     broker: &Broker,
     pools: &Pools,
     frame_bytes_max: usize,
-) -> (FrameStream, AdmissionQueue) {
-    let admissions = AdmissionQueue::default();
+) -> (FrameStream, FrameReservationQueue) {
+    let admissions = FrameReservationQueue::default();
     let broker = broker.clone();
     let pools = pools.clone();
     let gate_admissions = admissions.clone();
@@ -283,7 +283,7 @@ fn install_admission_check(
         if bytes.start == 0 {
             gate_admissions.push(admitted)
         } else {
-            gate_admissions.extend_last(admitted)
+            gate_admissions.extend_last_reservation(admitted)
         }
         is_admitted
     }));

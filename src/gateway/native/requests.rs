@@ -2,7 +2,7 @@
 //!
 //! The control pool bounds the memory of all requests but produce; the response pool bounds that of responses.
 
-use super::stream::{PendingResponse, Response, deferred};
+use super::stream::{PendingResponse, Response, deferred_response};
 use crate::{
     advice::Advice,
     api::{Code, Message, Refused},
@@ -52,7 +52,7 @@ impl RequestDispatcher {
             Message::Produce(produce) => match parse_batches(body) {
                 Ok(batches) => {
                     let produced = self.broker.produce(&produce, batches, permit);
-                    deferred(async move { produced.await.map_or_else(Response::from, Response::new) })
+                    deferred_response(async move { produced.await.map_or_else(Response::from, Response::new) })
                 }
                 Err(error) => {
                     self.broker.record_produce_rejection(&error);
@@ -62,7 +62,7 @@ impl RequestDispatcher {
             Message::Fetch(fetch) => {
                 let (slot, polled) = ReplySlot::channel();
                 self.session.fetch(self.stream_id, fetch, slot);
-                deferred(async move {
+                deferred_response(async move {
                     match polled.await {
                         Ok(polled) => {
                             Response { message: polled.fetched.into(), body: polled.body, permit: polled.permit }
@@ -83,14 +83,14 @@ impl RequestDispatcher {
                 return None;
             }
             Message::Grant(grant) => {
-                self.session.grant(self.stream_id, grant);
+                self.session.grant_credit(self.stream_id, grant);
                 return None;
             }
             Message::Unsubscribe(unsubscribe) => {
                 self.is_subscribed = false;
                 let (slot, done) = ReplySlot::channel();
                 self.session.unsubscribe(self.stream_id, unsubscribe, slot);
-                deferred(async move { done.await.map_or_else(Response::from, Response::new) })
+                deferred_response(async move { done.await.map_or_else(Response::from, Response::new) })
             }
             Message::ListOffsets(list) => {
                 let listed = self.broker.list_offsets(list);
@@ -98,7 +98,7 @@ impl RequestDispatcher {
             }
             Message::Acquire(acquire) => {
                 let acquired = self.broker.clone().acquire(self.holder.clone(), acquire);
-                deferred(async move {
+                deferred_response(async move {
                     match acquired.await {
                         Ok(found) => Response { message: found.header.into(), body: found.body, permit: found.permit },
                         Err(error) => error.into(),
@@ -141,7 +141,7 @@ fn with_timeout(
     permit: Option<BytePermit>,
     response: impl Future<Output = Result<Response, Refused>> + 'static,
 ) -> PendingResponse {
-    deferred(async move {
+    deferred_response(async move {
         let _permit = permit;
         match timeout(duration, response).await {
             Ok(response) => response.unwrap_or_else(Response::from),
@@ -185,7 +185,7 @@ fn check_response_size(message: Message, header_bytes_max: u32, response_pool: &
     }
 
     let permit = match bytes > SMALL_RESPONSE_BYTES {
-        true => Some(response_pool.try_acquire(bytes as u64).map_err(|full| quota::overloaded(&full))?),
+        true => Some(response_pool.try_acquire(bytes as u64).map_err(|full| quota::overloaded_error(&full))?),
         false => None,
     };
     Ok(Response { permit, ..Response::new(message) })

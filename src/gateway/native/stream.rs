@@ -51,15 +51,15 @@ impl<T: Into<Response>> From<T> for PendingResponse {
 
 /// The admission results of received frames, in order: for each frame a reservation of its memory, or an error.
 #[derive(Clone, Default)]
-pub(super) struct AdmissionQueue(Arc<Mutex<VecDeque<Result<BytePermit, Refused>>>>);
+pub(super) struct FrameReservationQueue(Arc<Mutex<VecDeque<Result<BytePermit, Refused>>>>);
 
-impl AdmissionQueue {
+impl FrameReservationQueue {
     pub(super) fn push(&self, admission: Result<BytePermit, Refused>) {
         self.0.lock().push_back(admission);
     }
 
     /// Adds the admission result for more bytes of the last frame; an error applies to the entire frame.
-    pub(super) fn extend_last(&self, more: Result<BytePermit, Refused>) {
+    pub(super) fn extend_last_reservation(&self, more: Result<BytePermit, Refused>) {
         let mut queue = self.0.lock();
         let last = queue.back_mut().expect("admission check should have run for the frame's first bytes");
         match (last, more) {
@@ -87,7 +87,7 @@ pub(super) struct InFlightRequest {
 /// frames that need no response.
 pub(super) async fn read_requests(
     mut receiver: Box<dyn FrameReceiver>,
-    admissions: AdmissionQueue,
+    admissions: FrameReservationQueue,
     connection_permits: Arc<Semaphore>,
     pending: mpsc::UnboundedSender<InFlightRequest>,
     mut closed: watch::Receiver<bool>,
@@ -237,6 +237,8 @@ pub(super) async fn write_responses(
 }
 
 /// Wraps a future as a pending response.
-pub(super) fn deferred<T: Into<Response> + 'static>(response: impl Future<Output = T> + 'static) -> PendingResponse {
+pub(super) fn deferred_response<T: Into<Response> + 'static>(
+    response: impl Future<Output = T> + 'static,
+) -> PendingResponse {
     PendingResponse::Deferred(Box::pin(response.map(Into::into)))
 }

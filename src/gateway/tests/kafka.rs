@@ -203,7 +203,7 @@ async fn api_versions_lists_supported_versions_for_newer_client() {
 
 /// Huge counts and other garbage get a response or a closed connection, and leak neither pool bytes nor connections.
 #[tokio::test(start_paused = true)]
-async fn malformed_requests_at_most_close_their_connection() {
+async fn malformed_requests_affect_only_their_own_connection() {
     run_local(async {
         let node = test_node().await;
         let large: Vec<u8> = [0x7f, 0xff, 0xff, 0xff].repeat(16);
@@ -315,7 +315,7 @@ async fn fetch_error_is_delayed_while_partition_has_no_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_without_metadata_closes_connection_instead_of_reporting_unknown_topic() {
+async fn node_without_metadata_closes_connection() {
     run_local(async {
         let env = simulated_env();
         let metrics = Metrics::new(NodeId(1));

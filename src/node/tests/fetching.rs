@@ -26,7 +26,7 @@ async fn assert_fetch_limits(tail_bytes: u64) {
     let (_, handle) = world.wait_for_leader(topic_partition(1)).await;
     let (slot, response) = ReplySlot::channel();
     let batches = ["d", "e", "f"].map(batch).to_vec();
-    handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::internal(), slot });
+    handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::for_internal_request(), slot });
     within_secs(20, response).await.unwrap();
 
     for partition in 0..2 {
@@ -96,12 +96,12 @@ async fn assert_fetch_limits(tail_bytes: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fetch_from_memory_returns_first_batch_and_respects_byte_limits() {
+async fn fetch_from_memory_respects_byte_limits_except_for_first_batch() {
     run_local(assert_fetch_limits(1 << 20)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn fetch_from_disk_returns_first_batch_and_respects_byte_limits() {
+async fn fetch_from_disk_respects_byte_limits_except_for_first_batch() {
     run_local(assert_fetch_limits(0)).await;
 }
 

@@ -24,7 +24,12 @@ pub(super) async fn produce_from_many_producers(handle: &Handle, producers: u32)
             .map(|n| {
                 let (slot, response) = ReplySlot::channel();
                 let batches = vec![producer_batch(*n)];
-                handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::internal(), slot });
+                handle.produce(Produce {
+                    ack: AckLevel::Quorum,
+                    batches,
+                    permit: BytePermit::for_internal_request(),
+                    slot,
+                });
                 response
             })
             .collect();
@@ -45,7 +50,7 @@ async fn fail_million_records(handle: &Handle, queue: u64) {
     for _ in 0..100 {
         let (slot, response) = ReplySlot::channel();
         let batches = vec![records.clone()];
-        handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::internal(), slot });
+        handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::for_internal_request(), slot });
         let base = within_secs(20, response).await.unwrap().base_offset.unwrap();
         let fail = |first| RangeUpdate {
             first,
@@ -65,7 +70,12 @@ async fn resend_batch(world: &World, partition: TopicPartition, n: usize, produc
         if leader == n {
             let (slot, response) = ReplySlot::channel();
             let batches = vec![producer_batch(producer)];
-            handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::internal(), slot });
+            handle.produce(Produce {
+                ack: AckLevel::Quorum,
+                batches,
+                permit: BytePermit::for_internal_request(),
+                slot,
+            });
             if let Ok(produced) = within_secs(20, response).await {
                 return produced;
             }
@@ -90,7 +100,7 @@ async fn read_entire_log(handle: &Handle, end: u64) -> Vec<ServedBatch> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lagging_follower_installs_checkpoint_with_producers_and_unsettled_records() {
+async fn lagging_follower_restores_producer_and_queue_state_from_checkpoint() {
     run_local(async {
         let mut world = World::new(3, 31).await;
         // Retention by time is off: the batches have timestamps of 1970, and must stay.

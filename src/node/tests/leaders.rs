@@ -187,7 +187,7 @@ async fn isolated_leader_rejects_fetches_and_reports_no_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_isolation_is_cleared_after_membership_task_restart() {
+async fn restarted_membership_task_clears_stale_leader_isolation_flag() {
     run_local(async {
         let world = World::new(1, 85).await;
         let topic = world.create_topic("alpha", 1, 1).await;

@@ -41,7 +41,7 @@ async fn timestamp_lookup_skips_deleted_records_within_batch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn timestamp_lookup_finds_first_record_at_or_after_in_memory_and_on_disk() {
+async fn timestamp_lookup_finds_first_record_at_or_after_given_time() {
     // Timestamps with their expected offsets: before all records, at and inside each batch, and between the two
     // batches.
     const EXPECTED_OFFSETS: [(i64, u64); 10] = [
@@ -102,7 +102,7 @@ async fn timestamp_lookup_finds_first_record_at_or_after_in_memory_and_on_disk()
 }
 
 #[tokio::test(start_paused = true)]
-async fn consumer_group_resets_to_latest_earliest_offset_or_timestamp() {
+async fn consumer_group_offsets_can_be_reset_to_each_kind_of_position() {
     run_local(async {
         let world = World::new(1, 61).await;
         world.create_topic("alpha", 1, 1).await;

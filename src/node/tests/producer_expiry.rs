@@ -14,7 +14,7 @@ fn sequenced_batch(id: i64, sequence: u32) -> Batch {
 async fn produce_sequenced(handle: &Handle, id: i64, sequence: u32) -> Result<Produced, ProduceError> {
     let (slot, response) = ReplySlot::channel();
     let batches = vec![sequenced_batch(id, sequence)];
-    handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::internal(), slot });
+    handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::for_internal_request(), slot });
     within_secs(20, response).await
 }
 

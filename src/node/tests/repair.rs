@@ -157,7 +157,7 @@ async fn wiped_node_rejoins_with_new_replica_ids() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_record_replaces_only_its_replica() {
+async fn damaged_record_causes_only_its_replica_to_be_replaced() {
     run_local(async {
         let (mut world, partition) = start_cluster_with_partition(22).await;
         let expected = produce_padded(&world, partition, 0, 20, 10).await;
@@ -184,7 +184,7 @@ async fn damaged_record_replaces_only_its_replica() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_wal_frame_directory_replaces_all_replicas_of_node() {
+async fn damaged_wal_frame_metadata_causes_all_local_replicas_to_be_replaced() {
     run_local(async {
         let (mut world, partition) = start_cluster_with_partition(23).await;
         let expected = produce_padded(&world, partition, 0, 20, 10).await;
@@ -217,7 +217,7 @@ async fn damaged_wal_frame_directory_replaces_all_replicas_of_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn missing_newest_wal_file_replaces_all_replicas_of_node() {
+async fn missing_newest_wal_file_causes_all_local_replicas_to_be_replaced() {
     run_local(async {
         let (mut world, partition) = start_cluster_with_partition(24).await;
         let expected = produce_padded(&world, partition, 0, 40, 64 << 10).await;
@@ -328,7 +328,7 @@ async fn damaged_segment_is_fetched_from_peer_without_replacing_replica() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_checkpoint_replaces_its_replica() {
+async fn replica_with_damaged_checkpoint_is_replaced() {
     const TRIMMED: usize = 60;
     for suffix in ["/restart", ".base"] {
         run_local(async {

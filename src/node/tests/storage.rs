@@ -187,7 +187,7 @@ async fn poll_then_drop<T>(polls: usize, future: impl Future<Output = T>) -> Opt
 }
 
 #[tokio::test(start_paused = true)]
-async fn cancelled_close_is_finished_by_next_caller() {
+async fn cancelled_node_shutdown_is_finished_by_next_stop_call() {
     run_local(async {
         for (polls, fails) in [(1, true), (2, true), (4, true), (1, false), (2, false), (4, false), (9, false)] {
             let world = World::new(1, 73).await;

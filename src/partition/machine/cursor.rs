@@ -20,7 +20,7 @@
 
 use super::{
     command::{AttachQueue, RangeUpdate, RecordChange},
-    runs::{Run, Runs},
+    runs::{DeliveryStateRun, DeliveryStateRuns},
 };
 use crate::{
     limits,
@@ -191,7 +191,7 @@ pub struct QueueCursor {
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     dead_letter_producer: Option<DeadLetterProducer>,
     #[serde(rename = "r", default)]
-    runs: Runs,
+    runs: DeliveryStateRuns,
     /// The number of records in settled runs; derived from `runs`.
     #[serde(skip)]
     settled_count: u64,
@@ -213,7 +213,7 @@ impl QueueCursor {
             start: attach.start.clamp(log_start, next_offset),
             counts: OutcomeCounts::default(),
             dead_letter_producer: None,
-            runs: Runs::default(),
+            runs: DeliveryStateRuns::default(),
             settled_count: 0,
             pending_dead_letters: 0,
             dead_letter_runs: BTreeMap::new(),
@@ -333,7 +333,7 @@ impl QueueCursor {
 
     /// Whether the records from `offset` on have to wait: the unsettled runs number `limits::QUEUE_RUNS_MAX` or more,
     /// and all lie below `offset`.
-    pub fn is_full_at(&self, offset: u64) -> bool {
+    pub fn is_blocked_by_run_limit(&self, offset: u64) -> bool {
         self.runs.unsettled.len() >= limits::QUEUE_RUNS_MAX
             && self.runs.unsettled.last_key_value().is_some_and(|(_, run)| run.end <= offset)
     }
@@ -347,7 +347,7 @@ impl QueueCursor {
     /// Estimates the heap bytes of the cursor's runs, assuming that B-tree nodes are half full.
     #[cfg(test)]
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.runs.settled.heap_bytes() + 2 * self.runs.unsettled.len() * size_of::<(u64, Run)>()
+        self.runs.settled.heap_bytes() + 2 * self.runs.unsettled.len() * size_of::<(u64, DeliveryStateRun)>()
     }
 
     /// Iterates over the unsettled runs in offset order, as `(first, end, state)`.
@@ -429,7 +429,7 @@ impl QueueCursor {
                 }
                 // A leased record cannot go to another lease; only its own lease can be renewed.
                 RecordChange::Lease { lease, .. }
-                    if !matches!(&old, None | Some(DeliveryState::Waiting { .. })) && !is_leased_as(&old, *lease) =>
+                    if !matches!(&old, None | Some(DeliveryState::Waiting { .. })) && !has_lease_id(&old, *lease) =>
                 {
                     old
                 }
@@ -492,7 +492,7 @@ impl QueueCursor {
 
             let new = transition(&mut counts, until - offset, old.clone());
             if new != old {
-                changed.push((offset, until, to_new_state(new.as_ref())));
+                changed.push((offset, until, to_lease_table_state(new.as_ref())));
             }
             if let Some(state) = new {
                 self.insert_run(offset, until, state);
@@ -503,7 +503,7 @@ impl QueueCursor {
         self.merge_runs_at(end);
         self.counts = counts;
 
-        if let Some(end) = self.runs.settled.pop_first_at(self.start) {
+        if let Some(end) = self.runs.settled.pop_first_if_starts_at(self.start) {
             self.settled_count -= end - self.start;
             self.start = end;
         }
@@ -518,7 +518,7 @@ impl QueueCursor {
             return;
         };
 
-        let second = Run { end: run.end, state: run.state.after_split(offset - first) };
+        let second = DeliveryStateRun { end: run.end, state: run.state.after_split(offset - first) };
         run.end = offset;
         if let DeliveryState::PendingDeadLetter { ordinal, .. } = second.state {
             self.dead_letter_runs.insert(ordinal, offset);
@@ -539,7 +539,7 @@ impl QueueCursor {
             DeliveryState::Waiting { .. } | DeliveryState::Leased { .. } => {}
         }
 
-        self.runs.unsettled.insert(first, Run { end, state });
+        self.runs.unsettled.insert(first, DeliveryStateRun { end, state });
         self.merge_runs_at(first);
     }
 
@@ -592,13 +592,13 @@ impl QueueCursor {
     }
 }
 
-fn is_leased_as(state: &Option<DeliveryState>, lease_id: u64) -> bool {
+fn has_lease_id(state: &Option<DeliveryState>, lease_id: u64) -> bool {
     matches!(state, Some(DeliveryState::Leased { lease, .. }) if *lease == lease_id)
 }
 
 /// Converts a record's state to the form that the leader's lease table needs. A record without a state may be delivered
 /// at once.
-fn to_new_state(state: Option<&DeliveryState>) -> NewState {
+fn to_lease_table_state(state: Option<&DeliveryState>) -> NewState {
     match state {
         None => NewState::Waiting(0),
         Some(DeliveryState::Settled) => NewState::Settled,

@@ -37,7 +37,7 @@ pub use command::{
 pub use cursor::{
     DeadLetterProducer, DeliveryState, Failures, NewState, OutcomeCounts, PendingDeadLetter, QueueCursor,
 };
-pub use producers::{RESUME_PRODUCE, resume_produce};
+pub use producers::{PRODUCE_ALLOWING_UNKNOWN_PRODUCER, produce_allowing_unknown_producer};
 pub use reply::{CommandRejection, Reply};
 
 pub use crate::partition::released_machine::*;
@@ -160,7 +160,10 @@ impl PartitionMachine {
 
         let sequence_check = match batch.producer() {
             _ if Bug::ProducersDropped.is_injected() && self.forget_producers(at.term, &batch) => SequenceCheck::Next,
-            Some(producer) if command.kind == RESUME_PRODUCE && !self.producers.states().contains_key(&producer.id) => {
+            Some(producer)
+                if command.kind == PRODUCE_ALLOWING_UNKNOWN_PRODUCER
+                    && !self.producers.states().contains_key(&producer.id) =>
+            {
                 SequenceCheck::Next
             }
             Some(producer) => self.producers.check_sequence(producer, records)?,
@@ -260,7 +263,7 @@ impl PartitionMachine {
         };
 
         match command.kind {
-            PRODUCE | RESUME_PRODUCE => self.append(at, command),
+            PRODUCE | PRODUCE_ALLOWING_UNKNOWN_PRODUCER => self.append(at, command),
             TRIM => self.trim(decode(&command.body).map_err(malformed)?, effects),
             ATTACH_QUEUE => self.attach_queue(&decode(&command.body).map_err(malformed)?),
             DETACH_QUEUE => {

@@ -8,7 +8,7 @@
 //! * sequences wrap from `i32::MAX` to 0;
 //! * a higher epoch begins at 0 and fences the lower ones for good;
 //! * an unknown producer must begin at 0: a later sequence may be the retry of a batch that was forgotten. Only
-//!   [`resume_produce`] accepts any sequence from an unknown producer.
+//!   [`produce_allowing_unknown_producer`] accepts any sequence from an unknown producer.
 //!
 //! **Invariant:** `by_last_offset` holds each producer exactly once, under the base offset of its last batch. Offsets
 //! rise, so `by_last_offset` is ordered by last append, and therefore by timestamp too.
@@ -22,13 +22,13 @@ use std::collections::{BTreeMap, VecDeque};
 const BATCHES_REMEMBERED: usize = limits::PRODUCER_BATCHES_REMEMBERED as usize;
 const SEQUENCE_MODULUS: u64 = 1 << 31;
 
-/// Number that identifies the [`resume_produce`] command in the log.
-pub const RESUME_PRODUCE: u8 = 8;
+/// Number that identifies the [`produce_allowing_unknown_producer`] command in the log.
+pub const PRODUCE_ALLOWING_UNKNOWN_PRODUCER: u8 = 8;
 
 /// Returns a command that appends one batch as [`produce`](super::produce) does, but accepts any sequence number from
 /// an unknown producer.
-pub fn resume_produce(batch: Bytes) -> Command {
-    Command { kind: RESUME_PRODUCE, body: batch }
+pub fn produce_allowing_unknown_producer(batch: Bytes) -> Command {
+    Command { kind: PRODUCE_ALLOWING_UNKNOWN_PRODUCER, body: batch }
 }
 
 /// A remembered batch of a producer: its first sequence number, its record count, and the offset at which it was

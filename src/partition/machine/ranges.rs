@@ -60,7 +60,7 @@ impl RangeSet {
     }
 
     /// Removes the first range if it begins at `first`, and returns its end.
-    pub(super) fn pop_first_at(&mut self, first: u64) -> Option<u64> {
+    pub(super) fn pop_first_if_starts_at(&mut self, first: u64) -> Option<u64> {
         let ranges = self.remove_leaf(first);
         let ((_, end), rest) = ranges.split_first()?;
         self.insert_leaves(rest);
@@ -170,7 +170,7 @@ mod tests {
             }
 
             for (first, end) in expected {
-                prop_assert_eq!(ranges.pop_first_at(first), Some(end));
+                prop_assert_eq!(ranges.pop_first_if_starts_at(first), Some(end));
             }
             prop_assert_eq!((ranges.len(), ranges.heap_bytes()), (0, 0));
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// A run: consecutive records in the same state, up to the offset `end`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Run {
+pub(super) struct DeliveryStateRun {
     #[serde(rename = "e")]
     pub(super) end: u64,
     #[serde(rename = "s")]
@@ -17,14 +17,14 @@ pub(super) struct Run {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Runs {
+pub(super) struct DeliveryStateRuns {
     /// The unsettled runs, by their first offset. After decoding it holds the settled ones too, until
     /// `QueueCursor::validate` moves them out.
-    pub(super) unsettled: BTreeMap<u64, Run>,
+    pub(super) unsettled: BTreeMap<u64, DeliveryStateRun>,
     pub(super) settled: RangeSet,
 }
 
-impl Runs {
+impl DeliveryStateRuns {
     pub(super) fn len(&self) -> usize {
         self.unsettled.len() + self.settled.len()
     }
@@ -48,17 +48,17 @@ impl Runs {
     }
 }
 
-impl Serialize for Runs {
+impl Serialize for DeliveryStateRuns {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.len()))?;
         for (first, end, state) in self.iter() {
-            map.serialize_entry(&first, &Run { end, state: state.clone() })?;
+            map.serialize_entry(&first, &DeliveryStateRun { end, state: state.clone() })?;
         }
         map.end()
     }
 }
 
-impl<'de> Deserialize<'de> for Runs {
+impl<'de> Deserialize<'de> for DeliveryStateRuns {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Ok(Self { unsettled: BTreeMap::deserialize(deserializer)?, settled: RangeSet::default() })
     }

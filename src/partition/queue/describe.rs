@@ -55,7 +55,7 @@ fn record_state(leases: &LeaseTable, cursor: &QueueCursor, end: u64, offset: u64
         last_ms: failures.last_ms,
         reason: failures.reason.to_string(),
         not_before_ms,
-        behind: leases.keys().head_before(offset),
+        behind: leases.keys().head_blocking_offset(offset),
     };
 
     match cursor.state(offset) {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The order of the records still to be processed, within each key. Keys are identified by their hashes.
 #[derive(Default)]
-pub(super) struct KeyOrder {
+pub(super) struct PerKeyQueues {
     /// The key hash of each head, by the head's offset.
     heads: BTreeMap<u64, u64>,
     /// The offsets parked behind each key's head, ascending, by key hash.
@@ -20,19 +20,19 @@ pub(super) struct KeyOrder {
     /// The key hash of each parked record that is leased, by the record's offset.
     leased_parked: BTreeMap<u64, u64>,
     /// The keys that have leased parked records, by key hash.
-    withheld: BTreeMap<u64, WithheldKey>,
+    withheld: BTreeMap<u64, KeyBlockedByLeases>,
 }
 
 /// A key whose head is not delivered until the leases of its parked records have ended.
 #[derive(Default)]
-struct WithheldKey {
+struct KeyBlockedByLeases {
     leased_parked: usize,
     /// The offset of the key's head, once it has become due for delivery.
     head: Option<u64>,
 }
 
-impl KeyOrder {
-    pub(super) fn parked_count(&self) -> usize {
+impl PerKeyQueues {
+    pub(super) fn waiting_record_count(&self) -> usize {
         self.parked_count
     }
 
@@ -54,18 +54,18 @@ impl KeyOrder {
     }
 
     /// Records that a parked record is still leased to a worker.
-    pub(super) fn add_leased_parked(&mut self, key: u64, offset: u64) {
+    pub(super) fn add_out_of_order_lease(&mut self, key: u64, offset: u64) {
         self.leased_parked.insert(offset, key);
         self.withheld.entry(key).or_default().leased_parked += 1;
     }
 
-    pub(super) fn is_leased_parked(&self, offset: u64) -> bool {
+    pub(super) fn has_out_of_order_lease(&self, offset: u64) -> bool {
         self.leased_parked.contains_key(&offset)
     }
 
     /// Records that the lease of a parked record has ended. If it was the last such lease of its key, returns the
     /// offset of the head that was held back for it, if any.
-    pub(super) fn remove_leased_parked(&mut self, offset: u64) -> Option<u64> {
+    pub(super) fn remove_out_of_order_lease(&mut self, offset: u64) -> Option<u64> {
         let key = self.leased_parked.remove(&offset)?;
         let withheld = self.withheld.get_mut(&key)?;
         withheld.leased_parked -= 1;
@@ -73,7 +73,7 @@ impl KeyOrder {
     }
 
     /// Holds a head back from delivery if its key has leased parked records. Returns whether the head is held back.
-    pub(super) fn withhold_head(&mut self, head: u64) -> bool {
+    pub(super) fn hold_head_if_key_is_leased(&mut self, head: u64) -> bool {
         let Some(withheld) = self.heads.get(&head).and_then(|key| self.withheld.get_mut(key)) else { return false };
         withheld.head = Some(head);
         true
@@ -86,7 +86,7 @@ impl KeyOrder {
         while let Some(next) = parked.pop_front() {
             self.parked_count -= 1;
             if !matches!(cursor.state(next), Some(DeliveryState::Settled | DeliveryState::PendingDeadLetter { .. })) {
-                self.remove_leased_parked(next);
+                self.remove_out_of_order_lease(next);
                 self.heads.insert(next, key);
                 return Some(next);
             }
@@ -101,7 +101,7 @@ impl KeyOrder {
     }
 
     /// Returns the offset of the head behind which the record at `offset` is parked.
-    pub(super) fn head_before(&self, offset: u64) -> Option<u64> {
+    pub(super) fn head_blocking_offset(&self, offset: u64) -> Option<u64> {
         let is_parked_under =
             |key: &u64| self.parked.get(key).is_some_and(|parked| parked.binary_search(&offset).is_ok());
         self.heads.range(..offset).find(|(_, key)| is_parked_under(key)).map(|(head, _)| *head)

@@ -7,7 +7,7 @@
 use super::{
     DeadLetterTask, LeaseGrant, QueueReplySlot, Request, WatchRequest,
     describe::describe,
-    leases::{AcquireParams, LeaseTable, are_leases_logged},
+    leases::{AcquireParams, LeaseTable, are_leases_replicated},
 };
 use crate::{
     api::{Lease, QueuePartition, SettleResult, Verdict},
@@ -36,16 +36,16 @@ pub(in crate::partition) struct PendingProposal {
     /// The offsets of the records that this entry is about. They are marked as busy, and not touched, while the entry
     /// is in flight.
     offsets: Vec<u64>,
-    completion: Completion,
+    completion: ProposalCompletionAction,
 }
 
 /// Limit on the updates in a command that ends leases of unresponsive or disconnected workers; more leases than that
 /// take several commands.
 const UPDATES_PER_COMMAND_MAX: usize = 4_096;
 /// Delay after notifying some watches before further watches are notified, if records are still available by then.
-const RENOTIFY_DELAY: Duration = Duration::from_millis(20);
+const NEXT_WATCH_NOTIFICATION_DELAY: Duration = Duration::from_millis(20);
 
-enum Completion {
+enum ProposalCompletionAction {
     Nothing,
     /// Resumes deliveries, which pause while an entry that expires records is in flight: expiring a record that was
     /// delivered meanwhile would let the next record of its key out while a worker still processes the first.
@@ -87,11 +87,11 @@ impl PendingProposal {
             }
         };
 
-        let is_grant = matches!(completion, Completion::ReplyWithGrant(..));
+        let is_grant = matches!(completion, ProposalCompletionAction::ReplyWithGrant(..));
         match completion {
-            Completion::Nothing => {}
-            Completion::ResumeDeliveries(pause) => drop(pause),
-            Completion::ReplyWithLeaseResults(slot, mut results, lease_indexes) => {
+            ProposalCompletionAction::Nothing => {}
+            ProposalCompletionAction::ResumeDeliveries(pause) => drop(pause),
+            ProposalCompletionAction::ReplyWithLeaseResults(slot, mut results, lease_indexes) => {
                 // A lease is lost if its update skipped a record: a purge or a trim earlier in the log has removed the
                 // record.
                 for (offset, lease) in offsets.iter().zip(lease_indexes) {
@@ -102,8 +102,8 @@ impl PendingProposal {
                 }
                 slot.respond(error.clone().map_or(Ok(results), Err));
             }
-            Completion::ReplyWithCount(slot) => slot.respond(error.clone().map_or(Ok(changed), Err)),
-            Completion::ReplyWithGrant(slot, grant) => slot.respond(error.clone().map_or(Ok(grant), Err)),
+            ProposalCompletionAction::ReplyWithCount(slot) => slot.respond(error.clone().map_or(Ok(changed), Err)),
+            ProposalCompletionAction::ReplyWithGrant(slot, grant) => slot.respond(error.clone().map_or(Ok(grant), Err)),
         }
 
         error.map(|_| Rollback { queue, offsets, is_grant })
@@ -195,7 +195,7 @@ impl LeaderQueues {
     ) -> Option<(&mut LeaseTable, &'a QueueCursor)> {
         let cursor = context.machine.queues().get(&queue).filter(|_| status.ready)?;
         let leases = self.lease_tables.entry(queue).or_insert_with(|| LeaseTable::new(cursor, context.now));
-        leases.sync_mode(cursor, context.now);
+        leases.rebuild_if_mode_changed(cursor, context.now);
         Some((leases, cursor))
     }
 
@@ -225,7 +225,7 @@ impl LeaderQueues {
                         // fill every request.
                         let end = machine.next_offset();
                         let enough = records_max.saturating_add(1);
-                        let keys_from = leases.keys_needed_from(cursor, end).filter(|_| !keys_supplied);
+                        let keys_from = leases.next_offset_to_read_keys_from(cursor, end).filter(|_| !keys_supplied);
                         if keys_from.is_some() && leases.count_deliverable(cursor, end, context.now_ms, enough) < enough
                         {
                             return slot.respond(Ok(LeaseGrant { keys_from, ..LeaseGrant::default() }));
@@ -248,7 +248,8 @@ impl LeaderQueues {
             }
             Request::Settle { queue, owner, settled, slot } => {
                 let term = self.term;
-                let is_busy = |leases: &LeaseTable| settled.iter().any(|(lease, _)| leases.is_busy(lease, owner));
+                let is_busy =
+                    |leases: &LeaseTable| settled.iter().any(|(lease, _)| leases.has_update_in_flight(lease, owner));
                 if self.lease_table(context, status, queue).is_some_and(|(leases, _)| is_busy(leases)) {
                     // The verdict is a repeat, or its lease is just ending: defer it, so that the response reflects the
                     // entry in flight.
@@ -273,7 +274,7 @@ impl LeaderQueues {
             }
             Request::Disconnect { owner } => {
                 for (queue, leases) in &mut self.lease_tables {
-                    leases.deactivate(owner);
+                    leases.deactivate_connection(owner);
                     let cursor = machine.queues().get(queue).filter(|cursor| cursor.mode() == QueueMode::Any);
                     if let Some(cursor) = cursor {
                         let offsets = leases.release_owner(owner);
@@ -342,7 +343,7 @@ impl LeaderQueues {
                             queue,
                             updates,
                             Vec::new(),
-                            Completion::ResumeDeliveries(leases.pause()),
+                            ProposalCompletionAction::ResumeDeliveries(leases.pause_deliveries()),
                             outbox,
                         );
                     }
@@ -353,7 +354,7 @@ impl LeaderQueues {
                 self.dead_letter_errors.insert(queue, (self.dead_letter_error_count, reason));
             }
             Request::Propose(command, slot) => {
-                let completion = Completion::ReplyWithCount(slot);
+                let completion = ProposalCompletionAction::ReplyWithCount(slot);
                 outbox.propose(
                     command,
                     actor::PendingRequest::Queue(PendingProposal { queue: 0, offsets: Vec::new(), completion }),
@@ -423,8 +424,8 @@ impl LeaderQueues {
             let (available, next_ready_ms, reserved) = table.map_or((0, None, None), |(leases, cursor)| {
                 let count = leases.count_deliverable(cursor, end, context.now_ms, watches.len());
                 // Waking one worker is enough to have the keys read.
-                let available = count.max(usize::from(leases.keys_needed_from(cursor, end).is_some()));
-                let reserved = if count > 0 { leases.reserve_for_active(cursor, context.now) } else { None };
+                let available = count.max(usize::from(leases.next_offset_to_read_keys_from(cursor, end).is_some()));
+                let reserved = if count > 0 { leases.reserve_for_active_connection(cursor, context.now) } else { None };
                 (available, leases.next_ready_ms(context.now_ms), reserved)
             });
 
@@ -445,7 +446,7 @@ impl LeaderQueues {
                 continue;
             }
 
-            wake_at((notified > 0).then(|| context.now + RENOTIFY_DELAY));
+            wake_at((notified > 0).then(|| context.now + NEXT_WATCH_NOTIFICATION_DELAY));
             wake_at(reserved.map(|(_, until)| until));
             wake_at(waiting.iter().map(|watch| watch.until).min());
             wake_at(next_ready_ms.and_then(|next_ready_ms| {
@@ -495,7 +496,7 @@ fn propose_updates(
     queue: u64,
     updates: Vec<RangeUpdate>,
     offsets: Vec<u64>,
-    completion: Completion,
+    completion: ProposalCompletionAction,
     outbox: &mut PartitionOutbox,
 ) {
     outbox.propose(
@@ -515,14 +516,14 @@ fn acquire(
 ) {
     let end = context.machine.next_offset();
     let granted = leases.acquire(cursor, end, params, context.now, context.now_ms);
-    let keys_from = if granted.is_empty() { leases.keys_needed_from(cursor, end) } else { None };
+    let keys_from = if granted.is_empty() { leases.next_offset_to_read_keys_from(cursor, end) } else { None };
     let grant = LeaseGrant {
         lease_ms: cursor.lease_ms(),
         is_ordered: cursor.mode() != QueueMode::Any,
         leases: granted,
         keys_from,
     };
-    if !are_leases_logged(cursor) || grant.leases.is_empty() {
+    if !are_leases_replicated(cursor) || grant.leases.is_empty() {
         return slot.respond(Ok(grant));
     }
 
@@ -536,7 +537,7 @@ fn acquire(
         queue,
         grant.leases.iter().map(update).collect(),
         offsets,
-        Completion::ReplyWithGrant(slot, grant),
+        ProposalCompletionAction::ReplyWithGrant(slot, grant),
         outbox,
     );
 }
@@ -584,7 +585,7 @@ fn settle(
         let (mut offsets, unlogged): (Vec<_>, Vec<_>) =
             offsets.into_iter().partition(|offset| verdict != Verdict::Return || is_logged(offset));
         updates.extend(leases.build_updates(&offsets, change));
-        if are_leases_logged(cursor) || leases.has_changed_mode {
+        if are_leases_replicated(cursor) || leases.has_changed_mode {
             // A lease from mode `any` enters the log by a renewal, which may be in flight. `Lease` then `Return` ends
             // it either way.
             updates.extend(leases.build_updates(&unlogged, |_| RecordChange::Lease { lease: claimed.id, until_ms: 0 }));
@@ -617,7 +618,7 @@ fn settle(
         queue,
         updates,
         all_offsets,
-        Completion::ReplyWithLeaseResults(slot, results, lease_indexes),
+        ProposalCompletionAction::ReplyWithLeaseResults(slot, results, lease_indexes),
         outbox,
     );
 }
@@ -651,10 +652,16 @@ fn renew(
     });
     let results: Vec<_> = results.collect();
 
-    if !are_leases_logged(cursor) || updates.is_empty() {
+    if !are_leases_replicated(cursor) || updates.is_empty() {
         return slot.respond(Ok(results));
     }
-    propose_updates(queue, updates, Vec::new(), Completion::ReplyWithLeaseResults(slot, results, Vec::new()), outbox);
+    propose_updates(
+        queue,
+        updates,
+        Vec::new(),
+        ProposalCompletionAction::ReplyWithLeaseResults(slot, results, Vec::new()),
+        outbox,
+    );
 }
 
 /// Proposes a failed attempt for records whose worker is unresponsive or disconnected.
@@ -672,7 +679,13 @@ fn release_abandoned(
         reason: reason.into(),
     };
     for offsets in offsets.chunks(UPDATES_PER_COMMAND_MAX) {
-        propose_updates(queue, leases.build_updates(offsets, change), offsets.to_vec(), Completion::Nothing, outbox);
+        propose_updates(
+            queue,
+            leases.build_updates(offsets, change),
+            offsets.to_vec(),
+            ProposalCompletionAction::Nothing,
+            outbox,
+        );
     }
 }
 

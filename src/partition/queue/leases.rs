@@ -15,7 +15,7 @@
 //!
 //! State that outlives the term is in the machine's cursor, from which this table is rebuilt.
 
-use super::keys::KeyOrder;
+use super::keys::PerKeyQueues;
 use crate::{
     api::{Lease, SettleResult},
     limits,
@@ -68,7 +68,7 @@ struct ActiveConnection {
 }
 
 /// Whether a queue's leases are written to the log, and so outlive their leader.
-pub(super) fn are_leases_logged(cursor: &QueueCursor) -> bool {
+pub(super) fn are_leases_replicated(cursor: &QueueCursor) -> bool {
     cursor.mode() != QueueMode::Any && !Bug::LeasesNotLogged.is_injected()
 }
 
@@ -84,7 +84,7 @@ pub(super) struct LeaseTable {
     ready: BTreeSet<(u64, u64)>,
     leased: BTreeMap<u64, RecordLease>,
     deadlines: BTreeSet<(Instant, u64)>,
-    keys: KeyOrder,
+    keys: PerKeyQueues,
     /// The pause token: deliveries are paused while a clone of it exists.
     pause_token: Arc<()>,
     active: Option<ActiveConnection>,
@@ -103,7 +103,7 @@ impl LeaseTable {
             ready: BTreeSet::new(),
             leased: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            keys: KeyOrder::default(),
+            keys: PerKeyQueues::default(),
             pause_token: Arc::default(),
             active: None,
             last_scan_ms: 0,
@@ -138,7 +138,7 @@ impl LeaseTable {
     }
 
     /// Rebuilds the table if the queue's mode has changed. Existing leases and pauses stay.
-    pub(super) fn sync_mode(&mut self, cursor: &QueueCursor, now: Instant) {
+    pub(super) fn rebuild_if_mode_changed(&mut self, cursor: &QueueCursor, now: Instant) {
         if self.mode != cursor.mode() {
             let before = std::mem::replace(self, Self::new(cursor, now));
             (self.leased, self.deadlines, self.pause_token) = (before.leased, before.deadlines, before.pause_token);
@@ -151,7 +151,7 @@ impl LeaseTable {
         self.leased.len()
     }
 
-    pub(super) fn keys(&self) -> &KeyOrder {
+    pub(super) fn keys(&self) -> &PerKeyQueues {
         &self.keys
     }
 
@@ -165,19 +165,23 @@ impl LeaseTable {
     /// Reserves a ready record for the active connection of mode `failover`, for the duration of a lease. Returns that
     /// connection and the end of the reservation; `None` if there is no active connection or the reservation has run
     /// out.
-    pub(super) fn reserve_for_active(&mut self, cursor: &QueueCursor, now: Instant) -> Option<(u64, Instant)> {
+    pub(super) fn reserve_for_active_connection(
+        &mut self,
+        cursor: &QueueCursor,
+        now: Instant,
+    ) -> Option<(u64, Instant)> {
         let active = self.active.as_mut()?;
         let until = *active.until.get_or_insert(now + Duration::from_millis(cursor.lease_ms()));
         (now < until).then_some((active.owner, until))
     }
 
     /// Makes `owner` the active connection, which gets all records in mode `failover`.
-    fn activate(&mut self, owner: u64) {
+    fn set_active_connection(&mut self, owner: u64) {
         self.active = (self.mode == QueueMode::Failover).then_some(ActiveConnection { owner, until: None });
     }
 
     /// Ends a connection's role as the active connection of mode `failover`, if it has that role.
-    pub(super) fn deactivate(&mut self, owner: u64) {
+    pub(super) fn deactivate_connection(&mut self, owner: u64) {
         self.active.take_if(|active| active.owner == owner);
     }
 
@@ -202,7 +206,7 @@ impl LeaseTable {
     }
 
     /// In modes `exclusive` and `failover`, makes the next record ready if none is leased or ready.
-    fn scan(&mut self, cursor: &QueueCursor, end: u64, now_ms: u64) {
+    fn mark_next_ready_if_idle(&mut self, cursor: &QueueCursor, end: u64, now_ms: u64) {
         self.last_scan_ms = now_ms;
         if !matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover) || !self.leased.is_empty() {
             return;
@@ -240,7 +244,7 @@ impl LeaseTable {
     }
 
     /// Pauses deliveries until the returned token is dropped.
-    pub(super) fn pause(&self) -> Arc<()> {
+    pub(super) fn pause_deliveries(&self) -> Arc<()> {
         self.pause_token.clone()
     }
 
@@ -260,7 +264,7 @@ impl LeaseTable {
         now_ms: u64,
         records_max: usize,
     ) -> usize {
-        self.scan(cursor, end, now_ms);
+        self.mark_next_ready_if_idle(cursor, end, now_ms);
         // A leased record whose key is not read yet may share it with any other.
         let has_unknown_keys = self.mode == QueueMode::Keyed && self.leased.range(self.scan_offset..).next().is_some();
         if has_unknown_keys || self.is_paused(cursor) {
@@ -284,12 +288,12 @@ impl LeaseTable {
 
     /// Returns the offset from which record keys must be read from the log before more records can be delivered, in
     /// mode `keyed`.
-    pub(super) fn keys_needed_from(&self, cursor: &QueueCursor, end: u64) -> Option<u64> {
+    pub(super) fn next_offset_to_read_keys_from(&self, cursor: &QueueCursor, end: u64) -> Option<u64> {
         let needs_keys = cursor.mode() == QueueMode::Keyed
-            && self.keys.parked_count() < limits::QUEUE_PARKED_MAX
+            && self.keys.waiting_record_count() < limits::QUEUE_PARKED_MAX
             && !self.is_paused(cursor);
         let from = self.scan_offset.max(cursor.start());
-        (needs_keys && from < end && !cursor.is_full_at(from)).then_some(from)
+        (needs_keys && from < end && !cursor.is_blocked_by_run_limit(from)).then_some(from)
     }
 
     /// Puts the records from `first` on into their keys' order, given their key hashes. Records without a key are ready
@@ -314,7 +318,7 @@ impl LeaseTable {
             if key.is_none_or(|key| self.keys.push(key, offset)) {
                 self.mark_ready(cursor, offset);
             } else if let Some(key) = key.filter(|_| self.is_leased(offset)) {
-                self.keys.add_leased_parked(key, offset);
+                self.keys.add_out_of_order_lease(key, offset);
             }
         }
     }
@@ -336,11 +340,13 @@ impl LeaseTable {
         now_ms: u64,
     ) -> Vec<Lease> {
         if self.count_deliverable(cursor, end, now_ms, 1) == 0
-            || self.reserve_for_active(cursor, now).is_some_and(|(active_owner, _)| active_owner != params.owner)
+            || self
+                .reserve_for_active_connection(cursor, now)
+                .is_some_and(|(active_owner, _)| active_owner != params.owner)
         {
             return Vec::new();
         }
-        self.activate(params.owner);
+        self.set_active_connection(params.owner);
 
         let records_max = params.records_max.min(limits::QUEUE_LEASED_MAX - self.leased.len());
         let mut selected: Vec<(u64, u32)> = Vec::new();
@@ -352,7 +358,7 @@ impl LeaseTable {
             let attempt = cursor.next_attempt(offset).filter(|(_, not_before_ms)| at == 0 || *not_before_ms <= at);
             if let Some((attempt, _)) = attempt
                 && !self.is_leased(offset)
-                && !self.keys.withhold_head(offset)
+                && !self.keys.hold_head_if_key_is_leased(offset)
             {
                 selected.push((offset, attempt));
             }
@@ -372,7 +378,7 @@ impl LeaseTable {
         selected.dedup_by_key(|(offset, _)| *offset);
 
         let until = now + Duration::from_millis(cursor.lease_ms());
-        let busy = are_leases_logged(cursor).then_some(PendingChange::Granting);
+        let busy = are_leases_replicated(cursor).then_some(PendingChange::Granting);
         let mut granted: Vec<Lease> = Vec::new();
         for (offset, attempt) in selected {
             let AcquireParams { owner, lease, .. } = params;
@@ -390,7 +396,7 @@ impl LeaseTable {
 
     /// Whether an entry about the records of the lease `claimed` is in flight, so that their state is unknown until the
     /// entry is applied.
-    pub(super) fn is_busy(&self, claimed: &Lease, owner: u64) -> bool {
+    pub(super) fn has_update_in_flight(&self, claimed: &Lease, owner: u64) -> bool {
         let mut record_lease =
             self.leased.range(claimed.first..claimed.end.max(claimed.first)).map(|(_, record_lease)| record_lease);
         record_lease.any(|record_lease| {
@@ -412,7 +418,7 @@ impl LeaseTable {
             // An earlier term's lease counts if the record is not leased and has not changed since. Ordered modes go by
             // the log alone.
             None if claimed.id >> 32 < term
-                && !are_leases_logged(cursor)
+                && !are_leases_replicated(cursor)
                 && cursor.next_attempt(offset).is_some_and(|(attempt, _)| attempt == claimed.attempt) =>
             {
                 SettleResult::Applied
@@ -459,7 +465,7 @@ impl LeaseTable {
 
         // Settling an earlier leader's lease shows which connection is the active one of mode `failover`.
         if self.leased.get(&offsets[0]).is_some_and(|record_lease| record_lease.owner != owner) {
-            self.activate(owner);
+            self.set_active_connection(owner);
         }
 
         for offset in &offsets {
@@ -513,7 +519,7 @@ impl LeaseTable {
             self.deadlines.insert((until, offset));
         }
 
-        self.activate(owner);
+        self.set_active_connection(owner);
         Ok(())
     }
 
@@ -590,8 +596,8 @@ impl LeaseTable {
         let Some(record_lease) = self.leased.remove(&offset) else { return false };
         self.deadlines.remove(&(record_lease.until, offset));
         let is_next =
-            self.mode != QueueMode::Keyed || (offset < self.scan_offset && !self.keys.is_leased_parked(offset));
-        if let Some(head) = self.keys.remove_leased_parked(offset) {
+            self.mode != QueueMode::Keyed || (offset < self.scan_offset && !self.keys.has_out_of_order_lease(offset));
+        if let Some(head) = self.keys.remove_out_of_order_lease(offset) {
             self.mark_ready(cursor, head);
         }
         is_next

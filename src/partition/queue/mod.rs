@@ -21,7 +21,7 @@ mod tables;
 mod tests;
 
 pub(super) use leader::{LeaderQueues, PendingProposal, Rollback};
-pub(crate) use tables::{PackedRecords, RecordTableCache, parse_time_header};
+pub(crate) use tables::{LeasedRecordsToSend, RecordTableCache, parse_time_header};
 
 use super::{
     Handle, Unavailable, handle,
@@ -133,7 +133,8 @@ pub struct LeaseGrant {
     pub is_ordered: bool,
     /// The leases, each on a range of records, in offset order.
     pub leases: Vec<Lease>,
-    /// The offset from which the leader needs record keys ([`Handle::supply_keys`]) before it can deliver more.
+    /// The offset from which the leader needs record keys ([`Handle::supply_record_key_hashes`]) before it can deliver
+    /// more.
     pub keys_from: Option<u64>,
 }
 
@@ -194,7 +195,7 @@ impl Handle {
     }
 
     /// Gives the leader the key hashes of the records from `first` on.
-    pub fn supply_keys(&self, queue: u64, first: u64, keys: Vec<Option<u64>>) {
+    pub fn supply_record_key_hashes(&self, queue: u64, first: u64, keys: Vec<Option<u64>>) {
         self.send_queue_request(Request::SupplyKeys { queue, first, keys });
     }
 

@@ -51,7 +51,7 @@ struct CacheState {
 
 /// Leased records, split into those to send to the worker, those that have expired, and those that did not fit.
 #[derive(Default)]
-pub(crate) struct PackedRecords {
+pub(crate) struct LeasedRecordsToSend {
     /// The leases of the records that are sent to the worker.
     pub(crate) leased: Vec<Lease>,
     /// The batches that hold the worker's records.
@@ -82,19 +82,19 @@ impl RecordTableCache {
     }
 
     /// Reads leased records in offset order, up to `bytes_max` bytes; the first record is included whatever its size.
-    pub(crate) async fn pack(
+    pub(crate) async fn read_leased_records(
         &self,
         handle: &Handle,
         granted: &[Lease],
         bytes_max: usize,
         env: &Env,
-    ) -> Result<PackedRecords, Refused> {
+    ) -> Result<LeasedRecordsToSend, Refused> {
         let now_ms = env.now_ms();
         let split_per_record =
             |lease: Lease| (lease.first..lease.end).map(move |first| Lease { first, end: first + 1, ..lease });
         let mut remaining: VecDeque<Lease> = granted.iter().copied().flat_map(split_per_record).collect();
 
-        let mut packed = PackedRecords::default();
+        let mut packed = LeasedRecordsToSend::default();
         let mut read_ahead = Vec::<ServedBatch>::new().into_iter();
         while let Some(next) = remaining.front().map(|lease| lease.first) {
             let table = match self.find(handle.partition(), next) {
@@ -113,7 +113,7 @@ impl RecordTableCache {
             };
 
             let before = remaining.len();
-            let has_capacity = table.pack(&mut remaining, &mut packed, bytes_max, now_ms);
+            let has_capacity = table.collect_leased_records(&mut remaining, &mut packed, bytes_max, now_ms);
             if ((before - remaining.len()) as u64) < table.end - table.first {
                 self.insert(handle.partition(), table);
             }
@@ -127,7 +127,7 @@ impl RecordTableCache {
     }
 
     async fn build_table(&self, partition: TopicPartition, served: ServedBatch, env: &Env) -> Arc<RecordTable> {
-        if is_small(&served) {
+        if is_small_uncompressed_batch(&served) {
             return Arc::new(RecordTable::from_batch(&served));
         }
 
@@ -168,7 +168,7 @@ impl RecordTableCache {
     }
 }
 
-fn is_small(served: &ServedBatch) -> bool {
+fn is_small_uncompressed_batch(served: &ServedBatch) -> bool {
     let header_bytes: Vec<u8> = served.prefix.iter().chain(&served.rest).take(batch::HEADER_LEN).copied().collect();
     served.bytes_len() <= INLINE_BUILD_BYTES_MAX
         && Header::read(&header_bytes).is_ok_and(|it| it.compression() == Ok(Compression::None))
@@ -263,18 +263,28 @@ impl RecordTable {
         table
     }
 
-    fn index(&self, offset: u64) -> usize {
+    fn index_of_offset(&self, offset: u64) -> usize {
         usize::try_from(offset - self.first).unwrap_or(usize::MAX)
     }
 
     /// Returns a record's key hash, expiry and size. A record that does not decode gets no key: it is delivered, and
     /// its worker rejects it.
     fn row(&self, offset: u64) -> RecordInfo {
-        self.rows.get(self.index(offset)).copied().unwrap_or(RecordInfo { key: None, expires_ms: u64::MAX, bytes: 0 })
+        self.rows.get(self.index_of_offset(offset)).copied().unwrap_or(RecordInfo {
+            key: None,
+            expires_ms: u64::MAX,
+            bytes: 0,
+        })
     }
 
     /// Moves this batch's records from the front of `remaining` to `packed`, and returns whether more records fit.
-    fn pack(&self, remaining: &mut VecDeque<Lease>, packed: &mut PackedRecords, bytes_max: usize, now_ms: u64) -> bool {
+    fn collect_leased_records(
+        &self,
+        remaining: &mut VecDeque<Lease>,
+        packed: &mut LeasedRecordsToSend,
+        bytes_max: usize,
+        now_ms: u64,
+    ) -> bool {
         let mut wanted = Vec::new();
         let mut bytes = 0;
         while let Some(lease) = remaining.front().copied().filter(|lease| lease.first < self.end) {
@@ -316,7 +326,7 @@ impl RecordTable {
         let mut bytes = 0;
         for Lease { first, end, .. } in wanted {
             let mut builder = batch::Builder::new(Compression::None);
-            for record in self.records.get(self.index(*first)..self.index(*end))? {
+            for record in self.records.get(self.index_of_offset(*first)..self.index_of_offset(*end))? {
                 builder.push(record.timestamp, record.key.as_deref(), record.value.as_deref(), &record.headers).ok()?;
             }
             let (prefix, rest) = batch::patch_offset_and_epoch(builder.build().ok()?.bytes(), *first, self.epoch);
@@ -348,7 +358,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_table_is_built_inline_and_compressed_table_only_once() {
+    async fn small_batch_is_indexed_inline_and_compressed_batch_is_indexed_once() {
         use futures_util::FutureExt as _;
         let tables = RecordTableCache::default();
         let env = Env::real();

@@ -95,7 +95,7 @@ impl QueueHarness {
             let end = self.machine.next_offset();
             let granted = self.leases.acquire(cursor, end, params, self.now, self.now_ms);
             if granted.is_empty() {
-                let Some(from) = self.leases.keys_needed_from(cursor, end) else { return 0 };
+                let Some(from) = self.leases.next_offset_to_read_keys_from(cursor, end) else { return 0 };
                 let keys: Vec<_> = (from..end.min(from + 3)).map(Self::key).collect();
                 self.leases.add_keys(cursor, from, &keys);
                 continue;
@@ -363,7 +363,7 @@ fn failed_records_are_redelivered_under_the_new_mode() {
     set_mode(&mut harness, QueueMode::Exclusive);
     harness.elect_new_leader();
     set_mode(&mut harness, QueueMode::Any);
-    harness.leases.sync_mode(&harness.machine.queues()[&QUEUE], harness.now);
+    harness.leases.rebuild_if_mode_changed(&harness.machine.queues()[&QUEUE], harness.now);
     assert_eq!(harness.acquire(9), 3);
 }
 
@@ -386,7 +386,7 @@ fn records_and_leases_survive_mode_change() {
         };
         harness.apply(&attach.command());
         (harness.mode, harness.asserted_mode) = (to, QueueMode::Any);
-        harness.leases.sync_mode(&harness.machine.queues()[&QUEUE], harness.now);
+        harness.leases.rebuild_if_mode_changed(&harness.machine.queues()[&QUEUE], harness.now);
 
         let lease = harness.held[0];
         assert!(harness.leases.is_leased(lease.first), "the lease must survive the mode change");
@@ -409,7 +409,7 @@ fn harness_detects_key_order_violation() {
 }
 
 #[test]
-fn leases_keep_duration_after_mode_change_and_redelivery_follows_new_mode() {
+fn existing_leases_keep_their_duration_after_queue_mode_change() {
     let mut harness = QueueHarness::new(QueueMode::Any);
     harness.produce(3);
     harness.acquire(3);
@@ -422,7 +422,7 @@ fn leases_keep_duration_after_mode_change_and_redelivery_follows_new_mode() {
     (harness.mode, harness.asserted_mode) = (mode, mode);
 
     let cursor = &harness.machine.queues()[&QUEUE];
-    harness.leases.sync_mode(cursor, harness.now);
+    harness.leases.rebuild_if_mode_changed(cursor, harness.now);
     harness.leases.renew(cursor, &harness.held[0], (5, 1, 3), harness.now + Duration::from_secs(1)).unwrap();
     assert_eq!(harness.leases.next_deadline(), Some(harness.now + LEASE));
 

@@ -222,11 +222,11 @@ impl FuzzedMachine for PartitionMachine {
 
     fn setup_commands() -> Vec<Command> {
         vec![
-            partition::produce(header_only(None, 2)),
-            partition::produce(header_only(Some((1, 0, 0)), 3)),
-            partition::produce(header_only(Some((1, 0, 3)), 1)),
-            partition::produce(header_only(Some((2, 0, 0)), i32::MAX)),
-            partition::produce(header_only(Some((2, 0, i32::MAX)), 4)),
+            partition::produce(header_only_batch(None, 2)),
+            partition::produce(header_only_batch(Some((1, 0, 0)), 3)),
+            partition::produce(header_only_batch(Some((1, 0, 3)), 1)),
+            partition::produce(header_only_batch(Some((2, 0, 0)), i32::MAX)),
+            partition::produce(header_only_batch(Some((2, 0, i32::MAX)), 4)),
             partition::Trim { offset: 3 }.command(),
             partition::ExpireProducers { before_ms: 1 }.command(),
         ]
@@ -237,7 +237,7 @@ impl FuzzedMachine for PartitionMachine {
         match choice % 8 {
             0 => partition::Trim { offset: self.next_offset().saturating_sub(input.u64()) }.command(),
             1 => partition::ExpireProducers { before_ms: input.u64() }.command(),
-            2 => partition::produce(header_only(None, i32::from(input.u8()))),
+            2 => partition::produce(header_only_batch(None, i32::from(input.u8()))),
             _ => {
                 let id = i64::from(choice >> 6);
                 let epoch = i16::from(input.u8() % 3);
@@ -245,7 +245,7 @@ impl FuzzedMachine for PartitionMachine {
                 let sequence =
                     if sequence_choice < 192 { sequence_choice / 8 } else { i32::MAX - (sequence_choice - 192) / 4 };
                 let records = [1, 2, 3, i32::MAX][input.below(4)];
-                partition::produce(header_only(Some((id, epoch, sequence)), records))
+                partition::produce(header_only_batch(Some((id, epoch, sequence)), records))
             }
         }
     }
@@ -268,7 +268,7 @@ impl FuzzedMachine for PartitionMachine {
 }
 
 /// Builds a batch header without records, which is all that the machine reads.
-fn header_only(producer: Option<(i64, i16, i32)>, records: i32) -> Bytes {
+fn header_only_batch(producer: Option<(i64, i16, i32)>, records: i32) -> Bytes {
     let (producer_id, producer_epoch, base_sequence) = producer.unwrap_or((-1, -1, -1));
     let header = batch::Header {
         base_offset: 0,

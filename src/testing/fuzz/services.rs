@@ -53,7 +53,7 @@ pub(super) const TARGET: Target = Target {
 const LOCAL_NODE: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);
 /// Raft index and first record offset of the first log entry that the fuzzed segment repair asks a peer for.
-const FIRST_ENTRY: (u64, u64) = (5, 40);
+const FIRST_REPAIR_INDEX_AND_OFFSET: (u64, u64) = (5, 40);
 
 fn peer_service(data: &[u8]) {
     let mut input = Input::new(data);
@@ -64,7 +64,7 @@ fn peer_service(data: &[u8]) {
         3 => fuzz_execute_response(input.rest()),
         4 if data.len().is_multiple_of(2) => drop(decode_checked::<AppendResponse>(input.rest())),
         4 => drop(decode_checked::<EntriesRequest>(input.rest())),
-        _ => fuzz_page(1 + u64::from(input.u8() % 8), input.rest()),
+        _ => fuzz_segment_repair_response(1 + u64::from(input.u8() % 8), input.rest()),
     }
 }
 
@@ -209,18 +209,19 @@ fn fuzz_execute_response(data: &[u8]) {
 /// Checks that the entries, and the batches that their notes point to, lie within the page; that an accepted page has
 /// the requested entries; and that the replaced segment reads back unchanged, without overlaps. An entry's note lists
 /// where its batches are in its payload.
-fn fuzz_page(requested: u64, data: &[u8]) {
+fn fuzz_segment_repair_response(requested: u64, data: &[u8]) {
     let Some(page) = decode_checked::<EntriesPage>(data) else { return };
     let bytes: usize = page.entries.iter().map(|entry| entry.note.len() + entry.payload.len()).sum();
     assert!(bytes <= data.len());
-    let matches_request = page.matches_range(FIRST_ENTRY.0, FIRST_ENTRY.0 + requested);
+    let matches_request =
+        page.matches_range(FIRST_REPAIR_INDEX_AND_OFFSET.0, FIRST_REPAIR_INDEX_AND_OFFSET.0 + requested);
     let entries: Vec<Applied> = page.entries.into_iter().map(Applied::from).collect();
     let indexes: Vec<_> = entries.iter().map(|applied| applied.entry.index).collect();
     if matches_request {
-        let end = FIRST_ENTRY.0 + indexes.len() as u64;
+        let end = FIRST_REPAIR_INDEX_AND_OFFSET.0 + indexes.len() as u64;
         assert!(
-            indexes.iter().copied().eq(FIRST_ENTRY.0..end)
-                && (FIRST_ENTRY.0 + 1..=FIRST_ENTRY.0 + requested).contains(&end)
+            indexes.iter().copied().eq(FIRST_REPAIR_INDEX_AND_OFFSET.0..end)
+                && (FIRST_REPAIR_INDEX_AND_OFFSET.0 + 1..=FIRST_REPAIR_INDEX_AND_OFFSET.0 + requested).contains(&end)
         );
     }
     partition::fuzz_notes(&entries);
@@ -299,8 +300,8 @@ fn seeds() -> Vec<Vec<u8>> {
         responses.map(|response| response.map(|response| ExecuteResponse { output: response, version: 12 }));
 
     let page_entry = |n: u64| {
-        let index = FIRST_ENTRY.0 + n;
-        let offset = FIRST_ENTRY.1 + 3 * n;
+        let index = FIRST_REPAIR_INDEX_AND_OFFSET.0 + n;
+        let offset = FIRST_REPAIR_INDEX_AND_OFFSET.1 + 3 * n;
         let payload = Bytes::from_static(b"payload").into();
         let stamp = Stamp { index, offset, offset_end: offset + 3, max_timestamp: -1, note: Bytes::from_static(b"n") };
         PageEntry::from(Applied { entry: Entry { index, term: 2 + n / 2, kind: 1, payload }, stamp })
@@ -322,10 +323,16 @@ fn seeds() -> Vec<Vec<u8>> {
     // Two entries whose note describes a batch: within the payload, and reaching past its end.
     seeds.extend([0_u32, 9].map(|position| {
         let words = [position, 100, 0, 3, 0, 7].map(u32::to_be_bytes).concat();
-        let entry = Entry { index: FIRST_ENTRY.0, term: 2, kind: 1, payload: Bytes::from(vec![0; 100]).into() };
-        let offset = FIRST_ENTRY.1;
-        let offset_end = FIRST_ENTRY.1 + 3;
-        let stamp = Stamp { index: FIRST_ENTRY.0, offset, offset_end, max_timestamp: 7, note: words.into() };
+        let entry = Entry {
+            index: FIRST_REPAIR_INDEX_AND_OFFSET.0,
+            term: 2,
+            kind: 1,
+            payload: Bytes::from(vec![0; 100]).into(),
+        };
+        let offset = FIRST_REPAIR_INDEX_AND_OFFSET.1;
+        let offset_end = FIRST_REPAIR_INDEX_AND_OFFSET.1 + 3;
+        let stamp =
+            Stamp { index: FIRST_REPAIR_INDEX_AND_OFFSET.0, offset, offset_end, max_timestamp: 7, note: words.into() };
         encode_seed(
             &[5, 2],
             &EntriesPage { entries: vec![PageEntry::from(Applied { entry, stamp })], first_retained_index: Some(3) },

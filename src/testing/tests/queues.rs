@@ -448,7 +448,7 @@ fn queue_covers_added_partitions_and_resets_when_recreated() {
 }
 
 #[test]
-fn queue_holds_records_against_retention_until_they_expire() {
+fn retention_keeps_unsettled_queue_records_until_they_expire() {
     TestCluster::builder().seed(29).run(|cluster| async move {
         let client = setup(&cluster, 1, "ttl=90s", 20).await;
         let admin = client.admin();
@@ -521,7 +521,7 @@ fn scheduled_records_are_delivered_once_when_due_despite_leader_crashes() {
 }
 
 #[test]
-fn deleting_topic_deletes_its_schedule_but_not_plain_topic_of_same_name() {
+fn deleting_topic_deletes_its_schedule_topic_but_no_user_topic() {
     TestCluster::builder().seed(33).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 0).await;
         let admin = client.admin();

@@ -53,7 +53,7 @@ struct KillSwitch {
 /// # Panics
 /// Panics if no such task is running.
 pub fn kill(name: &str) {
-    kill_up_to(name, usize::MAX);
+    kill_named_tasks(name, usize::MAX);
 }
 
 /// Makes the oldest running task of this name panic at its next poll.
@@ -61,10 +61,10 @@ pub fn kill(name: &str) {
 /// # Panics
 /// Panics if no such task is running.
 pub fn kill_oldest(name: &str) {
-    kill_up_to(name, 1);
+    kill_named_tasks(name, 1);
 }
 
-fn kill_up_to(name: &str, count: usize) {
+fn kill_named_tasks(name: &str, count: usize) {
     let switches: Vec<_> = TASKS_BY_NAME
         .with_borrow(|tasks| tasks.get(name).into_iter().flat_map(NamedTasks::running).take(count).collect());
     assert!(!switches.is_empty(), "no supervised task named {name:?} is running");

@@ -118,7 +118,7 @@ async fn open_many_groups(world: &World) -> BTreeMap<(u32, GroupId), (Group, Arc
 
 /// Candidates campaign one after the other, in an order that differs from group to group.
 #[test]
-fn few_groups_need_second_election_after_their_common_leader_crashes() {
+fn most_raft_groups_need_only_one_election_after_leader_node_crashes() {
     simulate(55, async {
         let mut world = World::start(55, 3).await;
         world.wait_for_leader().await;
@@ -156,7 +156,7 @@ fn few_groups_need_second_election_after_their_common_leader_crashes() {
 /// win, and the second would wait an hour. Only openraft's own election timer, switched on after `Timing::backstop`,
 /// can then produce a leader.
 #[test]
-fn fallback_timer_elects_leader_when_ranked_campaigns_fail() {
+fn fallback_timer_elects_leader_when_preferred_candidate_cannot_win() {
     simulate(56, async {
         let log_options = log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() };
         let never = Duration::from_secs(3_600);

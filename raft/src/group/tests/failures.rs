@@ -134,7 +134,7 @@ fn rejections_mid_pipeline_preserve_proposal_order() {
 }
 
 #[test]
-fn group_recovers_from_transfer_to_unreachable_target() {
+fn group_recovers_from_leadership_transfer_to_unreachable_target() {
     simulate(34, async {
         let world = World::start(34, 3).await;
         let leader = world.wait_for_leader().await;
@@ -159,7 +159,7 @@ fn group_recovers_from_transfer_to_unreachable_target() {
 /// A leader that gave up after a failed transfer must still send the target its missing entries, or no replica could be
 /// elected.
 #[test]
-fn group_recovers_from_failed_transfer_to_lagging_last_follower() {
+fn group_recovers_from_failed_leadership_transfer_to_only_live_follower() {
     simulate(36, async {
         let mut world = World::start(36, 3).await;
         let leader = world.wait_for_leader().await;
@@ -199,7 +199,7 @@ fn group_recovers_from_failed_transfer_to_lagging_last_follower() {
 }
 
 #[test]
-fn cancelled_transfer_triggers_election() {
+fn cancelled_leadership_transfer_triggers_election() {
     simulate(48, async {
         let mut world = World::start(48, 3).await;
         let leader = world.wait_for_leader().await;
@@ -222,7 +222,7 @@ fn cancelled_transfer_triggers_election() {
 }
 
 #[test]
-fn closed_leader_resends_lost_election_requests() {
+fn new_leader_is_elected_when_leader_closes_with_broken_connections() {
     simulate(49, async {
         let mut world = World::start(49, 3).await;
         let leader = world.wait_for_leader().await;
@@ -308,7 +308,7 @@ fn reopened_replica_does_not_acknowledge_unflushed_entries() {
 /// The removal must wait for the concurrent `open`, or the tasks that `open` starts would keep running, unknown to
 /// their node.
 #[test]
-fn remove_waits_for_concurrent_open() {
+fn removing_replica_waits_until_it_has_finished_opening() {
     simulate(58, async {
         let world = World::start(58, 3).await;
         let host = world.node(1).host.clone().unwrap();

@@ -7,7 +7,7 @@ pub(crate) use recovery::{recovery, seeds as recovery_seeds};
 
 use super::{
     Applied, Checkpoint, Entry, LogId, Stamp, checkpoint as files,
-    entry::{self, ENTRY_HEADER_LEN, EntryHeader, INDEX_END, ReplicaKey},
+    entry::{self, ENTRY_HEADER_LEN, EntryHeader, INDEX_UPPER_BOUND, ReplicaKey},
     frame::{self, CrcSeed, DESCRIPTOR_LEN, FRAME_ALIGN, FRAME_HEADER_LEN, FrameRecord, ParsedHeader},
     index::{self, SparseIndex},
     open,
@@ -111,7 +111,7 @@ fn fix_frame_crcs(seed: CrcSeed, bytes: &mut [u8]) -> Option<()> {
         let item = FRAME_HEADER_LEN + i * DESCRIPTOR_LEN;
         let len = usize::try_from(u64::from_le_bytes(bytes[item + 24..item + 32].try_into().ok()?)).ok()?;
         let Some(end) = position.checked_add(len).filter(|end| *end <= bytes.len()) else { break };
-        if matches!(bytes[item + 36], kind::APPEND | kind::CARRY) {
+        if matches!(bytes[item + 36], kind::APPEND | kind::CARRIED_FORWARD_ENTRIES) {
             fix_entry_crcs(&mut bytes[position..end]);
         }
         let crc = seed.crc(&bytes[position..end]).to_le_bytes();
@@ -151,7 +151,7 @@ pub(crate) fn wal_frame_seeds() -> Vec<Vec<u8>> {
         .iter()
         .zip(&encoded)
         .map(|(record, bytes)| {
-            let group = if matches!(record.kind(), kind::METADATA | kind::RETIRED | kind::TABLE) {
+            let group = if matches!(record.kind(), kind::METADATA | kind::WAL_FILES_RETIRED | kind::HARD_STATE_TABLE) {
                 super::record::NO_GROUP
             } else {
                 OWNER.group.0
@@ -185,7 +185,7 @@ pub(crate) fn wal_frame_seeds() -> Vec<Vec<u8>> {
 pub(crate) fn wal_record(data: &[u8]) {
     let mut input = Input::new(data);
     let record_kind = input.u8();
-    if !matches!(record_kind, kind::APPEND | kind::CARRY) {
+    if !matches!(record_kind, kind::APPEND | kind::CARRIED_FORWARD_ENTRIES) {
         if let Some(record) = Record::decode(record_kind, Bytes::copy_from_slice(input.rest())) {
             assert_round_trip(&record);
             let mut hard_state = HardState::default();
@@ -222,7 +222,9 @@ pub(crate) fn wal_record(data: &[u8]) {
 pub(crate) fn wal_record_seeds() -> Vec<Vec<u8>> {
     let records = sample_records().into_iter().map(|record| [&[record.kind()], &record.encode()[..]].concat());
     let entries = entry::encode(OWNER, vec![sample_entry(7, 2, 20), sample_entry(8, 3, 0)]).parts.concat();
-    records.chain([kind::APPEND, kind::CARRY].map(|record_kind| [&[record_kind], &entries[..]].concat())).collect()
+    records
+        .chain([kind::APPEND, kind::CARRIED_FORWARD_ENTRIES].map(|record_kind| [&[record_kind], &entries[..]].concat()))
+        .collect()
 }
 
 /// Fuzzes a segment and its index. Checks that the entries read do not overlap and survive encoding and reading again,
@@ -281,10 +283,10 @@ fn read_segment(segment: &Segment, bytes: Vec<u8>) -> Vec<(Applied, u64)> {
 /// contiguous indexes and offsets. Returns whether they were accepted.
 pub(crate) fn segment_replacement(entries: &[Applied]) -> bool {
     let segment = Segment::starting_after(Some(LogId { term: 2, index: 4 }), 40);
-    let Some(last) = entries.last().filter(|last| last.entry.index < INDEX_END) else { return false };
+    let Some(last) = entries.last().filter(|last| last.entry.index < INDEX_UPPER_BOUND) else { return false };
     let id = LogId { term: last.entry.term, index: last.entry.index };
     let next = Segment::starting_after(Some(id), last.stamp.offset_end);
-    if !segment.is_covered_by(&next, entries) {
+    if !segment.consists_of_entries(&next, entries) {
         return false;
     }
 
@@ -373,12 +375,14 @@ pub(crate) fn checkpoint(data: &[u8]) {
             }
         }
         _ => {
-            let newest =
-                run_on_sim_disk([(wal_files::NEWEST_PATH.into(), bytes.to_vec())].into(), |disk, _| async move {
+            let newest = run_on_sim_disk(
+                [(wal_files::NEWEST_FILE_MARKER_PATH.into(), bytes.to_vec())].into(),
+                |disk, _| async move {
                     wal_files::newest_sequence(&*disk, DIRECTORY).await.expect("no disk faults are injected")
-                });
+                },
+            );
             if let Some(newest) = newest {
-                assert_eq!(wal_files::encode_newest(DIRECTORY, newest), bytes);
+                assert_eq!(wal_files::encode_newest_file_marker(DIRECTORY, newest), bytes);
             }
         }
     }
@@ -391,7 +395,7 @@ pub(crate) fn checkpoint_seeds() -> Vec<Vec<u8>> {
     let encoded = files::encode(OWNER, &Checkpoint { last: id, offset: 40, membership, machine });
     let strip_crc = |bytes: &Bytes| bytes[..bytes.len() - 4].to_vec();
     let identity = open::encode_identity(DIRECTORY);
-    let newest = wal_files::encode_newest(DIRECTORY, 7);
+    let newest = wal_files::encode_newest_file_marker(DIRECTORY, 7);
     vec![
         [&[0], &encoded[..]].concat(),
         [&[4], &strip_crc(&encoded)[..]].concat(),

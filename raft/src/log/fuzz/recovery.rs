@@ -103,9 +103,12 @@ impl DirectoryBuilder {
         }
 
         let newest = self.wal_file_lens.last().map_or(0, |(sequence, _)| *sequence) + u64::from(flags >> 7);
-        self.files.insert(wal_files::NEWEST_PATH.into(), wal_files::encode_newest(DIRECTORY, newest).to_vec());
+        self.files.insert(
+            wal_files::NEWEST_FILE_MARKER_PATH.into(),
+            wal_files::encode_newest_file_marker(DIRECTORY, newest).to_vec(),
+        );
         if flags & 16 != 0 {
-            let path = files::restart_path(OWNER);
+            let path = files::restart_checkpoint_path(OWNER);
             self.files.insert(path, files::encode(OWNER, &arbitrary_checkpoint(input)).to_vec());
         }
 
@@ -206,7 +209,7 @@ impl DirectoryBuilder {
         let end = if choice & 32 == 0 { *next } else { input.u64() };
 
         self.written.entries.extend(entries.iter().cloned());
-        let kind = if choice & 16 == 0 { kind::APPEND } else { kind::CARRY };
+        let kind = if choice & 16 == 0 { kind::APPEND } else { kind::CARRIED_FORWARD_ENTRIES };
         let owner = ReplicaKey { group, replica: OWNER.replica };
         EncodedRecord { group: group.0, kind, first, end, parts: entry::encode(owner, entries).parts }
     }

@@ -2,7 +2,7 @@
 //! to them later cannot overflow.
 
 use super::super::{
-    entry::{self, INDEX_END},
+    entry::{self, INDEX_UPPER_BOUND},
     frame::{self, CrcSeed, DESCRIPTOR_LEN, FRAME_ALIGN, FRAME_HEADER_LEN, FrameRecord, ParsedHeader},
     fuzz::{DIRECTORY, OWNER, run_on_sim_disk},
     record::kind,
@@ -54,10 +54,11 @@ fn out_of_range_wal_file_sequence_is_rejected() {
     assert_eq!(wal_files::parse_sequence(&format!("{:016x}.wal", 77)), Some(77));
     for number in [1 << 62, u64::MAX] {
         assert_eq!(wal_files::parse_sequence(&format!("{number:016x}.wal")), None);
-        let encoded = wal_files::encode_newest(DIRECTORY, number).to_vec();
-        let newest = run_on_sim_disk([(wal_files::NEWEST_PATH.into(), encoded)].into(), |disk, _| async move {
-            wal_files::newest_sequence(&*disk, DIRECTORY).await.unwrap()
-        });
+        let encoded = wal_files::encode_newest_file_marker(DIRECTORY, number).to_vec();
+        let newest =
+            run_on_sim_disk([(wal_files::NEWEST_FILE_MARKER_PATH.into(), encoded)].into(), |disk, _| async move {
+                wal_files::newest_sequence(&*disk, DIRECTORY).await.unwrap()
+            });
         assert_eq!(newest, None);
     }
 }
@@ -66,8 +67,11 @@ fn out_of_range_wal_file_sequence_is_rejected() {
 fn entry_with_out_of_range_index_is_rejected() {
     let entry_at = |index| Entry { index, ..entry(7, 2, 20) };
     let record = |index| Bytes::from(entry::encode(OWNER, vec![entry_at(index)]).parts.concat());
-    assert_eq!(entry::decode(OWNER, &record(INDEX_END - 1)).map(|headers| headers.len()), Some(1));
-    assert_eq!((entry::decode(OWNER, &record(INDEX_END)), entry::decode(OWNER, &record(u64::MAX))), (None, None));
+    assert_eq!(entry::decode(OWNER, &record(INDEX_UPPER_BOUND - 1)).map(|headers| headers.len()), Some(1));
+    assert_eq!(
+        (entry::decode(OWNER, &record(INDEX_UPPER_BOUND)), entry::decode(OWNER, &record(u64::MAX))),
+        (None, None)
+    );
 
     let segment = Segment::starting_after(Some(LogId { term: 2, index: 6 }), 40);
     let read = |index| {
@@ -80,6 +84,6 @@ fn entry_with_out_of_range_index_is_rejected() {
         })
     };
 
-    read(INDEX_END - 1).unwrap();
+    read(INDEX_UPPER_BOUND - 1).unwrap();
     assert!(read(u64::MAX).unwrap_err().to_string().contains("has an out-of-range index"));
 }

@@ -4,7 +4,7 @@
 //! A *sealed* segment is one that is complete and no longer written.
 
 use super::{
-    super::{io::completion_channel, reader::ReadPurpose, segment_writer::move_applied},
+    super::{io::completion_channel, reader::ReadPurpose, segment_writer::move_applied_to_segments},
     *,
 };
 use crate::disk::Disk;
@@ -45,7 +45,7 @@ fn apply(group: &Group, indexes: std::ops::Range<u64>) {
 
 /// Moves applied entries to segments and out of memory.
 async fn move_to_segments(group: &Group) {
-    move_applied(&group.core.context, &group.core, &group.shared).await.unwrap();
+    move_applied_to_segments(&group.core.context, &group.core, &group.shared).await.unwrap();
     group.shared.state().evict(0, 40, 0);
 }
 
@@ -160,7 +160,7 @@ async fn sealed_segment_without_entries_is_reported_as_damaged() {
 /// A segment is renamed as damaged before the WAL has durably recorded that it is sealed: later starts find only that
 /// replica faulty.
 #[tokio::test(start_paused = true)]
-async fn segment_damage_before_seal_is_durable_affects_only_its_replica() {
+async fn segment_damaged_while_being_sealed_affects_only_its_replica() {
     let mut node = TestNode::new(25);
     run_local(async {
         let (directory, group) = group_with_segments(&node, 5).await;

@@ -59,7 +59,7 @@ async fn assert_log_content(group: &Group, other: &Group) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_conforms_on_simulated_disk() {
+async fn log_passes_conformance_suite_on_simulated_disk() {
     for seed in 0..8 {
         let node = TestNode::new(seed);
         run_local(check_conformance(node.disk.clone(), node.env.clone())).await;
@@ -67,7 +67,7 @@ async fn log_conforms_on_simulated_disk() {
 }
 
 #[tokio::test]
-async fn log_conforms_on_real_disk() {
+async fn log_passes_conformance_suite_on_real_disk() {
     let temp_dir = tempfile::tempdir().unwrap();
     run_local(check_conformance(Arc::new(RealDisk::new(temp_dir.path()).unwrap()), Env::real())).await;
 }

@@ -55,7 +55,7 @@ async fn bit_flip_in_synced_record_makes_replica_permanently_faulty() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn corrupt_last_frame_is_damage_if_sealed_and_torn_write_otherwise() {
+async fn corrupt_last_frame_is_treated_as_torn_write_only_if_unsealed() {
     for seal in [true, false] {
         run_local(async {
             let node = node_with_two_groups(seal).await;
@@ -215,8 +215,8 @@ async fn empty_newer_wal_file_does_not_hide_missing_file() {
             let newest = node.wal_files().pop().unwrap();
             let next = wal_files::parse_sequence(newest.strip_prefix("wal/").unwrap()).unwrap() + 1;
             node.disk.open(&wal_files::path(next), true).await.unwrap();
-            let newest_marker = node.disk.open(wal_files::NEWEST_PATH, false).await.unwrap();
-            newest_marker.write_at(0, &[wal_files::encode_newest(id, next)]).await.unwrap();
+            let newest_marker = node.disk.open(wal_files::NEWEST_FILE_MARKER_PATH, false).await.unwrap();
+            newest_marker.write_at(0, &[wal_files::encode_newest_file_marker(id, next)]).await.unwrap();
             if missing {
                 node.disk.remove(&newest).await.unwrap();
             }

@@ -49,7 +49,7 @@ async fn log_waits_out_file_descriptor_exhaustion() {
 /// `flush_age_ms` counts whichever disk call a flush hangs in. Some of the test's flushes start a new WAL file, which
 /// takes a rename, a write of `wal/newest` and several syncs.
 #[tokio::test(start_paused = true)]
-async fn flush_age_is_reported_for_any_stalled_disk_call() {
+async fn stats_report_how_long_a_flush_has_been_stalled() {
     run_local(async {
         let node = TestNode::new(31);
         let directory = node.open().await;
@@ -133,7 +133,7 @@ async fn wal_recycling_continues_while_damaged_replica_remains() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn oversized_wal_file_is_not_reused_at_its_size() {
+async fn recycling_oversized_wal_file_creates_no_new_oversized_file() {
     run_local(async {
         let node = TestNode::new(34);
         let directory = node.open().await;
@@ -198,7 +198,7 @@ async fn page_cache_corruption_does_not_mark_replica_faulty() {
         let group = directory.group(GROUP_A).unwrap();
 
         group.note_applied(vec![stamp(0)]);
-        segment_writer::move_applied(&group.core.context, &group.core, &group.shared).await.unwrap();
+        segment_writer::move_applied_to_segments(&group.core.context, &group.core, &group.shared).await.unwrap();
         corrupt_cache(&node, ".seg");
         assert_eq!(group.read_applied(0, 1).await.unwrap()[0].entry, entry(0, 1, 900));
         assert_eq!((group.fault(), group.damaged()), (None, vec![]));
@@ -269,7 +269,9 @@ async fn synced_segment_blocks_are_never_rewritten() {
                     let machine = Bytes::new();
                     group.seal(Checkpoint { last, offset: last.index + 1, membership, machine });
                 }
-                segment_writer::move_applied(&group.core.context, &group.core, &group.shared).await.unwrap();
+                segment_writer::move_applied_to_segments(&group.core.context, &group.core, &group.shared)
+                    .await
+                    .unwrap();
             }
 
             let read = group.read(0, 999, usize::MAX).await.unwrap();

@@ -32,7 +32,7 @@ fn identity_file_v1_matches_golden() {
 
 #[test]
 fn newest_wal_marker_v1_matches_golden() {
-    assert_golden("newest-v1.hex", &wal_files::encode_newest(DirectoryId(0x1234), 7));
+    assert_golden("newest-v1.hex", &wal_files::encode_newest_file_marker(DirectoryId(0x1234), 7));
     assert_eq!(wal_files::VERSION, 1);
 }
 
@@ -120,13 +120,13 @@ fn every_wal_record_kind_matches_golden() {
     let mut pinned = BTreeSet::new();
     let mut pin_record = |kind: u8, name: &str, body: &[u8]| {
         // Frame version that introduced this kind of record.
-        let version = if kind <= kind::TABLE { 1 } else { 2 };
+        let version = if kind <= kind::HARD_STATE_TABLE { 1 } else { 2 };
         assert_golden(&format!("record-{kind:02}-{name}-v{version}.hex"), &[&[kind], body].concat());
         pinned.insert(kind);
     };
 
     pin_record(kind::APPEND, "append", &sample_append().parts.concat());
-    pin_record(kind::CARRY, "carry", &sample_append().parts.concat());
+    pin_record(kind::CARRIED_FORWARD_ENTRIES, "carry", &sample_append().parts.concat());
     for record in sample_records() {
         pin_record(record.kind(), record_kind_name(&record), &record.encode());
     }
@@ -134,13 +134,13 @@ fn every_wal_record_kind_matches_golden() {
     // Finds all kinds that the decoder knows: each of them accepts a run of zeros of some length.
     let is_decodable = |kind: u8| (0..=64).any(|len| Record::decode(kind, vec![0; len].into()).is_some());
     let decodable: BTreeSet<u8> =
-        (0..=u8::MAX).filter(|kind| is_decodable(*kind)).chain([kind::APPEND, kind::CARRY]).collect();
+        (0..=u8::MAX).filter(|kind| is_decodable(*kind)).chain([kind::APPEND, kind::CARRIED_FORWARD_ENTRIES]).collect();
     assert_eq!(decodable, pinned, "the decodable record kinds must be those that have a golden file");
 }
 
 /// Pins the notes (key-value pairs) that the log stores when it finds a data directory damaged as a whole.
 #[test]
-fn damage_notes_match_golden() {
+fn encoding_of_damage_notes_matches_golden() {
     let mut replay = Replay { directory_fault: Some("why".into()), ..Replay::default() };
     replay.finish(|| DirectoryId(0x1234));
     let lines = replay.metadata.iter().map(|(key, value)| format!("{key} {}", crate::testing::hex(value)));

@@ -551,7 +551,7 @@ fn missing_segment_makes_replica_faulty() {
 
 /// Segment files from before the install of a checkpoint, left behind by a crash, are not loaded as part of the log.
 #[test]
-fn stale_segments_are_not_loaded_after_crash_following_install() {
+fn crash_after_checkpoint_install_does_not_revive_stale_segments() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run_local(async {
         let mut harness = Harness::new(2).await;
@@ -679,7 +679,7 @@ async fn harness_with_segments(seed: u64) -> Harness {
 /// A second purge or install is requested once the first is durable, and is lost in a crash. The lost request must not
 /// have deleted any file that the next start needs.
 #[test]
-fn purge_or_install_deletes_no_files_until_durable() {
+fn purge_or_checkpoint_install_deletes_no_files_until_durable() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run_local(async {
         for (seed, installs) in (0..12).map(|seed| (seed, seed % 2 == 0)) {

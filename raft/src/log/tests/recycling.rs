@@ -32,7 +32,7 @@ async fn rotate_wal(node: &TestNode, group: &Group, after_flush: fn(&SimDisk)) {
 /// A WAL file is durably recorded as no longer needed (`Retired`), but is still listed as live in memory when the next
 /// file starts. The new file must not name it as needed.
 #[tokio::test(start_paused = true)]
-async fn retired_wal_file_is_not_listed_in_later_tables() {
+async fn recovery_does_not_require_retired_wal_file() {
     run_local(async {
         let mut node = TestNode::new(3);
         let directory = node.open().await;
@@ -105,11 +105,12 @@ async fn entry_in_missing_wal_file_affects_only_its_replica() {
 
         rotate_wal(&node, &group_a, |_| ()).await;
         let core = &directory.inner.core;
-        core.context.files.remove(core.context.files.ends()[0].0);
+        core.context.files.remove(core.context.files.end_positions()[0].0);
 
         let read_error = group_b.read(0, 1, 1).await.unwrap_err();
         assert_eq!(read_error.kind(), io::ErrorKind::InvalidData, "{read_error}");
-        let move_error = segment_writer::move_applied(&core.context, core, &group_b.shared).await.unwrap_err();
+        let move_error =
+            segment_writer::move_applied_to_segments(&core.context, core, &group_b.shared).await.unwrap_err();
         assert_eq!(move_error.kind(), io::ErrorKind::InvalidData, "{move_error}");
         assert!(group_b.fault().is_some_and(|reason| reason.contains("is gone")), "{:?}", group_b.fault());
 

@@ -112,7 +112,7 @@ async fn recovery_keeps_newer_of_two_checkpoints() {
         // Writes a restart checkpoint that is newer than the install, as the recycler does while the install record is
         // still in the WAL.
         let owner = ReplicaKey { group: GROUP_A, replica: group.replica() };
-        let path = files::restart_path(owner);
+        let path = files::restart_checkpoint_path(owner);
         files::write(&*node.disk, owner, &path, &checkpoint(15)).await.unwrap();
 
         for _ in 0..2 {
@@ -163,7 +163,7 @@ async fn missing_identity_file_does_not_lose_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn start_count_increases_and_is_lower_after_snapshot_restore() {
+async fn start_count_increases_on_restart_and_rolls_back_with_restored_disk() {
     run_local(async {
         let mut node = TestNode::new(18);
         let mut snapshot = None;
@@ -186,7 +186,7 @@ async fn start_count_increases_and_is_lower_after_snapshot_restore() {
 async fn applied_entries_cannot_be_truncated_after_restart() {
     let stamp = |index| Stamp { index, offset: index, offset_end: index + 1, max_timestamp: -1, note: Bytes::new() };
     run_local(async {
-        // With and without a clean close; `known_applied` is an index that later processes must know as applied.
+        // With and without a clean close; `last_known_applied` is an index that later processes must know as applied.
         for (seed, clean_close, known_applied) in [(19, true, 8), (20, false, 5)] {
             let mut node = TestNode::new(seed);
             let directory = node.open().await;

@@ -48,8 +48,8 @@ async fn crash_during_move(node: &mut TestNode, batch_sizes: &[u64]) {
             group.seal(final_checkpoint());
         }
         match batch {
-            0 => segment_writer::move_applied(common, core, shared).await.unwrap(),
-            _ => assert!(segment_writer::write_applied(common, shared).await.unwrap()),
+            0 => segment_writer::move_applied_to_segments(common, core, shared).await.unwrap(),
+            _ => assert!(segment_writer::write_applied_to_segments(common, shared).await.unwrap()),
         }
     }
 
@@ -64,7 +64,7 @@ async fn reopen_and_move_all(node: &TestNode) -> (Directory, Group) {
     let from = group.applied().map_or(0, |last| last.index + 1);
     group.note_applied((from..ENTRIES).map(stamp).collect());
     group.seal(final_checkpoint());
-    segment_writer::move_applied(&group.core.context, &group.core, &group.shared).await.unwrap();
+    segment_writer::move_applied_to_segments(&group.core.context, &group.core, &group.shared).await.unwrap();
     (directory, group)
 }
 
@@ -132,7 +132,7 @@ async fn sealed_segment_index_survives_restart_and_is_never_stale() {
 /// The first release appended within a segment's last block, so a later process may find entries there that the WAL
 /// never recorded. Reads must return each entry only once.
 #[tokio::test(start_paused = true)]
-async fn unrecorded_entries_in_v1_segment_layout_are_skipped() {
+async fn v1_segment_entries_not_recorded_in_wal_are_skipped() {
     run_local(async {
         // The fifth unrecorded entry either ends with the block, or is cut off by the write that starts at the next
         // block.
@@ -143,7 +143,7 @@ async fn unrecorded_entries_in_v1_segment_layout_are_skipped() {
             let group = create_group(&directory, GROUP_A).await;
             append(&group, (0..ENTRIES).map(entry).collect()).await.unwrap();
             group.note_applied((0..6).map(stamp).collect());
-            segment_writer::move_applied(&group.core.context, &group.core, &group.shared).await.unwrap();
+            segment_writer::move_applied_to_segments(&group.core.context, &group.core, &group.shared).await.unwrap();
 
             let owner = group.shared.owner;
             let open_segment = first_segment(&group);

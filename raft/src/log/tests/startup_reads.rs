@@ -118,7 +118,9 @@ async fn measure_startup_reads(segments: u64) -> (ReadCounts, u64) {
         }
     }
 
-    super::super::segment_writer::move_applied(&group.core.context, &group.core, &group.shared).await.unwrap();
+    super::super::segment_writer::move_applied_to_segments(&group.core.context, &group.core, &group.shared)
+        .await
+        .unwrap();
     wait_for_seal().await;
     directory.close().await;
     node.kill();

@@ -6,7 +6,7 @@ fn env(seed: u64) -> Env {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_write_leaves_complete_sectors_and_injected_failures_are_one_shot() {
+async fn injected_failure_fires_once_and_tears_write_at_sector_boundary() {
     let disk = SimDisk::new(env(3), SimLimits::default());
     let file = disk.open("file", true).await.unwrap();
     let bytes = Bytes::from(vec![7; 10 * SECTOR_BYTES]);
@@ -27,7 +27,7 @@ async fn failed_write_leaves_complete_sectors_and_injected_failures_are_one_shot
 }
 
 #[tokio::test(start_paused = true)]
-async fn file_descriptor_exhaustion_is_temporary_and_spares_open_files() {
+async fn file_descriptor_exhaustion_is_temporary_and_does_not_affect_open_files() {
     let disk = SimDisk::new(env(4), SimLimits::default());
     let file = disk.open("file", true).await.unwrap();
     disk.run_out_of_files(Duration::from_millis(100));
@@ -194,7 +194,7 @@ async fn tear_write(seed: u64, synced: usize) -> (Vec<u8>, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn power_loss_keeps_none_all_a_prefix_or_any_sectors_of_unsynced_write() {
+async fn power_loss_may_keep_any_subset_of_unsynced_sectors() {
     for synced in [FILE_SECTORS, UNSYNCED_SECTORS.start] {
         let mut pattern_counts: BTreeMap<&str, u32> = BTreeMap::new();
         for seed in 0..256 {

@@ -39,7 +39,7 @@ impl Hub {
     /// Detaches a node's current boot: nothing that it sends from now on is delivered, and it receives nothing more.
     /// Its peers notice after [`Timing::notice`], or when the node's next boot connects.
     pub fn cut(&self, node: NodeId) {
-        self.state().cut(Instant::now(), node);
+        self.state().disconnect_node(Instant::now(), node);
     }
 
     /// Blocks messages from `from` to `to` until healed.
@@ -66,7 +66,7 @@ impl Hub {
     pub fn heal(&self) {
         let mut state = self.state();
         state.blocked.clear();
-        state.release_held(Instant::now());
+        state.resend_unblocked_messages(Instant::now());
     }
 
     /// Removes the blocks between two nodes.
@@ -74,7 +74,7 @@ impl Hub {
         let mut state = self.state();
         state.blocked.remove(&(a, b));
         state.blocked.remove(&(b, a));
-        state.release_held(Instant::now());
+        state.resend_unblocked_messages(Instant::now());
     }
 
     /// Breaks the connection that `from` dialled to `to` for the traffic class `lane`; `from` then dials again.
@@ -135,7 +135,7 @@ impl Network for SimNetwork {
 
 impl Drop for SimNetwork {
     fn drop(&mut self) {
-        self.hub.state().cut_incarnation(Instant::now(), self.incarnation);
+        self.hub.state().disconnect_incarnation(Instant::now(), self.incarnation);
     }
 }
 

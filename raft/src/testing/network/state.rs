@@ -144,7 +144,7 @@ impl NetworkState {
     }
 
     pub(super) fn join(&mut self, now: Instant, node: NodeId, boot: BootId) -> (IncarnationId, Arc<Notify>) {
-        self.cut(now, node);
+        self.disconnect_node(now, node);
         let incarnation_id = self.next_id();
         let wake = Arc::new(Notify::new());
         let incarnation = Incarnation {
@@ -161,13 +161,13 @@ impl NetworkState {
         (incarnation_id, wake)
     }
 
-    pub(super) fn cut(&mut self, now: Instant, node: NodeId) {
+    pub(super) fn disconnect_node(&mut self, now: Instant, node: NodeId) {
         if let Some(incarnation) = self.nodes.get(&node).copied() {
-            self.cut_incarnation(now, incarnation);
+            self.disconnect_incarnation(now, incarnation);
         }
     }
 
-    pub(super) fn cut_incarnation(&mut self, now: Instant, incarnation_id: IncarnationId) {
+    pub(super) fn disconnect_incarnation(&mut self, now: Instant, incarnation_id: IncarnationId) {
         let Some(incarnation) = self.incarnations.remove(&incarnation_id) else { return };
         incarnation.wake.notify_one();
         self.nodes.remove(&incarnation.node);
@@ -181,7 +181,7 @@ impl NetworkState {
     pub(super) fn schedule_idle_timeouts(&mut self, now: Instant, is_affected: impl Fn(&LinkKey) -> bool) {
         let at = now + self.timing.notice;
         let targets: Vec<_> =
-            self.connections.iter().filter(|(link, _)| is_affected(link)).map(timeout_target).collect();
+            self.connections.iter().filter(|(link, _)| is_affected(link)).map(idle_timeout_key).collect();
         for (link, connection_id, ends) in targets {
             self.schedule(ends.0, at, Event::IdleTimeout { link, connection_id });
             self.schedule(ends.1, at, Event::IdleTimeout { link, connection_id });
@@ -189,7 +189,7 @@ impl NetworkState {
     }
 
     /// Resends the messages held back on links that are no longer blocked.
-    pub(super) fn release_held(&mut self, now: Instant) {
+    pub(super) fn resend_unblocked_messages(&mut self, now: Instant) {
         let links: Vec<LinkKey> = self.connections.keys().copied().collect();
         for link in links {
             if self.blocked.contains(&(link.0, link.1)) {
@@ -496,7 +496,7 @@ fn has_same_endpoints(a: LinkKey, b: LinkKey) -> bool {
     a == b || a == (b.1, b.0, b.2)
 }
 
-fn timeout_target((link, connection): (&LinkKey, &Connection)) -> (LinkKey, u64, (IncarnationId, IncarnationId)) {
+fn idle_timeout_key((link, connection): (&LinkKey, &Connection)) -> (LinkKey, u64, (IncarnationId, IncarnationId)) {
     (*link, connection.id, connection.ends)
 }
 

@@ -17,7 +17,7 @@ use std::{
 use tokio::time::{Instant, Sleep};
 
 /// Maximum number of datagrams in one send call, as with segmentation offload (GSO) on Linux.
-const SEGMENTS_MAX: usize = 10;
+const GSO_SEGMENTS_MAX: usize = 10;
 
 struct SimSocket {
     wire: Wire,
@@ -112,7 +112,7 @@ impl AsyncUdpSocket for SimSocket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        SEGMENTS_MAX
+        GSO_SEGMENTS_MAX
     }
 
     fn may_fragment(&self) -> bool {

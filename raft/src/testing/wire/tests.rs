@@ -207,7 +207,7 @@ impl Service for Echo {
 /// A node closed a connection during a short outage and the close was lost, so its peer still responds over that
 /// connection. Calls whose responses are lost that way must fail once there is a new connection, instead of timing out.
 #[test]
-fn call_with_response_lost_on_closed_connection_fails_on_reconnect() {
+fn rpc_whose_response_was_lost_fails_on_reconnect() {
     let identities = identities();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::HEALTHY);

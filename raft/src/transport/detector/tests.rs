@@ -71,7 +71,7 @@ fn silent_peer_is_suspected_until_next_heartbeat() {
 }
 
 #[test]
-fn late_heartbeat_of_replaced_boot_is_ignored() {
+fn late_heartbeat_from_before_peer_restart_is_ignored() {
     let mut harness = Harness::new();
     harness.receive_heartbeat(0, 1, HealthReport::default());
     let replaced = Output::Forsake(PEER, PeerLoss::Replaced(BootId(2)));
@@ -84,7 +84,7 @@ fn late_heartbeat_of_replaced_boot_is_ignored() {
 }
 
 #[test]
-fn original_process_is_alive_again_after_duplicate_stops() {
+fn original_peer_counts_as_alive_after_process_with_same_id_stops() {
     let mut harness = Harness::new();
     harness.run_healthy(0..1_000, 1);
     harness.receive_heartbeat(1_000, 2, HealthReport::default());
@@ -113,7 +113,7 @@ fn past_suspicion_is_visible_after_peer_recovers() {
 }
 
 #[test]
-fn peer_with_stalled_arbiter_or_flush_is_suspected() {
+fn peer_with_stalled_thread_or_disk_flush_is_suspected() {
     let mut harness = Harness::new();
     harness.receive_heartbeat(0, 1, HealthReport { arbiters: vec![300 * MS; 3], flush: Some(500 * MS) });
     assert_eq!(harness.state(), State::Alive);

@@ -5,7 +5,7 @@
 
 use super::{
     NetworkState,
-    hello::{self, Close, Hello, HelloResponse, VERSION, describe_error, lane_from_number},
+    hello::{self, CloseReason, Hello, HelloResponse, VERSION, describe_error, lane_from_number},
     link::{LaneLink, PeerLink},
     outbox::Framer,
 };
@@ -85,10 +85,10 @@ async fn serve_connection(shared: Arc<NetworkState>, incoming: Incoming, is_cont
         Ok(inbound) => inbound.read_streams(&shared).await,
         Err(close) => {
             // A link that is being stopped does not count as a rejection.
-            if close != Close::Shutdown {
+            if close != CloseReason::Shutdown {
                 shared.rejections.record(remote, &close);
             }
-            close.close(&connection);
+            close.close_connection(&connection);
             // Wait until the connection is closed.
             connection.closed().await;
         }
@@ -116,7 +116,7 @@ struct InboundConnection {
 impl Drop for InboundConnection {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            Close::Protocol { reason: "message handler panicked" }.close(&self.connection);
+            CloseReason::Protocol { reason: "message handler panicked" }.close_connection(&self.connection);
         }
     }
 }
@@ -125,9 +125,9 @@ async fn accept_hello(
     shared: &Arc<NetworkState>,
     connection: &Connection,
     is_control: bool,
-) -> Result<InboundConnection, Close> {
-    let hello_failed = Close::Protocol { reason: "HELLO exchange failed" };
-    let certified = certified_node(connection).ok_or(Close::Protocol { reason: "certificate has no node id" })?;
+) -> Result<InboundConnection, CloseReason> {
+    let hello_failed = CloseReason::Protocol { reason: "HELLO exchange failed" };
+    let certified = certified_node(connection).ok_or(CloseReason::Protocol { reason: "certificate has no node id" })?;
     let streams = timeout(HANDSHAKE_TIMEOUT, connection.accept_bi()).await;
     let Ok(Ok((mut response_stream, mut stream))) = streams else { return Err(hello_failed) };
     let request: Hello =
@@ -135,36 +135,37 @@ async fn accept_hello(
 
     let ours = &shared.options.identity;
     if request.version != VERSION {
-        return Err(Close::VersionMismatch { ours: VERSION, theirs: request.version });
+        return Err(CloseReason::VersionMismatch { ours: VERSION, theirs: request.version });
     }
     if request.cluster != ours.cluster_name {
-        return Err(Close::ClusterNameMismatch { ours: ours.cluster_name.clone(), theirs: request.cluster });
+        return Err(CloseReason::ClusterNameMismatch { ours: ours.cluster_name.clone(), theirs: request.cluster });
     }
     if request.node != certified {
-        return Err(Close::NodeIdMismatch { claimed: request.node, certified });
+        return Err(CloseReason::NodeIdMismatch { claimed: request.node, certified });
     }
     if request.node == ours.node {
-        return Err(Close::OwnNodeId { node: request.node });
+        return Err(CloseReason::OwnNodeId { node: request.node });
     }
     shared.check_cluster_id(request.cluster_id)?;
     let lane = lane_from_number(request.lane).ok_or(hello_failed)?;
     if is_control != (lane == Lane::Control) {
-        return Err(Close::WrongPort { lane });
+        return Err(CloseReason::WrongPort { lane });
     }
 
     let peer = Peer { node: request.node, address: request.address, control_address: request.control_address };
     let from = connection.remote_address().ip();
     let advertised = peer.address.clone();
     let link = shared.get_or_create_link(peer);
-    if let Some((existing_ip, existing_address)) = link.find_duplicate(request.boot, from, &advertised) {
+    if let Some((existing_ip, existing_address)) = link.find_process_with_same_node_id(request.boot, from, &advertised)
+    {
         let existing = format!("{existing_ip} (advertised as {existing_address})");
         let duplicate = format!("{from} (advertised as {advertised})");
-        return Err(Close::DuplicateNode { node: request.node, existing, duplicate });
+        return Err(CloseReason::DuplicateNode { node: request.node, existing, duplicate });
     }
     if let Some(directory) = request.directory.filter(|_| !Bug::OldDiskVotes.is_injected()) {
         shared
-            .check_start(request.node, request.boot, directory, request.boots, &request.lineages)
-            .inspect_err(|_| shared.remove_unlisted_link(&link))?;
+            .check_peer_boot_history(request.node, request.boot, directory, request.boots, &request.lineages)
+            .inspect_err(|_| shared.remove_unconfigured_peer_link(&link))?;
     }
 
     link.close_stale_connections(request.boot);
@@ -177,7 +178,7 @@ async fn accept_hello(
     let inbound = InboundConnection { connection: connection.clone(), link: link.clone(), lane, generation };
     if link.is_stopped() {
         inbound.unregister(shared);
-        return Err(Close::Shutdown);
+        return Err(CloseReason::Shutdown);
     }
 
     let welcome =
@@ -204,7 +205,7 @@ impl InboundConnection {
                     Err(_) => break,
                 },
                 Some(Err(close)) = readers.next(), if !readers.is_empty() => {
-                    close.close(connection);
+                    close.close_connection(connection);
                     break;
                 }
             }
@@ -216,7 +217,7 @@ impl InboundConnection {
 
     fn unregister(&self, shared: &Arc<NetworkState>) {
         self.link.lane(self.lane).on_inbound_lost(self.generation, shared.inbox());
-        shared.remove_unlisted_link(&self.link);
+        shared.remove_unconfigured_peer_link(&self.link);
     }
 }
 
@@ -226,13 +227,13 @@ async fn read_stream(
     lane: &LaneLink,
     generation: u64,
     mut stream: RecvStream,
-) -> Result<(), Close> {
-    let mut framer = Framer::new(shared.options.message_max(lane.lane));
+) -> Result<(), CloseReason> {
+    let mut framer = Framer::new(shared.options.message_bytes_max(lane.lane));
     let mut bytes_since_yield = 0;
     while let Ok(Some(chunk)) = stream.read_chunk(YIELD_AFTER_BYTES, true).await {
         framer
             .feed(&chunk.bytes, |message| lane.deliver(generation, message, shared.inbox()))
-            .map_err(|_| Close::Protocol { reason: "message exceeds the size limit" })?;
+            .map_err(|_| CloseReason::Protocol { reason: "message exceeds the size limit" })?;
 
         bytes_since_yield += chunk.bytes.len();
         if bytes_since_yield >= YIELD_AFTER_BYTES {
@@ -240,7 +241,7 @@ async fn read_stream(
             tokio::task::yield_now().await;
         }
     }
-    Err(Close::Protocol { reason: "stream ended unexpectedly" })
+    Err(CloseReason::Protocol { reason: "stream ended unexpectedly" })
 }
 
 /// Returns the node that the peer's certificate names.

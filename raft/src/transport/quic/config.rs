@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn initial_rtt_and_mtu_depend_on_remote_address_and_discovery() {
+    fn initial_rtt_and_mtu_depend_on_remote_address_and_mtu_options() {
         let options = |mtu| {
             let identity = crate::transport::tls::tests::TestCa::new().identity("prod", 1);
             let any_port = "127.0.0.1:0".parse().unwrap();

@@ -6,7 +6,7 @@
 use super::{
     NetworkState,
     config::QuicProfile,
-    hello::{self, Close, Hello, HelloResponse, VERSION, describe_error, lane_number},
+    hello::{self, CloseReason, Hello, HelloResponse, VERSION, describe_error, lane_number},
     link::{LaneLink, PeerLink},
     stream_count,
 };
@@ -50,7 +50,7 @@ pub(super) async fn run(
         _ = stopped.wait_for(|stopped| *stopped) => {}
         () = dialler.keep_connected() => {}
     }
-    dialler.lane().close(&Close::Shutdown);
+    dialler.lane().close(&CloseReason::Shutdown);
     dialler.lane().on_outbound_lost(dialler.shared.inbox());
 }
 
@@ -128,7 +128,7 @@ impl Dialler {
             // Checked first: the connection's own close reason says more than the stream error that follows from it.
             error = connection.closed() => describe_error(&error),
             close = &mut sending => {
-                close.close(&connection);
+                close.close_connection(&connection);
                 match connection.close_reason() {
                     Some(quinn::ConnectionError::LocallyClosed) | None => close.to_string(),
                     Some(error) => describe_error(&error),
@@ -137,7 +137,7 @@ impl Dialler {
         };
 
         match connection.close_reason() {
-            Some(error) if hello::is_older_copy(&error) => self.shared.rejected_as_older_copy.notify_one(),
+            Some(error) if hello::is_stale_data_dir_error(&error) => self.shared.rejected_as_older_copy.notify_one(),
             Some(error) if hello::is_duplicate_node(&error) => self.shared.rejected_as_duplicate.notify_one(),
             Some(_) | None => {}
         }
@@ -207,8 +207,8 @@ impl Dialler {
 
     /// Sends HELLO, then writes messages until the response to HELLO fails or all streams have failed. Returns the
     /// reason for closing.
-    async fn send_messages(&self, connection: &Connection) -> Close {
-        let hello_failed = Close::Protocol { reason: "HELLO exchange failed" };
+    async fn send_messages(&self, connection: &Connection) -> CloseReason {
+        let hello_failed = CloseReason::Protocol { reason: "HELLO exchange failed" };
         let Ok((mut hello_stream, mut response_stream)) = connection.open_bi().await else { return hello_failed };
         if let Err(close) = hello::write(&mut hello_stream, &self.build_hello()).await {
             return close;
@@ -236,7 +236,7 @@ impl Dialler {
         tokio::select! {
             biased;
             close = response => close,
-            _ = writers => Close::Protocol { reason: "stream write failed" },
+            _ = writers => CloseReason::Protocol { reason: "stream write failed" },
         }
     }
 
@@ -257,12 +257,12 @@ impl Dialler {
         }
     }
 
-    fn check_response(&self, response: HelloResponse) -> Result<HelloResponse, Close> {
+    fn check_response(&self, response: HelloResponse) -> Result<HelloResponse, CloseReason> {
         if response.version != VERSION {
-            return Err(Close::VersionMismatch { ours: VERSION, theirs: response.version });
+            return Err(CloseReason::VersionMismatch { ours: VERSION, theirs: response.version });
         }
         if response.node != self.link.node {
-            return Err(Close::NodeIdMismatch { claimed: response.node, certified: self.link.node });
+            return Err(CloseReason::NodeIdMismatch { claimed: response.node, certified: self.link.node });
         }
         self.shared.check_cluster_id(response.cluster_id)?;
         Ok(response)

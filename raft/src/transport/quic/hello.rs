@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub(super) const VERSION: u16 = 1;
 const HELLO_BYTES_MAX: usize = 4096;
 // Two numbers of up to nine bytes for each boot; 900 bytes are for names and addresses.
-const _: () = assert!(BOOTS_MAX * 18 + lineage::BYTES_MAX + 900 <= HELLO_BYTES_MAX);
+const _: () = assert!(BOOTS_MAX * 18 + lineage::ENCODED_BYTES_MAX + 900 <= HELLO_BYTES_MAX);
 /// Maximum nesting of maps and lists in a message.
 const NESTING_DEPTH_MAX: usize = 32;
-/// QUIC close code of [`Close::DuplicateNode`]: two processes run with the same node id.
-const DUPLICATE_NODE_CODE: u32 = 10;
-/// QUIC close code of [`Close::OlderCopy`]: a node runs on an older copy of its data directory.
-const OLDER_COPY_CODE: u32 = 11;
+/// QUIC close code of [`CloseReason::DuplicateNode`]: two processes run with the same node id.
+const DUPLICATE_NODE_CLOSE_CODE: u32 = 10;
+/// QUIC close code of [`CloseReason::OlderCopy`]: a node runs on an older copy of its data directory.
+const STALE_DATA_DIR_CLOSE_CODE: u32 = 11;
 
 /// The dialler's first message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ pub(super) fn lane_from_number(number: u8) -> Option<Lane> {
 
 /// Why a connection is closed. Each reason has a code that goes over the wire; codes are never reused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Close {
+pub(super) enum CloseReason {
     #[error("node is shutting down or has removed this peer")]
     Shutdown,
     #[error("peer protocol version mismatch: this node uses {ours}, the peer {theirs}; upgrade one release at a time")]
@@ -128,27 +128,27 @@ pub(super) enum Close {
     DivergedHistories { node: NodeId },
 }
 
-impl Close {
+impl CloseReason {
     fn code(&self) -> VarInt {
         VarInt::from_u32(match self {
-            Close::Shutdown => 0,
-            Close::VersionMismatch { .. } => 1,
-            Close::ClusterNameMismatch { .. } => 2,
-            Close::ClusterIdMismatch => 3,
-            Close::NodeIdMismatch { .. } => 4,
-            Close::OwnNodeId { .. } => 5,
-            Close::WrongPort { .. } => 6,
-            Close::Replaced => 7,
-            Close::Suspected => 8,
-            Close::Protocol { .. } => 9,
-            Close::DuplicateNode { .. } => DUPLICATE_NODE_CODE,
-            Close::OlderCopy { .. } => OLDER_COPY_CODE,
-            Close::DivergedCopy { .. } => 12,
-            Close::DivergedHistories { .. } => 13,
+            CloseReason::Shutdown => 0,
+            CloseReason::VersionMismatch { .. } => 1,
+            CloseReason::ClusterNameMismatch { .. } => 2,
+            CloseReason::ClusterIdMismatch => 3,
+            CloseReason::NodeIdMismatch { .. } => 4,
+            CloseReason::OwnNodeId { .. } => 5,
+            CloseReason::WrongPort { .. } => 6,
+            CloseReason::Replaced => 7,
+            CloseReason::Suspected => 8,
+            CloseReason::Protocol { .. } => 9,
+            CloseReason::DuplicateNode { .. } => DUPLICATE_NODE_CLOSE_CODE,
+            CloseReason::OlderCopy { .. } => STALE_DATA_DIR_CLOSE_CODE,
+            CloseReason::DivergedCopy { .. } => 12,
+            CloseReason::DivergedHistories { .. } => 13,
         })
     }
 
-    pub(super) fn close(&self, connection: &Connection) {
+    pub(super) fn close_connection(&self, connection: &Connection) {
         connection.close(self.code(), self.to_string().as_bytes());
     }
 }
@@ -170,17 +170,17 @@ pub(super) fn describe_error(error: &ConnectionError) -> String {
 }
 
 /// Checks whether the peer closed the connection because the peer knows a later start of this node's data directory.
-pub(super) fn is_older_copy(error: &ConnectionError) -> bool {
-    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(OLDER_COPY_CODE))
+pub(super) fn is_stale_data_dir_error(error: &ConnectionError) -> bool {
+    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(STALE_DATA_DIR_CLOSE_CODE))
 }
 
 /// Checks whether the peer closed the connection because it is connected to another process with this node's id.
 pub(super) fn is_duplicate_node(error: &ConnectionError) -> bool {
-    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(DUPLICATE_NODE_CODE))
+    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(DUPLICATE_NODE_CLOSE_CODE))
 }
 
-pub(super) async fn write<T: Serialize>(stream: &mut SendStream, message: &T) -> Result<(), Close> {
-    let hello_failed = Close::Protocol { reason: "HELLO exchange failed" };
+pub(super) async fn write<T: Serialize>(stream: &mut SendStream, message: &T) -> Result<(), CloseReason> {
+    let hello_failed = CloseReason::Protocol { reason: "HELLO exchange failed" };
     let bytes = encode(message).ok_or(hello_failed.clone())?;
     stream.write_all(&bytes).await.map_err(|_| hello_failed)
 }
@@ -199,9 +199,9 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     T::deserialize(&mut deserializer).ok()
 }
 
-/// Reads a message; a stream error or a malformed message gives `Close::Protocol`.
-pub(super) async fn read<T: DeserializeOwned>(stream: &mut RecvStream) -> Result<T, Close> {
-    let hello_failed = Close::Protocol { reason: "HELLO exchange failed" };
+/// Reads a message; a stream error or a malformed message gives `CloseReason::Protocol`.
+pub(super) async fn read<T: DeserializeOwned>(stream: &mut RecvStream) -> Result<T, CloseReason> {
+    let hello_failed = CloseReason::Protocol { reason: "HELLO exchange failed" };
     let mut length = [0; 4];
     stream.read_exact(&mut length).await.map_err(|_| hello_failed.clone())?;
     let length = usize::try_from(u32::from_le_bytes(length)).unwrap_or(usize::MAX);

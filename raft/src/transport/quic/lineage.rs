@@ -12,16 +12,16 @@
 //! A start is one opening of a data directory, and its boot id is the random id of the process that opened it. HELLO is
 //! the first message on a connection.
 
-use super::{Boots, hello::Close};
+use super::{Boots, hello::CloseReason};
 use crate::{DirectoryId, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of directories in [`Lineages`], and (`STARTS_MAX`) of starts for each directory, so that all fit into
-/// a HELLO.
+/// Maximum number of directories in [`Lineages`], and (`BOOTS_PER_DIRECTORY_MAX`) of starts for each directory, so that
+/// all fit into a HELLO.
 const DIRECTORIES_MAX: usize = 12;
-const STARTS_MAX: usize = 8;
+const BOOTS_PER_DIRECTORY_MAX: usize = 8;
 /// Maximum size in bytes of encoded [`Lineages`]: each number takes up to nine bytes.
-pub(super) const BYTES_MAX: usize = 1 + DIRECTORIES_MAX * (20 + STARTS_MAX * 18);
+pub(super) const ENCODED_BYTES_MAX: usize = 1 + DIRECTORIES_MAX * (20 + BOOTS_PER_DIRECTORY_MAX * 18);
 
 /// A node, its data directory, and that directory's last starts.
 pub(super) type Lineage = (NodeId, DirectoryId, Boots);
@@ -39,16 +39,21 @@ impl Lineages {
 
     /// Checks the lineage of a `peer`, and the lineages that the peer passed on (`reported`), against the known ones
     /// and this node's `own`. Stores the new lineages if none conflicts.
-    pub(super) fn admit(&mut self, own: Option<&Lineage>, peer: &Lineage, reported: &Self) -> Result<(), Close> {
+    pub(super) fn check_and_store(
+        &mut self,
+        own: Option<&Lineage>,
+        peer: &Lineage,
+        reported: &Self,
+    ) -> Result<(), CloseReason> {
         if let Some(known) = self.0.iter().find_map(|known| find_conflict(known, peer)) {
-            return Err(Close::OlderCopy { node: peer.0, known_start: known });
+            return Err(CloseReason::OlderCopy { node: peer.0, known_start: known });
         }
         for reported in &reported.0 {
             if own.is_some_and(|own| find_conflict(own, reported).is_some()) {
-                return Err(Close::DivergedCopy { node: reported.0 });
+                return Err(CloseReason::DivergedCopy { node: reported.0 });
             }
             if self.0.iter().any(|known| find_conflict(known, reported).is_some()) {
-                return Err(Close::DivergedHistories { node: reported.0 });
+                return Err(CloseReason::DivergedHistories { node: reported.0 });
             }
         }
 
@@ -74,7 +79,7 @@ impl Lineages {
         if known.keys().next_back() >= Some(last_start) {
             return None;
         }
-        *known = new.2.iter().rev().take(STARTS_MAX).map(|(start, boot)| (*start, *boot)).collect();
+        *known = new.2.iter().rev().take(BOOTS_PER_DIRECTORY_MAX).map(|(start, boot)| (*start, *boot)).collect();
         Some(position)
     }
 }
@@ -102,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_saw_diverged_copies_reject_each_other() {
+    fn peers_with_conflicting_restart_histories_of_a_node_reject_each_other() {
         let cases: [(&[u64], bool); 7] = [
             (&[10], false),
             (&[10, 20], false),
@@ -117,40 +122,44 @@ mod tests {
             let both = [Lineages(vec![lineage(2, &[10, 20])]), Lineages(vec![lineage(2, boots)])];
             for (before, reported) in [(&both[0], &both[1]), (&both[1], &both[0])] {
                 let mut known = before.clone();
-                let rejection = known.admit(None, &lineage(3, &[10]), reported).err();
-                assert_eq!(rejection, is_rejected.then_some(Close::DivergedHistories { node: NodeId(2) }), "{boots:?}");
+                let rejection = known.check_and_store(None, &lineage(3, &[10]), reported).err();
+                assert_eq!(
+                    rejection,
+                    is_rejected.then_some(CloseReason::DivergedHistories { node: NodeId(2) }),
+                    "{boots:?}"
+                );
                 assert_eq!(known == *before, is_rejected);
             }
         }
     }
 
     #[test]
-    fn start_reported_by_third_node_rejects_diverged_copy() {
+    fn node_is_rejected_if_its_restart_history_conflicts_with_peer_report() {
         let mut known = Lineages::default();
         let copy = lineage(2, &[10, 21]);
         let reported = Lineages(vec![lineage(2, &[10, 20])]);
         assert_eq!(
-            known.admit(Some(&copy), &lineage(1, &[10]), &reported),
-            Err(Close::DivergedCopy { node: NodeId(2) })
+            known.check_and_store(Some(&copy), &lineage(1, &[10]), &reported),
+            Err(CloseReason::DivergedCopy { node: NodeId(2) })
         );
-        known.admit(None, &lineage(1, &[10]), &reported).unwrap();
-        known.admit(None, &lineage(4, &[10]), &Lineages(vec![lineage(2, &[10])])).unwrap();
+        known.check_and_store(None, &lineage(1, &[10]), &reported).unwrap();
+        known.check_and_store(None, &lineage(4, &[10]), &Lineages(vec![lineage(2, &[10])])).unwrap();
         assert_eq!(
-            known.admit(None, &copy, &Lineages::default()),
-            Err(Close::OlderCopy { node: NodeId(2), known_start: 2 })
+            known.check_and_store(None, &copy, &Lineages::default()),
+            Err(CloseReason::OlderCopy { node: NodeId(2), known_start: 2 })
         );
     }
 
     #[test]
-    fn lineage_encoding_is_stable_and_bounded() {
+    fn restart_history_encoding_is_stable_and_bounded() {
         assert_eq!(rmp_serde::to_vec(&Lineages(vec![lineage(2, &[10])])).unwrap(), [0x91, 0x93, 2, 2, 0x81, 1, 10]);
 
         let boots: Vec<_> = (0..64).map(|back| u64::MAX - 10 * back).collect();
         let mut known = Lineages::default();
         for node in 1..=40 {
-            known.admit(None, &lineage(node, &boots), &Lineages::default()).unwrap();
+            known.check_and_store(None, &lineage(node, &boots), &Lineages::default()).unwrap();
         }
-        assert_eq!(known.0[0], lineage(40, &boots[..STARTS_MAX]));
-        assert!(rmp_serde::to_vec(&known).unwrap().len() <= BYTES_MAX);
+        assert_eq!(known.0[0], lineage(40, &boots[..BOOTS_PER_DIRECTORY_MAX]));
+        assert!(rmp_serde::to_vec(&known).unwrap().len() <= ENCODED_BYTES_MAX);
     }
 }

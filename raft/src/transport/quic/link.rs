@@ -10,7 +10,7 @@
 //! all messages and connection events. HELLO is the first message on a connection. A boot is one run of a node's
 //! process, known by a random boot id.
 
-use super::{NetworkState, hello::Close, outbox::Outbox, stream_count};
+use super::{NetworkState, hello::CloseReason, outbox::Outbox, stream_count};
 use crate::{
     BootId, NodeId, clock,
     transport::{Inbox, Lane, Peer},
@@ -34,7 +34,7 @@ use tokio::{
 
 /// Time without control messages after which a peer's process counts as dead, so that another process with the same
 /// node id may connect from a different address. Heartbeats come every 100 ms.
-const PROCESS_TIMEOUT: Duration = Duration::from_millis(500);
+const PEER_SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct PeerLink {
     pub(super) node: NodeId,
@@ -93,7 +93,7 @@ impl PeerLink {
                 node,
                 stream_count(lane),
                 shared.options.waiting_max,
-                shared.options.message_max(lane),
+                shared.options.message_bytes_max(lane),
                 lane == Lane::Bulk,
             ),
             redial: Notify::new(),
@@ -122,12 +122,12 @@ impl PeerLink {
     }
 
     /// Marks the peer as listed and stores its addresses; redials if they changed.
-    pub(super) fn mark_listed(&self, peer: &Peer) {
+    pub(super) fn mark_as_configured_peer(&self, peer: &Peer) {
         self.unlisted.store(false, Relaxed);
         let previous = std::mem::replace(&mut *lock(&self.peer), peer.clone());
         if previous != *peer {
             for lane in &self.lanes {
-                lane.close_outbound(&Close::Replaced);
+                lane.close_outbound(&CloseReason::Replaced);
                 lane.redial.notify_one();
             }
         }
@@ -143,7 +143,7 @@ impl PeerLink {
 
     pub(super) fn stop(&self) {
         self.stop.send_replace(true);
-        self.lanes.iter().for_each(|lane| lane.close(&Close::Shutdown));
+        self.lanes.iter().for_each(|lane| lane.close(&CloseReason::Shutdown));
     }
 
     /// Whether any inbound connection is established.
@@ -153,8 +153,13 @@ impl PeerLink {
 
     /// Detects two processes with the peer's node id, on two machines or on one. The connecting process has the id
     /// `boot`, the IP `from` and the listen address `advertised`. If another boot with a different IP or listen address
-    /// sent a control message within `PROCESS_TIMEOUT`, returns that boot's IP and listen address.
-    pub(super) fn find_duplicate(&self, boot: BootId, from: IpAddr, advertised: &str) -> Option<(IpAddr, String)> {
+    /// sent a control message within `PEER_SILENCE_TIMEOUT`, returns that boot's IP and listen address.
+    pub(super) fn find_process_with_same_node_id(
+        &self,
+        boot: BootId,
+        from: IpAddr,
+        advertised: &str,
+    ) -> Option<(IpAddr, String)> {
         let mut known = lock(&self.advertised_address);
         let active = || {
             let lane = self.lane(Lane::Control);
@@ -162,7 +167,7 @@ impl PeerLink {
             let (_, other) = status.inbound?;
             let last_message_at = status.last_message_at?;
             let ip = lock(&lane.handles).inbound.as_ref()?.remote_address().ip().to_canonical();
-            (other != boot && clock::now() - last_message_at < PROCESS_TIMEOUT).then_some(ip)
+            (other != boot && clock::now() - last_message_at < PEER_SILENCE_TIMEOUT).then_some(ip)
         };
 
         if let (Some(ip), Some(existing_address)) = (active(), &*known)
@@ -181,7 +186,7 @@ impl PeerLink {
         for lane in &self.lanes {
             let outbound = lock(&lane.status).outbound;
             if outbound.is_some_and(|other| other != boot) {
-                lane.close_outbound(&Close::Replaced);
+                lane.close_outbound(&CloseReason::Replaced);
                 lane.redial.notify_one();
             }
         }
@@ -190,14 +195,14 @@ impl PeerLink {
 
 impl LaneLink {
     /// Closes the inbound and the outbound connection; their tasks then notify the inbox.
-    pub(super) fn close(&self, reason: &Close) {
+    pub(super) fn close(&self, reason: &CloseReason) {
         let handles = std::mem::take(&mut *lock(&self.handles));
-        handles.outbound.iter().chain(&handles.inbound).for_each(|connection| reason.close(connection));
+        handles.outbound.iter().chain(&handles.inbound).for_each(|connection| reason.close_connection(connection));
     }
 
-    fn close_outbound(&self, reason: &Close) {
+    fn close_outbound(&self, reason: &CloseReason) {
         let outbound = lock(&self.handles).outbound.take();
-        outbound.iter().for_each(|connection| reason.close(connection));
+        outbound.iter().for_each(|connection| reason.close_connection(connection));
     }
 
     pub(super) fn has_outbound(&self) -> bool {
@@ -250,7 +255,7 @@ impl LaneLink {
     pub(super) fn on_inbound_established(&self, connection: &Connection, boot: BootId, inbox: &dyn Inbox) -> u64 {
         let mut status = lock(&self.status);
         let previous = lock(&self.handles).inbound.replace(connection.clone());
-        previous.iter().for_each(|connection| Close::Replaced.close(connection));
+        previous.iter().for_each(|connection| CloseReason::Replaced.close_connection(connection));
 
         let responses_lost = status.inbound_generation > 0 && !Bug::AnswersIntoNothing.is_injected();
         if status.inbound.is_some() || responses_lost {

@@ -47,7 +47,7 @@ use crate::{
 use arc_swap::ArcSwap;
 use config::QuicProfile;
 use futures_util::FutureExt as _;
-use hello::Close;
+use hello::CloseReason;
 use link::PeerLink;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::{Endpoint, ServerConfig, VarInt};
@@ -133,7 +133,7 @@ impl Options {
         }
     }
 
-    fn message_max(&self, lane: Lane) -> usize {
+    fn message_bytes_max(&self, lane: Lane) -> usize {
         if lane == Lane::Bulk { self.bulk_message_max } else { self.message_max }
     }
 }
@@ -403,7 +403,7 @@ impl Network for QuicNetwork {
 
     fn disconnect(&self, peer: NodeId, lane: Lane) {
         if let Some(link) = self.shared.links.load().get(&peer) {
-            link.lane(lane).close(&Close::Suspected);
+            link.lane(lane).close(&CloseReason::Suspected);
         }
     }
 }
@@ -430,9 +430,9 @@ impl NetworkState {
         self.cluster_id.get().copied()
     }
 
-    fn check_cluster_id(&self, theirs: Option<[u8; 16]>) -> Result<(), Close> {
+    fn check_cluster_id(&self, theirs: Option<[u8; 16]>) -> Result<(), CloseReason> {
         match (self.cluster_id(), theirs) {
-            (Some(ours), Some(theirs)) if ours != theirs => Err(Close::ClusterIdMismatch),
+            (Some(ours), Some(theirs)) if ours != theirs => Err(CloseReason::ClusterIdMismatch),
             _ => Ok(()),
         }
     }
@@ -443,27 +443,27 @@ impl NetworkState {
 
     /// Rejects a peer whose data directory is an older copy, or whose lineages conflict with those known here;
     /// otherwise records the peer's start.
-    fn check_start(
+    fn check_peer_boot_history(
         &self,
         node: NodeId,
         boot: BootId,
         (directory, start): (DirectoryId, u64),
         boots: Boots,
         reported: &Lineages,
-    ) -> Result<(), Close> {
+    ) -> Result<(), CloseReason> {
         let claimed = (boot, directory, start);
         let mut newest = self.peer_starts.lock();
         if let Some(&known) = newest.get(&node)
-            && starts::is_older_copy(known, claimed, &boots)
+            && starts::is_stale_data_dir(known, claimed, &boots)
         {
-            return Err(Close::OlderCopy { node, known_start: known.2 });
+            return Err(CloseReason::OlderCopy { node, known_start: known.2 });
         }
 
         let options = &self.options;
         let own = options.directory.map(|(own, _)| (options.identity.node, own, options.boots.clone()));
         let mut lineages = self.lineages();
         let previous = lineages.clone();
-        lineages.admit(own.as_ref(), &(node, directory, boots), reported)?;
+        lineages.check_and_store(own.as_ref(), &(node, directory, boots), reported)?;
         if newest.insert(node, claimed) != Some(claimed) || *lineages != previous {
             self.starts_changed.notify_one();
         }
@@ -483,7 +483,7 @@ impl NetworkState {
                 added.push(link.clone());
                 link
             });
-            link.mark_listed(peer);
+            link.mark_as_configured_peer(peer);
             links.insert(peer.node, link);
         }
 
@@ -511,7 +511,7 @@ impl NetworkState {
     }
 
     /// Removes the link to an unlisted peer once it has disconnected, so that it is no longer dialled.
-    fn remove_unlisted_link(&self, link: &Arc<PeerLink>) {
+    fn remove_unconfigured_peer_link(&self, link: &Arc<PeerLink>) {
         let _endpoints = self.endpoints.lock();
         if !link.unlisted.load(Relaxed) || link.has_inbound() {
             return;
@@ -590,7 +590,7 @@ impl EndpointTask {
         };
 
         self.shared.links.load().values().for_each(|link| link.stop());
-        quic.close(VarInt::from_u32(0), Close::Shutdown.to_string().as_bytes());
+        quic.close(VarInt::from_u32(0), CloseReason::Shutdown.to_string().as_bytes());
         let _ = timeout(Duration::from_secs(1), quic.wait_idle()).await;
         result
     }
@@ -603,7 +603,7 @@ mod tests;
 /// within the size limit however the bytes are split.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(data: &[u8]) {
-    const MESSAGE_MAX: usize = 1 << 20;
+    const MESSAGE_BYTES_MAX: usize = 1 << 20;
     let Some((chunk_size, stream)) = data.split_first() else { return };
 
     if let Some(decoded) = hello::decode::<hello::Hello>(stream) {
@@ -620,7 +620,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     }
 
     let decode_frames = |step: usize| {
-        let mut framer = outbox::Framer::new(MESSAGE_MAX);
+        let mut framer = outbox::Framer::new(MESSAGE_BYTES_MAX);
         let mut out = Vec::new();
         let result = stream.chunks(step.max(1)).try_for_each(|chunk| framer.feed(chunk, |message| out.push(message)));
         (out, result.is_err())

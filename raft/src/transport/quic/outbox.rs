@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn large_parts_are_shared_and_small_ones_copied_together() {
+    fn large_buffers_are_not_copied_and_small_ones_are_coalesced() {
         let large = Bytes::from(vec![7; ZERO_COPY_BYTES_MIN]);
         let batch =
             encode(&[Payload::new([Bytes::from_static(b"head"), large.clone()]), Bytes::from_static(b"x").into()]);

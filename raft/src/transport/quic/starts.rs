@@ -14,12 +14,12 @@ pub type Boots = BTreeMap<u64, BootId>;
 pub const BOOTS_MAX: usize = 64;
 
 /// A start of a node: its boot id, the id of its data directory, and the number of the start.
-type Start = (BootId, DirectoryId, u64);
+type NodeStart = (BootId, DirectoryId, u64);
 
 /// Checks whether a peer's directory lacks `known`, the newest start that this node has seen of that peer. Restarts
 /// raise the start number of an older copy too, so a higher number is trusted only if `boots` contains the known start
 /// or does not reach back to it.
-pub(super) fn is_older_copy(known: Start, (boot, directory, start): Start, boots: &Boots) -> bool {
+pub(super) fn is_stale_data_dir(known: NodeStart, (boot, directory, start): NodeStart, boots: &Boots) -> bool {
     let (known_boot, known_directory, known_start) = known;
     let has_forked = boots.range(..=known_start).next_back().is_some_and(|(_, boot_then)| *boot_then != known_boot);
     directory == known_directory && (start < known_start || (start == known_start && boot != known_boot) || has_forked)
@@ -30,10 +30,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_copy_is_detected_despite_higher_start_number() {
+    fn stale_copy_of_data_directory_is_detected_even_after_more_restarts() {
         let is_rejected = |directory, boots: &[(u64, u64)]| {
             let boots: Boots = boots.iter().map(|&(start, boot)| (start, BootId(boot))).collect();
-            is_older_copy((BootId(50), DirectoryId(7), 5), (BootId(70), DirectoryId(directory), 7), &boots)
+            is_stale_data_dir((BootId(50), DirectoryId(7), 5), (BootId(70), DirectoryId(directory), 7), &boots)
         };
         assert!(!is_rejected(7, &[(4, 40), (5, 50), (7, 70)]));
         assert!(is_rejected(7, &[(4, 40), (5, 51), (7, 70)]));

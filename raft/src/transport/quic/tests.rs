@@ -149,7 +149,7 @@ impl Service for Echo {
 }
 
 #[tokio::test]
-async fn unlisted_peer_gets_responses_and_is_removed_on_disconnect() {
+async fn peer_not_in_peer_list_gets_responses_and_is_forgotten_on_disconnect() {
     let ca = TestCa::new();
     let start = async |id| QuicNetwork::start(options(ca.identity("prod", id), 1), Env::real()).await.unwrap();
     let a = start(1).await;

@@ -128,7 +128,7 @@ async fn broken_lane_fails_only_its_own_pending_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_with_unsent_response_fails_once_reconnected() {
+async fn call_fails_after_reconnect_if_its_response_could_not_be_sent() {
     let hub = Hub::new(1, Timing { jitter: Duration::ZERO, ..Timing::default() });
     let (a, _b) = start_pair(&hub).await;
 
@@ -170,7 +170,7 @@ impl Network for ReconnectingNetwork {
 }
 
 #[test]
-fn lost_response_is_reported_if_lane_comes_up_during_failed_send() {
+fn caller_is_told_of_response_lost_during_reconnect() {
     let network = Arc::<ReconnectingNetwork>::default();
     let rpc = Rpc::new(network.clone(), Env::real());
     rpc.serve(ECHO, Arc::new(Echo));

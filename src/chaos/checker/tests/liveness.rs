@@ -61,7 +61,7 @@ fn pause_reader(at: f64) -> (f64, u32, EventKind) {
 }
 
 #[test]
-fn stalled_write_with_available_majority_is_write_gap() {
+fn write_that_stalls_despite_healthy_majority_is_an_anomaly() {
     let pending_send = |more: Vec<(f64, u32, EventKind)>| {
         [vec![pause_reader(0.0), send(1.0, 1), ack(1.1, 1), send(2.0, 2)], more].concat()
     };
@@ -121,7 +121,7 @@ fn stalled_write_with_available_majority_is_write_gap() {
 }
 
 #[test]
-fn send_outcome_is_due_by_delivery_timeout_despite_faults() {
+fn send_must_finish_within_delivery_timeout_even_during_faults() {
     let all_down = (0.5, 0, reachability(&[], &[]));
     let with_outcome =
         |outcome: EventKind, at| vec![pause_reader(0.0), all_down.clone(), send(1.0, 1), (at, PRODUCER, outcome)];

@@ -78,12 +78,12 @@ impl Load {
             .await
             .with_context(timeout_message)?;
         let mut workers = JoinSet::new();
-        for process in jobs::WORKERS {
+        for process in jobs::WORKER_CLIENT_IDS {
             workers.spawn_local(jobs::run_worker(harness.clone(), process));
         }
-        jobs::produce(harness.clone(), jobs::PRODUCER).await;
+        jobs::produce(harness.clone(), jobs::PRODUCER_CLIENT_ID).await;
 
-        timeout(CATCH_UP_TIMEOUT, jobs::finish(&*harness)).await.with_context(timeout_message)?;
+        timeout(CATCH_UP_TIMEOUT, jobs::drain_and_record_outcomes(&*harness)).await.with_context(timeout_message)?;
         harness.is_drained.set(true);
         timeout(CATCH_UP_TIMEOUT, workers.join_all()).await.context("timed out waiting for the workers to stop")?;
         Ok(())

@@ -32,7 +32,7 @@ impl Load {
             match builder.assign([(self.topic.clone(), READER_PARTITION, from)]).await {
                 Ok(mut consumer) => {
                     self.record(process, EventKind::Seek { partition: READER_PARTITION });
-                    from = self.poll_for_lifetime(&mut consumer, process).await;
+                    from = self.poll_for_reader_lifetime(&mut consumer, process).await;
                     self.record(process, EventKind::ReaderPaused);
                     consumer.close().await?;
                 }
@@ -46,7 +46,7 @@ impl Load {
     }
 
     /// Polls for up to `READER_LIFETIME` and records the results; returns the start position for the next reader.
-    async fn poll_for_lifetime(&self, consumer: &mut Consumer, process: u32) -> Position {
+    async fn poll_for_reader_lifetime(&self, consumer: &mut Consumer, process: u32) -> Position {
         let until = Instant::now() + READER_LIFETIME;
         while !self.caught_up.get() && Instant::now() < until {
             match consumer.poll(Duration::from_millis(200)).await {
@@ -75,7 +75,7 @@ impl Load {
     /// Queries the watermarks and the group's committed offsets repeatedly until the readers have caught up.
     pub(in crate::chaos::real) async fn watch_offsets(self: Rc<Self>, process: u32) -> anyhow::Result<()> {
         let admin = self.observer_client.admin();
-        let group = self.group()?;
+        let group = self.consumer_group_name()?;
         while !self.caught_up.get() {
             let requested_at = self.now_us();
             if let Ok(offsets) = admin.list_known_offsets(&self.topic, Position::Latest).await {

@@ -1,7 +1,7 @@
 //! Group side of a consumer's cursors (its read state in each partition): assignments, start offsets, and reports to
 //! the group's coordinator.
 
-use super::{CommitScope, CursorState, Cursors, Notice, PartitionCursor};
+use super::{CommitScope, CursorState, Notice, PartitionCursor, PartitionCursors};
 use crate::{
     api::{AssignedPartition, CommitOffset, OwnedPartition, StartOffset},
     types::{DELIVERED_UNKNOWN, Position, TopicPartition},
@@ -26,7 +26,7 @@ impl StartPosition {
     }
 }
 
-impl Cursors {
+impl PartitionCursors {
     /// Applies an assignment from the coordinator: starts new partitions, revokes those that are no longer assigned,
     /// and leaves the others unchanged. Returns notices for the application.
     pub(in crate::client::consumer) fn apply_assignment(
@@ -79,7 +79,7 @@ impl Cursors {
         let from = assigned.committed.map_or(start, Position::Offset);
         let previously_delivered = self.former_delivered_offsets.get(&partition).copied().unwrap_or(0);
 
-        let version = self.allocate_version();
+        let version = self.allocate_cursor_version();
         let mut cursor = PartitionCursor::new(assigned.name.clone(), version, from);
         cursor.committed = assigned.committed;
         cursor.attempts = assigned.attempts;

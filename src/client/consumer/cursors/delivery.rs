@@ -2,13 +2,13 @@
 //! application, round-robin over the partitions. Pushed records hold credit (the allowance of records and bytes that a
 //! broker may send), which is freed once they are processed.
 
-use super::{CreditBySubscription, CursorState, Cursors, add_credit};
+use super::{CreditBySubscription, CursorState, PartitionCursors, add_credit};
 use crate::{
     client::{ConsumeError, Delivery},
     types::TopicPartition,
 };
 
-impl Cursors {
+impl PartitionCursors {
     /// Takes up to `max` buffered records, round-robin over the partitions. If a record does not decode, returns the
     /// error together with the records before it.
     pub(in crate::client::consumer) fn take_records(&mut self, max: usize) -> (Vec<Delivery>, Option<ConsumeError>) {

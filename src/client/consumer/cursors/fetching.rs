@@ -3,7 +3,9 @@
 //!
 //! A cursor's version changes with each seek, pause or revocation; responses for an older version are ignored.
 
-use super::{BufferedBatch, CursorState, Cursors, FetchTarget, Notice, OutOfRange, PartitionCursor, add_credit};
+use super::{
+    BufferedBatch, CursorState, FetchTarget, Notice, OutOfRange, PartitionCursor, PartitionCursors, add_credit,
+};
 use crate::{
     api::FetchedPartition,
     batch::split,
@@ -19,20 +21,20 @@ use tokio::time::Instant;
 /// the log from another replica, which takes some seconds for a segment.
 const READ_FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest time between two rejections for an unreadable log for them to count as the same, continuing failure.
-const READ_FAILURE_GAP_MAX: Duration = Duration::from_secs(2);
+const READ_FAILURE_STREAK_GAP_MAX: Duration = Duration::from_secs(2);
 
-impl Cursors {
+impl PartitionCursors {
     /// Returns the partitions that can be fetched now, and the earliest time at which a postponed partition can be
     /// fetched.
     pub(in crate::client::consumer) fn due_fetches(&self, now: Instant) -> (Vec<FetchTarget>, Option<Instant>) {
-        self.due_targets(now, |cursor| {
+        self.due_fetch_targets(now, |cursor| {
             cursor.state == CursorState::Active && !cursor.paused && cursor.revoked_at.is_none()
         })
     }
 
     /// Returns the partitions whose offset is to be looked up now, and the earliest time at which a postponed lookup
     /// is due.
-    pub(in crate::client::consumer) fn due_lookups(
+    pub(in crate::client::consumer) fn due_offset_lookups(
         &self,
         now: Instant,
     ) -> (Vec<(FetchTarget, Position)>, Option<Instant>) {
@@ -43,7 +45,7 @@ impl Cursors {
             )
         };
         let (targets, next_due) =
-            self.due_targets(now, |cursor| needs_lookup(cursor.state) && cursor.revoked_at.is_none());
+            self.due_fetch_targets(now, |cursor| needs_lookup(cursor.state) && cursor.revoked_at.is_none());
 
         let position = |target: &FetchTarget| match self.by_partition[&target.partition].state {
             CursorState::ResolvingStart(position) => position,
@@ -56,7 +58,7 @@ impl Cursors {
         (targets.into_iter().map(|target| (target, position(&target))).collect(), next_due)
     }
 
-    fn due_targets(
+    fn due_fetch_targets(
         &self,
         now: Instant,
         include: impl Fn(&PartitionCursor) -> bool,
@@ -110,13 +112,13 @@ impl Cursors {
         if cursor.assigned_generation.is_some() && cursor.committed.is_none() {
             cursor.state = CursorState::ConfirmingStart(offset);
         } else {
-            self.move_to(partition, offset);
+            self.move_to_offset(partition, offset);
         }
     }
 
     /// Moves a partition to another offset and drops all its buffered batches, even a fully delivered one: after a move
     /// backwards that batch would advance the position to its own end.
-    fn move_to(&mut self, partition: TopicPartition, offset: u64) {
+    fn move_to_offset(&mut self, partition: TopicPartition, offset: u64) {
         self.drop_buffer(partition);
         if let Some(cursor) = self.by_partition.get_mut(&partition) {
             cursor.activate_at(offset);
@@ -156,7 +158,7 @@ impl Cursors {
         let cursor = self.cursor_at_version(partition, version)?;
         let since = cursor
             .read_failure_span
-            .filter(|(_, last)| now - *last < READ_FAILURE_GAP_MAX)
+            .filter(|(_, last)| now - *last < READ_FAILURE_STREAK_GAP_MAX)
             .map_or(now, |(since, _)| since);
         cursor.read_failure_span = Some((since, now));
 
@@ -165,7 +167,7 @@ impl Cursors {
                 cursor.retry_at = Some(now + retry_delay);
                 None
             }
-            false => self.mark_offline(partition, version, now + READ_FAILURE_GAP_MAX / 2),
+            false => self.mark_offline(partition, version, now + READ_FAILURE_STREAK_GAP_MAX / 2),
         }
     }
 
@@ -217,7 +219,7 @@ impl Cursors {
         match policy {
             // The offset is known, so the log start is not looked up: if more is removed meanwhile, that is noticed
             // too.
-            OutOfRange::Earliest if is_removed => self.move_to(target.partition, nearest),
+            OutOfRange::Earliest if is_removed => self.move_to_offset(target.partition, nearest),
             OutOfRange::Earliest => cursor.state = CursorState::ResolvingStart(Position::Earliest),
             OutOfRange::Latest => cursor.state = CursorState::ResolvingStart(Position::Latest),
             OutOfRange::Error => {

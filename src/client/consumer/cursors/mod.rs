@@ -187,7 +187,7 @@ struct BufferedBatch {
     credit: (u32, u32),
 }
 
-pub(super) struct Cursors {
+pub(super) struct PartitionCursors {
     by_partition: BTreeMap<TopicPartition, PartitionCursor>,
     buffered_bytes: usize,
     /// Partitions that may have buffered records, in the order in which they get to deliver them.
@@ -203,7 +203,7 @@ pub(super) struct Cursors {
     former_delivered_offsets: BTreeMap<TopicPartition, u64>,
 }
 
-impl Cursors {
+impl PartitionCursors {
     pub(super) fn new(policy: OutOfRange) -> Self {
         Self {
             by_partition: BTreeMap::new(),
@@ -218,7 +218,7 @@ impl Cursors {
         }
     }
 
-    fn allocate_version(&mut self) -> u64 {
+    fn allocate_cursor_version(&mut self) -> u64 {
         self.next_version += 1;
         self.next_version
     }
@@ -226,7 +226,7 @@ impl Cursors {
     /// Starts consuming a partition.
     pub(super) fn add(&mut self, partition: TopicPartition, topic: TopicName, from: Position) {
         self.remove(partition);
-        let version = self.allocate_version();
+        let version = self.allocate_cursor_version();
         self.insert_cursor(partition, PartitionCursor::new(topic, version, from));
     }
 
@@ -306,7 +306,7 @@ impl Cursors {
     /// are ignored.
     fn invalidate_fetches(&mut self, partition: TopicPartition) {
         self.drop_buffer(partition);
-        let version = self.allocate_version();
+        let version = self.allocate_cursor_version();
         if let Some(cursor) = self.by_partition.get_mut(&partition) {
             cursor.version = version;
         }

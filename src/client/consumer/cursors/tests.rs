@@ -1,7 +1,7 @@
 //! Tests of a consumer's cursors (its read state in each partition) with responses that overlap or move a position
 //! backwards.
 
-use super::{Cursors, FetchTarget, OutOfRange};
+use super::{FetchTarget, OutOfRange, PartitionCursors};
 use crate::{
     api::FetchedPartition,
     batch::{Builder, patch_offset_and_epoch},
@@ -11,18 +11,23 @@ use bytes::Bytes;
 
 const PARTITION: TopicPartition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
 
-fn cursors_at(from: u64) -> Cursors {
-    let mut cursors = Cursors::new(OutOfRange::Earliest);
+fn cursors_at(from: u64) -> PartitionCursors {
+    let mut cursors = PartitionCursors::new(OutOfRange::Earliest);
     cursors.add(PARTITION, "t".parse().unwrap(), Position::Offset(from));
     cursors
 }
 
-fn next_fetch_target(cursors: &Cursors) -> FetchTarget {
+fn next_fetch_target(cursors: &PartitionCursors) -> FetchTarget {
     cursors.due_fetches(tokio::time::Instant::now()).0[0]
 }
 
 /// Buffers a batch with these offsets, as a push subscription delivers it.
-fn push_batch(cursors: &mut Cursors, target: FetchTarget, offsets: std::ops::Range<u64>, subscription_id: u64) {
+fn push_batch(
+    cursors: &mut PartitionCursors,
+    target: FetchTarget,
+    offsets: std::ops::Range<u64>,
+    subscription_id: u64,
+) {
     let mut builder = Builder::default();
     offsets.clone().for_each(|offset| builder.push(1, None, Some(offset.to_string().as_bytes()), &[]).unwrap());
     let batch = builder.build().unwrap();
@@ -42,7 +47,7 @@ fn push_batch(cursors: &mut Cursors, target: FetchTarget, offsets: std::ops::Ran
     cursors.buffer_records(target, &response, body, subscription_id, Some(records)).unwrap();
 }
 
-fn take_offsets(cursors: &mut Cursors) -> Vec<u64> {
+fn take_offsets(cursors: &mut PartitionCursors) -> Vec<u64> {
     let (deliveries, failure) = cursors.take_records(usize::MAX);
     assert_eq!(failure, None);
     deliveries.iter().map(|delivery| delivery.offset).collect()

@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 
 const LEADER: Route = Route { node: NodeId(1), epoch: 1 };
 
-fn new_window(idempotent: bool) -> Window {
+fn new_window(idempotent: bool) -> SendWindow {
     let topic = Topic {
         name: "t".parse().unwrap(),
         id: TopicId([7; 16]),
@@ -27,7 +27,7 @@ fn new_window(idempotent: bool) -> Window {
         idempotent,
     };
     let mut window =
-        Window::new(settings, Arc::new(Destination { topic: Arc::new(topic), partition: 0 }), Arc::default());
+        SendWindow::new(settings, Arc::new(Destination { topic: Arc::new(topic), partition: 0 }), Arc::default());
     if idempotent {
         window.set_identity(ProducerIdentity { id: ProducerId(9), epoch: 0 });
     }
@@ -41,7 +41,7 @@ fn error_after_rejections(codes: &[Code]) -> ProduceError {
     receipt.now_or_never().expect("the receipt should be resolved").unwrap_err()
 }
 
-fn send_and_reject(mut window: Window, codes: &[Code]) -> (Window, Receipt) {
+fn send_and_reject(mut window: SendWindow, codes: &[Code]) -> (SendWindow, Receipt) {
     let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
     let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
     let now = Instant::now();
@@ -50,7 +50,7 @@ fn send_and_reject(mut window: Window, codes: &[Code]) -> (Window, Receipt) {
     for code in codes {
         let outgoing = window.take_next_batch(now).expect("the batch should be ready to send");
         window.handle_result(outgoing.id, LEADER, ProduceResult::Rejected(Refused::new(*code, "test error")));
-        window.release_hold();
+        window.try_resume_sending();
     }
     (window, receipt)
 }
@@ -84,7 +84,7 @@ fn unknown_topic_error_is_retried_until_topic_is_known_to_be_deleted() {
 }
 
 #[test]
-fn rejection_reports_whether_earlier_attempt_may_be_appended() {
+fn rejection_reports_whether_earlier_attempt_may_have_been_appended() {
     let maybe_appended = |codes: &[Code]| match error_after_rejections(codes) {
         ProduceError::Refused { maybe_appended, refused, .. } if Some(&refused.code) == codes.last() => maybe_appended,
         other => panic!("{codes:?}: {other:?}"),
@@ -105,7 +105,7 @@ fn late_response_does_not_acknowledge_half_of_split_batch() {
     let start = Instant::now();
     let later = start + Duration::from_secs(1);
     let permits = Arc::new(Semaphore::new(4));
-    let push = |window: &mut Window, now| {
+    let push = |window: &mut SendWindow, now| {
         let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
         window.push(&record, permits.clone().try_acquire_owned().unwrap(), now).unwrap().0
     };
@@ -122,7 +122,7 @@ fn late_response_does_not_acknowledge_half_of_split_batch() {
 
     // The first batch times out, and the last one fails with it.
     window.expire(start + window.settings.delivery_timeout);
-    window.release_hold();
+    window.try_resume_sending();
     let resent: Vec<_> = std::iter::from_fn(|| window.take_next_batch(later)).map(|outgoing| outgoing.id).collect();
     assert_eq!(resent.len(), 2);
 
@@ -139,7 +139,7 @@ fn batch_after_timeout_uses_next_epoch_to_fence_expired_batch() {
     let mut window = new_window(true);
     let permits = Arc::new(Semaphore::new(1));
     let mut now = Instant::now();
-    let mut send_and_expire = |window: &mut Window| {
+    let mut send_and_expire = |window: &mut SendWindow| {
         let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
         drop(window.push(&record, permits.clone().try_acquire_owned().unwrap(), now).unwrap());
         let sent =
@@ -155,5 +155,5 @@ fn batch_after_timeout_uses_next_epoch_to_fence_expired_batch() {
 
     window.set_identity(ProducerIdentity { id: ProducerId(9), epoch: EPOCH_MAX });
     assert_eq!(send_and_expire(&mut window).map(|producer| producer.epoch), Some(EPOCH_MAX));
-    assert!(window.needs_identity() && window.needs_new_id());
+    assert!(window.needs_identity() && window.needs_new_producer_id());
 }

@@ -61,7 +61,7 @@ impl ClassicGroup {
     }
 
     /// Whether the group is stable and has changed since it was stored.
-    pub(in super::super) fn needs_store(&self) -> bool {
+    pub(in super::super) fn has_unstored_roster(&self) -> bool {
         self.state == GroupState::Stable && !self.is_stored
     }
 

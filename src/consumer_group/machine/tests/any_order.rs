@@ -138,7 +138,7 @@ impl Simulation {
             }
             Step::DeliverReport { index } if !self.reports.is_empty() => {
                 let (report, incarnation) = self.reports.remove(index % self.reports.len());
-                let would_change = self.machine.would_change(&report);
+                let would_change = self.machine.reconcile_would_change_state(&report);
                 let before = self.machine.clone();
                 let reply = self.apply(Command::Reconcile(report.clone()).encode());
                 let rejected = matches!(reply, Reply::Rejected(_));
@@ -234,12 +234,12 @@ impl Simulation {
         for (topic, info) in self.machine.topics() {
             let has_subscribers = group.members().values().any(|member| subscribes_to(member, *topic));
             for partition in (0..info.partitions).map(|partition| TopicPartition { topic: *topic, partition }) {
-                match group.target(partition) {
+                match group.target_owner(partition) {
                     Some(member) => assert!(subscribes_to(&group.members()[member], *topic)),
                     None => assert!(!has_subscribers, "{partition} has subscribers but no target"),
                 }
                 assert!(
-                    group.target(partition).is_none() || group.owner(partition).is_some(),
+                    group.target_owner(partition).is_none() || group.owner(partition).is_some(),
                     "a partition with a target must have an owner"
                 );
             }
@@ -267,7 +267,7 @@ impl Simulation {
             }
         }
 
-        if ![COMMIT, START, RESET, TOPICS_CHANGED].contains(&raw.kind) {
+        if ![COMMIT, SET_START_OFFSETS, RESET, TOPICS_CHANGED].contains(&raw.kind) {
             for partition in earlier.partitions() {
                 assert_eq!(earlier.committed(partition), group.committed(partition));
             }

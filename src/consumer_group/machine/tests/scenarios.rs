@@ -40,7 +40,7 @@ fn partition_moves_only_after_owner_releases_it() {
 }
 
 #[test]
-fn delivered_offset_is_unknown_after_expiry_until_next_owner_reports() {
+fn delivered_offset_is_unknown_after_partition_owner_expires() {
     check!("
         topics 1 orders:1
         join g a orders
@@ -360,7 +360,7 @@ fn partitions_added_after_join_start_at_offset_zero() {
 /// A coordinator that first learnt of an empty topic list treats the first topic as new, so groups that already
 /// subscribe to it start at offset 0.
 #[test]
-fn first_topic_starts_at_offset_zero_for_existing_subscribers() {
+fn group_subscribed_before_first_topic_exists_starts_at_offset_zero() {
     check!("
         topics 1
         join g a orders
@@ -400,7 +400,7 @@ fn session_timeout_is_clamped_to_limits() {
 }
 
 #[test]
-fn revocation_is_cancelled_if_target_leaves_before_release() {
+fn partition_stays_with_owner_if_new_assignee_leaves_first() {
     check!("
         topics 1 orders:2
         join g a orders
@@ -441,7 +441,7 @@ fn revocation_is_cancelled_if_target_leaves_before_release() {
 }
 
 #[test]
-fn join_rejects_lease_kind_and_exceeded_limits() {
+fn join_is_rejected_for_lease_groups_and_beyond_size_limits() {
     let mut machine = CoordinatorMachine::default();
     let join = |name: &str| Join {
         group: name.parse().unwrap(),

@@ -199,7 +199,7 @@ fn wiped_node_gets_replacement_replicas() {
 }
 
 #[test]
-fn faulty_replacement_is_replaced_again() {
+fn faulty_replacement_replica_is_itself_replaced() {
     check!("
         quiet bootstrap 1,2,3 1
         create a id=1
@@ -265,7 +265,7 @@ fn raft_group_without_majority_goes_offline_and_keeps_its_replicas() {
 /// whether or not a learner had started to replace the node's replica. A replica that was reported as damaged stays
 /// lost.
 #[test]
-fn returned_directory_restores_offline_raft_groups() {
+fn node_returning_with_its_old_data_brings_raft_groups_back_online() {
     check!("
         quiet bootstrap 1,2,3 1
         quiet register 2 22
@@ -310,7 +310,7 @@ fn returned_directory_restores_offline_raft_groups() {
 }
 
 #[test]
-fn late_voter_report_brings_raft_group_online_and_starts_replacement() {
+fn offline_raft_group_recovers_when_learner_promotion_is_reported_late() {
     check!("
         quiet bootstrap 1,2,3 1
         create a id=1

@@ -255,7 +255,7 @@ async fn coordinator_writes_no_entries_that_older_node_cannot_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn offset_deletion_stays_enabled_when_node_stops_reporting_feature_level() {
+async fn offset_deletion_stays_enabled_after_a_node_is_downgraded() {
     run_local(async {
         let node = node_with_coordinator().await;
         let mut client = KafkaClient::new(&node);

@@ -162,7 +162,7 @@ async fn fetch_validates_leader_epochs_and_reports_divergence() {
 /// librdkafka compares positions by leader epoch first, and commits no position below the committed one. An old offset
 /// listed with a new epoch would therefore block its commits.
 #[tokio::test(start_paused = true)]
-async fn list_offsets_omits_current_leader_epoch_for_old_offsets() {
+async fn list_offsets_returns_no_leader_epoch_for_offsets_from_earlier_epochs() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -203,7 +203,7 @@ async fn follower_without_leader_contact_rejects_rack_aware_fetch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_producer_resumes_at_first_retried_batch() {
+async fn unknown_producer_is_accepted_when_it_retries_its_first_batch() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);

@@ -106,22 +106,28 @@ async fn failed_proposal_is_rolled_back_even_without_quorum() {
     drop(leader.accept(lease));
     leader.status.ready = false;
     leader.finish_turn(vec![Rollback { queue: QUEUE, offsets: vec![0], is_grant: false }]);
-    assert!(!leader.queues.lease_tables[&QUEUE].is_busy(&lease, 5), "the lease must not stay busy after rollback");
+    assert!(
+        !leader.queues.lease_tables[&QUEUE].has_update_in_flight(&lease, 5),
+        "the lease must not stay busy after rollback"
+    );
 }
 
 #[tokio::test]
-async fn returning_a_logged_lease_is_logged_even_in_mode_any() {
+async fn returning_a_replicated_lease_proposes_an_entry_in_unordered_queue() {
     let mut leader = Leader::new(1, 1);
     leader.update_record(QUEUE, 0, RecordChange::Lease { lease: 7, until_ms: 0 });
     leader.finish_turn(Vec::new());
     let lease = Lease { first: 0, end: 1, id: 7, attempt: 1 };
     let (slot, _results) = ReplySlot::channel();
     leader.handle_request(Request::Settle { queue: QUEUE, owner: 5, settled: vec![(lease, Verdict::Return)], slot });
-    assert!(leader.queues.lease_tables[&QUEUE].is_busy(&lease, 5), "returning a logged lease must propose an entry");
+    assert!(
+        leader.queues.lease_tables[&QUEUE].has_update_in_flight(&lease, 5),
+        "returning a logged lease must propose an entry"
+    );
 }
 
 #[tokio::test]
-async fn one_record_notifies_one_watch_and_schedules_the_next() {
+async fn available_record_notifies_waiting_workers_one_at_a_time() {
     let mut leader = Leader::new(1, 1);
     let mut watches: Vec<_> = (0..3)
         .map(|token| {
@@ -135,7 +141,7 @@ async fn one_record_notifies_one_watch_and_schedules_the_next() {
     let next = leader.finish_turn(Vec::new()).unwrap();
     let mut notified = || watches.iter_mut().filter_map(|watch| watch.now_or_never()).count();
     assert_eq!(notified(), 1);
-    assert!(next <= clock::now() + RENOTIFY_DELAY, "the notified worker may never acquire the record");
+    assert!(next <= clock::now() + NEXT_WATCH_NOTIFICATION_DELAY, "the notified worker may never acquire the record");
 
     // Once the record is taken, the other watches need no turn before their own deadlines.
     leader.acquire();
@@ -177,7 +183,7 @@ fn monotonic_clock_advances_when_wall_clock_goes_back() {
 }
 
 #[tokio::test]
-async fn delivery_pauses_while_expiry_is_in_flight() {
+async fn delivery_pauses_until_proposed_record_expiry_is_applied() {
     let mut leader = Leader::new(1, 2);
     let mut proposed = PartitionOutbox::default();
     let expire = Request::Expire { queue: QUEUE, end: 1 };
@@ -226,7 +232,7 @@ async fn stale_metadata_does_not_restore_old_settings_or_removed_queue() {
 }
 
 #[tokio::test]
-async fn record_can_be_returned_while_first_logged_renewal_is_in_flight() {
+async fn worker_can_return_record_while_lease_renewal_is_uncommitted() {
     let mut leader = Leader::new(1, 1);
     let lease = leader.acquire();
     leader.commit(reconcile_request(Some(QueueMode::Exclusive), 2));
@@ -248,7 +254,7 @@ async fn record_can_be_returned_while_first_logged_renewal_is_in_flight() {
 }
 
 #[tokio::test]
-async fn mode_change_reverted_while_in_flight_does_not_persist() {
+async fn later_of_two_uncommitted_queue_mode_changes_wins() {
     let mut leader = Leader::new(1, 1);
     let mut log = leader.proposals(reconcile_request(Some(QueueMode::Keyed), 2));
     log.extend(leader.proposals(reconcile_request(Some(QueueMode::Any), 3)));
@@ -257,7 +263,7 @@ async fn mode_change_reverted_while_in_flight_does_not_persist() {
 }
 
 #[tokio::test]
-async fn record_can_be_returned_after_renewal_from_previous_mode() {
+async fn worker_can_return_record_when_lease_renewal_races_with_mode_change() {
     let mut leader = Leader::new(1, 1);
     let lease = leader.acquire();
     leader.commit(reconcile_request(Some(QueueMode::Exclusive), 2));

@@ -8,7 +8,7 @@ impl QueueHarness {
             AttachQueue { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 10_000, version: 0 };
         self.apply(&attach.command());
         (self.mode, self.asserted_mode) = (mode, mode);
-        self.leases.sync_mode(&self.machine.queues()[&QUEUE], self.now);
+        self.leases.rebuild_if_mode_changed(&self.machine.queues()[&QUEUE], self.now);
     }
 
     /// Writes the leases of all workers to the log, as their renewals do in an ordered mode.
@@ -77,7 +77,7 @@ fn released_record_waits_for_other_leases_of_its_key() {
 }
 
 #[test]
-fn key_does_not_advance_past_leased_record() {
+fn record_is_not_delivered_while_earlier_record_of_its_key_is_leased() {
     let mut harness = QueueHarness::newly_keyed();
     harness.log_leases();
     harness.elect_new_leader();
@@ -91,7 +91,7 @@ fn key_does_not_advance_past_leased_record() {
 }
 
 #[test]
-fn unlogged_lease_is_lost_on_failover_in_ordered_mode() {
+fn unreplicated_lease_is_lost_on_failover_in_keyed_queue() {
     let mut harness = QueueHarness::newly_keyed();
     harness.elect_new_leader();
     let lease = harness.held[2];
@@ -102,7 +102,7 @@ fn unlogged_lease_is_lost_on_failover_in_ordered_mode() {
 fn delivery_pause_survives_mode_change() {
     let mut harness = QueueHarness::new(QueueMode::Any);
     harness.produce(1);
-    let pause = harness.leases.pause();
+    let pause = harness.leases.pause_deliveries();
     harness.set_mode(QueueMode::Keyed);
     assert_eq!(harness.acquire(1), 0);
     drop(pause);

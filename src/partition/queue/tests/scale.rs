@@ -80,7 +80,7 @@ fn failing_key_blocks_only_itself_and_uses_at_most_16_bytes_per_record() {
 }
 
 #[test]
-fn parked_records_beyond_run_limit_are_delivered_in_mode_any() {
+fn large_blocked_backlog_is_delivered_after_switch_to_unordered_mode() {
     let (mut harness, _) = blocked_queue(crate::limits::QUEUE_RUNS_MAX as u64 + 1_000);
     harness.set_mode(QueueMode::Any);
     assert_eq!(harness.lease(3), [2, 4, 6]);

@@ -63,7 +63,7 @@ fn backlog_on_one_node_does_not_starve_other_nodes() {
 }
 
 #[test]
-fn worker_exceeds_byte_credit_by_at_most_one_record_and_blocks_no_others() {
+fn worker_exceeds_its_byte_limit_by_at_most_one_record() {
     TestCluster::builder().seed(62).run(|cluster| async move {
         let client = setup(&cluster, 3, "mode=keyed", 0).await;
         fill_partitions(&client, 0..3, 10, 1_000).await;

@@ -169,7 +169,7 @@ fn decompression_bomb_is_dead_lettered_with_reason() {
 }
 
 #[test]
-fn schedule_delivers_past_times_immediately_and_rejects_far_future() {
+fn scheduling_accepts_past_times_and_rejects_far_future_times() {
     TestCluster::builder().nodes(1).seed(54).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 0).await;
         let schedule = client.admin().ensure_schedule(&jobs_topic()).await.unwrap();
@@ -197,7 +197,7 @@ fn schedule_delivers_past_times_immediately_and_rejects_far_future() {
 }
 
 #[test]
-fn cancel_in_unknown_partition_reports_valid_partitions() {
+fn cancelling_scheduled_record_in_unknown_partition_lists_valid_partitions() {
     TestCluster::builder().nodes(1).seed(55).run(|cluster| async move {
         let admin = setup(&cluster, 2, "", 0).await.admin();
         let schedule = admin.ensure_schedule(&jobs_topic()).await.unwrap();

@@ -21,7 +21,7 @@ fn in_both_modes(queue: &str, records: u32, test: impl AsyncFn(&TestCluster, &Cl
 }
 
 #[test]
-fn new_leader_accepts_job_batch_and_browsing_leases_nothing() {
+fn batch_ack_and_queue_browsing_work_across_leader_changes() {
     in_both_modes("", 7, async |cluster, client| {
         let mut job_stream = start_worker(client, 5).await;
         let oldest = next_job(&mut job_stream).await;
@@ -136,7 +136,7 @@ fn isolated_worker_loses_job_before_key_is_reassigned() {
 }
 
 #[test]
-fn job_delivered_late_is_lost_when_lease_expires() {
+fn delayed_delivery_does_not_extend_job_lease() {
     TestCluster::builder().seed(42).run(|cluster| async move {
         let client = setup(&cluster, 1, "mode=keyed lease=3s backoff=0", 2).await;
         let leader = cluster.leader(&jobs_topic(), 0).await;
@@ -153,7 +153,7 @@ fn job_delivered_late_is_lost_when_lease_expires() {
 }
 
 #[test]
-fn job_is_lost_on_lease_expiry_when_client_has_stale_queue_mode() {
+fn worker_detects_lease_expiry_despite_stale_queue_mode() {
     TestCluster::builder().seed(42).run(|cluster| async move {
         let client = setup(&cluster, 1, "lease=3s", 2).await;
         let mut worker = start_worker(&client, 1).await;
@@ -292,7 +292,7 @@ fn queue_starts_at_configured_offset() {
 }
 
 #[test]
-fn key_failing_without_backoff_is_reported_blocked_while_others_continue() {
+fn repeatedly_failing_key_is_reported_blocked_while_other_keys_continue() {
     TestCluster::builder().seed(45).run(|cluster| async move {
         let client = setup(&cluster, 1, "mode=keyed backoff=0 attempts=1000", 1).await;
         let mut job_stream = start_worker(&client, 1).await;
@@ -435,7 +435,7 @@ fn actor_gets_job_redelivered_when_handler_fails() {
 }
 
 #[test]
-fn retention_hold_is_limited_by_hold_bytes() {
+fn unsettled_records_block_retention_only_up_to_configured_bytes() {
     TestCluster::builder().seed(57).log_file_bytes(64 << 10).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 0).await;
         let producer = client.producer().build();

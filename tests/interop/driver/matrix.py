@@ -60,7 +60,7 @@ def kills(cluster, clients):
                 pool.submit(run_load, load, *step)
                 # One at a time: sixteen programs that start together starve the nodes.
                 wait_until(f"records to flow in {load.name}", lambda: load.finished.is_set() or load.received)
-            attempt(("broker", "kills"), lambda: f"{features.kill_under(cluster, steps)} nodes killed under load")
+            attempt(("broker", "kills"), lambda: f"{features.kill_under_load(cluster, steps)} nodes killed under load")
         finally:
             for load in steps:
                 load.finished.set()

@@ -392,7 +392,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recorded_values_appear_in_encoded_output() {
+    fn recorded_metric_values_appear_in_openmetrics_output() {
         let metrics = Metrics::new(NodeId(3));
         metrics.clone().produce_bytes.inc_by(1_234);
         metrics.fetches_parked.set(7);
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn deprecated_aliases_export_the_same_values() {
+    fn deprecated_metric_names_export_the_same_values_as_their_replacements() {
         let metrics = Metrics::new(NodeId(1));
         metrics.connections_rejected.get_or_create(&ReasonLabel { reason: "too_many" }).inc();
         metrics.produce_rejected.get_or_create(&ReasonLabel { reason: "overloaded" }).inc_by(2);
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn topics_beyond_label_limit_share_one_label() {
+    fn metrics_of_topics_beyond_the_cardinality_limit_share_one_label_value() {
         let metrics = Metrics::new(NodeId(1));
         for n in 0..=limits::METRIC_LABEL_VALUES_MAX {
             for _ in 0..2 {

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn position_round_trips_through_text() {
+    fn consumer_start_position_round_trips_through_text() {
         for text in ["earliest", "latest", "17", "@1700000000000"] {
             assert_eq!(text.parse::<Position>().unwrap().to_string(), text);
         }

@@ -18,7 +18,7 @@ fn chaos(args: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn conflicting_options_exit_with_the_usage_code() {
+fn cli_chaos_exits_with_code_2_when_its_options_conflict() {
     for (args, expected) in [(&[SCENARIO, "--cluster", "dev.toml"][..], "its own nodes"), (&[], "given together")] {
         let (code, stderr) = chaos(args);
         assert_eq!(code, Some(2), "{stderr}");
@@ -27,7 +27,7 @@ fn conflicting_options_exit_with_the_usage_code() {
 }
 
 #[test]
-fn scenario_with_invalid_minutes_is_rejected_without_a_panic() {
+fn cli_chaos_rejects_an_invalid_duration_without_panicking() {
     for minutes in ["--minutes=-1", "--minutes=NaN", "--minutes=1e17"] {
         let (code, stderr) = chaos(&[SCENARIO, minutes]);
         assert_eq!(code, Some(1), "{stderr}");

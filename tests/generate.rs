@@ -12,14 +12,14 @@ fn generate(args: &[&str]) -> String {
 }
 
 #[test]
-fn every_shell_gets_completions_for_nested_options() {
+fn cli_completion_script_for_every_shell_includes_options_of_subcommands() {
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
         assert!(generate(&["completions", shell]).contains("partitions"), "{shell}");
     }
 }
 
 #[test]
-fn bash_completes_a_subcommand() {
+fn generated_bash_completion_script_completes_a_partial_subcommand() {
     let complete = "COMP_WORDS=(highwater topic cr); COMP_CWORD=2; _highwater highwater cr topic; echo $COMPREPLY";
     let script = tempfile::NamedTempFile::new().unwrap();
     fs::write(&script, generate(&["completions", "bash"]) + complete).unwrap();
@@ -29,7 +29,7 @@ fn bash_completes_a_subcommand() {
 }
 
 #[test]
-fn man_prints_the_main_page_or_writes_one_page_per_command() {
+fn cli_prints_its_main_man_page_or_writes_one_man_page_per_command() {
     let main_page = generate(&["man"]);
     assert!(main_page.contains(".TH highwater 1") && main_page.contains(r"highwater\-chaos(1)"), "{main_page}");
 

@@ -78,7 +78,7 @@ fn assert_golden_format<M: Machine<Reply: Debug> + Default>(
 }
 
 #[test]
-fn partition_machine_format_matches_golden_files() {
+fn partition_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_files() {
     let batch = |producer: Option<(i64, u32)>, records: usize| {
         let mut builder = Builder::new(Compression::None);
         for n in 0..records {
@@ -154,7 +154,7 @@ const QUEUE_COMMAND_KINDS: [u8; 4] =
     [partition::ATTACH_QUEUE, partition::DETACH_QUEUE, partition::UPDATE_RECORDS, partition::SET_DEAD_LETTER_PRODUCER];
 
 #[test]
-fn controller_machine_format_matches_golden_files() {
+fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_files() {
     use controller::Command as C;
     let addresses = |node: u32| controller::Addresses {
         native: format!("node-{node}:7420"),
@@ -239,7 +239,7 @@ fn controller_machine_format_matches_golden_files() {
 }
 
 #[test]
-fn coordinator_machine_format_matches_golden_files() {
+fn group_coordinator_encodes_commands_and_checkpoints_as_in_the_golden_files() {
     use coordinator::Command as C;
     let orders = TopicId([1; 16]);
     let deleted = TopicId([2; 16]);

@@ -7,7 +7,7 @@ use std::{fs, path::Path};
 const GUIDES: &[&str] = &["docs/guides/embedding.md", "docs/guides/testing.md"];
 
 #[test]
-fn rust_blocks_in_guides_are_excerpts_of_examples() {
+fn every_rust_code_block_in_the_user_guides_is_an_excerpt_of_an_example_program() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let examples: Vec<String> = fs::read_dir(root.join("examples"))
         .unwrap()
@@ -29,7 +29,7 @@ fn rust_blocks_in_guides_are_excerpts_of_examples() {
 }
 
 #[test]
-fn excerpt_may_differ_only_in_indentation() {
+fn docs_checker_accepts_a_code_excerpt_only_if_it_equals_its_source_apart_from_indentation() {
     let source = "fn main() {\n    first();\n    second();\n    third();\n}\n";
     assert!(is_excerpt("first();\nsecond();\n", source));
     assert!(!is_excerpt("first();\nthird();\n", source));

@@ -28,7 +28,7 @@ use page::{assert_generated, assert_rows, between, declarations, doc_of, files, 
 use std::collections::BTreeMap;
 
 #[test]
-fn configuration_page_matches_template() {
+fn configuration_reference_page_matches_the_config_file_template() {
     let template = read("config/highwater.toml");
     let fields: Vec<_> = files("src/config", ".rs").iter().flat_map(|path| declarations(path)).collect();
     let defaults = Config::parse("", "empty.toml").unwrap();
@@ -76,7 +76,7 @@ fn configuration_page_matches_template() {
 }
 
 #[test]
-fn topic_settings_page_lists_every_setting() {
+fn reference_page_for_topic_settings_lists_every_setting() {
     let source = read("src/types/queue.rs");
     let queue_options = source.lines().filter_map(|line| Some(line.trim().strip_prefix('"')?.split_once("\" =>")?.0));
     let modes = QueueMode::ALL.map(QueueMode::name);
@@ -88,7 +88,7 @@ fn topic_settings_page_lists_every_setting() {
 }
 
 #[test]
-fn metrics_page_matches_registry() {
+fn metrics_reference_page_lists_every_exported_metric() {
     let scrape = scrape_every_metric();
     for field in between(&read("src/metrics.rs"), "pub struct MetricFamilies {", "\n}").lines() {
         if let Some((name, _)) = field.trim().strip_prefix("pub ").and_then(|field| field.split_once(':')) {
@@ -132,7 +132,7 @@ fn scrape_every_metric() -> String {
 }
 
 #[test]
-fn errors_page_matches_codes() {
+fn error_reference_page_lists_every_error_code() {
     let source = declarations("src/api/error.rs");
 
     let mut text = table("Number|Name|Class|Meaning|Retriable|What to do");
@@ -154,7 +154,7 @@ fn errors_page_matches_codes() {
 }
 
 #[test]
-fn limits_page_matches_constants() {
+fn reference_page_for_limits_matches_the_constants_in_the_source_code() {
     let header = table("Name|Value|Meaning and reason");
     let mut values = BTreeMap::from([("i32::MAX".to_owned(), i32::MAX as u64)]);
 

@@ -27,7 +27,7 @@ const RELEASED: &[(&str, u32)] = &[
 ];
 
 #[test]
-fn released_programs_are_unchanged() {
+fn example_programs_frozen_for_api_compatibility_still_match_their_checksums() {
     for (file, checksum) in RELEASED {
         let path = format!("tests/released/programs/{file}");
         let content = fs::read(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
@@ -60,7 +60,7 @@ assert_must_use!(client::Builder, client::producer::Builder, client::consumer::B
 
 #[cfg(feature = "testing")]
 #[test]
-fn admin_requests_for_unknown_topic_return_same_code() {
+fn admin_requests_for_an_unknown_topic_all_fail_with_the_same_error_code() {
     const MISSING: TopicName = TopicName::from_static("missing");
     testing::TestCluster::builder().nodes(1).run(async |cluster| {
         let admin = cluster.client().await.admin();

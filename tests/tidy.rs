@@ -69,7 +69,7 @@ const IMPURE_NAMES: &str = "SystemTime Env rand random random_u64 random_below r
                       HashMap HashSet spawn sleep async tracing";
 
 #[test]
-fn modules_respect_layering_and_state_machines_are_pure() {
+fn source_code_obeys_the_module_layering_rules_and_keeps_state_machines_pure() {
     let all = ["src", "raft/src", "chaos/src"].into_iter().flat_map(read_sources);
     let found: Vec<_> = all.flat_map(|source| violations(&source)).collect();
     assert!(found.is_empty(), "\n{}", found.join("\n"));
@@ -159,7 +159,7 @@ fn check_purity(file: &str, path: &[&str]) -> Option<&'static str> {
 }
 
 #[test]
-fn layering_and_purity_rules_detect_injected_violations() {
+fn architecture_lint_detects_forbidden_imports_and_impure_state_machines() {
     let violations_in = |file: &str, text: &str| violations(&Source::new(file, text));
     let bad = [
         ("src/batch/mod.rs", "use crate::wire;"),
@@ -224,7 +224,7 @@ fn layering_and_purity_rules_detect_injected_violations() {
 }
 
 #[test]
-fn log_module_has_no_import_cycles() {
+fn files_of_the_raft_log_module_have_no_import_cycles() {
     let name = |source: &Source| source.file.strip_prefix("raft/src/log/").unwrap().trim_end_matches(".rs").to_owned();
     let (index, mut remaining): (Vec<_>, Vec<_>) =
         read_sources("raft/src/log").into_iter().partition(|it| name(it) == "mod");

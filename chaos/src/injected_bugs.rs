@@ -374,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_injected_bug_has_exactly_one_script() {
+    fn every_injectable_bug_has_exactly_one_fault_script_file() {
         let files = std::fs::read_dir(SCRIPTS_DIR).unwrap().map(|file| file.unwrap().path());
         let mut files = files.filter(|path| path.extension().is_some_and(|kind| kind == "json")).count();
         for bug in Bug::ALL {
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_build_is_rejected_with_advice() {
+    fn bug_injection_tool_rejects_debug_build_and_suggests_release_build() {
         let error = reject_debug_assertions(true).unwrap_err().to_string();
         assert!(error.contains("run without debug assertions (cargo run --release"), "{error}");
         reject_debug_assertions(false).unwrap();
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn silent_process_is_killed_after_timeout() {
+    fn child_process_that_prints_nothing_is_killed_after_timeout() {
         let (last_line, status) = read_last_line(spawn_shell("exec sleep 100000"), Duration::from_millis(50)).unwrap();
         assert_eq!((&last_line[..], status), ("", None));
         let (last_line, status) = read_last_line(spawn_shell("echo one; echo two; exit 3"), RUN_TIMEOUT).unwrap();
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn timed_out_run_does_not_count_as_detecting_the_bug() {
+    fn simulation_timeout_does_not_count_as_detecting_an_injected_bug() {
         let result = spawn_shell("exit 0").wait().unwrap();
         let test_status = TestStatus { runs: 2, seconds: 1.5, ..TestStatus::default() };
         let to_json = |test_status: &TestStatus| serde_json::to_string(test_status).unwrap();

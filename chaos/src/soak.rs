@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_counts_low_coverage_seeds_separately_from_failures() {
+    fn soak_test_progress_line_shows_low_coverage_seeds_separately_from_failed_seeds() {
         let mut totals = Totals::default();
         totals.add(&Totals { runs: 8, low_coverage: vec![12], ..Totals::default() });
         totals.add(&Totals { runs: 8, low_coverage: vec![20, 21], failed: vec![22], ..Totals::default() });

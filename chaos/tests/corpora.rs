@@ -59,7 +59,7 @@ fn check_input(target: &Target, input: &[u8]) -> Option<String> {
 
 // A single test, since allocations are measured for the whole process.
 #[test]
-fn corpus_inputs_neither_panic_nor_exceed_allocation_limit() {
+fn fuzz_corpus_inputs_neither_panic_nor_exceed_allocation_limit() {
     if std::env::var_os("HIGHWATER_CORPUS").is_some_and(|v| v == "seed") {
         write_seed_inputs();
     }

@@ -28,11 +28,11 @@ fn simulate_seeds(mode: QueueMode) {
 }
 
 #[test]
-fn keyed_jobs_complete_or_dead_letter_once_under_faults() {
+fn keyed_work_queue_completes_or_dead_letters_each_job_once_under_faults() {
     simulate_seeds(QueueMode::Keyed);
 }
 
 #[test]
-fn unordered_jobs_complete_or_dead_letter_once_under_faults() {
+fn unordered_work_queue_completes_or_dead_letters_each_job_once_under_faults() {
     simulate_seeds(QueueMode::Any);
 }

@@ -63,7 +63,7 @@ fn progress_counts(text: &str) -> BTreeSet<u64> {
 }
 
 #[test]
-fn progress_is_shown_on_a_terminal() {
+fn chaos_tool_shows_progress_when_attached_to_a_terminal() {
     let _guard = run_exclusively();
     let dir = tempfile::tempdir().unwrap();
     let command_line = format!("'{}' {}", env!("CARGO_BIN_EXE_highwater-chaos"), kill_scenario_args(dir.path()));
@@ -84,7 +84,7 @@ fn progress_is_shown_on_a_terminal() {
 // ---- signals
 
 #[test]
-fn interrupted_run_stops_all_nodes() {
+fn chaos_tool_stops_all_its_nodes_on_sigint_or_sigterm() {
     let _guard = run_exclusively();
     for (signal, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
         let dir = tempfile::tempdir().unwrap();
@@ -120,7 +120,7 @@ fn spawn_with_node_events(dir: &Path) -> Child {
 }
 
 #[test]
-fn run_checks_node_events_and_records_admin_requests() {
+fn chaos_tool_records_topic_creation_and_deletion_in_its_operation_history() {
     let _guard = run_exclusively();
     let dir = tempfile::tempdir().unwrap();
     let output = spawn_with_node_events(dir.path()).wait_with_output().unwrap();
@@ -149,7 +149,7 @@ fn run_checks_node_events_and_records_admin_requests() {
 }
 
 #[test]
-fn diverging_entry_digest_fails_the_run() {
+fn chaos_tool_fails_when_two_replicas_report_different_digests_for_one_entry() {
     let _guard = run_exclusively();
     let dir = tempfile::tempdir().unwrap();
     let child = spawn_with_node_events(dir.path());
@@ -240,7 +240,7 @@ fn write_shipped_configs(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn run_against_configured_cluster_kills_leaders_and_cleans_up() {
+fn chaos_tool_kills_leaders_of_existing_cluster_and_deletes_its_test_topic_afterwards() {
     let _guard = run_exclusively();
     let dir = tempfile::tempdir().unwrap();
     let http = write_shipped_configs(dir.path());

@@ -18,7 +18,7 @@ fn history_hash(seed: &str) -> String {
 }
 
 #[test]
-fn same_seed_gives_same_history_in_two_processes() {
+fn simulation_with_same_seed_produces_same_history_in_two_processes() {
     // `.ci/run` compares longer runs with an optimised build, also over QUIC and with five nodes.
     let [first, again, other] = ["8", "8", "9"].map(history_hash);
     assert_eq!(first, again);
@@ -35,7 +35,7 @@ fn run_script(steps: &[&str]) -> sim::Coverage {
 }
 
 #[test]
-fn only_faults_with_an_effect_are_counted() {
+fn simulator_counts_only_injected_faults_that_had_an_effect() {
     let down = r#"{"pause_ms": 0, "do": "down", "node": 1, "loses": "power"}"#;
     let ineffective = [
         down,
@@ -78,7 +78,7 @@ fn only_faults_with_an_effect_are_counted() {
 }
 
 #[test]
-fn quickly_restarted_node_is_not_suspected() {
+fn node_that_restarts_quickly_is_not_suspected_by_failure_detector() {
     let count = |steps: &[&str]| run_script(steps).count("node back before it was suspected");
     let at_once = r#"{"pause_ms": 300, "do": "crash", "node": 1, "down_ms": 20}"#;
     assert_eq!(count(&[at_once]), 2, "both peers observed the restart");

@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_runtime_polls_remotely_woken_task_promptly() {
+    fn busy_runtime_promptly_polls_a_task_woken_from_another_thread() {
         let polls = Rc::new(Cell::new(0_u32));
         let (wake, mut woken) = tokio::sync::mpsc::unbounded_channel();
         let poll_count = polls.clone();
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn paused_task_set_does_not_run_until_resumed() {
+    async fn tasks_paused_by_the_simulator_do_not_run_until_resumed() {
         let local = tokio::task::LocalSet::new();
         let tasks = TaskSet::default();
         let ticks = Rc::new(Cell::new(0));
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn delayed_task_misses_no_wakeups() {
+    async fn task_with_simulated_scheduling_delays_misses_no_wakeups() {
         let local = tokio::task::LocalSet::new();
         let tasks = TaskSet::default();
         let delays = Rc::new(std::cell::RefCell::new(Vec::new()));
@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn poll_limit_stops_spinning_task_so_time_advances() {
+    async fn simulator_stops_a_busy_looping_task_so_that_virtual_time_can_advance() {
         let local = tokio::task::LocalSet::new();
         let tasks = TaskSet::default();
         local

@@ -160,7 +160,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn envelope_v1_matches_golden_file() {
+    fn encoding_of_raft_command_batch_v1_matches_golden_file() {
         let command = |kind, body: &'static str| Command { kind, body: Bytes::from_static(body.as_bytes()) };
         let payload = encode(7, 3, 1_700_000_000_000, &[command(1, "records"), command(200, "")]);
         crate::testing::golden("log/envelope-v1.hex", &payload.contiguous());
@@ -171,7 +171,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn envelope_round_trips(
+        fn raft_command_batch_is_unchanged_by_encoding_and_decoding(
             term: u64,
             n: u64,
             stamp: u64,
@@ -189,7 +189,9 @@ mod tests {
         }
 
         #[test]
-        fn decoding_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn raft_command_batch_decoder_does_not_panic_on_arbitrary_bytes(
+            bytes in prop::collection::vec(any::<u8>(), 0..80),
+        ) {
             let payload = Payload::from(Bytes::from(bytes));
             let _ = (decode(&payload), stamp_ms(&payload));
         }

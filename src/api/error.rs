@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_error_code_is_kept_by_new_clients_and_generalized_for_old_ones() {
+    fn new_client_decodes_unknown_error_code_while_old_client_sees_only_its_category() {
         for (number, class, is_retriable) in [(15_999, Code::Overloaded, true), (28_999, Code::Denied, false)] {
             let future = ErrorCode::from(number);
             let error = Refused::with_error_code(future, "over quota");
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn released_codes_keep_their_encoding() {
+    fn error_codes_from_earlier_releases_keep_their_wire_encoding() {
         for &class in Code::ALL {
             let released = ReleasedRefused { c: class.into(), m: "text".into(), l: None, e: 0 };
             let error = Refused::with_error_code(class.into(), "text");
@@ -337,13 +337,13 @@ mod tests {
     }
 
     #[test]
-    fn changing_error_class_discards_the_specific_error_code() {
+    fn changing_the_category_of_an_api_error_discards_its_specific_error_code() {
         let error = Refused { code: Code::NotReady, ..Refused::with_error_code(15_999.into(), "over quota") };
         assert_eq!(error.error_code(), ErrorCode::NOT_READY);
     }
 
     #[test]
-    fn every_error_code_has_a_unique_name_and_an_error_class() {
+    fn every_api_error_code_has_a_unique_name_and_belongs_to_a_category() {
         let names: BTreeSet<_> = ErrorCode::ALL.iter().map(|code| code.name().unwrap()).collect();
         assert_eq!(names.len(), ErrorCode::ALL.len());
 
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_code_is_displayed_with_its_class() {
+    fn unknown_error_code_is_displayed_as_its_category_and_number() {
         let displayed = [15, 15_999, 0, 31, u16::MAX].map(|number| ErrorCode(number).to_string());
         assert_eq!(
             displayed,

@@ -66,7 +66,7 @@ mod tests {
     use crate::config::ListenerKind;
 
     #[test]
-    fn only_loopback_allows_anonymous_clients_by_default() {
+    fn listener_allows_anonymous_clients_by_default_only_on_a_loopback_address() {
         let listener = |ip: [u8; 4], anonymous, client_certificates| Listener {
             anonymous,
             client_certificates,

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn listener_without_manage_permission_denies_only_admin_requests() {
+    fn client_without_admin_permission_can_read_metadata_but_cannot_delete_topics() {
         let name: crate::types::TopicName = "orders".parse().unwrap();
         let delete = Message::from(api::DeleteTopic { name, id: None });
         assert_eq!(authorize(&caller(true), &delete), Ok(()));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn queue_with_reserved_dead_letter_topic_name_is_rejected() {
+    fn work_queue_cannot_use_a_reserved_name_for_its_dead_letter_topic() {
         let name: crate::types::TopicName = "orders".parse().unwrap();
         for (queue, is_allowed) in [("dead=audit", true), ("dead=__audit", false)] {
             let settings = vec![("queue.billing".into(), Some(queue.into()))];

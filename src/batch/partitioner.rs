@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn partition_of_key_is_below_partition_count() {
+    fn partitioner_maps_every_key_to_an_existing_partition() {
         for n in [1, 2, 3, 12, 1000] {
             assert!((0u32..500).all(|key| partition_of_key(&key.to_be_bytes(), n) < n));
         }

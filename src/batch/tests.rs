@@ -40,7 +40,7 @@ fn build_batch(records: &[RecordFields], compression: Compression, producer: Opt
 const PRODUCER: Producer = Producer { id: ProducerId(0x12_3456_7890), epoch: 7, sequence: 42 };
 
 #[test]
-fn parses_batches_written_by_kafka_clients() {
+fn record_batch_parser_accepts_batches_written_by_kafka_clients() {
     for (bytes, codec, producer) in [
         (golden!("plain"), Compression::None, None),
         (golden!("idempotent"), Compression::None, Some(PRODUCER)),
@@ -57,7 +57,7 @@ fn parses_batches_written_by_kafka_clients() {
 }
 
 #[test]
-fn builder_output_matches_kafka_clients() {
+fn record_batch_builder_produces_the_same_bytes_as_kafka_clients() {
     // kafka-python writes leader epoch 0, the builder −1 like Java's client. The field is outside the checksum, and set
     // when served.
     for (golden, producer) in [(golden!("plain"), None), (golden!("idempotent"), Some(PRODUCER))] {
@@ -67,7 +67,7 @@ fn builder_output_matches_kafka_clients() {
 }
 
 #[test]
-fn parse_detects_truncation_and_bit_flips() {
+fn record_batch_parser_detects_truncation_and_flipped_bits() {
     let golden = golden!("plain");
     for position in 0..golden.len() {
         assert!(Batch::parse(golden.slice(..position)).is_err(), "truncated at {position}");
@@ -80,7 +80,7 @@ fn parse_detects_truncation_and_bit_flips() {
 }
 
 #[test]
-fn invalid_header_errors_describe_the_problem() {
+fn error_for_invalid_record_batch_header_describes_the_problem() {
     let parse_error_with = |change: fn(&mut Header)| {
         let golden = golden!("plain");
         let mut header = Header::read(&golden).unwrap();
@@ -125,7 +125,7 @@ fn invalid_header_errors_describe_the_problem() {
 }
 
 #[test]
-fn decompression_bomb_is_rejected() {
+fn record_batch_that_decompresses_beyond_the_size_limit_is_rejected() {
     let zeros = vec![0; limits::RECORDS_BYTES_MAX as usize + 1];
     for codec in [Compression::Lz4, Compression::Zstd] {
         let records = compression::compress(codec, &zeros).unwrap();
@@ -137,7 +137,7 @@ fn decompression_bomb_is_rejected() {
 }
 
 #[test]
-fn zstd_frame_with_oversized_window_is_decompressed() {
+fn zstd_frame_that_declares_a_huge_window_is_still_decompressed() {
     // A frame header that requests a window of 2^27 bytes, and one raw empty last block.
     let frame = [0x28, 0xb5, 0x2f, 0xfd, 0, (27 - 10) << 3, 1, 0, 0];
     let result = compression::decompress(Compression::Zstd, &Bytes::copy_from_slice(&frame));
@@ -145,7 +145,7 @@ fn zstd_frame_with_oversized_window_is_decompressed() {
 }
 
 #[test]
-fn patching_offset_and_epoch_does_not_copy_the_records() {
+fn setting_base_offset_and_leader_epoch_of_a_batch_does_not_copy_its_records() {
     let golden = golden!("lz4");
     let (prefix, rest) = patch_offset_and_epoch(&golden, 1_234_567, 9);
     assert_eq!((prefix.len(), rest.as_ptr()), (PREFIX_LEN, golden[PREFIX_LEN..].as_ptr()));
@@ -156,7 +156,7 @@ fn patching_offset_and_epoch_does_not_copy_the_records() {
 }
 
 #[test]
-fn split_yields_each_batch_and_reports_truncation() {
+fn splitting_concatenated_record_batches_yields_an_error_for_a_truncated_last_batch() {
     let joined = Bytes::from([golden!("plain"), golden!("zstd"), golden!("lz4")].concat());
     let lens: Vec<_> = split(joined.clone()).map(|batch| batch.unwrap().bytes_len()).collect();
     assert_eq!(lens, [442, 161, 178]);
@@ -168,7 +168,7 @@ fn split_yields_each_batch_and_reports_truncation() {
 }
 
 #[test]
-fn builder_enforces_limits() {
+fn record_batch_builder_enforces_limits_on_size_and_header_count() {
     let big = vec![1; limits::BATCH_BYTES_MAX as usize];
     let mut plain = Builder::new(Compression::None);
     assert!(matches!(plain.push(0, None, Some(&big), &[]), Err(BuildError::TooLarge { .. })));
@@ -201,7 +201,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn built_batch_round_trips(
+    fn record_batch_decodes_to_the_records_it_was_built_from(
         records in proptest::collection::vec(any_record(), 1..30),
         codec in proptest::sample::select(&Compression::ALL[..]),
     ) {
@@ -219,7 +219,7 @@ proptest! {
     }
 
     #[test]
-    fn reading_corrupt_records_terminates_without_panic(
+    fn reading_corrupt_record_batch_terminates_without_panicking(
         codec in proptest::sample::select(&Compression::ALL[..]),
         count in 1..5i32,
         junk in proptest::collection::vec(any::<u8>(), 0..200),

@@ -64,7 +64,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
         #[test]
-        fn varint_round_trips(long: i64, short: i32) {
+        fn encoded_varint_decodes_to_its_original_value(long: i64, short: i32) {
             let mut bytes = Vec::new();
             put(&mut bytes, long);
             prop_assert_eq!(bytes.len(), encoded_len(long));
@@ -76,14 +76,14 @@ mod tests {
         }
 
         #[test]
-        fn reading_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
+        fn varint_decoder_never_panics_on_arbitrary_bytes(bytes: Vec<u8>) {
             let _ = read_i64(&bytes, &mut 0);
             let _ = read_i32(&bytes, &mut 0);
         }
     }
 
     #[test]
-    fn encoding_matches_known_vectors() {
+    fn varint_encoding_matches_known_test_vectors() {
         for (value, expected) in
             [(0, &[0u8][..]), (-1, &[1]), (1, &[2]), (63, &[0x7e]), (-64, &[0x7f]), (64, &[0x80, 1]), (300, &[0xd8, 4])]
         {

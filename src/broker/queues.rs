@@ -466,7 +466,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn check_leases_rejects_inverted_and_oversized_ranges() {
+    fn work_queue_rejects_request_with_inverted_or_oversized_offset_range() {
         let lease = |first, end, lease| Lease { first, end, id: lease, attempt: 1 };
         let check = |leases: &[Lease]| check_leases(leases.iter()).map_err(|error| error.message);
         assert_eq!(check(&[lease(5, 8, 1), lease(0, u64::MAX, 0)]), Ok(()));

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn corrupt_or_wrong_length_payload_does_not_parse() {
+    fn chaos_workload_rejects_record_payload_that_is_corrupt_or_has_the_wrong_length() {
         let encoded = encode(7);
         assert_eq!(parse_value(&encoded), Some(7));
         let mut torn = encoded.clone();

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn suggested_next_command_uses_the_created_ca() {
+    fn command_that_cli_cert_suggests_after_creating_a_ca_works_with_that_ca() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("of prod");
         let place = CertOptions { cluster_name: "prod".into(), out, days: Some(1) };
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn node_id_and_validity_days_are_range_checked() {
+    fn cli_cert_rejects_out_of_range_node_id_or_validity_period() {
         for words in [["--node", "0"], ["--node", "65536"], ["--days", "0"]] {
             let words = ["cert", "node", "--node", "1"].into_iter().chain(words);
             assert!(CommandLine::try_parse_from(words.clone()).is_err(), "{words:?}");
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_revocations_are_kept() {
+    fn revoking_a_certificate_keeps_earlier_revocations() {
         let dir = tempfile::tempdir().unwrap();
         let client = |name: &str| Command::Client { place: cert_options(dir.path(), "a"), name: name.into() };
         execute(Command::Ca { place: cert_options(dir.path(), "a") }).unwrap();
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_include_advice() {
+    fn cli_cert_error_messages_say_how_to_fix_the_problem() {
         let dir = tempfile::tempdir().unwrap();
         let out = dir.path().join("certs");
         let ca = |cluster| Command::Ca { place: cert_options(&out, cluster) };

@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conflicts_between_configs_of_one_cluster_are_reported() {
+    fn cli_config_reports_conflicts_between_node_configs_of_the_same_cluster() {
         let [one, two] = [1, 2].map(|id| build_dev_config(17420, 2, id).unwrap());
         let earlier = [(PathBuf::from("one.toml"), one)];
         assert_eq!(find_conflicts(&two, &earlier), Vec::<String>::new());
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn dev_configs_are_valid_and_use_distinct_ports() {
+    fn generated_configs_for_dev_cluster_are_valid_and_give_each_node_its_own_ports() {
         for id in 1..=3 {
             let generated = build_dev_config(17420, 3, id).unwrap();
             let config = Config::parse(&render_dev_config(&generated), "dev").unwrap();

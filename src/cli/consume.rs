@@ -434,7 +434,7 @@ mod tests {
     use anyhow::anyhow;
 
     #[test]
-    fn close_error_does_not_hide_read_error() {
+    fn cli_consume_reports_the_read_error_when_closing_the_consumer_also_fails() {
         let error = |read_result: anyhow::Result<()>| {
             first_error(read_result, Err(anyhow!("closing"))).unwrap_err().to_string()
         };

@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn port_conflict_creates_no_files() {
+    fn cli_dev_creates_no_files_when_a_port_is_already_in_use() {
         let dir = tempfile::tempdir().unwrap();
         let port = find_free_ports();
         let args = dev_args(dir.path(), Some(port));
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn partly_created_directory_is_set_up_again() {
+    fn cli_dev_recreates_cluster_directory_left_incomplete_by_an_interrupted_setup() {
         let dir = tempfile::tempdir().unwrap();
         let port = find_free_ports();
         let args = dev_args(dir.path(), Some(port));
@@ -534,7 +534,7 @@ mod tests {
 
     /// A failed restart (full disk, no file descriptors) is retried after a delay and does not stop the supervisor.
     #[tokio::test(start_paused = true)]
-    async fn failed_restart_is_retried_without_stopping_the_supervisor() {
+    async fn dev_cluster_supervisor_keeps_retrying_when_a_node_fails_to_restart() {
         let dir = tempfile::tempdir().unwrap();
         let args = dev_args(dir.path(), None);
         let config = super::super::config::build_dev_config(14_000, 1, 1).unwrap();
@@ -551,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn existing_cluster_keeps_its_ports() {
+    fn cli_dev_refuses_to_change_the_ports_of_an_existing_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let port = find_free_ports();
         prepare_cluster(&dev_args(dir.path(), Some(port))).unwrap();

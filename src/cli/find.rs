@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cluster_file_round_trips_with_resolved_paths() {
+    fn cli_resolves_relative_paths_in_cluster_file_against_the_directory_of_that_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("dev.toml");
         let node = ClusterNode {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn ca_is_found_relative_to_the_config_file() {
+    fn cli_finds_ca_certificate_relative_to_the_node_config_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node-1.toml");
         let config = super::super::config::build_dev_config(17420, 1, 1).unwrap();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_cluster_file_error_includes_advice() {
+    fn cli_error_for_missing_cluster_file_says_which_file_to_specify() {
         let error = find_cluster_file(Some(Path::new("/nowhere/x.toml"))).unwrap_err().to_string();
         assert_eq!(
             error,

@@ -76,7 +76,7 @@ mod tests {
     use std::io::{BufRead as _, BufReader};
 
     #[test]
-    fn stalled_reader_does_not_block_logging_and_drops_are_reported() {
+    fn logger_drops_and_counts_lines_instead_of_blocking_when_stderr_pipe_is_full() {
         let (reader, writer) = io::pipe().unwrap();
         let dropped = AtomicU64::new(0);
         let mut log = NonBlockingWriter { out: writer, dropped: &dropped };
@@ -102,14 +102,14 @@ mod tests {
     }
 
     #[test]
-    fn write_to_closed_pipe_is_not_an_error() {
+    fn logger_ignores_error_when_writing_to_a_closed_pipe() {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
         NonBlockingWriter { out: writer, dropped: &AtomicU64::new(0) }.write_all(b"a node is suspected\n").unwrap();
     }
 
     #[test]
-    fn no_color_variable_disables_colour() {
+    fn no_color_environment_variable_disables_coloured_log_output() {
         assert_eq!(
             [None, Some(""), Some("1")].map(|no| should_use_colour(true, no.map(Into::into))),
             [true, true, false]

@@ -272,7 +272,7 @@ mod tests {
     const INVALID_POSITIONS: [&str; 9] = ["-1", "@-1", "@x", "@", "", "1.5", "first", "-g", "18446744073709551616"];
 
     #[test]
-    fn semicolon_in_parentheses_is_not_taken_for_advice() {
+    fn cli_treats_error_text_after_semicolon_as_advice_unless_it_is_in_parentheses() {
         assert!(has_advice("topic t does not exist (node 1); create it"));
         assert!(!has_advice("delivery timed out (attempts: 3; last error: not the leader; refresh metadata)"));
     }
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_position_error_lists_the_accepted_forms() {
+    fn cli_error_for_invalid_start_position_lists_the_accepted_formats() {
         for text in INVALID_POSITIONS {
             for words in [
                 ["highwater", "consume", "orders", "--from", text].as_slice(),

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn table_wider_than_the_terminal_is_transposed() {
+    fn cli_table_wider_than_the_terminal_is_transposed() {
         let columns = ["PEER", "ACKS/S", "P99 MS"];
         let rows =
             [vec!["highwater".into(), "12000".into(), "1.5".into()], vec!["x".into(), "9".into(), "10.0".into()]];
@@ -184,20 +184,20 @@ mod tests {
     }
 
     #[test]
-    fn control_characters_and_invalid_utf8_are_escaped() {
+    fn terminal_output_escapes_control_characters_and_invalid_utf8() {
         assert_eq!(escape_for_terminal(b"a\tb\n\x1b[2J\r\x7f"), "a\tb\n\\x1b[2J\\x0d\\x7f");
         assert_eq!(escape_for_terminal("caf\u{e9} \u{9b}2J".as_bytes()), "caf\u{e9} \\x9b2J");
         assert_eq!(escape_for_terminal(b"caf\xe9"), "caf\\xe9");
     }
 
     #[test]
-    fn shell_quote_quotes_only_when_needed() {
+    fn shell_argument_is_quoted_only_when_needed() {
         let all = ["a/b-1.toml", "my dir", "it's", "", "$HOME"].map(shell_quote);
         assert_eq!(all, ["a/b-1.toml", "'my dir'", r"'it'\''s'", "''", "'$HOME'"]);
     }
 
     #[test]
-    fn counts_have_thousands_separators_and_plural_nouns() {
+    fn cli_prints_counts_with_thousands_separators_and_plural_nouns() {
         assert_eq!([0, 999, 1000, 1_234_567].map(format_count), ["0", "999", "1,000", "1,234,567"]);
         assert_eq!([0, 1, 1000].map(|n| pluralize(n, "record")), ["0 records", "1 record", "1,000 records"]);
     }

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn line_is_split_at_the_first_separator() {
+    fn cli_produce_splits_line_into_key_and_value_at_the_first_separator() {
         let split = |line: &'static str, separator: &str| {
             separator.parse::<Separator>().unwrap().split(&Bytes::from_static(line.as_bytes()))
         };
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn json_output_round_trips_as_input() {
+    fn record_printed_as_json_by_cli_consume_is_parsed_back_by_cli_produce() {
         let null_header = RecordHeader { name: "trace".into(), value: None };
         let headers = vec![RecordHeader::new("trace", "7"), RecordHeader::new("raw", &b"\xff\x00"[..]), null_header];
         for (key, value, headers) in [
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn non_utf8_bytes_are_printed_as_lossy_text_and_base64() {
+    fn cli_json_output_shows_non_utf8_key_as_both_lossy_text_and_base64() {
         let latin1 = [&b"caf\xe9"[..], b"caf\xe8"].map(|key| delivery(Some(key), Some(b"x"), Vec::new()));
         let lines = latin1.each_ref().map(|record| serde_json::to_string(&JsonOutputRecord::from(record)).unwrap());
         insta::assert_snapshot!(lines.join("\n"), @r#"
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_json_line_error_gives_the_reason() {
+    fn cli_produce_explains_why_a_json_input_line_is_invalid() {
         let parse_error = |line: &str| parse_json(&"orders".parse().unwrap(), line.as_bytes()).unwrap_err();
         assert!(parse_error("anna:1").contains("`consume -o json`"), "{}", parse_error("anna:1"));
         assert!(parse_error(r#"{"key":"anna"}"#).contains("missing field `value`"));

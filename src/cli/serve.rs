@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn private_keys_of_ca_and_other_nodes_are_detected_in_key_directory() {
+    fn cli_serve_detects_private_keys_of_ca_and_other_nodes_next_to_its_own_key() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = Config::default();
         config.tls.key = dir.path().join("node-1.key");

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_options_of_other_tools_get_suggestions() {
+    fn cli_suggests_its_own_equivalent_for_commands_and_options_of_other_tools() {
         let command_lines = [
             "status",
             "consume -t orders",
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn typos_keep_the_default_suggestion() {
+    fn cli_suggests_correct_spelling_for_mistyped_command_or_option() {
         assert!(usage_error("highwater topc").contains("'topic'"));
         assert!(usage_error("highwater consume orders --folow").contains("'--follow'"));
     }

@@ -142,7 +142,7 @@ mod tests {
     const NOW: i64 = 1_769_860_800_000;
 
     #[test]
-    fn dates_ages_and_unix_times_parse_as_positions() {
+    fn cli_accepts_dates_relative_times_and_unix_timestamps_as_start_positions() {
         const DAY: i64 = 86_400_000;
         for (text, ms) in [
             ("2026-01-31", NOW - DAY / 2),
@@ -165,13 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn time_zone_name_without_utc_offset_is_rejected() {
+    fn cli_rejects_time_that_has_a_zone_name_but_no_utc_offset() {
         assert!(parse_position_relative_to("2026-01-31T11:00[Europe/Berlin]", NOW).is_err());
         assert_eq!(parse_position_relative_to("2026-01-31T13:00+01:00[Europe/Berlin]", NOW), Ok(Position::Time(NOW)));
     }
 
     #[test]
-    fn microsecond_and_nanosecond_timestamps_are_rejected() {
+    fn cli_rejects_unix_timestamps_in_microseconds_or_nanoseconds() {
         for text in ["@1769860800000000", "@1769860800000000000"] {
             let message = parse_position_relative_to(text, NOW).unwrap_err();
             assert!(message.contains("seconds or milliseconds since 1970"), "{text}: {message}");
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn earliest_latest_offsets_and_timestamps_parse_as_positions() {
+    fn cli_accepts_earliest_or_latest_or_an_offset_or_a_timestamp_as_start_position() {
         for (text, expected) in [
             ("earliest", Position::Earliest),
             ("latest", Position::Latest),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn millisecond_settings_accept_durations() {
+    fn cli_converts_duration_with_unit_to_milliseconds_for_retention_ms_setting() {
         for (name, value, expected) in [
             ("retention.ms", "7d", "604800000"),
             ("retention.ms", "12h", "43200000"),

@@ -371,12 +371,12 @@ mod tests {
     };
 
     #[test]
-    fn altering_a_queue_keeps_unspecified_options() {
+    fn altering_a_work_queue_keeps_the_options_that_are_not_specified() {
         assert_eq!(merge_queue_options("mode=keyed attempts=3 ttl=1h", "attempts=7,ttl="), "mode=keyed attempts=7");
     }
 
     #[test]
-    fn offline_partition_description_includes_cause_and_advice() {
+    fn cli_describes_why_a_partition_is_offline_and_how_to_recover_it() {
         let nodes = |nodes: &[u32]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
         let online = PartitionMetadata { replicas: nodes(&[1, 2, 3]), damaged: nodes(&[2]), ..Default::default() };
         let lost = PartitionMetadata { offline: true, damaged: nodes(&[2, 3]), ..online.clone() };

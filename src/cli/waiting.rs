@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn long_wait_reports_each_reason_once() {
+    async fn cli_prints_each_reason_for_a_long_wait_only_once() {
         let short = report_while_waiting(
             || Some("x".into()),
             |_| panic!("a short wait must not print a notice"),

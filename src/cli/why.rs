@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn explanation_of_finished_job_lists_only_outcomes_seen_in_its_partition() {
+    fn cli_explains_finished_job_using_only_outcomes_that_occurred_in_its_partition() {
         let queue =
             |accepted, expired| QueuePartition { end: 9, unsettled: 2, accepted, expired, ..Default::default() };
         assert_eq!(describe_outcome(&queue(4, 0), 3), "completed by a worker");

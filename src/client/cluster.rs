@@ -687,7 +687,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn request_to_previously_banned_leader_counts_as_retry_once_leader_changes() {
+    async fn client_counts_request_to_node_that_answered_not_leader_as_retry_once_leader_changes() {
         let mut entry = PartitionRoute::default();
         let old_leader = Route { node: NodeId(1), epoch: 1 };
         entry.update_leader(Some(old_leader.node), old_leader.epoch);
@@ -702,7 +702,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn overloaded_or_disk_full_leader_is_not_banned() {
+    async fn client_keeps_routing_to_leader_that_is_overloaded_or_has_a_full_disk() {
         let mut entry = PartitionRoute::default();
         let leader = Route { node: NodeId(1), epoch: 1 };
         entry.update_leader(Some(leader.node), leader.epoch);

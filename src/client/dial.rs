@@ -65,7 +65,7 @@ mod tests {
 
     /// Over UDP, an address without a listener does not refuse the connection; it just never responds.
     #[tokio::test(start_paused = true)]
-    async fn next_address_is_dialled_after_fixed_delay_if_one_is_unresponsive() {
+    async fn client_dials_next_address_after_fixed_delay_if_previous_one_is_unresponsive() {
         let started = Instant::now();
         let dial = |address: &'static str| async move {
             match address {

@@ -559,7 +559,7 @@ mod tests {
     use crate::client::{AdminError, WorkError};
 
     #[test]
-    fn unknown_error_code_is_preserved_and_handled_like_its_error_class() {
+    fn client_preserves_unknown_error_code_and_handles_it_like_known_code_of_same_category() {
         for &class in Code::ALL {
             let future = ErrorCode::from(u16::from(class) * 1_000 + 999);
             let error = RequestError::Refused { refused: Refused::with_error_code(future, "") };

@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn timeouts_waiting_for_free_stream_do_not_break_connection() {
+    async fn client_keeps_connection_when_requests_time_out_waiting_for_a_free_stream() {
         let connection = NodeConnection {
             welcome: Welcome::default(),
             connection: Arc::new(SaturatedConnection),

@@ -164,7 +164,7 @@ mod tests {
 
     /// UDP does not report that an address has no listener, and `localhost` may resolve to `::1` first.
     #[tokio::test]
-    async fn connect_falls_back_to_second_address_when_first_is_unresponsive() {
+    async fn quic_client_connects_to_second_address_when_first_is_unresponsive() {
         let now_ms = highwater_raft::env::Env::real().now_ms();
         let ca = Authority::create("test", 1, now_ms).unwrap();
         let identity = ca.issue_node(NodeId(1), &[], 1).unwrap().identity().unwrap();

@@ -169,7 +169,7 @@ mod tests {
     use crate::config::loopback;
 
     #[test]
-    fn listener_kind_and_protocol_stay_consistent() {
+    fn listener_config_is_the_same_whether_parsed_from_toml_or_built_by_a_constructor() {
         let bind = loopback(1);
         for (name, kind, protocol) in [
             ("native", ListenerKind::Native, Protocol::Native),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn changing_listener_kind_clears_protocol_override() {
+    fn listener_config_ignores_its_protocol_override_after_its_kind_field_is_changed() {
         // Every protocol has a kind, so `Http` plays the part of a newer one.
         let mut listener =
             Listener { newer_protocol: Some(Protocol::Http), ..Listener::new(ListenerKind::Kafka, loopback(1)) };

@@ -32,7 +32,7 @@ fn collect_key_paths(table: &toml::Table, prefix: &str, key_paths: &mut std::col
 }
 
 #[test]
-fn template_parses_to_default_config() {
+fn config_template_parses_to_the_default_config() {
     assert_eq!(Config::parse(&read_shipped_file("highwater.toml"), "highwater.toml"), Ok(empty_file_config()));
 }
 
@@ -44,7 +44,7 @@ fn empty_file_config() -> Config {
 }
 
 #[test]
-fn template_lists_every_key() {
+fn config_template_lists_every_config_key() {
     let mut documented = Default::default();
     let mut known = Default::default();
     let text = with_optional_keys(&read_shipped_file("highwater.toml"));
@@ -61,7 +61,7 @@ fn template_lists_every_key() {
 }
 
 #[test]
-fn shipped_node_files_match_local_cluster_config() {
+fn example_config_files_match_the_built_in_config_of_a_local_three_node_cluster() {
     for id in 1..=3 {
         let name = format!("node-{id}.toml");
         let mut config = Config::local(id, 3);
@@ -87,7 +87,7 @@ fn config_round_trips_through_toml() {
 }
 
 #[test]
-fn unknown_keys_are_rejected_with_suggestions() {
+fn unknown_config_keys_are_rejected_with_suggestions() {
     let errors = problems(
         "nodes = 3\n[log]\nwal_fle_bytes = 3\nheartbeat_ms = 7\nzebra = 1\n[rafts]\nx = 1\n\
          [cluster]\nseeds = [\n  { id = 1, peer = \"h:1\", control = \"h:2\", adress = 1 },\n]\n\
@@ -107,14 +107,14 @@ fn unknown_keys_are_rejected_with_suggestions() {
 }
 
 #[test]
-fn numeric_unknown_key_is_reported() {
+fn unknown_config_key_that_is_a_number_is_reported_with_its_line() {
     let errors = problems("7 = 1\n[node]\n7 = 1\n");
     assert!(errors.contains("x.toml:1: unknown key `7` at the top level"), "{errors}");
     assert!(errors.contains("x.toml:3: unknown key `7` in [node]; expected one of"), "{errors}");
 }
 
 #[test]
-fn all_validation_problems_are_reported_together() {
+fn config_validation_reports_all_problems_together() {
     let errors = problems(
         r#"
 [cluster]
@@ -172,7 +172,7 @@ bytes = 1
 }
 
 #[test]
-fn type_and_syntax_errors_report_line_numbers() {
+fn type_and_syntax_errors_in_config_file_are_reported_with_line_numbers() {
     let errors = [
         problems("[node]\n\nid = \"one\""),
         problems("[node]\nid = -1"),
@@ -208,7 +208,7 @@ fn type_and_syntax_errors_report_line_numbers() {
 }
 
 #[test]
-fn exposed_listener_requires_auth_setting_and_advertised_address() {
+fn config_requires_auth_setting_and_advertised_address_for_listener_on_all_interfaces() {
     let listener = |extra_keys: &str| {
         Config::parse(&format!("[[listener]]\nkind = \"native\"\nbind = \"0.0.0.0:7420\"\n{extra_keys}"), "x.toml")
     };
@@ -219,14 +219,14 @@ fn exposed_listener_requires_auth_setting_and_advertised_address() {
 }
 
 #[test]
-fn console_listener_kind_is_reserved() {
+fn config_rejects_listener_of_kind_console_as_unsupported() {
     let text = "[[listener]]\nkind = \"console\"\nbind = \"127.0.0.1:7424\"";
     let errors = Config::parse(text, "x.toml").unwrap_err().to_string();
     assert!(errors.contains("x.toml:2: kind \"console\" is not supported"), "{errors}");
 }
 
 #[test]
-fn valid_addresses_round_trip_and_invalid_ones_are_rejected() {
+fn address_parser_accepts_valid_host_and_port_and_rejects_malformed_ones() {
     for text in ["localhost:1", "10.0.0.1:7421", "[::1]:7421", "broker-1.example.org:65535"] {
         assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
     }
@@ -238,7 +238,7 @@ fn valid_addresses_round_trip_and_invalid_ones_are_rejected() {
 }
 
 #[test]
-fn cluster_digest_depends_only_on_cluster_section() {
+fn cluster_config_digest_changes_with_cluster_settings_but_not_with_node_id_or_seed_order() {
     let digest = |change: fn(&mut Config)| {
         let mut config = Config::local(1, 3);
         change(&mut config);
@@ -264,7 +264,7 @@ fn cluster_digest_depends_only_on_cluster_section() {
 }
 
 #[test]
-fn advertised_peer_address_falls_back_to_seed_entry_then_bind_address() {
+fn advertised_peer_address_defaults_to_the_one_in_seed_list_or_else_the_bind_address() {
     let mut config = Config::local(2, 3);
     assert_eq!(config.advertised_to_peers().0.to_string(), "127.0.0.1:7431");
     config.cluster.seeds[1].peer = "ten:7431".parse().unwrap();
@@ -276,7 +276,7 @@ fn advertised_peer_address_falls_back_to_seed_entry_then_bind_address() {
 }
 
 #[test]
-fn non_utf8_file_reports_encoding_error() {
+fn loading_non_utf8_config_file_fails_with_error_that_explains_the_encoding() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("x.toml");
     let text = "[node]\nid = 2\n";
@@ -300,7 +300,7 @@ fn non_utf8_file_reports_encoding_error() {
 }
 
 #[test]
-fn loopback_advertisement_and_missing_node_id_are_detected() {
+fn config_warns_when_publicly_bound_listener_advertises_a_loopback_address() {
     let listener = "[[listener]]\nkind = \"native\"\nbind = \"0.0.0.0:7420\"\nanonymous = true\nadvertised = ";
     let warnings = |address: &str| Config::parse(&format!("{listener}\"{address}\""), "x.toml").unwrap().warnings();
     assert!(warnings("localhost:7420")[0].contains("clients on other machines cannot reach"));
@@ -310,7 +310,7 @@ fn loopback_advertisement_and_missing_node_id_are_detected() {
 }
 
 #[test]
-fn config_built_in_code_is_validated() {
+fn config_built_in_code_is_validated_like_a_config_file() {
     assert_eq!(Config::local(1, 3).problems(), Vec::<String>::new());
     let mut config = Config::local(1, 3);
     config.listeners.0[1].client_certificates = true;

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn coordinator_move_is_reported_only_when_leader_node_changes() {
+    fn group_coordinator_is_reported_as_moved_only_when_a_different_node_becomes_leader() {
         let mut last = LastLeader::default();
         let mut moves = |leader: Option<u32>, leading| {
             last.leadership_moved_to_this_node(&RaftStatus {

@@ -120,7 +120,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn load_is_balanced_across_equal_nodes(
+        fn placement_spreads_replicas_and_leaders_evenly_across_nodes(
             nodes in 1u32..9,
             replica_count in 1u32..6,
             topics in prop::collection::vec(1u32..20, 1..6),
@@ -149,7 +149,9 @@ mod tests {
         }
 
         #[test]
-        fn avoided_nodes_are_used_only_when_necessary(nodes in 2u32..8, replica_count in 1u32..5, avoided in 1u32..4) {
+        fn replicas_are_placed_on_nodes_marked_to_avoid_only_when_too_few_others_exist(
+            nodes in 2u32..8, replica_count in 1u32..5, avoided in 1u32..4,
+        ) {
             let load = |id| NodeLoad { avoid: id <= avoided, ..NodeLoad::default() };
             let nodes: BTreeMap<_, _> = (1..=nodes).map(|id| (NodeId(id), load(id))).collect();
             let others = nodes.values().filter(|l| !l.avoid).count();

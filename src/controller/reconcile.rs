@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_replicas_are_opened_and_first_voter_starts_election() {
+    fn node_opens_newly_assigned_replicas_and_only_the_first_voter_starts_an_election() {
         let steps = plan(&metadata(), NodeId(1), &BTreeMap::from([(GroupId(1030), ReplicaId(80))]));
         let [
             ReconcileStep::Remove { group: GroupId(1030) },
@@ -121,13 +121,13 @@ mod tests {
     }
 
     #[test]
-    fn replica_is_never_replaced_by_older_one() {
+    fn node_keeps_its_replica_when_stale_metadata_lists_an_earlier_replica_id() {
         let hosted = BTreeMap::from([(GroupId(1024), ReplicaId(95)), (GroupId(1025), ReplicaId(73))]);
         assert_eq!(plan(&metadata(), NodeId(1), &hosted), []);
     }
 
     #[test]
-    fn faulty_replica_is_removed_before_its_replacement_opens() {
+    fn node_removes_its_faulty_replica_before_opening_the_replacement() {
         let mut metadata = metadata();
         let group = metadata.groups.get_mut(&GroupId(1024)).unwrap();
         group.replicas[0].state = ReplicaState::Faulty;

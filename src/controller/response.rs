@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn execute_responses_match_golden_file() {
+    fn encoding_of_responses_to_controller_commands_matches_golden_file() {
         let outputs = [
             CommandOutput::Bootstrapped { cluster_id: 7 },
             CommandOutput::Registered { cluster_id: 7, controller: ReplicaId(65_536) },
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn rejection_advice_is_taken_from_its_message() {
+    fn advice_for_rejected_controller_command_comes_from_its_error_message_or_code() {
         let advice = |code, message: &str| ExecuteError::Rejected(Refused::new(code, message)).advice();
         assert_eq!(advice(Code::TopicExists, "topic a already exists; choose another name"), "choose another name");
         assert_eq!(advice(Code::NotReady, "not ready"), "retry the request");

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cluster_keeps_its_ports_when_directory_is_moved() {
+    fn local_cluster_keeps_its_ports_when_its_directory_is_moved() {
         let parent = tempfile::tempdir().unwrap();
         let before = parent.path().join("before");
         let after = parent.path().join("after");
@@ -292,7 +292,7 @@ mod tests {
     /// Half-created configs and certificates are created again, as after a process that was killed, or a disk that
     /// filled up, during the first start.
     #[test]
-    fn interrupted_first_start_recreates_configs_and_certificates() {
+    fn local_cluster_recreates_configs_and_certificates_after_interrupted_first_startup() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let obstacle = directory.join("node-2.toml");

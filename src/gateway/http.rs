@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn index_page_links_to_all_routes() {
+    async fn http_index_page_links_to_every_health_and_metrics_endpoint() {
         let (status, body) = get_page(HEALTHY, "/").await;
         assert_eq!(status, "200");
         for path in ["/health", "/health/live", "/health/ready", "/metrics"] {
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn oldest_idle_connections_are_evicted_at_connection_limit() {
+    async fn http_listener_closes_oldest_idle_connections_at_its_connection_limit() {
         let bind = SocketAddr::from(([127, 0, 0, 1], 0));
         let listener = Listener::new(ListenerKind::Http, bind);
         let admin = Admin::listen(&listener, Arc::new(HEALTHY), &Env::real(), std::future::pending()).await.unwrap();
@@ -232,14 +232,14 @@ mod tests {
     }
 
     #[test]
-    fn monitoring_listener_exposes_only_the_released_routes() {
+    fn http_listener_exposes_only_index_health_and_metrics_endpoints() {
         let paths: Vec<_> = route_table().into_iter().map(|(path, _)| path).collect();
         let allowed = ["/", "/health", "/health/live", "/health/ready", "/metrics"];
         assert_eq!(paths, allowed, "HTTP listeners are often anonymous; a console needs its own listener");
     }
 
     #[tokio::test]
-    async fn http_listener_rejects_client_certificates_option() {
+    async fn http_listener_fails_to_start_when_configured_to_require_client_certificates() {
         let bind = SocketAddr::from(([0, 0, 0, 0], 0));
         let listener = Listener { client_certificates: true, ..Listener::new(ListenerKind::Http, bind) };
         let result = Admin::listen(&listener, Arc::new(HEALTHY), &Env::real(), std::future::pending()).await;

@@ -140,7 +140,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     #[tokio::test(start_paused = true)]
-    async fn request_timeout_starts_at_first_byte_and_is_not_extended() {
+    async fn http_request_timeout_starts_at_first_byte_and_is_not_extended_by_later_bytes() {
         let (mut client, server) = duplex(100);
         let (_close, closed) = oneshot::channel();
         let mut server = TimeoutStream::new(server, closed);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silent_connection_times_out_and_evicted_one_is_aborted() {
+    async fn reading_from_http_connection_fails_when_client_stays_silent_or_is_evicted() {
         let (_client, server) = duplex(100);
         let (close, closed) = oneshot::channel();
         let mut server = TimeoutStream::new(server, closed);

@@ -313,7 +313,7 @@ async fn fetch_waiting_for_min_bytes_holds_no_response_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn parked_fetch_wakes_and_returns_produced_records() {
+async fn long_polling_fetch_returns_as_soon_as_records_are_produced() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -387,7 +387,7 @@ async fn fetches_limited_to_one_batch_rotate_through_partitions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn responses_keep_request_order_without_blocking_other_streams() {
+async fn responses_on_one_stream_keep_request_order_without_blocking_other_streams() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -460,7 +460,7 @@ async fn invalid_requests_get_error_messages_and_stream_stays_open() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fetch_reports_errors_per_partition() {
+async fn fetch_response_has_errors_for_invalid_partitions_and_records_for_valid_ones() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -479,7 +479,7 @@ async fn fetch_reports_errors_per_partition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn list_offsets_resolves_positions_and_reports_errors_per_partition() {
+async fn list_offsets_request_returns_an_offset_or_an_error_for_each_partition() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -541,7 +541,7 @@ async fn leader_change_fails_pending_requests_with_not_leader_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unsubscribe_during_read_releases_response_memory() {
+async fn unsubscribing_while_records_are_being_read_frees_the_memory_reserved_for_them() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -567,7 +567,7 @@ async fn unsubscribe_during_read_releases_response_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn subscription_deliveries_are_limited_by_credit() {
+async fn subscriber_receives_no_more_records_than_its_flow_control_credit_allows() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -611,7 +611,7 @@ async fn subscription_deliveries_are_limited_by_credit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn produce_larger_than_pool_is_rejected_and_leaks_no_memory() {
+async fn produce_request_larger_than_memory_limit_is_rejected_and_leaks_no_memory() {
     run_local(async {
         let pools = config::Pools { produce_bytes: 1_000, ..config::Pools::default() };
         let node = TestNode::new(simulated_env(), pools).await;
@@ -630,7 +630,7 @@ async fn produce_larger_than_pool_is_rejected_and_leaks_no_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handshake_rejects_incompatible_versions_and_missing_hello() {
+async fn broker_rejects_client_that_offers_incompatible_versions_or_skips_the_handshake() {
     run_local(async {
         let node = test_node().await;
         let hello = |min, max| Message::from(Hello { version_min: min, version_max: max, client_name: "test".into() });
@@ -666,7 +666,7 @@ async fn handshake_rejects_incompatible_versions_and_missing_hello() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_serves_clients_while_draining_then_disconnects_them() {
+async fn stopping_node_serves_clients_while_draining_and_then_disconnects_them() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -697,7 +697,7 @@ async fn shutdown_serves_clients_while_draining_then_disconnects_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cluster_requests_return_metadata_status_producer_ids_and_errors() {
+async fn broker_answers_requests_for_metadata_cluster_status_and_producer_ids() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -739,7 +739,7 @@ async fn cluster_requests_return_metadata_status_producer_ids_and_errors() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn metadata_long_poll_returns_on_change_or_timeout() {
+async fn long_polling_metadata_request_returns_when_metadata_changes_or_its_wait_expires() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -789,7 +789,7 @@ fn listener(kind: ListenerKind, ip: [u8; 4]) -> Listener {
 }
 
 #[tokio::test]
-async fn quic_serves_requests_and_malformed_frame_closes_only_its_connection() {
+async fn malformed_frame_closes_only_the_quic_connection_that_sent_it() {
     run_local(async {
         let node = TestNode::new(Env::real(), config::Pools::default()).await;
         let authority = tls::Authority::create("test", 10, Env::real().now_ms()).unwrap();
@@ -845,7 +845,7 @@ async fn quic_serves_requests_and_malformed_frame_closes_only_its_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fetch_is_rejected_before_its_deadline_when_response_pool_is_full() {
+async fn fetch_is_rejected_before_its_deadline_when_no_memory_is_free_for_responses() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -860,7 +860,7 @@ async fn fetch_is_rejected_before_its_deadline_when_response_pool_is_full() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn second_subscription_on_stream_closes_connection_with_reason() {
+async fn broker_closes_connection_with_a_reason_when_client_subscribes_twice_on_one_stream() {
     run_local(async {
         let node = test_node().await;
         let client = node.client().await;

@@ -291,7 +291,7 @@ mod tests {
     use highwater_raft::testing::golden;
 
     #[test]
-    fn founding_record_and_seed_status_match_golden_files() {
+    fn encodings_of_cluster_bootstrap_record_and_seed_node_status_match_golden_files() {
         let founders = [(NodeId(1), DirectoryId(0x11)), (NodeId(2), DirectoryId(0x22))].into();
         let founding = FoundingRecord { cluster_id: 0x1234, founders };
         golden("log/founding-note.hex", &rmp_serde::to_vec_named(&founding).unwrap());

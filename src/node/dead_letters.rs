@@ -567,7 +567,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn append_response_matches_golden_file() {
+    fn encoding_of_response_to_dead_letter_append_matches_golden_file() {
         let appended = AppendResponse { rejection: Some(Refused::new(Code::NotLeader, "its leader has moved")) };
         highwater_raft::testing::golden("peers/append.hex", &rmp_serde::to_vec_named(&appended).unwrap());
     }

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_age_is_estimated_from_high_watermark_samples() {
+    fn age_of_a_record_is_estimated_from_sampled_history_of_the_high_watermark() {
         let started = clock::now();
         let mut history = WatermarkHistory::default();
         let at = |seconds: u32| started + Duration::from_secs(1) * seconds;

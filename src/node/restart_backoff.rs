@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reopen_delay_doubles_and_resets_after_stable_period() {
+    fn delay_before_reopening_failed_replica_doubles_and_resets_after_a_stable_period() {
         let mut restarts = RestartTracker::default();
         let group = GroupId(7);
         let started = Instant::now();

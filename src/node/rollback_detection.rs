@@ -149,7 +149,7 @@ mod tests {
     use highwater_raft::{DirectoryId, NodeId, testing::golden};
 
     #[test]
-    fn persisted_boot_history_keeps_its_encoding() {
+    fn on_disk_encoding_of_node_startup_history_is_unchanged() {
         golden("log/peer-starts.hex", &encode(&PeerStarts::from([(NodeId(2), (BootId(0x1234), DirectoryId(7), 5))])));
         assert_eq!(encode(&Boots::from([(5, BootId(0x1234))])), Bytes::from_static(&[0x81, 5, 0xcd, 0x12, 0x34]));
     }

@@ -307,7 +307,7 @@ mod tests {
 
     /// A page that does not continue the requested range is rejected, or the fetch loop would make no progress.
     #[test]
-    fn fetch_rejects_page_outside_requested_range() {
+    fn segment_repair_rejects_peer_response_whose_entries_do_not_match_the_requested_range() {
         let fetched = |indexes: &[u64]| {
             let page_entry = |index: &u64| {
                 let note = Bytes::new();
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_request_and_page_match_golden_files() {
+    fn encodings_of_segment_repair_request_and_response_match_golden_files() {
         let note = Bytes::from_static(b"note");
         let payload = Bytes::from_static(b"payload");
         let page_entry =

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn node_with_stuck_arbiter_is_neither_live_nor_ready() {
+    async fn node_with_stuck_executor_thread_is_neither_live_nor_ready() {
         let test = async {
             let (node, _disk) = start_single_node().await;
             let original = &node.0.health;

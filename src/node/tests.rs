@@ -244,7 +244,7 @@ async fn single_node_keeps_acknowledged_records_across_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_ack_does_not_wait_for_followers() {
+async fn produce_with_leader_only_ack_does_not_wait_for_followers() {
     run_local(async {
         let world = World::new(3, 13).await;
         let topic = world.create_topic("alpha", 1, 3).await;

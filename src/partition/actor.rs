@@ -441,7 +441,7 @@ mod tests {
     use crate::runtime::BytePermit;
 
     #[tokio::test]
-    async fn partially_appended_produce_reports_unknown_outcome() {
+    async fn produce_request_reports_unknown_outcome_when_only_some_of_its_batches_were_appended() {
         let appended = || {
             let base_offset = Some(7);
             let level = AckLevel::Quorum;

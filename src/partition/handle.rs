@@ -511,7 +511,7 @@ mod tests {
     };
 
     #[tokio::test(start_paused = true)]
-    async fn reading_unapplied_entry_returns_not_ready() {
+    async fn partition_read_of_unapplied_raft_entry_returns_not_ready_error() {
         let read = async {
             let env = Env::simulated(1, 0, TaskSet::default());
             let disk = SimDisk::new(env.clone(), SimLimits::default());

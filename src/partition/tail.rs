@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn read_starts_at_containing_batch_and_stops_at_high_watermark() {
+    fn batch_cache_returns_batches_from_the_one_containing_the_offset_up_to_high_watermark() {
         let (tail, _) = tail(1 << 20);
         for n in 0..1000 {
             tail.push(batch(n * 3, 3, 100));
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_cache_budget_evicts_oldest_batches_across_partitions() {
+    fn batch_caches_sharing_a_memory_limit_evict_oldest_batches_across_partitions() {
         for len in [20, 100, 16 << 10, 1 << 20] {
             let budget = TailBudget::new(4 << 20);
             let idle = TailCache::new(budget.clone());
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn offset_gap_resets_the_cache() {
+    fn batch_cache_drops_its_contents_when_new_batch_leaves_a_gap_in_offsets() {
         let (tail, budget) = tail(1 << 20);
         tail.push(batch(0, 5, 100));
         tail.push(batch(7, 5, 100));
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "real threads, to race the writer")]
-    fn readers_on_other_threads_see_consecutive_batches() {
+    fn batch_cache_returns_consecutive_batches_to_readers_while_another_thread_appends() {
         let tail = Arc::new(tail(128 << 10).0);
         let end = Arc::new(AtomicU64::new(0));
 

@@ -241,7 +241,7 @@ mod tests {
 
     /// Guards against a linear search through the targets for each waiter, with which this test would take minutes.
     #[test]
-    fn waking_many_targets_takes_linear_time() {
+    fn partition_wakes_many_waiting_readers_in_linear_time() {
         const TARGETS: u64 = 100_000;
         let wake_targets: Vec<_> = (0..TARGETS).map(|_| Arc::new(RecordingTarget::default())).collect();
         let mut waiters = Waiters::default();
@@ -276,7 +276,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn satisfied_waiters_never_stay_parked_and_wake_exactly_once(steps in steps()) {
+        fn partition_wakes_each_waiting_reader_exactly_once_when_enough_data_is_available(steps in steps()) {
             let wake_target = Arc::new(RecordingTarget::default());
             let mut waiters = Waiters::default();
             let mut bytes = 0;

@@ -123,7 +123,7 @@ mod tests {
     };
 
     #[test]
-    fn watermarks_round_trip() {
+    fn atomic_partition_watermarks_are_read_back_as_written() {
         let shared = AtomicWatermarks::default();
         assert_eq!(shared.read().role, Role::Gone, "nothing is served before the first write");
         for role in [Role::Leader, Role::Follower, Role::Gone] {
@@ -138,7 +138,7 @@ mod tests {
     /// The replica leads in odd epochs and follows in even ones; a concurrent reader must never see another
     /// combination.
     #[test]
-    fn concurrent_reader_sees_consistent_epoch_and_role() {
+    fn partition_leader_epoch_and_role_are_read_consistently_during_concurrent_updates() {
         const EPOCHS: u64 = 300_000;
         let shared = AtomicWatermarks::default();
         let watermarks_at = |epoch: u64| {

@@ -58,7 +58,7 @@ pub async fn read_peer_clocks(peer_client: &dyn PeerClient, env: &Env, nodes: us
 #[cfg(test)]
 mod tests {
     #[test]
-    fn clock_response_matches_golden_file() {
+    fn encoding_of_response_to_peer_clock_query_matches_golden_file() {
         highwater_raft::testing::golden("peers/clock.hex", &super::encode_response(1_700_000_000_000));
     }
 }

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn leadership_claim_with_out_of_range_epoch_is_ignored() {
+    fn gossip_claiming_leadership_with_out_of_range_epoch_is_ignored() {
         let controller = Controller::new(NodeId(1), crate::replica::Leaders::default(), Arc::new(UnreachablePeers));
         let claim_leadership = |node, epoch| {
             let message =
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn leadership_claim_from_node_without_replica_is_ignored() {
+    fn gossip_claiming_leadership_of_raft_group_is_ignored_if_sender_hosts_no_replica_of_it() {
         let purpose = crate::controller::machine::GroupPurpose::Controller;
         let placement = Placement { purpose, initial_voters: [].into(), replicas: Vec::new() };
         assert!(!can_lead(NodeId(2), 7, Some(&placement)));
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn forwarded_command_on_behalf_of_another_node_is_denied() {
+    async fn controller_rejects_command_that_one_node_sends_on_behalf_of_another() {
         use crate::controller::{ExecuteError, ExecuteResponse, machine};
         let controller = Controller::new(NodeId(1), crate::replica::Leaders::default(), Arc::new(UnreachablePeers));
         let allocate = machine::Command::AllocateProducerIds(machine::AllocateProducerIds { node: NodeId(3) }).encode();

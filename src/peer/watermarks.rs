@@ -81,7 +81,7 @@ mod tests {
     use crate::types::TopicId;
 
     #[test]
-    fn request_and_response_match_golden_file() {
+    fn encoding_of_peer_watermark_request_and_response_matches_golden_file() {
         let request = encode(&[0, 1].map(|partition| TopicPartition { topic: TopicId([7; 16]), partition }));
         let response = encode(&[Some(OffsetRange { log_start: 3, high_watermark: 900 }), None]);
         highwater_raft::testing::golden("peers/marks.hex", &[request, response].concat());

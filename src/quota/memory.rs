@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replica_limit_scales_with_memory() {
+    fn maximum_number_of_replicas_per_node_scales_with_its_memory() {
         let mut config = Config::default();
         let limit_for_gib = |gib: u64| replicas_max_for_memory(&config, Some(gib << 30));
         assert_eq!(
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_limit_is_minimum_of_cgroup_and_its_ancestors() {
+    fn detected_memory_limit_is_the_lowest_among_process_cgroup_and_its_ancestors() {
         let memory = |files: &[(&str, &str)]| {
             let root = tempfile::tempdir().unwrap();
             for (file, text) in files.iter().chain([&("proc/meminfo", "MemTotal:   8 kB\n")]) {

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_produce_pool_does_not_block_control_requests() {
+    fn offset_commit_is_admitted_when_memory_for_produce_requests_is_exhausted() {
         let pools = Pools::new(&config::Pools { produce_bytes: 10_000, ..config::Pools::default() });
         let permit = pools.admit(Kind::Produce, 8_100, 8_100).unwrap();
         let error = pools.admit(Kind::Produce, 8_100, 8_100).unwrap_err();
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn control_request_is_charged_for_its_decoded_size() {
+    fn metadata_request_counts_against_memory_limit_with_its_estimated_decoded_size() {
         let pools = Pools::new(&config::Pools::default());
         let _permits = [Kind::Metadata, Kind::Produce].map(|kind| pools.admit(kind, 10_000, 10_000).unwrap());
         assert_eq!((pools.control.used(), pools.produce.used()), (40_000, 10_000));

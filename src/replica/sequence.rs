@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn v1_encoding_matches_golden_file() {
+    fn version_1_encoding_of_proposal_sequence_number_matches_golden_file() {
         let bytes =
             ProposalSequence { term: 7, n: 3, stamp_ms: 1_700_000_000_000 }.prepend_to(&Bytes::from_static(b"machine"));
         highwater_raft::testing::golden("machines/fence-v1.hex", &bytes);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn only_next_proposal_of_current_term_is_accepted() {
+    fn replica_accepts_only_the_proposal_with_next_sequence_number_in_current_term() {
         let mut sequence = ProposalSequence::default();
         let mut admit = |raft_term, term, n| {
             sequence.admit(raft_term, &EnvelopeHeader { term, n, stamp_ms: 5, commands: Vec::new() })

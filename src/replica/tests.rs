@@ -242,7 +242,7 @@ async fn run_local(test: impl Future<Output = ()>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_commands_are_batched_into_next_entry() {
+async fn leader_batches_commands_that_arrive_during_a_pending_proposal_into_the_next_raft_entry() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.send_requests(&["early"]).await;
@@ -265,7 +265,7 @@ async fn waiting_commands_are_batched_into_next_entry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flush_event_wakes_replica_only_when_a_command_is_waiting() {
+async fn raft_log_progress_wakes_replica_actor_only_when_a_command_is_waiting_to_be_proposed() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;
@@ -300,7 +300,7 @@ async fn flush_event_wakes_replica_only_when_a_command_is_waiting() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn proposal_rejected_mid_pipeline_is_retried_in_order() {
+async fn leader_preserves_command_order_when_retrying_a_pipelined_proposal_that_raft_rejected() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;
@@ -327,7 +327,7 @@ async fn proposal_rejected_mid_pipeline_is_retried_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_no_quorum_failures_are_rate_limited() {
+async fn leader_delays_next_quorum_check_after_one_fails_for_lack_of_quorum() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;
@@ -364,7 +364,7 @@ async fn continue_after_rejection(harness: &mut Harness, payloads: &[(u64, Paylo
 }
 
 #[tokio::test(start_paused = true)]
-async fn entry_after_rejected_proposal_is_skipped_and_takes_no_offset() {
+async fn replica_skips_committed_entry_if_raft_rejected_the_proposal_before_it() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;
@@ -391,7 +391,7 @@ async fn entry_after_rejected_proposal_is_skipped_and_takes_no_offset() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn losing_leadership_completes_all_pending_requests() {
+async fn replica_fails_all_pending_requests_when_it_loses_leadership() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;
@@ -419,7 +419,7 @@ async fn losing_leadership_completes_all_pending_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejected_proposals_fail_without_retry_when_quorum_is_lost() {
+async fn leader_without_quorum_fails_proposals_that_raft_rejected_instead_of_retrying_them() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;
@@ -442,7 +442,7 @@ async fn rejected_proposals_fail_without_retry_when_quorum_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn barrier_requested_while_another_runs_waits_for_next_round() {
+async fn read_barrier_requested_during_a_quorum_check_waits_for_the_next_quorum_check() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;
@@ -469,7 +469,7 @@ async fn barrier_requested_while_another_runs_waits_for_next_round() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn panic_in_apply_stops_replica_and_reports_failure() {
+async fn replica_stops_and_reports_failure_when_applying_an_entry_panics() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;
@@ -488,7 +488,7 @@ async fn panic_in_apply_stops_replica_and_reports_failure() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn panic_at_term_start_stops_replica_and_reports_failure() {
+async fn replica_stops_and_reports_failure_when_it_panics_on_becoming_leader() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(13, true).await;
@@ -501,7 +501,7 @@ async fn panic_at_term_start_stops_replica_and_reports_failure() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn barrier_result_from_previous_term_is_ignored() {
+async fn leader_ignores_result_of_read_barrier_started_in_an_earlier_term() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;
@@ -524,7 +524,7 @@ async fn barrier_result_from_previous_term_is_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flush_index_from_previous_term_is_ignored() {
+async fn leader_does_not_treat_new_entry_as_flushed_because_its_index_was_flushed_in_earlier_term() {
     run_local(async {
         let mut harness = Harness::new().await;
         harness.set_role(3, true).await;

@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_spread_evenly_over_arbiters_on_separate_threads() {
+    fn raft_groups_are_spread_evenly_over_executor_threads() {
         let arbiters = Arbiters::spawn("test-actors", 3).unwrap();
         let mut counts = [0; 3];
         for group in 1024..1024 + 300 {
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeat_age_grows_while_arbiter_is_blocked() {
+    fn time_since_last_heartbeat_of_executor_thread_grows_while_the_thread_is_blocked() {
         let arbiters = Arbiters::spawn("test-stuck", 2).unwrap();
         let (release, blocked) = std::sync::mpsc::channel::<()>();
         let Mode::Dedicated { arbiters: threads, .. } = &*arbiters.0 else {
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_callback_fires_on_panic_but_not_on_stop() {
+    fn executor_thread_reports_unexpected_exit_on_panic_but_not_on_normal_shutdown() {
         let arbiters = Arbiters::spawn("test-ends", 2).unwrap();
         let (sender, exits) = std::sync::mpsc::channel();
         arbiters.on_unexpected_exit(move |error| sender.send(error).unwrap());

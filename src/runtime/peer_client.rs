@@ -93,7 +93,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn service_numbers_are_stable_and_have_golden_files() {
+    fn every_peer_rpc_service_has_a_stable_numeric_id_and_a_golden_file() {
         let known = |n| Some((n, Service::from_u8(n)?));
         let files = (0..=u8::MAX).filter_map(known).map(|(n, service)| match service {
             Service::Execute => (n, "executed"),

@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permits_release_bytes_on_shrink_and_drop() {
+    fn memory_reservation_frees_its_bytes_when_shrunk_or_dropped() {
         let pool = BytePool::new("test", 10_000);
         let mut a = pool.try_acquire(6_000).unwrap();
         let error = pool.try_acquire(6_000).unwrap_err();
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn per_share_limit_applies_only_once_pool_is_half_full() {
+    fn memory_limiter_enforces_per_client_limit_only_once_half_of_total_memory_is_in_use() {
         let pool = BytePool::new("whole", 100_000);
         let greedy = pool.share("share", 20_000);
         let modest = pool.share("share", 20_000);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_request_does_not_overtake_earlier_waiter() {
+    async fn memory_limiter_does_not_let_small_request_overtake_large_request_that_is_waiting() {
         let pool = BytePool::new("test", 10_240);
         let held: Vec<_> = (0..10).map(|_| pool.try_acquire(1_024).unwrap()).collect();
         let large = pool.acquire(8_192);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn oversized_waiter_acquires_whole_pool_after_release() {
+    async fn request_larger_than_memory_limit_is_admitted_once_all_memory_is_free() {
         let pool = BytePool::new("test", 10_000);
         let held = pool.try_acquire(9_000).unwrap();
         let waiting = pool.acquire(1 << 40);

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dropped_reply_slot_sends_fallback_response() {
+    async fn reply_sender_dropped_without_replying_sends_fallback_response() {
         let (slot, response) = ReplySlot::<u32>::channel();
         slot.respond(200);
         assert_eq!(response.await, 200);

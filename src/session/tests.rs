@@ -330,7 +330,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 512, ..Default::default() })]
 
     #[test]
-    fn fetch_completes_as_soon_as_satisfied_and_never_earlier(steps in steps()) {
+    fn long_polling_fetch_completes_as_soon_as_enough_data_is_available_and_not_before(steps in steps()) {
         let mut harness = Harness::new(PARTITIONS);
         let mut id = 0;
 
@@ -383,7 +383,7 @@ proptest! {
     }
 
     #[test]
-    fn subscription_delivers_each_record_once_in_order_within_credit(
+    fn subscription_delivers_each_record_once_in_order_without_exceeding_flow_control_credit(
         appends in prop::collection::vec((0..3_usize, 1..30_u64, 1..500_u64), 1..40),
         grants in prop::collection::vec((1..40_u32, 400..3000_u32), 1..60),
         cold: bool,
@@ -438,7 +438,7 @@ fn long_poll(bytes_min: u32, partitions: u32) -> api::Fetch {
 }
 
 #[test]
-fn one_record_completes_all_fetches_waiting_for_any_data() {
+fn appending_one_record_completes_all_fetches_that_are_waiting_for_any_data() {
     let mut harness = Harness::new(12);
     for id in 0..100 {
         harness.fetch(id, long_poll(1, 12));
@@ -484,7 +484,7 @@ fn fetch_returns_available_data_at_deadline() {
 }
 
 #[test]
-fn reader_position_depends_on_offset_role_and_readiness() {
+fn fetch_is_accepted_or_rejected_according_to_its_offset_and_replica_role_and_readiness() {
     let leader = PartitionSnapshot {
         log_start: 10,
         high_watermark: 20,
@@ -535,7 +535,7 @@ fn reader_position_depends_on_offset_role_and_readiness() {
 }
 
 #[test]
-fn leader_change_removes_only_that_partition_from_subscription() {
+fn subscription_drops_only_the_partition_whose_leader_changed() {
     let mut harness = Harness::new(2);
     let subscribe =
         api::Subscribe { partitions: vec![fetch_partition(0, 0), fetch_partition(1, 0)], records: 100, bytes: 10_000 };
@@ -552,7 +552,7 @@ fn leader_change_removes_only_that_partition_from_subscription() {
 }
 
 #[test]
-fn fetch_over_partition_limit_is_rejected_and_session_stays_usable() {
+fn fetch_naming_too_many_partitions_is_rejected_and_next_fetch_succeeds() {
     let mut harness = Harness::new(1);
     let oversized =
         api::Fetch { partitions: vec![fetch_partition(0, 0); 10_001], wait_ms_max: 1000, ..api::Fetch::default() };
@@ -567,7 +567,7 @@ fn fetch_over_partition_limit_is_rejected_and_session_stays_usable() {
 }
 
 #[test]
-fn drain_rejects_parked_and_new_fetches() {
+fn graceful_shutdown_rejects_both_waiting_and_new_fetch_requests() {
     let mut harness = Harness::new(1);
     harness.fetch(1, long_poll(1, 1));
     harness.submit(Input::Drain);
@@ -578,7 +578,7 @@ fn drain_rejects_parked_and_new_fetches() {
 }
 
 #[test]
-fn fetch_in_progress_at_drain_returns_without_waiting_for_min_bytes() {
+fn fetch_already_reading_when_shutdown_begins_returns_without_waiting_for_min_bytes() {
     let mut harness = Harness::new(1);
     harness.append(0, 1, 10);
     let fetch = long_poll(1_000, 1);
@@ -594,7 +594,7 @@ fn fetch_in_progress_at_drain_returns_without_waiting_for_min_bytes() {
 
 /// A slow subscriber returns credit in portions that are each enough for a small batch, but not for a large one.
 #[test]
-fn large_batches_are_not_starved_by_small_ones() {
+fn subscription_does_not_starve_partition_with_large_batches_in_favor_of_small_batches() {
     const BYTES: [u64; 2] = [900_000, 100_000];
     let mut harness = Harness::new(2);
     for _ in 0..400 {

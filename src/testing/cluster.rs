@@ -417,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dialers_of_dropped_clients_are_removed() {
+    fn test_cluster_discards_connection_factories_of_dropped_clients() {
         TestCluster::builder().nodes(1).run(|cluster| async move {
             let kept = cluster.client().await;
             for _ in 0..5 {

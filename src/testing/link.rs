@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn frames_are_delayed_once_in_each_direction_and_pipelined() {
+    async fn simulated_network_delivers_every_frame_of_a_burst_after_one_latency_period() {
         let (_client, _node, mut stream, mut node_stream) = open_stream().await;
         let started = Instant::now();
         stream.sender.send(vec![frame(1)]).await.unwrap();
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cancelled_receive_does_not_lose_or_delay_frames() {
+    async fn simulated_network_neither_loses_nor_delays_frames_when_a_receive_is_cancelled() {
         let (_client, _node, mut stream, mut node_stream) = open_stream().await;
         let started = Instant::now();
         node_stream.sender.send(vec![frame(1)]).await.unwrap();
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn streams_share_connection_bandwidth() {
+    async fn streams_of_one_simulated_connection_share_its_bandwidth() {
         let (inner, node) = memory_connection();
         let directions = [(); 2].map(|()| Direction { rate: NonZeroU64::new(1_000_000), ..Direction::default() });
         let client =
@@ -422,7 +422,7 @@ mod tests {
 
     /// A large frame must count as arriving, or a client that waits for it gives up, asks again, and never gets it.
     #[tokio::test(start_paused = true)]
-    async fn receiver_reports_slow_frame_in_progress_from_its_first_byte() {
+    async fn simulated_receiver_reports_a_frame_as_arriving_once_its_first_byte_has_arrived() {
         let (inner, node) = memory_connection();
         let directions = [(); 2].map(|()| Direction { rate: NonZeroU64::new(1_000), ..Direction::default() });
         let client =
@@ -445,7 +445,7 @@ mod tests {
     /// Small frames must not queue behind large ones, or a consumer that fetches a backlog would miss heartbeats and
     /// lose its group session.
     #[tokio::test(start_paused = true)]
-    async fn small_frame_does_not_queue_after_large_frame() {
+    async fn simulated_network_does_not_make_a_small_frame_wait_behind_a_large_one() {
         let direction = Direction { rate: NonZeroU64::new(1_000), ..Direction::default() };
         let large = frame(1).with_body(vec![vec![0; 100_000].into()]);
         let started = Instant::now();
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn cut_connection_drops_frames_in_flight() {
+    async fn cutting_a_simulated_connection_drops_the_frames_in_flight() {
         let (client, _node, mut stream, mut node_stream) = open_stream().await;
         node_stream.sender.send(vec![frame(1)]).await.unwrap();
         timeout(SHORT_WAIT, stream.receiver.receive()).await.expect_err("the frame should still be in flight");

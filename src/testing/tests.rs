@@ -47,7 +47,7 @@ async fn read_values(client: &Client, records: usize) -> Vec<String> {
 }
 
 #[test]
-fn isolated_leader_is_replaced_and_rejoins_after_heal() {
+fn isolated_leader_is_replaced_and_rejoins_once_the_network_heals() {
     TestCluster::builder().seed(3).run(|cluster| async move {
         let (client, producer, leader) = setup(&cluster).await;
         assert_eq!(send(&producer, "one").await, Some(0));
@@ -72,7 +72,7 @@ fn isolated_leader_is_replaced_and_rejoins_after_heal() {
 }
 
 #[test]
-fn node_killed_during_startup_stays_down() {
+fn simulated_node_killed_during_startup_stays_down() {
     TestCluster::builder().seed(5).run(|cluster| async move {
         let (client, producer, leader) = setup(&cluster).await;
         assert_eq!(send(&producer, "one").await, Some(0));
@@ -94,7 +94,7 @@ fn node_killed_during_startup_stays_down() {
 }
 
 #[test]
-fn isolated_node_cannot_reach_nodes_started_later() {
+fn simulated_node_isolation_also_applies_to_peers_that_start_later() {
     TestCluster::builder().seed(6).run(|cluster| async move {
         let (_client, producer, _) = setup(&cluster).await;
         send(&producer, "one").await;
@@ -118,7 +118,7 @@ fn isolated_node_cannot_reach_nodes_started_later() {
 }
 
 #[test]
-fn client_isolation_and_cluster_power_loss_lose_no_records() {
+fn records_survive_a_client_network_outage_and_a_power_loss_on_all_nodes() {
     TestCluster::builder().seed(4).run(|cluster| async move {
         let (client, producer, _) = setup(&cluster).await;
         send(&producer, "one").await;
@@ -140,7 +140,7 @@ fn client_isolation_and_cluster_power_loss_lose_no_records() {
 }
 
 #[test]
-fn node_stops_and_reports_reason_after_sync_failure() {
+fn node_stops_and_reports_the_reason_when_fsync_fails() {
     TestCluster::builder().seed(5).run(|cluster| async move {
         let (client, producer, leader) = setup(&cluster).await;
 
@@ -219,7 +219,7 @@ async fn trace_scenario(cluster: TestCluster) -> Vec<String> {
 }
 
 #[test]
-fn same_seed_reproduces_same_trace_under_faults() {
+fn simulation_with_faults_produces_the_same_trace_for_the_same_seed() {
     let run = |seed| TestCluster::builder().seed(seed).run(trace_scenario);
     let hash = |trace: &[String]| digest(trace.iter().map(String::as_bytes));
     let first = run(1);
@@ -233,7 +233,7 @@ fn same_seed_reproduces_same_trace_under_faults() {
 }
 
 #[test]
-fn cluster_description_includes_node_count_seed_and_replay_advice() {
+fn simulated_cluster_description_gives_node_count_seed_and_how_to_replay() {
     let builder = TestCluster::builder().nodes(5).seed(9);
     let description = "simulated cluster of 5 nodes with seed 9";
     assert_eq!(builder.describe(true), description);
@@ -341,12 +341,12 @@ fn assert_offline_partition_is_reported(seed: u64, leader_survives: bool) {
 }
 
 #[test]
-fn offline_partition_is_reported_when_leader_survives() {
+fn clients_are_told_that_a_partition_is_offline_when_both_followers_are_corrupt() {
     assert_offline_partition_is_reported(11, true);
 }
 
 #[test]
-fn offline_partition_is_reported_when_leader_is_damaged() {
+fn clients_are_told_that_a_partition_is_offline_when_leader_and_one_follower_are_corrupt() {
     assert_offline_partition_is_reported(12, false);
 }
 

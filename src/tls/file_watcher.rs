@@ -60,7 +60,7 @@ mod tests {
     use std::{cell::RefCell, fs};
 
     #[tokio::test(start_paused = true)]
-    async fn change_is_reported_once_after_all_files_are_written() {
+    async fn tls_file_watcher_reports_one_change_after_both_certificate_and_key_are_rewritten() {
         let directory = tempfile::tempdir().unwrap();
         let files = ["node-1.pem", "node-1.key"].map(|name| directory.path().join(name));
         let write = |certificate: &str, key: &str| {

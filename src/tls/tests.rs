@@ -53,7 +53,7 @@ fn node_server_config(ca: &Authority, clients: ClientCertificates) -> ServerConf
 }
 
 #[test]
-fn node_certificate_is_valid_for_all_its_names() {
+fn node_certificate_is_valid_for_all_host_names_and_ip_addresses_of_the_node() {
     let ca = authority("orders");
     for name in ["node-2.orders.highwater", "localhost", "127.0.0.1", "::1", "broker.example.org", "10.1.2.3"] {
         let client = client_config(&ca.roots().unwrap(), None).unwrap();
@@ -62,7 +62,7 @@ fn node_certificate_is_valid_for_all_its_names() {
 }
 
 #[test]
-fn handshake_errors_name_the_cause() {
+fn tls_handshake_errors_state_their_cause() {
     let ca = authority("orders");
     let client = || client_config(&ca.roots().unwrap(), None).unwrap();
     let open_server = |ca: &Authority| node_server_config(ca, ClientCertificates::Ignored);
@@ -93,7 +93,7 @@ fn handshake_errors_name_the_cause() {
 }
 
 #[test]
-fn client_and_node_certificates_pass_client_authentication() {
+fn mutual_tls_server_accepts_both_client_certificates_and_node_certificates() {
     let ca = authority("orders");
     for issued in [ca.issue_client("shop", 5).unwrap(), ca.issue_node(NodeId(1), &[], 5).unwrap()] {
         let client = client_config(&ca.roots().unwrap(), Some(&issued.identity().unwrap())).unwrap();
@@ -136,7 +136,7 @@ fn client_certificate_is_rejected_as_server_certificate() {
 }
 
 #[test]
-fn key_files_are_private_and_ca_is_never_overwritten() {
+fn certificate_authority_writes_owner_only_key_files_and_never_overwrites_an_existing_ca() {
     let directory = tempfile::tempdir().unwrap();
     let certs = directory.path().join("certs");
     let ca = authority("orders");
@@ -172,7 +172,7 @@ fn key_files_are_private_and_ca_is_never_overwritten() {
 }
 
 #[test]
-fn ca_with_wrong_cluster_or_key_is_rejected() {
+fn loading_a_ca_fails_if_it_belongs_to_another_cluster_or_its_key_does_not_match() {
     let directory = tempfile::tempdir().unwrap();
     let (certificate, key) = authority("orders").write(directory.path()).unwrap();
     let read_error = |cluster| Authority::read(directory.path(), cluster, now_ms()).err().unwrap();
@@ -186,7 +186,7 @@ fn ca_with_wrong_cluster_or_key_is_rejected() {
 }
 
 #[test]
-fn invalid_names_files_and_key_pairs_are_rejected() {
+fn tls_setup_rejects_invalid_names_unreadable_files_and_mismatched_keys() {
     for name in ["", "A", "a.b", "-a", "a-", &"x".repeat(41), "ä"] {
         assert!(Authority::create(name, 1, 0).is_err(), "{name:?}");
     }
@@ -221,7 +221,7 @@ fn expiry_and_client_name_are_read_from_certificate() {
 /// When two clusters share a CA, as is common in companies, a listener rejects certificates that name the other
 /// cluster.
 #[test]
-fn listener_rejects_certificates_of_other_clusters() {
+fn tls_listener_rejects_client_certificates_issued_for_another_cluster() {
     let ca = authority("a");
     let server = ca.issue_node(NodeId(1), &[], 5).unwrap().identity().unwrap();
     let roots = ca.roots().unwrap();
@@ -256,7 +256,7 @@ fn listener_rejects_certificates_of_other_clusters() {
 }
 
 #[test]
-fn leftover_temporary_file_does_not_block_revocation() {
+fn revoking_a_certificate_succeeds_despite_a_leftover_temporary_file() {
     let ca = authority("a");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("sold.pem");

@@ -349,7 +349,9 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn encoded_values_round_trip_and_truncated_ones_fail(values in samples(), cut: prop::sample::Index) {
+        fn messagepack_decoder_restores_encoded_values_and_rejects_truncated_input(
+            values in samples(), cut: prop::sample::Index,
+        ) {
             for bytes in [rmp_serde::to_vec(&values).unwrap(), rmp_serde::to_vec_named(&values).unwrap()] {
                 prop_assert_eq!(&decode::<Vec<Sample>>(&bytes).unwrap(), &values);
                 prop_assert!(decode::<Vec<Sample>>(&bytes[..cut.index(bytes.len())]).is_err());
@@ -357,7 +359,9 @@ mod tests {
         }
 
         #[test]
-        fn corrupted_input_decodes_as_with_rmp_serde(values in samples(), at: prop::sample::Index, byte: u8) {
+        fn messagepack_decoder_agrees_with_rmp_serde_on_corrupted_input(
+            values in samples(), at: prop::sample::Index, byte: u8,
+        ) {
             let mut bytes = rmp_serde::to_vec_named(&values).unwrap();
             *at.get_mut(&mut bytes) = byte;
 
@@ -371,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_are_skipped_up_to_the_depth_limit() {
+    fn messagepack_decoder_skips_unknown_fields_unless_they_are_nested_too_deeply() {
         #[derive(Debug, Deserialize)]
         struct Known {
             b: u8,

@@ -200,7 +200,7 @@ mod tests {
     use std::collections::{BTreeSet, HashSet};
 
     #[test]
-    fn parse_rejects_invalid_names() {
+    fn parsing_an_invalid_topic_name_fails() {
         assert!("orders.eu-1_x".parse::<TopicName>().is_ok());
         for bad in ["", ".", "..", "a/b", "ä", "a b", &"x".repeat(250)] {
             assert!(bad.parse::<TopicName>().is_err() && !is_name(bad), "{bad:?}");
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn static_name_behaves_like_parsed_name() {
+    fn topic_name_built_from_a_static_string_behaves_like_a_parsed_one() {
         const B: TopicName = TopicName::from_static("b");
         let names = ["c".parse().unwrap(), B, "b".parse().unwrap(), "a".parse().unwrap()];
         assert_eq!(format!("{:?}", BTreeSet::from(names.clone())), r#"{"a", "b", "c"}"#);

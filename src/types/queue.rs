@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queue_spec_parses_to_canonical_form_and_rejects_invalid_values() {
+    fn work_queue_config_parser_normalizes_valid_text_and_rejects_invalid_values() {
         let normalize = |text: &str| text.parse::<QueueSpec>().map(|spec| spec.to_string());
         for (text, expected) in [
             ("", "mode=any attempts=5 backoff=1s lease=30s start=earliest"),

@@ -569,7 +569,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_of_any_size_arrive_intact_and_in_order() {
+    async fn quic_stream_delivers_frames_of_any_size_intact_and_in_order() {
         let pair = connected_pair().await;
         let mut client = pair.client.open().await.unwrap();
         let sizes = [0_usize, 1, 15, 16 << 10, 100, 3 << 20, 7];
@@ -620,7 +620,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cancelled_receive_loses_no_data() {
+    async fn quic_stream_loses_no_data_when_a_receive_is_cancelled_mid_frame() {
         let pair = connected_pair().await;
         let (mut send, _receive) = pair.client.connection.open_bi().await.unwrap();
         let frame = Frame::new(5, Produced::default()).with_body(vec![Bytes::from(vec![3; 1000])]);
@@ -636,7 +636,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn partial_frame_times_out_only_when_data_stops_arriving() {
+    async fn receiving_a_partial_frame_times_out_only_when_data_stops_arriving() {
         let pair = connected_pair().await;
         let (mut send, _receive) = pair.client.connection.open_bi().await.unwrap();
         let frame = Frame::new(5, Produced::default()).with_body(vec![Bytes::from(vec![3; 1000])]);
@@ -664,7 +664,7 @@ mod tests {
     /// A slow reader receives the start of a frame along with the previous frame; the stall timeout must not count from
     /// that moment.
     #[tokio::test]
-    async fn stall_timeout_starts_when_frame_is_first_read() {
+    async fn read_timeout_for_a_partial_frame_excludes_time_before_the_receiver_began_reading_it() {
         let pair = connected_pair().await;
         let (mut send, _receive) = pair.client.connection.open_bi().await.unwrap();
         let frame = Frame::new(5, Produced::default());
@@ -683,7 +683,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cancelled_partial_send_resets_only_its_stream() {
+    async fn cancelling_a_send_mid_frame_resets_its_quic_stream_but_keeps_the_connection_usable() {
         let pair = connected_pair().await;
         let mut client = pair.client.open().await.unwrap();
         let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 8 << 20])]);
@@ -714,7 +714,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rejected_frame_is_discarded_and_next_frame_is_intact() {
+    async fn quic_receiver_discards_a_frame_that_fails_admission_and_reads_the_next_one_intact() {
         let pair = connected_pair().await;
         let mut client = pair.client.open().await.unwrap();
         let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 1 << 20])]);
@@ -730,7 +730,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn admission_check_runs_as_buffer_grows_and_can_reject_mid_frame() {
+    async fn quic_receiver_rechecks_admission_as_a_frame_arrives_and_can_reject_it_midway() {
         let pair = connected_pair().await;
         let mut client = pair.client.open().await.unwrap();
         let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 1 << 20])]);
@@ -759,7 +759,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn close_reason_is_sent_to_peer() {
+    async fn closing_a_quic_connection_sends_the_reason_to_the_peer() {
         let pair = connected_pair().await;
         let mut client = pair.client.open().await.unwrap();
         client.sender.send(vec![Frame::new(0, Hello::default())]).await.unwrap();

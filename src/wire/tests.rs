@@ -296,7 +296,7 @@ fn decode(bytes: &[u8]) -> Result<Frame, FrameError> {
 }
 
 #[test]
-fn samples_cover_every_message_kind() {
+fn wire_protocol_test_samples_include_every_message_kind() {
     let kinds: Vec<_> = samples().iter().map(Message::kind).collect();
     assert_eq!(kinds, Kind::ALL);
 }
@@ -322,7 +322,7 @@ fn error_codes_match_golden_file() {
 }
 
 #[test]
-fn decode_skips_unknown_fields() {
+fn wire_message_decoder_skips_unknown_fields() {
     for message in samples() {
         let mut encoded = encode(message.clone()).split_off(HEADER_LEN);
         assert_eq!(encoded[0] & 0xf0, 0x80, "messages must be maps of fewer than 15 fields");
@@ -357,7 +357,7 @@ fn truncated_frame_is_rejected_at_every_length() {
 }
 
 #[test]
-fn decode_never_panics_on_corrupted_byte() {
+fn frame_decoder_does_not_panic_when_any_single_byte_is_corrupted() {
     for message in samples() {
         let bytes = encode(message);
         for position in 0..bytes.len() {
@@ -371,7 +371,7 @@ fn decode_never_panics_on_corrupted_byte() {
 }
 
 #[test]
-fn declared_list_length_is_not_preallocated() {
+fn wire_message_decoder_rejects_a_huge_declared_list_length_without_allocating_for_it() {
     // {"p": array of 2^32-1 elements}: the declared length must not be allocated.
     let mut encoded = vec![0x81, 0xa1, b'p', 0xdd, 0xff, 0xff, 0xff, 0xff];
     encoded.extend([0xc0; 4]);
@@ -381,7 +381,7 @@ fn declared_list_length_is_not_preallocated() {
 }
 
 #[test]
-fn decode_rejects_invalid_names() {
+fn wire_message_decoder_rejects_invalid_topic_names() {
     for bad in ["", "..", "a/b", &"x".repeat(300)] {
         let mut encoded = vec![0x81, 0xa1, b'n', 0xda];
         encoded.extend(u16::try_from(bad.len()).unwrap().to_be_bytes());

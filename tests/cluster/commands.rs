@@ -54,7 +54,7 @@ impl CliRun {
 }
 
 #[test]
-fn consume_of_missing_topic_fails_immediately() {
+fn cli_consume_fails_immediately_when_the_topic_does_not_exist() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     for args in
@@ -73,7 +73,7 @@ fn consume_of_missing_topic_fails_immediately() {
 }
 
 #[test]
-fn produce_reports_invalid_line_by_number_and_sends_the_rest() {
+fn cli_produce_reports_the_number_of_an_oversized_line_and_sends_the_other_lines() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
@@ -104,7 +104,7 @@ fn produce_reports_invalid_line_by_number_and_sends_the_rest() {
 }
 
 #[test]
-fn json_output_of_consume_round_trips_through_produce() {
+fn cli_produce_recreates_the_same_records_from_the_json_output_of_cli_consume() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     let produce = |args: &[&str], input: &[u8]| {
@@ -145,7 +145,7 @@ fn json_output_of_consume_round_trips_through_produce() {
 }
 
 #[test]
-fn stalled_command_reports_reason_and_exits_on_sigint() {
+fn cli_command_that_cannot_make_progress_prints_the_reason_and_exits_on_sigint() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
@@ -208,7 +208,7 @@ fn stalled_command_reports_reason_and_exits_on_sigint() {
 }
 
 #[test]
-fn interrupted_consume_does_not_wait_for_unresponsive_coordinator() {
+fn cli_consume_exits_on_sigint_even_if_the_group_coordinator_is_unresponsive() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
@@ -226,7 +226,7 @@ fn interrupted_consume_does_not_wait_for_unresponsive_coordinator() {
 }
 
 #[test]
-fn node_keeps_serving_after_its_log_pipe_is_closed() {
+fn node_keeps_serving_after_its_stderr_pipe_is_closed() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::prepare(1, "");
     let mut command = Command::new(BINARY);
@@ -252,7 +252,7 @@ fn node_keeps_serving_after_its_log_pipe_is_closed() {
 }
 
 #[test]
-fn produce_sends_each_line_without_waiting_for_more_input() {
+fn cli_produce_sends_each_line_without_waiting_for_more_input() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
@@ -272,7 +272,7 @@ fn produce_sends_each_line_without_waiting_for_more_input() {
 }
 
 #[test]
-fn produce_and_consume_show_progress_on_a_terminal() {
+fn cli_produce_and_consume_commands_show_a_progress_bar_on_a_terminal() {
     if Command::new("script").arg("--version").output().is_err() {
         // Written to stderr directly, since the test harness captures the output of the print macros.
         let line = "SKIPPED: produce and consume on a terminal; `script` of util-linux is not installed\n";
@@ -309,7 +309,7 @@ fn produce_and_consume_show_progress_on_a_terminal() {
 }
 
 #[test]
-fn bench_deletes_its_topic_on_success_failure_and_signal() {
+fn cli_bench_deletes_its_topic_whether_it_succeeds_fails_or_is_interrupted() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     let topics = || cluster.run(&["-o", "json", "topic", "list"]);
@@ -348,7 +348,7 @@ fn bench_deletes_its_topic_on_success_failure_and_signal() {
 }
 
 #[test]
-fn cluster_file_precedence_is_flag_then_env_then_dev() {
+fn cli_takes_its_cluster_config_path_from_the_flag_then_the_environment_then_the_default() {
     let dir = tempfile::tempdir().unwrap();
     fs::create_dir(dir.path().join("highwater-dev")).unwrap();
     for file in ["option.toml", "variable.toml", "highwater-dev/dev.toml"] {
@@ -371,7 +371,7 @@ fn cluster_file_precedence_is_flag_then_env_then_dev() {
 }
 
 #[test]
-fn dev_with_no_restart_does_not_restart_killed_node() {
+fn dev_cluster_leaves_a_killed_node_down_when_restarts_are_disabled() {
     let _guard = support::run_exclusively();
     let dir = tempfile::tempdir().unwrap();
     let port = support::free_ports(1)[0].to_string();
@@ -406,7 +406,7 @@ fn dev_with_no_restart_does_not_restart_killed_node() {
 }
 
 #[test]
-fn invalid_position_error_lists_valid_forms() {
+fn cli_rejects_an_invalid_start_offset_and_lists_the_accepted_formats() {
     for args in [&["consume", "orders", "--from"][..], &["group", "reset", "billing", "--to"]] {
         for text in ["-1", "@-1", "@x", ""] {
             let output = Command::new(BINARY).args(args).arg(text).stdin(Stdio::null()).output().unwrap();
@@ -422,7 +422,7 @@ fn invalid_position_error_lists_valid_forms() {
 }
 
 #[test]
-fn group_consume_exits_once_other_members_have_read_the_rest() {
+fn cli_consume_in_a_group_exits_once_the_other_members_have_finished_their_partitions() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders", "--partitions", "2"]);
@@ -458,7 +458,7 @@ fn group_consume_exits_once_other_members_have_read_the_rest() {
 }
 
 #[test]
-fn consume_past_the_end_reports_the_end_offset() {
+fn cli_consume_from_an_offset_past_the_log_end_fails_and_reports_the_end_offset() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
@@ -500,7 +500,7 @@ fn processes_in(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn dev_stops_all_nodes_if_one_fails_to_start() {
+fn dev_cluster_stops_all_nodes_if_one_fails_to_start() {
     let _guard = support::run_exclusively();
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path().canonicalize().unwrap().join("dev");
@@ -520,7 +520,7 @@ fn dev_stops_all_nodes_if_one_fails_to_start() {
 }
 
 #[test]
-fn interrupted_consume_exits_with_signal_code_except_in_follow_mode() {
+fn interrupted_cli_consume_exits_with_128_plus_signal_number_but_with_0_in_follow_mode() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
@@ -546,7 +546,7 @@ fn interrupted_consume_exits_with_signal_code_except_in_follow_mode() {
 
 /// The output blocks, as it does when piped into `less`.
 #[test]
-fn consume_keeps_group_membership_while_stdout_is_blocked() {
+fn cli_consume_stays_in_its_consumer_group_while_stdout_is_blocked() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("\n[groups]\nsession_grace_ms = 1000\n");
     cluster.run(&["topic", "create", "orders"]);
@@ -585,7 +585,7 @@ fn consume_keeps_group_membership_while_stdout_is_blocked() {
 }
 
 #[test]
-fn waiting_consume_reads_newly_added_partitions() {
+fn cli_consume_reads_partitions_that_are_added_while_it_waits_for_records() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
@@ -609,7 +609,7 @@ fn waiting_consume_reads_newly_added_partitions() {
 }
 
 #[test]
-fn records_unread_in_closed_pipe_are_redelivered() {
+fn cli_consume_does_not_commit_records_left_unread_when_its_output_pipe_is_closed() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
@@ -629,7 +629,7 @@ fn records_unread_in_closed_pipe_are_redelivered() {
 }
 
 #[test]
-fn unread_records_are_redelivered_when_all_output_fits_in_pipe() {
+fn cli_consume_does_not_commit_records_unread_in_a_closed_pipe_even_if_all_were_written() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     cluster.run(&["topic", "create", "orders"]);
@@ -650,7 +650,7 @@ fn unread_records_are_redelivered_when_all_output_fits_in_pipe() {
 }
 
 #[test]
-fn interrupted_produce_flushes_accepted_records() {
+fn interrupted_cli_produce_reports_exactly_the_number_of_records_that_were_stored() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     let acked_count = |stderr: &str| stderr.split_once(" record").and_then(|(count, _)| count.parse::<usize>().ok());
@@ -671,7 +671,7 @@ fn interrupted_produce_flushes_accepted_records() {
 }
 
 #[test]
-fn chaos_command_runs_standalone_and_honors_global_options() {
+fn cli_chaos_needs_no_other_binary_and_honors_global_options() {
     let _guard = support::run_exclusively();
     // The binary is alone in this directory.
     let dir = tempfile::tempdir_in(Path::new(BINARY).parent().unwrap()).unwrap();

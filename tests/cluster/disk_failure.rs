@@ -39,7 +39,7 @@ async fn produce_records(client: &Client, name: &TopicName, count: usize) {
 }
 
 #[test]
-fn node_with_failing_disk_stops_and_reports_the_path() {
+fn node_stops_and_logs_the_file_path_when_a_disk_write_fails() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::prepare(3, "");
     (1..=3).for_each(|id| cluster.start_with(command_ignoring_sigxfsz(), id));

@@ -198,7 +198,7 @@ fn open_sockets() -> BTreeSet<String> {
 }
 
 #[test]
-fn node_with_default_config_opens_no_port() {
+fn embedded_node_with_default_config_opens_no_network_port() {
     let _guard = support::run_exclusively();
     let files = tempfile::tempdir().unwrap();
     let before = open_sockets();

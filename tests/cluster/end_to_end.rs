@@ -99,7 +99,7 @@ fn check_log(logs: &BTreeMap<u32, Vec<(u64, u64)>>, lines: u64) -> Verdict {
 }
 
 #[test]
-fn log_check_detects_loss_duplicates_and_reordering() {
+fn checker_of_stored_records_detects_loss_duplication_and_reordering() {
     let log = |lines: &[u64]| BTreeMap::from([(0, (0..).zip(lines.iter().copied()).collect())]);
     assert_eq!(check_log(&log(&[0, 1, KEYS]), 2), Verdict::default());
     assert_eq!(check_log(&log(&[KEYS, 1, 0]), 2), Verdict { reordered: 1, ..Verdict::default() });
@@ -165,7 +165,7 @@ fn check_deliveries(
 }
 
 #[test]
-fn delivery_check_detects_gaps_reordering_and_unexplained_repeats() {
+fn checker_of_consumer_deliveries_detects_gaps_reordering_and_duplicates_without_a_rebalance() {
     // Lines of one key, at the offsets 0 to 2.
     let logs = BTreeMap::from([(0, (0..3).map(|offset| (offset, offset * KEYS)).collect())]);
     let started = Instant::now();
@@ -343,7 +343,7 @@ async fn read_all(client: &Client, name: &TopicName) -> BTreeMap<u32, Vec<(u64, 
 }
 
 #[test]
-fn lines_are_stored_once_and_in_order_while_each_node_is_killed() {
+fn produced_records_are_stored_once_and_in_order_while_nodes_are_killed_one_by_one() {
     let _guard = support::run_exclusively();
     let lines = support::env_or("HIGHWATER_LINES", if cfg!(debug_assertions) { 100_000 } else { 1_000_000 });
     let mut cluster =

@@ -365,7 +365,7 @@ async fn send_all_invalid_input(raw: &RawEndpoint, cluster: &Cluster, id: TopicI
 }
 
 #[test]
-fn invalid_input_is_rejected_and_node_survives_without_leaks() {
+fn node_rejects_malformed_frames_without_crashing_or_leaking_memory() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     let runtime = support::runtime();

@@ -160,7 +160,7 @@ fn partition_files(data: &Path, suffix: &str) -> BTreeMap<u64, PathBuf> {
 }
 
 #[test]
-fn node_behind_log_start_installs_checkpoint_with_producer_state() {
+fn replica_that_caught_up_from_a_snapshot_still_deduplicates_producer_retries() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::start_three_nodes(SMALL_FILES_CONFIG);
     let runtime = support::runtime();

@@ -32,17 +32,17 @@ const OPTIONAL_TOOLS: [&str; 1] = ["kcat"];
 const DOCUMENTED_KAFKA_ADDRESS: &str = "127.0.0.1:9092";
 
 #[test]
-fn readme_commands_work() {
+fn shell_commands_in_the_readme_run_as_documented() {
     run_page("README.md");
 }
 
 #[test]
-fn getting_started_commands_work() {
+fn shell_commands_in_the_getting_started_page_run_as_documented() {
     run_page("docs/getting-started.md");
 }
 
 #[test]
-fn guide_commands_work() {
+fn shell_commands_in_every_user_guide_run_as_documented() {
     let entries = fs::read_dir(Path::new(REPOSITORY).join("docs/guides")).unwrap();
     let mut names: Vec<String> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.retain(|name| name.ends_with(".md"));

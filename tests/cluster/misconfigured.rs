@@ -35,7 +35,7 @@ fn serve_expecting_failure(cluster: &Cluster, name: &str, text: &str) -> String 
 }
 
 #[test]
-fn failed_start_reports_the_cause() {
+fn misconfigured_node_fails_to_start_and_reports_the_cause() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     let good = fs::read_to_string(cluster.config_path(1)).unwrap();

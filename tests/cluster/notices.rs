@@ -16,7 +16,7 @@ fn produce(cluster: &Cluster, topic: &str, lines: &str) {
 }
 
 #[test]
-fn consume_reports_records_deleted_by_retention() {
+fn cli_consume_warns_when_retention_deleted_records_before_they_were_consumed() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("\n[retention]\ncheck_ms = 1000\n");
     cluster.run(&["topic", "create", "orders"]);
@@ -56,7 +56,7 @@ fn consume_reports_records_deleted_by_retention() {
 }
 
 #[test]
-fn misleading_arguments_print_a_notice() {
+fn cli_warns_about_arguments_that_probably_do_not_do_what_the_user_intended() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     for topic in ["a", "b"] {
@@ -74,7 +74,7 @@ fn misleading_arguments_print_a_notice() {
 }
 
 #[test]
-fn commands_succeed_with_closed_stderr_and_close_their_connections() {
+fn cli_commands_succeed_and_disconnect_cleanly_when_stderr_is_closed() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     let commands = ["topic create t", "produce t --file node-1.toml", "consume t", "consume t -g g", "topic list"];
@@ -92,7 +92,7 @@ fn commands_succeed_with_closed_stderr_and_close_their_connections() {
 }
 
 #[test]
-fn bench_announces_each_run_before_measuring() {
+fn cli_bench_prints_the_parameters_of_a_measurement_before_starting_it() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     let error = cluster.dir.path().join("error");
@@ -103,7 +103,7 @@ fn bench_announces_each_run_before_measuring() {
 }
 
 #[test]
-fn config_template_passes_config_check() {
+fn config_template_printed_by_the_cli_is_a_valid_configuration() {
     let dir = tempfile::tempdir().unwrap();
     let config = |args: &[&str]| Command::new(BINARY).arg("config").args(args).current_dir(&dir).output().unwrap();
     let template = String::from_utf8(config(&["template"]).stdout).unwrap();

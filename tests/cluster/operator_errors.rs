@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use std::{fs, io::Write as _, os::unix::fs::PermissionsExt as _, process::Command};
 
 #[test]
-fn stale_disk_copy_stays_rejected_until_current_disk_is_restored() {
+fn peers_reject_a_node_restored_from_an_outdated_backup_until_its_latest_data_is_put_back() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::start_three_nodes("\n[log]\nwal_file_bytes = 8388608\n");
     let data = cluster.data_dir(2);
@@ -61,7 +61,7 @@ fn stale_disk_copy_stays_rejected_until_current_disk_is_restored() {
 }
 
 #[test]
-fn stale_disk_copy_is_rejected_even_after_restarts_in_isolation() {
+fn node_restored_from_an_outdated_backup_is_rejected_even_after_restarting_without_peers() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::start_three_nodes("\n[log]\nwal_file_bytes = 8388608\n");
     let data = cluster.data_dir(2);
@@ -91,7 +91,7 @@ fn stale_disk_copy_is_rejected_even_after_restarts_in_isolation() {
 }
 
 #[test]
-fn certificate_changed_during_startup_is_used_for_peers() {
+fn node_reloads_its_certificate_for_peer_connections_if_the_file_changes_during_startup() {
     let _guard = support::run_exclusively();
     let listener = "kind = 'native'\nbind = '127.0.0.1:0'\nclient_certificates = true\nclient_ca = 'clients.pem'";
     let mut cluster = Cluster::prepare(1, &format!("\n[[listener]]\n{listener}\n"));
@@ -116,7 +116,7 @@ fn certificate_changed_during_startup_is_used_for_peers() {
 }
 
 #[test]
-fn startup_logs_setup_warnings_and_raises_open_file_limit() {
+fn starting_node_warns_about_loose_file_permissions_and_raises_its_open_file_limit() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::start_one_node("");
     let count_notices = |cluster: &Cluster| {
@@ -143,7 +143,7 @@ fn startup_logs_setup_warnings_and_raises_open_file_limit() {
 }
 
 #[test]
-fn cluster_status_fails_until_node_has_joined_its_cluster() {
+fn cli_cluster_status_fails_while_the_node_has_not_joined_its_cluster() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::prepare(3, "");
     cluster.start(1);

@@ -63,7 +63,7 @@ async fn generate_load(mut stream: FrameStream, frame: Frame, counters: Arc<Coun
 }
 
 #[test]
-fn overload_is_rejected_with_bounded_memory_and_node_recovers() {
+fn overloaded_node_rejects_excess_produce_requests_and_keeps_its_memory_bounded() {
     let _guard = support::run_exclusively();
     let duration =
         Duration::from_secs(support::env_or("HIGHWATER_OVERLOAD_SECONDS", if cfg!(debug_assertions) { 4 } else { 20 }));

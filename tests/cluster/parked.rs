@@ -119,7 +119,7 @@ fn is_within_allowance(before: [u64; 3], after: [u64; 3], allowance: u64, noise_
 }
 
 #[test]
-fn tolerance_for_measurement_noise_is_capped() {
+fn resource_usage_comparison_tolerates_only_a_limited_amount_of_measurement_noise() {
     assert!(is_within_allowance([30, 30, 30], [35, 90, 0], 5, 5));
     assert!(!is_within_allowance([30, 30, 30], [36, 36, 36], 5, 5));
     assert!(is_within_allowance([30, 33, 90], [41, 41, 41], 5, 5), "median 33, noise 57 capped at 5, allowance 5");
@@ -158,7 +158,7 @@ fn fetch_request(topic: highwater::types::TopicId, partition: u32, offset: u64, 
 }
 
 #[test]
-fn ten_thousand_parked_fetches_are_cheap_and_wake_per_partition() {
+fn ten_thousand_long_poll_fetches_are_cheap_and_wake_only_for_their_own_partition() {
     let _guard = support::run_exclusively();
     let parked = support::env_or("HIGHWATER_PARKED", 10_000);
     let duration = support::env_or("HIGHWATER_IDLE_SECONDS", if cfg!(debug_assertions) { 4 } else { 45 });

@@ -68,7 +68,7 @@ echo "$n" >> finished
 "#;
 
 #[test]
-fn two_workers_keep_key_order_while_a_node_is_killed() {
+fn two_queue_workers_process_records_of_each_key_in_order_while_a_node_is_killed() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::start_three_nodes("");
     run(&cluster, "topic create jobs --partitions 3 --queue workers --mode keyed --backoff 10ms --lease 10s");
@@ -119,7 +119,7 @@ fn two_workers_keep_key_order_while_a_node_is_killed() {
 }
 
 #[test]
-fn dead_letter_commands_operate_on_each_queue_separately() {
+fn cli_dlq_commands_affect_only_the_named_queue_when_queues_share_a_dead_letter_topic() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     for topic in ["a", "b"] {
@@ -206,7 +206,7 @@ fn scheduled_record_reaches_partition_of_its_key_unless_cancelled() {
 }
 
 #[test]
-fn job_receives_headers_and_respects_schedule_and_ttl() {
+fn cli_worker_passes_headers_to_its_command_and_skips_expired_and_not_yet_due_records() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     run(&cluster, "topic create jobs --queue workers");
@@ -224,7 +224,7 @@ fn job_receives_headers_and_respects_schedule_and_ttl() {
 }
 
 #[test]
-fn queue_is_altered_and_recreated_through_topic_settings() {
+fn work_queue_can_be_altered_and_recreated_through_topic_settings() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     run(&cluster, "topic create jobs --queue workers --mode keyed");
@@ -244,7 +244,7 @@ fn queue_is_altered_and_recreated_through_topic_settings() {
 }
 
 #[test]
-fn why_command_lists_group_that_committed_only_in_other_partitions() {
+fn cli_record_diagnosis_lists_a_consumer_group_that_committed_only_in_other_partitions() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     run(&cluster, "topic create t --partitions 2");
@@ -257,7 +257,7 @@ fn why_command_lists_group_that_committed_only_in_other_partitions() {
 }
 
 #[test]
-fn queue_and_consumer_group_with_same_name_are_distinguished() {
+fn cli_distinguishes_a_work_queue_from_a_consumer_group_with_the_same_name() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     run(&cluster, "topic create jobs");
@@ -279,7 +279,7 @@ fn queue_and_consumer_group_with_same_name_are_distinguished() {
 }
 
 #[test]
-fn worker_handles_huge_keys_long_lines_and_commands_ignoring_signals() {
+fn cli_worker_copes_with_huge_keys_huge_error_output_and_subprocesses_that_ignore_sigterm() {
     let _guard = support::run_exclusively();
     let cluster = Cluster::start_one_node("");
     run(&cluster, "topic create jobs --queue workers");

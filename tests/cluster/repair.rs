@@ -108,7 +108,7 @@ impl Fixture {
 }
 
 #[test]
-fn wiped_node_rejoins_with_new_directory_id() {
+fn node_whose_data_was_erased_rejoins_the_cluster_with_a_new_data_directory_id() {
     let _guard = support::run_exclusively();
     let mut fixture = Fixture::new("", (1_500, 0));
     let directory = |fixture: &Fixture| fs::read(fixture.cluster.data_dir(3).join("directory")).unwrap();
@@ -166,7 +166,7 @@ fn flip_bit(path: &Path, position: u64) {
 }
 
 #[test]
-fn wal_bit_flips_and_missing_file_are_reported_and_repaired() {
+fn node_reports_and_repairs_a_wal_that_has_a_flipped_bit_or_a_missing_file() {
     let _guard = support::run_exclusively();
     let mut fixture = Fixture::new("", (1_500, 0));
     // A record of a frame that was synced long ago; one of the last frame, which is sealed; a frame's directory.
@@ -215,7 +215,7 @@ fn oldest_record(cluster: &Cluster) -> (PathBuf, u64) {
 }
 
 #[test]
-fn checkpoint_and_segment_bit_flips_are_reported_and_repaired() {
+fn node_reports_and_repairs_a_flipped_bit_in_a_checkpoint_or_a_log_segment() {
     let _guard = support::run_exclusively();
     let mut fixture = Fixture::new(SMALL_FILES_CONFIG, (1_200, 16 << 10));
     support::wait_until("there are segments and checkpoints", || {

@@ -67,7 +67,7 @@ fn is_rejected(cluster: &mut Cluster, [id, peer]: [u32; 2], reason: &str) -> boo
 }
 
 #[test]
-fn diverged_histories_stay_separate_until_operator_chooses_one() {
+fn nodes_whose_logs_diverged_after_a_restore_reject_each_other_until_an_operator_intervenes() {
     let _guard = support::run_exclusively();
     let mut cluster = cluster_with_restored_node();
     [2, 3].into_iter().for_each(|id| cluster.start(id));
@@ -93,7 +93,7 @@ fn diverged_histories_stay_separate_until_operator_chooses_one() {
 }
 
 #[test]
-fn node_restored_from_stale_copy_exits_and_cannot_restart() {
+fn node_restored_from_an_outdated_backup_exits_and_refuses_to_restart() {
     let _guard = support::run_exclusively();
     let mut cluster = cluster_with_restored_node();
     assert!(is_rejected(&mut cluster, [2, 1], "older copy"));
@@ -110,7 +110,7 @@ fn node_restored_from_stale_copy_exits_and_cannot_restart() {
 }
 
 #[test]
-fn decision_to_accept_stale_data_copies_survives_restart() {
+fn operator_override_that_accepts_peers_restored_from_outdated_backups_survives_a_restart() {
     let _guard = support::run_exclusively();
     let mut cluster = cluster_with_restored_node();
     start_accepting_older_copies(&mut cluster, 1);
@@ -120,7 +120,7 @@ fn decision_to_accept_stale_data_copies_survives_restart() {
 }
 
 #[test]
-fn duplicate_of_a_running_node_exits() {
+fn node_exits_when_another_node_with_the_same_id_is_already_running() {
     let _guard = support::run_exclusively();
     let mut cluster = Cluster::start_three_nodes("\n[log]\nwal_file_bytes = 8388608\n");
     cluster.kill_all();

@@ -169,7 +169,7 @@ pub(crate) async fn read_all(client: &Client, name: &TopicName, ends: &BTreeMap<
 }
 
 #[test]
-fn sigterm_transfers_leadership_before_exit() {
+fn node_transfers_leadership_before_exiting_on_sigterm() {
     let _guard = support::run_exclusively();
     const PARTITIONS: u32 = 6;
     let mut cluster = Cluster::start_three_nodes("");

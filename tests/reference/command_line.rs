@@ -4,7 +4,7 @@ use crate::page::{assert_generated, assert_rows, between, files, read, row, tabl
 use clap::{Arg, Command};
 
 #[test]
-fn command_line_page_matches_cli_definition() {
+fn cli_reference_page_matches_the_commands_and_options_defined_in_code() {
     let mut program = highwater::cli::command();
     program.build();
 
@@ -21,7 +21,7 @@ fn command_line_page_matches_cli_definition() {
 }
 
 #[test]
-fn command_line_page_lists_exit_codes_and_environment_variables() {
+fn cli_reference_page_lists_every_exit_code_and_environment_variable() {
     let source: String = files("src/cli", ".rs").iter().map(|path| read(path)).collect();
     let exit_codes = source.lines().filter(|line| line.starts_with("const ") && line.contains("_EXIT_CODE:"));
     let words = source.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');

@@ -9,7 +9,7 @@ const DIRECTORIES: [&str; 9] =
     [".cargo/", ".ci/", "chaos/", "config/", "docs/", "examples/", "raft/", "src/", "tests/"];
 
 #[test]
-fn manual_has_no_broken_links_or_paths() {
+fn documentation_has_no_broken_links_or_nonexistent_file_paths() {
     if is_updating() {
         // Other tests are rewriting the pages.
         return;

@@ -4,7 +4,7 @@ use crate::page::{Declaration, assert_generated, assert_rows, between, declarati
 use highwater::{api::Kind, auth::Permission};
 
 #[test]
-fn native_protocol_page_matches_messages() {
+fn wire_protocol_reference_page_matches_the_message_types_defined_in_code() {
     let kind_docs = declarations("src/api/mod.rs");
     let sources = files("src/api", ".rs").into_iter().chain(["src/types.rs".into()]);
     let source: Vec<_> = sources.flat_map(|path| declarations(&path)).collect();

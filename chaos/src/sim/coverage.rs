@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn unreached_coverage_points_and_fault_kinds_are_listed() {
+    fn simulation_coverage_lists_every_scenario_and_fault_kind_that_never_occurred() {
         assert_eq!(Coverage::complete().unreached(), [""; 0]);
         for point in COVERAGE_POINTS.into_iter().chain(Fault::REQUIRED_KINDS) {
             let mut coverage = Coverage::complete();

@@ -248,7 +248,7 @@ mod tests {
     use crate::history::EventKind;
 
     #[test]
-    fn anomaly_or_livelock_is_evidence_of_a_bug_but_panic_is_not() {
+    fn injected_bug_counts_as_detected_on_history_anomaly_or_livelock_but_not_on_panic() {
         let coverage = Coverage::default();
         let faults = Vec::new();
         let history = History::default();

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raft_group_is_not_intact_while_any_voter_has_lost_its_disk() {
+    fn simulator_considers_raft_group_degraded_while_any_voter_has_lost_its_disk() {
         let mut tracker = VoterTracker::default();
         let voters = |index, sets: &str| NodeEvent::Voters { group: 7, index, sets: sets.into() };
         let opened = |replica| NodeEvent::Opened { group: 7, replica, end: 0, applied_end: 0 };

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn saved_scripts_round_trip_through_text() {
+    fn saved_fault_scripts_round_trip_through_json() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
         let mut count = 0;
         // The scripts of the injected bugs have the same format.
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn replay_fails_if_required_coverage_is_not_reached() {
+    fn fault_script_fails_if_a_fault_it_requires_never_occurs() {
         let mut lines = Vec::new();
         assert!(crash_script(&["crash"]).replay(|line| lines.push(line)).unwrap(), "{lines:?}");
         assert!(lines.len() == 1 && lines[0].starts_with("  ok hash "), "{lines:?}");

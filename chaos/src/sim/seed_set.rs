@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn seed_queue_yields_extra_seeds_until_deadline() {
+    async fn simulator_continues_past_requested_seed_count_until_time_limit() {
         let fixed = seed_queue(2, None);
         assert_eq!([(); 4].map(|()| fixed.take()), [Some(10), Some(11), None, None]);
 
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn seed_set_passes_when_all_seeds_pass_and_coverage_is_complete() {
+    fn simulation_batch_passes_only_if_all_seeds_pass_and_required_scenarios_occur() {
         let set = SeedSet {
             seed: 1,
             runs: 1,
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn low_coverage_is_a_failure_only_for_the_fixed_seeds() {
+    fn low_fault_coverage_fails_simulation_batch_only_for_seeds_in_the_requested_range() {
         let report = |seed, lossy_crashes, stuck| {
             let coverage = Coverage { acked: 9_000, partitions: 9, lossy_crashes, ..Coverage::default() };
             let history = crate::history::History::default();
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn full_mode_gets_at_least_a_tenth_of_seeds_and_simulated_time() {
+    fn at_least_a_tenth_of_seeds_and_simulated_time_use_quic_instead_of_in_memory_messages() {
         for (brief, runs) in [(false, 100), (true, 150)] {
             let seeds = SeedArgs {
                 seed: 1,

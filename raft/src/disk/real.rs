@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn path_error_preserves_os_error_code() {
+    fn adding_file_path_to_io_error_preserves_os_error_code() {
         let error = with_path(io::Error::from_raw_os_error(24), "open", Path::new("wal/1"));
         assert_eq!((os_error_code(&error), error.to_string().starts_with("failed to open wal/1: ")), (Some(24), true));
     }
@@ -424,14 +424,14 @@ mod tests {
     }
 
     #[test]
-    fn only_unsupported_directory_sync_errors_are_ignored() {
+    fn directory_fsync_error_is_ignored_only_if_it_means_fsync_is_unsupported() {
         for (code, ignored) in [(22, true), (95, true), (5, false), (28, false)] {
             assert_eq!(is_sync_unsupported(&io::Error::from_raw_os_error(code)), ignored, "{code}");
         }
     }
 
     #[test]
-    fn block_writes_fall_back_to_buffered_io_without_direct_io() {
+    fn disk_falls_back_to_buffered_writes_when_direct_io_is_unavailable() {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("file");
         let open = || fs::OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path).unwrap();

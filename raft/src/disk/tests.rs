@@ -170,7 +170,7 @@ async fn run_contract(disk: &dyn Disk) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn simulated_disk_matches_real_disk() {
+async fn simulated_disk_returns_same_results_as_real_disk_for_same_file_operations() {
     let temp_dir = tempfile::tempdir().unwrap();
     let real = run_contract(&RealDisk::new(temp_dir.path()).unwrap()).await;
     let simulated = run_contract(&*SimDisk::new(Env::simulated(1, 0, TaskSet::default()), SimLimits::default())).await;
@@ -255,7 +255,7 @@ async fn simulated_disk_matches_real_disk() {
 /// Blocks are readable through a handle while another thread writes through it, as readers and the writer of the
 /// current WAL file do.
 #[test]
-fn block_writes_are_visible_to_concurrent_reader() {
+fn blocks_written_to_a_file_are_visible_to_a_concurrent_reader_thread() {
     const BLOCKS: u64 = 2_000;
     let temp_dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::new(temp_dir.path()).unwrap();

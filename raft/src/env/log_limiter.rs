@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn repeated_events_are_counted_and_logged_once_per_interval() {
+    async fn log_rate_limiter_allows_one_message_per_interval_and_counts_the_rest() {
         let limiter = LogLimiter::default();
         assert_eq!([limiter.record(), limiter.record(), limiter.record()], [Some(1), None, None]);
         tokio::time::sleep(LOG_INTERVAL_MIN).await;

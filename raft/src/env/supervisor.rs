@@ -159,7 +159,7 @@ mod tests {
     use tokio::task::yield_now;
 
     #[tokio::test]
-    async fn node_fails_with_first_error_of_a_critical_task() {
+    async fn node_reports_the_first_critical_task_error_as_its_failure_reason() {
         let env = Env::real();
         env.spawn_critical("cleaner", async { Ok(()) });
         yield_now().await;
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn panic_in_critical_task_or_step_fails_node() {
+    async fn panic_in_critical_task_or_callback_marks_the_node_as_failed() {
         let env = Env::real();
         let offset = 7;
         run_critical(env.clone(), "reader", async { panic!("bad frame at {offset}") }).await;
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn panicking_task_restarts_with_backoff_until_it_returns() {
+    async fn supervisor_restarts_panicking_task_with_backoff_until_it_succeeds() {
         let started = clock::now();
         let starts_ms = RefCell::new(Vec::new());
         let output = restart_on_panic("task", async || {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn kill_by_name_affects_only_running_tasks_with_that_name() {
+    async fn killing_tasks_by_name_affects_only_already_running_tasks_with_that_name() {
         let [oldest, second, third, _other] =
             ["worker", "worker", "worker", "other"].map(|name| tokio::spawn(catch_panic(name, pending::<()>())));
         let killed = Err("worker panicked: killed by a test".to_owned());
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn killed_task_is_dropped_during_unwinding() {
+    fn task_killed_by_fault_injection_is_dropped_as_if_it_had_panicked() {
         struct DropProbe<'a>(&'a Cell<bool>);
 
         impl Drop for DropProbe<'_> {

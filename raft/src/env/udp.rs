@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn receives_all_datagrams_of_a_burst() {
+    async fn udp_socket_receives_all_datagrams_of_a_burst() {
         let from = socket();
         let to = socket();
         let destination = to.local_addr().unwrap();
@@ -251,7 +251,7 @@ mod tests {
 
     /// A socket connected to another peer refuses the datagram; the sender gets that as an error of its next receive.
     #[tokio::test]
-    async fn receive_error_is_cleared_and_next_datagram_is_received() {
+    async fn udp_socket_receives_next_datagram_after_a_connection_refused_error() {
         let other = UdpSocket::bind("127.0.0.1:0").unwrap();
         let peer = UdpSocket::bind("127.0.0.1:0").unwrap();
         peer.connect(other.local_addr().unwrap()).unwrap();
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn wait_for_writability_survives_descriptor_exhaustion() {
+    async fn waiting_for_writable_udp_socket_succeeds_when_file_descriptors_are_exhausted() {
         let socket = socket();
         socket.send_buffer_full.store(true, Relaxed);
         socket.clone().wait_writable(Err(rustix::io::Errno::MFILE.into())).await.unwrap();
@@ -280,7 +280,7 @@ mod tests {
 
     /// A loopback interface never fills the send buffer, so the test fakes a full one.
     #[tokio::test]
-    async fn pollers_wait_for_writability_after_full_send_buffer() {
+    async fn udp_senders_wait_until_socket_is_writable_when_send_buffer_is_full() {
         let socket = socket();
         let mut pollers = [(); 2].map(|()| socket.clone().create_io_poller());
         poll_fn(|cx| pollers[0].as_mut().poll_writable(cx)).await.unwrap();

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn frame_round_trips_without_copying_records() {
+    fn wal_frame_round_trips_without_copying_its_records() {
         let (encoded, bodies) = sample_frame();
         let bytes = concat_parts(&encoded);
         assert_eq!(bytes.len() as u64, encoded.len);
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn frame_from_another_file_or_directory_is_invalid() {
+    fn wal_frame_from_another_file_or_data_directory_is_rejected() {
         let bytes = concat_parts(&sample_frame().0);
         assert_eq!(parse(CrcSeed::new(SEED.0, SEED.1 + 1), &bytes), ParsedHeader::Invalid);
         assert_eq!(parse(CrcSeed::new(DirectoryId(8), SEED.1), &bytes), ParsedHeader::Invalid);
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn every_header_bit_flip_is_detected() {
+    fn wal_frame_parser_detects_every_single_bit_flip_in_the_header() {
         let bytes = concat_parts(&sample_frame().0);
         let seed = CrcSeed::new(SEED.0, SEED.1);
         let ParsedHeader::Valid(header) = parse(seed, &bytes) else { panic!("expected a valid header") };

@@ -364,7 +364,7 @@ mod tests {
     use super::{super::fuzz::sample_records, *};
 
     #[test]
-    fn records_round_trip_and_reject_truncated_input() {
+    fn wal_records_decode_when_complete_and_are_rejected_when_truncated() {
         for record in sample_records() {
             let bytes = record.encode();
             assert_eq!(Record::decode(record.kind(), bytes.clone()), Some(record.clone()));

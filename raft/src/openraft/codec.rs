@@ -496,7 +496,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn append_round_trips_without_copying_payload() {
+    fn append_entries_request_is_decoded_without_copying_its_payload() {
         let Samples { requests, entries, .. } = samples();
         let bytes = requests[0].encode(ROUTE).contiguous();
         let (route, request) = Request::decode(&bytes.clone().into()).unwrap();
@@ -512,7 +512,7 @@ mod tests {
     /// Indexes near `u64::MAX` would overflow when incremented, and terms must fit the 31 bits of the leader epochs
     /// that clients see.
     #[test]
-    fn out_of_range_indexes_and_terms_are_rejected() {
+    fn raft_message_decoder_rejects_out_of_range_indexes_and_terms() {
         let decode_modified = |change: fn(&mut AppendEntriesRequest<TypeConfig>)| {
             let Request::Append { stream_id: stream, append: mut decode_modified } = samples().requests.swap_remove(0)
             else {
@@ -547,7 +547,7 @@ mod tests {
 
     /// Pins the wire and disk encoding of every kind of request, reply, entry and stored state.
     #[test]
-    fn encoding_matches_golden_files() {
+    fn encodings_of_raft_messages_and_stored_state_match_golden_files() {
         use crate::testing::golden;
         let Samples { requests, replies, entries, checkpoint_metadata: metadata, vote } = samples();
 
@@ -575,7 +575,7 @@ mod tests {
 
     /// Every kind of request, reply and entry that decodes needs a sample, or no golden file would pin its encoding.
     #[test]
-    fn golden_samples_cover_every_request_reply_and_entry_kind() {
+    fn every_kind_of_raft_request_reply_and_entry_has_a_golden_file_sample() {
         fn known_kinds<T>(decode: impl Fn(u8) -> Result<T, DecodeError>) -> Vec<u8> {
             let unknown =
                 |DecodeError(reason): DecodeError| reason.starts_with("unknown ") && reason.contains(" kind ");
@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn checkpoint_metadata_round_trips() {
+    fn checkpoint_metadata_is_unchanged_by_encoding_and_decoding() {
         let nodes = BTreeMap::from([(ReplicaId(1), NodeId(1)), (ReplicaId(2), NodeId(2))]);
         let joint = vec![BTreeSet::from([ReplicaId(1)]), BTreeSet::from([ReplicaId(2)])];
         let membership =
@@ -609,7 +609,9 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn arbitrary_bytes_do_not_panic(kind in 0u8..10, bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn raft_message_decoder_does_not_panic_on_arbitrary_bytes(
+            kind in 0u8..10, bytes in prop::collection::vec(any::<u8>(), 0..80),
+        ) {
             let mut message = Request::Elect { term: 0 }.encode(ROUTE).contiguous().to_vec();
             message[1] = kind;
             message.truncate(ROUTE_BYTES);

@@ -72,7 +72,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn completions_from_another_thread_run_in_order_on_the_runtime() {
+    async fn io_callbacks_triggered_from_another_thread_run_in_order_on_the_runtime_thread() {
         let completions = IoCompletionChannels::default();
         let sender = completions.sender_for_current_runtime(&Env::real());
         let other = completions.sender_for_current_runtime(&Env::real());
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn panicking_callback_fails_node_but_later_callbacks_run() {
+    async fn panic_in_io_callback_marks_node_as_failed_but_later_callbacks_still_run() {
         let env = Env::real();
         let sender = IoCompletionChannels::default().sender_for_current_runtime(&env);
         let (done, completed) = oneshot::channel();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn completions_are_discarded_for_dropped_runtime_but_run_on_new_one() {
+    fn io_callback_is_discarded_if_its_tokio_runtime_was_dropped() {
         let completions = IoCompletionChannels::default();
         let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
         let late_callback = runtime().block_on(async {

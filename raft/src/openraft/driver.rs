@@ -615,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn campaign_order_is_replica_id_order_rotated_by_group_id() {
+    fn voters_start_elections_in_replica_id_order_rotated_by_raft_group_id() {
         let all_live = |_| true;
         assert_eq!(ranks(0, 4, all_live), [0, 1, 2]);
         assert_eq!(ranks(1, 4, all_live), [2, 0, 1]);
@@ -625,7 +625,7 @@ mod tests {
     }
 
     #[test]
-    fn campaign_order_skips_dead_voters() {
+    fn order_of_election_candidates_excludes_dead_voters() {
         let all_except = |dead: u32| move |node: NodeId| node != NodeId(dead);
         assert_eq!(
             ranks(0, 4, all_except(1)),
@@ -637,7 +637,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_recovery_is_detected_even_if_outage_fell_between_checks() {
+    fn peer_is_recognized_as_recovered_even_if_its_whole_outage_fell_between_two_checks() {
         let peer = |boot, state, suspicions| PeerLiveness { boot: Some(BootId(boot)), state, suspicions };
         let suspected = State::Suspected(Suspicion::Silent);
         let alive = peer(1, State::Alive, 4);
@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn campaign_order_skips_learners() {
+    fn order_of_election_candidates_excludes_learners() {
         let voter = |id: u64| Member { node: NodeId(9), voter: id != 2 };
         let members = (1..=3).map(|id| (ReplicaId(id), voter(id))).collect();
         assert_eq!(campaign_rank(GroupId(0), ReplicaId(3), &members, |_| true), 1);

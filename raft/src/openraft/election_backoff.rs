@@ -68,7 +68,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn timeouts_double_with_failed_terms_and_reset_with_stable_leader() {
+    fn election_timeout_doubles_after_repeated_failed_elections_and_resets_once_leader_is_stable() {
         let mut backoff = ElectionBackoff::default();
         let start = Instant::now();
         let timeouts = |backoff: &mut ElectionBackoff, terms: std::ops::RangeInclusive<u64>| {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lived_term_resets_backoff_even_if_noticed_late() {
+    fn election_backoff_resets_after_a_stable_term_even_if_that_term_has_already_ended() {
         let mut backoff = ElectionBackoff::default();
         let start = Instant::now();
         (1..=9).for_each(|term| backoff.update(start, term, None));
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_quorum_loss_increases_timeouts() {
+    fn election_timeout_increases_after_leader_repeatedly_loses_quorum() {
         let mut backoff = ElectionBackoff::default();
         let start = Instant::now();
         backoff.update(start, 1, Some(1));

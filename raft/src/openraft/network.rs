@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoint_timeout_allows_for_one_megabit_link() {
+    fn timeout_for_sending_a_checkpoint_is_long_enough_for_a_one_megabit_link() {
         let megabit = 1_000_000 / 8;
         for bytes in [0, 8 << 20, 1 << 30] {
             assert!(checkpoint_timeout(bytes).as_secs() > (bytes / megabit) as u64, "{bytes} bytes");

@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_log_ids_returns_last_entry_of_each_term() {
+    fn raft_log_store_lists_the_last_log_id_of_each_term() {
         let id = |term, index| log::LogId { term, index };
         let keys = |terms: &[log::LogId], first, last| {
             last_log_id_of_each_term(terms, first, last)

@@ -56,7 +56,7 @@ mod tests {
     const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50));
 
     #[test]
-    fn delays_double_up_to_the_maximum_until_reset() {
+    fn backoff_delay_doubles_up_to_the_maximum_and_starts_over_after_reset() {
         let mut backoff = BACKOFF;
         assert_eq!([(); 5].map(|()| backoff.next_delay().as_millis()), [10, 20, 40, 50, 50]);
 
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn large_retry_counts_do_not_overflow() {
+    fn backoff_delay_does_not_overflow_after_very_many_retries() {
         assert_eq!([31, 32, u32::MAX].map(|retries| BACKOFF.delay(retries).as_millis()), [50; 3]);
         assert_eq!(Backoff::new(Duration::MAX, Duration::MAX).delay(9), Duration::MAX);
     }

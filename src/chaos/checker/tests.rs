@@ -71,14 +71,14 @@ fn clean_with_final_read(records: Vec<(u64, Value)>) -> Vec<EventKind> {
 const NO_ANOMALIES: [&str; 0] = [];
 
 #[test]
-fn clean_history_has_no_anomalies() {
+fn history_checker_reports_no_anomalies_for_a_correct_history() {
     let verdict = check(&build_history(clean_events()));
     assert_eq!((verdict.sent, verdict.acked, verdict.read, verdict.redelivered), (4, 2, 3, 1));
     assert_eq!(verdict.anomalies, []);
 }
 
 #[test]
-fn lost_duplicated_and_aborted_writes_are_detected() {
+fn history_checker_reports_lost_writes_duplicates_and_reads_of_failed_writes() {
     use EventKind::*;
     assert_eq!(anomaly_kinds(clean_with_final_read(vec![(0, 10), (2, 13)])), ["gap", "lost write"]);
     assert_eq!(anomaly_kinds(clean_with_final_read(vec![(0, 10)])), ["unseen"]);
@@ -109,7 +109,7 @@ fn lost_duplicated_and_aborted_writes_are_detected() {
 }
 
 #[test]
-fn verdict_lists_shortest_evidence_first() {
+fn history_checker_lists_the_anomaly_with_the_shortest_description_first() {
     use EventKind::*;
     // Both partitions miss an offset. The gap in the lower partition is found first, but has the longer evidence.
     let partition = |partition: u32, first: u64| {
@@ -128,7 +128,7 @@ fn verdict_lists_shortest_evidence_first() {
 }
 
 #[test]
-fn consumed_record_missing_from_final_read_counts_as_lost() {
+fn history_checker_reports_consumed_record_as_lost_if_missing_from_the_final_log() {
     use EventKind::*;
     // The send of 13 has an unknown outcome; the value is read at offset 1.
     let events_with = |read: EventKind, start: u64, final_read: &[(u64, Value)]| {
@@ -166,7 +166,7 @@ fn consumed_record_missing_from_final_read_counts_as_lost() {
 }
 
 #[test]
-fn read_of_unsent_value_is_detected() {
+fn history_checker_reports_consumed_value_that_no_producer_sent() {
     use EventKind::*;
     let polled = |value| clean_with(Poll { partition: 0, records: vec![(2, value)], assigned: true });
     assert_eq!(anomaly_kinds(polled(13)), NO_ANOMALIES);
@@ -191,7 +191,7 @@ fn read_of_unsent_value_is_detected() {
 }
 
 #[test]
-fn final_read_must_cover_all_partitions() {
+fn history_checker_reports_partition_that_was_not_read_back_at_end_of_test() {
     use EventKind::*;
     let other = || vec![Send { partition: 1, value: 14 }, SendOk { partition: 1, value: 14, offset: 0, epoch: 2 }];
     let read = FinalRead { partition: 1, start: 0, records: vec![(0, 14)] };
@@ -202,7 +202,7 @@ fn final_read_must_cover_all_partitions() {
 }
 
 #[test]
-fn deletion_before_retention_time_is_detected() {
+fn history_checker_reports_record_deleted_before_its_retention_time_elapsed() {
     let run = |steps: Vec<(u64, EventKind)>| {
         let mut history = History::default();
         history.push(0, 1, EventKind::TopicCreated { retention: true });
@@ -230,7 +230,7 @@ fn deletion_before_retention_time_is_detected() {
 }
 
 #[test]
-fn slow_request_after_healing_is_detected() {
+fn history_checker_reports_request_served_too_slowly_after_all_faults_ended() {
     let served =
         |requested_at| vec![EventKind::Healed, EventKind::Served { description: "a record".into(), requested_at }];
     let mut history = build_history(served(0));
@@ -242,7 +242,7 @@ fn slow_request_after_healing_is_detected() {
 }
 
 #[test]
-fn inconsistent_leader_epochs_are_detected() {
+fn history_checker_reports_records_with_inconsistent_leader_epochs() {
     let delivery =
         |offset, value, epoch| EventKind::Delivered { group: 1, partition: 0, offset, value, epoch, redelivered: true };
     assert_eq!(anomaly_kinds(clean_with(delivery(2, 13, 2))), NO_ANOMALIES);
@@ -261,7 +261,7 @@ fn inconsistent_leader_epochs_are_detected() {
 }
 
 #[test]
-fn skipping_and_nonmonotonic_polls_are_detected() {
+fn history_checker_reports_consumer_that_skips_offsets_or_goes_backwards() {
     let poll = |records: &[(u64, Value)]| EventKind::Poll { partition: 0, records: records.to_vec(), assigned: true };
     assert_eq!(anomaly_kinds(clean_with(poll(&[(0, 10)]))), ["nonmonotonic poll"]);
     assert_eq!(anomaly_kinds(clean_with(poll(&[(2, 13)]))), NO_ANOMALIES);
@@ -279,7 +279,7 @@ fn skipping_and_nonmonotonic_polls_are_detected() {
 }
 
 #[test]
-fn group_member_offsets_are_checked_within_each_poll() {
+fn history_checker_requires_group_consumer_to_get_offsets_in_order_within_each_poll() {
     use EventKind::*;
     // Values 10 to 13 are at offsets 0 to 3; all but offset 2 are acknowledged.
     let check = |deliveries: Vec<EventKind>| {
@@ -319,7 +319,7 @@ fn group_member_offsets_are_checked_within_each_poll() {
 }
 
 #[test]
-fn nonmonotonic_sends_and_cycles_are_detected() {
+fn history_checker_reports_records_stored_in_a_different_order_than_they_were_sent() {
     use EventKind::*;
     let acks = |first: u64, second: u64| {
         build_history(vec![
@@ -356,7 +356,7 @@ fn watermarks_event(log_start: u64, high_watermark: u64, bytes: u64) -> NodeEven
 }
 
 #[test]
-fn watermark_and_log_start_regressions_are_detected() {
+fn history_checker_reports_high_watermark_or_log_start_offset_moving_backwards() {
     use EventKind::*;
     assert_eq!(anomaly_kinds(clean_with(OutOfRange { partition: 0, offset: 3 })), ["false out-of-range"]);
     assert_eq!(anomaly_kinds(clean_with(OutOfRange { partition: 0, offset: 9 })), NO_ANOMALIES);
@@ -390,7 +390,7 @@ fn watermark_and_log_start_regressions_are_detected() {
 }
 
 #[test]
-fn replica_divergence_is_detected() {
+fn history_checker_reports_replicas_whose_contents_differ() {
     let replica = |digest| EventKind::ReplicaDigest { node: 2, partition: 0, log_start: 0, high_watermark: 3, digest };
     assert_eq!(anomaly_kinds(clean_replacing(15, replica(8))), ["replicas differ"]);
 
@@ -409,7 +409,7 @@ fn replica_divergence_is_detected() {
 }
 
 #[test]
-fn two_leaders_in_one_term_are_detected() {
+fn history_checker_reports_two_leaders_in_one_raft_term() {
     let elected =
         |incarnation, replica, term| observed(incarnation, NodeEvent::LeaderElected { group: 1, replica, term });
     assert_eq!(anomaly_kinds(vec![elected(1, 1, 4), elected(1, 2, 5), elected(2, 1, 6)]), NO_ANOMALIES);
@@ -417,7 +417,7 @@ fn two_leaders_in_one_term_are_detected() {
 }
 
 #[test]
-fn durability_violations_are_detected() {
+fn history_checker_reports_synced_log_entries_that_are_missing_after_restart() {
     let synced = |end| observed(1, NodeEvent::Synced { group: 1, replica: 1, end });
     let truncated = |end| observed(1, NodeEvent::Truncated { group: 1, replica: 1, end });
     let opened = |end, applied_end| observed(2, NodeEvent::Opened { group: 1, replica: 1, end, applied_end });
@@ -443,7 +443,7 @@ fn durability_violations_are_detected() {
 }
 
 #[test]
-fn consumer_group_losses_and_unmarked_redeliveries_are_detected() {
+fn history_checker_reports_record_that_consumer_group_missed_or_got_twice_as_new() {
     use EventKind::*;
     let unmarked = Delivered { group: 1, partition: 0, offset: 0, value: 10, epoch: 2, redelivered: false };
     assert_eq!(anomaly_kinds(clean_replacing(11, unmarked)), ["group unmarked"]);
@@ -462,7 +462,7 @@ fn consumer_group_losses_and_unmarked_redeliveries_are_detected() {
 }
 
 #[test]
-fn commit_regression_without_reset_is_detected() {
+fn history_checker_reports_committed_offset_moving_backwards_without_an_offset_reset() {
     let commit = |incarnation, index, offset, reset| {
         observed(
             incarnation,
@@ -482,7 +482,7 @@ fn commit_regression_without_reset_is_detected() {
 }
 
 #[test]
-fn overlapping_partition_ownership_is_detected() {
+fn history_checker_reports_partition_owned_by_two_members_of_one_consumer_group() {
     let assigned = |member: &str, generation, partitions: &str| {
         observed(
             1,
@@ -533,7 +533,7 @@ fn overlapping_partition_ownership_is_detected() {
 }
 
 #[test]
-fn late_wakeup_of_parked_fetch_is_detected() {
+fn history_checker_reports_fetch_that_keeps_waiting_after_its_data_is_available() {
     let parked = |token, by_bytes, threshold| {
         observed(1, NodeEvent::Parked { group: 1024, partition: 0, token, by_bytes, threshold })
     };
@@ -600,7 +600,7 @@ fn late_wakeup_of_parked_fetch_is_detected() {
 }
 
 #[test]
-fn delivery_beyond_credit_is_detected() {
+fn history_checker_reports_broker_that_delivers_more_than_flow_control_allows() {
     let granted = |is_initial, records, bytes| {
         observed(1, NodeEvent::CreditGranted { session: 1, stream: 2, is_initial, records, bytes })
     };
@@ -620,7 +620,7 @@ fn delivery_beyond_credit_is_detected() {
 }
 
 #[test]
-fn equal_histories_have_equal_hashes() {
+fn chaos_test_histories_have_the_same_hash_only_if_their_events_are_equal() {
     assert_eq!(build_history(clean_events()).hash(), build_history(clean_events()).hash());
     assert_ne!(
         build_history(clean_events()).hash(),
@@ -658,7 +658,7 @@ fn final_listing(partitions: Option<u32>) -> Vec<EventKind> {
 }
 
 #[test]
-fn topic_lifecycle_violations_are_detected() {
+fn history_checker_reports_topic_state_that_contradicts_earlier_admin_requests() {
     let check_parts = |parts: Vec<Vec<EventKind>>| anomaly_kinds(parts.concat());
     let exists = || rejected(create(1), FailureReason::AlreadyExists);
     let not_found = |operation| rejected(operation, FailureReason::NotFound);
@@ -715,7 +715,7 @@ fn topic_lifecycle_violations_are_detected() {
 }
 
 #[test]
-fn concurrent_admin_requests_may_apply_in_any_order() {
+fn history_checker_accepts_concurrent_admin_requests_taking_effect_in_either_order() {
     let check_steps = |steps: Vec<(u32, EventKind)>| {
         let mut history = History::default();
         (0..).zip(steps).for_each(|(at, (process, kind))| history.push(at, process, kind));
@@ -745,7 +745,7 @@ fn concurrent_admin_requests_may_apply_in_any_order() {
 }
 
 #[test]
-fn lost_and_unrequested_offset_resets_are_detected() {
+fn history_checker_reports_offset_reset_that_was_lost_or_never_requested() {
     let reset = |offset| Operation::Reset { group: 1, group_name: "g".into(), partition: 0, offset };
     let logged = |index, offset, reset| {
         vec![observed(
@@ -808,7 +808,7 @@ fn lost_and_unrequested_offset_resets_are_detected() {
 }
 
 #[test]
-fn acknowledged_commit_must_be_visible_to_later_queries() {
+fn history_checker_reports_acknowledged_offset_commit_that_a_later_query_does_not_see() {
     let ok = |requested_at, offset| EventKind::CommitOk { group: 1, partition: 0, requested_at, offset };
     let queried = |requested_at, offset| EventKind::CommitQueried { group: 1, partition: 0, requested_at, offset };
     let unknown = |offset| EventKind::CommitInfo { group: 1, partition: 0, offset };
@@ -848,7 +848,7 @@ fn acknowledged_commit_must_be_visible_to_later_queries() {
 
 /// The time to check a response does not grow with the number of requests that may still take effect.
 #[test]
-fn checker_handles_long_history_of_unknown_outcomes() {
+fn history_checker_accepts_200000_events_with_many_requests_of_unknown_outcome() {
     let reset = || Operation::Reset { group: 1, group_name: "g".into(), partition: 0, offset: 3 };
     let mut events = Vec::new();
     for _ in 0..25_000 {

@@ -449,7 +449,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_round_trips_through_json_lines() {
+    fn chaos_test_history_is_unchanged_after_being_written_as_json_lines_and_parsed() {
         let parked = NodeEvent::Parked { group: 1024, partition: 0, token: 7, by_bytes: true, threshold: 11 };
         let mut history = History::default();
         history.push(5, 2, EventKind::Node { incarnation: 3, node_event: parked });

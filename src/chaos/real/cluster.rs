@@ -457,7 +457,7 @@ mod tests {
     use crate::chaos::real::proxy::Proxies;
 
     #[test]
-    fn nodes_must_be_distinct_local_processes() {
+    fn chaos_tool_rejects_cluster_whose_nodes_are_not_distinct_local_processes() {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         let node = |id, host: &str| ClusterNode {
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn killing_non_dev_cluster_requires_cluster_flag() {
+    fn chaos_tool_refuses_to_kill_nodes_of_non_dev_cluster_unless_it_is_named_explicitly() {
         let file = |from_dev| ClusterFile {
             name: "shop".into(),
             ca: PathBuf::new(),
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_exit_is_distinguished_from_kill() {
+    async fn chaos_tool_distinguishes_node_that_exited_by_itself_from_node_it_killed() {
         let dir = tempfile::tempdir().unwrap();
         let local = tokio::task::LocalSet::new();
         let port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port() - 30;

@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fault_guard_rejects_directory_that_is_not_a_mount_point() {
+    fn disk_fault_injector_rejects_directory_that_is_not_a_mount_point() {
         let dir = tempfile::tempdir().unwrap();
         let disks = Disks { dir: dir.path().to_owned(), nodes: 1, fillers: std::cell::RefCell::default() };
         for mount_point in [disks.mount_point(1), disks.backing_mount_point(1)] {

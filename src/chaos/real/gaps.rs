@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn write_gap_lasts_until_load_ends_if_partition_never_recovers() {
+    fn measured_write_outage_lasts_until_end_of_test_if_partition_never_recovers() {
         let start = Instant::now();
         let mut gaps = WriteGaps::new(start);
         gaps.record_node_failure(start + ms(1_000), vec![0, 1]);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn acks_in_flight_at_node_failure_do_not_hide_write_gap() {
+    fn measured_write_outage_is_not_shortened_by_acks_in_flight_when_the_node_failed() {
         let start = Instant::now();
         let mut gaps = WriteGaps::new(start);
         gaps.record_node_failure(start + ms(1_000), vec![0]);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn write_gap_is_attributed_to_preceding_fault() {
+    fn chaos_report_attributes_each_write_outage_to_the_fault_just_before_it() {
         let start = Instant::now();
         let mut gaps = WriteGaps::new(start);
         for at in [1_000, 3_000, 10_000] {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn ack_wait_counts_only_time_without_active_faults() {
+    fn chaos_tool_excludes_duration_of_injected_faults_from_longest_ack_latency() {
         let start = Instant::now();
         let mut gaps = WriteGaps::new(start);
         // A fault of 6 s after each pause of 4 s.
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn partition_recovers_when_it_acks_record_sent_after_fault() {
+    fn chaos_tool_considers_partition_recovered_once_a_record_sent_after_the_fault_is_acked() {
         let start = Instant::now();
         let late = Ack { partition: 1, sent_at: start + ms(999), acked_at: start + ms(1_005) };
         let all: Vec<Ack> = acks(0, start, 0..2_000).chain([late]).collect();

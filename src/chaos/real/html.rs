@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_contains_verdict_plots_and_faults() {
+    fn chaos_html_report_shows_the_verdict_the_charts_and_the_injected_faults() {
         let report = Report {
             acked: 3,
             lost: 1,
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn plot_is_flat_for_steady_load_and_does_not_mark_restart_as_fault() {
+    fn chaos_html_report_draws_a_flat_line_for_steady_load() {
         // 50 a second, for 2.1 s.
         let acked = (0..105).map(|n| (Duration::from_millis(n * 20), Duration::from_millis(1))).collect();
         let faults = vec![(500_000, "node 1 was killed".into()), (900_000, "node 1 was restarted".into())];
@@ -251,13 +251,13 @@ mod tests {
     }
 
     #[test]
-    fn isolated_point_is_drawn_as_dot() {
+    fn chaos_html_report_draws_isolated_data_point_as_a_dot() {
         let points = [None, Some((1.0, 2.0)), None, Some((3.0, 4.0)), Some((5.0, 6.0))];
         assert_eq!(svg_path(points.into_iter()), "M1.0 2.0h0M3.0 4.0h0L5.0 6.0");
     }
 
     #[test]
-    fn axes_end_at_round_numbers() {
+    fn chart_axes_in_chaos_html_report_end_at_round_numbers() {
         assert_eq!([0.7, 1.0, 3.0, 42.0, 7_800.0].map(round_up), [1.0, 1.0, 5.0, 50.0, 10_000.0]);
         assert_eq!(
             ["0.25", "7,500", "10", "1,250,000"],

@@ -450,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fault_is_labelled_cluster_wide_only_if_it_hit_every_node() {
+    fn chaos_tool_labels_fault_as_cluster_wide_only_if_it_hit_every_node() {
         let all = [1, 2, 3];
         let leaders = BTreeMap::from([(0, 2), (1, 2)]);
         let kill = |who, killed: &[u32]| kill_label(who, &all, killed, &leaders);

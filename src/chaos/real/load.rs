@@ -454,7 +454,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn group_lag_lists_missing_records_per_partition() {
+    fn chaos_tool_reports_how_many_records_a_consumer_group_is_missing_per_partition() {
         let group = "readers".parse().unwrap();
         let ends = BTreeMap::from([(0, 3), (1, 2), (2, 0), (3, 4)]);
         let delivered = DeliveredOffsets::from([(0, BTreeSet::from([0, 1, 2])), (3, BTreeSet::from([1]))]);

@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn run_fails_if_scenario_does_not_use_a_required_capability() {
+    async fn chaos_tool_fails_if_scenario_lacks_a_fault_type_that_the_user_requires() {
         let dir = tempfile::tempdir().unwrap();
         let argv = [&kills_scenario().0, "--require", "disk-full", "--dir", dir.path().to_str().unwrap()];
         let error = run(parse_args(&argv)).await.unwrap_err().to_string();
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn work_dir_with_unrelated_files_is_rejected() {
+    fn chaos_tool_rejects_working_directory_that_contains_unrelated_files() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("node-1.toml"), "mine").unwrap();
         let error = prepare_work_dir(Some(dir.path())).unwrap_err().to_string();
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unavailable_required_capability_fails_run() {
+    async fn chaos_tool_fails_if_this_machine_cannot_inject_a_required_fault_type() {
         let dir = tempfile::tempdir().unwrap();
         let power = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios/power.toml");
         let argv = [power.to_str().unwrap(), "--require", "power-loss", "--dir", dir.path().to_str().unwrap()];
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_events_flag_requires_scenario() {
+    async fn chaos_tool_rejects_option_to_record_node_events_when_no_scenario_is_given() {
         for flag in ["--node-events", "--facts"] {
             let error = run(parse_args(&[flag])).await.unwrap_err().to_string();
             assert!(error.starts_with("--node-events requires a scenario"), "{flag}: {error}");
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unwritable_output_files_are_rejected_before_run_starts() {
+    async fn chaos_tool_rejects_unwritable_output_file_before_starting_the_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let nodes = dir.path().join("nodes");
         let existing = dir.path().join("kept.html");
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_load_arguments_are_rejected() {
+    fn chaos_tool_rejects_out_of_range_workload_options() {
         for argv in
             [["--partitions", "0"], ["--producers", "0"], ["--for", "18446744073709551615h"], ["--every", "9000h"]]
         {
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_startup_failure_produces_report_and_html_page() {
+    async fn chaos_tool_still_writes_its_html_report_when_a_node_fails_to_start() {
         let dir = tempfile::tempdir().unwrap();
         let html = dir.path().join("page.html");
         let (scenario, port) = kills_scenario();

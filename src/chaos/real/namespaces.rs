@@ -251,7 +251,7 @@ mod tests {
     use std::{net::UdpSocket, time::Duration};
 
     #[test]
-    fn ruleset_translates_rules_to_nft_syntax() {
+    fn network_fault_injector_translates_faults_into_nftables_rules() {
         let lossy = LinkRule { loss_percent: 3, duplicate_percent: 2, ..LinkRule::default() };
         let text = build_ruleset(&[((1, 2), LinkRule { cut: true, ..lossy }), ((2, 1), lossy)].into());
         assert!(text.contains("iifname \"n1\" oifname \"n2\" ether type ip counter drop\n"));
@@ -263,7 +263,7 @@ mod tests {
     /// Checks that a rule affects only its own direction between two nodes. Needs root; reports that it was skipped
     /// otherwise.
     #[test]
-    fn namespace_rules_apply_per_direction() {
+    fn fault_between_network_namespaces_affects_only_the_specified_direction() {
         let namespaces = match Namespaces::create(2) {
             Ok(namespaces) => namespaces,
             Err(error) => return report_skipped_test(&format!("{error:#}")),

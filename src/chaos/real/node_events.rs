@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn node_events_are_merged_with_client_events_in_time_order() {
+    fn chaos_tool_merges_node_events_with_client_events_in_time_order() {
         let killed = format!("{}{{\"at\":1009,\"fact\":\"lea", checkpoint_line(1_008, 3, 5));
         let (_dir, files) = write_files([&checkpoint_line(900, 1, 5), ELECTED_LINE, &killed]);
         let (history, count) = merge(&files).unwrap();
@@ -161,21 +161,21 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_divergent_checkpoints_in_merged_events() {
+    fn history_checker_reports_divergent_checkpoints_found_in_event_files_of_nodes() {
         let (_dir, files) = write_files([&checkpoint_line(1_001, 1, 5), &checkpoint_line(1_002, 2, 6), ""]);
         let verdict = checker::check(&merge(&files).unwrap().0);
         assert_eq!(verdict.count("checkpoints differ"), 1, "{verdict:?}");
     }
 
     #[test]
-    fn torn_line_before_end_of_file_is_an_error() {
+    fn chaos_tool_rejects_node_event_file_with_a_truncated_line_before_the_last() {
         let torn = format!("{{\"at\":1009,\"fact\":\"lea\n{ELECTED_LINE}");
         let (_dir, files) = write_files([ELECTED_LINE, ELECTED_LINE, &torn]);
         assert!(format!("{:#}", merge(&files).unwrap_err()).contains("invalid node event on line 1"));
     }
 
     #[test]
-    fn node_without_events_is_an_error() {
+    fn chaos_tool_fails_if_a_node_recorded_no_events() {
         let (_dir, files) = write_files([ELECTED_LINE, "", ELECTED_LINE]);
         assert_eq!(merge(&files).unwrap_err().to_string(), "nodes {2} recorded no internal events");
         fs::remove_file(files.path(2, 1)).unwrap();

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unavailable_capability_is_skipped_unless_required() {
+    async fn chaos_tool_skips_fault_type_that_this_machine_cannot_inject_unless_it_is_required() {
         let power = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios/power.toml");
         let scenario = Scenario::read(&power).unwrap();
         let dir = Path::new(".");
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clock_probe_rejects_libfaketime_that_does_not_shift_the_clock() {
+    async fn chaos_tool_rejects_libfaketime_library_that_does_not_shift_the_clock() {
         let dir = tempfile::tempdir().unwrap();
         let library = dir.path().join("libfaketime.so.1");
         std::fs::write(&library, "").unwrap();
@@ -157,7 +157,7 @@ mod tests {
     /// Checks that a failed disk fails syncs but not writes, and keeps only synced data. Needs root; reports that it
     /// was skipped otherwise.
     #[tokio::test]
-    async fn failed_disk_fails_syncs_but_not_writes() {
+    async fn injected_disk_fault_makes_fsync_fail_while_writes_still_succeed() {
         let dir = tempfile::tempdir().unwrap();
         let disks = match Disks::create(dir.path(), 1).await {
             Ok(disks) => disks,

@@ -67,13 +67,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn running_process_is_not_reported_as_stopped() {
+    fn chaos_tool_does_not_mistake_a_running_process_for_a_suspended_one() {
         let pid = i32::try_from(std::process::id()).unwrap();
         assert!(!is_stopped(pid));
     }
 
     #[test]
-    fn process_is_found_by_its_udp_address() {
+    fn chaos_tool_finds_process_by_the_udp_address_it_is_bound_to() {
         let own_pid = Some(std::process::id());
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();

@@ -147,7 +147,7 @@ mod tests {
     use crate::chaos::real::net::cut_links;
 
     #[tokio::test]
-    async fn proxy_rules_apply_per_direction() {
+    async fn fault_injecting_udp_proxy_drops_packets_only_in_the_blocked_direction() {
         let local = tokio::task::LocalSet::new();
         local
             .run_until(async {

@@ -137,7 +137,7 @@ mod tests {
     };
 
     #[test]
-    fn acked_records_above_last_read_offset_count_as_lost() {
+    fn chaos_report_counts_acked_records_missing_from_the_end_of_the_log_as_lost() {
         let mut history = History::default();
         for (at, value) in (0u64..).zip(10..14) {
             history.push(at, 1, EventKind::Send { partition: 0, value });
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_or_late_sends_fail_run_without_faults() {
+    fn failed_or_slow_sends_fail_a_chaos_test_only_if_no_fault_was_injected() {
         let mut history = History::default();
         for (at, value) in [(0, 1), (1, 2), (2, 3)] {
             history.push(at, 1, EventKind::Send { partition: 0, value });
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn required_capability_must_be_used_by_a_fault() {
+    fn chaos_test_fails_if_a_required_fault_type_was_never_injected() {
         let mut report =
             Report { acked: 1, faults: [("power loss of all", 2), ("mute", 1)].into(), ..Report::default() };
         report.check_required_capabilities_used(&[Capability::PowerLoss, Capability::Netns]);

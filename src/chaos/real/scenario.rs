@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bundled_scenarios_parse_and_round_trip() {
+    fn bundled_chaos_scenarios_are_unchanged_after_being_serialized_and_parsed_again() {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios");
         let paths: Vec<_> = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()).collect();
         assert!(!paths.is_empty());
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_scenarios_are_rejected_with_reason() {
+    fn invalid_chaos_scenario_is_rejected_with_an_explanation() {
         for (text, expected) in [
             ("", "no [[fault]]"),
             ("[[fault]]\ndo = \"kil\"\nwho = \"any\"", "unknown variant `kil`"),

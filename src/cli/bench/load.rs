@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn failed_sends_are_counted_while_other_senders_continue() {
+    async fn benchmark_counts_errors_of_one_sender_while_other_senders_continue() {
         let params = RunParams { peer: "highwater".into(), inflight: 2, size: 100, partitions: 1, replicas: 1 };
         let send = |task: usize| async move {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -195,7 +195,7 @@ mod tests {
 
     /// Runs on the real clock, because virtual time does not advance while a task is runnable.
     #[tokio::test]
-    async fn run_can_be_cancelled_while_sends_fail_immediately() {
+    async fn benchmark_can_be_cancelled_even_when_every_send_fails_immediately() {
         let params = RunParams { peer: "highwater".into(), inflight: 64, size: 100, partitions: 1, replicas: 1 };
         let duration = Duration::from_secs(5);
         let failing_run =

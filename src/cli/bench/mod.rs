@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_build_warning_says_whether_client_or_cluster_is_unoptimized() {
+    fn cli_bench_warning_says_whether_the_client_or_the_cluster_is_a_debug_build() {
         assert_eq!(debug_build_warning(false, false), None);
         assert!(debug_build_warning(true, false).unwrap().starts_with("warning: this program is an unoptimized"));
         assert!(debug_build_warning(false, true).unwrap().starts_with("warning: the cluster runs an unoptimized"));
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_range_options_are_rejected() {
+    fn cli_bench_rejects_out_of_range_option_values() {
         for arguments in [
             ["--inflight", "0"],
             ["--inflight", "1,99999999999999999"],
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_bytes_option_raises_in_flight_limit_to_fill_batches() {
+    fn cli_bench_raises_in_flight_limit_enough_to_fill_batches_of_the_requested_size() {
         let plain = parse_args(&["--partitions", "300"]);
         assert_eq!((plain.effective_inflight(1_000), plain.linger()), (1_000, Duration::ZERO));
         let full = parse_args(&["--partitions", "300", "--batch-bytes", "16384"]);
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_results_parse_with_and_without_optional_fields() {
+    fn cli_bench_parses_results_of_other_brokers_with_or_without_optional_fields() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("peers");
         let line = r#"{"peer":"nats","inflight":1,"size":1024,"partitions":1,"replicas":3,"acks_per_s":508.0,"mb_per_s":0.5,"p50_ms":1.9,"p99_ms":3.0,"p999_ms":4.0,"max_ms":9.0,"errors":0,"gap_ms":10.0"#;

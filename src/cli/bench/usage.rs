@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cpu_time_parses_when_process_name_has_spaces_and_parentheses() {
+    fn cpu_time_is_parsed_from_proc_stat_even_if_process_name_has_spaces_and_parentheses() {
         let stat = "17 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 250 150 0 0 20 0 1 0 5";
         assert_eq!(parse_cpu_s(stat), Some(4.0));
         assert_eq!(parse_cpu_s("17 (a) S 1 2"), None);

@@ -108,7 +108,7 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn control_characters_are_escaped_only_on_a_terminal() {
+    fn cli_consume_escapes_control_characters_only_when_printing_to_a_terminal() {
         let record = Delivery {
             topic: "orders".parse().unwrap(),
             partition: 0,

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_records_that_fit_in_the_pipe_buffer_are_tracked_as_unread() {
+    fn cli_consume_tracks_only_as_many_printed_records_as_fit_in_the_stdout_pipe() {
         let mut recent = RecentOutput::default();
         assert_eq!(recent.first_unread_offsets(PIPE_CAPACITY_BYTES), [].into());
         (0..1_000).for_each(|offset| recent.push(0, offset, 1 << 10));

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn bom_crlf_and_utf16_inputs_yield_the_same_lines_as_utf8() {
+    fn line_reader_yields_same_lines_for_bom_crlf_and_utf16_input_as_for_plain_utf8() {
         let clean = "ada:1\nbörje:2\n\n🦀:3\nlast";
         let lines: Vec<_> = clean.split('\n').collect();
         let windows = clean.replace('\n', "\r\n");
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn input_that_only_resembles_crlf_or_utf16_is_unchanged() {
+    fn line_reader_does_not_convert_input_that_only_resembles_crlf_or_utf16() {
         for text in ["one\ntwo\r\nthree", "\u{feff}", "one", ""] {
             let lines: Vec<_> = text.strip_prefix('\u{feff}').unwrap_or(text).split_terminator('\n').collect();
             assert_eq!(read_all_lines(text.as_bytes(), false).unwrap(), lines, "{text:?}");
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn utf32_and_bare_carriage_returns_produce_a_notice() {
+    fn line_reader_warns_about_utf32_input_and_carriage_returns_without_line_feeds() {
         for (bytes, expected) in [
             (&b"\xff\xfe\0\0a\0\0\0\n\0\0\0"[..], "UTF-32"),
             (b"\0\0\xfe\xff\0\0\0a\0\0\0\n", "UTF-32"),
@@ -355,21 +355,21 @@ mod tests {
     }
 
     #[test]
-    fn raw_mode_keeps_every_byte() {
+    fn line_reader_in_raw_mode_keeps_byte_order_mark_and_carriage_returns() {
         let windows = "\u{feff}one\r\ntwo\r\n";
         assert_eq!(read_all_lines(windows.as_bytes(), true).unwrap(), ["\u{feff}one\r", "two\r"]);
         assert_eq!(read_all_lines(&encode_utf16("\u{feff}", true), true).unwrap().len(), 1);
     }
 
     #[test]
-    fn truncated_utf16_error_suggests_raw_mode() {
+    fn line_reader_error_for_truncated_utf16_input_suggests_the_raw_flag() {
         let mut bytes = encode_utf16("\u{feff}ada\n", true);
         bytes.push(b'x');
         assert!(read_all_lines(&bytes, false).unwrap_err().to_string().contains("--raw"));
     }
 
     #[test]
-    fn overlong_line_is_skipped() {
+    fn line_reader_reports_line_over_the_length_limit_and_continues_with_the_next() {
         let max_len = LINE_BYTES_MAX as u64;
         let long = io::repeat(b'x')
             .take(max_len)
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn interactive_lines_are_returned_without_waiting_for_more() {
+    fn line_reader_returns_typed_lines_without_waiting_for_more_input() {
         let typed = TerminalInput(["one\n", "two\nthree\nfo", "ur\n"].into());
         let mut lines = LineReader::open(Box::new(typed), false).unwrap();
         let as_items =
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn long_input_is_returned_in_chunks() {
+    fn line_reader_returns_long_input_in_chunks_of_limited_line_count() {
         let text = "x\n".repeat(LINES_PER_CHUNK_MAX + 1);
         let mut lines = LineReader::new(text.as_bytes(), LineEnding::Unix, None);
         let counts: Vec<_> = (0..3).map(|_| lines.read_chunk().unwrap().len()).collect();

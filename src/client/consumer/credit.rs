@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn total_credit_is_split_and_never_exceeded() {
+    fn flow_control_splits_credit_between_subscriptions_without_exceeding_the_total() {
         let mut ledger = CreditLedger::new(10, 1);
         ledger.open_subscription(1);
         assert_eq!(ledger.grant_available(), [(1, 10)]);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_first_subscription_does_not_starve_later_ones() {
+    fn flow_control_reclaims_credit_from_idle_subscription_for_newer_subscriptions() {
         let mut ledger = CreditLedger::new(40, 1);
         ledger.open_subscription(1);
         assert_eq!(
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn drained_subscription_gets_credit_for_the_largest_batch() {
+    fn flow_control_restores_full_credit_once_all_received_records_are_handled() {
         let mut ledger = CreditLedger::new(1_000, 1_000);
         ledger.open_subscription(1);
         assert_eq!(ledger.grant_available(), [(1, 1_000)]);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_subscription_cannot_starve_another_of_its_minimum_credit() {
+    fn flow_control_reclaims_idle_credit_when_another_subscription_is_below_the_minimum() {
         let mut ledger = CreditLedger::new(2_000, 1_000);
         ledger.open_subscription(1);
         assert_eq!(ledger.grant_available(), [(1, 2_000)]);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn every_subscription_gets_at_least_the_minimum_credit() {
+    fn flow_control_grants_each_subscription_minimum_credit_even_if_that_exceeds_the_total() {
         let mut ledger = CreditLedger::new(100, 1_000);
         ledger.open_subscription(1);
         ledger.open_subscription(2);

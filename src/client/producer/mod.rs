@@ -460,7 +460,7 @@ mod tests {
     /// A record that reaches its window after `close` is rejected. This happens when another thread closes the producer
     /// in the middle of `send`.
     #[tokio::test(start_paused = true)]
-    async fn record_pushed_after_close_is_rejected() {
+    async fn producer_buffer_rejects_record_added_after_the_producer_is_closed() {
         let world = FakeCluster::new(1);
         let name = world.create_topic("t", 1);
         let client = world.client().await;
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn batch_waiting_beyond_linger_is_reported_as_stalled() {
+    async fn producer_reports_unacknowledged_batch_as_stalled_only_after_its_linger_time() {
         let world = FakeCluster::new(1);
         let name = world.create_topic("t", 1);
         let client = world.client().await;

@@ -17,7 +17,7 @@ use tokio::{task::AbortHandle, time::timeout};
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
-async fn connection_established_during_client_close_is_closed() {
+async fn closing_the_client_fails_connection_attempt_that_is_in_progress() {
     let cluster = FakeCluster::new(2);
     let client = cluster.client().await;
     client.nodes().await.unwrap();
@@ -60,7 +60,7 @@ async fn abortable_client(cluster: &FakeCluster) -> (Client, Arc<AbortableHost>)
 /// Waiting calls fail instead of hanging when the client's tasks are gone. A client's runtime may end before the
 /// application does, for example when each of the application's tests has its own runtime.
 #[tokio::test(start_paused = true)]
-async fn pending_calls_fail_when_client_tasks_are_aborted() {
+async fn pending_client_calls_fail_when_background_tasks_are_aborted() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let (client, host) = abortable_client(&cluster).await;
@@ -90,7 +90,7 @@ async fn pending_calls_fail_when_client_tasks_are_aborted() {
 /// A group member closes when any of its background tasks is aborted: hanging, or silently committing nothing, would be
 /// worse.
 #[tokio::test(start_paused = true)]
-async fn group_member_closes_when_any_of_its_tasks_is_aborted() {
+async fn group_consumer_closes_when_any_of_its_background_tasks_is_aborted() {
     for nth in 0..4 {
         let cluster = FakeCluster::new(1);
         let topic = cluster.create_topic("t", 1);
@@ -104,7 +104,7 @@ async fn group_member_closes_when_any_of_its_tasks_is_aborted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn listener_continues_after_receiving_task_is_aborted() {
+async fn push_listener_keeps_delivering_after_its_background_receiver_task_is_aborted() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let (client, host) = abortable_client(&cluster).await;

@@ -70,7 +70,7 @@ async fn consumer_reads_in_order_and_long_polls_at_log_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn consumer_starts_at_assigned_or_seek_position() {
+async fn consumer_reads_from_the_position_given_to_assign_or_seek() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.append(&topic, 0, &["0", "1", "2", "3", "4"]));
@@ -93,7 +93,7 @@ async fn consumer_starts_at_assigned_or_seek_position() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn paused_partition_delivers_nothing_while_others_continue() {
+async fn consumer_delivers_nothing_from_paused_partition_while_other_partitions_continue() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
@@ -110,7 +110,7 @@ async fn paused_partition_delivers_nothing_while_others_continue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn consumer_follows_leader_across_moves_disconnects_and_silent_nodes() {
+async fn consumer_keeps_reading_when_leader_changes_or_disconnects_or_stops_responding() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
@@ -145,7 +145,7 @@ async fn consumer_follows_leader_across_moves_disconnects_and_silent_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn position_below_log_start_follows_out_of_range_policy() {
+async fn consumer_applies_its_out_of_range_policy_when_offset_is_below_log_start() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     for n in 0..10 {
@@ -185,7 +185,7 @@ async fn position_below_log_start_follows_out_of_range_policy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn position_past_log_end_follows_out_of_range_policy() {
+async fn consumer_applies_its_out_of_range_policy_when_offset_is_past_log_end() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.append(&topic, 0, &["0", "1", "2"]));
@@ -217,7 +217,7 @@ async fn position_past_log_end_follows_out_of_range_policy() {
 /// A new leader may report a lower high watermark than the old one did: a consumer at the end must not get an
 /// out-of-range error.
 #[tokio::test(start_paused = true)]
-async fn position_is_kept_when_new_leader_has_stale_high_watermark() {
+async fn consumer_keeps_its_position_when_new_leader_has_stale_high_watermark() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.append(&topic, 0, &["0", "1", "2"]));
@@ -240,7 +240,7 @@ async fn position_is_kept_when_new_leader_has_stale_high_watermark() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn prefetched_records_are_delivered_after_retention_deletes_them() {
+async fn consumer_delivers_prefetched_records_even_after_retention_deletes_them() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.append(&topic, 0, &["0", "1", "2", "3", "4"]));
@@ -265,7 +265,7 @@ async fn prefetched_records_are_delivered_after_retention_deletes_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn prefetch_is_limited_by_buffer_size() {
+async fn consumer_prefetches_no_more_than_its_buffer_size() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let text = "x".repeat(10_000);
@@ -291,7 +291,7 @@ async fn prefetch_is_limited_by_buffer_size() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_byte_prefetch_buffer_limits_fetches_and_makes_progress() {
+async fn consumer_with_one_byte_prefetch_buffer_still_delivers_every_record() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 3);
     let text = "x".repeat(60_000);
@@ -312,7 +312,7 @@ async fn one_byte_prefetch_buffer_limits_fetches_and_makes_progress() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn consumer_implements_stream() {
+async fn consumer_can_be_read_as_an_async_stream_of_records() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     cluster.with_state(|state| (0..2).for_each(|p| state.append(&topic, p, &["a", "b"])));
@@ -324,7 +324,7 @@ async fn consumer_implements_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn corrupt_batch_is_reported_and_not_delivered() {
+async fn consumer_returns_error_instead_of_delivering_corrupt_batch() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.append(&topic, 0, &["good"]));
@@ -353,7 +353,7 @@ async fn corrupt_batch_is_reported_and_not_delivered() {
 /// With a small prefetch buffer the leaders are fetched from round-robin: no leader waits until another's backlog is
 /// read.
 #[tokio::test(start_paused = true)]
-async fn consumer_with_small_buffer_catches_up_from_all_leaders() {
+async fn consumer_with_small_buffer_reads_fairly_from_all_partition_leaders() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 3);
     let text = "x".repeat(10_000);
@@ -377,7 +377,7 @@ async fn consumer_with_small_buffer_catches_up_from_all_leaders() {
 /// A partition that a node keeps rejecting is requested in a second fetch, without restarting the slow fetch of the
 /// node's other partition.
 #[tokio::test(start_paused = true)]
-async fn rejected_partition_does_not_restart_slow_fetch() {
+async fn consumer_does_not_restart_slow_fetch_because_another_partition_is_offline() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 2);
     let text = "x".repeat(100_000);
@@ -405,7 +405,7 @@ async fn rejected_partition_does_not_restart_slow_fetch() {
 
 /// An offset lookup that waits at a silent leader goes to the new leader as soon as one is elected.
 #[tokio::test(start_paused = true)]
-async fn pending_offset_lookup_moves_to_new_leader() {
+async fn consumer_resends_unanswered_offset_lookup_to_new_leader() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.append(&topic, 0, &["a"]));
@@ -424,7 +424,7 @@ async fn pending_offset_lookup_moves_to_new_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pending_poll_ends_when_client_is_closed() {
+async fn pending_consumer_poll_fails_when_client_is_closed() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
@@ -452,7 +452,7 @@ async fn pending_poll_ends_when_client_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn zero_fetch_wait_does_not_busy_loop() {
+async fn consumer_with_fetch_wait_time_of_zero_does_not_busy_loop() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
@@ -465,7 +465,7 @@ async fn zero_fetch_wait_does_not_busy_loop() {
 /// An unreadable partition is reported once, by an error that names it. Other partitions continue meanwhile, and the
 /// unreadable one resumes when it is repaired.
 #[tokio::test(start_paused = true)]
-async fn unreadable_partition_is_reported_once_and_resumes_after_repair() {
+async fn consumer_reports_unreadable_partition_once_and_resumes_after_it_is_repaired() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
@@ -493,7 +493,7 @@ async fn unreadable_partition_is_reported_once_and_resumes_after_repair() {
 
 /// A record arrives unchanged: null stays distinct from empty, whatever the compression of its batch.
 #[tokio::test(start_paused = true)]
-async fn records_round_trip_with_every_compression() {
+async fn consumer_receives_produced_records_unchanged_with_every_compression_codec() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.set_settings(&topic, &[("compression", "zstd")]));
@@ -545,7 +545,7 @@ async fn records_round_trip_with_every_compression() {
 /// A consumer that follows a whole topic reads added partitions from their first record on, even if its own start
 /// position is `Latest`.
 #[tokio::test(start_paused = true)]
-async fn consumer_reads_partitions_added_to_followed_topic() {
+async fn consumer_of_whole_topic_also_reads_partitions_that_are_added_later() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 1);
     let other = cluster.create_topic("other", 1);

@@ -29,7 +29,7 @@ fn recording_listener(
 /// The first batch leaves less credit than the second needs. Once the first is handled, its credit is granted again at
 /// once, however small the amount is.
 #[tokio::test(start_paused = true)]
-async fn large_batch_after_small_one_is_delivered_with_minimum_credit() {
+async fn push_listener_with_small_flow_control_window_receives_large_batch_after_small_one() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     for kib in [200, 900, 100, 1_000] {
@@ -48,7 +48,7 @@ async fn large_batch_after_small_one_is_delivered_with_minimum_credit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn switching_from_poll_to_listener_keeps_position_and_credit_limit() {
+async fn consumer_switched_from_polling_to_callback_continues_at_next_offset() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     for n in 0..100 {
@@ -81,7 +81,7 @@ async fn switching_from_poll_to_listener_keeps_position_and_credit_limit() {
 
 /// Unhandled records from a broken connection still hold credit: the next connection gets only the remainder.
 #[tokio::test(start_paused = true)]
-async fn reconnect_grants_no_credit_for_unhandled_records() {
+async fn push_listener_stays_within_its_limit_of_unhandled_records_across_reconnects() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     for n in 0..60 {

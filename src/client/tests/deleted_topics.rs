@@ -90,7 +90,7 @@ async fn producer_does_not_leak_tasks_for_deleted_topics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn listener_reports_deleted_topic() {
+async fn push_listener_fails_with_unknown_topic_error_when_its_topic_is_deleted() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
@@ -135,7 +135,7 @@ async fn poll_values(consumer: &mut Consumer, n: usize) -> Vec<String> {
 /// A deleted topic is no error for a group member, whose assignment is up to the coordinator; its other topics
 /// continue.
 #[tokio::test(start_paused = true)]
-async fn group_member_continues_with_other_topics_and_recreated_topic() {
+async fn group_consumer_survives_deletion_of_one_topic_and_reads_it_again_once_recreated() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 2);
     let kept = cluster.create_topic("kept", 1);

@@ -60,7 +60,7 @@ fn assigned_partitions(consumer: &Consumer) -> Vec<u32> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn member_resumes_at_committed_offsets() {
+async fn new_group_consumer_resumes_at_offsets_committed_by_its_predecessor() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 2);
     append_to_partitions(&cluster, &topic, 2, &["a", "b"]);
@@ -86,7 +86,7 @@ async fn member_resumes_at_committed_offsets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rebalance_commits_revoked_partition_first_and_keeps_fetching_others() {
+async fn group_consumer_commits_offset_of_revoked_partition_before_handing_it_over() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 2);
     append_to_partitions(&cluster, &topic, 2, &["a", "b"]);
@@ -123,7 +123,7 @@ async fn rebalance_commits_revoked_partition_first_and_keeps_fetching_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn manual_commit_stores_delivered_offsets() {
+async fn group_consumer_without_auto_commit_stores_its_progress_only_on_explicit_commit() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a", "b"]);
@@ -147,7 +147,7 @@ async fn manual_commit_stores_delivered_offsets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_owner_marks_possibly_delivered_records_as_redelivered() {
+async fn group_consumer_flags_records_as_redelivered_if_previous_owner_may_have_seen_them() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a", "b", "c"]);
@@ -175,7 +175,7 @@ async fn new_owner_marks_possibly_delivered_records_as_redelivered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn coordinator_change_keeps_membership_and_offsets() {
+async fn group_consumer_keeps_its_membership_and_offsets_when_coordinator_changes() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a"]);
@@ -196,7 +196,7 @@ async fn coordinator_change_keeps_membership_and_offsets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expired_member_rejoins_and_resumes_at_committed_offset() {
+async fn group_consumer_rejoins_after_session_expiry_and_resumes_at_committed_offset() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a", "b"]);
@@ -217,7 +217,7 @@ async fn expired_member_rejoins_and_resumes_at_committed_offset() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn delivery_pauses_when_coordinator_is_silent_for_session_timeout() {
+async fn group_consumer_pauses_delivery_when_coordinator_is_unresponsive_for_session_timeout() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
@@ -240,7 +240,7 @@ async fn delivery_pauses_when_coordinator_is_silent_for_session_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn member_without_session_timeout_uses_coordinator_default() {
+async fn group_consumer_uses_coordinators_default_session_timeout_if_none_is_configured() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     cluster.with_state(|state| state.groups.entry(group_name()).or_default().session_ms = Some(3_000));
@@ -265,7 +265,7 @@ async fn member_without_session_timeout_uses_coordinator_default() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn coordinator_outage_causes_no_redelivery() {
+async fn group_consumer_redelivers_no_records_after_coordinator_outage() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     append_to_partitions(&cluster, &topic, 2, &["a", "b"]);
@@ -299,7 +299,7 @@ async fn coordinator_outage_causes_no_redelivery() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn partition_revoked_during_coordinator_outage_marks_redeliveries() {
+async fn records_are_flagged_as_redelivered_when_partition_changes_owner_in_coordinator_outage() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     cluster.with_state(|state| state.append(&topic, 1, &["a", "b", "c"]));
@@ -323,7 +323,7 @@ async fn partition_revoked_during_coordinator_outage_marks_redeliveries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn frequent_coordinator_changes_lose_and_duplicate_no_records() {
+async fn group_consumer_delivers_each_record_once_despite_frequent_coordinator_changes() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 3);
     let client = cluster.client().await;
@@ -375,7 +375,7 @@ async fn frequent_coordinator_changes_lose_and_duplicate_no_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn delivery_waits_until_coordinator_confirms_start_offsets() {
+async fn group_consumer_delivers_nothing_until_coordinator_has_stored_its_initial_offsets() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     append_to_partitions(&cluster, &topic, 2, &["before"]);
@@ -403,7 +403,7 @@ async fn delivery_waits_until_coordinator_confirms_start_offsets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seek_overrides_unconfirmed_start_offset() {
+async fn seek_on_group_consumer_overrides_initial_offset_not_yet_confirmed_by_coordinator() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a", "b", "c"]);
@@ -428,7 +428,7 @@ async fn seek_overrides_unconfirmed_start_offset() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn commit_releases_revoked_partition_without_waiting_for_heartbeat() {
+async fn group_consumer_hands_over_revoked_partition_on_commit_without_waiting_for_heartbeat() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 2);
     append_to_partitions(&cluster, &topic, 2, &["a"]);
@@ -453,7 +453,7 @@ async fn commit_releases_revoked_partition_without_waiting_for_heartbeat() {
 /// A typical consumer loop calls `commit_async` and polls again at once: the records of that next poll must not be in
 /// the commit.
 #[tokio::test(start_paused = true)]
-async fn commit_async_covers_only_records_delivered_before_call() {
+async fn async_offset_commit_covers_only_records_delivered_before_the_call() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a", "b", "c", "d", "e", "f"]);
@@ -485,7 +485,7 @@ fn member_count(cluster: &FakeCluster) -> usize {
 
 /// A member whose application stops polling loses its partitions to other members, and joins again at its next poll.
 #[tokio::test(start_paused = true)]
-async fn member_that_stops_polling_loses_its_partitions() {
+async fn group_consumer_that_stops_polling_loses_its_partitions() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 2);
     append_to_partitions(&cluster, &topic, 2, &["a"]);
@@ -517,7 +517,7 @@ async fn member_that_stops_polling_loses_its_partitions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn member_that_long_polls_or_commits_stays_in_group() {
+async fn consumer_stays_in_group_past_processing_timeout_while_it_is_polling_or_committing() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a"]);
@@ -563,7 +563,7 @@ async fn dropped_consumer_commits_processed_records_and_leaves_group() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn maximum_duration_settings_do_not_stall_member() {
+async fn group_consumer_works_with_all_timeouts_set_to_maximum_duration() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a"]);
@@ -579,7 +579,7 @@ async fn maximum_duration_settings_do_not_stall_member() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seek_right_after_assignment_does_not_wait_for_heartbeat() {
+async fn group_consumer_delivers_without_waiting_for_heartbeat_after_seek_in_new_partition() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     append_to_partitions(&cluster, &topic, 1, &["a", "b"]);
@@ -600,7 +600,7 @@ async fn seek_right_after_assignment_does_not_wait_for_heartbeat() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn member_poll_fails_when_client_is_closed() {
+async fn pending_poll_of_group_consumer_fails_when_client_is_closed() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
@@ -619,7 +619,7 @@ async fn member_poll_fails_when_client_is_closed() {
 /// A member's start position applies in a topic that its existing group has never read. Where the group has committed
 /// offsets they take precedence, and the member gets a notice.
 #[tokio::test(start_paused = true)]
-async fn start_position_applies_only_without_committed_offset() {
+async fn group_consumer_uses_configured_start_position_only_if_no_offset_is_committed() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let fresh = cluster.create_topic("fresh", 1);
@@ -651,7 +651,7 @@ async fn start_position_applies_only_without_committed_offset() {
 /// A consumer that commits manually gets a notice of the records that it had not committed when their partition went to
 /// another member.
 #[tokio::test(start_paused = true)]
-async fn member_reports_uncommitted_records_of_revoked_partition() {
+async fn group_consumer_tells_application_about_uncommitted_records_of_revoked_partition() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 2);
     append_to_partitions(&cluster, &topic, 2, &["a", "b"]);
@@ -673,7 +673,7 @@ async fn member_reports_uncommitted_records_of_revoked_partition() {
 /// Buffered records are withheld while the coordinator is silent for long. A poll that waits all that time keeps the
 /// member in its group, and gets the records when the coordinator is back.
 #[tokio::test(start_paused = true)]
-async fn pending_poll_returns_buffered_records_after_long_coordinator_outage() {
+async fn pending_consumer_poll_returns_buffered_records_after_long_coordinator_outage() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
@@ -702,7 +702,7 @@ async fn pending_poll_returns_buffered_records_after_long_coordinator_outage() {
 /// Cancelling `subscribe` in the middle of the join removes the member from the group again, so that other members do
 /// not wait for it.
 #[tokio::test(start_paused = true)]
-async fn cancelled_subscribe_removes_member_from_group() {
+async fn consumer_leaves_group_when_its_subscribe_call_is_cancelled() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;

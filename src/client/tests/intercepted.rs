@@ -172,7 +172,7 @@ async fn join_as_only_member(cluster: &FakeCluster, client: &Client, topic: &Top
 }
 
 #[tokio::test(start_paused = true)]
-async fn member_looks_up_coordinator_once_while_heartbeats_succeed() {
+async fn group_consumer_looks_up_coordinator_only_once_while_heartbeats_succeed() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 1);
     let interceptor = Interceptor::default();
@@ -184,7 +184,7 @@ async fn member_looks_up_coordinator_once_while_heartbeats_succeed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn denied_heartbeat_is_returned_from_poll() {
+async fn group_consumer_poll_returns_error_when_heartbeat_is_denied() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 1);
     let interceptor = Interceptor::default();
@@ -196,7 +196,7 @@ async fn denied_heartbeat_is_returned_from_poll() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn member_looks_up_coordinator_before_late_heartbeat_times_out() {
+async fn group_consumer_looks_for_new_coordinator_before_overdue_heartbeat_times_out() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 1);
     let interceptor = Interceptor::default();
@@ -219,7 +219,7 @@ async fn member_looks_up_coordinator_before_late_heartbeat_times_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_topic_never_reports_created_topic_as_unknown() {
+async fn create_topic_does_not_fail_with_unknown_topic_when_metadata_lags_behind_creation() {
     let cluster = FakeCluster::new(3);
     let admin = Interceptor::default().client(&cluster).await.admin();
     let create = |name: &str| admin.create_topic(NewTopic::new(name.parse().unwrap()));

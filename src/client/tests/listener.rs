@@ -29,7 +29,7 @@ fn recording_listener(
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_listener_stays_within_credit() {
+async fn slow_push_listener_buffers_no_more_records_than_its_flow_control_limit() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 12);
     let values: Vec<_> = (0..50).map(|n| n.to_string()).collect();
@@ -68,7 +68,7 @@ async fn slow_listener_stays_within_credit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn listener_follows_leader_changes() {
+async fn push_listener_delivers_each_record_once_across_leader_changes() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
@@ -96,7 +96,7 @@ async fn listener_follows_leader_changes() {
 
 /// A listener moves to the new leader when the old one dies silently, without closing its connection.
 #[tokio::test(start_paused = true)]
-async fn listener_fails_over_from_silent_leader() {
+async fn push_listener_switches_to_new_leader_when_old_leader_stops_responding() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
@@ -119,7 +119,7 @@ async fn listener_fails_over_from_silent_leader() {
 
 /// Subscriptions at one node are merged, since each takes one of a connection's few streams and a share of the credit.
 #[tokio::test(start_paused = true)]
-async fn subscriptions_are_merged_when_partitions_move_to_same_leader() {
+async fn push_listener_merges_its_subscriptions_when_partitions_move_to_same_leader() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 40);
     let client = cluster.client().await;
@@ -178,12 +178,12 @@ async fn assert_listener_commits_and_leaves(stop: impl AsyncFnOnce(Listening)) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stopped_listener_commits_handled_records_and_leaves_group() {
+async fn stopping_a_push_listener_commits_handled_records_and_leaves_the_group() {
     assert_listener_commits_and_leaves(async |listening| listening.stop().await.unwrap()).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_listener_commits_handled_records_and_leaves_group() {
+async fn dropping_a_push_listener_commits_handled_records_and_leaves_the_group() {
     assert_listener_commits_and_leaves(async |listening| {
         drop(listening);
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -192,7 +192,7 @@ async fn dropped_listener_commits_handled_records_and_leaves_group() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stopping_failed_listener_returns_its_error() {
+async fn stopping_a_failed_push_listener_returns_the_error_that_made_it_fail() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| {
@@ -223,7 +223,7 @@ fn set_partition_error(cluster: &FakeCluster, topic: &crate::types::TopicName, p
 /// A partition that is offline or unreadable does not block the listener's other partitions, and resumes when it is
 /// back.
 #[tokio::test(start_paused = true)]
-async fn listener_survives_offline_partition() {
+async fn push_listener_keeps_reading_other_partitions_while_one_is_offline() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     for code in [Code::Offline, Code::Internal] {
@@ -259,7 +259,7 @@ async fn listener_survives_offline_partition() {
 
 /// A listener that stops with an error commits the records that it has handled, and leaves its group at once.
 #[tokio::test(start_paused = true)]
-async fn failed_listener_commits_and_leaves_group() {
+async fn push_listener_commits_offsets_and_leaves_group_after_fatal_error() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 2);
     cluster.with_state(|state| (0..2).for_each(|p| state.append(&topic, p, &["a"])));
@@ -293,13 +293,13 @@ async fn failed_listener_commits_and_leaves_group() {
 
 /// A record whose handling fails is not done: the next member gets it.
 #[tokio::test(start_paused = true)]
-async fn handler_error_stops_listener_without_committing_record() {
+async fn consumer_stops_without_committing_the_record_for_which_its_callback_returned_an_error() {
     let handle = |delivery: Delivery| std::future::ready(if delivery.offset == 1 { Err("injected") } else { Ok(()) });
     assert_listener_stops_before_second_record(fallible(handle), Duration::ZERO).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_panic_leaves_group_without_committing_record() {
+async fn consumer_leaves_group_without_committing_the_record_on_which_its_callback_panicked() {
     let handle = |delivery: Delivery| async move { assert_ne!(delivery.offset, 1, "injected panic") };
     assert_listener_stops_before_second_record(handle, Duration::from_millis(100)).await;
 }

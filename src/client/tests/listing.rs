@@ -16,7 +16,7 @@ use tokio::time::Instant;
 const COORDINATORS: u64 = 16;
 
 #[test]
-fn list_groups_reports_unreachable_nodes() {
+fn listing_consumer_groups_reports_which_nodes_were_unreachable() {
     TestCluster::builder().seed(31).run(|cluster| async move {
         let client = cluster.client().await;
         let builder = client.consumer().start(Position::Earliest);
@@ -42,7 +42,7 @@ fn list_groups_reports_unreachable_nodes() {
 }
 
 #[test]
-fn list_groups_reports_lost_coordinators_and_lists_remaining_groups() {
+fn listing_consumer_groups_returns_partial_result_and_names_unavailable_coordinators() {
     TestCluster::builder().nodes(5).coordinators(COORDINATORS).seed(37).run(|cluster| async move {
         let client = cluster.client().await;
         let names: Vec<GroupName> = (0..24).map(|n| format!("readers-{n}").parse().unwrap()).collect();
@@ -74,7 +74,7 @@ fn list_groups_reports_lost_coordinators_and_lists_remaining_groups() {
 }
 
 #[test]
-fn admin_reads_its_own_topic_changes() {
+fn admin_client_sees_its_own_topic_changes_even_when_one_node_has_stale_metadata() {
     TestCluster::builder().seed(32).run(|cluster| async move {
         let orders: TopicName = "orders".parse().unwrap();
         cluster.client().await.admin().create_topic(NewTopic::new(orders.clone())).await.unwrap();
@@ -117,7 +117,7 @@ fn list_offsets_includes_partitions_added_by_another_client() {
 }
 
 #[test]
-fn reset_group_past_log_end_fails_immediately() {
+fn resetting_consumer_group_to_offset_past_log_end_fails_immediately() {
     TestCluster::builder().seed(33).run(|cluster| async move {
         let client = cluster.client().await;
         let admin = client.admin();
@@ -141,7 +141,7 @@ fn reset_group_past_log_end_fails_immediately() {
 }
 
 #[test]
-fn offset_past_log_end_is_out_of_range_but_log_end_is_not() {
+fn consumer_gets_out_of_range_error_past_log_end_but_not_exactly_at_log_end() {
     TestCluster::builder().seed(34).run(|cluster| async move {
         let client = cluster.client().await;
         let orders: TopicName = "orders".parse().unwrap();

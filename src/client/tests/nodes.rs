@@ -31,7 +31,7 @@ async fn poll_offsets(consumer: &mut Consumer, n: usize) -> Vec<u64> {
 }
 
 #[test]
-fn time_position_resolves_to_first_record_with_that_timestamp() {
+fn consumer_started_at_a_timestamp_begins_with_first_record_at_or_after_it() {
     let found = TestCluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await;
         client.admin().create_topic(NewTopic::new(topic())).await.unwrap();
@@ -52,7 +52,7 @@ fn time_position_resolves_to_first_record_with_that_timestamp() {
 /// When retention removes records before a consumer group reads them, the consumer gets a notice of them, and they do
 /// not count as the group's lag.
 #[test]
-fn records_deleted_by_retention_are_reported_and_not_counted_as_lag() {
+fn records_deleted_by_retention_are_reported_to_consumer_and_not_counted_as_lag() {
     TestCluster::builder().nodes(1).run(|cluster| async move {
         let client = cluster.client().await;
         client.admin().create_topic(NewTopic::new(topic()).setting("retention.ms", "3000")).await.unwrap();

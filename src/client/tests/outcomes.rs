@@ -24,7 +24,7 @@ async fn single_node_cluster(settings: &[(&str, &str)]) -> (FakeCluster, TopicNa
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_time_out_together_when_no_node_responds() {
+async fn producer_fails_all_records_within_one_delivery_timeout_when_no_node_responds() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 12);
     let client = cluster.client().await;
@@ -45,7 +45,7 @@ async fn records_time_out_together_when_no_node_responds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_client_fails_pending_and_later_sends() {
+async fn closing_the_client_fails_both_pending_and_subsequent_producer_sends() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
@@ -73,7 +73,7 @@ async fn closing_client_fails_pending_and_later_sends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn flush_reports_failures_of_dropped_receipts() {
+async fn producer_flush_reports_failed_sends_whose_results_the_caller_dropped() {
     let (cluster, topic, client) = single_node_cluster(&[]).await;
     let producer = client.producer().batch_bytes(1).build();
     let send = || producer.send(Record::new(topic.clone(), "x"));
@@ -101,7 +101,7 @@ async fn flush_reports_failures_of_dropped_receipts() {
 
 /// A cancelled flush has reported nothing to its caller, so the next flush must still report all failures.
 #[tokio::test(start_paused = true)]
-async fn cancelled_flush_does_not_lose_failures() {
+async fn producer_flush_still_reports_failed_sends_after_an_earlier_flush_was_cancelled() {
     let (cluster, topic, client) = single_node_cluster(&[]).await;
     let producer = client.producer().batch_bytes(1).idempotent(false).build();
     let send = || producer.send(Record::new(topic.clone(), "x"));
@@ -118,7 +118,7 @@ async fn cancelled_flush_does_not_lose_failures() {
 /// Headers count towards a batch's size: records with a large header and a tiny value must not produce batches above
 /// the topic's limit.
 #[tokio::test(start_paused = true)]
-async fn headers_count_towards_batch_size() {
+async fn producer_counts_record_headers_towards_the_batch_size_limit() {
     let (cluster, topic, client) = single_node_cluster(&[("max.batch.bytes", "1024")]).await;
     let producer = client.producer().linger(Duration::from_millis(100)).build();
     for _ in 0..30 {
@@ -130,7 +130,7 @@ async fn headers_count_towards_batch_size() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn maximum_batch_size_works_with_small_records() {
+async fn producer_with_maximum_batch_size_delivers_thousands_of_small_records() {
     let (cluster, topic, client) = single_node_cluster(&[]).await;
     let producer = client.producer().batch_bytes(1 << 20).linger(SHORT_WAIT).build();
     for _ in 0..3_000 {
@@ -143,7 +143,7 @@ async fn maximum_batch_size_works_with_small_records() {
 /// The topic's `max.batch.bytes` is lowered while batches of the old size wait: they are split, and all records arrive
 /// in order.
 #[tokio::test(start_paused = true)]
-async fn batches_are_split_after_size_limit_is_lowered() {
+async fn producer_splits_pending_batches_after_topic_lowers_its_batch_size_limit() {
     for idempotent in [true, false] {
         let (cluster, topic, client) = single_node_cluster(&[("max.batch.bytes", "16384")]).await;
         let producer = client.producer().idempotent(idempotent).build();
@@ -177,7 +177,7 @@ async fn batches_are_split_after_size_limit_is_lowered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn oversized_record_fails_without_affecting_others() {
+async fn producer_fails_only_the_oversized_record_and_delivers_the_others() {
     let (cluster, topic, client) = single_node_cluster(&[]).await;
     let producer = client.producer().linger(Duration::from_millis(10)).build();
     cluster.with_state(|state| state.set_settings(&topic, &[("max.batch.bytes", "1024")]));
@@ -198,7 +198,7 @@ async fn oversized_record_fails_without_affecting_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keyless_records_fill_batch_before_switching_partition() {
+async fn producer_fills_a_batch_with_keyless_records_before_switching_partition() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 12);
     let client = cluster.client().await;
@@ -213,7 +213,7 @@ async fn keyless_records_fill_batch_before_switching_partition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keyless_records_avoid_offline_partition() {
+async fn producer_does_not_send_keyless_records_to_offline_partition() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 3);
     let client = cluster.client().await;
@@ -234,7 +234,7 @@ async fn keyless_records_avoid_offline_partition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn empty_key_is_hashed_like_any_other_key() {
+async fn producer_hashes_empty_key_to_a_partition_like_any_other_key() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 12);
     let client = cluster.client().await;
@@ -249,7 +249,7 @@ async fn empty_key_is_hashed_like_any_other_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn null_and_empty_fields_stay_distinct() {
+async fn null_and_empty_record_fields_stay_distinct_from_producer_to_consumer() {
     let (_cluster, topic, client) = single_node_cluster(&[]).await;
     let producer = client.producer().build();
     let fields = [None, Some(Bytes::new()), Some(Bytes::from("x"))];
@@ -278,7 +278,7 @@ async fn null_and_empty_fields_stay_distinct() {
 /// Batches of different compression in one log are all read: zstd from the topic's setting, lz4 from a producer's, and
 /// none for a batch that is too small to be compressed.
 #[tokio::test(start_paused = true)]
-async fn consumer_reads_log_with_mixed_compression() {
+async fn consumer_reads_partition_whose_batches_use_different_compression_codecs() {
     let (cluster, topic, client) = single_node_cluster(&[("compression", "zstd")]).await;
     let topic_default = client.producer().build();
     let lz4 = client.producer().compression(Compression::Lz4).build();
@@ -309,7 +309,7 @@ mod publisher {
     use tokio::task::LocalSet;
 
     #[tokio::test(start_paused = true)]
-    async fn messages_to_unknown_topic_do_not_block_others() {
+    async fn publisher_actor_does_not_delay_valid_records_behind_those_for_unknown_topic() {
         let (cluster, topic, client) = single_node_cluster(&[]).await;
         let published = async {
             let publisher = Publisher::new(client.producer().build()).start();
@@ -336,7 +336,7 @@ mod publisher {
 
     /// Records for a missing partition of an existing topic fail without delaying the records for its other partition.
     #[tokio::test(start_paused = true)]
-    async fn messages_to_unknown_partition_do_not_block_others() {
+    async fn publisher_actor_does_not_delay_valid_records_behind_those_for_unknown_partition() {
         let (cluster, topic, client) = single_node_cluster(&[]).await;
         let published = async {
             let publisher = Publisher::new(client.producer().build()).start();
@@ -353,7 +353,7 @@ mod publisher {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn record_larger_than_publisher_buffer_is_published() {
+    async fn publisher_actor_sends_record_that_is_larger_than_its_buffer() {
         let (_cluster, topic, client) = single_node_cluster(&[]).await;
         let published = async {
             let producer = client.producer().compression(Compression::Lz4).build();

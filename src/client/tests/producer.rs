@@ -66,7 +66,7 @@ async fn assert_survives_faults(faults: &[Fault]) -> (FakeCluster, Client) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_select_partitions_and_offsets_are_contiguous() {
+async fn producer_spreads_keyed_records_over_partitions_and_gets_contiguous_offsets_in_each() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 6);
     let client = cluster.client().await;
@@ -94,7 +94,7 @@ async fn keys_select_partitions_and_offsets_are_contiguous() {
 
 /// A batch is still sent promptly when its linger time ends between two readings of the clock in the sending task.
 #[tokio::test(start_paused = true)]
-async fn batch_is_sent_when_linger_expires_between_clock_reads() {
+async fn producer_sends_batch_even_if_linger_time_expires_between_two_readings_of_the_clock() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
@@ -135,7 +135,7 @@ async fn producer_stops_sending_to_old_leader_after_first_rejection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retries_after_disconnects_and_errors_keep_order_without_duplicates() {
+async fn producer_writes_records_once_and_in_order_when_retrying_after_disconnects_and_errors() {
     let duplicates = |client: &Client| client.stats().duplicates;
     let (_, client) = assert_survives_faults(&[Fault::AppendAndDisconnect]).await;
     assert!(duplicates(&client) > 0);
@@ -170,7 +170,7 @@ async fn retries_after_disconnects_and_errors_keep_order_without_duplicates() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn random_faults_keep_order_without_duplicates() {
+async fn producer_writes_records_once_and_in_order_under_random_faults() {
     for seed in 0..60u64 {
         let mut random = seed;
         let mut next = |n: u64| crate::client::host::splitmix64(&mut random) % n;
@@ -193,7 +193,7 @@ async fn random_faults_keep_order_without_duplicates() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn producer_fails_over_from_silent_leader() {
+async fn producer_switches_to_new_leader_when_old_leader_stops_responding() {
     let (cluster, topic, _client, producer) = setup().await;
     cluster.silence(1);
     let receipts = send_range(&producer, &topic, 3..10).await;
@@ -248,7 +248,7 @@ async fn producer_discovers_new_leader_immediately_after_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn metadata_requests_back_off_when_nodes_do_not_long_poll() {
+async fn client_slows_its_metadata_requests_when_nodes_answer_at_once_instead_of_long_polling() {
     let (cluster, topic, client, producer) = setup().await;
     let before = client.stats().metadata_answers;
     cluster.with_state(|state| state.skips_metadata_wait = true);
@@ -264,7 +264,7 @@ async fn metadata_requests_back_off_when_nodes_do_not_long_poll() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unresponsive_connection_counts_as_lost() {
+async fn client_counts_connection_as_lost_after_repeated_request_timeouts() {
     let cluster = FakeCluster::new(1);
     let client = cluster.client().await;
     assert_eq!(client.nodes().await.unwrap().len(), 1);
@@ -278,7 +278,7 @@ async fn unresponsive_connection_counts_as_lost() {
 
 /// The leader is gone while no request is in flight, so only the slow dial can make the client look for another.
 #[tokio::test(start_paused = true)]
-async fn producer_finds_new_leader_while_dial_to_old_leader_hangs() {
+async fn producer_finds_new_leader_while_connection_attempt_to_old_leader_hangs() {
     let (cluster, topic, _client, producer) = setup().await;
     cluster.silence(1);
     cluster.disconnect(1);
@@ -327,7 +327,7 @@ async fn non_idempotent_producer_has_one_batch_in_flight() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn linger_batches_records_and_flush_skips_linger() {
+async fn producer_collects_records_for_the_linger_time_unless_it_is_flushed() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
@@ -349,7 +349,7 @@ async fn linger_batches_records_and_flush_skips_linger() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn send_waits_when_buffer_is_full() {
+async fn producer_waits_to_accept_a_record_while_its_buffer_is_full() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.faults.push_back(Fault::Delay(Duration::from_millis(300))));
@@ -372,7 +372,7 @@ async fn send_waits_when_buffer_is_full() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn delivery_timeout_error_reports_attempts_and_last_error() {
+async fn producer_delivery_timeout_error_includes_number_of_attempts_and_last_error() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.faults.extend(std::iter::repeat_n(Fault::Reject(Code::NoQuorum), 1_000)));
@@ -398,7 +398,7 @@ async fn delivery_timeout_error_reports_attempts_and_last_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expired_producer_continues_with_new_epoch() {
+async fn producer_continues_with_new_epoch_after_broker_forgets_its_producer_id() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
@@ -420,7 +420,7 @@ async fn expired_producer_continues_with_new_epoch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expired_producer_reports_unknown_outcome_for_possibly_appended_batch() {
+async fn producer_reports_unknown_outcome_if_broker_forgets_its_id_while_a_batch_is_retried() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let client = cluster.client().await;
@@ -442,7 +442,7 @@ async fn expired_producer_reports_unknown_outcome_for_possibly_appended_batch() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn non_idempotent_producer_does_not_retry_unknown_outcome() {
+async fn non_idempotent_producer_does_not_retry_batch_that_may_have_been_appended() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.faults.extend([Fault::None, Fault::AppendAndReject(Code::OutcomeUnknown)]));
@@ -481,7 +481,7 @@ async fn producer_defaults_to_topic_compression_and_batch_size() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejected_batch_fails_without_affecting_others() {
+async fn producer_fails_only_the_rejected_batch_and_delivers_the_others() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     cluster.with_state(|state| state.faults.extend([Fault::None, Fault::None, Fault::Reject(Code::BadBatch)]));
@@ -501,7 +501,7 @@ async fn rejected_batch_fails_without_affecting_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn send_to_unknown_topic_or_partition_fails_fast() {
+async fn producing_to_unknown_topic_or_partition_fails_fast() {
     let cluster = FakeCluster::new(2);
     let client = cluster.client().await;
     let producer = client.producer().build();
@@ -529,7 +529,7 @@ async fn dropped_producer_still_sends_buffered_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn producer_can_send_to_added_partition() {
+async fn producer_can_send_to_partition_added_after_it_started() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
@@ -543,7 +543,7 @@ async fn producer_can_send_to_added_partition() {
 /// Keys spread over added partitions after the periodic metadata refresh, the only one that happens while no request
 /// fails.
 #[tokio::test(start_paused = true)]
-async fn keys_spread_over_added_partitions_after_metadata_refresh() {
+async fn producer_spreads_keys_over_newly_added_partitions_after_metadata_refresh() {
     let cluster = FakeCluster::new(2);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;

@@ -19,7 +19,7 @@ const BYTES_PER_SECOND: u32 = 1_000_000;
 const LARGE_RECORD_BYTES: usize = 250_000;
 
 #[tokio::test(start_paused = true)]
-async fn slow_fetch_response_does_not_time_out() {
+async fn consumer_does_not_time_out_while_large_fetch_response_arrives_slowly() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let large = "x".repeat(LARGE_RECORD_BYTES);
@@ -42,7 +42,7 @@ async fn slow_fetch_response_does_not_time_out() {
 /// Slow transmission causes no timeout or retry, although the produce requests of 16 partitions share one connection
 /// of low bandwidth.
 #[tokio::test(start_paused = true)]
-async fn batches_on_slow_connection_are_not_retried() {
+async fn producer_does_not_resend_batches_just_because_the_connection_is_slow() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 16);
     cluster.with_state(|state| state.bandwidth = Some(BYTES_PER_SECOND / 10));
@@ -63,7 +63,7 @@ async fn batches_on_slow_connection_are_not_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_rotate_their_first_target_node() {
+async fn client_rotates_which_node_it_tries_first_for_each_request() {
     let cluster = FakeCluster::new(3);
     let client = cluster.client().await;
     client.nodes().await.unwrap();
@@ -77,7 +77,7 @@ async fn requests_rotate_their_first_target_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn coordinator_lookup_skips_nodes_that_know_no_coordinator() {
+async fn group_coordinator_lookup_tries_next_node_when_one_does_not_know_the_coordinator() {
     let cluster = FakeCluster::new(3);
     cluster.with_state(|state| state.without_coordinator.extend([NodeId(1), NodeId(2)]));
     let client = cluster.client().await;
@@ -92,7 +92,7 @@ async fn coordinator_lookup_skips_nodes_that_know_no_coordinator() {
 /// A leader that responds with `NotLeader` is retried soon, since the client may learn of an election before the new
 /// leader does.
 #[tokio::test(start_paused = true)]
-async fn new_leader_returning_not_leader_is_retried_promptly() {
+async fn producer_retries_promptly_when_the_current_leader_briefly_answers_not_leader() {
     for rejections in 1..4 {
         let cluster = FakeCluster::new(3);
         let topic = cluster.create_topic("t", 1);
@@ -114,7 +114,7 @@ async fn new_leader_returning_not_leader_is_retried_promptly() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mutating_request_fails_over_when_node_does_not_respond() {
+async fn client_sends_state_changing_request_to_another_node_when_first_does_not_respond() {
     let cluster = FakeCluster::new(3);
     let client = cluster.client().await;
     client.nodes().await.unwrap();
@@ -131,7 +131,7 @@ async fn mutating_request_fails_over_when_node_does_not_respond() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unready_nodes_are_retried_before_silent_node_times_out() {
+async fn client_retries_nodes_that_were_not_ready_without_waiting_for_unresponsive_node() {
     for silent in 1..=3 {
         let cluster = FakeCluster::new(3);
         let client = cluster.client().await;
@@ -155,7 +155,7 @@ async fn unready_nodes_are_retried_before_silent_node_times_out() {
 /// A dial takes two or three round trips, and must survive metadata changes that come every few milliseconds while many
 /// leaders move.
 #[tokio::test(start_paused = true)]
-async fn unrelated_metadata_changes_do_not_cancel_dial() {
+async fn client_does_not_cancel_connection_attempt_when_metadata_of_another_partition_changes() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 2);
     let client = cluster.client().await;
@@ -186,7 +186,7 @@ async fn unrelated_metadata_changes_do_not_cancel_dial() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn topic_lookup_succeeds_after_concurrent_lookup_fails() {
+async fn client_finds_newly_created_topic_even_though_an_overlapping_lookup_for_it_failed() {
     let cluster = FakeCluster::new(1);
     let client = cluster.client().await;
     let name: TopicName = "late".parse().unwrap();
@@ -208,7 +208,7 @@ async fn topic_lookup_succeeds_after_concurrent_lookup_fails() {
 /// Hundreds of leader changes in other partitions must not cause as many metadata requests while a producer waits for
 /// its own leader.
 #[tokio::test(start_paused = true)]
-async fn unrelated_leader_changes_cause_few_metadata_requests() {
+async fn blocked_producer_sends_few_metadata_requests_while_leaders_of_other_topics_change() {
     let cluster = FakeCluster::new(3);
     let topic = cluster.create_topic("t", 1);
     let others = cluster.create_topic("others", 1);
@@ -234,7 +234,7 @@ async fn unrelated_leader_changes_cause_few_metadata_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_of_another_cluster_is_rejected() {
+async fn client_refuses_to_connect_to_node_of_another_cluster() {
     let cluster = FakeCluster::new(2);
     cluster.with_state(|state| state.wrong_cluster_id.insert(NodeId(2)));
     let client = cluster.client().await;
@@ -245,7 +245,7 @@ async fn node_of_another_cluster_is_rejected() {
 
 /// `Duration::MAX` works as a timeout or linger time without overflow, since applications use it to mean "never".
 #[tokio::test(start_paused = true)]
-async fn maximum_duration_settings_do_not_overflow() {
+async fn client_and_producer_work_with_timeouts_set_to_maximum_duration() {
     let cluster = FakeCluster::new(1);
     let topic = cluster.create_topic("t", 1);
     let builder = Client::builder().dialer(Arc::new(cluster.clone())).host(Arc::new(TestHost::new(7)));
@@ -265,7 +265,7 @@ async fn maximum_duration_settings_do_not_overflow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closed_client_returns_closed_instead_of_earlier_dial_error() {
+async fn closed_client_returns_closed_error_instead_of_earlier_connection_error() {
     let cluster = FakeCluster::new(1);
     let client = cluster.client().await;
     cluster.with_state(|state| state.down.insert(NodeId(1)));
@@ -279,7 +279,7 @@ async fn closed_client_returns_closed_instead_of_earlier_dial_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn list_groups_waits_for_silent_nodes_concurrently() {
+async fn listing_consumer_groups_waits_for_unresponsive_nodes_concurrently() {
     let cluster = FakeCluster::new(4);
     let client = cluster.client().await;
     client.nodes().await.unwrap();

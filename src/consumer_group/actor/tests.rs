@@ -88,7 +88,7 @@ fn orders_topic() -> BTreeMap<TopicId, TopicInfo> {
 }
 
 #[test]
-fn failed_topic_update_is_retried_after_a_delay() {
+fn group_coordinator_retries_failed_raft_proposal_of_topic_list_after_a_delay() {
     for outcome in [Outcome::NoQuorum, Outcome::Unknown] {
         let mut leader =
             TestLeader::new(StaticClusterView { version: 3, topics: orders_topic(), ..StaticClusterView::default() });
@@ -108,7 +108,7 @@ fn failed_topic_update_is_retried_after_a_delay() {
 }
 
 #[test]
-fn empty_topic_list_is_not_proposed_before_metadata_arrives() {
+fn group_coordinator_proposes_no_topic_list_until_it_has_cluster_metadata() {
     let proposed = |version| {
         TestLeader::new(StaticClusterView { version, ..StaticClusterView::default() }).term.proposed_topics_version
     };
@@ -117,7 +117,7 @@ fn empty_topic_list_is_not_proposed_before_metadata_arrives() {
 
 /// The group's members joined before the topic existed, so they must get all of its records, even with start `latest`.
 #[test]
-fn group_created_before_first_topic_starts_at_offset_zero() {
+fn consumer_group_created_before_any_topic_exists_starts_at_offset_zero() {
     TestCluster::builder().nodes(1).seed(3).run(|cluster| async move {
         let node = cluster.node(NodeId(1)).unwrap();
         let group: GroupName = "readers".parse().unwrap();
@@ -156,7 +156,7 @@ fn group_created_before_first_topic_starts_at_offset_zero() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn join_rejects_reserved_name_unless_group_exists() {
+async fn joining_consumer_group_with_reserved_name_fails_unless_the_group_already_exists() {
     let mut leader = TestLeader::new(StaticClusterView::default());
     let join = api::Join {
         group: "__audit".parse().unwrap(),
@@ -182,7 +182,7 @@ async fn join_rejects_reserved_name_unless_group_exists() {
 }
 
 #[test]
-fn offset_metadata_is_dropped_when_coordinator_reaches_its_size_limit() {
+fn coordinator_at_its_metadata_limit_stores_committed_offsets_without_their_metadata() {
     let topic = TopicId([1; 16]);
     let stamp_ms = 0;
     let mut machine = CoordinatorMachine::default();
@@ -295,7 +295,7 @@ async fn group_with_kafka_members_is_not_deleted_as_idle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn native_and_kafka_members_cannot_share_a_group() {
+async fn native_and_kafka_protocol_clients_cannot_join_the_same_consumer_group() {
     let mut leader = TestLeader::new(StaticClusterView::default());
     let native_join = api::Join {
         group: "billing".parse().unwrap(),
@@ -347,7 +347,7 @@ async fn native_and_kafka_members_cannot_share_a_group() {
 }
 
 #[test]
-fn delete_offsets_removes_offset_and_its_metadata() {
+fn deleting_a_committed_offset_also_deletes_its_metadata() {
     let topic = TopicId([1; 16]);
     let group = || "billing".parse().unwrap();
     let mut machine = CoordinatorMachine::default();

@@ -176,7 +176,7 @@ fn new_member_triggers_rebalance_into_next_generation() {
 }
 
 #[test]
-fn member_without_heartbeats_expires() {
+fn kafka_group_member_that_stops_sending_heartbeats_is_removed() {
     let mut coordinator = TestCoordinator::with_two_members();
     for _ in 0..3 {
         coordinator.advance_ms(4_000);
@@ -199,7 +199,7 @@ fn member_without_heartbeats_expires() {
 }
 
 #[test]
-fn new_member_must_rejoin_with_its_assigned_id() {
+fn new_kafka_group_member_must_rejoin_with_the_id_that_the_coordinator_assigned() {
     let mut coordinator = TestCoordinator::new();
     let require_member_id = |join: &mut JoinRequest| join.requires_member_id = true;
     assert_eq!(
@@ -255,7 +255,7 @@ fn static_member_keeps_its_assignment_across_restart() {
 }
 
 #[test]
-fn group_selects_protocol_supported_by_all_members() {
+fn kafka_group_selects_an_assignment_protocol_that_all_members_support() {
     let mut coordinator = TestCoordinator::new();
     let with_protocols = |names: &'static [&'static str]| {
         move |join: &mut JoinRequest| {
@@ -289,7 +289,7 @@ fn group_selects_protocol_supported_by_all_members() {
 }
 
 #[test]
-fn pending_members_count_towards_group_size_limit() {
+fn member_ids_issued_but_not_yet_used_count_towards_kafka_group_size_limit() {
     let mut coordinator = TestCoordinator::new();
     let require_member_id = |join: &mut JoinRequest| join.requires_member_id = true;
     let max_members = limits::MEMBERS_PER_GROUP_MAX;
@@ -310,7 +310,7 @@ fn pending_members_count_towards_group_size_limit() {
 }
 
 #[test]
-fn existing_members_can_rejoin_at_coordinator_group_limit() {
+fn member_can_rejoin_its_group_when_coordinator_holds_the_maximum_number_of_groups() {
     let mut coordinator = TestCoordinator::with_two_members();
     for n in 1..limits::GROUPS_PER_COORDINATOR_MAX {
         drop(coordinator.join("a", |join| join.group = format!("g{n}").parse().unwrap()));
@@ -326,7 +326,7 @@ fn existing_members_can_rejoin_at_coordinator_group_limit() {
 }
 
 #[test]
-fn group_leader_that_heartbeats_but_never_syncs_is_removed() {
+fn kafka_group_leader_that_sends_heartbeats_but_no_sync_group_request_is_removed() {
     let mut coordinator = TestCoordinator::new();
     let [a, b] = ["a", "b"].map(|member| coordinator.join(member, |_| ()));
     coordinator.advance_ms(500);
@@ -345,7 +345,7 @@ fn group_leader_that_heartbeats_but_never_syncs_is_removed() {
 }
 
 #[test]
-fn member_gets_full_session_to_rejoin_after_group_leader_expires() {
+fn kafka_group_member_awaiting_assignment_can_rejoin_after_the_group_leader_times_out() {
     let mut coordinator = TestCoordinator::new();
     let _joined = ["a", "b"].map(|member| coordinator.join(member, |_| ()));
     coordinator.advance_ms(500);
@@ -356,7 +356,7 @@ fn member_gets_full_session_to_rejoin_after_group_leader_expires() {
 }
 
 #[test]
-fn stale_instance_id_and_too_many_protocols_are_rejected() {
+fn kafka_coordinator_rejects_replaced_instance_id_and_join_with_too_many_protocols() {
     let mut coordinator = TestCoordinator::with_two_members();
     for instance in ["old", "new"] {
         expect_response(
@@ -373,7 +373,7 @@ fn stale_instance_id_and_too_many_protocols_are_rejected() {
 }
 
 #[test]
-fn failover_restores_last_stable_generation() {
+fn coordinator_failover_restores_last_stable_generation_of_kafka_group() {
     let mut before = TestCoordinator::with_two_members();
     let _unfinished = before.join("c", |_| ());
     before.store_rosters();
@@ -396,7 +396,7 @@ fn failover_restores_last_stable_generation() {
 }
 
 #[test]
-fn group_membership_is_persisted_once_feature_level_allows_it() {
+fn kafka_group_membership_is_persisted_only_once_all_nodes_support_storing_it() {
     let mut coordinator = TestCoordinator::new();
     let _joined = coordinator.join("a", |_| ());
     coordinator.advance_ms(500);
@@ -428,7 +428,7 @@ fn sync_group_response_waits_until_membership_is_persisted() {
 }
 
 #[test]
-fn group_too_large_to_persist_is_forgotten_after_failover() {
+fn kafka_group_too_large_to_persist_is_forgotten_after_coordinator_failover() {
     let mut coordinator = TestCoordinator::with_two_members();
     let large = Bytes::from(vec![0; 600 << 10]);
     let _joined = ["a", "b"]
@@ -438,7 +438,7 @@ fn group_too_large_to_persist_is_forgotten_after_failover() {
 }
 
 #[test]
-fn static_member_is_not_fenced_by_its_old_id_after_failover() {
+fn restarted_static_member_is_not_fenced_after_coordinator_failover() {
     let mut coordinator = TestCoordinator::new();
     let with_instance_id = |join: &mut JoinRequest| join.instance_id = Some("one".into());
     let heartbeat = |coordinator: &mut TestCoordinator, id| {
@@ -464,7 +464,7 @@ fn static_member_is_not_fenced_by_its_old_id_after_failover() {
 }
 
 #[test]
-fn persisted_membership_matches_golden_files() {
+fn encoding_of_persisted_kafka_group_membership_matches_golden_files() {
     let machine = TestCoordinator::with_two_members().machine;
     let (group, roster) = machine.rosters().clone().pop_first().unwrap();
     let command = Command::StoreRoster(StoreRoster { group, roster: Some(roster) }).encode();

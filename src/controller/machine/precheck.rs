@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn topic_exceeding_node_replica_capacity_is_rejected() {
+    fn controller_rejects_topic_whose_replicas_would_not_fit_in_the_memory_of_a_node() {
         let create = |partitions, replication_factor| {
             let name = "clicks".parse().unwrap();
             let id = TopicId([9; 16]);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn registration_with_another_nodes_directory_is_rejected() {
+    fn controller_rejects_node_that_registers_with_the_data_directory_of_another_node() {
         let machine = machine();
         let rejection = Rejection::DirectoryMismatch { owner: NodeId(2), node: NodeId(4) };
         assert_eq!(machine.precheck(&register(4, 2), |_| None, current_level), Some(rejection));
@@ -149,7 +149,7 @@ mod tests {
     /// Replicas that run Highwater's first release reject a command with a setting that they do not know, whichever
     /// leader proposes it.
     #[test]
-    fn new_setting_is_rejected_until_all_nodes_support_it() {
+    fn newly_introduced_topic_setting_is_rejected_until_all_nodes_support_it() {
         let setting = "message.timestamp.after.max.ms";
         let create = |settings: &[(&str, &str)]| {
             let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();

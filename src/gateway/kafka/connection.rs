@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn connection_closes_when_final_flush_stalls() {
+    async fn kafka_connection_is_closed_when_flushing_its_last_response_times_out() {
         let (pending, responses) = mpsc::channel::<PendingResponse>(1);
         let response = EncodedResponse { chunks: vec![Bytes::from_static(b"answer")], _permit: None };
         pending.try_send(std::future::ready(Ok(Some(response))).boxed_local()).ok().unwrap();

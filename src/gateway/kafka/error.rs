@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn coordinator_election_returns_only_retriable_error_codes() {
+    fn kafka_clients_get_retriable_error_codes_while_a_coordinator_is_being_elected() {
         use {ApiWithLimitedErrorCodes as A, Code as C, ErrorCode as E};
         let client_code = |code, api| ErrorCode::from_broker(&Refused::new(code, ""), ErrorScope::Group).for_api(api);
         assert_eq!(

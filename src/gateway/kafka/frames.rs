@@ -137,7 +137,7 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test(start_paused = true)]
-    async fn large_frame_is_rejected_for_handshakes_and_unsupported_requests() {
+    async fn kafka_frame_over_64_kib_is_rejected_if_it_is_a_handshake_or_unsupported_request() {
         for (key, version, is_read) in
             [(18, 3, false), (36, 1, false), (200, 0, false), (0, 0, false), (0, 3, true), (3, 1, true)]
         {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn oversized_length_prefix_is_rejected_without_reading_more() {
+    async fn kafka_frame_with_oversized_length_prefix_is_rejected_before_its_body_is_read() {
         let (mut client, server) = tokio::io::duplex(64);
         client.write_u32(limits::FRAME_BODY_BYTES_MAX + 1).await.unwrap();
         let CloseReason(reason) =
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn first_produce_reserves_memory_only_as_bytes_arrive() {
+    async fn first_produce_request_on_kafka_connection_reserves_memory_only_as_its_bytes_arrive() {
         let pools = Pools::new(&config::Pools::default());
         for (sent, max_taken) in
             [(HEADER_PREFIX_BYTES, INITIAL_RESERVE_BYTES), (3 << 20, (3 << 20) + RESERVE_STEP_BYTES)]
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_connection_cannot_exhaust_the_memory_pool() {
+    async fn one_kafka_connection_can_hold_at_most_half_of_the_memory_for_requests() {
         let pools = Pools::new(&config::Pools::default());
         let mut frame = vec![0; 4 + (1 << 20)];
         frame[..6].copy_from_slice(&[0, 0x10, 0, 0, 0, 3]);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn requests_competing_for_pool_memory_do_not_deadlock() {
+    async fn two_kafka_requests_that_together_exceed_the_memory_limit_do_not_deadlock() {
         const LEN: usize = 1 << 20;
         let pools = Pools::new(&config::Pools { produce_bytes: 3 << 19, ..config::Pools::default() });
 

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn group_id_round_trips_through_native_name() {
+    fn kafka_group_id_is_unchanged_after_conversion_to_internal_group_name_and_back() {
         for id in ["a_b", "a b_c", "zähler/1", "..", "kafka--a", "kafka--_4", "kafka--_41", "kafka--_ff", "kafka--"] {
             assert_eq!(from_group_name(&parse(id).unwrap()), id);
         }

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offset_fetch_for_locally_unknown_topic_returns_retriable_error() {
+    fn offset_fetch_returns_retriable_error_for_topic_that_this_node_does_not_know_yet() {
         let at = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
         let committed = vec![CommittedOffset { partition: at, offset: 7, leader_epoch: 1, metadata: String::new() }];
         let check = |requests_unknown_topic, has_name| {

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_batches_map_to_kafka_error_codes() {
+    fn invalid_record_batches_are_rejected_with_the_matching_kafka_error_codes() {
         let with_byte = |at: usize, byte: u8| {
             let mut bytes = sample_batch().to_vec();
             bytes[at] = byte;
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn epoch_and_sequence_are_ignored_without_producer_id() {
+    fn producer_epoch_and_sequence_are_ignored_in_batch_without_producer_id() {
         let sent = batch_with_header(|header| (header.producer_epoch, header.base_sequence) = (0, 0));
         assert_eq!(validate_batch(Some(sent), 7).unwrap().into_bytes(), sample_batch());
         assert_eq!(error_code(batch_with_header(|header| header.producer_id = 5), 7), ErrorCode::InvalidRecord);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn max_timestamp_is_recomputed_from_records() {
+    fn max_timestamp_of_produced_batch_is_recomputed_from_its_records() {
         let max_timestamp = |records| validate_batch(Some(records), 13).unwrap().header().max_timestamp;
         assert_eq!(max_timestamp(sample_batch()), 1_000);
         assert_eq!(

@@ -224,7 +224,7 @@ impl NativeListener {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn flow_control_window_shrinks_as_connection_count_grows() {
+    fn quic_flow_control_window_shrinks_as_the_number_of_connections_grows() {
         assert_eq!([0, 16, 64, 256, 10_000].map(|open| super::window_bytes(open) >> 20), [16, 16, 4, 1, 1]);
     }
 }

@@ -216,7 +216,7 @@ mod tests {
     use crate::{api, limits};
 
     #[test]
-    fn response_above_client_size_limit_is_rejected_with_explanation() {
+    fn response_too_large_for_the_client_is_replaced_by_an_error_that_states_the_limit() {
         let topic = |n: u32| api::TopicMetadata {
             name: format!("a-topic-with-a-name-of-30-{n:05}").parse().unwrap(),
             id: Default::default(),

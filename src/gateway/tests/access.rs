@@ -61,7 +61,7 @@ impl Write for CapturedLog {
 }
 
 #[tokio::test]
-async fn admin_requests_are_logged_with_caller_and_denied_without_manage() {
+async fn admin_requests_are_logged_with_their_caller_and_denied_on_non_admin_listener() {
     // With one subscriber alone, tracing lets the first thread that reaches a line decide for all whether it is logged.
     let silent = tracing_subscriber::fmt().with_max_level(tracing::level_filters::LevelFilter::OFF).finish();
     let _second = tracing::Dispatch::new(silent);
@@ -100,7 +100,7 @@ async fn admin_requests_are_logged_with_caller_and_denied_without_manage() {
 }
 
 #[tokio::test]
-async fn slow_producers_reserve_memory_only_for_bytes_sent() {
+async fn broker_reserves_memory_only_for_the_bytes_that_slow_producers_have_sent() {
     run_local(async {
         let (node, authority) = node_with_ca().await;
         let roots = authority.roots().unwrap();
@@ -142,7 +142,7 @@ async fn slow_producers_reserve_memory_only_for_bytes_sent() {
 }
 
 #[tokio::test]
-async fn oversized_hello_is_rejected() {
+async fn broker_rejects_oversized_handshake_message() {
     run_local(async {
         let (node, authority) = node_with_ca().await;
         let roots = authority.roots().unwrap();
@@ -155,7 +155,7 @@ async fn oversized_hello_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_allows_one_subscription_at_a_time() {
+async fn client_stream_can_have_only_one_subscription_at_a_time() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
@@ -171,7 +171,7 @@ async fn stream_allows_one_subscription_at_a_time() {
 }
 
 #[tokio::test]
-async fn expiring_certificate_warns_and_is_reloaded_without_restart() {
+async fn node_warns_of_expiring_certificate_and_loads_its_replacement_without_restart() {
     run_local(async {
         let (node, authority) = node_with_ca().await;
         let directory = tempfile::tempdir().unwrap();
@@ -209,7 +209,7 @@ async fn expiring_certificate_warns_and_is_reloaded_without_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn metadata_changes_are_coalesced_when_many_clients_long_poll() {
+async fn broker_coalesces_rapid_metadata_changes_when_many_clients_are_long_polling() {
     run_local(async {
         let node = test_node().await;
         let responses = Rc::new(std::cell::Cell::new(0));
@@ -244,7 +244,7 @@ async fn metadata_changes_are_coalesced_when_many_clients_long_poll() {
 }
 
 #[tokio::test]
-async fn rejected_handshake_is_counted_but_abandoned_handshake_is_not() {
+async fn rejected_connections_metric_counts_failed_tls_handshakes_but_not_abandoned_ones() {
     run_local(async {
         let (node, authority) = node_with_ca().await;
         let native =
@@ -278,7 +278,7 @@ async fn rejected_handshake_is_counted_but_abandoned_handshake_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn list_offsets_rejects_partitions_beyond_request_limit() {
+async fn list_offsets_request_gets_an_error_only_for_partitions_beyond_the_per_request_limit() {
     run_local(async {
         let node = test_node().await;
         let query = |_| api::OffsetQuery { topic: node.topic, partition: 0, position: Position::Latest };

@@ -152,7 +152,7 @@ fn fetch_body_for_offsets(offsets: &[i64], wait_ms: i32) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn produced_records_are_fetched_and_responses_keep_request_order() {
+async fn pipelined_kafka_fetch_and_produce_requests_are_answered_in_request_order() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -184,7 +184,7 @@ async fn produced_records_are_fetched_and_responses_keep_request_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn api_versions_lists_supported_versions_for_newer_client() {
+async fn api_versions_request_of_unknown_version_is_answered_with_the_supported_versions() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -235,7 +235,7 @@ async fn malformed_requests_affect_only_their_own_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_and_stalled_clients_time_out() {
+async fn kafka_clients_that_send_nothing_or_stall_mid_request_are_disconnected() {
     run_local(async {
         let node = test_node().await;
         let mut silent = KafkaClient::new(&node);
@@ -250,7 +250,7 @@ async fn silent_and_stalled_clients_time_out() {
 
 /// A client that has learnt the versions from another node skips ApiVersions, and may start with any request.
 #[tokio::test(start_paused = true)]
-async fn first_request_may_be_large_produce() {
+async fn large_produce_request_is_accepted_as_first_request_on_kafka_connection() {
     run_local(async {
         let mut client = KafkaClient::new(&test_node().await);
         let mut builder = Builder::new(Compression::None);
@@ -262,7 +262,7 @@ async fn first_request_may_be_large_produce() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn queued_requests_hold_pool_memory_until_handled() {
+async fn queued_kafka_requests_count_against_the_memory_limit_until_they_are_handled() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -281,7 +281,7 @@ async fn queued_requests_hold_pool_memory_until_handled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fetch_returns_records_once_for_duplicate_partitions() {
+async fn kafka_fetch_that_lists_a_partition_repeatedly_returns_its_records_once() {
     run_local(async {
         let mut client = KafkaClient::new(&test_node().await);
         client.send((0, 3), false, &produce_body(-1, &batch(3))).await;
@@ -296,7 +296,7 @@ async fn fetch_returns_records_once_for_duplicate_partitions() {
 
 /// Java clients retry a failed fetch at once, for as long as the election takes, so the gateway delays the error.
 #[tokio::test(start_paused = true)]
-async fn fetch_error_is_delayed_while_partition_has_no_leader() {
+async fn error_response_to_kafka_fetch_is_delayed_while_partition_has_no_leader() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -315,7 +315,7 @@ async fn fetch_error_is_delayed_while_partition_has_no_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_without_metadata_closes_connection() {
+async fn node_that_has_no_cluster_metadata_yet_disconnects_kafka_client_asking_for_it() {
     run_local(async {
         let env = simulated_env();
         let metrics = Metrics::new(NodeId(1));

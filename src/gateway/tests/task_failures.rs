@@ -4,7 +4,7 @@ use super::*;
 use crate::runtime::testing::{kill, task_counts};
 
 #[tokio::test]
-async fn listener_task_failure_stops_the_node() {
+async fn node_stops_when_one_of_its_listener_tasks_fails() {
     for failure in ["the native listener", "the Kafka listener", "the certificate reload task", "socket failed"] {
         run_local(async {
             let env = Env::real();
@@ -29,7 +29,7 @@ async fn listener_task_failure_stops_the_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn session_or_read_task_failure_closes_the_connection() {
+async fn client_connection_is_closed_when_a_task_serving_its_fetch_fails() {
     run_local(async {
         let node = test_node().await;
         for task in ["ConsumerSession", "consumer session read"] {

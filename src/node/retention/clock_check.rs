@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_is_trusted_only_when_majority_agrees() {
+    fn retention_trusts_the_local_clock_only_when_a_majority_of_nodes_agrees_with_it() {
         for (ahead, is_trusted) in [
             (&[][..], true),
             (&[500], true),
@@ -109,7 +109,7 @@ mod tests {
     /// The test checks the clock once a minute, makes it jump before the third check, and counts the checks that
     /// distrust it.
     #[test]
-    fn clock_jump_is_distrusted_until_peers_confirm_or_an_hour_passes() {
+    fn retention_distrusts_clock_after_a_jump_until_peers_confirm_it_or_an_hour_passes() {
         for (ahead, jump, distrusted_checks) in
             [(&[][..], DAY_MS, 61), (&[], -DAY_MS, 61), (&[], 30_000, 0), (&[0], DAY_MS, 1), (&[0, 3], -DAY_MS, 1)]
         {

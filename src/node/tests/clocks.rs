@@ -36,7 +36,7 @@ async fn produce_raw(node: &Node, topic: TopicId, batch: Batch) -> Result<(), (C
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_with_wrong_clock_deletes_no_records() {
+async fn retention_deletes_no_records_when_only_the_leaders_clock_jumps_ahead() {
     run_local(async {
         let mut world = World::with_config(3, 71, |config| config.retention.check_ms = 1_000).await;
         let topic = world.create_topic("alpha", 1, 3).await;
@@ -86,7 +86,7 @@ async fn leader_with_wrong_clock_deletes_no_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wrong_clock_stays_distrusted_after_peers_crash() {
+async fn leader_with_clock_ahead_of_its_peers_deletes_no_records_even_after_they_crash() {
     run_local(async {
         let mut world = World::with_config(3, 73, |config| config.retention.check_ms = 1_000).await;
         let partition = TopicPartition { topic: world.create_topic("alpha", 1, 1).await, partition: 0 };
@@ -139,7 +139,7 @@ async fn retention_uses_append_time_not_producer_timestamp() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn future_timestamp_and_oversized_batch_errors_name_the_setting() {
+async fn produce_errors_for_future_timestamp_and_oversized_batch_name_the_exceeded_setting() {
     run_local(async {
         let world = World::new(1, 73).await;
         let topic = world.create_topic_with_settings("alpha", 1, 1, &[("max.batch.bytes", "2048")]).await;

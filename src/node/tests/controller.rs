@@ -17,7 +17,7 @@ fn controller_replica(world: &World, n: usize) -> Option<ReplicaId> {
 
 /// The first seed wrote the group's initial membership once, and must not write it again for the successor replica.
 #[tokio::test(start_paused = true)]
-async fn damaged_controller_replica_of_seed_is_replaced() {
+async fn damaged_controller_replica_on_seed_node_is_replaced() {
     run_local(async {
         for n in [0, 1] {
             let mut world = World::new(3, 61).await;
@@ -49,7 +49,7 @@ async fn damaged_controller_replica_of_seed_is_replaced() {
 /// Removing a replica and creating its successor take two flushes. After a crash between them, the removed replica must
 /// not come back empty and vote again.
 #[tokio::test(start_paused = true)]
-async fn seed_that_crashes_during_replacement_does_not_reuse_old_replica_id() {
+async fn seed_node_that_crashes_while_replacing_its_controller_replica_gets_new_replica_id() {
     run_local(async {
         for n in [0, 1] {
             let mut world = World::new(3, 67).await;
@@ -83,7 +83,7 @@ async fn seed_that_crashes_during_replacement_does_not_reuse_old_replica_id() {
 /// A node loses its disk just after it has asked for votes as the first candidate of some new Raft groups, before it
 /// has written anything. Those groups must recover.
 #[tokio::test(start_paused = true)]
-async fn raft_groups_recover_when_first_candidate_is_wiped_during_bootstrap() {
+async fn raft_groups_recover_when_a_node_loses_its_disk_right_after_cluster_bootstrap() {
     for seed in 71..75 {
         run_local(async move {
             let mut world = World::new(3, seed).await;
@@ -98,7 +98,7 @@ async fn raft_groups_recover_when_first_candidate_is_wiped_during_bootstrap() {
 /// The seed starts once with an empty directory, as when its disk was not mounted, and then with its original one. It
 /// must receive new metadata again.
 #[tokio::test(start_paused = true)]
-async fn seed_restarted_with_original_directory_receives_metadata_again() {
+async fn node_receives_metadata_after_restarting_with_empty_disk_and_then_with_original_disk() {
     run_local(async {
         let mut world = World::new(3, 71).await;
         tokio::time::sleep(secs(8)).await;
@@ -129,7 +129,7 @@ async fn seed_restarted_with_original_directory_receives_metadata_again() {
 /// A failed partition replica is reopened while the controller group has no leader: one of the controller's three
 /// replicas is down, and another is damaged and cannot be replaced without a leader.
 #[tokio::test(start_paused = true)]
-async fn failed_partition_replica_reopens_without_controller_leader() {
+async fn failed_partition_replica_is_reopened_even_while_controller_has_no_leader() {
     run_local(async {
         let mut world = World::new(3, 73).await;
         let topic = world.create_topic("alpha", 1, 3).await;
@@ -162,7 +162,7 @@ async fn failed_partition_replica_reopens_without_controller_leader() {
 /// A client that gets no response retries at another node, so its first request may be executed long after the retry
 /// completed.
 #[tokio::test(start_paused = true)]
-async fn delayed_create_request_does_not_restore_deleted_topic() {
+async fn delayed_duplicate_of_create_topic_request_does_not_recreate_deleted_topic() {
     run_local(async {
         let world = World::new(3, 71).await;
         let name: crate::types::TopicName = "alpha".parse().unwrap();
@@ -199,7 +199,7 @@ async fn delayed_create_request_does_not_restore_deleted_topic() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn controller_replica_stops_at_unsupported_feature_level() {
+async fn command_to_raise_cluster_feature_level_beyond_supported_maximum_fails() {
     run_local(async {
         let world = World::new(1, 91).await;
         let raise = |level| {

@@ -145,7 +145,7 @@ fn spawn_consumer(
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_keep_consuming_across_repeated_coordinator_crashes() {
+async fn consumer_group_members_keep_consuming_across_repeated_coordinator_crashes() {
     run_local(async {
         let mut world = World::new(3, 29).await;
         world.create_topic("alpha", 4, 3).await;
@@ -223,7 +223,7 @@ async fn members_keep_consuming_across_repeated_coordinator_crashes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn group_start_offsets_survive_loss_of_coordinator_and_first_member() {
+async fn consumer_group_keeps_its_initial_offsets_after_its_coordinator_and_only_member_crash() {
     run_local(async {
         let mut world = World::new(3, 31).await;
         world.create_topic("alpha", 4, 3).await;
@@ -268,7 +268,7 @@ async fn group_start_offsets_survive_loss_of_coordinator_and_first_member() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_report_delivery_attempt() {
+async fn consumer_sees_attempt_number_increase_each_time_a_record_is_redelivered() {
     run_local(async {
         let world = World::new(1, 37).await;
         world.create_topic("alpha", 1, 1).await;
@@ -301,7 +301,7 @@ async fn records_report_delivery_attempt() {
 /// Checks the producer's result at each acknowledgement level (quorum, leader, none), and that the record can be
 /// read afterwards.
 #[tokio::test(start_paused = true)]
-async fn produce_result_reports_guarantees_of_each_ack_level() {
+async fn produce_result_reports_ack_level_and_number_of_replicas_that_acknowledged() {
     run_local(async {
         let world = World::new(3, 41).await;
         world.create_topic("alpha", 1, 3).await;
@@ -432,7 +432,7 @@ async fn consumer_group_balances_partitions_and_reassigns_after_session_timeout(
 }
 
 #[tokio::test(start_paused = true)]
-async fn unresponsive_member_expires_after_configured_grace_period() {
+async fn unresponsive_consumer_loses_its_partitions_after_configured_grace_period() {
     run_local(async {
         let world = World::with_config(1, 43, |config| config.groups.session_grace_ms = 3_000).await;
         world.create_topic("alpha", 4, 1).await;
@@ -469,7 +469,7 @@ async fn unresponsive_member_expires_after_configured_grace_period() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn draining_coordinator_rejects_parked_heartbeats_immediately() {
+async fn coordinator_rejects_long_polling_heartbeats_as_soon_as_it_starts_shutting_down() {
     run_local(async {
         let world = World::new(3, 37).await;
         world.create_topic("alpha", 2, 3).await;
@@ -530,7 +530,7 @@ async fn start_listener(client: &Client, processing_time: Duration, seen: &Deliv
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_listener_stays_within_credit_and_does_not_delay_others() {
+async fn slow_subscriber_stays_within_flow_control_credit_and_does_not_delay_other_subscribers() {
     run_local(async {
         let world = World::new(3, 41).await;
         world.create_topic("alpha", 4, 3).await;
@@ -568,7 +568,7 @@ async fn slow_listener_stays_within_credit_and_does_not_delay_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn parked_heartbeats_do_not_exhaust_control_pool() {
+async fn long_polling_consumer_heartbeats_do_not_use_up_memory_needed_by_admin_requests() {
     run_local(async {
         let world = World::with_config(1, 47, |config| config.pools.control_bytes = 4 << 10).await;
         let node = world.node(0);

@@ -15,7 +15,7 @@ async fn leader_nodes(world: &World, topic: TopicId) -> Vec<usize> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leaderships_return_to_restarted_node() {
+async fn restarted_node_regains_leadership_of_the_partitions_it_led_before() {
     run_local(async {
         let mut world = World::new(3, 23).await;
         let topic = world.create_topic("alpha", PARTITIONS, 3).await;
@@ -37,7 +37,7 @@ async fn leaderships_return_to_restarted_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_transfers_leaderships_before_stopping() {
+async fn node_transfers_partition_leadership_during_graceful_shutdown() {
     run_local(async {
         let world = World::new(3, 29).await;
         let topic = world.create_topic("alpha", PARTITIONS, 3).await;
@@ -61,7 +61,7 @@ async fn shutdown_transfers_leaderships_before_stopping() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn raft_group_elects_leader_when_preferred_node_is_down_at_creation() {
+async fn new_partition_elects_another_leader_when_its_preferred_leader_is_down() {
     run_local(async {
         let mut world = World::new(3, 31).await;
         tokio::time::sleep(secs(8)).await;
@@ -89,7 +89,7 @@ async fn raft_group_elects_leader_when_preferred_node_is_down_at_creation() {
 
 /// A draining node looks alive to the others while it completes requests in flight, but must get no leadership back.
 #[tokio::test(start_paused = true)]
-async fn leaderships_do_not_return_to_draining_node() {
+async fn leader_rebalancing_gives_no_partition_to_node_that_is_shutting_down() {
     run_local(async {
         let world = World::new(3, 41).await;
         let topic = world.create_topic("alpha", PARTITIONS, 3).await;
@@ -113,7 +113,7 @@ async fn leaderships_do_not_return_to_draining_node() {
 
 /// After a topic is deleted, none of its replicas is reported as failed.
 #[tokio::test(start_paused = true)]
-async fn deleting_topic_clears_failed_replica_state() {
+async fn failed_replica_is_no_longer_reported_after_its_topic_is_deleted() {
     run_local(async {
         let world = World::new(3, 43).await;
         let topic = world.create_topic("alpha", 1, 3).await;
@@ -141,7 +141,7 @@ async fn deleting_topic_clears_failed_replica_state() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn isolated_leader_rejects_fetches_and_reports_no_leader() {
+async fn leader_cut_off_from_its_peers_rejects_fetches_and_stops_advertising_itself_as_leader() {
     run_local(async {
         let world = World::new(3, 83).await;
         let topic = world.create_topic("alpha", 1, 3).await;
@@ -187,7 +187,7 @@ async fn isolated_leader_rejects_fetches_and_reports_no_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restarted_membership_task_clears_stale_leader_isolation_flag() {
+async fn leader_wrongly_marked_as_isolated_becomes_ready_once_membership_task_restarts() {
     run_local(async {
         let world = World::new(1, 85).await;
         let topic = world.create_topic("alpha", 1, 1).await;

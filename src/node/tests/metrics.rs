@@ -51,7 +51,7 @@ fn parse_families(text: &str) -> (Vec<String>, Vec<String>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_metric_family_is_nonzero_under_load() {
+async fn every_metric_except_unhealthy_replica_count_is_nonzero_under_load() {
     run_local(async {
         let world = World::new(3, 31).await;
         let topic = world.create_topic("alpha", 1, 3).await;
@@ -109,7 +109,7 @@ async fn every_metric_family_is_nonzero_under_load() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lag_covers_all_partitions_and_excludes_deleted_records() {
+async fn consumer_lag_metric_covers_all_partitions_and_excludes_deleted_records() {
     use super::groups::{Dialer, alpha_topic, connect, readers_group, register_nodes};
     run_local(async {
         let world = World::new(3, 32).await;

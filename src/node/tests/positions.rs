@@ -102,7 +102,7 @@ async fn timestamp_lookup_finds_first_record_at_or_after_given_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn consumer_group_offsets_can_be_reset_to_each_kind_of_position() {
+async fn consumer_group_can_be_reset_to_earliest_latest_given_offset_or_timestamp() {
     run_local(async {
         let world = World::new(1, 61).await;
         world.create_topic("alpha", 1, 1).await;
@@ -154,7 +154,7 @@ async fn consumer_group_offsets_can_be_reset_to_each_kind_of_position() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn partitions_without_committed_offset_count_as_lag() {
+async fn consumer_group_lag_includes_partitions_without_committed_offset() {
     run_local(async {
         let world = World::new(1, 63).await;
         world.create_topic("alpha", 2, 1).await;
@@ -178,7 +178,7 @@ async fn partitions_without_committed_offset_count_as_lag() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leaderless_partition_reports_unknown_offsets_without_affecting_others() {
+async fn admin_client_reports_end_offset_and_lag_as_unknown_only_for_leaderless_partition() {
     run_local(async {
         let mut world = World::new(3, 67).await;
         let topic = world.create_topic("alpha", 3, 1).await;
@@ -229,7 +229,7 @@ async fn leaderless_partition_reports_unknown_offsets_without_affecting_others()
 }
 
 #[tokio::test(start_paused = true)]
-async fn timestamp_lookup_returns_first_of_equal_timestamps() {
+async fn timestamp_lookup_returns_first_of_several_records_with_the_same_timestamp() {
     run_local(async {
         let world = World::new(1, 62).await;
         let topic = world.create_topic("alpha", 1, 1).await;

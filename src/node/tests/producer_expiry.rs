@@ -19,7 +19,7 @@ async fn produce_sequenced(handle: &Handle, id: i64, sequence: u32) -> Result<Pr
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_producers_expire_on_all_replicas_and_active_ones_remain() {
+async fn idle_producer_ids_expire_on_all_replicas_while_active_ones_are_kept() {
     run_local(async {
         let mut world = World::with_config(3, 51, |config| {
             config.retention.ms = crate::config::RetentionLimit(None);
@@ -68,7 +68,7 @@ async fn idle_producers_expire_on_all_replicas_and_active_ones_remain() {
 /// The expiry of producers uses the time in its log entry, not the clock of a replica that applies the entry later or
 /// again.
 #[tokio::test(start_paused = true)]
-async fn replaying_producer_expiry_later_gives_same_state() {
+async fn follower_replaying_its_log_hours_later_does_not_expire_producers_that_the_leader_kept() {
     run_local(async {
         let mut world = World::with_config(3, 53, |config| {
             config.retention.ms = crate::config::RetentionLimit(None);

@@ -157,7 +157,7 @@ async fn wiped_node_rejoins_with_new_replica_ids() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_record_causes_only_its_replica_to_be_replaced() {
+async fn corrupt_record_in_wal_causes_only_the_affected_replica_to_be_replaced() {
     run_local(async {
         let (mut world, partition) = start_cluster_with_partition(22).await;
         let expected = produce_padded(&world, partition, 0, 20, 10).await;
@@ -279,7 +279,7 @@ fn find_partition_file(world: &World, n: usize, partition: TopicPartition, suffi
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_segment_is_fetched_from_peer_without_replacing_replica() {
+async fn damaged_segment_is_repaired_from_a_peer_without_replacing_the_replica() {
     run_local(async {
         let (mut world, partition) = start_cluster_with_partition(25).await;
         let expected = fill_segments(&world, partition).await;
@@ -375,7 +375,7 @@ async fn replica_with_damaged_checkpoint_is_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn partition_damaged_on_majority_is_reported_offline() {
+async fn partition_with_majority_of_replicas_damaged_is_reported_offline() {
     run_local(async {
         let (mut world, partition) = start_cluster_with_partition(27).await;
         produce_padded(&world, partition, 0, 20, 10).await;
@@ -417,7 +417,7 @@ async fn partition_damaged_on_majority_is_reported_offline() {
 /// Two nodes start with empty directories, as when their disks were not mounted; then one of them gets its original
 /// directory back, which brings the partition online again.
 #[tokio::test(start_paused = true)]
-async fn restored_directory_brings_offline_partition_online() {
+async fn offline_partition_recovers_when_a_wiped_node_gets_its_original_data_directory_back() {
     run_local(async {
         let mut world = World::new(5, 35).await;
         let topic = world.create_topic("alpha", 1, 3).await;
@@ -462,7 +462,7 @@ async fn restored_directory_brings_offline_partition_online() {
 /// The metadata and Raft name different voters, as when a change of voters is reported to the controller and then
 /// undone by another leader.
 #[tokio::test(start_paused = true)]
-async fn voter_listed_only_in_metadata_is_added_to_raft_group() {
+async fn leader_adds_voter_that_is_in_controller_metadata_but_missing_from_raft_membership() {
     run_local(async {
         let (world, partition) = start_cluster_with_partition(33).await;
         let group = group_of(&world, partition);
@@ -493,7 +493,7 @@ async fn voter_listed_only_in_metadata_is_added_to_raft_group() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replica_panic_fails_only_that_replica() {
+async fn panic_in_one_replica_does_not_affect_other_partitions_on_the_node() {
     run_local(async {
         let world = World::new(3, 28).await;
         let topic = world.create_topic("alpha", 2, 3).await;
@@ -568,7 +568,7 @@ async fn replica_that_fails_while_opening_is_reopened() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn controller_replica_reopens_despite_stale_metadata() {
+async fn failed_controller_replica_is_reopened_even_if_its_node_has_stale_metadata() {
     run_local(async {
         let mut world = World::new(3, 31).await;
         let topic = world.create_topic("alpha", 2, 3).await;
@@ -609,7 +609,7 @@ async fn controller_replica_reopens_despite_stale_metadata() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replicas_with_staggered_backoffs_all_reopen() {
+async fn failed_replicas_are_all_reopened_when_their_retry_delays_end_at_slightly_different_times() {
     run_local(async {
         let world = World::new(1, 61).await;
         let topic = world.create_topic("alpha", 8, 1).await;
@@ -684,7 +684,7 @@ async fn replica_that_fails_to_open_is_retried_with_backoff() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replica_is_closed_and_reopened_when_close_is_cancelled() {
+async fn replica_serves_reads_again_after_the_future_closing_it_is_dropped_midway() {
     run_local(async {
         let world = World::new(1, 64).await;
         let topic = world.create_topic("alpha", 1, 1).await;

@@ -101,7 +101,7 @@ async fn size_retention_deletes_segments_on_every_replica() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn records_expire_only_after_topic_sets_time_retention() {
+async fn records_kept_under_unlimited_retention_expire_once_topic_gets_a_retention_time() {
     run_local(async {
         let world = World::with_config(1, 23, |config| {
             use_small_files(config);
@@ -137,7 +137,7 @@ async fn records_expire_only_after_topic_sets_time_retention() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn coordinator_log_is_truncated() {
+async fn group_coordinator_deletes_old_segments_of_its_log_after_many_offset_commits() {
     run_local(async {
         let world = World::with_config(1, 25, use_small_files).await;
         world.create_topic("alpha", 1, 1).await;

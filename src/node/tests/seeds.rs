@@ -5,7 +5,7 @@ use super::*;
 use highwater_raft::BootId;
 
 #[tokio::test(start_paused = true)]
-async fn bootstrap_waits_for_all_seeds() {
+async fn cluster_bootstrap_waits_for_all_seed_nodes() {
     run_local(async {
         let mut world = World::stopped(3, 47, |_| ());
         world.start(0).await;
@@ -27,7 +27,7 @@ async fn bootstrap_waits_for_all_seeds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seeds_with_different_cluster_config_stop_with_error() {
+async fn seed_nodes_stop_with_error_when_their_cluster_settings_differ() {
     run_local(async {
         let mut world = World::stopped(3, 53, |_| ());
         world.servers[2].config.cluster.home_groups = 4;
@@ -57,7 +57,7 @@ async fn seeds_with_different_cluster_config_stop_with_error() {
 
 /// The `[raft]` section must match, because a leader's lease relies on the other nodes' election timeouts.
 #[tokio::test(start_paused = true)]
-async fn seeds_with_different_raft_config_stop_with_error() {
+async fn seed_nodes_stop_with_error_when_their_raft_settings_differ() {
     run_local(async {
         let mut world = World::stopped(3, 59, |_| ());
         world.servers[2].config.raft.election_ms_max = 1_000;
@@ -81,7 +81,7 @@ async fn seeds_with_different_raft_config_stop_with_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_with_another_nodes_directory_fails_and_names_owner() {
+async fn node_refuses_to_start_with_data_directory_of_another_node_and_names_that_node() {
     run_local(async {
         let mut world = World::new(3, 61).await;
         for n in 0..3 {

@@ -10,7 +10,7 @@ use crate::{
 };
 
 #[tokio::test(start_paused = true)]
-async fn full_disk_rejects_produce_until_space_is_freed() {
+async fn node_with_full_disk_rejects_produce_requests_until_space_is_freed() {
     run_local(async {
         let world = World::new(1, 41).await;
         let topic = world.create_topic("alpha", 1, 1).await;
@@ -59,7 +59,7 @@ async fn storage_error_on_one_node_leaves_others_serving() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn disk_failure_during_shutdown_is_reported() {
+async fn node_shutdown_returns_storage_error_when_final_fsync_fails() {
     run_local(async {
         for drains in [false, true] {
             let world = World::new(1, 71).await;
@@ -78,7 +78,7 @@ async fn disk_failure_during_shutdown_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_disk_rejects_produce_beyond_pool_size() {
+async fn node_with_stalled_disk_rejects_produce_requests_beyond_its_memory_limit() {
     run_local(async {
         const POOL_BYTES: u64 = 1 << 20;
         let world = World::with_config(1, 53, |config| config.pools.produce_bytes = POOL_BYTES).await;
@@ -187,7 +187,7 @@ async fn poll_then_drop<T>(polls: usize, future: impl Future<Output = T>) -> Opt
 }
 
 #[tokio::test(start_paused = true)]
-async fn cancelled_node_shutdown_is_finished_by_next_stop_call() {
+async fn stopping_a_node_completes_an_earlier_shutdown_that_was_cancelled_midway() {
     run_local(async {
         for (polls, fails) in [(1, true), (2, true), (4, true), (1, false), (2, false), (4, false), (9, false)] {
             let world = World::new(1, 73).await;

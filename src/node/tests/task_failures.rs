@@ -22,7 +22,7 @@ async fn assert_node_works(world: &World, name: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn panic_in_any_task_restarts_it_or_stops_node_with_reason() {
+async fn node_either_restarts_a_panicked_task_or_stops_with_an_error_naming_it() {
     run_local(async {
         let mut tasks: Vec<&'static str> = Vec::new();
         let mut next = 0;

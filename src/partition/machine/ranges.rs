@@ -152,7 +152,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn ranges_are_independent_of_insertion_order(
+        fn range_set_merges_adjacent_ranges_regardless_of_insertion_order(
             order in Just((0..600_u64).collect::<Vec<_>>()).prop_shuffle(),
             count in 0..=600_usize,
             width in prop::sample::select(vec![1, 127, 128, 1_u64 << 53]),

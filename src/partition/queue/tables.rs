@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_batch_is_indexed_inline_and_compressed_batch_is_indexed_once() {
+    async fn work_queue_cache_indexes_a_compressed_batch_only_once_for_concurrent_requests() {
         use futures_util::FutureExt as _;
         let tables = RecordTableCache::default();
         let env = Env::real();
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn subset_of_records_is_extracted_from_batch() {
+    fn work_queue_extracts_only_the_leased_records_from_a_batch() {
         let lease = |first, end| Lease { first, end, id: 1, attempt: 1 };
         for compression in Compression::ALL {
             let table = table(100, compression);
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_tables_are_evicted_at_the_limit() {
+    fn work_queue_cache_evicts_oldest_batches_when_its_size_limit_is_exceeded() {
         let tables = RecordTableCache::default();
         let bytes = limits::QUEUE_CACHE_BYTES_MAX / 2;
         let partition = |partition| TopicPartition { topic: crate::types::TopicId([1; 16]), partition };

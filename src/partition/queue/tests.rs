@@ -212,7 +212,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn records_are_redelivered_until_settled_and_one_at_a_time_per_key(
+    fn work_queue_redelivers_unacknowledged_records_without_violating_its_ordering_mode(
         mode in prop::sample::select(vec![QueueMode::Any, QueueMode::Keyed, QueueMode::Exclusive, QueueMode::Failover]),
         operations in operations(),
     ) {
@@ -273,7 +273,7 @@ impl QueueHarness {
 }
 
 #[test]
-fn renewal_after_settle_does_not_revive_the_lease() {
+fn work_queue_rejects_lease_renewal_after_worker_has_reported_the_outcome_of_the_record() {
     let mut harness = QueueHarness::new(QueueMode::Exclusive);
     harness.produce(2);
     harness.acquire(1);
@@ -288,7 +288,7 @@ fn renewal_after_settle_does_not_revive_the_lease() {
 }
 
 #[test]
-fn lease_expires_even_if_deadline_passed_before_grant_was_applied() {
+fn work_queue_lease_expires_even_if_its_raft_entry_is_applied_after_its_deadline() {
     let mut harness = QueueHarness::new(QueueMode::Exclusive);
     harness.produce(1);
     let params = AcquireParams { owner: 5, lease: 1 << 32, records_max: 1 };
@@ -300,7 +300,7 @@ fn lease_expires_even_if_deadline_passed_before_grant_was_applied() {
 }
 
 #[test]
-fn lease_expires_only_once_when_renewal_is_applied_late() {
+fn work_queue_lease_expires_only_once_when_its_renewal_is_applied_after_the_deadline() {
     let mut harness = QueueHarness::new(QueueMode::Exclusive);
     harness.produce(1);
     harness.acquire(1);
@@ -313,7 +313,7 @@ fn lease_expires_only_once_when_renewal_is_applied_late() {
 }
 
 #[test]
-fn new_leader_recovers_leases_from_renewals() {
+fn new_work_queue_leader_honors_lease_from_previous_leader_when_worker_renews_it() {
     let mut harness = QueueHarness::new(QueueMode::Any);
     harness.produce(4);
     harness.acquire(3);
@@ -335,7 +335,7 @@ fn new_leader_recovers_leases_from_renewals() {
 }
 
 #[test]
-fn purging_a_delayed_record_unblocks_exclusive_queue() {
+fn strictly_ordered_work_queue_resumes_delivery_when_record_awaiting_retry_is_purged() {
     let mut harness = QueueHarness::new(QueueMode::Exclusive);
     harness.produce(2);
     harness.acquire(1);
@@ -347,7 +347,7 @@ fn purging_a_delayed_record_unblocks_exclusive_queue() {
 }
 
 #[test]
-fn failed_records_are_redelivered_under_the_new_mode() {
+fn work_queue_redelivers_all_failed_records_after_switching_back_to_unordered_mode() {
     let mut harness = QueueHarness::new(QueueMode::Any);
     let set_mode = |harness: &mut QueueHarness, mode| {
         let attach =
@@ -368,7 +368,7 @@ fn failed_records_are_redelivered_under_the_new_mode() {
 }
 
 #[test]
-fn records_and_leases_survive_mode_change() {
+fn work_queue_keeps_its_records_and_leases_when_its_ordering_mode_changes() {
     for (from, to) in [(QueueMode::Keyed, QueueMode::Any), (QueueMode::Any, QueueMode::Exclusive)] {
         let mut harness = QueueHarness::new(from);
         harness.produce(20);
@@ -401,7 +401,7 @@ fn records_and_leases_survive_mode_change() {
 
 #[test]
 #[should_panic(expected = "delivered while another of its key is leased")]
-fn harness_detects_key_order_violation() {
+fn work_queue_test_harness_detects_violation_of_per_key_ordering() {
     let mut harness = QueueHarness::new(QueueMode::Any);
     harness.asserted_mode = QueueMode::Keyed;
     harness.produce(12);
@@ -409,7 +409,7 @@ fn harness_detects_key_order_violation() {
 }
 
 #[test]
-fn existing_leases_keep_their_duration_after_queue_mode_change() {
+fn existing_leases_keep_their_duration_when_work_queue_settings_change() {
     let mut harness = QueueHarness::new(QueueMode::Any);
     harness.produce(3);
     harness.acquire(3);

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 /// No replica is damaged, so a majority will respond eventually: the produce must not fail early with an unknown
 /// outcome.
 #[test]
-fn produce_waits_for_unready_leader_while_no_replica_is_damaged() {
+fn produce_request_keeps_waiting_when_leader_loses_quorum_but_no_replica_is_corrupt() {
     TestCluster::builder().seed(21).run(|cluster| async move {
         let client = cluster.client().await;
         let orders: TopicName = "orders".parse().unwrap();

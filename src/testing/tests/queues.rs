@@ -99,7 +99,7 @@ async fn dead_letters(client: &Client) -> Vec<Delivery> {
 }
 
 #[test]
-fn every_record_is_processed_despite_failures_and_leader_crash() {
+fn work_queue_processes_every_record_despite_handler_failures_and_a_leader_crash() {
     TestCluster::builder().seed(21).run(|cluster| async move {
         let client = setup(&cluster, 3, "backoff=100ms attempts=10", 300).await;
 
@@ -208,7 +208,7 @@ fn failing_record_is_dead_lettered_once_despite_leader_crashes() {
 }
 
 #[test]
-fn worker_for_unknown_queue_fails_with_no_queue() {
+fn worker_fails_to_start_when_its_queue_does_not_exist() {
     TestCluster::builder().nodes(1).seed(22).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 1).await;
         let error = client.worker("nobody".parse().unwrap()).topics([jobs_topic()]).jobs().await.unwrap_err();
@@ -219,7 +219,7 @@ fn worker_for_unknown_queue_fails_with_no_queue() {
 }
 
 #[test]
-fn leases_are_limited_by_concurrency_and_dropped_jobs_are_redelivered() {
+fn queue_worker_holds_no_more_jobs_than_its_concurrency_limit() {
     TestCluster::builder().seed(23).run(|cluster| async move {
         let client = setup(&cluster, 12, "backoff=0 attempts=3", 100).await;
         let mut jobs = client.worker(workers_group()).concurrency(10).jobs().await.unwrap();
@@ -320,7 +320,7 @@ fn assert_sequential(work_log: &[(u32, u32, bool)]) {
 }
 
 #[test]
-fn keyed_queue_processes_each_key_sequentially_in_order() {
+fn keyed_work_queue_processes_records_with_the_same_key_one_at_a_time_in_order() {
     TestCluster::builder().seed(25).run(|cluster| async move {
         let client = setup(&cluster, 2, "mode=keyed backoff=50ms lease=5s attempts=9", 140).await;
         let work_log = process_with_leader_crash(&cluster, &client, 140, 10).await;
@@ -334,7 +334,7 @@ fn keyed_queue_processes_each_key_sequentially_in_order() {
 }
 
 #[test]
-fn exclusive_queue_processes_records_in_partition_order() {
+fn work_queue_in_exclusive_mode_processes_records_of_a_partition_one_at_a_time_in_order() {
     TestCluster::builder().seed(26).run(|cluster| async move {
         let client = setup(&cluster, 1, "mode=exclusive backoff=50ms lease=5s attempts=9", 60).await;
         assert_sequential(&process_with_leader_crash(&cluster, &client, 60, 10).await);
@@ -347,7 +347,7 @@ async fn send_request(stream: &mut FrameStream, message: impl Into<Message>) -> 
 }
 
 #[test]
-fn deleted_records_are_removed_from_queue() {
+fn work_queue_does_not_deliver_records_deleted_from_its_topic() {
     TestCluster::builder().nodes(1).seed(28).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 5).await;
         let topic = client.topic(&jobs_topic()).await.unwrap().id;
@@ -371,7 +371,7 @@ fn deleted_records_are_removed_from_queue() {
 }
 
 #[test]
-fn worker_closed_at_any_moment_releases_all_leases() {
+fn closing_a_queue_worker_at_any_moment_releases_all_its_leases() {
     TestCluster::builder().nodes(1).seed(28).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 1).await;
         for (ms, yields) in (0..4).flat_map(|ms| (0..12).map(move |yields| (ms, yields))) {
@@ -402,7 +402,7 @@ async fn accept_jobs(client: &Client, records: usize) -> Vec<u32> {
 }
 
 #[test]
-fn queue_covers_added_partitions_and_resets_when_recreated() {
+fn work_queue_delivers_from_added_partitions_and_starts_over_when_recreated() {
     TestCluster::builder().seed(28).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 10).await;
         let admin = client.admin();
@@ -448,7 +448,7 @@ fn queue_covers_added_partitions_and_resets_when_recreated() {
 }
 
 #[test]
-fn retention_keeps_unsettled_queue_records_until_they_expire() {
+fn retention_keeps_records_that_a_work_queue_has_not_processed_until_their_ttl_expires() {
     TestCluster::builder().seed(29).run(|cluster| async move {
         let client = setup(&cluster, 1, "ttl=90s", 20).await;
         let admin = client.admin();
@@ -521,7 +521,7 @@ fn scheduled_records_are_delivered_once_when_due_despite_leader_crashes() {
 }
 
 #[test]
-fn deleting_topic_deletes_its_schedule_topic_but_no_user_topic() {
+fn deleting_a_topic_also_deletes_the_internal_topic_that_holds_its_scheduled_records() {
     TestCluster::builder().seed(33).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 0).await;
         let admin = client.admin();
@@ -540,7 +540,7 @@ fn deleting_topic_deletes_its_schedule_topic_but_no_user_topic() {
 }
 
 #[test]
-fn long_job_runs_once_despite_leader_crash() {
+fn queue_job_that_takes_longer_than_its_lease_period_runs_once_despite_a_leader_crash() {
     TestCluster::builder().seed(31).run(|cluster| async move {
         let client = setup(&cluster, 1, "lease=3s", 1).await;
 

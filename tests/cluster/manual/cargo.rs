@@ -39,7 +39,7 @@ fn has_function_or_module(filter: &str) -> bool {
 }
 
 #[test]
-fn unknown_names_are_found() {
+fn docs_checker_reports_cargo_commands_that_name_a_nonexistent_package_target_or_test() {
     assert_eq!(find_unknown_name("cargo test -p highwater --test cluster manual"), None);
     assert_eq!(find_unknown_name("cargo test -p missing"), Some("missing"));
     assert_eq!(find_unknown_name("cargo run --example cluster"), Some("cluster"));

@@ -15,7 +15,7 @@ use std::{
 };
 
 #[test]
-fn commands_in_dev_banner_work() {
+fn example_commands_that_the_dev_cluster_prints_at_startup_succeed() {
     let _guard = support::run_exclusively();
     let terminal = Terminal::new();
     let dev = DevCluster::start(&terminal);
@@ -52,7 +52,7 @@ fn commands_in_dev_banner_work() {
 }
 
 #[test]
-fn dev_restarts_killed_node_and_stops_all_nodes_on_ctrl_c() {
+fn dev_cluster_restarts_a_killed_node_and_stops_all_nodes_on_ctrl_c() {
     let _guard = support::run_exclusively();
     let terminal = Terminal::new();
     let dev = DevCluster::start(&terminal);
@@ -83,7 +83,7 @@ fn dev_restarts_killed_node_and_stops_all_nodes_on_ctrl_c() {
 }
 
 #[test]
-fn killing_dev_stops_all_nodes() {
+fn all_nodes_of_a_dev_cluster_exit_when_their_supervisor_process_is_killed() {
     let _guard = support::run_exclusively();
     let terminal = Terminal::new();
     let port = free_base_port();
@@ -257,7 +257,7 @@ fn deployment_commands() -> Vec<String> {
 }
 
 #[test]
-fn documented_cluster_from_config_files_works() {
+fn documented_deployment_commands_start_a_healthy_three_node_cluster() {
     let _guard = support::run_exclusively();
     let terminal = Terminal::new();
     let ports = support::free_ports(3);

@@ -86,7 +86,7 @@ fn matches(pattern: &str, text: &str) -> bool {
 }
 
 #[test]
-fn output_must_match_except_for_wildcards_spacing_and_wait_notices() {
+fn docs_checker_requires_documented_output_but_allows_wildcards_and_different_spacing() {
     let blocks = parse_blocks("```sh\nlist\n```\n\n```text\nID  NAME\n1   a...z\n```\n");
     assert_eq!(blocks[0].commands, ["list"]);
 
@@ -99,7 +99,7 @@ fn output_must_match_except_for_wildcards_spacing_and_wait_notices() {
 }
 
 #[test]
-fn directive_applies_only_to_the_next_block() {
+fn docs_checker_applies_a_directive_comment_only_to_the_next_code_block() {
     let block = "```sh\nmeasure\n```\n```text\n1,000 in 0.5 s\n```\n";
     let blocks = parse_blocks(&format!("<!-- test: numbers vary -->\n{block}{block}"));
 

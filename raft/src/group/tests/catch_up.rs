@@ -7,7 +7,7 @@ use tokio::time::Instant;
 const MISSED_ENTRIES: u64 = 5_000;
 
 #[test]
-fn lagging_follower_catches_up_over_bulk_lane_without_stalling_commits() {
+fn lagging_follower_catches_up_at_a_limited_rate_without_stalling_commits() {
     simulate(60, async {
         let log_options = log::Options {
             wal_file_bytes: 64 << 10,
@@ -164,7 +164,7 @@ fn leader_with_slow_state_machine_does_not_deadlock_during_catch_up() {
 }
 
 #[test]
-fn leader_survives_read_errors_during_follower_catch_up() {
+fn leader_keeps_leadership_despite_disk_read_errors_while_a_follower_catches_up() {
     simulate(66, async {
         let log_options = log::Options {
             wal_file_bytes: 64 << 10,

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::time::Instant;
 
 #[test]
-fn transfer_moves_leadership_to_target() {
+fn leadership_transfer_makes_the_target_replica_leader() {
     simulate(40, async {
         let world = World::start(40, 3).await;
         let leader = world.wait_for_leader().await;
@@ -25,7 +25,7 @@ fn transfer_moves_leadership_to_target() {
 }
 
 #[test]
-fn transfer_target_is_elected_unopposed() {
+fn leadership_transfer_needs_only_one_election() {
     simulate(43, async {
         let world = World::start(43, 3).await;
         for round in 0..30u64 {
@@ -50,7 +50,7 @@ fn transfer_target_is_elected_unopposed() {
 }
 
 #[test]
-fn new_replica_replaces_wiped_replica() {
+fn replica_that_lost_its_disk_can_be_replaced_by_a_new_voter() {
     simulate(41, async {
         let mut world = World::start(41, 3).await;
         let leader = world.wait_for_leader().await;
@@ -80,7 +80,7 @@ fn new_replica_replaces_wiped_replica() {
 }
 
 #[test]
-fn follower_behind_log_start_installs_checkpoint() {
+fn follower_that_needs_purged_entries_catches_up_from_a_checkpoint() {
     simulate(42, async {
         let mut world = World::start(42, 3).await;
         let leader = world.wait_for_leader().await;
@@ -131,7 +131,7 @@ async fn purge_past_follower(world: &World, leader: u32) -> u64 {
 }
 
 #[test]
-fn follower_behind_log_start_receives_checkpoint_promptly_after_restart() {
+fn restarted_follower_that_needs_purged_entries_receives_a_checkpoint_promptly() {
     simulate(46, async {
         let mut world = World::start(46, 3).await;
         let leader = world.wait_for_leader().await;
@@ -165,7 +165,7 @@ async fn start_with_learner(seed: u64) -> (World, u32, BTreeSet<ReplicaId>) {
 }
 
 #[test]
-fn removed_leader_is_replaced_even_if_its_successor_crashes() {
+fn raft_group_elects_new_leader_when_leader_is_removed_and_its_chosen_successor_crashes() {
     simulate(44, async {
         let (mut world, leader, voters) = start_with_learner(44).await;
         world.node(leader).group().set_voters(voters, true).await.unwrap();
@@ -187,7 +187,7 @@ fn removed_leader_is_replaced_even_if_its_successor_crashes() {
 }
 
 #[test]
-fn leader_removing_itself_campaigns_if_no_other_replica_can_win() {
+fn leader_that_crashed_while_removing_itself_is_reelected_to_finish_the_membership_change() {
     simulate(45, async {
         let (mut world, leader, voters) = start_with_learner(45).await;
         let others: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();

@@ -156,7 +156,7 @@ fn most_raft_groups_need_only_one_election_after_leader_node_crashes() {
 /// win, and the second would wait an hour. Only openraft's own election timer, switched on after `Timing::backstop`,
 /// can then produce a leader.
 #[test]
-fn fallback_timer_elects_leader_when_preferred_candidate_cannot_win() {
+fn fallback_election_timer_elects_a_leader_when_first_candidate_has_an_outdated_log() {
     simulate(56, async {
         let log_options = log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() };
         let never = Duration::from_secs(3_600);
@@ -201,7 +201,7 @@ fn fallback_timer_elects_leader_when_preferred_candidate_cannot_win() {
 /// The leader is like a container that has used up its CPU quota: it stalls at the end of each period, when heartbeats
 /// are due.
 #[test]
-fn leader_stalled_at_every_heartbeat_keeps_leadership() {
+fn leader_that_stalls_briefly_whenever_a_heartbeat_is_due_keeps_leadership() {
     simulate(63, async {
         let world = World::start(63, 3).await;
         let leader = world.wait_for_leader().await;

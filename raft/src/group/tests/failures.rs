@@ -66,7 +66,7 @@ fn applied_entries_survive_full_cluster_restart() {
 }
 
 #[test]
-fn group_elects_leader_after_quick_leader_restart() {
+fn raft_group_has_a_leader_again_after_its_leader_crashes_and_restarts_quickly() {
     simulate(31, async {
         let mut world = World::start(31, 3).await;
         let leader = world.wait_for_leader().await;
@@ -85,7 +85,7 @@ fn group_elects_leader_after_quick_leader_restart() {
 }
 
 #[test]
-fn follower_restart_in_idle_group_does_not_depose_leader() {
+fn restarting_a_follower_of_an_idle_raft_group_does_not_depose_the_leader() {
     simulate(32, async {
         let mut world = World::start(32, 3).await;
         let leader = world.wait_for_leader().await;
@@ -104,7 +104,7 @@ fn follower_restart_in_idle_group_does_not_depose_leader() {
 }
 
 #[test]
-fn rejections_mid_pipeline_preserve_proposal_order() {
+fn raft_proposals_complete_in_order_even_when_some_are_rejected() {
     simulate(33, async {
         let world = World::start(33, 3).await;
         let leader = world.wait_for_leader().await;
@@ -134,7 +134,7 @@ fn rejections_mid_pipeline_preserve_proposal_order() {
 }
 
 #[test]
-fn group_recovers_from_leadership_transfer_to_unreachable_target() {
+fn raft_group_recovers_from_leadership_transfer_to_unreachable_target() {
     simulate(34, async {
         let world = World::start(34, 3).await;
         let leader = world.wait_for_leader().await;
@@ -159,7 +159,7 @@ fn group_recovers_from_leadership_transfer_to_unreachable_target() {
 /// A leader that gave up after a failed transfer must still send the target its missing entries, or no replica could be
 /// elected.
 #[test]
-fn group_recovers_from_failed_leadership_transfer_to_only_live_follower() {
+fn raft_group_elects_a_leader_after_failed_leadership_transfer_to_its_only_live_follower() {
     simulate(36, async {
         let mut world = World::start(36, 3).await;
         let leader = world.wait_for_leader().await;
@@ -199,7 +199,7 @@ fn group_recovers_from_failed_leadership_transfer_to_only_live_follower() {
 }
 
 #[test]
-fn cancelled_leadership_transfer_triggers_election() {
+fn raft_group_elects_new_leader_after_leadership_transfer_to_crashed_node_is_cancelled() {
     simulate(48, async {
         let mut world = World::start(48, 3).await;
         let leader = world.wait_for_leader().await;
@@ -222,7 +222,7 @@ fn cancelled_leadership_transfer_triggers_election() {
 }
 
 #[test]
-fn new_leader_is_elected_when_leader_closes_with_broken_connections() {
+fn new_leader_is_elected_when_old_leader_shuts_down_without_reaching_its_followers() {
     simulate(49, async {
         let mut world = World::start(49, 3).await;
         let leader = world.wait_for_leader().await;
@@ -308,7 +308,7 @@ fn reopened_replica_does_not_acknowledge_unflushed_entries() {
 /// The removal must wait for the concurrent `open`, or the tasks that `open` starts would keep running, unknown to
 /// their node.
 #[test]
-fn removing_replica_waits_until_it_has_finished_opening() {
+fn removal_of_a_replica_that_is_still_opening_waits_for_the_open_to_finish() {
     simulate(58, async {
         let world = World::start(58, 3).await;
         let host = world.node(1).host.clone().unwrap();
@@ -330,7 +330,7 @@ fn removing_replica_waits_until_it_has_finished_opening() {
 }
 
 #[test]
-fn critical_replica_task_panic_fails_only_that_replica() {
+fn panic_in_a_critical_task_of_one_replica_fails_only_that_replica() {
     for task in
         ["Raft monitor", "checkpoint task", "proposer", "Raft request server", "election driver", "openraft task"]
     {
@@ -351,7 +351,7 @@ fn critical_replica_task_panic_fails_only_that_replica() {
 }
 
 #[test]
-fn critical_node_task_panic_fails_node() {
+fn panic_in_failure_detector_or_io_completion_task_marks_the_node_as_failed() {
     for task in ["failure detector", "log completion dispatcher"] {
         simulate(68, async {
             let world = World::start(68, 3).await;
@@ -367,7 +367,7 @@ fn critical_node_task_panic_fails_node() {
 }
 
 #[test]
-fn state_machine_panic_fails_replica_immediately() {
+fn panic_in_state_machine_immediately_marks_the_replica_as_failed() {
     simulate(69, async {
         let world = World::start(69, 3).await;
         let leader = world.wait_for_leader().await;

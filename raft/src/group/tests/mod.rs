@@ -14,7 +14,7 @@ use crate::transport::rpc::{APPEND, ELECT, SNAPSHOT, VOTE};
 use world::{World, simulate};
 
 #[test]
-fn single_node_applies_proposals_across_restart() {
+fn single_node_raft_group_applies_proposals_before_and_after_a_restart() {
     simulate(1, async {
         let mut world = World::start(1, 1).await;
         let leader = world.wait_for_leader().await;
@@ -43,7 +43,7 @@ fn three_nodes_elect_one_leader_and_apply_entries_in_order() {
 }
 
 #[test]
-fn same_seed_produces_same_history() {
+fn raft_simulation_with_same_seed_produces_same_message_history() {
     let history = |seed| {
         simulate(seed, async move {
             let mut world = World::start(seed, 3).await;
@@ -64,7 +64,7 @@ fn same_seed_produces_same_history() {
 }
 
 #[test]
-fn idle_group_sends_no_messages_until_next_proposal() {
+fn idle_raft_group_sends_no_messages_until_next_proposal() {
     simulate(5, async {
         let world = World::start(5, 3).await;
         let leader = world.wait_for_leader().await;

@@ -3,7 +3,7 @@
 use super::world::{GROUP, World, simulate};
 
 #[test]
-fn replica_fails_instead_of_truncating_applied_entries() {
+fn replica_stops_with_an_error_when_leader_would_truncate_its_applied_entries() {
     for seed in 300..304 {
         simulate(seed, async move {
             let mut world = World::start(seed, 3).await;

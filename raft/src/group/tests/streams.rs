@@ -45,7 +45,7 @@ async fn measure_commit_latency(window: usize) -> (Duration, Duration) {
 }
 
 #[test]
-fn appends_are_pipelined() {
+fn leader_sends_next_append_request_without_waiting_for_previous_response() {
     const ROUND_TRIP: Duration = Duration::from_millis(40);
     let (pipelined_max, pipelined_total) = simulate(57, measure_commit_latency(64));
     let (serial_max, serial_total) = simulate(57, measure_commit_latency(1));
@@ -105,7 +105,7 @@ fn in_flight_appends_to_unresponsive_follower_are_bounded() {
 }
 
 #[test]
-fn append_stream_restarts_after_connection_error() {
+fn leader_opens_new_replication_stream_to_follower_after_connection_error() {
     simulate(59, async {
         let world = World::start(59, 3).await;
         let leader = world.wait_for_leader().await;
@@ -133,7 +133,7 @@ fn append_stream_restarts_after_connection_error() {
 
 /// In production, other groups fill the connection's send queue; this test gets a full queue by making its limit small.
 #[test]
-fn full_send_queue_does_not_restart_append_stream() {
+fn leader_keeps_its_replication_stream_open_when_the_send_queue_is_full() {
     simulate(64, async {
         let world = World::start(64, 3).await;
         let leader = world.wait_for_leader().await;

@@ -93,7 +93,7 @@ fn request_for_unknown_replica_is_rejected_and_creates_no_replica() {
 }
 
 #[test]
-fn request_with_forged_sender_is_dropped() {
+fn raft_request_with_forged_sender_id_is_dropped() {
     simulate(51, async {
         let world = World::start(51, 3).await;
         let leader = world.wait_for_leader().await;
@@ -183,7 +183,7 @@ fn lagging_follower_accepts_leader_missing_from_its_membership() {
 
 /// The replica was replaced while it was isolated, so its log still lists it as a voter.
 #[test]
-fn replaced_replica_restarting_with_old_id_does_not_disrupt_group() {
+fn removed_replica_that_restarts_with_stale_membership_does_not_disrupt_the_raft_group() {
     simulate(53, async {
         let mut world = World::start(53, 4).await;
         let leader = world.wait_for_leader().await;

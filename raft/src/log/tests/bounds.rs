@@ -29,7 +29,7 @@ fn write_u64(bytes: &mut [u8], position: usize, number: u64) {
 }
 
 #[test]
-fn frame_with_out_of_range_sync_seq_or_length_is_rejected() {
+fn wal_frame_with_out_of_range_sequence_number_or_length_is_rejected() {
     const SYNC_SEQ_POSITION: usize = 8;
     const BODY_LEN_POSITION: usize = 24;
 
@@ -50,7 +50,7 @@ fn frame_with_out_of_range_sync_seq_or_length_is_rejected() {
 }
 
 #[test]
-fn out_of_range_wal_file_sequence_is_rejected() {
+fn wal_file_with_out_of_range_sequence_number_is_ignored() {
     assert_eq!(wal_files::parse_sequence(&format!("{:016x}.wal", 77)), Some(77));
     for number in [1 << 62, u64::MAX] {
         assert_eq!(wal_files::parse_sequence(&format!("{number:016x}.wal")), None);
@@ -64,7 +64,7 @@ fn out_of_range_wal_file_sequence_is_rejected() {
 }
 
 #[test]
-fn entry_with_out_of_range_index_is_rejected() {
+fn stored_log_entry_with_out_of_range_index_is_rejected() {
     let entry_at = |index| Entry { index, ..entry(7, 2, 20) };
     let record = |index| Bytes::from(entry::encode(OWNER, vec![entry_at(index)]).parts.concat());
     assert_eq!(entry::decode(OWNER, &record(INDEX_UPPER_BOUND - 1)).map(|headers| headers.len()), Some(1));

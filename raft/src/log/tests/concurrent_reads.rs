@@ -87,7 +87,7 @@ async fn while_readers_are_busy<T: 'static>(
 }
 
 #[tokio::test(start_paused = true)]
-async fn timestamp_search_finds_entries_moved_concurrently() {
+async fn search_by_timestamp_finds_entry_that_is_concurrently_moved_from_wal_to_a_segment() {
     let node = TestNode::new(21);
     run_local(async {
         let (_directory, group) = group_with_segments(&node, 5).await;
@@ -104,7 +104,7 @@ async fn timestamp_search_finds_entries_moved_concurrently() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn timestamp_search_resumes_after_concurrently_trimmed_entries() {
+async fn search_by_timestamp_skips_entries_deleted_while_it_is_in_progress() {
     let node = TestNode::new(22);
     run_local(async {
         let (_directory, group) = group_with_segments(&node, 40).await;
@@ -120,7 +120,7 @@ async fn timestamp_search_resumes_after_concurrently_trimmed_entries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn base_checkpoint_is_readable_during_concurrent_trim() {
+async fn checkpoint_at_log_start_stays_readable_while_old_segments_are_being_deleted() {
     let node = TestNode::new(23);
     run_local(async {
         let (_directory, group) = group_with_segments(&node, 40).await;
@@ -139,7 +139,7 @@ async fn base_checkpoint_is_readable_during_concurrent_trim() {
 /// A sealed segment that is truncated to its header has no entry that could fail to verify; it must still be reported
 /// as damaged.
 #[tokio::test(start_paused = true)]
-async fn sealed_segment_without_entries_is_reported_as_damaged() {
+async fn closed_segment_truncated_to_its_header_is_reported_as_damaged() {
     let mut node = TestNode::new(24);
     run_local(async {
         let (directory, group) = group_with_segments(&node, 40).await;
@@ -160,7 +160,7 @@ async fn sealed_segment_without_entries_is_reported_as_damaged() {
 /// A segment is renamed as damaged before the WAL has durably recorded that it is sealed: later starts find only that
 /// replica faulty.
 #[tokio::test(start_paused = true)]
-async fn segment_damaged_while_being_sealed_affects_only_its_replica() {
+async fn segment_damaged_while_being_closed_makes_only_its_own_replica_faulty() {
     let mut node = TestNode::new(25);
     run_local(async {
         let (directory, group) = group_with_segments(&node, 5).await;
@@ -198,7 +198,7 @@ async fn segment_damaged_while_being_sealed_affects_only_its_replica() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn panic_in_reader_or_writer_thread_fails_directory() {
+async fn panic_in_reader_or_writer_thread_marks_log_storage_as_failed() {
     for in_reader in [false, true] {
         let node = TestNode::new(26);
         run_local(async {

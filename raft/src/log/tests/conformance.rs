@@ -59,7 +59,7 @@ async fn assert_log_content(group: &Group, other: &Group) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_passes_conformance_suite_on_simulated_disk() {
+async fn raft_log_on_simulated_disk_keeps_its_content_when_closed_and_reopened() {
     for seed in 0..8 {
         let node = TestNode::new(seed);
         run_local(check_conformance(node.disk.clone(), node.env.clone())).await;
@@ -67,13 +67,13 @@ async fn log_passes_conformance_suite_on_simulated_disk() {
 }
 
 #[tokio::test]
-async fn log_passes_conformance_suite_on_real_disk() {
+async fn raft_log_on_real_disk_keeps_its_content_when_closed_and_reopened() {
     let temp_dir = tempfile::tempdir().unwrap();
     run_local(check_conformance(Arc::new(RealDisk::new(temp_dir.path()).unwrap()), Env::real())).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn concurrent_group_creations_and_removals_share_flushes() {
+async fn concurrent_creations_and_removals_of_raft_groups_are_batched_into_few_wal_flushes() {
     const GROUPS: u64 = 64;
     let node = TestNode::new(3);
     run_local(async {
@@ -102,7 +102,7 @@ async fn concurrent_group_creations_and_removals_share_flushes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn crash_loses_only_a_suffix_of_unacknowledged_operations() {
+async fn raft_log_loses_only_a_suffix_of_unacknowledged_operations_in_a_crash() {
     let mut total = CrashLosses::default();
     for seed in 0..60 {
         let losses = run_local(run_crash_cycles(seed)).await;
@@ -217,7 +217,7 @@ fn payload_len(seed: u64, index: u64) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sync_failure_fails_directory_permanently() {
+async fn log_storage_rejects_all_further_writes_after_one_fsync_failure() {
     run_local(async {
         let node = TestNode::new(3);
         let directory = node.open().await;

@@ -25,7 +25,7 @@ fn payload_of(term: u64, len: usize) -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bit_flip_in_synced_record_makes_replica_permanently_faulty() {
+async fn replica_with_a_corrupt_wal_record_stays_faulty_across_restarts() {
     run_local(async {
         let mut node = node_with_two_groups(true).await;
         let file = node.wal_files().pop().unwrap();
@@ -55,7 +55,7 @@ async fn bit_flip_in_synced_record_makes_replica_permanently_faulty() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn corrupt_last_frame_is_treated_as_torn_write_only_if_unsealed() {
+async fn corrupt_last_wal_frame_counts_as_torn_write_only_if_no_sync_marker_follows_it() {
     for seal in [true, false] {
         run_local(async {
             let node = node_with_two_groups(seal).await;
@@ -80,7 +80,7 @@ async fn corrupt_last_frame_is_treated_as_torn_write_only_if_unsealed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bit_flip_in_frame_header_makes_all_groups_faulty() {
+async fn corrupt_wal_frame_header_makes_all_replicas_on_the_node_faulty() {
     run_local(async {
         let mut node = node_with_two_groups(true).await;
         let file = node.wal_files().pop().unwrap();
@@ -104,7 +104,7 @@ async fn bit_flip_in_frame_header_makes_all_groups_faulty() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bit_flip_in_sealed_wal_never_causes_silent_loss() {
+async fn flipping_a_bit_in_synced_wal_data_never_causes_silent_data_loss() {
     run_local(async {
         let template = node_with_two_groups(true).await;
         let file = template.wal_files().pop().unwrap();
@@ -143,7 +143,7 @@ async fn bit_flip_in_sealed_wal_never_causes_silent_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn missing_oldest_wal_file_makes_all_groups_faulty() {
+async fn wal_recovery_marks_replicas_faulty_when_oldest_wal_file_is_missing() {
     run_local(async {
         let mut node = TestNode::new(5);
         let directory = node.open_with(Options { wal_files_max: 100, ..small_options() }).await;
@@ -163,7 +163,7 @@ async fn missing_oldest_wal_file_makes_all_groups_faulty() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn missing_newest_wal_file_makes_groups_faulty_and_changes_directory_id() {
+async fn wal_recovery_marks_replicas_faulty_when_newest_wal_file_is_missing() {
     run_local(async {
         let mut node = TestNode::new(6);
         let directory = node.open().await;
@@ -201,7 +201,7 @@ async fn missing_newest_wal_file_makes_groups_faulty_and_changes_directory_id() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn empty_newer_wal_file_does_not_hide_missing_file() {
+async fn wal_recovery_detects_a_missing_file_even_if_an_empty_newer_file_exists() {
     use super::super::wal_files;
     use crate::disk::Disk;
 
@@ -231,7 +231,7 @@ async fn empty_newer_wal_file_does_not_hide_missing_file() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn entries_copied_during_recovery_are_sealed() {
+async fn corruption_of_entry_rewritten_by_wal_recovery_is_not_mistaken_for_a_torn_write() {
     run_local(async {
         let mut node = node_with_two_groups(false).await;
         let directory = node.open().await;
@@ -249,7 +249,7 @@ async fn entries_copied_during_recovery_are_sealed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn known_damage_does_not_hide_new_damage_in_same_frame() {
+async fn wal_recovery_detects_new_corruption_in_a_frame_already_known_to_be_damaged() {
     run_local(async {
         for in_header in [false, true] {
             let mut node = TestNode::new(11);

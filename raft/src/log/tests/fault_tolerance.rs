@@ -20,7 +20,7 @@ async fn append_large_entries(group: &Group, count: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_waits_out_file_descriptor_exhaustion() {
+async fn log_storage_loses_no_entries_when_file_descriptors_are_temporarily_exhausted() {
     run_local(async {
         let mut node = TestNode::new(30);
         node.disk.run_out_of_files(Duration::from_secs(3));
@@ -49,7 +49,7 @@ async fn log_waits_out_file_descriptor_exhaustion() {
 /// `flush_age_ms` counts whichever disk call a flush hangs in. Some of the test's flushes start a new WAL file, which
 /// takes a rename, a write of `wal/newest` and several syncs.
 #[tokio::test(start_paused = true)]
-async fn stats_report_how_long_a_flush_has_been_stalled() {
+async fn log_storage_statistics_show_how_long_a_wal_flush_has_been_stalled() {
     run_local(async {
         let node = TestNode::new(31);
         let directory = node.open().await;
@@ -73,7 +73,7 @@ async fn stats_report_how_long_a_flush_has_been_stalled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unresponsive_checkpointer_does_not_block_wal_recycling() {
+async fn wal_files_are_recycled_even_if_a_state_machine_never_answers_checkpoint_requests() {
     run_local(async {
         let node = TestNode::new(32);
         let directory = node.open().await;
@@ -98,7 +98,7 @@ async fn unresponsive_checkpointer_does_not_block_wal_recycling() {
 /// WAL files are still recycled while a damaged replica stays in the directory: with one node, or without a quorum, it
 /// is never replaced.
 #[tokio::test(start_paused = true)]
-async fn wal_recycling_continues_while_damaged_replica_remains() {
+async fn wal_files_are_still_recycled_while_the_node_holds_a_damaged_replica() {
     run_local(async {
         let mut node = TestNode::new(33);
         let directory = node.open_with(Options { cache_bytes: 0, ..small_options() }).await;
@@ -133,7 +133,7 @@ async fn wal_recycling_continues_while_damaged_replica_remains() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recycling_oversized_wal_file_creates_no_new_oversized_file() {
+async fn oversized_wal_file_is_deleted_instead_of_being_reused() {
     run_local(async {
         let node = TestNode::new(34);
         let directory = node.open().await;
@@ -207,7 +207,7 @@ async fn page_cache_corruption_does_not_mark_replica_faulty() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cache_accounts_for_per_entry_overhead() {
+async fn log_entry_cache_counts_per_entry_overhead_toward_its_size_limit() {
     run_local(async {
         let node = TestNode::new(36);
         let directory = node.open().await;
@@ -221,7 +221,7 @@ async fn cache_accounts_for_per_entry_overhead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replication_reads_do_not_wait_for_consumer_reads() {
+async fn disk_reads_for_replication_are_not_queued_behind_reads_for_consumers() {
     run_local(async {
         let node = TestNode::new(37);
         let directory = node.open_with(Options { cache_bytes: 0, ..small_options() }).await;
@@ -308,7 +308,7 @@ async fn synced_segment_blocks_are_never_rewritten() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn panic_in_flush_observer_fails_directory() {
+async fn panic_in_wal_flush_callback_marks_log_storage_as_failed() {
     run_local(async {
         let node = TestNode::new(39);
         let directory = node.open().await;

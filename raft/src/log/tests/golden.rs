@@ -26,24 +26,24 @@ fn sample_checkpoint() -> Checkpoint {
 }
 
 #[test]
-fn identity_file_v1_matches_golden() {
+fn encoding_of_data_directory_id_file_v1_matches_golden_file() {
     assert_golden("identity-v1.hex", &open::encode_identity(DirectoryId(0x1234)));
 }
 
 #[test]
-fn newest_wal_marker_v1_matches_golden() {
+fn encoding_of_pointer_to_newest_wal_file_v1_matches_golden_file() {
     assert_golden("newest-v1.hex", &wal_files::encode_newest_file_marker(DirectoryId(0x1234), 7));
     assert_eq!(wal_files::VERSION, 1);
 }
 
 #[test]
-fn checkpoint_v1_matches_golden() {
+fn encoding_of_checkpoint_file_v1_matches_golden_file() {
     assert_golden("checkpoint-v1.hex", &checkpoint::encode(OWNER, &sample_checkpoint()));
     assert_eq!(checkpoint::VERSION, 1);
 }
 
 #[test]
-fn wal_frame_v2_matches_golden() {
+fn encoding_of_wal_frame_v2_matches_golden_file() {
     let hard_state =
         record::HardState { replica: OWNER.replica, vote: Some(Bytes::from_static(b"vote")), ..Default::default() };
     let table =
@@ -116,7 +116,7 @@ fn record_kind_name(record: &Record) -> &'static str {
 
 /// Pins `kind u8 │ body` for every kind of record, with every field set; the table also has a group with default state.
 #[test]
-fn every_wal_record_kind_matches_golden() {
+fn encoding_of_every_wal_record_kind_matches_its_golden_file() {
     let mut pinned = BTreeSet::new();
     let mut pin_record = |kind: u8, name: &str, body: &[u8]| {
         // Frame version that introduced this kind of record.
@@ -140,7 +140,7 @@ fn every_wal_record_kind_matches_golden() {
 
 /// Pins the notes (key-value pairs) that the log stores when it finds a data directory damaged as a whole.
 #[test]
-fn encoding_of_damage_notes_matches_golden() {
+fn metadata_that_marks_a_data_directory_as_damaged_matches_golden_file() {
     let mut replay = Replay { directory_fault: Some("why".into()), ..Replay::default() };
     replay.finish(|| DirectoryId(0x1234));
     let lines = replay.metadata.iter().map(|(key, value)| format!("{key} {}", crate::testing::hex(value)));
@@ -148,7 +148,7 @@ fn encoding_of_damage_notes_matches_golden() {
 }
 
 #[test]
-fn segment_v2_and_index_v1_match_golden() {
+fn encodings_of_segment_v2_and_segment_index_v1_match_golden_files() {
     let segment = segment::Segment::starting_after(Some(LogId { term: 2, index: 6 }), 40);
     let mut parts = vec![segment::encode_header(OWNER, &segment)];
     let stamp =
@@ -170,7 +170,7 @@ fn segment_v2_and_index_v1_match_golden() {
 /// Segments of version 1 are still read. They differ in the version in their header, and have no padding between
 /// writes.
 #[tokio::test(start_paused = true)]
-async fn segment_v1_is_still_readable() {
+async fn segment_file_in_format_v1_is_still_readable() {
     let segment = segment::Segment::starting_after(Some(LogId { term: 2, index: 6 }), 40);
     let mut entries = Vec::new();
     for name in ["segment-v1.hex", "segment-v2.hex"] {

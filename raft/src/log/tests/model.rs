@@ -394,7 +394,7 @@ proptest! {
     })]
 
     #[test]
-    fn log_matches_model_after_any_operations_and_crashes(
+    fn raft_log_matches_reference_model_after_random_operations_and_crashes(
         seed in 0u64..1000,
         ops in prop::collection::vec(arbitrary_op(), 1..120),
     ) {
@@ -418,7 +418,7 @@ fn run_ops(seed: u64, ops: Vec<Op>) {
 /// `first_kept`, the search used by time-based retention, finds the first entry to keep wherever in the log that entry
 /// is.
 #[test]
-fn retention_search_finds_first_entry_to_keep() {
+fn log_retention_finds_the_first_entry_to_keep_at_any_position_in_the_log() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run_local(async {
         let mut harness = harness_with_segments(6).await;
@@ -519,7 +519,7 @@ fn damaged_segment_is_quarantined_and_can_be_replaced() {
 
 /// A deleted segment file makes its group faulty instead of going unnoticed.
 #[test]
-fn missing_segment_makes_replica_faulty() {
+fn replica_is_marked_faulty_at_startup_when_a_segment_file_is_missing() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run_local(async {
         for trimmed in [false, true] {
@@ -551,7 +551,7 @@ fn missing_segment_makes_replica_faulty() {
 
 /// Segment files from before the install of a checkpoint, left behind by a crash, are not loaded as part of the log.
 #[test]
-fn crash_after_checkpoint_install_does_not_revive_stale_segments() {
+fn segments_made_obsolete_by_an_installed_checkpoint_are_not_loaded_after_a_crash() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run_local(async {
         let mut harness = Harness::new(2).await;
@@ -625,7 +625,7 @@ fn wal_files_are_recycled_and_obsolete_segments_deleted() {
 
 /// Acknowledged entries that continue an installed checkpoint survive a power loss at any moment of the install.
 #[test]
-fn entries_after_installed_checkpoint_survive_power_loss() {
+fn log_entries_following_a_checkpoint_survive_power_loss_during_its_installation() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run_local(async {
         for (seed, same_term) in (0..40).flat_map(|seed| [(seed, true), (seed, false)]) {
@@ -679,7 +679,7 @@ async fn harness_with_segments(seed: u64) -> Harness {
 /// A second purge or install is requested once the first is durable, and is lost in a crash. The lost request must not
 /// have deleted any file that the next start needs.
 #[test]
-fn purge_or_checkpoint_install_deletes_no_files_until_durable() {
+fn log_deletes_no_files_until_the_purge_or_checkpoint_installation_is_durable() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run_local(async {
         for (seed, installs) in (0..12).map(|seed| (seed, seed % 2 == 0)) {
@@ -720,7 +720,7 @@ fn purge_or_checkpoint_install_deletes_no_files_until_durable() {
 }
 
 #[test]
-fn files_of_removed_replica_are_deleted_at_next_start() {
+fn leftover_files_of_removed_replica_are_deleted_at_next_startup() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(run_local(async {
         for removed in [true, false] {

@@ -32,7 +32,7 @@ async fn rotate_wal(node: &TestNode, group: &Group, after_flush: fn(&SimDisk)) {
 /// A WAL file is durably recorded as no longer needed (`Retired`), but is still listed as live in memory when the next
 /// file starts. The new file must not name it as needed.
 #[tokio::test(start_paused = true)]
-async fn recovery_does_not_require_retired_wal_file() {
+async fn wal_recovery_succeeds_without_a_file_that_was_recorded_as_no_longer_needed() {
     run_local(async {
         let mut node = TestNode::new(3);
         let directory = node.open().await;
@@ -49,7 +49,7 @@ async fn recovery_does_not_require_retired_wal_file() {
 
 /// If an entry that the recycler copies is damaged, only that entry's replica becomes faulty.
 #[tokio::test(start_paused = true)]
-async fn damage_found_by_recycler_affects_only_its_replica() {
+async fn corrupt_entry_found_during_wal_recycling_makes_only_its_own_replica_faulty() {
     run_local(async {
         let mut node = TestNode::new(4);
         let directory = node.open_with(Options { cache_bytes: 0, ..small_options() }).await;
@@ -84,7 +84,7 @@ async fn damage_found_by_recycler_affects_only_its_replica() {
 /// An entry's WAL file is missing, as if it had been recycled too early: reads fail instead of retrying forever, and
 /// only that entry's replica becomes faulty.
 #[tokio::test(start_paused = true)]
-async fn entry_in_missing_wal_file_affects_only_its_replica() {
+async fn reading_an_entry_whose_wal_file_is_missing_makes_only_its_own_replica_faulty() {
     run_local(async {
         let node = TestNode::new(5);
         let directory = node.open_with(Options { cache_bytes: 0, ..small_options() }).await;

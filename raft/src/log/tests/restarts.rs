@@ -15,7 +15,7 @@ use super::{
 use crate::disk::Disk;
 
 #[tokio::test(start_paused = true)]
-async fn frequent_restarts_keep_wal_file_count_bounded_without_stalls() {
+async fn number_of_wal_files_stays_bounded_across_frequent_restarts() {
     run_local(async {
         let mut node = TestNode::new(12);
         drop(create_group(&node.open().await, GROUP_A).await);
@@ -41,7 +41,7 @@ async fn frequent_restarts_keep_wal_file_count_bounded_without_stalls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn small_appends_keep_wal_file_count_bounded_without_stalls() {
+async fn number_of_wal_files_stays_bounded_under_many_small_appends() {
     run_local(async {
         for idle in [Duration::ZERO, Duration::from_millis(100)] {
             let node = TestNode::new(13);
@@ -61,7 +61,7 @@ async fn small_appends_keep_wal_file_count_bounded_without_stalls() {
 /// With more full WAL files than `wal_files_max` and none of their entries applied, an idle log stops copying those
 /// entries to new files.
 #[tokio::test(start_paused = true)]
-async fn idle_log_stops_copying_unapplied_entries() {
+async fn idle_wal_does_not_endlessly_copy_unapplied_entries_to_new_files() {
     run_local(async {
         let node = TestNode::new(14);
         let directory = node.open_with(Options { wal_files_max: 2, ..small_options() }).await;
@@ -80,7 +80,7 @@ async fn idle_log_stops_copying_unapplied_entries() {
 }
 
 #[test]
-fn replay_state_does_not_retain_file_buffer() {
+fn state_recovered_from_wal_holds_no_reference_to_the_file_read_buffer() {
     let file = Bytes::from(wal_frame_seeds()[1][1..].to_vec());
     let mut replay = Replay::default();
     let scanned = scan_frames(CrcSeed::new(DIRECTORY, 3), 3, &file);
@@ -91,7 +91,7 @@ fn replay_state_does_not_retain_file_buffer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recovery_keeps_newer_of_two_checkpoints() {
+async fn wal_recovery_keeps_the_newer_of_two_state_machine_checkpoints() {
     let checkpoint = |index| {
         let membership = Bytes::from_static(b"members");
         let machine = Bytes::from_static(b"machine");
@@ -128,7 +128,7 @@ async fn recovery_keeps_newer_of_two_checkpoints() {
 /// The file with the directory's id is missing, as after an incomplete restore or a careless deletion. The id is
 /// recovered from `wal/newest`; without that file too, opening fails and changes nothing.
 #[tokio::test(start_paused = true)]
-async fn missing_identity_file_does_not_lose_records() {
+async fn log_entries_survive_deletion_of_the_data_directory_id_file() {
     run_local(async {
         for (seed, has_newest_marker) in [(16, true), (17, false)] {
             let mut node = TestNode::new(seed);
@@ -163,7 +163,7 @@ async fn missing_identity_file_does_not_lose_records() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn start_count_increases_on_restart_and_rolls_back_with_restored_disk() {
+async fn persisted_startup_counter_increases_on_restart_and_reverts_when_a_backup_is_restored() {
     run_local(async {
         let mut node = TestNode::new(18);
         let mut snapshot = None;

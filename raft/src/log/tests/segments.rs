@@ -77,7 +77,7 @@ async fn assert_all_readable(group: &Group) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sealed_segment_excludes_stale_tail_written_before_crash() {
+async fn all_entries_stay_readable_after_a_crash_while_moving_them_from_wal_to_a_segment() {
     run_local(async {
         let mut node = TestNode::new(41);
         crash_during_move(&mut node, &[6; 20]).await;
@@ -91,7 +91,7 @@ async fn sealed_segment_excludes_stale_tail_written_before_crash() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sealed_segment_index_survives_restart_and_is_never_stale() {
+async fn stored_segment_index_equals_index_rebuilt_from_the_segment_after_power_loss() {
     run_local(async {
         for crashes in [false, true] {
             let mut node = TestNode::new(42);
@@ -132,7 +132,7 @@ async fn sealed_segment_index_survives_restart_and_is_never_stale() {
 /// The first release appended within a segment's last block, so a later process may find entries there that the WAL
 /// never recorded. Reads must return each entry only once.
 #[tokio::test(start_paused = true)]
-async fn v1_segment_entries_not_recorded_in_wal_are_skipped() {
+async fn log_returns_each_entry_once_when_v1_segment_has_leftover_entries_from_a_crash() {
     run_local(async {
         // The fifth unrecorded entry either ends with the block, or is cut off by the write that starts at the next
         // block.
@@ -177,7 +177,7 @@ async fn v1_segment_entries_not_recorded_in_wal_are_skipped() {
 /// A read does not touch an entry beyond its byte limit. The test damages the second entry's payload, so that touching
 /// it fails the read.
 #[tokio::test(start_paused = true)]
-async fn read_does_not_touch_entry_beyond_byte_limit() {
+async fn reading_a_segment_does_not_decode_entries_beyond_the_requested_byte_limit() {
     run_local(async {
         // If the first write holds one entry, padding precedes the second entry.
         for written in [1, 10] {

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 const LARGE_FILE_BYTES: u64 = (2 << 20) + 12_288;
 
 #[tokio::test(start_paused = true)]
-async fn new_spare_wal_file_is_block_aligned_zero_filled_and_durable() {
+async fn preallocated_wal_file_is_block_aligned_zero_filled_and_durable() {
     let mut node = TestNode::new(16);
     node.disk.create_directory(wal_files::WAL_DIR).await.unwrap();
     for (name, bytes) in [(1, 4_096), (2, 1 << 20), (3, LARGE_FILE_BYTES), (4, LARGE_FILE_BYTES + 1)] {

@@ -143,7 +143,7 @@ async fn measure_startup_reads(segments: u64) -> (ReadCounts, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn startup_reads_do_not_grow_with_sealed_segment_count() {
+async fn bytes_read_at_startup_do_not_grow_with_the_number_of_closed_segments() {
     run_local(async {
         let (two, small_size) = measure_startup_reads(2).await;
         let (fifty, large_size) = measure_startup_reads(50).await;

@@ -241,7 +241,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 1000, ..Default::default() })]
 
     #[test]
-    fn watch_channel_behaves_like_tokio_watch(ops in ops()) {
+    fn custom_watch_channel_behaves_like_tokio_watch_channel(ops in ops()) {
         let mut ours = Harness::<Watch>::new();
         let mut reference = Harness::<TokioWatch>::new();
         for op in &ops {
@@ -285,7 +285,7 @@ fn poll_once(receiver: &mut Receiver<u32>, waker: &Waker) -> Poll<Result<(), Rec
 }
 
 #[test]
-fn receiver_registers_at_most_one_waker() {
+fn watch_channel_receiver_registers_at_most_one_waker() {
     let (sender, mut receiver) = Watch::channel(0);
     let waker_count = |sender: &Sender<u32>| {
         let list = sender.0.waiters.lock();
@@ -346,7 +346,7 @@ impl Drop for LockProbe {
 }
 
 #[test]
-fn wakers_are_woken_and_dropped_with_no_lock_held() {
+fn watch_channel_holds_no_lock_while_waking_or_dropping_wakers() {
     let (sender, mut receiver) = Watch::channel(0);
     let locks_free = Arc::new(Mutex::new(Vec::new()));
     let waker = || Waker::from(Arc::new(LockProbe { sender: sender.clone(), locks_free: locks_free.clone() }));
@@ -367,7 +367,7 @@ fn wakers_are_woken_and_dropped_with_no_lock_held() {
 }
 
 #[test]
-fn receiver_registered_during_send_is_woken() {
+fn watch_channel_wakes_receiver_that_starts_waiting_during_a_send() {
     let (sender, mut receiver) = Watch::channel(0);
     let woken = Arc::new(CountingWaker::default());
     sender.send_if_modified(|_| poll_once(&mut receiver, &woken.clone().into()).is_pending());
@@ -375,7 +375,7 @@ fn receiver_registered_during_send_is_woken() {
 }
 
 #[tokio::test]
-async fn always_ready_receiver_yields_to_other_tasks() {
+async fn watch_channel_receiver_that_is_always_ready_still_yields_to_other_tasks() {
     let (sender, mut receiver) = Watch::channel(0);
     let other = tokio::spawn(async {});
     for n in 0..1000 {
@@ -415,7 +415,7 @@ fn receive_until_closed(mut receiver: Receiver<u32>, last_sent: &AtomicU32, clos
 }
 
 #[test]
-fn no_wakeup_is_lost_across_threads() {
+fn watch_channel_loses_no_wakeups_when_receivers_run_on_other_threads() {
     const SENDS: u32 = 20_000;
     let (sender, receiver) = Watch::channel(0);
     let last_sent = AtomicU32::new(0);

@@ -6,7 +6,7 @@ fn env(seed: u64) -> Env {
 }
 
 #[tokio::test(start_paused = true)]
-async fn injected_failure_fires_once_and_tears_write_at_sector_boundary() {
+async fn simulated_disk_fails_only_one_operation_per_injected_error() {
     let disk = SimDisk::new(env(3), SimLimits::default());
     let file = disk.open("file", true).await.unwrap();
     let bytes = Bytes::from(vec![7; 10 * SECTOR_BYTES]);
@@ -27,7 +27,7 @@ async fn injected_failure_fires_once_and_tears_write_at_sector_boundary() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn file_descriptor_exhaustion_is_temporary_and_does_not_affect_open_files() {
+async fn simulated_disk_keeps_open_files_writable_while_out_of_file_descriptors() {
     let disk = SimDisk::new(env(4), SimLimits::default());
     let file = disk.open("file", true).await.unwrap();
     disk.run_out_of_files(Duration::from_millis(100));
@@ -41,7 +41,7 @@ async fn file_descriptor_exhaustion_is_temporary_and_does_not_affect_open_files(
 }
 
 #[tokio::test(start_paused = true)]
-async fn restoring_snapshot_discards_later_changes() {
+async fn simulated_disk_restored_from_snapshot_has_none_of_the_later_changes() {
     let disk = SimDisk::new(env(5), SimLimits::default());
     create_nested_file(&disk).await;
     let snapshot = disk.snapshot();
@@ -60,7 +60,7 @@ async fn restoring_snapshot_discards_later_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropping_page_cache_clears_cached_bit_flip() {
+async fn simulated_disk_returns_intact_data_after_corrupted_page_cache_is_dropped() {
     let disk = SimDisk::new(env(7), SimLimits::default());
     create_nested_file(&disk).await;
     let file = disk.open("top/group/file", false).await.unwrap();
@@ -109,7 +109,7 @@ fn all_kept() -> (usize, Vec<String>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn directory_is_durable_only_after_its_ancestors_are_synced() {
+async fn new_directory_on_simulated_disk_is_durable_only_after_its_ancestors_are_synced() {
     let outcomes = power_loss_outcomes(async |disk: Arc<SimDisk>| create_nested_file(&disk).await).await;
     assert_eq!(
         outcomes,
@@ -135,7 +135,7 @@ async fn directory_is_durable_only_after_its_ancestors_are_synced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn removed_directory_may_reappear_until_parent_is_synced() {
+async fn simulated_power_loss_may_undo_directory_removal_until_parent_is_synced() {
     let outcomes = power_loss_outcomes(async |disk: Arc<SimDisk>| {
         create_nested_file(&disk).await;
         sync_directories(&disk, &["top", ""]).await;
@@ -154,7 +154,7 @@ async fn removed_directory_may_reappear_until_parent_is_synced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recreated_directory_has_none_of_its_old_content() {
+async fn removed_and_recreated_directory_is_empty_after_simulated_power_loss() {
     let outcomes = power_loss_outcomes(async |disk: Arc<SimDisk>| {
         create_nested_file(&disk).await;
         sync_directories(&disk, &["top", ""]).await;
@@ -194,7 +194,7 @@ async fn tear_write(seed: u64, synced: usize) -> (Vec<u8>, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn power_loss_may_keep_any_subset_of_unsynced_sectors() {
+async fn simulated_power_loss_may_keep_any_subset_of_unsynced_disk_sectors() {
     for synced in [FILE_SECTORS, UNSYNCED_SECTORS.start] {
         let mut pattern_counts: BTreeMap<&str, u32> = BTreeMap::new();
         for seed in 0..256 {

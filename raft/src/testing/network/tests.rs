@@ -61,7 +61,7 @@ async fn sleep_ms(ms: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn messages_on_one_stream_arrive_in_order() {
+async fn simulated_network_delivers_messages_of_one_stream_in_order() {
     let hub = Hub::new(7, Timing::default());
     let a = start_node(&hub, 1, 1, &[2]);
     let b = start_node(&hub, 2, 1, &[1]);
@@ -79,7 +79,7 @@ async fn messages_on_one_stream_arrive_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn blocked_link_holds_messages_until_healed_or_timed_out() {
+async fn simulated_network_holds_messages_on_blocked_link_until_it_heals_or_times_out() {
     let hub = Hub::new(7, Timing::default());
     let a = start_node(&hub, 1, 1, &[2]);
     let b = start_node(&hub, 2, 1, &[1]);
@@ -119,7 +119,7 @@ async fn blocked_link_holds_messages_until_healed_or_timed_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn disconnected_node_sends_nothing_and_its_restart_is_detected_promptly() {
+async fn simulated_network_notifies_peer_promptly_when_disconnected_node_restarts() {
     let hub = Hub::new(7, Timing::default());
     let a = start_node(&hub, 1, 1, &[2]);
     let b = start_node(&hub, 2, 1, &[1]);
@@ -143,7 +143,7 @@ async fn disconnected_node_sends_nothing_and_its_restart_is_detected_promptly() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn send_on_broken_connection_is_lost_and_both_ends_reconnect() {
+async fn simulated_network_loses_message_sent_on_connection_that_the_peer_has_closed() {
     let hub = Hub::new(7, Timing { apart: Duration::from_secs(60), ..Timing::default() });
     let a = start_node(&hub, 1, 1, &[2]);
     let b = start_node(&hub, 2, 1, &[1]);
@@ -172,7 +172,7 @@ async fn send_on_broken_connection_is_lost_and_both_ends_reconnect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn in_flight_bytes_are_bounded() {
+async fn simulated_network_rejects_message_that_would_exceed_limit_on_bytes_in_flight() {
     let hub = Hub::new(7, Timing { waiting_max: 10, ..Timing::default() });
     let a = start_node(&hub, 1, 1, &[2]);
     let _b = start_node(&hub, 2, 1, &[1]);
@@ -199,7 +199,7 @@ async fn run_history(seed: u64) -> (u64, u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn delivery_history_is_determined_by_seed() {
+async fn simulated_network_delivers_messages_identically_given_the_same_seed() {
     let first = run_history(1).await;
     let second = run_history(1).await;
     let other = run_history(2).await;

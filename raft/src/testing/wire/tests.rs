@@ -153,7 +153,7 @@ async fn run_over_lossy_link(identities: &[NodeIdentity; 2]) -> (u64, Counts, In
 }
 
 #[test]
-fn quic_recovers_from_loss_duplication_and_reordering_deterministically() {
+fn quic_transport_behaves_deterministically_over_simulated_lossy_link() {
     let identities = identities();
     let (fingerprint, counts, _) = simulate(run_over_lossy_link(&identities));
     assert!(counts.lost > 20 && counts.twice > 20 && counts.late > 10, "too few faults were injected: {counts:?}");
@@ -162,7 +162,7 @@ fn quic_recovers_from_loss_duplication_and_reordering_deterministically() {
 }
 
 #[test]
-fn blocked_link_and_disconnected_host_deliver_nothing() {
+fn simulated_udp_network_delivers_nothing_over_blocked_link_or_from_disconnected_host() {
     let identities = identities();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::HEALTHY);
@@ -207,7 +207,7 @@ impl Service for Echo {
 /// A node closed a connection during a short outage and the close was lost, so its peer still responds over that
 /// connection. Calls whose responses are lost that way must fail once there is a new connection, instead of timing out.
 #[test]
-fn rpc_whose_response_was_lost_fails_on_reconnect() {
+fn rpc_whose_response_was_lost_fails_on_reconnect_instead_of_timing_out() {
     let identities = identities();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::HEALTHY);
@@ -243,7 +243,7 @@ fn rpc_whose_response_was_lost_fails_on_reconnect() {
 /// A Raft group's number selects its data stream, so a group that fills its stream does not delay the groups on another
 /// stream.
 #[test]
-fn saturated_stream_on_lossy_link_does_not_block_other_streams() {
+fn saturated_quic_stream_on_lossy_link_does_not_block_other_streams() {
     let identities = identities();
     simulate(async {
         let quality =
@@ -291,7 +291,7 @@ fn saturated_stream_on_lossy_link_does_not_block_other_streams() {
 }
 
 #[test]
-fn addresses_of_a_hostname_are_dialled_concurrently() {
+fn quic_transport_dials_all_addresses_of_a_hostname_concurrently() {
     let identities = identities();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::HEALTHY);
@@ -313,7 +313,7 @@ fn addresses_of_a_hostname_are_dialled_concurrently() {
 }
 
 #[test]
-fn node_restored_from_older_disk_snapshot_is_rejected_with_reason() {
+fn peer_rejects_node_whose_disk_was_restored_from_an_outdated_snapshot() {
     let identities = identities();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::HEALTHY);
@@ -338,7 +338,7 @@ fn node_restored_from_older_disk_snapshot_is_rejected_with_reason() {
 }
 
 #[test]
-fn duplicate_node_id_is_rejected_while_first_process_is_alive() {
+fn second_process_with_same_node_id_is_rejected_while_the_first_is_alive() {
     let identities = identities();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::HEALTHY);
@@ -371,7 +371,7 @@ fn duplicate_node_id_is_rejected_while_first_process_is_alive() {
 }
 
 #[test]
-fn unfinished_handshakes_do_not_lock_out_peers() {
+fn flood_of_unfinished_quic_handshakes_does_not_keep_valid_peer_from_connecting() {
     let identities = identities();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::HEALTHY);
@@ -400,7 +400,7 @@ fn unfinished_handshakes_do_not_lock_out_peers() {
 
 /// A node switches to a new certificate authority while all nodes run.
 #[test]
-fn certificates_can_be_replaced_without_restart() {
+fn node_connects_to_peer_with_replaced_tls_certificate_without_restarting() {
     let old = TestCa::new();
     let new = TestCa::new();
     simulate(async {
@@ -428,7 +428,7 @@ fn certificates_can_be_replaced_without_restart() {
 }
 
 #[test]
-fn unexpected_endpoint_exit_fails_node() {
+fn node_reports_fatal_error_when_its_quic_endpoint_stops_unexpectedly() {
     let identities = identities();
     simulate(async {
         for task_name in ["endpoint for control messages", "endpoint for data"] {

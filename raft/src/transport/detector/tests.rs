@@ -55,7 +55,7 @@ impl Harness {
 }
 
 #[test]
-fn silent_peer_is_suspected_until_next_heartbeat() {
+fn failure_detector_suspects_silent_peer_until_its_next_heartbeat() {
     let mut harness = Harness::new();
     assert_eq!(harness.state(), State::Unknown);
     harness.receive_heartbeat(50, 1, HealthReport::default());
@@ -71,7 +71,7 @@ fn silent_peer_is_suspected_until_next_heartbeat() {
 }
 
 #[test]
-fn late_heartbeat_from_before_peer_restart_is_ignored() {
+fn failure_detector_ignores_delayed_heartbeat_sent_before_the_peer_restarted() {
     let mut harness = Harness::new();
     harness.receive_heartbeat(0, 1, HealthReport::default());
     let replaced = Output::Forsake(PEER, PeerLoss::Replaced(BootId(2)));
@@ -84,7 +84,7 @@ fn late_heartbeat_from_before_peer_restart_is_ignored() {
 }
 
 #[test]
-fn original_peer_counts_as_alive_after_process_with_same_id_stops() {
+fn failure_detector_considers_peer_alive_after_duplicate_process_with_its_id_stops() {
     let mut harness = Harness::new();
     harness.run_healthy(0..1_000, 1);
     harness.receive_heartbeat(1_000, 2, HealthReport::default());
@@ -96,7 +96,7 @@ fn original_peer_counts_as_alive_after_process_with_same_id_stops() {
 }
 
 #[test]
-fn past_suspicion_is_visible_after_peer_recovers() {
+fn failure_detector_still_shows_that_a_peer_was_suspected_after_it_recovers() {
     let mut harness = Harness::new();
     harness.receive_heartbeat(0, 1, HealthReport::default());
     let before = harness.machine.liveness();
@@ -113,7 +113,7 @@ fn past_suspicion_is_visible_after_peer_recovers() {
 }
 
 #[test]
-fn peer_with_stalled_thread_or_disk_flush_is_suspected() {
+fn failure_detector_suspects_peer_that_reports_a_stalled_thread_or_disk() {
     let mut harness = Harness::new();
     harness.receive_heartbeat(0, 1, HealthReport { arbiters: vec![300 * MS; 3], flush: Some(500 * MS) });
     assert_eq!(harness.state(), State::Alive);
@@ -129,7 +129,7 @@ fn peer_with_stalled_thread_or_disk_flush_is_suspected() {
 }
 
 #[test]
-fn detector_stall_does_not_count_as_peer_silence() {
+fn failure_detector_does_not_count_its_own_stall_as_silence_of_a_peer() {
     let mut harness = Harness::new();
     harness.receive_heartbeat(0, 1, HealthReport::default());
     harness.run_ticks(0..400);
@@ -140,7 +140,7 @@ fn detector_stall_does_not_count_as_peer_silence() {
 }
 
 #[test]
-fn detector_with_late_ticks_still_suspects_silent_peer() {
+fn failure_detector_suspects_silent_peer_even_if_its_own_timer_fires_late() {
     let mut harness = Harness::new();
     harness.receive_heartbeat(0, 1, HealthReport::default());
     let output_times =
@@ -149,7 +149,7 @@ fn detector_with_late_ticks_still_suspects_silent_peer() {
 }
 
 #[test]
-fn heartbeat_round_trips_and_truncated_one_is_rejected() {
+fn peer_heartbeat_decodes_to_its_original_value_unless_truncated() {
     let report = HealthReport { arbiters: vec![MS, 70_000 * MS], flush: Some(3 * MS) };
     for heartbeat in [
         Heartbeat { boot: BootId(u64::MAX), vouched: report },
@@ -204,7 +204,7 @@ impl TestNode {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cluster_detects_stalled_silent_and_restarted_peers() {
+async fn failure_detector_notices_stalled_silent_and_restarted_peers() {
     tokio::task::LocalSet::new()
         .run_until(async {
             let hub = Hub::new(3, Link::default());
@@ -235,7 +235,7 @@ async fn cluster_detects_stalled_silent_and_restarted_peers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_way_partition_causes_suspicion_only_on_receiving_side() {
+async fn one_way_network_partition_makes_only_the_node_that_hears_nothing_suspect_its_peer() {
     tokio::task::LocalSet::new()
         .run_until(async {
             let hub = Hub::new(3, Link::default());
@@ -255,7 +255,7 @@ async fn one_way_partition_causes_suspicion_only_on_receiving_side() {
 }
 
 #[test]
-fn heartbeat_v1_matches_golden_file() {
+fn peer_heartbeat_v1_encoding_matches_golden_file() {
     let ms = Duration::from_millis;
     let report = HealthReport { arbiters: vec![ms(3), ms(70_000)], flush: Some(ms(12)) };
     crate::testing::golden(

@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn initial_rtt_and_mtu_depend_on_remote_address_and_mtu_options() {
+    fn quic_config_uses_lower_initial_rtt_and_larger_mtu_for_loopback_peers() {
         let options = |mtu| {
             let identity = crate::transport::tls::tests::TestCa::new().identity("prod", 1);
             let any_port = "127.0.0.1:0".parse().unwrap();
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn mtu_out_of_range_is_rejected() {
+    fn quic_config_rejects_mtu_outside_the_allowed_range() {
         assert!(Mtu::INTERNET.validate().is_ok());
         assert!(Mtu::JUMBO.validate().is_ok());
         for mtu in [Mtu { initial: 1199, ..Mtu::INTERNET }, Mtu { initial: 8900, ..Mtu::JUMBO }] {

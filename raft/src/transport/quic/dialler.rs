@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_dual_stack_socket_reaches_both_address_families() {
+    fn quic_transport_dials_both_ipv4_and_ipv6_addresses_only_from_a_dual_stack_socket() {
         let addresses: Vec<SocketAddr> = vec!["10.0.0.1:1".parse().unwrap(), "[fd00::1]:1".parse().unwrap()];
         let reached = |local: &str| filter_reachable(local.parse().unwrap(), addresses.clone());
         assert_eq!(reached("::"), addresses);

@@ -220,7 +220,7 @@ mod tests {
     use crate::testing::golden;
 
     #[test]
-    fn hello_v1_matches_golden_files() {
+    fn encoding_of_v1_peer_handshake_messages_matches_golden_files() {
         let cluster_id = Some([7; 16]);
         let node = NodeId(2);
         let boot = BootId(0x1234);

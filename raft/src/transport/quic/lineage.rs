@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_with_conflicting_restart_histories_of_a_node_reject_each_other() {
+    fn peers_reject_each_other_if_they_disagree_on_restart_history_of_a_third_node() {
         let cases: [(&[u64], bool); 7] = [
             (&[10], false),
             (&[10, 20], false),
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn node_is_rejected_if_its_restart_history_conflicts_with_peer_report() {
+    fn node_is_rejected_if_its_restart_history_differs_from_what_a_peer_recorded() {
         let mut known = Lineages::default();
         let copy = lineage(2, &[10, 21]);
         let reported = Lineages(vec![lineage(2, &[10, 20])]);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_history_encoding_is_stable_and_bounded() {
+    fn node_restart_history_has_a_stable_encoding_of_bounded_size() {
         assert_eq!(rmp_serde::to_vec(&Lineages(vec![lineage(2, &[10])])).unwrap(), [0x91, 0x93, 2, 2, 0x81, 1, 10]);
 
         let boots: Vec<_> = (0..64).map(|back| u64::MAX - 10 * back).collect();

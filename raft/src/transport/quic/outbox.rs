@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn framer_reassembles_messages_for_any_chunk_size() {
+    fn quic_frame_decoder_reassembles_messages_from_chunks_of_any_size() {
         let sizes = [0, 1, 3, ZERO_COPY_BYTES_MIN - 1, ZERO_COPY_BYTES_MIN, 100_000];
         let part = |(i, size): (usize, usize)| Bytes::from(vec![u8::try_from(i).unwrap(); size]);
         let mut messages: Vec<_> = sizes.into_iter().enumerate().map(part).map(Payload::from).collect();
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn large_buffers_are_not_copied_and_small_ones_are_coalesced() {
+    fn quic_message_encoder_merges_small_buffers_and_does_not_copy_large_ones() {
         let large = Bytes::from(vec![7; ZERO_COPY_BYTES_MIN]);
         let batch =
             encode(&[Payload::new([Bytes::from_static(b"head"), large.clone()]), Bytes::from_static(b"x").into()]);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_framing_matches_golden_file() {
+    fn framing_of_peer_messages_on_quic_stream_matches_golden_file() {
         let messages =
             [Payload::new([Bytes::from_static(b"in two "), Bytes::from_static(b"parts")]), Payload::default()];
         let name = format!("peers/stream-v{}.hex", super::super::hello::VERSION);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn queue_limit_counts_unwritten_bytes() {
+    fn outgoing_message_counts_against_send_queue_limit_until_written_to_quic_stream() {
         let message = |n: usize| Payload::from(Bytes::from(vec![0; n]));
         let full = |waiting| Err(SendError::Full { node: NodeId(2), waiting, limit: 100 });
         let outbox = Outbox::new(NodeId(2), 4, 100, 1000, false);

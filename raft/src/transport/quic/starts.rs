@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stale_copy_of_data_directory_is_detected_even_after_more_restarts() {
+    fn node_running_on_stale_copy_of_its_data_directory_is_detected_even_after_restarts() {
         let is_rejected = |directory, boots: &[(u64, u64)]| {
             let boots: Boots = boots.iter().map(|&(start, boot)| (start, BootId(boot))).collect();
             is_stale_data_dir((BootId(50), DirectoryId(7), 5), (BootId(70), DirectoryId(directory), 7), &boots)

@@ -104,7 +104,7 @@ async fn connect(a: &mut TestNode, b: &mut TestNode) {
 }
 
 #[tokio::test]
-async fn all_lanes_deliver_messages_intact_and_in_order() {
+async fn quic_transport_delivers_control_data_and_bulk_messages_intact_and_in_order() {
     let ca = TestCa::new();
     let mut a = start_node(ca.identity("prod", 1), 11).await;
     let mut b = start_node(ca.identity("prod", 2), 22).await;
@@ -149,7 +149,7 @@ impl Service for Echo {
 }
 
 #[tokio::test]
-async fn peer_not_in_peer_list_gets_responses_and_is_forgotten_on_disconnect() {
+async fn quic_transport_answers_unconfigured_peer_and_forgets_it_when_it_disconnects() {
     let ca = TestCa::new();
     let start = async |id| QuicNetwork::start(options(ca.identity("prod", id), 1), Env::real()).await.unwrap();
     let a = start(1).await;
@@ -185,7 +185,7 @@ async fn peer_not_in_peer_list_gets_responses_and_is_forgotten_on_disconnect() {
 }
 
 #[tokio::test]
-async fn unsent_response_is_reported_as_dropped_after_reconnect() {
+async fn rpc_over_quic_fails_as_dropped_once_server_that_could_not_respond_reconnects() {
     let ca = TestCa::new();
     let other = TestCa::new();
     let start = async |id| QuicNetwork::start(options(ca.identity("prod", id), 1), Env::real()).await.unwrap();
@@ -214,7 +214,7 @@ async fn unsent_response_is_reported_as_dropped_after_reconnect() {
 }
 
 #[tokio::test]
-async fn message_size_limit_is_per_lane() {
+async fn quic_transport_has_separate_message_size_limits_for_data_and_bulk_connections() {
     let ca = TestCa::new();
     let small = |id| Options { message_max: 1_000, bulk_message_max: 100_000, ..options(ca.identity("prod", id), 1) };
     let mut a = start_node_with(small(1), Env::real()).await;
@@ -231,7 +231,7 @@ async fn message_size_limit_is_per_lane() {
 }
 
 #[tokio::test]
-async fn peer_with_wrong_ca_cluster_node_or_port_is_rejected_with_reason() {
+async fn quic_transport_explains_rejection_of_peer_with_wrong_certificate_or_port() {
     let ca = TestCa::new();
     let other = TestCa::new();
     let a = start_node(ca.identity("prod", 1), 1).await;
@@ -265,7 +265,7 @@ async fn peer_with_wrong_ca_cluster_node_or_port_is_rejected_with_reason() {
 }
 
 #[tokio::test]
-async fn peer_with_wrong_cluster_id_or_expired_certificate_is_rejected() {
+async fn quic_transport_rejects_peer_with_wrong_cluster_id_or_expired_certificate() {
     let ca = TestCa::new();
     let with_id = |node, id| Options { cluster_id: id, ..options(ca.identity("prod", node), 1) };
     let a = start_node_with(with_id(1, Some([1; 16])), Env::real()).await;
@@ -290,7 +290,7 @@ async fn peer_with_wrong_cluster_id_or_expired_certificate_is_rejected() {
 }
 
 #[tokio::test]
-async fn crashed_peer_is_reported_down_and_up_after_restart() {
+async fn quic_transport_reports_peer_as_down_when_it_crashes_and_as_up_when_it_restarts() {
     let ca = TestCa::new();
     tokio::task::LocalSet::new()
         .run_until(async {
@@ -330,7 +330,7 @@ async fn crashed_peer_is_reported_down_and_up_after_restart() {
 }
 
 #[tokio::test]
-async fn send_queue_is_bounded_and_dropped_on_disconnect() {
+async fn quic_transport_rejects_messages_when_its_send_queue_is_full() {
     let ca = TestCa::new();
     let small = Options { waiting_max: 1 << 20, ..options(ca.identity("prod", 1), 1) };
     let mut a = start_node_with(small, Env::real()).await;
@@ -405,7 +405,7 @@ async fn send_hello_until_closed(
 
 /// The second process stands for a copy of a node's data directory, started beside the original on other ports.
 #[tokio::test]
-async fn duplicate_node_is_rejected_while_original_is_active() {
+async fn quic_handshake_rejects_duplicate_node_id_while_the_original_node_is_active() {
     let ca = TestCa::new();
     let mut a = start_node(ca.identity("prod", 1), 1).await;
     let mut b = start_node(ca.identity("prod", 2), 2).await;
@@ -431,7 +431,7 @@ async fn duplicate_node_is_rejected_while_original_is_active() {
 }
 
 #[tokio::test]
-async fn invalid_hello_or_oversized_frame_closes_connection() {
+async fn quic_transport_closes_connection_on_invalid_handshake_or_oversized_frame() {
     let ca = TestCa::new();
     let mut a = start_node(ca.identity("prod", 1), 1).await;
     let identity = ca.identity("prod", 2);
@@ -472,7 +472,7 @@ async fn invalid_hello_or_oversized_frame_closes_connection() {
 }
 
 #[tokio::test]
-async fn rejected_unlisted_peer_is_not_dialled_back() {
+async fn quic_transport_does_not_connect_back_to_unconfigured_peer_that_it_rejected() {
     let ca = TestCa::new();
     let node = start_node(ca.identity("prod", 1), 1).await;
     let unknown_peer = ca.identity("prod", 2);

@@ -61,7 +61,7 @@ fn call_peer(node: &TestNode, service: u8, body: u8) -> impl Future<Output = Res
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_never_time_out_when_connections_break_randomly() {
+async fn rpc_calls_never_time_out_when_connections_break_randomly() {
     for seed in 0..20 {
         let hub = Hub::new(seed, Timing { apart: SECOND / 10, ..Timing::default() });
         let (a, _b) = start_pair(&hub).await;
@@ -75,7 +75,7 @@ async fn calls_never_time_out_when_connections_break_randomly() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_returns_response_or_specific_error() {
+async fn rpc_call_returns_either_the_response_or_an_error_naming_the_cause() {
     let hub = Hub::new(1, Timing::default());
     let (a, _b) = start_pair(&hub).await;
     assert_eq!(call_peer(&a, ECHO, 7).await.unwrap().contiguous(), [7u8][..]);
@@ -88,7 +88,7 @@ async fn call_returns_response_or_specific_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_are_sent_in_call_order_not_poll_order() {
+async fn rpc_requests_are_sent_in_the_order_their_futures_were_created_not_polled() {
     let hub = Hub::new(1, Timing::default());
     let (a, b) = start_pair(&hub).await;
 
@@ -107,7 +107,7 @@ async fn requests_are_sent_in_call_order_not_poll_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn broken_lane_fails_only_its_own_pending_calls() {
+async fn broken_connection_fails_only_the_rpc_calls_pending_on_that_connection() {
     let hub = Hub::new(1, Timing::default());
     let (a, b) = start_pair(&hub).await;
 
@@ -128,7 +128,7 @@ async fn broken_lane_fails_only_its_own_pending_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_fails_after_reconnect_if_its_response_could_not_be_sent() {
+async fn rpc_call_fails_after_reconnect_if_its_response_could_not_be_sent() {
     let hub = Hub::new(1, Timing { jitter: Duration::ZERO, ..Timing::default() });
     let (a, _b) = start_pair(&hub).await;
 
@@ -170,7 +170,7 @@ impl Network for ReconnectingNetwork {
 }
 
 #[test]
-fn caller_is_told_of_response_lost_during_reconnect() {
+fn rpc_server_notifies_caller_when_response_is_lost_during_reconnect() {
     let network = Arc::<ReconnectingNetwork>::default();
     let rpc = Rpc::new(network.clone(), Env::real());
     rpc.serve(ECHO, Arc::new(Echo));
@@ -185,7 +185,7 @@ fn caller_is_told_of_response_lost_during_reconnect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn malformed_frames_are_counted_and_dropped() {
+async fn rpc_server_counts_and_drops_malformed_frames() {
     let hub = Hub::new(1, Timing::default());
     let (a, b) = start_pair(&hub).await;
     for length in 0..HEADER_BYTES + 4 {
@@ -198,7 +198,7 @@ async fn malformed_frames_are_counted_and_dropped() {
 }
 
 #[test]
-fn header_decodes_when_split_at_any_offset() {
+fn rpc_header_is_decoded_when_split_across_two_buffers_at_any_position() {
     let header = Header { kind: MessageKind::Call, service: 6, id: 0x0102_0304_0506_0708, key: 9 };
     let encoded = header.prepend_to(&Bytes::from_static(b"body").into()).contiguous();
     for cut in 0..=encoded.len() {
@@ -209,7 +209,7 @@ fn header_decodes_when_split_at_any_offset() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_stay_ordered_and_complete_when_connections_break() {
+async fn rpc_requests_arrive_in_order_and_at_most_once_when_connections_break() {
     let hub = Hub::new(5, Timing::default());
     let (a, b) = start_pair(&hub).await;
     hub.break_one_in(30);
@@ -253,7 +253,7 @@ async fn calls_stay_ordered_and_complete_when_connections_break() {
 }
 
 #[test]
-fn headers_match_golden_files() {
+fn rpc_header_encodings_match_golden_files() {
     let message = |kind| {
         let header = Header { kind, service: BROKER, id: 0x1234, key: 1_024 };
         header.prepend_to(&Bytes::from_static(b"body").into()).contiguous()

@@ -77,7 +77,7 @@ fn validation_result(identity: &NodeIdentity) -> String {
 }
 
 #[test]
-fn invalid_own_identity_is_rejected_with_reason() {
+fn node_explains_why_its_own_tls_certificate_is_invalid() {
     let ca = TestCa::new();
     let other = TestCa::new();
     let valid = ca.identity("prod", 1);
@@ -124,7 +124,7 @@ fn invalid_own_identity_is_rejected_with_reason() {
 }
 
 #[test]
-fn extracts_node_from_certificate_and_reason_from_tls_error() {
+fn cluster_name_and_node_id_are_extracted_from_tls_certificate() {
     let identity = TestCa::new().identity("prod", 7);
     let certificate = CertificateDer::from_pem_slice(&identity.cert_pem).unwrap();
     assert_eq!(node_in_certificate(&certificate), Some(("prod".into(), NodeId(7))));
@@ -134,7 +134,7 @@ fn extracts_node_from_certificate_and_reason_from_tls_error() {
 }
 
 #[test]
-fn revoked_node_is_rejected_as_client_and_as_server() {
+fn tls_handshake_rejects_revoked_node_certificate_from_both_client_and_server() {
     let ca = TestCa::new();
     let revoked = ca.identity("prod", 2);
     let valid = ca.identity("prod", 1);

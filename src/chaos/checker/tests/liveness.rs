@@ -61,7 +61,7 @@ fn pause_reader(at: f64) -> (f64, u32, EventKind) {
 }
 
 #[test]
-fn write_that_stalls_despite_healthy_majority_is_an_anomaly() {
+fn history_checker_reports_write_that_stalls_while_a_majority_of_nodes_is_healthy() {
     let pending_send = |more: Vec<(f64, u32, EventKind)>| {
         [vec![pause_reader(0.0), send(1.0, 1), ack(1.1, 1), send(2.0, 2)], more].concat()
     };
@@ -121,7 +121,7 @@ fn write_that_stalls_despite_healthy_majority_is_an_anomaly() {
 }
 
 #[test]
-fn send_must_finish_within_delivery_timeout_even_during_faults() {
+fn history_checker_reports_send_that_outlasts_delivery_timeout_even_during_faults() {
     let all_down = (0.5, 0, reachability(&[], &[]));
     let with_outcome =
         |outcome: EventKind, at| vec![pause_reader(0.0), all_down.clone(), send(1.0, 1), (at, PRODUCER, outcome)];
@@ -136,7 +136,7 @@ fn send_must_finish_within_delivery_timeout_even_during_faults() {
 }
 
 #[test]
-fn send_may_fail_only_after_fault_or_election() {
+fn history_checker_reports_send_that_fails_without_a_recent_fault_or_election() {
     let failed_send = |before: Vec<(f64, u32, EventKind)>| {
         [before, vec![pause_reader(0.0), send(9.0, 1), (9.7, PRODUCER, EventKind::SendFail { partition: 0, value: 1 })]]
             .concat()
@@ -160,7 +160,7 @@ fn send_may_fail_only_after_fault_or_election() {
 }
 
 #[test]
-fn late_delivery_to_connected_reader_is_detected() {
+fn history_checker_reports_reader_that_stalls_while_cluster_is_healthy() {
     let undelivered = || vec![send(1.0, 1), ack(1.1, 1), poll(1.2, 1), send(2.0, 2), ack(2.0, 2)];
     assert_eq!(anomalies_until(undelivered(), 6.9), NO_ANOMALIES);
     assert_eq!(anomalies_until(undelivered(), 7.1), ["read late"]);
@@ -197,7 +197,7 @@ fn late_delivery_to_connected_reader_is_detected() {
 }
 
 #[test]
-fn frequent_elections_without_fault_are_detected() {
+fn history_checker_reports_frequent_leader_elections_in_a_healthy_cluster() {
     let elected = |at, term| {
         (
             at,
@@ -219,7 +219,7 @@ fn frequent_elections_without_fault_are_detected() {
 }
 
 #[test]
-fn starved_producer_is_detected() {
+fn history_checker_reports_producer_that_stalls_while_another_makes_progress() {
     let slow_send = |others: u32| {
         let other = |n: u32| {
             [send(10.0, n.into()), ack(10.0 + 0.3 * f64::from(n), n.into())].map(|(at, _, kind)| (at, 2, kind))

@@ -35,7 +35,7 @@ fn anomalies_replacing(position: usize, kind: EventKind) -> Vec<&'static str> {
 }
 
 #[test]
-fn work_queue_violations_are_detected() {
+fn history_checker_reports_violations_of_work_queue_delivery_guarantees() {
     use EventKind::*;
     assert_eq!(anomaly_kinds(clean_events()), NO_ANOMALIES);
     assert_eq!(anomalies_replacing(4, JobStarted { partition: 0, offset: 0, key: 3, attempt: 1 }), ["attempts lost"]);

@@ -137,7 +137,7 @@ fn group_events(n: u64, partitions: u64) -> Vec<EventKind> {
 }
 
 #[test]
-fn checker_work_is_linear_in_history_length() {
+fn cost_of_history_checker_grows_linearly_with_the_number_of_events() {
     type Family = fn(&[Event], &HistoryIndex, &mut Vec<Anomaly>);
     let families: [(&str, Family); 11] = [
         ("writes", writes::check),

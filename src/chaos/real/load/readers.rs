@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn standalone_reader_lag_is_reported() {
+    fn chaos_tool_reports_lag_of_consumer_that_is_not_in_a_group() {
         let ends = BTreeMap::from([(READER_PARTITION, 5), (READER_PARTITION + 1, 9)]);
         assert_eq!(describe_lag(&ends, 4).unwrap(), "the standalone reader is at offset 4 of 5 in partition 0");
         assert_eq!((describe_lag(&ends, 5), describe_lag(&BTreeMap::new(), 0)), (None, None));

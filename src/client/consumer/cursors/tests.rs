@@ -56,7 +56,7 @@ fn take_offsets(cursors: &mut PartitionCursors) -> Vec<u64> {
 /// A subscription to the new leader begins while the old leader still delivers: records that both send reach the
 /// application once.
 #[test]
-fn overlapping_pushes_from_two_leaders_are_delivered_once() {
+fn consumer_delivers_records_once_when_old_and_new_leader_both_send_them() {
     let mut cursors = cursors_at(10);
     let target = next_fetch_target(&cursors);
 
@@ -79,7 +79,7 @@ fn overlapping_pushes_from_two_leaders_are_delivered_once() {
 /// After a loss of data the log ends before the consumer's position: reading continues at the offset that is looked up
 /// then, and skips no record.
 #[test]
-fn position_reset_to_earlier_offset_skips_no_records() {
+fn consumer_skips_no_records_after_its_position_is_reset_to_an_earlier_offset() {
     let mut cursors = cursors_at(10);
     let target = next_fetch_target(&cursors);
     push_batch(&mut cursors, target, 10..20, 1);

@@ -56,7 +56,7 @@ fn send_and_reject(mut window: SendWindow, codes: &[Code]) -> (SendWindow, Recei
 }
 
 #[test]
-fn non_idempotent_batch_is_not_resent_after_unknown_outcome() {
+fn non_idempotent_producer_resends_batch_only_if_it_was_certainly_not_appended() {
     for code in [Code::NoQuorum, Code::TimedOut, Code::Internal, Code::ShuttingDown, Code::OutcomeUnknown] {
         let (mut window, receipt) = send_and_reject(new_window(false), &[code]);
         assert!(window.take_next_batch(Instant::now()).is_none(), "{code:?}");
@@ -74,7 +74,7 @@ fn non_idempotent_batch_is_not_resent_after_unknown_outcome() {
 }
 
 #[test]
-fn unknown_topic_error_is_retried_until_topic_is_known_to_be_deleted() {
+fn producer_retries_unknown_topic_error_until_topic_is_known_to_be_deleted() {
     let (mut window, receipt) = send_and_reject(new_window(true), &[Code::TimedOut, Code::UnknownTopic]);
     assert!(receipt.clone().now_or_never().is_none(), "UnknownTopic from a lagging node should not fail the batch");
 
@@ -84,7 +84,7 @@ fn unknown_topic_error_is_retried_until_topic_is_known_to_be_deleted() {
 }
 
 #[test]
-fn rejection_reports_whether_earlier_attempt_may_have_been_appended() {
+fn producer_error_for_rejected_batch_says_whether_an_earlier_attempt_may_be_in_the_log() {
     let maybe_appended = |codes: &[Code]| match error_after_rejections(codes) {
         ProduceError::Refused { maybe_appended, refused, .. } if Some(&refused.code) == codes.last() => maybe_appended,
         other => panic!("{codes:?}: {other:?}"),
@@ -100,7 +100,7 @@ fn rejection_reports_whether_earlier_attempt_may_have_been_appended() {
 /// A late response to a batch that has timed out must not be taken as the response to one half of a batch that was
 /// split afterwards.
 #[test]
-fn late_response_does_not_acknowledge_half_of_split_batch() {
+fn producer_ignores_ack_for_original_batch_after_splitting_and_resending_it() {
     let mut window = new_window(true);
     let start = Instant::now();
     let later = start + Duration::from_secs(1);
@@ -135,7 +135,7 @@ fn late_response_does_not_acknowledge_half_of_split_batch() {
 /// A batch that timed out may still reach the broker much later. Later batches carry a higher epoch of the same
 /// producer id, which fences the old batch; a new id would not.
 #[test]
-fn batch_after_timeout_uses_next_epoch_to_fence_expired_batch() {
+fn producer_increments_its_epoch_after_delivery_timeout_to_fence_the_expired_batch() {
     let mut window = new_window(true);
     let permits = Arc::new(Semaphore::new(1));
     let mut now = Instant::now();

@@ -301,7 +301,9 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn members_never_share_a_partition(steps in prop::collection::vec(any_step(), 1..120), checkpoint_at in 0usize..200) {
+    fn two_consumer_group_members_never_own_the_same_partition_at_once(
+        steps in prop::collection::vec(any_step(), 1..120), checkpoint_at in 0usize..200,
+    ) {
         let mut simulation = Simulation {
             machine: CoordinatorMachine::default(),
             log: Vec::new(),
@@ -329,7 +331,9 @@ proptest! {
     }
 
     #[test]
-    fn restore_never_panics_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
+    fn group_coordinator_does_not_panic_when_restoring_arbitrary_bytes_as_checkpoint(
+        bytes in prop::collection::vec(any::<u8>(), 0..120),
+    ) {
         let mut machine = CoordinatorMachine::default();
         for first in [None, Some(CHECKPOINT_VERSION)] {
             let bytes: Bytes = first.into_iter().chain(bytes.iter().copied()).collect::<Vec<_>>().into();
@@ -359,7 +363,7 @@ mod assignment {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn equal_subscriptions_are_balanced_with_fewest_moves(
+        fn assignor_balances_members_with_equal_subscriptions_by_moving_the_fewest_partitions(
             counts in prop::collection::vec(0u32..14, 1..4),
             before in 1usize..8,
             after in 1usize..8,
@@ -394,7 +398,7 @@ mod assignment {
         }
 
         #[test]
-        fn unequal_subscriptions_leave_no_move_that_improves_balance(
+        fn assignment_for_unequal_subscriptions_cannot_be_made_more_even_by_moving_one_partition(
             counts in prop::collection::vec(0u32..10, 1..5),
             masks in prop::collection::vec(0u8..32, 1..7),
             masks_before in prop::collection::vec(0u8..32, 1..7),

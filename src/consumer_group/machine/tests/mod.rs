@@ -192,7 +192,7 @@ pub(super) fn round_trip_checkpoint(machine: &CoordinatorMachine) -> Coordinator
 /// Restoring rejects a checkpoint that decodes well but holds counters that would overflow later, or a huge partition
 /// count.
 #[test]
-fn restore_rejects_out_of_range_counters_and_partition_counts() {
+fn group_coordinator_rejects_checkpoint_with_out_of_range_counter_or_partition_count() {
     let corruptions: [fn(&mut CoordinatorMachine); 4] = [
         |machine| machine.last_group_id = u64::MAX,
         |machine| machine.last_member_id = u64::MAX,

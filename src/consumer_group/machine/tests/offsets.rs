@@ -364,7 +364,9 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 512, ..Default::default() })]
 
     #[test]
-    fn committed_offsets_match_ownership_model(steps in prop::collection::vec(any_step(), 1..120)) {
+    fn committed_offsets_match_reference_model_after_random_consumer_group_operations(
+        steps in prop::collection::vec(any_step(), 1..120),
+    ) {
         let mut simulation = Simulation::new();
         for step in steps {
             simulation.step(step);

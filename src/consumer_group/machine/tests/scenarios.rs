@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn partition_moves_only_after_owner_releases_it() {
+fn partition_is_reassigned_only_after_the_consumer_that_owns_it_releases_it() {
     check!("
         topics 1 orders:4
         join g a orders start=earliest
@@ -40,7 +40,7 @@ fn partition_moves_only_after_owner_releases_it() {
 }
 
 #[test]
-fn delivered_offset_is_unknown_after_partition_owner_expires() {
+fn coordinator_treats_delivery_progress_as_unknown_after_partition_owner_times_out() {
     check!("
         topics 1 orders:1
         join g a orders
@@ -82,7 +82,7 @@ fn delivered_offset_is_unknown_after_partition_owner_expires() {
 }
 
 #[test]
-fn uncommitted_records_are_redelivered_with_attempt_count() {
+fn coordinator_counts_delivery_attempts_of_uncommitted_records_as_consumers_leave() {
     check!("
         topics 1 orders:1
         join g a orders
@@ -141,7 +141,7 @@ fn uncommitted_records_are_redelivered_with_attempt_count() {
 }
 
 #[test]
-fn commit_requires_ownership_and_current_generation() {
+fn offset_commit_is_rejected_for_unassigned_partition_or_stale_generation() {
     check!("
         commit g a 1 orders/0=1
         topics 1 orders:1 logs:1
@@ -187,7 +187,7 @@ fn commit_requires_ownership_and_current_generation() {
 }
 
 #[test]
-fn out_of_order_commit_is_rejected() {
+fn offset_commit_that_arrives_after_a_newer_one_is_rejected() {
     check!("
         topics 1 orders:1
         join g a orders
@@ -253,7 +253,7 @@ fn expiry_of_old_session_does_not_remove_rejoined_member() {
 }
 
 #[test]
-fn reset_and_delete_require_an_empty_group() {
+fn offset_reset_and_group_deletion_are_rejected_while_consumer_group_has_members() {
     check!("
         topics 1 orders:2
         join g a orders
@@ -285,7 +285,7 @@ fn reset_and_delete_require_an_empty_group() {
 }
 
 #[test]
-fn start_offset_is_set_only_once() {
+fn consumer_group_keeps_the_first_starting_offset_recorded_for_a_partition() {
     check!("
         topics 1 orders:2
         join g a orders
@@ -322,7 +322,7 @@ fn start_offset_is_set_only_once() {
 }
 
 #[test]
-fn partitions_added_after_join_start_at_offset_zero() {
+fn consumer_group_reads_partitions_added_after_it_subscribed_from_offset_zero() {
     check!("
         topics 1 orders:1
         join g a orders logs
@@ -360,7 +360,7 @@ fn partitions_added_after_join_start_at_offset_zero() {
 /// A coordinator that first learnt of an empty topic list treats the first topic as new, so groups that already
 /// subscribe to it start at offset 0.
 #[test]
-fn group_subscribed_before_first_topic_exists_starts_at_offset_zero() {
+fn consumer_group_that_subscribed_before_any_topic_existed_starts_at_offset_zero() {
     check!("
         topics 1
         join g a orders
@@ -378,7 +378,7 @@ fn group_subscribed_before_first_topic_exists_starts_at_offset_zero() {
 }
 
 #[test]
-fn session_timeout_is_clamped_to_limits() {
+fn consumer_session_timeout_is_clamped_to_the_allowed_range() {
     let effective_timeout = |requested_ms: u32| {
         let mut machine = CoordinatorMachine::default();
         let join = Join {
@@ -400,7 +400,7 @@ fn session_timeout_is_clamped_to_limits() {
 }
 
 #[test]
-fn partition_stays_with_owner_if_new_assignee_leaves_first() {
+fn consumer_keeps_revoked_partition_if_its_next_owner_leaves_before_the_handover() {
     check!("
         topics 1 orders:2
         join g a orders
@@ -441,7 +441,7 @@ fn partition_stays_with_owner_if_new_assignee_leaves_first() {
 }
 
 #[test]
-fn join_is_rejected_for_lease_groups_and_beyond_size_limits() {
+fn coordinator_rejects_joining_as_queue_worker_or_beyond_topic_and_member_limits() {
     let mut machine = CoordinatorMachine::default();
     let join = |name: &str| Join {
         group: name.parse().unwrap(),
@@ -474,7 +474,7 @@ fn join_is_rejected_for_lease_groups_and_beyond_size_limits() {
 }
 
 #[test]
-fn new_leader_starts_session_timers_for_all_members() {
+fn newly_elected_group_coordinator_starts_session_timers_for_all_members() {
     let mut machine = CoordinatorMachine::default();
     for line in ["join g a orders", "join h b orders"] {
         machine.apply(ENTRY, &parse_command(line).encode(), &mut Vec::new());
@@ -487,7 +487,7 @@ fn new_leader_starts_session_timers_for_all_members() {
 }
 
 #[test]
-fn group_to_coordinator_mapping_is_stable() {
+fn consumer_group_name_always_maps_to_the_same_coordinator() {
     let coordinators = ["orders", "a", "billing-eu"].map(|name| coordinator_index(&name.parse().unwrap(), 16));
     insta::assert_snapshot!(format!("{coordinators:?}"), @"[10, 0, 1]");
 }

@@ -172,7 +172,7 @@ pub(super) fn round_trip_checkpoint(machine: &ControllerMachine) -> ControllerMa
 
 /// A checkpoint that decodes is still rejected if one of its counters is so high that it would overflow later.
 #[test]
-fn checkpoint_with_out_of_range_counter_is_rejected() {
+fn controller_rejects_checkpoint_with_out_of_range_counter() {
     let counters: [fn(&mut ControllerMachine); 4] = [
         |machine| machine.next_group = u64::MAX,
         |machine| machine.next_replica = u64::MAX,

@@ -267,7 +267,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn lost_replicas_are_replaced_without_losing_quorum(
+    fn controller_replaces_lost_replicas_without_losing_quorum(
         steps in prop::collection::vec(any_step(), 1..80),
         checkpoint_at in 0usize..80,
     ) {
@@ -291,7 +291,9 @@ proptest! {
     }
 
     #[test]
-    fn restoring_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
+    fn controller_does_not_panic_when_restoring_arbitrary_bytes_as_checkpoint(
+        bytes in prop::collection::vec(any::<u8>(), 0..120),
+    ) {
         let mut machine = ControllerMachine::default();
         for first in [None, Some(CHECKPOINT_VERSION)] {
             let bytes: Bytes = first.into_iter().chain(bytes.iter().copied()).collect::<Vec<_>>().into();

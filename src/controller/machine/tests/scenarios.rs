@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn bootstrap_makes_seeds_voters_and_later_nodes_observers() {
+fn seed_nodes_become_controller_voters_and_nodes_added_later_become_observers() {
     check!("
         register 1 7
         bootstrap 1,2,3 0
@@ -47,7 +47,7 @@ fn bootstrap_makes_seeds_voters_and_later_nodes_observers() {
 }
 
 #[test]
-fn topics_are_placed_evenly_and_have_unique_ids() {
+fn controller_spreads_partitions_evenly_and_rejects_duplicate_topic_ids() {
     check!("
         quiet bootstrap 1,2,3 3
         create orders id=1 p=3
@@ -91,7 +91,7 @@ fn topics_are_placed_evenly_and_have_unique_ids() {
 }
 
 #[test]
-fn invalid_commands_are_rejected() {
+fn controller_rejects_commands_with_invalid_arguments() {
     check!("
         quiet bootstrap 1,2,3 1
         create a id=1 r=4
@@ -134,7 +134,7 @@ fn invalid_commands_are_rejected() {
 }
 
 #[test]
-fn alter_topic_is_atomic_and_idempotent() {
+fn altering_a_topic_is_atomic_and_idempotent() {
     check!("
         quiet bootstrap 1,2,3 1
         create a id=1 retention.ms=0005 compression=zstd
@@ -156,7 +156,7 @@ fn alter_topic_is_atomic_and_idempotent() {
 }
 
 #[test]
-fn wiped_node_gets_replacement_replicas() {
+fn controller_replaces_the_replicas_of_a_node_whose_disk_was_wiped() {
     check!("
         quiet bootstrap 1,2,3 1
         quiet register 1 11
@@ -199,7 +199,7 @@ fn wiped_node_gets_replacement_replicas() {
 }
 
 #[test]
-fn faulty_replacement_replica_is_itself_replaced() {
+fn controller_replaces_a_replacement_replica_that_also_becomes_faulty() {
     check!("
         quiet bootstrap 1,2,3 1
         create a id=1
@@ -310,7 +310,7 @@ fn node_returning_with_its_old_data_brings_raft_groups_back_online() {
 }
 
 #[test]
-fn offline_raft_group_recovers_when_learner_promotion_is_reported_late() {
+fn offline_raft_group_recovers_when_controller_hears_that_its_learner_was_promoted() {
     check!("
         quiet bootstrap 1,2,3 1
         create a id=1
@@ -334,7 +334,7 @@ fn offline_raft_group_recovers_when_learner_promotion_is_reported_late() {
 /// Three nodes lose their data one after another, before any replacement is reported as a voter. Each gets a new
 /// replica id nevertheless.
 #[test]
-fn lost_controller_replica_id_is_never_reused() {
+fn wiped_node_never_gets_its_previous_replica_id_in_the_controller_raft_group() {
     check!("
         quiet bootstrap 1,2,3 1
         quiet register 1 11
@@ -387,7 +387,7 @@ fn producer_ids_are_unique_and_prefixed_with_cluster_id() {
 }
 
 #[test]
-fn topic_exceeding_node_replica_limit_is_rejected() {
+fn controller_rejects_topic_that_would_exceed_the_limit_of_replicas_per_node() {
     let mut machine = ControllerMachine::default();
     machine.apply(AT, &bootstrap(&[1], 1).encode(), &mut Vec::new());
     let mut last = String::new();
@@ -402,7 +402,7 @@ fn topic_exceeding_node_replica_limit_is_rejected() {
 }
 
 #[test]
-fn explicit_settings_override_defaults() {
+fn explicit_topic_settings_override_the_defaults() {
     let mut settings = Settings::default();
     let all = |s: &Settings| (s.retention_ms(Some(5)), s.retention_bytes(None), s.batch_bytes_max(), s.compression());
     assert_eq!(all(&settings), (Some(5), None, limits::BATCH_BYTES_MAX, None));
@@ -414,7 +414,7 @@ fn explicit_settings_override_defaults() {
 }
 
 #[test]
-fn leadership_moves_to_live_preferred_leaders() {
+fn leader_balancing_moves_leadership_only_to_preferred_leaders_that_are_alive() {
     use crate::controller::placement::plan_leader_moves;
     let mut machine = ControllerMachine::default();
     for line in ["create a id=1 p=6", "faulty 1024 65539"] {

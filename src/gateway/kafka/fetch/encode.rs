@@ -178,7 +178,7 @@ mod tests {
     };
 
     #[test]
-    fn manual_fetch_encoding_matches_codec_in_all_versions() {
+    fn handwritten_kafka_fetch_response_encoder_matches_generic_encoder_in_all_versions() {
         let records = [Bytes::from(vec![1; 200]), Bytes::from(vec![2; 300])];
         for version in 4..=18 {
             let (name, id) = match version {

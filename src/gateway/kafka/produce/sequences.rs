@@ -78,7 +78,7 @@ mod tests {
     use crate::types::TopicId;
 
     #[test]
-    fn abandoned_batch_stops_blocking_later_ones_after_retry_window() {
+    fn batch_that_kafka_producer_never_retries_stops_blocking_later_batches_after_a_timeout() {
         let partition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
         let batch = |sequence| Producer { id: ProducerId(7), epoch: 0, sequence };
         let first = crate::clock::now();

@@ -18,7 +18,7 @@ fn orders_resource() -> DescribeConfigsResource {
 }
 
 #[tokio::test(start_paused = true)]
-async fn describe_configs_returns_incrementally_altered_values() {
+async fn kafka_describe_configs_returns_values_set_by_incremental_alter_configs() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -56,7 +56,7 @@ async fn describe_configs_returns_incrementally_altered_values() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn alter_configs_resets_omitted_configs() {
+async fn kafka_alter_configs_request_resets_the_settings_that_it_omits() {
     run_local(async {
         use wire::alter_configs_request::*;
         let node = test_node().await;
@@ -79,7 +79,7 @@ async fn alter_configs_resets_omitted_configs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn topic_validation_counts_offline_nodes_and_returns_kafka_error_codes() {
+async fn invalid_kafka_topic_admin_requests_get_the_matching_error_codes() {
     run_local(async {
         use wire::{create_partitions_request::*, create_topics_request::*};
         let node = test_node().await;
@@ -114,7 +114,7 @@ async fn topic_validation_counts_offline_nodes_and_returns_kafka_error_codes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn duplicate_names_in_request_get_one_result() {
+async fn kafka_request_that_repeats_a_topic_or_group_name_gets_one_result_for_it() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -129,7 +129,7 @@ async fn duplicate_names_in_request_get_one_result() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn metadata_finds_topic_by_id_when_name_is_empty() {
+async fn kafka_metadata_request_finds_topic_by_id_when_its_name_is_empty() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -142,7 +142,7 @@ async fn metadata_finds_topic_by_id_when_name_is_empty() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unsupported_apis_are_not_advertised_and_return_fatal_errors() {
+async fn unsupported_kafka_apis_are_not_advertised_and_return_non_retriable_errors() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -159,7 +159,7 @@ async fn unsupported_apis_are_not_advertised_and_return_fatal_errors() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn admin_requests_are_denied_on_listener_without_manage() {
+async fn kafka_admin_requests_are_denied_on_non_admin_listener() {
     assert_admin_requests_denied(false).await;
     assert_admin_requests_denied(true).await;
 }

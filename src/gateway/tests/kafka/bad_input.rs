@@ -8,7 +8,7 @@ use tokio::{io::AsyncWriteExt, time::Instant};
 const HEADER_LEN: usize = 10;
 
 #[tokio::test(start_paused = true)]
-async fn truncated_and_oversized_requests_close_connection_immediately() {
+async fn broker_closes_connection_immediately_on_truncated_or_oversized_kafka_request() {
     run_local(async {
         let node = test_node().await;
         let started = Instant::now();
@@ -32,7 +32,7 @@ async fn truncated_and_oversized_requests_close_connection_immediately() {
 /// Writes list lengths of 1 and of about 2^31 at every byte position of every request, followed by zeros or small
 /// random bytes. Tries only a sample of these cases unless `HIGHWATER_EXHAUSTIVE` is set.
 #[tokio::test(start_paused = true)]
-async fn corrupted_request_gets_response_if_and_only_if_it_decodes() {
+async fn corrupted_kafka_request_is_answered_if_and_only_if_it_can_be_decoded() {
     run_local(async {
         let node = test_node().await;
         let counts: [&[u8]; 4] = [&[0, 0, 0, 1], &[2], &[0x7f, 0xff, 0xff, 0xff], &[0x80, 0x80, 0x80, 0x80, 0x08]];
@@ -74,7 +74,7 @@ async fn corrupted_request_gets_response_if_and_only_if_it_decodes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn truncated_produce_appends_nothing() {
+async fn truncated_kafka_produce_request_appends_no_records() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);

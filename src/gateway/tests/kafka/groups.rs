@@ -151,7 +151,7 @@ async fn failed_offset_fetch_sets_error_code_on_each_partition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_queue_name_is_rejected_as_consumer_group_for_its_topic() {
+async fn kafka_group_cannot_consume_a_topic_that_has_a_work_queue_of_the_same_name() {
     run_local(async {
         let node = node_with_coordinator().await;
         let settings = vec![("queue.billing".to_owned(), Some("attempts=3".to_owned()))];
@@ -175,7 +175,7 @@ fn caller(certificate: Option<&str>) -> Caller {
 }
 
 #[tokio::test(start_paused = true)]
-async fn kafka_member_id_is_bound_to_client_certificate() {
+async fn kafka_group_member_id_is_usable_only_with_the_client_certificate_it_joined_with() {
     run_local(async {
         let node = node_with_coordinator().await;
         let connect = |certificate: Option<&str>| KafkaClient::for_caller(node.gateway.clone(), caller(certificate));
@@ -198,7 +198,7 @@ async fn kafka_member_id_is_bound_to_client_certificate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn generation_survives_coordinator_failover_until_sessions_expire() {
+async fn kafka_group_members_survive_coordinator_failover_until_their_sessions_expire() {
     run_local(async {
         let node = node_with_coordinator().await;
         let mut client = KafkaClient::new(&node);
@@ -225,7 +225,7 @@ async fn generation_survives_coordinator_failover_until_sessions_expire() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn group_without_offsets_remains_after_last_member_leaves() {
+async fn kafka_group_without_committed_offsets_still_exists_after_last_member_leaves() {
     run_local(async {
         let node = node_with_coordinator().await;
         let mut client = KafkaClient::new(&node);
@@ -241,7 +241,7 @@ async fn group_without_offsets_remains_after_last_member_leaves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn coordinator_writes_no_entries_that_older_node_cannot_read() {
+async fn group_coordinator_writes_no_raft_entries_that_node_on_older_version_cannot_read() {
     run_local(async {
         let node = node_with_coordinator().await;
         let mut client = KafkaClient::new(&node);
@@ -270,7 +270,7 @@ async fn offset_deletion_stays_enabled_after_a_node_is_downgraded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn offset_delete_succeeds_only_for_unsubscribed_topics() {
+async fn committed_offsets_can_be_deleted_only_for_topics_the_group_is_not_subscribed_to() {
     run_local(async {
         let node = node_with_coordinator().await;
         let mut client = KafkaClient::new(&node);
@@ -287,7 +287,7 @@ async fn offset_delete_succeeds_only_for_unsubscribed_topics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn native_member_id_is_bound_to_client_certificate() {
+async fn native_protocol_group_member_id_is_usable_only_with_the_certificate_it_joined_with() {
     run_local(async {
         let node = node_with_coordinator().await;
         let broker = |certificate| node.gateway.0.broker.for_caller(caller(certificate));

@@ -57,7 +57,7 @@ fn batch_with_sequence(epoch: u16, sequence: u32) -> Bytes {
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_append_time_overrides_kafka_and_native_timestamps() {
+async fn topic_using_log_append_time_overrides_timestamps_from_kafka_and_native_producers() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -84,7 +84,7 @@ async fn log_append_time_overrides_kafka_and_native_timestamps() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn create_time_outside_topic_bounds_is_rejected() {
+async fn record_with_timestamp_outside_the_range_allowed_by_its_topic_is_rejected() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -103,7 +103,7 @@ async fn create_time_outside_topic_bounds_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sequence_errors_map_to_kafka_error_codes() {
+async fn wrong_producer_sequence_or_epoch_is_rejected_with_the_matching_kafka_error_code() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -125,7 +125,7 @@ async fn sequence_errors_map_to_kafka_error_codes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fetch_validates_leader_epochs_and_reports_divergence() {
+async fn kafka_fetch_validates_leader_epochs_and_reports_where_the_log_diverged() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -203,7 +203,7 @@ async fn follower_without_leader_contact_rejects_rack_aware_fetch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_producer_is_accepted_when_it_retries_its_first_batch() {
+async fn producer_unknown_to_partition_may_start_at_nonzero_sequence_by_retrying_that_batch() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -217,7 +217,7 @@ async fn unknown_producer_is_accepted_when_it_retries_its_first_batch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn second_batch_does_not_overtake_rejected_first_batch() {
+async fn second_batch_of_idempotent_producer_is_rejected_until_its_failed_first_batch_is_written() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
@@ -238,7 +238,7 @@ async fn second_batch_does_not_overtake_rejected_first_batch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_producer_is_rejected_while_cluster_has_older_node() {
+async fn unknown_producer_with_nonzero_sequence_is_rejected_while_a_node_runs_an_older_version() {
     run_local(async {
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);

@@ -57,7 +57,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn each_batch_is_appended_once_and_in_order(
+    fn partition_appends_each_idempotent_batch_once_and_in_sequence_order(
         steps in prop::collection::vec((step_strategy(), 0u64..4), 1..80),
         restore_at in 0usize..80,
     ) {
@@ -116,7 +116,9 @@ proptest! {
     }
 
     #[test]
-    fn restore_does_not_panic_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
+    fn restoring_partition_checkpoint_from_arbitrary_bytes_does_not_panic(
+        bytes in prop::collection::vec(any::<u8>(), 0..120),
+    ) {
         let mut machine = PartitionMachine::default();
         for first in [None, Some(CHECKPOINT_VERSION)] {
             let bytes: Bytes = first.into_iter().chain(bytes.iter().copied()).collect::<Vec<_>>().into();

@@ -114,7 +114,7 @@ fn format_state(machine: &PartitionMachine) -> String {
 }
 
 #[test]
-fn retried_batch_gets_its_original_offset() {
+fn partition_answers_retried_idempotent_batch_with_its_original_offset() {
     check!("
         produce p7 s0 n5
         produce n2
@@ -136,7 +136,7 @@ fn retried_batch_gets_its_original_offset() {
 }
 
 #[test]
-fn out_of_order_batch_is_rejected_and_consumes_no_offset() {
+fn batch_with_out_of_order_sequence_number_is_rejected_and_consumes_no_offset() {
     check!("
         produce p7 s3 n1
         produce p7 s0 n1
@@ -156,7 +156,7 @@ fn out_of_order_batch_is_rejected_and_consumes_no_offset() {
 }
 
 #[test]
-fn only_last_five_batches_are_deduplicated() {
+fn partition_deduplicates_only_the_last_five_batches_of_a_producer() {
     check!("
         produce p1 s0 n1
         produce p1 s1 n1
@@ -179,7 +179,7 @@ fn only_last_five_batches_are_deduplicated() {
 }
 
 #[test]
-fn sequence_numbers_wrap_at_i32_max() {
+fn producer_sequence_numbers_wrap_around_at_i32_max() {
     check!("
         produce p1 s0 n2147483647
         produce p1 s2147483647 n3
@@ -221,7 +221,7 @@ fn new_producer_epoch_starts_at_sequence_zero_and_fences_older_epochs() {
 }
 
 #[test]
-fn idle_producers_expire_by_entry_timestamp() {
+fn partition_expires_idle_producers_based_on_timestamps_in_raft_entries() {
     check!("
         stamp 100
         produce p1 s0 n1
@@ -252,7 +252,7 @@ fn idle_producers_expire_by_entry_timestamp() {
 }
 
 #[test]
-fn trim_only_advances_log_start_and_truncates_epoch_history() {
+fn trimming_partition_drops_old_leader_epochs_and_never_moves_log_start_backwards() {
     check!("
         term 1
         produce n10
@@ -296,7 +296,7 @@ fn trim_only_advances_log_start_and_truncates_epoch_history() {
 }
 
 #[test]
-fn invalid_batches_are_rejected_without_changing_state() {
+fn partition_rejects_invalid_record_batches_without_changing_its_state() {
     let mut machine = PartitionMachine::default();
     let at = EntryContext { index: 1, term: 1, stamp_ms: 0 };
     let rejection_of =
@@ -324,7 +324,7 @@ fn invalid_batches_are_rejected_without_changing_state() {
 }
 
 #[test]
-fn append_beyond_i64_max_offset_is_rejected() {
+fn partition_rejects_batch_whose_offsets_would_overflow_i64() {
     let mut machine = PartitionMachine { next_offset: u64::try_from(i64::MAX).unwrap() - 1, ..Default::default() };
     let at = EntryContext { index: 1, term: 1, stamp_ms: 0 };
     let reply = machine.apply(at, &produce(batch(None, 2)), &mut Vec::new());
@@ -334,7 +334,7 @@ fn append_beyond_i64_max_offset_is_rejected() {
 }
 
 #[test]
-fn least_recent_producer_is_evicted_at_the_limit() {
+fn partition_forgets_least_recently_active_producer_when_producer_limit_is_exceeded() {
     let mut machine = PartitionMachine::default();
     let producers_max = i64::from(crate::limits::PRODUCERS_PER_PARTITION_MAX);
     let mut append = |id: i64, sequence: u32| {
@@ -360,7 +360,7 @@ fn least_recent_producer_is_evicted_at_the_limit() {
 
 /// Restoring rejects a checkpoint that decodes well but holds offsets that are inconsistent or would overflow later.
 #[test]
-fn restore_rejects_checkpoint_with_inconsistent_offsets() {
+fn restoring_partition_checkpoint_with_inconsistent_offsets_fails() {
     let restore_error = |change: fn(&mut PartitionMachine)| {
         let mut machine = PartitionMachine { next_offset: 9, ..Default::default() };
         change(&mut machine);
@@ -386,7 +386,7 @@ fn restore_rejects_checkpoint_with_inconsistent_offsets() {
 }
 
 #[test]
-fn corrupt_checkpoint_error_names_the_problem() {
+fn restoring_undecodable_partition_checkpoint_fails_with_error_that_states_the_cause() {
     let mut machine = PartitionMachine::default();
     let mut newer = machine.checkpoint().to_vec();
     newer[0] = 9;

@@ -167,7 +167,9 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 512, ..Default::default() })]
 
     #[test]
-    fn producer_table_matches_model_that_keeps_every_batch(steps in prop::collection::vec((step_strategy(), 0u64..3), 1..150)) {
+    fn producer_deduplication_agrees_with_reference_model_that_remembers_every_batch(
+        steps in prop::collection::vec((step_strategy(), 0u64..3), 1..150),
+    ) {
         let mut machine = PartitionMachine::default();
         let mut model = Model::default();
         let mut at = EntryContext { index: 0, term: 1, stamp_ms: 10 };

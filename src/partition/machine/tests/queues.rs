@@ -146,7 +146,9 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn run_length_encoded_queue_state_matches_per_record_model(operations in operations()) {
+    fn work_queue_state_stored_as_ranges_agrees_with_reference_model_that_tracks_each_record(
+        operations in operations(),
+    ) {
         let mut machine = PartitionMachine::default();
         let mut one_by_one = PartitionMachine::default();
         let mut model = CursorModel { attempts_max: 3, ..CursorModel::default() };
@@ -211,7 +213,7 @@ proptest! {
 }
 
 #[test]
-fn checkpoint_size_depends_on_offset_ranges_not_record_count() {
+fn work_queue_checkpoint_stays_small_when_many_consecutive_records_are_acknowledged() {
     let mut machine = PartitionMachine::default();
     let at = EntryContext { index: 1, term: 1, stamp_ms: 7 };
     machine.apply(at, &attach(3), &mut Vec::new());

@@ -87,7 +87,7 @@ impl Leader {
 }
 
 #[tokio::test]
-async fn repeated_settle_completes_only_after_the_first_is_applied() {
+async fn work_queue_answers_duplicate_acknowledgement_only_after_the_first_is_committed() {
     let mut leader = Leader::new(1, 1);
     let lease = leader.acquire();
     let _first = leader.accept(lease);
@@ -100,7 +100,7 @@ async fn repeated_settle_completes_only_after_the_first_is_applied() {
 }
 
 #[tokio::test]
-async fn failed_proposal_is_rolled_back_even_without_quorum() {
+async fn work_queue_rolls_back_pending_lease_update_when_its_proposal_fails_without_quorum() {
     let mut leader = Leader::new(1, 1);
     let lease = leader.acquire();
     drop(leader.accept(lease));
@@ -113,7 +113,7 @@ async fn failed_proposal_is_rolled_back_even_without_quorum() {
 }
 
 #[tokio::test]
-async fn returning_a_replicated_lease_proposes_an_entry_in_unordered_queue() {
+async fn unordered_work_queue_proposes_raft_entry_when_worker_gives_up_a_replicated_lease() {
     let mut leader = Leader::new(1, 1);
     leader.update_record(QUEUE, 0, RecordChange::Lease { lease: 7, until_ms: 0 });
     leader.finish_turn(Vec::new());
@@ -127,7 +127,7 @@ async fn returning_a_replicated_lease_proposes_an_entry_in_unordered_queue() {
 }
 
 #[tokio::test]
-async fn available_record_notifies_waiting_workers_one_at_a_time() {
+async fn work_queue_notifies_waiting_workers_one_at_a_time_when_a_record_is_available() {
     let mut leader = Leader::new(1, 1);
     let mut watches: Vec<_> = (0..3)
         .map(|token| {
@@ -150,7 +150,7 @@ async fn available_record_notifies_waiting_workers_one_at_a_time() {
 }
 
 #[tokio::test]
-async fn dead_letter_failure_in_one_queue_does_not_starve_others() {
+async fn work_queues_take_turns_retrying_failed_writes_of_dead_letters() {
     let mut leader = Leader::new(2, 1);
     let mut attempts = BTreeMap::new();
     for queue in [QUEUE, QUEUE + 1] {
@@ -170,7 +170,7 @@ async fn dead_letter_failure_in_one_queue_does_not_starve_others() {
 }
 
 #[test]
-fn monotonic_clock_advances_when_wall_clock_goes_back() {
+fn work_queue_clock_keeps_advancing_when_wall_clock_goes_back() {
     let started = clock::now();
     let after = |ms| started + Duration::from_millis(ms);
     let mut monotonic = MonotonicClock { at: started, ms: 0 };
@@ -183,7 +183,7 @@ fn monotonic_clock_advances_when_wall_clock_goes_back() {
 }
 
 #[tokio::test]
-async fn delivery_pauses_until_proposed_record_expiry_is_applied() {
+async fn work_queue_delivers_nothing_while_a_proposal_to_expire_records_is_pending() {
     let mut leader = Leader::new(1, 2);
     let mut proposed = PartitionOutbox::default();
     let expire = Request::Expire { queue: QUEUE, end: 1 };
@@ -214,7 +214,7 @@ fn reconcile_request(mode: Option<QueueMode>, version: u64) -> Request {
 }
 
 #[tokio::test]
-async fn stale_metadata_does_not_restore_old_settings_or_removed_queue() {
+async fn stale_topic_metadata_neither_reverts_work_queue_settings_nor_recreates_deleted_queue() {
     for mode in [Some(QueueMode::Keyed), None] {
         let mut leader = Leader::new(1, 1);
         // A new leader may propose before it has applied the entries of its predecessor.
@@ -232,7 +232,7 @@ async fn stale_metadata_does_not_restore_old_settings_or_removed_queue() {
 }
 
 #[tokio::test]
-async fn worker_can_return_record_while_lease_renewal_is_uncommitted() {
+async fn queue_worker_can_give_back_a_record_while_its_lease_renewal_is_uncommitted() {
     let mut leader = Leader::new(1, 1);
     let lease = leader.acquire();
     leader.commit(reconcile_request(Some(QueueMode::Exclusive), 2));
@@ -254,7 +254,7 @@ async fn worker_can_return_record_while_lease_renewal_is_uncommitted() {
 }
 
 #[tokio::test]
-async fn later_of_two_uncommitted_queue_mode_changes_wins() {
+async fn work_queue_ends_in_the_later_mode_when_two_ordering_mode_changes_are_in_flight() {
     let mut leader = Leader::new(1, 1);
     let mut log = leader.proposals(reconcile_request(Some(QueueMode::Keyed), 2));
     log.extend(leader.proposals(reconcile_request(Some(QueueMode::Any), 3)));
@@ -263,7 +263,7 @@ async fn later_of_two_uncommitted_queue_mode_changes_wins() {
 }
 
 #[tokio::test]
-async fn worker_can_return_record_when_lease_renewal_races_with_mode_change() {
+async fn queue_worker_can_give_back_a_record_when_lease_renewal_races_with_ordering_mode_change() {
     let mut leader = Leader::new(1, 1);
     let lease = leader.acquire();
     leader.commit(reconcile_request(Some(QueueMode::Exclusive), 2));

@@ -41,7 +41,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn deliveries_after_mode_change_follow_the_new_mode(
+    fn work_queue_delivers_according_to_new_ordering_mode_after_the_mode_changes(
         phases in prop::collection::vec(
             (prop::sample::select(vec![QueueMode::Any, QueueMode::Keyed, QueueMode::Exclusive]), operations()),
             2..5,
@@ -62,7 +62,7 @@ proptest! {
 }
 
 #[test]
-fn released_record_waits_for_other_leases_of_its_key() {
+fn key_ordered_work_queue_delays_redelivery_while_another_record_with_same_key_is_leased() {
     for (released, still_leased) in [(0, 2), (2, 0)] {
         for change in [failure(), RecordChange::Return] {
             let mut harness = QueueHarness::newly_keyed();
@@ -77,7 +77,7 @@ fn released_record_waits_for_other_leases_of_its_key() {
 }
 
 #[test]
-fn record_is_not_delivered_while_earlier_record_of_its_key_is_leased() {
+fn key_ordered_work_queue_withholds_record_while_earlier_record_with_same_key_is_leased() {
     let mut harness = QueueHarness::newly_keyed();
     harness.log_leases();
     harness.elect_new_leader();
@@ -91,7 +91,7 @@ fn record_is_not_delivered_while_earlier_record_of_its_key_is_leased() {
 }
 
 #[test]
-fn unreplicated_lease_is_lost_on_failover_in_keyed_queue() {
+fn key_ordered_work_queue_rejects_unreplicated_lease_after_leader_failover() {
     let mut harness = QueueHarness::newly_keyed();
     harness.elect_new_leader();
     let lease = harness.held[2];
@@ -99,7 +99,7 @@ fn unreplicated_lease_is_lost_on_failover_in_keyed_queue() {
 }
 
 #[test]
-fn delivery_pause_survives_mode_change() {
+fn paused_work_queue_stays_paused_when_its_ordering_mode_changes() {
     let mut harness = QueueHarness::new(QueueMode::Any);
     harness.produce(1);
     let pause = harness.leases.pause_deliveries();
@@ -110,7 +110,7 @@ fn delivery_pause_survives_mode_change() {
 }
 
 #[test]
-fn keys_supplied_after_leaving_keyed_mode_are_ignored() {
+fn work_queue_ignores_record_keys_loaded_after_per_key_ordering_is_turned_off() {
     let mut harness = QueueHarness::new(QueueMode::Keyed);
     harness.produce(2);
     harness.set_mode(QueueMode::Exclusive);

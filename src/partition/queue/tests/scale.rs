@@ -62,7 +62,7 @@ fn blocked_queue(parked: u64) -> (QueueHarness, Vec<Option<u64>>) {
 }
 
 #[test]
-fn failing_key_blocks_only_itself_and_uses_at_most_16_bytes_per_record() {
+fn work_queue_uses_at_most_16_bytes_per_record_blocked_behind_failing_record_with_same_key() {
     let parked = record_count(100_000);
     let (mut harness, keys) = blocked_queue(parked);
     let before = harness.heap_bytes();
@@ -80,14 +80,14 @@ fn failing_key_blocks_only_itself_and_uses_at_most_16_bytes_per_record() {
 }
 
 #[test]
-fn large_blocked_backlog_is_delivered_after_switch_to_unordered_mode() {
+fn work_queue_delivers_large_blocked_backlog_once_per_key_ordering_is_turned_off() {
     let (mut harness, _) = blocked_queue(crate::limits::QUEUE_RUNS_MAX as u64 + 1_000);
     harness.set_mode(QueueMode::Any);
     assert_eq!(harness.lease(3), [2, 4, 6]);
 }
 
 #[test]
-fn memory_and_checkpoint_size_grow_linearly_with_unsettled_records() {
+fn work_queue_memory_and_checkpoint_size_grow_at_most_linearly_with_unacknowledged_records() {
     let cost = |records: u64, have_failed: bool| {
         let mut harness = QueueHarness::with_records(QueueMode::Any, records);
         for n in (0..records / 100).filter(|_| have_failed) {

@@ -14,7 +14,7 @@ async fn fill_partitions(client: &Client, partitions: std::ops::Range<u32>, reco
 }
 
 #[test]
-fn twelve_partitions_are_served_evenly_with_credit_of_ten() {
+fn worker_with_fewer_job_slots_than_partitions_receives_jobs_evenly_from_all_partitions() {
     TestCluster::builder().seed(60).run(|cluster| async move {
         let client = setup(&cluster, 12, "", 0).await;
         fill_partitions(&client, 0..12, 200, 1).await;
@@ -42,7 +42,7 @@ fn twelve_partitions_are_served_evenly_with_credit_of_ten() {
 }
 
 #[test]
-fn backlog_on_one_node_does_not_starve_other_nodes() {
+fn backlog_on_one_node_does_not_stop_a_worker_from_receiving_jobs_from_other_nodes() {
     TestCluster::builder().seed(61).run(|cluster| async move {
         let client = setup(&cluster, 3, "", 0).await;
         assert_ne!(cluster.leader(&jobs_topic(), 0).await, cluster.leader(&jobs_topic(), 1).await);
@@ -63,7 +63,7 @@ fn backlog_on_one_node_does_not_starve_other_nodes() {
 }
 
 #[test]
-fn worker_exceeds_its_byte_limit_by_at_most_one_record() {
+fn queue_worker_exceeds_its_limit_on_bytes_in_flight_by_at_most_one_record() {
     TestCluster::builder().seed(62).run(|cluster| async move {
         let client = setup(&cluster, 3, "mode=keyed", 0).await;
         fill_partitions(&client, 0..3, 10, 1_000).await;

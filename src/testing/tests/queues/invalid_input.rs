@@ -8,7 +8,7 @@ use crate::{
 };
 
 #[test]
-fn invalid_acquire_and_settle_requests_get_specific_results() {
+fn work_queue_reports_the_specific_problem_with_each_invalid_lease_or_ack_request() {
     async fn settle(
         stream: &mut FrameStream,
         topic: TopicId,
@@ -112,7 +112,7 @@ fn invalid_acquire_and_settle_requests_get_specific_results() {
 }
 
 #[test]
-fn too_many_attempts_are_rejected_with_limit_in_message() {
+fn queue_config_with_too_many_delivery_attempts_is_rejected_with_the_allowed_range() {
     TestCluster::builder().nodes(1).seed(51).run(|cluster| async move {
         let topic = NewTopic::new(jobs_topic()).setting("queue.workers", "attempts=65536");
         let message = cluster.client().await.admin().create_topic(topic).await.unwrap_err().to_string();
@@ -121,7 +121,7 @@ fn too_many_attempts_are_rejected_with_limit_in_message() {
 }
 
 #[test]
-fn release_with_duration_max_delay_does_not_block_queue() {
+fn job_retried_with_the_largest_possible_delay_does_not_block_its_work_queue() {
     TestCluster::builder().nodes(1).seed(52).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 1).await;
         let mut jobs = start_worker(&client, 1).await;
@@ -169,7 +169,7 @@ fn decompression_bomb_is_dead_lettered_with_reason() {
 }
 
 #[test]
-fn scheduling_accepts_past_times_and_rejects_far_future_times() {
+fn record_can_be_scheduled_for_a_past_time_but_not_for_the_far_future() {
     TestCluster::builder().nodes(1).seed(54).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 0).await;
         let schedule = client.admin().ensure_schedule(&jobs_topic()).await.unwrap();
@@ -197,7 +197,7 @@ fn scheduling_accepts_past_times_and_rejects_far_future_times() {
 }
 
 #[test]
-fn cancelling_scheduled_record_in_unknown_partition_lists_valid_partitions() {
+fn cancelling_a_scheduled_record_in_an_unknown_partition_fails_with_the_valid_range() {
     TestCluster::builder().nodes(1).seed(55).run(|cluster| async move {
         let admin = setup(&cluster, 2, "", 0).await.admin();
         let schedule = admin.ensure_schedule(&jobs_topic()).await.unwrap();

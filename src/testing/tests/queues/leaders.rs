@@ -21,7 +21,7 @@ fn in_both_modes(queue: &str, records: u32, test: impl AsyncFn(&TestCluster, &Cl
 }
 
 #[test]
-fn batch_ack_and_queue_browsing_work_across_leader_changes() {
+fn acknowledging_a_batch_of_jobs_and_browsing_a_queue_both_survive_leader_changes() {
     in_both_modes("", 7, async |cluster, client| {
         let mut job_stream = start_worker(client, 5).await;
         let oldest = next_job(&mut job_stream).await;
@@ -49,7 +49,7 @@ fn batch_ack_and_queue_browsing_work_across_leader_changes() {
 }
 
 #[test]
-fn release_delay_attempts_and_reject_reason_survive_failover() {
+fn work_queue_keeps_retry_delays_attempt_counts_and_failure_reasons_across_leader_changes() {
     in_both_modes("attempts=2", 2, async |cluster, client| {
         let mut jobs = start_worker(client, 2).await;
         let released = next_job(&mut jobs).await;
@@ -77,7 +77,7 @@ fn release_delay_attempts_and_reject_reason_survive_failover() {
 }
 
 #[test]
-fn record_past_its_ttl_is_not_delivered() {
+fn work_queue_does_not_deliver_a_record_whose_ttl_has_expired() {
     in_both_modes("", 0, async |cluster, client| {
         let producer = client.producer().build();
         let now = cluster.now_ms();
@@ -102,7 +102,7 @@ fn record_past_its_ttl_is_not_delivered() {
 }
 
 #[test]
-fn exclusive_lease_is_renewed_while_worker_lives_and_reassigned_on_expiry() {
+fn exclusive_queue_gives_a_job_to_another_worker_only_after_its_lease_expires() {
     TestCluster::builder().seed(41).run(|cluster| async move {
         let client = setup(&cluster, 1, "mode=exclusive lease=4s backoff=0", 2).await;
         let first = cluster.client().await;
@@ -124,7 +124,7 @@ fn exclusive_lease_is_renewed_while_worker_lives_and_reassigned_on_expiry() {
 }
 
 #[test]
-fn isolated_worker_loses_job_before_key_is_reassigned() {
+fn worker_cut_off_from_the_cluster_reports_its_job_as_lost_when_the_lease_expires() {
     TestCluster::builder().seed(42).run(|cluster| async move {
         let client = setup(&cluster, 1, "mode=keyed lease=3s backoff=0", 1).await;
         let mut job = next_job(&mut start_worker(&client, 1).await).await;
@@ -136,7 +136,7 @@ fn isolated_worker_loses_job_before_key_is_reassigned() {
 }
 
 #[test]
-fn delayed_delivery_does_not_extend_job_lease() {
+fn worker_does_not_overestimate_its_lease_when_the_network_delays_delivery_of_a_job() {
     TestCluster::builder().seed(42).run(|cluster| async move {
         let client = setup(&cluster, 1, "mode=keyed lease=3s backoff=0", 2).await;
         let leader = cluster.leader(&jobs_topic(), 0).await;
@@ -153,7 +153,7 @@ fn delayed_delivery_does_not_extend_job_lease() {
 }
 
 #[test]
-fn worker_detects_lease_expiry_despite_stale_queue_mode() {
+fn worker_detects_lease_expiry_after_its_queue_is_switched_to_per_key_ordering() {
     TestCluster::builder().seed(42).run(|cluster| async move {
         let client = setup(&cluster, 1, "lease=3s", 2).await;
         let mut worker = start_worker(&client, 1).await;
@@ -169,7 +169,7 @@ fn worker_detects_lease_expiry_despite_stale_queue_mode() {
 }
 
 #[test]
-fn ack_fails_for_job_dead_lettered_while_worker_was_isolated() {
+fn acknowledging_a_job_fails_if_it_was_dead_lettered_while_its_worker_was_unreachable() {
     TestCluster::builder().seed(49).run(|cluster| async move {
         let client = setup(&cluster, 1, "mode=keyed lease=3s attempts=1", 1).await;
         let mut job = next_job(&mut start_worker(&client, 1).await).await;
@@ -181,7 +181,7 @@ fn ack_fails_for_job_dead_lettered_while_worker_was_isolated() {
 }
 
 #[test]
-fn purge_finds_new_leader_when_dial_to_old_leader_hangs() {
+fn purging_a_queue_reaches_the_new_leader_when_connecting_to_the_old_leader_hangs() {
     TestCluster::builder().seed(50).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 3).await;
         let leader = cluster.leader(&jobs_topic(), 0).await;
@@ -192,7 +192,7 @@ fn purge_finds_new_leader_when_dial_to_old_leader_hangs() {
 }
 
 #[test]
-fn purge_with_late_response_times_out() {
+fn purging_a_queue_times_out_when_the_response_is_delayed_too_long() {
     TestCluster::builder().seed(50).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 3).await;
         cluster.delay_frames_to_clients(cluster.leader(&jobs_topic(), 0).await, TIMEOUT);
@@ -202,7 +202,7 @@ fn purge_with_late_response_times_out() {
 }
 
 #[test]
-fn dead_lettering_starts_within_two_seconds_of_new_queue_or_leader() {
+fn rejected_job_is_dead_lettered_within_two_seconds_even_if_its_queue_or_leader_is_new() {
     TestCluster::builder().seed(50).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 2).await;
         let mut jobs = start_worker(&client, 1).await;
@@ -215,7 +215,7 @@ fn dead_lettering_starts_within_two_seconds_of_new_queue_or_leader() {
 }
 
 #[test]
-fn failover_mode_serves_one_worker_until_it_disconnects_or_stops_polling() {
+fn queue_in_failover_mode_serves_only_one_worker_until_it_disconnects_or_stops_polling() {
     TestCluster::builder().seed(43).run(|cluster| async move {
         let client = setup(&cluster, 1, "mode=failover lease=6s", 10).await;
         let first = cluster.client().await;
@@ -246,7 +246,7 @@ fn failover_mode_serves_one_worker_until_it_disconnects_or_stops_polling() {
 }
 
 #[test]
-fn queue_starting_at_latest_gets_first_records_of_new_partitions() {
+fn work_queue_starting_at_latest_offset_delivers_the_first_record_of_an_added_partition() {
     TestCluster::builder().nodes(1).seed(44).run(|cluster| async move {
         let client = setup(&cluster, 1, "start=latest", 0).await;
         let topic = client.topic(&jobs_topic()).await.unwrap().id;
@@ -279,7 +279,7 @@ fn queue_starting_at_latest_gets_first_records_of_new_partitions() {
 }
 
 #[test]
-fn queue_starts_at_configured_offset() {
+fn work_queue_starts_delivering_at_its_configured_offset() {
     TestCluster::builder().seed(44).run(|cluster| async move {
         let client = cluster.client().await;
         client.admin().create_topic(NewTopic::new(jobs_topic())).await.unwrap();
@@ -292,7 +292,7 @@ fn queue_starts_at_configured_offset() {
 }
 
 #[test]
-fn repeatedly_failing_key_is_reported_blocked_while_other_keys_continue() {
+fn work_queue_reports_a_key_whose_job_keeps_failing_as_blocked_and_serves_other_keys() {
     TestCluster::builder().seed(45).run(|cluster| async move {
         let client = setup(&cluster, 1, "mode=keyed backoff=0 attempts=1000", 1).await;
         let mut job_stream = start_worker(&client, 1).await;
@@ -322,7 +322,7 @@ fn repeatedly_failing_key_is_reported_blocked_while_other_keys_continue() {
 }
 
 #[test]
-fn pending_dead_letters_report_reason_while_their_topic_is_unavailable() {
+fn work_queue_reports_why_it_is_stuck_while_its_dead_letter_topic_is_unavailable() {
     TestCluster::builder().seed(46).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 1).await;
         let dead_letter_topic: TopicName = "jobs.workers.dead".parse().unwrap();
@@ -344,7 +344,7 @@ fn pending_dead_letters_report_reason_while_their_topic_is_unavailable() {
 
 /// The worker must find the new leader by itself: its client sends no other request that would refresh the metadata.
 #[test]
-fn worker_at_full_capacity_finds_new_leader() {
+fn queue_worker_with_no_capacity_for_more_jobs_still_discovers_a_new_leader() {
     for work_secs in [0, 20] {
         TestCluster::builder().seed(33).run(|cluster| async move {
             let client = setup(&cluster, 1, "mode=exclusive lease=6s", 1).await;
@@ -359,7 +359,7 @@ fn worker_at_full_capacity_finds_new_leader() {
 }
 
 #[test]
-fn ack_racing_with_purge_reports_consistent_outcome() {
+fn exactly_one_succeeds_when_a_job_is_acknowledged_and_purged_concurrently() {
     TestCluster::builder().seed(56).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 12).await;
         let admin = client.admin();
@@ -382,7 +382,7 @@ fn ack_racing_with_purge_reports_consistent_outcome() {
 }
 
 #[test]
-fn cumulative_accept_survives_failover() {
+fn acknowledgement_of_a_range_of_queue_records_survives_a_leader_change() {
     in_both_modes("lease=2s", 5, async |cluster, client| {
         let topic = client.topic(&jobs_topic()).await.unwrap().id;
         let connection = cluster.node(cluster.leader(&jobs_topic(), 0).await).unwrap().local();
@@ -406,7 +406,7 @@ fn cumulative_accept_survives_failover() {
 }
 
 #[test]
-fn actor_gets_job_redelivered_when_handler_fails() {
+fn job_is_redelivered_to_an_actix_actor_whose_handler_failed() {
     use crate::embed::{Work, work_for};
 
     struct FlakyActor;
@@ -435,7 +435,7 @@ fn actor_gets_job_redelivered_when_handler_fails() {
 }
 
 #[test]
-fn unsettled_records_block_retention_only_up_to_configured_bytes() {
+fn records_awaiting_a_queue_worker_are_exempt_from_retention_only_up_to_a_byte_limit() {
     TestCluster::builder().seed(57).log_file_bytes(64 << 10).run(|cluster| async move {
         let client = setup(&cluster, 1, "", 0).await;
         let producer = client.producer().build();

@@ -59,7 +59,7 @@ struct ExtraChecks {
 }
 
 #[test]
-fn every_crash_state_preserves_acknowledged_operations() {
+fn wal_recovery_preserves_acknowledged_operations_after_a_crash_at_any_point() {
     let deep = std::env::var_os("HIGHWATER_CRASH").is_some_and(|v| v == "deep");
     let coverage = block_on_paused(async move {
         let trace = run_workload().await;
@@ -188,7 +188,7 @@ fn assert_workload_coverage(trace: &WorkloadTrace) {
 /// Shows that the crash check can fail: if the syncs of the directory `groups` are left out, a group's directory may be
 /// lost, and the check detects that.
 #[test]
-fn crash_check_detects_missing_directory_sync() {
+fn crash_consistency_checker_detects_an_omitted_directory_fsync() {
     use crate::testing::disk::Step;
     let error = block_on_paused(async {
         let trace = run_workload().await;
@@ -355,7 +355,7 @@ async fn check_applied_readable(group: &Group) -> Result<(), String> {
 
 /// A synced WAL sector that is zeroed is never mistaken for a torn write: recovery reports damage, or loses nothing.
 #[test]
-fn zeroed_synced_wal_sector_never_causes_silent_loss() {
+fn zeroing_a_synced_wal_sector_never_causes_silent_data_loss() {
     let (sectors, reported) = block_on_paused(async {
         let trace = run_workload().await;
         let mut model = DiskModel::default();

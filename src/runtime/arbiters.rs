@@ -75,7 +75,7 @@ impl Heartbeats {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ArbitersError {
     /// The arbiter's thread has exited.
-    #[error("arbiter {arbiter} has stopped")]
+    #[error("actor thread {arbiter} has stopped")]
     Stopped {
         /// The arbiter's index.
         arbiter: usize,

@@ -285,7 +285,7 @@ impl World {
     }
 
     pub(super) fn record_fault(&self, text: String) {
-        tracing::info!(text, "fault event");
+        tracing::info!(description = text, "injected or healed a fault");
         self.record(0, EventKind::Fault { text });
     }
 

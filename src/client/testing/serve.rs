@@ -172,7 +172,7 @@ async fn handle_produce(
         Ok(produced) => produced.into(),
         Err(rejection) => Message::from(rejection),
     };
-    let reject = |code: Code| Message::from(Refused::new(code, format!("scripted: {code:?}")));
+    let reject = |code: Code| Message::from(Refused::new(code, format!("error injected by the test: {code:?}")));
 
     let message = match fault {
         Fault::None => cluster.with_state(append),

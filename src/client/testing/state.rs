@@ -224,7 +224,7 @@ impl ClusterState {
             return Some(Refused::new(Code::UnknownTopic, "no such topic"));
         };
         if let Some(code) = self.failing_partitions.get(&topic_partition).filter(|_| partition.leader == node) {
-            return Some(Refused::new(*code, format!("scripted: {code:?}")));
+            return Some(Refused::new(*code, format!("error injected by the test: {code:?}")));
         }
         (partition.leader != node).then(|| Refused {
             leader: Some(partition.leader),

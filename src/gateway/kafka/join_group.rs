@@ -46,7 +46,7 @@ impl SimpleHandler for JoinGroupRequest {
             tracing::info!(
                 %group,
                 topic,
-                "rejected Kafka JoinGroup: a subscribed topic has a work queue with the same name as the group"
+                "rejected Kafka JoinGroup: the group id is already used by a work queue on this topic"
             );
             return error_response(ErrorCode::InconsistentGroupProtocol, self.member_id);
         }

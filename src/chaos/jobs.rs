@@ -46,7 +46,7 @@ pub trait QueueHarness: 'static {
     async fn connect(&self, process: u32) -> Client;
     /// Whether the run has stopped injecting faults.
     fn faults_stopped(&self) -> bool;
-    /// Whether [`finish`] has returned: the queue is empty and will get no more jobs.
+    /// Whether `drain_and_record_outcomes` has returned: the queue is empty and will get no more jobs.
     fn is_drained(&self) -> bool;
 }
 

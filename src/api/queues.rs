@@ -34,6 +34,42 @@ pub struct Acquire {
     /// Longest wait for the first record, in milliseconds.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
+    /// The worker's identity, and the terms of its leases.
+    #[serde(rename = "o", default, skip_serializing_if = "is_default")]
+    pub options: AcquireOptions,
+}
+
+/// Optional parts of an [`Acquire`]. Leaders ignore them unless they report [`AcquiredPartition::supports_options`].
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct AcquireOptions {
+    /// Name under which operators see the worker.
+    #[serde(rename = "n", default, skip_serializing_if = "is_default")]
+    pub worker: String,
+    /// A random id of this request, by which the worker can abandon it; 0 if it has none.
+    #[serde(rename = "i", default, skip_serializing_if = "is_default")]
+    pub request: u64,
+    /// Ids of earlier requests whose responses the worker never received. Their records return to the queue.
+    #[serde(rename = "a", default, skip_serializing_if = "is_default")]
+    pub abandoned: Vec<u64>,
+    /// Length of the leases, in milliseconds; 0 selects the queue's.
+    #[serde(rename = "l", default, skip_serializing_if = "is_default")]
+    pub lease_ms: u64,
+    /// Whether the leases outlive the connection. They then end only by a verdict or by expiry.
+    #[serde(rename = "d", default, skip_serializing_if = "is_default")]
+    pub is_durable: bool,
+    /// An SQL-92 condition on headers; other records are left for other workers. Empty: all records.
+    #[serde(rename = "f", default, skip_serializing_if = "is_default")]
+    pub filter: String,
+    /// Whether the worker holds a [`Suspect`], and so accepts no other.
+    #[serde(rename = "s", default, skip_serializing_if = "is_default")]
+    pub holds_suspect: bool,
+    /// Whether the worker never holds more than one record.
+    #[serde(rename = "1", default, skip_serializing_if = "is_default")]
+    pub is_serial: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// Response to [`Acquire`]; the body holds batches with the records of all partitions, in the order of the list. A
@@ -70,6 +106,31 @@ pub struct AcquiredPartition {
     /// Length of the partition's batches in the frame's body, in bytes.
     #[serde(rename = "n", default)]
     pub bytes: u32,
+    /// Whether the leader honours [`AcquireOptions`] and accepts [`Verdict::Interrupt`].
+    #[serde(rename = "v", default, skip_serializing_if = "is_default")]
+    pub supports_options: bool,
+    /// The queue's time limit for a job, in milliseconds; 0 if it has none.
+    #[serde(rename = "j", default, skip_serializing_if = "is_default")]
+    pub timeout_ms: u64,
+    /// Earlier deliveries that did not count as failures, as `(first, end, count)` for the offsets `first .. end`. A
+    /// record has failed `attempt - 1 - count` times.
+    #[serde(rename = "u", default, skip_serializing_if = "is_default")]
+    pub uncharged: Vec<(u64, u64, u32)>,
+    /// The leased record, if any, whose previous worker was lost. A response has at most one.
+    #[serde(rename = "s", default, skip_serializing_if = "is_default")]
+    pub suspect: Option<Suspect>,
+}
+
+/// A record that may have crashed its previous worker. A worker holds one such record at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Suspect {
+    /// The record's offset.
+    #[serde(rename = "o", default)]
+    pub offset: u64,
+    /// Whether the record must run while the worker runs no other. The worker first finishes its other jobs, and then
+    /// names the record in [`RenewPartition::running_alone`].
+    #[serde(rename = "a", default)]
+    pub must_run_alone: bool,
 }
 
 /// A worker's lease on the records at offsets `first .. end`.
@@ -143,6 +204,14 @@ pub enum Verdict {
     /// The record's time to live has expired.
     #[serde(rename = "t")]
     Expire,
+    /// Processing began, and was ended by something other than the record, such as a shutdown. The next delivery is
+    /// marked as a redelivery, but no failure is counted.
+    #[serde(rename = "i")]
+    Interrupt {
+        /// Delay before the next delivery, in milliseconds.
+        #[serde(rename = "d", default)]
+        delay_ms: u64,
+    },
 }
 
 impl Verdict {
@@ -216,6 +285,10 @@ pub struct RenewPartition {
     /// The leases that the worker holds.
     #[serde(rename = "l", default)]
     pub leases: Vec<Lease>,
+    /// The offset of a [`Suspect`] among `leases` that is the worker's only job. If the worker is lost from now on,
+    /// the record is charged for it.
+    #[serde(rename = "a", default, skip_serializing_if = "is_default")]
+    pub running_alone: Option<u64>,
 }
 
 /// Requests the state of a work queue in partitions that the receiving node leads.
@@ -233,6 +306,9 @@ pub struct DescribeQueue {
     /// Whether to list the settled records after the oldest unsettled one.
     #[serde(rename = "r", default)]
     pub with_settled: bool,
+    /// A worker's filter, for [`QueueDetails::matching`].
+    #[serde(rename = "f", default, skip_serializing_if = "is_default")]
+    pub filter: String,
 }
 
 /// Removes records from a queue at an operator's request, so that they are not delivered any more.
@@ -270,6 +346,81 @@ pub struct QueueDescription {
     /// State of the queue in each partition, in the order of the request.
     #[serde(rename = "p", default)]
     pub partitions: Vec<QueuePartition>,
+    /// Further state of each partition, in the same order; empty from an older release.
+    #[serde(rename = "d", default, skip_serializing_if = "is_default")]
+    pub details: Vec<QueueDetails>,
+}
+
+/// What a queue's records in one partition are waiting for, and who holds them.
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct QueueDetails {
+    /// Number of records that wait only for a worker, or for an earlier record of their key.
+    #[serde(rename = "r", default)]
+    pub ready: u64,
+    /// Number of records that wait for the time of their retry, or for their due time.
+    #[serde(rename = "d", default)]
+    pub delayed: u64,
+    /// Number of records whose worker was lost, and that are retried one at a time.
+    #[serde(rename = "s", default)]
+    pub suspects: u64,
+    /// Number of records that have left the queue so far because its filter did not match, or because they were
+    /// addressed to another queue.
+    #[serde(rename = "f", default)]
+    pub filtered: u64,
+    /// Timestamp of the oldest unsettled record, in milliseconds since 1970.
+    #[serde(rename = "o", default)]
+    pub oldest_timestamp: Option<i64>,
+    /// Time by which the most overdue scheduled record has missed its due time, in milliseconds.
+    #[serde(rename = "l", default)]
+    pub lateness_ms: u64,
+    /// The workers that hold records, the one with the oldest lease first; at most 100.
+    #[serde(rename = "w", default)]
+    pub workers: Vec<WorkerLeases>,
+    /// Every reason why records are not delivered or forwarded now.
+    #[serde(rename = "p", default)]
+    pub pauses: Vec<String>,
+    /// Number of unsettled records that the request's filter matches. Absent without a filter, and until a worker with
+    /// that filter has had all records checked.
+    #[serde(rename = "m", default)]
+    pub matching: Option<u64>,
+    /// Further state of the record that the request named.
+    #[serde(rename = "q", default)]
+    pub record: Option<RecordDetails>,
+    /// Ids of scheduled records that were cancelled after being rewritten, as ranges `first .. end`; only if the
+    /// request set `with_settled`.
+    #[serde(rename = "c", default)]
+    pub cancelled: Vec<(u64, u64)>,
+}
+
+/// The records of one partition that a worker holds.
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct WorkerLeases {
+    /// The worker's name; empty if it has not given one.
+    #[serde(rename = "n", default)]
+    pub name: String,
+    /// Number of records.
+    #[serde(rename = "r", default)]
+    pub records: u64,
+    /// Time for which the worker has held the oldest of them under the current leader, in milliseconds.
+    #[serde(rename = "a", default)]
+    pub held_ms: u64,
+}
+
+/// Deliveries of one record, beside its [`RecordState`].
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RecordDetails {
+    /// Number of times that the record may have reached a worker, whether or not that counted as a failure.
+    #[serde(rename = "d", default)]
+    pub deliveries: u32,
+    /// The worker that holds the record.
+    #[serde(rename = "w", default)]
+    pub worker: Option<WorkerLeases>,
+    /// Whether the record's previous worker was lost, so that it waits for its turn among such records.
+    #[serde(rename = "s", default)]
+    pub is_suspect: bool,
 }
 
 /// State of a queue in one partition of a [`QueueDescription`].

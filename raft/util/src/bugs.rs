@@ -106,6 +106,20 @@ bugs! {
     /// A job that is delivered to a worker is not charged to the worker's credit (the amount of work that it has
     /// requested).
     JobsTakeNoCredit = "jobs-take-no-credit",
+    /// A new leader does not mark the records that its predecessor may have delivered as redeliveries.
+    RepeatUnmarked = "repeat-unmarked",
+    /// A leader does not write its leases to the log before a planned transfer of leadership.
+    HandOverSkipped = "hand-over-skipped",
+    /// Every record of a lost worker is charged a failed attempt.
+    LostWorkerCharged = "lost-worker-charged",
+    /// A worker with a filter also gets records that the filter does not match.
+    FilterIgnored = "filter-ignored",
+    /// A scheduled record that is rewritten in due order stays scheduled at its old offset too.
+    RewriteKeepsOriginal = "rewrite-keeps-original",
+    /// A scheduled record that was cancelled after it had been rewritten is delivered anyway.
+    CancelledCopyDelivered = "cancelled-copy-delivered",
+    /// A new leader forwards records again that its predecessor had appended in batches with other boundaries.
+    ForwardingRestarts = "forwarding-restarts",
 }
 
 /// One bit per [`Bug`].

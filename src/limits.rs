@@ -39,12 +39,16 @@ pub const RECORD_HEADERS_READ_MAX: u32 = 64 * KIB;
 
 /// Feature level of this release. Nodes exchange it, so that no log entry is written that replicas of an older release
 /// would reject; a node that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level
-/// 2 adds work queues and the replicated commands for Kafka clients.
-pub const FEATURE_LEVEL: u32 = 2;
+/// 2 adds work queues and the replicated commands for Kafka clients; level 3 adds the upgraded state of queues, their
+/// options `timeout`, `priorities` and `filter`, and more than 32 queues per topic.
+pub const FEATURE_LEVEL: u32 = 3;
 
 /// Feature level that the replicated commands for Kafka clients need: deleting committed offsets, storing a consumer
 /// group's members with their assignments, resuming a producer.
 pub const KAFKA_COMMANDS_SINCE: u32 = 2;
+/// Feature level at which partitions upgrade the state of their queues, and from which queues may have a time limit,
+/// priorities or a filter.
+pub const QUEUE_UPGRADE_SINCE: u32 = 3;
 
 // ---- topics and consumer groups
 
@@ -115,7 +119,9 @@ pub const COMMIT_METADATA_BYTES_MAX: u32 = 4 * KIB;
 pub const COORDINATOR_METADATA_BYTES_MAX: u64 = 64 * MIB as u64;
 
 /// Maximum number of work queues of a topic: each queue keeps its progress in every partition of the topic.
-pub const QUEUES_PER_TOPIC_MAX: usize = 32;
+pub const QUEUES_PER_TOPIC_MAX: usize = 2_000;
+/// Maximum number of work queues of a topic below feature level 3: replicas of older releases reject more.
+pub const QUEUES_PER_TOPIC_BEFORE_UPGRADE_MAX: usize = 32;
 /// Maximum number of runs (ranges of records that were settled out of order, or failed) that a queue tracks per
 /// partition, at up to about 150 bytes each. At the limit new records are not delivered.
 pub const QUEUE_RUNS_MAX: usize = 100_000;

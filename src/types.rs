@@ -4,12 +4,18 @@
 mod msgpack;
 mod name;
 mod queue;
+mod queue_config;
 
 pub(crate) use msgpack::decode;
 pub use name::{GroupName, MemberId, NAME_BYTES_MAX, NameError, TopicName};
 pub use queue::{
     QUEUE_ATTEMPTS_MAX, QUEUE_BACKOFF_MS_MAX, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QUEUE_SETTING, QueueMode,
     QueueSpec, SCHEDULE_HEADER,
+};
+#[cfg(feature = "node-core")]
+pub(crate) use queue_config::new_queue_id;
+pub use queue_config::{
+    PRIORITY_DEFAULT, PRIORITY_HEADER, PRIORITY_MAX, QueueConfig, TARGET_QUEUE_HEADER, queue_added_in_version,
 };
 
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Settings of work queues: a queue leases the records of a topic one by one to the workers of a consumer group. A
 //! record is *settled* once it has left the queue, and *dead* once the queue has given it up for the dead-letter topic.
 
-use super::{GroupName, NameError, Position, TopicName};
+use super::{GroupName, NameError, Position, QueueConfig, TopicName};
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
@@ -73,7 +73,7 @@ impl FromStr for QueueMode {
 }
 
 /// Settings of a queue, parsed from the topic setting `queue.GROUP`, such as `mode=any attempts=5 backoff=1s lease=30s
-/// start=earliest`. Omitted settings have their defaults.
+/// start=earliest`. Omitted settings have their defaults. [`QueueConfig`] adds the time limit, priorities and filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueSpec {
     /// Id of the queue, assigned by the controller (0 until then). A queue that is removed and created again gets a new
@@ -109,6 +109,62 @@ impl QueueSpec {
         let default = || format!("{topic}.{group}.dead").parse();
         self.dead_letter.clone().map_or_else(default, Ok)
     }
+
+    /// Sets one option. The error is a noun phrase that describes what was expected.
+    pub(super) fn set_option(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let check_range = |number: Option<u64>, min: u64, max: u64, expected: &str| {
+            let valid = number.filter(|number| (min..=max).contains(number));
+            valid.ok_or_else(|| format!("{name} {expected}, not {value:?}"))
+        };
+
+        match name {
+            "id" => self.id = check_range(value.parse().ok(), 0, u64::MAX, "with a numeric value")?,
+            "mode" => {
+                self.mode = value
+                    .parse()
+                    .map_err(|_| format!("a queue mode (any, keyed, exclusive or failover) instead of {value:?}"))?;
+            }
+            "attempts" => {
+                let max = QUEUE_ATTEMPTS_MAX.into();
+                let range = format!("between 1 and {QUEUE_ATTEMPTS_MAX}");
+                let attempts = check_range(value.parse().ok(), 1, max, &range)?;
+                self.attempts_max = u32::try_from(attempts).unwrap_or(QUEUE_ATTEMPTS_MAX);
+            }
+            "backoff" => {
+                self.backoff_ms =
+                    check_range(parse_duration_ms(value), 0, QUEUE_BACKOFF_MS_MAX, "with a duration of at most 1h")?
+            }
+            "lease" => {
+                self.lease_ms = check_range(
+                    parse_duration_ms(value),
+                    QUEUE_LEASE_MS_MIN,
+                    QUEUE_LEASE_MS_MAX,
+                    "with a duration between 1s and 12h",
+                )?;
+            }
+            "ttl" => {
+                self.ttl_ms =
+                    Some(check_range(parse_duration_ms(value), 1_000, u64::MAX, "with a duration of at least 1s")?)
+            }
+            "start" => match value.parse() {
+                Ok(Position::Time(_)) | Err(_) => {
+                    return Err(format!("a start position (earliest, latest or an offset) instead of {value:?}"));
+                }
+                Ok(start) => self.start = start,
+            },
+            "dead" => {
+                let topic = value.parse::<TopicName>();
+                self.dead_letter = Some(topic.map_err(|error| format!("a valid dead-letter topic name ({error})"))?);
+            }
+            _ => {
+                return Err(format!(
+                    "a known queue option (mode, attempts, backoff, lease, ttl, start, dead, timeout, priorities or \
+                     filter) instead of {name:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Default for QueueSpec {
@@ -129,64 +185,10 @@ impl Default for QueueSpec {
 impl FromStr for QueueSpec {
     type Err = String;
 
-    /// Parses the settings. The error is a noun phrase that describes what was expected.
+    /// Parses the text of a [`QueueConfig`], and drops the options that only that type has. The error is a noun phrase
+    /// that describes what was expected.
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut spec = Self::default();
-        for setting in text.split(|c: char| c.is_whitespace() || c == ',').filter(|setting| !setting.is_empty()) {
-            let (name, value) = setting.split_once('=').ok_or_else(|| format!("NAME=VALUE, not {setting:?}"))?;
-            let check_range = |number: Option<u64>, min: u64, max: u64, expected: &str| {
-                let valid = number.filter(|number| (min..=max).contains(number));
-                valid.ok_or_else(|| format!("{name} {expected}, not {value:?}"))
-            };
-
-            match name {
-                "id" => spec.id = check_range(value.parse().ok(), 0, u64::MAX, "with a numeric value")?,
-                "mode" => {
-                    spec.mode = value.parse().map_err(|_| {
-                        format!("a queue mode (any, keyed, exclusive or failover) instead of {value:?}")
-                    })?;
-                }
-                "attempts" => {
-                    let max = QUEUE_ATTEMPTS_MAX.into();
-                    let range = format!("between 1 and {QUEUE_ATTEMPTS_MAX}");
-                    let attempts = check_range(value.parse().ok(), 1, max, &range)?;
-                    spec.attempts_max = u32::try_from(attempts).unwrap_or(QUEUE_ATTEMPTS_MAX);
-                }
-                "backoff" => {
-                    spec.backoff_ms =
-                        check_range(parse_duration_ms(value), 0, QUEUE_BACKOFF_MS_MAX, "with a duration of at most 1h")?
-                }
-                "lease" => {
-                    spec.lease_ms = check_range(
-                        parse_duration_ms(value),
-                        QUEUE_LEASE_MS_MIN,
-                        QUEUE_LEASE_MS_MAX,
-                        "with a duration between 1s and 12h",
-                    )?;
-                }
-                "ttl" => {
-                    spec.ttl_ms =
-                        Some(check_range(parse_duration_ms(value), 1_000, u64::MAX, "with a duration of at least 1s")?)
-                }
-                "start" => match value.parse() {
-                    Ok(Position::Time(_)) | Err(_) => {
-                        return Err(format!("a start position (earliest, latest or an offset) instead of {value:?}"));
-                    }
-                    Ok(start) => spec.start = start,
-                },
-                "dead" => {
-                    let topic = value.parse::<TopicName>();
-                    spec.dead_letter =
-                        Some(topic.map_err(|error| format!("a valid dead-letter topic name ({error})"))?);
-                }
-                _ => {
-                    return Err(format!(
-                        "a known queue option (mode, attempts, backoff, lease, ttl, start or dead) instead of {name:?}"
-                    ));
-                }
-            }
-        }
-        Ok(spec)
+        text.parse::<QueueConfig>().map(|config| config.spec)
     }
 }
 
@@ -209,14 +211,14 @@ impl fmt::Display for QueueSpec {
 const DURATION_UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 /// Parses a duration such as `30s`, or a bare number of milliseconds, into milliseconds.
-fn parse_duration_ms(text: &str) -> Option<u64> {
+pub(super) fn parse_duration_ms(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let unit = if unit.is_empty() { 1 } else { DURATION_UNITS.iter().find(|(name, _)| *name == unit)?.1 };
     number.parse::<u64>().ok()?.checked_mul(unit)
 }
 
 /// Formats a duration in the largest unit that keeps it exact.
-fn format_duration(ms: u64) -> String {
+pub(super) fn format_duration(ms: u64) -> String {
     let (name, unit) = DURATION_UNITS
         .into_iter()
         .rev()

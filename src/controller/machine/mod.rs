@@ -19,6 +19,7 @@ mod command;
 mod metadata;
 mod nodes;
 mod precheck;
+mod queues;
 mod replicas;
 mod reply;
 mod settings;

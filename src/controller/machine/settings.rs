@@ -4,14 +4,15 @@
 //! with it. The *feature level* is a number that says which settings the cluster may use; each release knows them up to
 //! some level.
 
+use super::queues::TopicQueues;
 use crate::{
     advice::Advice,
     batch::Compression,
     limits,
-    types::{GroupName, QUEUE_SETTING, QueueSpec},
+    types::{GroupName, QUEUE_SETTING, QueueConfig, QueueSpec},
 };
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::{collections::BTreeMap, sync::Arc};
 use thiserror::Error;
 
 /// Name of the setting for how long records are kept: milliseconds, or `unlimited` (also `-1`).
@@ -106,15 +107,40 @@ impl Advice for SettingError {
     }
 }
 
-/// A topic's settings: validated values, as text.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Settings(BTreeMap<String, String>);
+/// A topic's settings: validated values, as text. Clones share their contents, since every change of the metadata copies
+/// all topics.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    values: Arc<BTreeMap<Arc<str>, Arc<str>>>,
+    /// The `queue.GROUP` entries of `values`, parsed.
+    queues: Arc<TopicQueues>,
+}
+
+impl Serialize for Settings {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.iter())
+    }
+}
+
+impl<'de> Deserialize<'de> for Settings {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut settings = Self::default();
+        for (name, value) in BTreeMap::<String, String>::deserialize(deserializer)? {
+            settings.insert(&name, &value);
+            if let Some(group) = name.strip_prefix(QUEUE_SETTING)
+                && let (Ok(group), Ok(config)) = (group.parse(), value.parse())
+            {
+                Arc::make_mut(&mut settings.queues).insert(group, config);
+            }
+        }
+        Ok(settings)
+    }
+}
 
 impl Settings {
     /// Iterates over the settings that were set explicitly, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+        self.values.iter().map(|(name, value)| (&**name, &**value))
     }
 
     /// Returns how long records are kept, in milliseconds; `None` is forever. `default`, from the node's config,
@@ -131,7 +157,7 @@ impl Settings {
 
     /// Whether records that a queue has not settled are kept past their retention.
     pub fn retains_unsettled_records(&self) -> bool {
-        self.0.get(RETENTION_HOLD_SETTING).is_none_or(|value| value != "none")
+        self.get(RETENTION_HOLD_SETTING).is_none_or(|value| value != "none")
     }
 
     /// Returns the partition size in bytes up to which unsettled records outlast their retention; `None` is unlimited.
@@ -141,7 +167,7 @@ impl Settings {
 
     /// The maximum size of a batch, in bytes.
     pub fn batch_bytes_max(&self) -> u32 {
-        self.0.get(MAX_BATCH_BYTES).and_then(|value| value.parse().ok()).unwrap_or(limits::BATCH_BYTES_MAX)
+        self.get(MAX_BATCH_BYTES).and_then(|value| value.parse().ok()).unwrap_or(limits::BATCH_BYTES_MAX)
     }
 
     /// How far a record's timestamp may be ahead of the broker's clock, milliseconds; `None` is unlimited.
@@ -151,74 +177,98 @@ impl Settings {
 
     /// Returns the codec for producers that choose none themselves.
     pub fn compression(&self) -> Option<Compression> {
-        self.0.get(COMPRESSION)?.parse().ok()
+        self.get(COMPRESSION)?.parse().ok()
     }
 
     /// Whether records get the leader's time in place of their producer's.
     pub fn has_log_append_time(&self) -> bool {
-        self.0.get(TIMESTAMP_TYPE).is_some_and(|value| value == LOG_APPEND_TIME)
+        self.get(TIMESTAMP_TYPE).is_some_and(|value| value == LOG_APPEND_TIME)
     }
 
-    /// Returns the definition of the topic's queue for a group of workers, if there is one.
+    /// Returns the basic options of the topic's queue for a group of workers, if there is one.
     pub fn queue(&self, group: &GroupName) -> Option<QueueSpec> {
-        self.0.get(&format!("{QUEUE_SETTING}{group}"))?.parse().ok()
+        self.queues.get(group).map(|config| config.spec.clone())
     }
 
-    /// Iterates over the topic's queues, each with the name of its group of workers.
+    /// Returns the complete definition of the topic's queue for a group of workers, if there is one.
+    pub fn queue_config(&self, group: &GroupName) -> Option<Arc<QueueConfig>> {
+        self.queues.get(group).cloned()
+    }
+
+    /// Iterates over the basic options of the topic's queues, each with the name of its group of workers.
     pub fn queues(&self) -> impl Iterator<Item = (GroupName, QueueSpec)> {
-        let from_first_queue = self.0.iter().skip_while(|(name, _)| name.as_str() < QUEUE_SETTING);
-        let queue = |(name, spec): (&String, &String)| {
-            Some((name.strip_prefix(QUEUE_SETTING)?.parse().ok()?, spec.parse().ok()?))
-        };
-        from_first_queue.take_while(|(name, _)| name.starts_with(QUEUE_SETTING)).filter_map(queue)
+        self.queues.iter().map(|(group, config)| (group.clone(), config.spec.clone()))
+    }
+
+    /// Iterates over the complete definitions of the topic's queues, ordered by the names of their groups of workers.
+    pub fn queue_configs(&self) -> impl Iterator<Item = (&GroupName, &Arc<QueueConfig>)> {
+        self.queues.iter()
+    }
+
+    /// Returns the number of the topic's queues.
+    pub fn queue_count(&self) -> usize {
+        self.queues.len()
+    }
+
+    /// Whether one of the topic's queues is in mode `schedule`.
+    pub fn has_schedule(&self) -> bool {
+        self.queues.has_schedule()
     }
 
     /// Assigns each new queue an unused id, derived from the metadata `version` that adds it. Existing queues keep
     /// their ids.
     pub(super) fn assign_queue_ids(&mut self, before: &Self, version: u64) {
-        for (n, (group, mut queue)) in (0..).zip(self.queues().collect::<Vec<_>>()) {
-            let new_id = version.wrapping_mul(limits::QUEUES_PER_TOPIC_MAX as u64).wrapping_add(n);
-            queue.id = before.queue(&group).map_or(new_id, |known| known.id);
-            self.0.insert(format!("{QUEUE_SETTING}{group}"), queue.to_string());
+        for (group, config) in self.queues.with_corrected_ids(&before.queues, version) {
+            self.store_queue(group, config);
         }
     }
 
-    fn set_queue(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
-        let invalid = |value: &str, expected: String| SettingError::InvalidValue {
-            name: QUEUE_NAME_PATTERN,
-            value: value.into(),
-            expected,
-        };
+    fn store_queue(&mut self, group: GroupName, config: QueueConfig) {
+        self.insert(&format!("{QUEUE_SETTING}{group}"), &config.to_string());
+        Arc::make_mut(&mut self.queues).insert(group, config);
+    }
+
+    /// Sets or removes a queue as the cluster's feature `level` allows.
+    fn set_queue(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
+        let group_text = name.strip_prefix(QUEUE_SETTING).unwrap_or_default();
+        let group = group_text.parse::<GroupName>().ok();
         let Some(value) = value else {
-            self.0.remove(name);
+            self.remove(name);
+            if let Some(group) = group {
+                Arc::make_mut(&mut self.queues).remove(&group);
+            }
             return Ok(());
         };
 
-        let group = name.strip_prefix(QUEUE_SETTING).unwrap_or_default();
-        match group.parse::<GroupName>() {
-            Ok(group) if !group.as_str().starts_with(limits::RESERVED_PREFIX) => {}
-            _ => return Err(invalid(value, format!("a valid, unreserved consumer group name instead of {group:?}"))),
+        let invalid = |expected| SettingError::InvalidValue { name: QUEUE_NAME_PATTERN, value: value.into(), expected };
+        let group = group
+            .filter(|group| !group.as_str().starts_with(limits::RESERVED_PREFIX))
+            .ok_or_else(|| invalid(format!("a valid, unreserved consumer group name instead of {group_text:?}")))?;
+        let config = value.parse::<QueueConfig>().map_err(invalid)?;
+
+        // Replicas of an older release reject the further options, whatever their values, and the further queues.
+        let is_upgraded = level >= limits::QUEUE_UPGRADE_SINCE;
+        if !is_upgraded && QueueConfig::names_extended_option(value) {
+            return Err(invalid("timeout, priorities and filter only after all nodes have been upgraded".into()));
+        }
+        let max = if is_upgraded { limits::QUEUES_PER_TOPIC_MAX } else { limits::QUEUES_PER_TOPIC_BEFORE_UPGRADE_MAX };
+        if self.queues.get(&group).is_none() && self.queues.len() >= max {
+            return Err(invalid(format!(
+                "a different topic for the queue: this topic has reached the limit of {max} queues"
+            )));
         }
 
-        let spec = value.parse::<QueueSpec>().map_err(|expected| invalid(value, expected))?;
-        if !self.0.contains_key(name) && self.queues().count() >= limits::QUEUES_PER_TOPIC_MAX {
-            let expected = format!(
-                "a different topic for the queue: this topic has reached the limit of {} queues",
-                limits::QUEUES_PER_TOPIC_MAX
-            );
-            return Err(invalid(value, expected));
-        }
-        self.0.insert(name.into(), spec.to_string());
+        self.store_queue(group, config);
         Ok(())
     }
 
     fn set_kafka_setting(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
         let Some(value) = value else {
-            self.0.remove(name);
+            self.remove(name);
             return Ok(());
         };
 
-        let others = self.0.keys().filter(|other| other.starts_with(KAFKA_PREFIX) && *other != name).count();
+        let others = self.iter().filter(|(other, _)| other.starts_with(KAFKA_PREFIX) && *other != name).count();
         if others >= KAFKA_SETTINGS_MAX || name.len() + value.len() > KAFKA_SETTING_BYTES_MAX {
             let expected = format!(
                 "at most {KAFKA_SETTING_BYTES_MAX} bytes for name and value together, \
@@ -226,14 +276,14 @@ impl Settings {
             );
             return Err(SettingError::InvalidValue { name: KAFKA_NAME_PATTERN, value: value.into(), expected });
         }
-        self.0.insert(name.into(), value.into());
+        self.insert(name, value);
         Ok(())
     }
 
     /// Sets a setting, or resets it to its default if `value` is `None`.
     pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
         if name.starts_with(QUEUE_SETTING) {
-            return self.set_queue(name, value);
+            return self.set_queue(name, value, limits::FEATURE_LEVEL);
         }
         if name.starts_with(KAFKA_PREFIX) {
             return self.set_kafka_setting(name, value);
@@ -241,9 +291,9 @@ impl Settings {
 
         let name = *SETTING_NAMES.iter().find(|known| **known == name).ok_or_else(|| unknown_setting(name))?;
         match value {
-            Some(value) => self.0.insert(name.into(), validate_value(name, value)?),
-            None => self.0.remove(name),
-        };
+            Some(value) => self.insert(name, &validate_value(name, value)?),
+            None => self.remove(name),
+        }
         Ok(())
     }
 
@@ -257,12 +307,25 @@ impl Settings {
     ) -> Result<(), SettingError> {
         match feature_gate(name) {
             Some((_, required_level)) if required_level > level => Err(unknown_setting(name)),
+            _ if name.starts_with(QUEUE_SETTING) => self.set_queue(name, value, level),
             _ => self.set(name, value),
         }
     }
 
+    fn get(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(|value| &**value)
+    }
+
+    fn insert(&mut self, name: &str, value: &str) {
+        Arc::make_mut(&mut self.values).insert(name.into(), value.into());
+    }
+
+    fn remove(&mut self, name: &str) {
+        Arc::make_mut(&mut self.values).remove(name);
+    }
+
     fn get_limit(&self, name: &str, default: Option<u64>) -> Option<u64> {
-        self.0.get(name).map_or(default, |value| value.parse().ok())
+        self.get(name).map_or(default, |value| value.parse().ok())
     }
 }
 

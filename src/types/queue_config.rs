@@ -1,0 +1,194 @@
+//! The complete definition of a work queue, as the topic setting `queue.GROUP` stores it, and the ids of queues.
+
+use super::{
+    QueueSpec,
+    queue::{format_duration, parse_duration_ms},
+};
+use std::{fmt, str::FromStr};
+
+/// Header with a record's priority: one digit, from 0 to [`PRIORITY_MAX`]. Only queues with `priorities=on` read it.
+pub const PRIORITY_HEADER: &str = "priority";
+/// Priority of a record that has no valid [`PRIORITY_HEADER`].
+pub const PRIORITY_DEFAULT: u8 = 4;
+/// Highest priority. Records that have it are delivered first.
+pub const PRIORITY_MAX: u8 = 9;
+/// Header with the name of the only queue that delivers the record. The topic's other queues skip the record.
+pub const TARGET_QUEUE_HEADER: &str = "target-queue";
+
+/// Shortest time limit of a job, in milliseconds: a shorter one is taken for a mistake in its unit.
+const TIMEOUT_MS_MIN: u64 = 100;
+/// Longest time limit of a job, in milliseconds: a year.
+const TIMEOUT_MS_MAX: u64 = 365 * 86_400_000;
+
+/// Definition of a queue, parsed from the topic setting `queue.GROUP`: the options of [`QueueSpec`], then `timeout=5m`,
+/// `priorities=on` and `filter=EXPRESSION`. The filter must come last, since it extends to the end of the text.
+///
+/// If an option is repeated, the last value applies. `timeout=none`, `priorities=off` and an empty `filter=` select the
+/// defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueConfig {
+    /// The mode, retries, lease duration, start and dead-letter topic.
+    pub spec: QueueSpec,
+    /// Time limit of one attempt at a record, in milliseconds; absent: unlimited.
+    pub timeout_ms: Option<u64>,
+    /// Whether records are delivered in the order of their [`PRIORITY_HEADER`].
+    pub has_priorities: bool,
+    /// Expression on headers that selects the queue's records; absent: all records. Parsing a `QueueConfig` does not
+    /// check its syntax; the controller does before it stores the queue.
+    pub filter: Option<String>,
+}
+
+impl QueueConfig {
+    /// Splits the text of a queue into its `NAME=VALUE` options and the expression after `filter=`, if there is one.
+    pub(crate) fn split_filter(text: &str) -> (&str, Option<&str>) {
+        const FILTER: &str = "filter=";
+        let starts_option = |at: &usize| text[..*at].chars().next_back().is_none_or(is_separator);
+        match text.match_indices(FILTER).map(|(at, _)| at).find(starts_option) {
+            Some(at) => (&text[..at], Some(text[at + FILTER.len()..].trim())),
+            None => (text, None),
+        }
+    }
+
+    /// Whether the text of a queue names an option that [`QueueSpec`] lacks, with any value.
+    #[cfg(feature = "node-core")]
+    pub(crate) fn names_extended_option(text: &str) -> bool {
+        let (options, filter) = Self::split_filter(text);
+        let is_extended = |option: &str| matches!(option.split_once('='), Some(("timeout" | "priorities", _)));
+        filter.is_some() || options.split(is_separator).any(is_extended)
+    }
+
+    /// Changes the options that `text` names, and keeps the others. The error is as for [`FromStr`].
+    pub(crate) fn merge(&mut self, text: &str) -> Result<(), String> {
+        let (options, filter) = Self::split_filter(text);
+        for option in options.split(is_separator).filter(|option| !option.is_empty()) {
+            match option.split_once('=').ok_or_else(|| format!("NAME=VALUE, not {option:?}"))? {
+                ("timeout", "none") => self.timeout_ms = None,
+                ("timeout", value) => {
+                    let timeout = parse_duration_ms(value).filter(|ms| (TIMEOUT_MS_MIN..=TIMEOUT_MS_MAX).contains(ms));
+                    let expected = || format!("timeout with a duration between 100ms and 365d or none, not {value:?}");
+                    self.timeout_ms = Some(timeout.ok_or_else(expected)?);
+                }
+                ("priorities", "on") => self.has_priorities = true,
+                ("priorities", "off") => self.has_priorities = false,
+                ("priorities", value) => return Err(format!("priorities with the value on or off, not {value:?}")),
+                (name, value) => self.spec.set_option(name, value)?,
+            }
+        }
+
+        if let Some(filter) = filter {
+            self.filter = (!filter.is_empty()).then(|| filter.to_owned());
+        }
+        Ok(())
+    }
+}
+
+fn is_separator(c: char) -> bool {
+    c.is_whitespace() || c == ','
+}
+
+impl From<QueueSpec> for QueueConfig {
+    fn from(spec: QueueSpec) -> Self {
+        Self { spec, ..Self::default() }
+    }
+}
+
+impl FromStr for QueueConfig {
+    type Err = String;
+
+    /// Parses the definition. The error is a noun phrase that describes what was expected.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut config = Self::default();
+        config.merge(text)?;
+        Ok(config)
+    }
+}
+
+impl fmt::Display for QueueConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { spec, timeout_ms, has_priorities, filter } = self;
+        write!(f, "{spec}")?;
+        if let Some(timeout) = timeout_ms {
+            write!(f, " timeout={}", format_duration(*timeout))?;
+        }
+        if *has_priorities {
+            f.write_str(" priorities=on")?;
+        }
+        filter.as_ref().map_or(Ok(()), |filter| write!(f, " filter={filter}"))
+    }
+}
+
+/// Number of short ids per metadata version. Replicas of every release must compute the same ids, so it never changes.
+const SHORT_IDS_PER_VERSION: u64 = 32;
+/// Number of long ids per metadata version.
+const LONG_IDS_PER_VERSION: u64 = 1 << 16;
+/// The bit that marks a long id. Ids stay below 2^53, so that every reader of JSON represents them exactly.
+const LONG_ID_MARKER: u64 = 1 << 52;
+
+/// Returns the id of a queue that metadata `version` adds. `position` is the queue's index among all queues of its
+/// topic, ordered by name.
+#[cfg(feature = "node-core")]
+pub(crate) fn new_queue_id(version: u64, position: u64) -> u64 {
+    if position < SHORT_IDS_PER_VERSION {
+        version.wrapping_mul(SHORT_IDS_PER_VERSION).wrapping_add(position)
+    } else {
+        LONG_ID_MARKER | version.wrapping_mul(LONG_IDS_PER_VERSION).wrapping_add(position)
+    }
+}
+
+/// Returns the version of the cluster's metadata that added the queue with this id. Ids themselves are not ordered by
+/// age.
+#[doc(hidden)]
+pub const fn queue_added_in_version(id: u64) -> u64 {
+    if id & LONG_ID_MARKER == 0 { id / SHORT_IDS_PER_VERSION } else { (id ^ LONG_ID_MARKER) / LONG_IDS_PER_VERSION }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DEFAULTS: &str = "mode=any attempts=5 backoff=1s lease=30s start=earliest";
+
+    #[test]
+    fn queue_config_round_trips_and_queue_spec_ignores_its_further_options() {
+        for (text, expected) in [
+            ("", ""),
+            ("priorities=on,timeout=300s", " timeout=5m priorities=on"),
+            ("timeout=1s priorities=on timeout=none priorities=off filter= ", ""),
+            ("filter= a IN ('x, y', 'filter=') AND mode=1 ", " filter=a IN ('x, y', 'filter=') AND mode=1"),
+            ("timeout=1h id=7,filter=ü = 'ß'", " id=7 timeout=1h filter=ü = 'ß'"),
+        ] {
+            let config: QueueConfig = text.parse().unwrap();
+            assert_eq!(config.to_string(), format!("{DEFAULTS}{expected}"));
+            assert_eq!(config.to_string().parse(), Ok(config.clone()));
+            assert_eq!(text.parse(), Ok(config.spec));
+        }
+
+        for text in ["timeout=0", "timeout=30", "timeout=366d", "timeout=", "priorities=1", "priorities", "xfilter=a"] {
+            assert!(text.parse::<QueueConfig>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn merging_queue_options_keeps_the_filter_unless_it_is_named() {
+        let mut config: QueueConfig = "timeout=1m filter=a = 1".parse().unwrap();
+        config.merge("priorities=on").unwrap();
+        assert_eq!(config.to_string(), format!("{DEFAULTS} timeout=1m priorities=on filter=a = 1"));
+        config.merge("timeout=none filter=").unwrap();
+        assert_eq!(config.to_string(), format!("{DEFAULTS} priorities=on"));
+    }
+
+    #[cfg(feature = "node-core")]
+    #[test]
+    fn queue_ids_are_unique_and_tell_the_version_that_added_them() {
+        let mut ids = std::collections::BTreeSet::new();
+        for version in [1, 2, 63, 2_048, 1 << 35] {
+            for position in (0..).take(crate::limits::QUEUES_PER_TOPIC_MAX) {
+                let id = new_queue_id(version, position);
+                assert_eq!(queue_added_in_version(id), version);
+                assert!(ids.insert(id) && id < 1 << 53);
+            }
+        }
+        assert_eq!(new_queue_id(7, 31), 7 * 32 + 31);
+    }
+}

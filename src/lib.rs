@@ -53,6 +53,7 @@ pub use client::{
     consumer::{Credit, OutOfRange},
     producer::Receipt,
 };
+pub use filter::Filter;
 pub use types::{AckLevel, GroupName, NodeId, Position, TopicName};
 
 // Hidden modules are the broker's internals: they are public for the `chaos` crate and for tests.
@@ -66,6 +67,7 @@ pub mod types;
 pub mod batch;
 #[cfg(feature = "node-core")]
 pub mod config;
+pub mod filter;
 #[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod metrics;

@@ -35,6 +35,21 @@ pub const RECORD_HEADERS_MAX: u32 = 1_024;
 /// Maximum number of headers on a record that is read: some of Kafka clients write thousands.
 pub const RECORD_HEADERS_READ_MAX: u32 = 64 * KIB;
 
+// ---- filters
+
+/// Maximum length of a filter, in bytes: enough for a list of 400 UUIDs.
+pub const FILTER_BYTES_MAX: usize = 16 * KIB as usize;
+/// Maximum nesting of parentheses, `NOT` and signs in a filter. It bounds the stack that parsing and evaluation need.
+pub const FILTER_DEPTH_MAX: usize = 64;
+/// Maximum number of names and values in a filter, not counting the strings of `IN` lists. It bounds the work per
+/// record.
+pub const FILTER_TERMS_MAX: usize = 2_048;
+/// Maximum number of patterns in a filter. Each may read a whole header.
+pub const FILTER_PATTERNS_MAX: usize = 64;
+/// Maximum length of a part of a `LIKE` pattern that is between two `%` and contains `_`, in characters. Up to this
+/// length, it is found in one pass over the header.
+pub const FILTER_WILDCARD_PART_CHARS_MAX: usize = 128;
+
 // ---- releases
 
 /// Feature level of this release. Nodes exchange it, so that no log entry is written that replicas of an older release

@@ -14,42 +14,51 @@ const LAYERS: &[(&str, &str)] = &[
     ("advice", "types"),
     ("limits", "types"),
     ("batch metrics tls", "types clock advice limits"),
+    ("filter", "types clock advice limits batch"),
     // A cluster's name must fit into certificates.
     ("config", "types clock advice limits tls"),
-    ("runtime", "types clock advice limits batch config metrics tls"),
-    ("api", "types clock advice limits batch"),
-    ("wire", "types clock advice limits batch tls api"),
-    ("replica", "types clock advice limits batch config metrics runtime"),
-    ("controller partition consumer_group", "types clock advice limits batch config metrics runtime api replica"),
-    ("peer", "types clock advice limits batch config metrics runtime api replica controller partition consumer_group"),
+    ("runtime", "types clock advice limits batch filter config metrics tls"),
+    ("api", "types clock advice limits batch filter"),
+    ("wire", "types clock advice limits batch filter tls api"),
+    ("replica", "types clock advice limits batch filter config metrics runtime"),
+    (
+        "controller partition consumer_group",
+        "types clock advice limits batch filter config metrics runtime api replica",
+    ),
+    (
+        "peer",
+        "types clock advice limits batch filter config metrics runtime api replica controller partition \
+         consumer_group",
+    ),
     (
         "auth quota",
-        "types clock advice limits batch config metrics runtime api replica controller partition consumer_group peer",
+        "types clock advice limits batch filter config metrics runtime api replica controller partition \
+         consumer_group peer",
     ),
     (
         "broker",
-        "types clock advice limits batch config metrics runtime api replica controller partition consumer_group peer auth \
-         quota",
+        "types clock advice limits batch filter config metrics runtime api replica controller partition \
+         consumer_group peer auth quota",
     ),
     (
         "session",
-        "types clock advice limits batch config metrics runtime api replica controller partition consumer_group peer auth \
-         quota broker",
+        "types clock advice limits batch filter config metrics runtime api replica controller partition \
+         consumer_group peer auth quota broker",
     ),
     // A gateway reaches partitions, consumer groups and the controller only through broker and session.
-    ("gateway", "types clock advice limits batch config metrics tls runtime api wire auth quota broker session"),
+    ("gateway", "types clock advice limits batch filter config metrics tls runtime api wire auth quota broker session"),
     (
         "node",
-        "types clock advice limits batch config metrics tls runtime api wire replica controller partition consumer_group \
-         peer auth quota broker session gateway",
+        "types clock advice limits batch filter config metrics tls runtime api wire replica controller partition \
+         consumer_group peer auth quota broker session gateway",
     ),
-    ("client", "types clock advice limits batch tls api wire"),
+    ("client", "types clock advice limits batch filter tls api wire"),
     // In-process clients connect to the nodes that are embedded in the program.
-    ("embed", "types clock advice limits batch api wire client node config tls"),
+    ("embed", "types clock advice limits batch filter api wire client node config tls"),
     // The command line loads its trusted CA from a file.
-    ("cli", "types clock advice limits batch tls client chaos"),
+    ("cli", "types clock advice limits batch filter tls client chaos"),
     // Chaos tests find and start clusters as the command line does.
-    ("chaos", "types clock advice limits batch config tls api wire client cli"),
+    ("chaos", "types clock advice limits batch filter config tls api wire client cli"),
 ];
 /// Subcommands that start nodes or create their files.
 const CLI_MODULES_USING_NODE: &[&str] = &["serve", "dev", "cert", "config"];

@@ -17,12 +17,18 @@ pub const MIB: u32 = 1 << 20;
 
 // ---- records and batches
 
-/// Maximum size of a stored batch, in bytes. Large enough that the disk's and the network's per-batch costs vanish (256
-/// KiB suffice), small enough that 64 of them fit into the smallest useful pool.
+/// Maximum size of a produced batch, in bytes. Large enough that the disk's and the network's per-batch costs vanish
+/// (256 KiB suffice), small enough that 64 of them fit into the smallest useful pool.
 pub const BATCH_BYTES_MAX: u32 = MIB;
+/// Maximum size of a batch that a broker builds from stored records, such as a dead letter, in bytes. The margin is for
+/// added headers, and for a producer that compressed better than the broker does.
+pub const STORED_BATCH_BYTES_MAX: u32 = BATCH_BYTES_MAX + 256 * KIB;
 /// Maximum bytes of a batch's records before compression. A decompression bomb stops here; ordinary text compresses
 /// 16-fold at best.
 pub const RECORDS_BYTES_MAX: u32 = 16 * MIB;
+/// Maximum bytes of a stored batch's records before compression. The margin is for headers that a broker adds to a
+/// copy.
+pub const STORED_RECORDS_BYTES_MAX: u32 = RECORDS_BYTES_MAX + 64 * KIB;
 /// Minimum size of an uncompressed record: one byte each for length, attributes, two deltas, null key, null value and
 /// header count.
 pub const RECORD_BYTES_MIN: u32 = 7;
@@ -34,6 +40,8 @@ pub const ZSTD_WINDOW_LOG_MAX: u32 = 24;
 pub const RECORD_HEADERS_MAX: u32 = 1_024;
 /// Maximum number of headers on a record that is read: some of Kafka clients write thousands.
 pub const RECORD_HEADERS_READ_MAX: u32 = 64 * KIB;
+/// Maximum number of headers on a stored record. The margin is for headers that a broker adds to a copy.
+pub const STORED_RECORD_HEADERS_MAX: u32 = RECORD_HEADERS_READ_MAX + 16;
 
 // ---- filters
 
@@ -137,6 +145,11 @@ pub const COORDINATOR_METADATA_BYTES_MAX: u64 = 64 * MIB as u64;
 pub const QUEUES_PER_TOPIC_MAX: usize = 2_000;
 /// Maximum number of work queues of a topic below feature level 3: replicas of older releases reject more.
 pub const QUEUES_PER_TOPIC_BEFORE_UPGRADE_MAX: usize = 32;
+/// Maximum bytes of a topic's `queue.GROUP` settings, names and filters included: the topic's metadata must fit in a
+/// response to clients of every protocol version.
+pub const TOPIC_QUEUE_SETTINGS_BYTES_MAX: usize = 768 << 10;
+/// Maximum bytes of the `queue.GROUP` settings of all topics together: half of the largest response, which lists them.
+pub const CLUSTER_QUEUE_SETTINGS_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of runs (ranges of records that were settled out of order, or failed) that a queue tracks per
 /// partition, at up to about 150 bytes each. At the limit new records are not delivered.
 pub const QUEUE_RUNS_MAX: usize = 100_000;
@@ -153,8 +166,8 @@ pub const QUEUE_PENDING_DEAD_LETTERS_MAX: u64 = 1_000;
 /// Maximum number of a partition's records that are blocked by an earlier record with the same key, at most 16 bytes of
 /// memory each. At the limit a queue that keeps the order of keys reads the keys of no further records.
 pub const QUEUE_PARKED_MAX: usize = 2_000_000;
-/// Size of a node's cache of decoded batches for queues, in bytes. It holds two batches of the largest size, or one
-/// typical batch for each of a hundred partitions.
+/// Size of a node's cache of records for queues, in bytes. It is shared equally by the partitions and queues that are
+/// being read; each caches the part of a batch that it will deliver next.
 pub const QUEUE_CACHE_BYTES_MAX: usize = 32 << 20;
 /// Longest delay with which a record can be scheduled, in milliseconds: ten years. A later time is taken for a mistake
 /// in its unit.
@@ -315,7 +328,8 @@ pub const PORT_KAFKA: u16 = 9_092;
 
 const _: () = {
     assert!(BATCH_BYTES_MAX <= RECORDS_BYTES_MAX);
-    assert!(RECORDS_BYTES_MAX <= i32::MAX as u32, "lengths inside a batch are signed 32-bit numbers");
+    assert!(STORED_BATCH_BYTES_MAX <= 2 * BATCH_BYTES_MAX, "the smallest pools and files must hold two such batches");
+    assert!(STORED_RECORDS_BYTES_MAX <= i32::MAX as u32, "lengths inside a batch are signed 32-bit numbers");
     assert!(1 << ZSTD_WINDOW_LOG_MAX <= RECORDS_BYTES_MAX);
     assert!(BATCH_BYTES_MAX <= FRAME_BODY_BYTES_MAX, "a batch must fit in a frame");
     assert!(FETCH_BYTES_MAX <= FRAME_BODY_BYTES_MAX, "a fetch response must fit in a frame");

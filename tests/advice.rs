@@ -395,6 +395,7 @@ fn partition_rejections() -> Vec<partition::machine::CommandRejection> {
 fn controller_rejections() -> Vec<highwater::controller::machine::Rejection> {
     use highwater::controller::machine::Rejection;
     let name = topic;
+    let group = || -> GroupName { "billing".parse().unwrap() };
     vec![
         Rejection::NotBootstrapped,
         Rejection::AlreadyBootstrapped { cluster_id: 77 },
@@ -417,6 +418,15 @@ fn controller_rejections() -> Vec<highwater::controller::machine::Rejection> {
             name: "retention.mss".into(),
             nearest: Some("retention.ms"),
         }),
+        Rejection::InvalidFilter { group: group(), error: "region = ".parse::<highwater::Filter>().unwrap_err() },
+        Rejection::QueueSettingsTooLarge { scope: "topic", bytes: 900_000, bytes_max: 786_432 },
+        Rejection::DeadLetterCycle { cycle: vec![(name(), group()), ("failed".parse().unwrap(), group())] },
+        Rejection::PartitionsOfOrderedQueue {
+            name: name(),
+            queue_topic: name(),
+            group: group(),
+            mode: highwater::types::QueueMode::Keyed,
+        },
         Rejection::UnknownRaftGroup { group: GroupId(1_024) },
         Rejection::UnknownReplica { group: GroupId(1_024), replica: ReplicaId(65_536) },
         Rejection::ProducerIdsExhausted,

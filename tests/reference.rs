@@ -83,6 +83,7 @@ fn reference_page_for_topic_settings_lists_every_setting() {
 
     assert_rows("topic-settings", SETTING_NAMES.iter().copied());
     assert_rows("topic-settings", queue_options);
+    assert_rows("topic-settings", ["timeout", "priorities", "filter"]);
     assert_rows("topic-settings", modes);
     assert_generated("topic-settings", &[format!("```text\n{}\n```", QueueSpec::default())]);
 }

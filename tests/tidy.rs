@@ -158,7 +158,7 @@ fn check_purity(file: &str, path: &[&str]) -> Option<&'static str> {
         ["crate", used, submodule, ..] if replicated && used == own_module => {
             !contains_word("actor leader follower observe", submodule)
         }
-        ["crate", used, ..] if replicated => used == own_module || contains_word("types limits batch advice", used),
+        ["crate", used, ..] if replicated => used == own_module || contains_word("types limits batch filter advice", used),
         ["highwater_raft", used, ..] => RAFT_ITEMS_FOR_MACHINES.contains(&used),
         ["tokio", "time", "Instant" | "Duration", ..] => !replicated,
         ["tokio", ..] | ["std", "fs" | "net" | "thread", ..] => false,

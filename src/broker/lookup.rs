@@ -6,7 +6,11 @@ use crate::{
     advice::Advice,
     api::{Code, Refused},
     batch::Producer,
-    controller::machine::{ReplicaState, Settings},
+    controller::{
+        check_partition_increase,
+        machine::{ReplicaState, Settings},
+        rejection_to_api_error,
+    },
     partition::{Role, Watermarks},
     types::{NodeId, TopicId, TopicName, TopicPartition},
 };
@@ -88,7 +92,7 @@ impl Broker {
     /// Returns the value of a topic's setting; `None` if the topic does not set it.
     pub fn topic_setting(&self, topic: TopicId, name: &str) -> Option<String> {
         let metadata = self.controller.metadata();
-        metadata.topic(topic)?.settings.iter().find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
+        metadata.topic(topic)?.settings.get(name).map(str::to_owned)
     }
 
     /// Finds the newest leader epoch at or below `epoch` that wrote to a partition, and the offset at which that epoch
@@ -146,6 +150,12 @@ impl Broker {
     pub fn check_setting(&self, name: &str, value: Option<&str>) -> Result<(), String> {
         let result = Settings::default().set(name, value);
         result.map_err(|error| format!("{error}; {}", error.advice()))
+    }
+
+    /// Checks that the topic's work queues allow it to grow to this number of partitions.
+    pub fn check_partition_increase(&self, topic: &TopicName, partitions: u32) -> Result<(), Refused> {
+        let result = check_partition_increase(&self.controller.metadata(), topic, partitions as usize);
+        result.map_err(|rejection| rejection_to_api_error(&rejection))
     }
 
     /// Whether a topic that a Kafka client asks for is created when it does not exist.

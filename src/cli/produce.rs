@@ -15,7 +15,7 @@ use crate::{
     batch::{Compression, RecordHeader},
     client::{Acked, ProduceError, Producer, Record, SendError, producer::Receipt},
     clock,
-    types::{AckLevel, Position, SCHEDULE_HEADER, TopicName},
+    types::{AckLevel, PRIORITY_MAX, Position, QUEUE_SETTING, QueueConfig, SCHEDULE_HEADER, TopicName},
 };
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -69,6 +69,9 @@ pub(super) struct Args {
     /// Expire the records in work queues this long after they arrive in the topic, such as 30s or 2h
     #[arg(long, value_name = "TIME", value_parser = super::time::parse_delay)]
     ttl: Option<u64>,
+    /// Priority of the records in work queues with priorities, from 0 to 9; 9 is delivered first [default: 4]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(..=i64::from(PRIORITY_MAX)))]
+    priority: Option<u8>,
     /// Acknowledgement level
     #[arg(long, value_enum, default_value_t = Ack::Quorum)]
     ack: Ack,
@@ -145,7 +148,14 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
     // The topic is looked up first, so that an unknown one fails before the user types a line.
     let lookup =
         with_wait_notice(|| Some(format!("waiting for metadata of topic {}", args.topic)), client.topic(&args.topic));
-    lookup.await.map_err(super::error_with_advice)?;
+    let topic = lookup.await.map_err(super::error_with_advice)?;
+    if args.priority.is_some() && !has_queue_with_priorities(&topic.settings) {
+        output::eprint_line(format!(
+            "--priority has no effect yet: no queue of {0} has priorities on; \
+             turn them on with `highwater topic alter {0} --set queue.GROUP=priorities=on`",
+            args.topic
+        ));
+    }
 
     let target_topic = args.topic.clone();
     let deliver_at =
@@ -273,6 +283,11 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
     })
 }
 
+fn has_queue_with_priorities(settings: &[(String, String)]) -> bool {
+    let mut queues = settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING));
+    queues.any(|(_, text)| text.parse::<QueueConfig>().is_ok_and(|queue| queue.has_priorities))
+}
+
 /// Describes why a batch is not acknowledged.
 fn describe_stall(error: &ProduceError) -> String {
     match error {
@@ -385,6 +400,9 @@ impl ProduceState {
 
         record.partition = args.partition;
         record.headers.extend(args.headers.iter().map(|(name, value)| RecordHeader::new(name, value.clone())));
+        if let Some(priority) = args.priority {
+            record = record.priority(priority);
+        }
         if let Some(ttl) = args.ttl {
             let deliver_at = super::time::now_ms().cast_unsigned().max(args.at.unwrap_or(0));
             record = record.expires_at(deliver_at.saturating_add(ttl));

@@ -1,17 +1,29 @@
 //! `highwater topic`: creates, lists, describes, alters and deletes topics.
 
+mod queue_options;
+
 use super::{
     CommandContext,
     group::topics_of_group_named_like_queue,
-    output::{self, Row, or_dash},
+    output::{self, Row, escape, or_dash},
     time,
 };
 use crate::{
     client::{Admin, AdminError, Code, NewTopic, Refused, TopicMetadata},
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName},
 };
+use futures_util::StreamExt as _;
+use queue_options::{QueueOptions, merge_queue_options};
 use serde::Serialize;
-use std::process::ExitCode;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    process::ExitCode,
+};
+
+/// Maximum number of queues whose options a row of `topic list` shows; above it, the row shows their number.
+const LISTED_QUEUES_MAX: usize = 8;
+/// Maximum number of consumer groups that are looked up at a time.
+const GROUP_LOOKUPS_MAX: usize = 32;
 
 /// Subcommands of `highwater topic`.
 #[derive(clap::Subcommand)]
@@ -33,19 +45,8 @@ pub(super) enum Command {
         /// Add a work queue with this group name; can be repeated
         #[arg(long = "queue", value_name = "GROUP")]
         queues: Vec<GroupName>,
-        /// Which records can be processed concurrently: any, one per key (keyed), one per partition (exclusive), or one
-        /// per partition and always by the same worker while others stand by (failover)
-        #[arg(long, value_name = "MODE", value_hint = clap::ValueHint::Other, requires = "queues", help_heading = "Queue options")]
-        mode: Option<QueueMode>,
-        /// Maximum delivery attempts before a record goes to the dead-letter topic [default: 5]
-        #[arg(long, value_name = "N", requires = "queues", help_heading = "Queue options")]
-        attempts: Option<u32>,
-        /// Retry delay after a record's first failure, such as 500ms or 1s; doubles with each failure [default: 1s]
-        #[arg(long, value_name = "TIME", requires = "queues", help_heading = "Queue options")]
-        backoff: Option<String>,
-        /// How long an unresponsive worker keeps a record before it is redelivered, such as 30s or 5m [default: 30s]
-        #[arg(long, value_name = "TIME", requires = "queues", help_heading = "Queue options")]
-        lease: Option<String>,
+        #[command(flatten)]
+        options: QueueOptions,
     },
     /// List all topics
     #[command(alias = "ls")]
@@ -66,7 +67,8 @@ pub(super) enum Command {
         /// Reset this setting to its default; queue.GROUP deletes that queue; can be repeated
         #[arg(long = "unset", value_name = "NAME")]
         unset: Vec<String>,
-        /// New total number of partitions; can only be increased
+        /// New total number of partitions; can only be increased, and not while a queue of the topic is keyed,
+        /// exclusive or failover
         #[arg(long, default_value_t = 0)]
         partitions: u32,
     },
@@ -105,15 +107,22 @@ struct TopicRow {
 impl Row for TopicRow {
     const COLUMNS: &'static [&'static str] = &["TOPIC", "PARTITIONS", "REPLICAS", "LEADERLESS", "SETTINGS"];
     fn cells(&self) -> Vec<String> {
-        let settings: Vec<_> = self.settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
         vec![
             self.topic.clone(),
             self.partitions.to_string(),
             self.replication_factor.to_string(),
             self.leaderless.to_string(),
-            settings.join(" "),
+            format_settings(&self.settings),
         ]
     }
+}
+
+/// Formats a topic's settings for one cell of a table.
+fn format_settings(settings: &[(String, String)]) -> String {
+    let queues = settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING)).count();
+    let summary = (queues > LISTED_QUEUES_MAX).then(|| format!("({})", output::pluralize(queues as u64, "queue")));
+    let shown = settings.iter().filter(|(name, _)| summary.is_none() || !name.starts_with(QUEUE_SETTING));
+    shown.map(|(name, value)| format!("{name}={value}")).chain(summary.clone()).collect::<Vec<_>>().join(" ")
 }
 
 impl From<TopicMetadata> for TopicRow {
@@ -182,27 +191,9 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
 
 async fn execute(context: &CommandContext, admin: Admin, command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Create {
-            topic,
-            partitions,
-            replication_factor,
-            mut settings,
-            queues,
-            mode,
-            attempts,
-            backoff,
-            lease,
-        } => {
-            let option = |name: &str, value: Option<String>| value.map(|value| format!("{name}={value}"));
-            let options = [
-                option("mode", mode.map(|mode| mode.to_string())),
-                option("attempts", attempts.map(|attempts| attempts.to_string())),
-                option("backoff", backoff),
-                option("lease", lease),
-            ];
-            let queue = options.into_iter().flatten().collect::<Vec<_>>().join(" ").parse::<QueueSpec>();
-            let queue = queue.map_err(|expected| anyhow::anyhow!("invalid queue options: expected {expected}"))?;
-            settings.extend(queues.iter().map(|group| (format!("{QUEUE_SETTING}{group}"), queue.to_string())));
+        Command::Create { topic, partitions, replication_factor, mut settings, queues, options } => {
+            let queue = options.into_config()?.to_string();
+            settings.extend(queues.iter().map(|group| (format!("{QUEUE_SETTING}{group}"), queue.clone())));
 
             let new_topic = NewTopic::new(topic.clone()).partitions(partitions).replication_factor(replication_factor);
             let new_topic =
@@ -262,22 +253,22 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             };
 
             context.output.print_value(&description, || {
-                let settings = description.settings.iter().map(|(name, value)| format!("{name} = {value}\n"));
+                let settings = description.settings.iter();
+                let settings = settings.map(|(name, value)| format!("{} = {}\n", escape(name), escape(value)));
                 let table = output::format_table(PartitionRow::COLUMNS, description.partitions.iter().map(Row::cells));
                 format!("topic {topic}, id {}\n{}{table}", description.id, settings.collect::<String>())
             })?;
             describe_offline_partitions(&described).for_each(|text| context.print_hint(|| text));
         }
         Command::Alter { topic, settings, unset, partitions } => {
-            let mut queues = Vec::new();
+            let mut queues = BTreeMap::new();
             if settings.iter().any(|(name, _)| name.starts_with(QUEUE_SETTING)) {
-                queues = admin.describe_topic(&topic).await.map_err(super::error_with_advice)?.settings;
-                queues.retain(|(name, _)| name.starts_with(QUEUE_SETTING));
+                let known = admin.describe_topic(&topic).await.map_err(super::error_with_advice)?.settings;
+                queues.extend(known.into_iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING)));
             }
 
             let set = settings.iter().cloned().map(|(name, value)| {
-                let merged =
-                    queues.iter().find(|(known, _)| *known == name).map(|(_, old)| merge_queue_options(old, &value));
+                let merged = queues.get(&name).map(|old| merge_queue_options(old, &value));
                 (name, Some(merged.unwrap_or(value)))
             });
             let changes: Vec<_> = set.chain(unset.into_iter().map(|name| (name, None))).collect();
@@ -291,18 +282,9 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             context.output.print_rows(&[row], "")?;
             print_duration_hints(context, &settings);
 
-            for (name, _) in settings.iter().filter(|(name, _)| queues.iter().all(|(known, _)| known != name)) {
-                let Some(Ok(group)) = name.strip_prefix(QUEUE_SETTING).map(str::parse) else { continue };
-                if topics_of_group_named_like_queue(&admin, &group)
-                    .await
-                    .is_some_and(|topics| topics.contains(topic.as_str()))
-                {
-                    output::eprint_line(format!(
-                        "consumer group {group} already reads {topic}: its consumers can no longer join, and the new \
-                         queue ignores its offsets; undo with `highwater topic alter {topic} --unset {name}`"
-                    ));
-                }
-            }
+            let added = settings.iter().filter(|(name, _)| !queues.contains_key(name));
+            let added = added.filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING)?.parse().ok());
+            warn_about_consumer_groups(&admin, &topic, added.collect()).await;
         }
         Command::Delete { topic } => {
             let before = admin.topics().await.map_err(super::error_with_advice)?;
@@ -322,6 +304,20 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
     Ok(())
 }
 
+/// Warns about each new queue that has the name of a consumer group that reads the topic.
+async fn warn_about_consumer_groups(admin: &Admin, topic: &TopicName, queues: Vec<GroupName>) {
+    let look_up = |group: GroupName| async move { (topics_of_group_named_like_queue(admin, &group).await, group) };
+    let mut lookups = futures_util::stream::iter(queues).map(look_up).buffered(GROUP_LOOKUPS_MAX);
+    while let Some((topics, group)) = lookups.next().await {
+        if topics.is_some_and(|topics| topics.contains(topic.as_str())) {
+            output::eprint_line(format!(
+                "consumer group {group} already reads {topic}: its consumers can no longer join, and the new queue \
+                 ignores its offsets; undo with `highwater topic alter {topic} --unset {QUEUE_SETTING}{group}`"
+            ));
+        }
+    }
+}
+
 /// Returns the work queues that a topic's `queue.GROUP` settings define.
 pub(super) fn queues_of_topic(topic: &TopicMetadata) -> impl Iterator<Item = (GroupName, QueueSpec)> {
     topic.settings.iter().filter_map(|(name, queue)| {
@@ -334,7 +330,7 @@ pub(super) fn queues_of_topic(topic: &TopicMetadata) -> impl Iterator<Item = (Gr
 fn deletion_notices(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> {
     let queues = before.iter().filter(|known| known.name == *topic).flat_map(queues_of_topic);
     let queues = queues.filter(|(_, queue)| queue.mode != QueueMode::Schedule);
-    let dead_letter_topics: Vec<_> =
+    let dead_letter_topics: BTreeSet<_> =
         queues.filter_map(|(group, queue)| queue.dead_letter_of(topic, &group).ok()).collect();
 
     let schedule = topic.scheduled_records_topic().ok();
@@ -355,13 +351,6 @@ fn deletion_notices(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> 
     notices
 }
 
-/// Merges the `NAME=VALUE` words of `changes` into a queue's `old` settings; `NAME=` restores a default.
-fn merge_queue_options(old: &str, changes: &str) -> String {
-    let changes: Vec<&str> = changes.split(|c: char| c.is_whitespace() || c == ',').collect();
-    let kept = old.split(' ').filter(|word| changes.iter().all(|new| new.split('=').next() != word.split('=').next()));
-    kept.chain(changes.iter().copied().filter(|new| !new.ends_with('='))).collect::<Vec<_>>().join(" ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -371,8 +360,13 @@ mod tests {
     };
 
     #[test]
-    fn altering_a_work_queue_keeps_the_options_that_are_not_specified() {
-        assert_eq!(merge_queue_options("mode=keyed attempts=3 ttl=1h", "attempts=7,ttl="), "mode=keyed attempts=7");
+    fn topic_list_counts_queues_when_there_are_too_many_to_show() {
+        let cell = |queues: usize| {
+            let queues = (0..queues).map(|n| (format!("queue.q{n}"), "mode=any".to_owned()));
+            format_settings(&queues.chain([("retention.ms".into(), "5".into())]).collect::<Vec<_>>())
+        };
+        assert_eq!(cell(1), "queue.q0=mode=any retention.ms=5");
+        assert_eq!(cell(1_000), "retention.ms=5 (1,000 queues)");
     }
 
     #[test]

@@ -5,9 +5,10 @@
 
 use super::{Admin, AdminError, cluster::Route, pool::unexpected_response};
 use crate::{
-    api::{Code, DescribeQueue, Message, PurgeQueue, QueuePartition, Refused},
+    api::{Code, DescribeQueue, Message, PurgeQueue, QueueDetails, QueuePartition, Refused},
     clock,
-    types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName, TopicPartition},
+    filter::Filter,
+    types::{GroupName, Position, QUEUE_SETTING, QueueConfig, QueueMode, QueueSpec, TopicName, TopicPartition},
 };
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -22,64 +23,83 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub struct NewQueue {
     group: GroupName,
     topics: Vec<TopicName>,
-    spec: QueueSpec,
+    config: QueueConfig,
 }
 
 impl NewQueue {
     /// Describes a queue with the defaults: five attempts per record, a lease of 30 s, and a backoff of 1 s that
     /// doubles. The queue starts at the earliest record of each partition.
     pub fn new(group: GroupName, topics: impl IntoIterator<Item = TopicName>) -> Self {
-        Self { group, topics: topics.into_iter().collect(), spec: QueueSpec::default() }
+        Self { group, topics: topics.into_iter().collect(), config: QueueConfig::default() }
     }
 
     /// Sets the number of failed attempts after which a record goes to the dead-letter topic.
     pub fn attempts(mut self, attempts: u32) -> Self {
-        self.spec.attempts_max = attempts;
+        self.config.spec.attempts_max = attempts;
         self
     }
 
     /// Sets how long a worker may keep a record without renewing its lease.
     pub fn lease(mut self, lease: Duration) -> Self {
-        self.spec.lease_ms = to_millis(lease);
+        self.config.spec.lease_ms = to_millis(lease);
         self
     }
 
     /// Sets the delay before a record is delivered again after its first failure; the delay doubles with each further
     /// failure.
     pub fn backoff(mut self, delay: Duration) -> Self {
-        self.spec.backoff_ms = to_millis(delay);
+        self.config.spec.backoff_ms = to_millis(delay);
         self
     }
 
     /// Sets the age at which an unsettled record expires.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.spec.ttl_ms = Some(to_millis(ttl));
+        self.config.spec.ttl_ms = Some(to_millis(ttl));
         self
     }
 
     /// Sets the ordering mode, which decides which records may be worked on at the same time.
     pub fn mode(mut self, mode: QueueMode) -> Self {
-        self.spec.mode = mode;
+        self.config.spec.mode = mode;
         self
     }
 
     /// Sets where the queue starts in each partition: at the earliest record, at the next record to be produced, or at
     /// an offset.
     pub fn start(mut self, start: Position) -> Self {
-        self.spec.start = start;
+        self.config.spec.start = start;
         self
     }
 
     /// Sets the dead-letter topic. Default: `TOPIC.GROUP.dead`.
     pub fn dead_letter(mut self, topic: TopicName) -> Self {
-        self.spec.dead_letter = Some(topic);
+        self.config.spec.dead_letter = Some(topic);
+        self
+    }
+
+    /// Sets the time limit of one attempt at a record, from 100 ms to a year. A job that exceeds it fails. Default: no
+    /// limit.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.config.timeout_ms = Some(to_millis(timeout));
+        self
+    }
+
+    /// Makes the queue deliver records of a higher [priority](super::Record::priority) first.
+    pub fn priorities(mut self) -> Self {
+        self.config.has_priorities = true;
+        self
+    }
+
+    /// Restricts the queue to the records whose headers match the filter. It skips all other records.
+    pub fn filter(mut self, filter: Filter) -> Self {
+        self.config.filter = Some(filter.to_string());
         self
     }
 
     /// Returns the name and value of the topic setting that creates this queue, for
     /// [`NewTopic::setting`](super::NewTopic::setting).
     pub fn setting(&self) -> (String, String) {
-        (format!("{QUEUE_SETTING}{}", self.group), self.spec.to_string())
+        (format!("{QUEUE_SETTING}{}", self.group), self.config.to_string())
     }
 }
 
@@ -96,6 +116,64 @@ pub struct QueueState {
     pub partition: u32,
     /// State of the queue in this partition.
     pub state: QueuePartition,
+}
+
+/// What [`Admin::inspect_queue`] reports, beside the state of the queue in every partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueQuery {
+    partition: Option<u32>,
+    record_offset: Option<u64>,
+    filter: String,
+    with_settled: bool,
+}
+
+impl QueueQuery {
+    /// Asks only for this partition of each topic, so that the other partitions need no leader.
+    pub fn partition(mut self, partition: u32) -> Self {
+        self.partition = Some(partition);
+        self
+    }
+
+    /// Also asks for the state of the record at this offset.
+    pub fn record(mut self, offset: u64) -> Self {
+        self.record_offset = Some(offset);
+        self
+    }
+
+    /// Also asks for the number of unsettled records that a worker's filter matches: [`QueueDetails::matching`].
+    pub fn filter(mut self, filter: &Filter) -> Self {
+        self.filter = filter.to_string();
+        self
+    }
+
+    /// Also asks for the settled records after the oldest unsettled one.
+    pub(crate) fn with_settled(mut self) -> Self {
+        self.with_settled = true;
+        self
+    }
+}
+
+/// Derives the details from the state alone, for a leader of an older release, which reports none.
+fn estimate_details(state: &QueuePartition) -> QueueDetails {
+    let not_ready = state.leased.saturating_add(state.failed).saturating_add(state.dying);
+    let pause = (!state.stuck.is_empty()).then(|| state.stuck.clone());
+    QueueDetails {
+        ready: state.unsettled.saturating_sub(not_ready),
+        delayed: state.failed,
+        pauses: pause.into_iter().collect(),
+        ..QueueDetails::default()
+    }
+}
+
+fn partition_not_found(topic: &TopicName, partition: u32, partitions: u32) -> AdminError {
+    let message =
+        format!("partition {partition} not found: the topic has partitions 0 to {}", partitions.saturating_sub(1));
+    AdminError::Partition {
+        topic: topic.to_string(),
+        partition,
+        refused: Refused::new(Code::UnknownPartition, message),
+    }
 }
 
 impl Admin {
@@ -142,7 +220,8 @@ impl Admin {
         topics: &[TopicName],
         record: Option<u64>,
     ) -> Result<Vec<QueueState>, AdminError> {
-        self.queue_states(group, topics, record, false).await
+        let query = QueueQuery { record_offset: record, ..QueueQuery::default() };
+        Ok(self.inspect_queue(group, topics, query).await?.into_iter().map(|(state, _)| state).collect())
     }
 
     /// Removes ranges of offsets, each `first .. end`, from a work queue: no worker gets those records any more. They
@@ -174,12 +253,7 @@ impl Admin {
     ) -> Result<u64, AdminError> {
         let metadata = self.client().cluster.topic_with_partition(topic, partition).await?;
         if partition >= metadata.partitions {
-            let message = format!(
-                "partition {partition} not found: the topic has partitions 0 to {}",
-                metadata.partitions.saturating_sub(1)
-            );
-            let rejection = Refused::new(Code::UnknownPartition, message);
-            return Err(AdminError::Partition { topic: topic.to_string(), partition, refused: rejection });
+            return Err(partition_not_found(topic, partition, metadata.partitions));
         }
 
         let at = TopicPartition { topic: metadata.id, partition };
@@ -196,19 +270,30 @@ impl Admin {
         }
     }
 
-    pub(crate) async fn queue_states(
+    /// Like [`describe_queue`](Self::describe_queue), and also reports what the records of each partition wait for and
+    /// which workers hold them. From a leader of an older release, the details have only the numbers of ready and
+    /// delayed records and the reason why dead-lettering is blocked.
+    ///
+    /// # Errors
+    /// The same as for [`describe_queue`](Self::describe_queue); [`AdminError::Partition`] also if the query names a
+    /// partition that does not exist.
+    pub async fn inspect_queue(
         &self,
         group: &GroupName,
         topics: &[TopicName],
-        record: Option<u64>,
-        with_settled: bool,
-    ) -> Result<Vec<QueueState>, AdminError> {
+        query: QueueQuery,
+    ) -> Result<Vec<(QueueState, QueueDetails)>, AdminError> {
         let client = self.client();
         let mut pending = BTreeMap::new();
         for name in topics {
             let topic = self.describe_topic(name).await?;
-            let partitions = (0..).zip(&topic.partitions);
-            pending.extend(partitions.map(|(n, _)| (TopicPartition { topic: topic.id, partition: n }, name.clone())));
+            let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
+            let partitions = match query.partition {
+                Some(partition) if partition >= count => return Err(partition_not_found(name, partition, count)),
+                Some(partition) => partition..partition + 1,
+                None => 0..count,
+            };
+            pending.extend(partitions.map(|partition| (TopicPartition { topic: topic.id, partition }, name.clone())));
         }
 
         let started = clock::now();
@@ -224,10 +309,16 @@ impl Admin {
 
             for (node, routes) in by_node {
                 let partitions = routes.iter().map(|(it, _)| (it.topic, it.partition)).collect();
-                let request = DescribeQueue { group: group.clone(), partitions, record_offset: record, with_settled };
+                let request = DescribeQueue {
+                    group: group.clone(),
+                    partitions,
+                    record_offset: query.record_offset,
+                    with_settled: query.with_settled,
+                    filter: query.filter.clone(),
+                };
                 let response = client.cluster.call(node, request, client.request_timeout).await;
                 let described = match response.map(|frame| frame.message) {
-                    Ok(Message::QueueDescription(described)) => described.partitions,
+                    Ok(Message::QueueDescription(described)) => described,
                     Ok(other) => {
                         return Err(unexpected_response(&format!("node {node}"), "DescribeQueue", &other).into());
                     }
@@ -237,11 +328,14 @@ impl Admin {
                     }
                 };
 
-                for ((partition, route), state) in routes.into_iter().zip(described) {
+                let mut details = described.details.into_iter();
+                for ((partition, route), state) in routes.into_iter().zip(described.partitions) {
+                    let details = details.next().unwrap_or_else(|| estimate_details(&state));
                     let Entry::Occupied(entry) = pending.entry(partition) else { continue };
                     match &state.refused {
                         None => {
-                            found.push(QueueState { topic: entry.remove(), partition: partition.partition, state });
+                            let state = QueueState { topic: entry.remove(), partition: partition.partition, state };
+                            found.push((state, details));
                         }
                         Some(rejection) if rejection.code.is_retriable() => {
                             last_error.clone_from(&rejection.message);
@@ -273,7 +367,7 @@ impl Admin {
             tokio::time::sleep(RETRY_DELAY).await;
         }
 
-        found.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+        found.sort_by(|(a, _), (b, _)| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
         Ok(found)
     }
 }

@@ -3,7 +3,7 @@
 use crate::{
     api::EXPIRY_HEADER,
     batch::RecordHeader,
-    types::{AckLevel, TopicName},
+    types::{AckLevel, PRIORITY_HEADER, PRIORITY_MAX, TopicName},
 };
 use bytes::Bytes;
 
@@ -60,6 +60,13 @@ impl Record {
     pub fn expires_at(mut self, at_ms: u64) -> Self {
         self.headers.retain(|header| header.name != EXPIRY_HEADER);
         self.header(EXPIRY_HEADER, at_ms.to_string())
+    }
+
+    /// Sets the record's priority, from 0 to 9; a higher value counts as 9. Work queues with
+    /// [priorities](super::NewQueue::priorities) deliver records of priority 9 first. Default: 4.
+    pub fn priority(mut self, priority: u8) -> Self {
+        self.headers.retain(|header| header.name != PRIORITY_HEADER);
+        self.header(PRIORITY_HEADER, priority.min(PRIORITY_MAX).to_string())
     }
 
     /// Bytes that the record takes up in a producer's buffer.

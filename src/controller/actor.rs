@@ -3,7 +3,7 @@
 
 use super::{
     handle::ControllerView,
-    machine::{Command, ControllerMachine, CreateTopic, DeleteTopic, Rejection, Reply},
+    machine::{ALTER_TOPIC, CREATE_TOPIC, Command, ControllerMachine, CreateTopic, DeleteTopic, Rejection, Reply},
     response::{CommandOutput, ExecuteError, ExecuteResponse, rejection_to_api_error},
 };
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
     runtime::ReplySlot,
     types::TopicId,
 };
-use highwater_raft::machine::Command as RawCommand;
+use highwater_raft::machine::{Command as RawCommand, EntryContext, Machine as _};
 use std::{collections::VecDeque, sync::Arc};
 use tokio::time::Instant;
 
@@ -36,11 +36,25 @@ pub(super) struct ControllerLogic {
     /// Ids of deleted topics and of rejected creations. A client that gets no response retries at another node; its
     /// delayed first request must not create a topic that was deleted meanwhile, or whose creation was rejected.
     retired_ids: VecDeque<TopicId>,
+    /// The number of proposed commands that have no outcome yet.
+    in_flight: usize,
+    /// The state after the commands in flight. Prechecks use it, since two commands that pass separately may break a
+    /// rule together.
+    projected: Option<ControllerMachine>,
 }
 
 impl ControllerLogic {
     pub(super) fn new(state: Arc<ControllerView>) -> Self {
-        Self { state, retired_ids: VecDeque::new() }
+        Self { state, retired_ids: VecDeque::new(), in_flight: 0, projected: None }
+    }
+
+    fn propose(&mut self, command: RawCommand, slot: ExecuteReplySlot, out: &mut Outbox<Self>) {
+        if let Some(projected) = &mut self.projected {
+            // The controller's machine does not depend on an entry's context.
+            projected.apply(EntryContext { index: 0, term: 0, stamp_ms: 0 }, &command, &mut Vec::new());
+        }
+        self.in_flight += 1;
+        out.propose(command, slot);
     }
 
     /// Returns the rejection for a delayed creation of a topic that was already deleted or rejected.
@@ -86,17 +100,24 @@ impl ReplicaLogic for ControllerLogic {
 
     fn start_term(&mut self, _: &ControllerMachine, status: &RaftStatus, _: &mut Outbox<Self>) {
         tracing::info!(term = status.term, "became controller leader");
+        self.projected = None;
     }
 
     fn handle_as_leader(
         &mut self,
         (): &mut (),
         machine: &ControllerMachine,
-        _: &RaftStatus,
+        status: &RaftStatus,
         request: Request,
         out: &mut Outbox<Self>,
     ) {
         let Request::Execute(command, slot) = request;
+        if !status.ready && [CREATE_TOPIC, ALTER_TOPIC].contains(&command.kind) {
+            // Commands of the previous leader may not be applied yet, and the precheck would miss them.
+            return slot.respond(Err(ExecuteError::NotLeader { leader: status.leader }));
+        }
+
+        let latest = self.projected.as_ref().unwrap_or(machine);
         let replica_health = &self.state.replica_health;
         let level_of = |node| {
             if node == self.state.node {
@@ -105,7 +126,7 @@ impl ReplicaLogic for ControllerLogic {
                 replica_health.feature_level_of(node).unwrap_or(0)
             }
         };
-        let precheck = || machine.precheck(&command, |node| replica_health.replica_capacity_of(node), level_of);
+        let precheck = || latest.precheck(&command, |node| replica_health.replica_capacity_of(node), level_of);
 
         match self.reject_stale_creation(machine, &command).or_else(precheck) {
             // A node that has just started has not reported its feature level (the commands that its release knows)
@@ -120,11 +141,15 @@ impl ReplicaLogic for ControllerLogic {
             }
             Some(rejection) => slot.respond(Err(ExecuteError::Rejected(rejection_to_api_error(&rejection)))),
             None => {
+                let raise = latest.feature_level_command_for(&command, level_of);
                 self.record_deletion(machine, &command);
-                if let Some(raise) = ControllerMachine::feature_level_command_for(&command) {
-                    out.propose(raise, ReplySlot::ignored());
+                if status.ready {
+                    self.projected.get_or_insert_with(|| machine.clone());
                 }
-                out.propose(command, slot);
+                if let Some(raise) = raise {
+                    self.propose(raise, ReplySlot::ignored(), out);
+                }
+                self.propose(command, slot, out);
             }
         }
     }
@@ -166,6 +191,11 @@ impl ReplicaLogic for ControllerLogic {
         machine: &ControllerMachine,
         status: &RaftStatus,
     ) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+        if self.in_flight == 0 || !matches!(outcome, Outcome::Applied(..)) {
+            self.projected = None;
+        }
+
         let version = machine.metadata().version;
         slot.respond(match outcome {
             Outcome::Applied(_, reply) => {

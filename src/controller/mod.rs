@@ -7,12 +7,15 @@ mod actor;
 mod handle;
 pub mod machine;
 pub mod placement;
+mod queue_checks;
 pub mod reconcile;
 mod replica_health;
 mod response;
 
 pub use handle::{CONTROLLER_GROUP, Controller};
+pub(crate) use queue_checks::check_partition_increase;
 pub use replica_health::{ReplicaHealth, ReplicaProblem};
+pub(crate) use response::rejection_to_api_error;
 pub use response::{CommandOutput, ExecuteError, ExecuteResponse};
 
 pub use crate::released::node::controller::*;

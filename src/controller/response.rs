@@ -155,7 +155,7 @@ impl Advice for ExecuteError {
     }
 }
 
-pub(super) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
+pub(crate) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
     let code = match rejection {
         Rejection::NotBootstrapped => Code::NotReady,
         Rejection::TopicExists { .. } | Rejection::TopicIdExists { .. } => Code::TopicExists,
@@ -167,6 +167,10 @@ pub(super) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
         | Rejection::NodeReplicaLimit { .. }
         | Rejection::InsufficientMemory { .. }
         | Rejection::UnsupportedByNode { .. }
+        | Rejection::InvalidFilter { .. }
+        | Rejection::QueueSettingsTooLarge { .. }
+        | Rejection::DeadLetterCycle { .. }
+        | Rejection::PartitionsOfOrderedQueue { .. }
         | Rejection::InvalidSetting(_) => Code::BadSetting,
         Rejection::UnknownRaftGroup { .. } | Rejection::UnknownReplica { .. } => Code::UnknownPartition,
         Rejection::AlreadyBootstrapped { .. }

@@ -57,30 +57,6 @@ impl QueueConfig {
         let is_extended = |option: &str| matches!(option.split_once('='), Some(("timeout" | "priorities", _)));
         filter.is_some() || options.split(is_separator).any(is_extended)
     }
-
-    /// Changes the options that `text` names, and keeps the others. The error is as for [`FromStr`].
-    pub(crate) fn merge(&mut self, text: &str) -> Result<(), String> {
-        let (options, filter) = Self::split_filter(text);
-        for option in options.split(is_separator).filter(|option| !option.is_empty()) {
-            match option.split_once('=').ok_or_else(|| format!("NAME=VALUE, not {option:?}"))? {
-                ("timeout", "none") => self.timeout_ms = None,
-                ("timeout", value) => {
-                    let timeout = parse_duration_ms(value).filter(|ms| (TIMEOUT_MS_MIN..=TIMEOUT_MS_MAX).contains(ms));
-                    let expected = || format!("timeout with a duration between 100ms and 365d or none, not {value:?}");
-                    self.timeout_ms = Some(timeout.ok_or_else(expected)?);
-                }
-                ("priorities", "on") => self.has_priorities = true,
-                ("priorities", "off") => self.has_priorities = false,
-                ("priorities", value) => return Err(format!("priorities with the value on or off, not {value:?}")),
-                (name, value) => self.spec.set_option(name, value)?,
-            }
-        }
-
-        if let Some(filter) = filter {
-            self.filter = (!filter.is_empty()).then(|| filter.to_owned());
-        }
-        Ok(())
-    }
 }
 
 fn is_separator(c: char) -> bool {
@@ -98,8 +74,23 @@ impl FromStr for QueueConfig {
 
     /// Parses the definition. The error is a noun phrase that describes what was expected.
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut config = Self::default();
-        config.merge(text)?;
+        let (options, filter) = Self::split_filter(text);
+        let filter = filter.filter(|filter| !filter.is_empty()).map(str::to_owned);
+        let mut config = Self { filter, ..Self::default() };
+        for option in options.split(is_separator).filter(|option| !option.is_empty()) {
+            match option.split_once('=').ok_or_else(|| format!("NAME=VALUE, not {option:?}"))? {
+                ("timeout", "none") => config.timeout_ms = None,
+                ("timeout", value) => {
+                    let timeout = parse_duration_ms(value).filter(|ms| (TIMEOUT_MS_MIN..=TIMEOUT_MS_MAX).contains(ms));
+                    let expected = || format!("timeout with a duration between 100ms and 365d or none, not {value:?}");
+                    config.timeout_ms = Some(timeout.ok_or_else(expected)?);
+                }
+                ("priorities", "on") => config.has_priorities = true,
+                ("priorities", "off") => config.has_priorities = false,
+                ("priorities", value) => return Err(format!("priorities with the value on or off, not {value:?}")),
+                (name, value) => config.spec.set_option(name, value)?,
+            }
+        }
         Ok(config)
     }
 }
@@ -167,15 +158,6 @@ mod tests {
         for text in ["timeout=0", "timeout=30", "timeout=366d", "timeout=", "priorities=1", "priorities", "xfilter=a"] {
             assert!(text.parse::<QueueConfig>().is_err(), "{text}");
         }
-    }
-
-    #[test]
-    fn merging_queue_options_keeps_the_filter_unless_it_is_named() {
-        let mut config: QueueConfig = "timeout=1m filter=a = 1".parse().unwrap();
-        config.merge("priorities=on").unwrap();
-        assert_eq!(config.to_string(), format!("{DEFAULTS} timeout=1m priorities=on filter=a = 1"));
-        config.merge("timeout=none filter=").unwrap();
-        assert_eq!(config.to_string(), format!("{DEFAULTS} priorities=on"));
     }
 
     #[cfg(feature = "node-core")]

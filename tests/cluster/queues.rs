@@ -1,5 +1,7 @@
 //! Work queues from the command line: `work`, `dlq`, `why`, `schedule`, and the queue output of `group` and `topic`.
 
+mod settings;
+
 use crate::support::{self, ChildGuard, Cluster};
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};

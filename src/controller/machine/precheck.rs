@@ -5,25 +5,50 @@
 //! up to some level.
 
 use super::{Command, ControllerMachine, Metadata, RaiseFeatureLevel, RegisterNode, Rejection, settings::feature_gate};
-use crate::{controller::placement::node_loads, types::NodeId};
+use crate::{
+    controller::{placement::node_loads, queue_checks::TopicChange},
+    limits,
+    types::{NodeId, QUEUE_SETTING, QueueConfig, TopicName},
+};
 use highwater_raft::machine::Command as RawCommand;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Describes the queues that need [`limits::QUEUE_UPGRADE_SINCE`] for their options.
+const EXTENDED_QUEUE: &str = "queue.GROUP with timeout, priorities or filter";
+/// Describes the queues that need [`limits::QUEUE_UPGRADE_SINCE`] for their number.
+const ADDITIONAL_QUEUE: &str = "queue.GROUP for more than 32 queues per topic";
+
 impl ControllerMachine {
-    /// Returns the command that raises the feature level for `raw`, if `raw` needs one. If `raw` passes
+    /// Returns the command that raises the feature level for `raw`, if any. If `raw` passes
     /// [`precheck`](Self::precheck), the leader proposes the returned command first.
-    pub fn feature_level_command_for(raw: &RawCommand) -> Option<RawCommand> {
-        let (_, level) = required_feature_level(&Command::decode(raw)?.ok()?)?;
-        Some(Command::RaiseFeatureLevel(RaiseFeatureLevel { level }).encode())
+    ///
+    /// A command that sets a queue also enables the upgrade of queues, provided that all nodes support it; `level_of`
+    /// gives the feature level of a node's release.
+    pub fn feature_level_command_for(&self, raw: &RawCommand, level_of: impl Fn(NodeId) -> u32) -> Option<RawCommand> {
+        let command = Command::decode(raw)?.ok()?;
+        let settings = settings_of(&command);
+        let (_, mut level) = required_feature_level(&settings)?;
+        if settings.iter().any(|(name, value)| name.starts_with(QUEUE_SETTING) && value.is_some())
+            && self.node_below(limits::QUEUE_UPGRADE_SINCE, level_of).is_none()
+        {
+            level = level.max(limits::QUEUE_UPGRADE_SINCE);
+        }
+        (level > self.feature_level).then(|| Command::RaiseFeatureLevel(RaiseFeatureLevel { level }).encode())
     }
 
-    /// Rejects a command with a setting that some node's release does not know: that node would reject the command
-    /// while the others apply it.
-    fn check_feature_level(&self, command: &Command, level_of: impl Fn(NodeId) -> u32) -> Option<Rejection> {
-        let (setting, required_level) =
-            required_feature_level(command).filter(|(_, required_level)| *required_level > self.feature_level)?;
-        let node = *self.metadata.nodes.keys().find(|node| level_of(**node) < required_level)?;
-        Some(Rejection::UnsupportedByNode { node, setting })
+    fn node_below(&self, level: u32, level_of: impl Fn(NodeId) -> u32) -> Option<NodeId> {
+        self.metadata.nodes.keys().copied().find(|node| level_of(*node) < level)
+    }
+
+    /// Rejects a setting that some node's release does not know: that node would reject the command while the others
+    /// apply it.
+    fn check_feature_level(
+        &self,
+        required: Option<(&'static str, u32)>,
+        level_of: impl Fn(NodeId) -> u32,
+    ) -> Option<Rejection> {
+        let (setting, level) = required.filter(|(_, level)| *level > self.feature_level)?;
+        Some(Rejection::UnsupportedByNode { node: self.node_below(level, level_of)?, setting })
     }
 
     /// Returns the reason not to propose a command, if any. `capacity_of` gives the number of replicas that a node has
@@ -35,43 +60,65 @@ impl ControllerMachine {
         level_of: impl Fn(NodeId) -> u32,
     ) -> Option<Rejection> {
         let command = Command::decode(raw)?.ok()?;
-        if let Some(rejection) = self.check_feature_level(&command, level_of) {
+        let name = match &command {
+            Command::RegisterNode(RegisterNode { node, directory, .. }) => {
+                let mut nodes = self.metadata.nodes.iter();
+                let owner = nodes.find(|(id, known)| *id != node && known.directory == Some(*directory))?;
+                return Some(Rejection::DirectoryMismatch { owner: *owner.0, node: *node });
+            }
+            Command::CreateTopic(create) => &create.name,
+            Command::AlterTopic(alter) => &alter.name,
+            _ => return None,
+        };
+        let settings = settings_of(&command);
+        if let Some(rejection) = self.check_feature_level(required_feature_level(&settings), &level_of) {
             return Some(rejection);
         }
 
-        match command {
-            Command::RegisterNode(RegisterNode { node, directory, .. }) => {
-                let mut nodes = self.metadata.nodes.iter();
-                let owner = nodes.find(|(id, known)| **id != node && known.directory == Some(directory))?;
-                Some(Rejection::DirectoryMismatch { owner: *owner.0, node })
-            }
-            Command::CreateTopic(_) | Command::AlterTopic(_) => {
-                let mut dry_run = Self { feature_level: u32::MAX, ..self.clone() };
-                // A command that the machine rejects passes this check: the machine's own error is more precise.
-                dry_run.apply_command(raw).ok()?;
-                let before = replica_counts(&self.metadata);
-                let after = replica_counts(&dry_run.metadata);
-                let over_capacity = |(node, replicas): (NodeId, u32)| {
-                    let capacity =
-                        capacity_of(node).filter(|limit| replicas > *limit && before.get(&node) != Some(&replicas))?;
-                    Some(Rejection::InsufficientMemory { node, replica_capacity: capacity })
-                };
-                after.into_iter().find_map(over_capacity)
-            }
-            _ => None,
-        }
+        let mut dry_run = Self { feature_level: u32::MAX, ..self.clone() };
+        // A command that the machine rejects passes the other checks: the machine's own error is more precise.
+        dry_run.apply_command(raw).ok()?;
+        let after = &*dry_run.metadata;
+
+        let settings = settings.into_iter().filter_map(|(name, value)| value.and(Some(name))).collect();
+        self.check_feature_level(feature_level_for_queue_count(after, name), level_of)
+            .or_else(|| TopicChange { name, settings, before: &self.metadata, after }.check().err())
+            .or_else(|| self.check_capacity(after, capacity_of))
+    }
+
+    /// Rejects a change that adds replicas to a node beyond its capacity.
+    fn check_capacity(&self, after: &Metadata, capacity_of: impl Fn(NodeId) -> Option<u32>) -> Option<Rejection> {
+        let before = replica_counts(&self.metadata);
+        replica_counts(after).into_iter().find_map(|(node, replicas)| {
+            let capacity =
+                capacity_of(node).filter(|limit| replicas > *limit && before.get(&node) != Some(&replicas))?;
+            Some(Rejection::InsufficientMemory { node, replica_capacity: capacity })
+        })
     }
 }
 
-/// Returns the name and feature level of the command's setting that needs the highest level; `None` if all releases
-/// know its settings.
-fn required_feature_level(command: &Command) -> Option<(&'static str, u32)> {
-    let names: Vec<&String> = match command {
-        Command::CreateTopic(create) => create.settings.iter().map(|(name, _)| name).collect(),
-        Command::AlterTopic(alter) => alter.settings.iter().map(|(name, _)| name).collect(),
-        _ => return None,
-    };
-    names.into_iter().filter_map(|name| feature_gate(name)).max_by_key(|(_, level)| *level)
+/// Returns the topic settings that a command sets, and those that it resets (`None`).
+fn settings_of(command: &Command) -> Vec<(&str, Option<&str>)> {
+    match command {
+        Command::CreateTopic(it) => it.settings.iter().map(|(name, value)| (&**name, Some(&**value))).collect(),
+        Command::AlterTopic(it) => it.settings.iter().map(|(name, value)| (&**name, value.as_deref())).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the name and feature level of the setting that needs the highest level; `None` if all releases know these
+/// settings.
+fn required_feature_level(settings: &[(&str, Option<&str>)]) -> Option<(&'static str, u32)> {
+    let gates = settings.iter().filter_map(|(name, value)| {
+        let is_extended = name.starts_with(QUEUE_SETTING) && value.is_some_and(QueueConfig::names_extended_option);
+        if is_extended { Some((EXTENDED_QUEUE, limits::QUEUE_UPGRADE_SINCE)) } else { feature_gate(name) }
+    });
+    gates.max_by_key(|(_, level)| *level)
+}
+
+fn feature_level_for_queue_count(metadata: &Metadata, topic: &TopicName) -> Option<(&'static str, u32)> {
+    let count = metadata.topics.get(topic)?.settings.queue_count();
+    (count > limits::QUEUES_PER_TOPIC_BEFORE_UPGRADE_MAX).then_some((ADDITIONAL_QUEUE, limits::QUEUE_UPGRADE_SINCE))
 }
 
 fn replica_counts(metadata: &Metadata) -> BTreeMap<NodeId, u32> {
@@ -83,7 +130,6 @@ mod tests {
     use super::*;
     use crate::{
         controller::machine::{Addresses, AlterTopic, CreateTopic, Reply, tests::bootstrap},
-        limits,
         types::TopicId,
     };
     use highwater_raft::{
@@ -183,7 +229,8 @@ mod tests {
         ));
         assert!(machine.metadata().topics.is_empty());
 
-        machine.apply(at, &ControllerMachine::feature_level_command_for(&with_setting).unwrap(), &mut Vec::new());
+        let raise = machine.feature_level_command_for(&with_setting, current_level).unwrap();
+        machine.apply(at, &raise, &mut Vec::new());
         machine.restore(&machine.checkpoint()).unwrap();
         assert_eq!(machine.feature_level(), 1);
         assert_eq!(

@@ -3,8 +3,9 @@
 use super::settings::SettingError;
 use crate::{
     advice::{Advice, Reaction},
+    filter::FilterError,
     limits,
-    types::{NodeId, ProducerId, TopicId, TopicName},
+    types::{GroupName, NodeId, ProducerId, QueueMode, TopicId, TopicName},
 };
 use highwater_raft::{GroupId, ReplicaId};
 use thiserror::Error;
@@ -172,6 +173,45 @@ pub enum Rejection {
     /// An unknown setting, or an invalid value.
     #[error(transparent)]
     InvalidSetting(#[from] SettingError),
+    /// A queue's filter does not parse.
+    #[error("queue {group}: {error}")]
+    InvalidFilter {
+        /// The queue's name.
+        group: GroupName,
+        /// The parser's error, with its position in the filter.
+        error: FilterError,
+    },
+    /// The definitions of queues would not fit in a metadata response.
+    #[error("the queue settings of the {scope} would take {bytes} bytes, the limit is {bytes_max}")]
+    QueueSettingsTooLarge {
+        /// What the limit applies to: `topic` or `cluster`.
+        scope: &'static str,
+        /// The size that the settings would have.
+        bytes: usize,
+        /// The limit.
+        bytes_max: usize,
+    },
+    /// A failing record would return to its topic as a dead letter, and be copied without end.
+    #[error("the dead-letter topics would form a cycle: {}", format_cycle(cycle))]
+    DeadLetterCycle {
+        /// The topics of the cycle, each with its queue that moves records to the next one.
+        cycle: Vec<(TopicName, GroupName)>,
+    },
+    /// More partitions would break the order that a queue guarantees.
+    #[error(
+        "cannot add partitions to topic {name}: keys would move to other partitions, \
+         which breaks the order of the {mode} queue {group} of {queue_topic}"
+    )]
+    PartitionsOfOrderedQueue {
+        /// The topic's name.
+        name: TopicName,
+        /// The topic that has the queue: `name`, or its destination if `name` is a schedule.
+        queue_topic: TopicName,
+        /// The queue's name.
+        group: GroupName,
+        /// The queue's mode.
+        mode: QueueMode,
+    },
     /// The Raft group does not exist, or no longer does.
     #[error("Raft group {group} does not exist or was deleted")]
     UnknownRaftGroup {
@@ -203,6 +243,12 @@ pub enum Rejection {
         /// The number that identifies the command's type in the log.
         kind: u8,
     },
+}
+
+/// Formats a cycle like `a (queue x) -> b (queue y) -> a`.
+fn format_cycle(cycle: &[(TopicName, GroupName)]) -> String {
+    let steps = cycle.iter().map(|(topic, group)| format!("{topic} (queue {group}) -> "));
+    steps.chain(cycle.first().map(|(topic, _)| topic.to_string())).collect()
 }
 
 impl Advice for Rejection {
@@ -249,6 +295,17 @@ impl Advice for Rejection {
                 "set node.data_dir to this node's own directory, or correct node.id in the config".into()
             }
             Self::InvalidSetting(error) => error.advice(),
+            Self::InvalidFilter { error, .. } => {
+                format!("{} (the queue's other options go before filter=)", error.advice())
+            }
+            Self::QueueSettingsTooLarge { .. } => "shorten the filters, or delete unused queues".into(),
+            Self::DeadLetterCycle { .. } => {
+                "give one of these queues a dead-letter topic outside the cycle (dead=TOPIC)".into()
+            }
+            Self::PartitionsOfOrderedQueue { queue_topic, group, mode, .. } => format!(
+                "stop the producers, wait until the queue and the topic's scheduled records are drained, \
+                 set queue.{group} to mode=any, add the partitions to {queue_topic}, then set it back to mode={mode}"
+            ),
             Self::UnknownRaftGroup { .. } | Self::UnknownReplica { .. } => {
                 "refresh the metadata: it has changed".into()
             }

@@ -114,6 +114,8 @@ pub struct Settings {
     values: Arc<BTreeMap<Arc<str>, Arc<str>>>,
     /// The `queue.GROUP` entries of `values`, parsed.
     queues: Arc<TopicQueues>,
+    /// The size of the `queue.GROUP` entries of `values`.
+    queue_bytes: usize,
 }
 
 impl Serialize for Settings {
@@ -141,6 +143,11 @@ impl Settings {
     /// Iterates over the settings that were set explicitly, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.values.iter().map(|(name, value)| (&**name, &**value))
+    }
+
+    /// Returns the value of a setting, if it was set explicitly.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(|value| &**value)
     }
 
     /// Returns how long records are kept, in milliseconds; `None` is forever. `default`, from the node's config,
@@ -195,6 +202,11 @@ impl Settings {
         self.queues.get(group).cloned()
     }
 
+    /// Like [`queue_config`](Self::queue_config), but borrows the definition.
+    pub(crate) fn find_queue(&self, group: &GroupName) -> Option<&QueueConfig> {
+        self.queues.get(group).map(Arc::as_ref)
+    }
+
     /// Iterates over the basic options of the topic's queues, each with the name of its group of workers.
     pub fn queues(&self) -> impl Iterator<Item = (GroupName, QueueSpec)> {
         self.queues.iter().map(|(group, config)| (group.clone(), config.spec.clone()))
@@ -208,6 +220,11 @@ impl Settings {
     /// Returns the number of the topic's queues.
     pub fn queue_count(&self) -> usize {
         self.queues.len()
+    }
+
+    /// Returns the size of the names and values of the `queue.GROUP` settings, in bytes.
+    pub(crate) fn queue_bytes(&self) -> usize {
+        self.queue_bytes
     }
 
     /// Whether one of the topic's queues is in mode `schedule`.
@@ -312,16 +329,20 @@ impl Settings {
         }
     }
 
-    fn get(&self, name: &str) -> Option<&str> {
-        self.values.get(name).map(|value| &**value)
-    }
-
     fn insert(&mut self, name: &str, value: &str) {
+        self.remove(name);
         Arc::make_mut(&mut self.values).insert(name.into(), value.into());
+        if name.starts_with(QUEUE_SETTING) {
+            self.queue_bytes += name.len() + value.len();
+        }
     }
 
     fn remove(&mut self, name: &str) {
-        Arc::make_mut(&mut self.values).remove(name);
+        if let Some(value) = Arc::make_mut(&mut self.values).remove(name)
+            && name.starts_with(QUEUE_SETTING)
+        {
+            self.queue_bytes -= name.len() + value.len();
+        }
     }
 
     fn get_limit(&self, name: &str, default: Option<u64>) -> Option<u64> {

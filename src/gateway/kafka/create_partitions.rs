@@ -56,9 +56,11 @@ async fn add_partitions(client: &Client, topic: &CreatePartitionsTopic, validate
         return Err(ApiError(ErrorCode::InvalidReplicaAssignment, message));
     }
 
-    let alter = api::AlterTopic { name, settings: Vec::new(), partitions };
+    let alter = api::AlterTopic { name: name.clone(), settings: Vec::new(), partitions };
     if validate_only {
-        return client.authorize(alter);
+        client.authorize(alter)?;
+        let checked = client.broker.check_partition_increase(&name, partitions);
+        return checked.map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster));
     }
     client.call_broker(alter).await.map(drop).map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))
 }

@@ -3,6 +3,7 @@
 mod credit;
 mod invalid_input;
 mod leaders;
+mod settings;
 
 use super::{TIMEOUT, TestCluster};
 use crate::{

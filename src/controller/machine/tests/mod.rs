@@ -13,6 +13,7 @@ macro_rules! check {
 }
 
 mod properties;
+mod queues;
 mod scenarios;
 
 pub(super) const AT: EntryContext = EntryContext { index: 1, term: 1, stamp_ms: 0 };

@@ -114,6 +114,28 @@ async fn invalid_kafka_topic_admin_requests_get_the_matching_error_codes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn kafka_create_partitions_is_rejected_for_a_topic_with_a_keyed_queue() {
+    use crate::controller::machine::{AlterTopic, Command};
+    use wire::{CreatePartitionsRequest, create_partitions_request::CreatePartitionsTopic};
+    run_local(async {
+        let node = test_node().await;
+        let settings = vec![("queue.billing".into(), Some("mode=keyed".into()))];
+        let alter = AlterTopic { name: "orders".parse().unwrap(), settings, partitions: 0, avoid: Default::default() };
+        node.controller.execute(Command::AlterTopic(alter), std::time::Duration::from_secs(1)).await.unwrap();
+
+        let mut client = KafkaClient::new(&node);
+        for validate_only in [true, false] {
+            let topics = vec![message!(CreatePartitionsTopic { name: "orders".into(), count: 9 })];
+            let response = client.request(3, message!(CreatePartitionsRequest { topics, validate_only })).await;
+            assert_eq!(response.results[0].error_code, 40);
+            let message = format!("{:?}", response.results[0].error_message);
+            assert!(message.contains("keyed queue billing") && message.contains("mode=any"), "{message}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn kafka_request_that_repeats_a_topic_or_group_name_gets_one_result_for_it() {
     run_local(async {
         let node = test_node().await;

@@ -4,6 +4,7 @@
 
 use serde::Serialize;
 use std::{
+    borrow::Cow,
     fmt::Display,
     io::{IsTerminal as _, Write as _},
 };
@@ -76,16 +77,40 @@ pub(crate) fn pluralize(n: u64, noun: &str) -> String {
     format!("{} {noun}{}", format_count(n), if n == 1 { "" } else { "s" })
 }
 
-/// Escapes text for a terminal: control characters and invalid UTF-8 are shown like `\x1b`.
+/// Escapes users' text for one line of a table or message: line breaks, tabs and characters that control a terminal
+/// are shown like `\n` and `\x1b`. Escaping twice changes nothing. Tables escape their cells themselves.
+pub(crate) fn escape(text: &str) -> Cow<'_, str> {
+    if !text.contains(needs_escape) {
+        return Cow::Borrowed(text);
+    }
+
+    let mut escaped = String::with_capacity(text.len() + 8);
+    for c in text.chars() {
+        match c {
+            '\n' => escaped += "\\n",
+            '\t' => escaped += "\\t",
+            c if c.is_control() => escaped += &format!("\\x{:02x}", u32::from(c)),
+            c if needs_escape(c) => escaped.extend(c.escape_unicode()),
+            c => escaped.push(c),
+        }
+    }
+    Cow::Owned(escaped)
+}
+
+/// Whether a character controls a terminal, separates lines, or overrides the direction of the text after it.
+fn needs_escape(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Like [`escape`], for text of several lines: keeps line breaks and tabs, and shows invalid UTF-8 like `\xe9`.
 pub(crate) fn escape_for_terminal(bytes: &[u8]) -> String {
+    const KEPT: [char; 2] = ['\n', '\t'];
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '\n' | '\t' => text.push(c),
-                c if c.is_control() => text += &format!("\\x{:02x}", u32::from(c)),
-                c => text.push(c),
-            }
+        for part in chunk.valid().split_inclusive(KEPT) {
+            let (content, separator) = part.split_at(part.trim_end_matches(KEPT).len());
+            text += &escape(content);
+            text += separator;
         }
         chunk.invalid().iter().for_each(|byte| text += &format!("\\x{byte:02x}"));
     }

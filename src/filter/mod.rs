@@ -18,6 +18,8 @@ mod expression;
 mod lexer;
 mod parser;
 mod pattern;
+#[cfg(test)]
+mod tests;
 mod value;
 
 pub use error::FilterError;

@@ -4,8 +4,9 @@
 //! or        = and { OR and }
 //! and       = not { AND not }
 //! not       = NOT not | predicate
-//! predicate = sum [ comparison sum | IS [NOT] NULL | [NOT] BETWEEN sum AND sum | [NOT] IN "(" literal { "," literal } ")"
-//!                 | [NOT] LIKE string [ESCAPE string] | [NOT] (CONTAINS | STARTSWITH | ENDSWITH) string ]
+//! predicate = sum [ comparison sum | IS [NOT] NULL | [NOT] BETWEEN sum AND sum
+//!                 | [NOT] IN "(" literal { "," literal } ")" | [NOT] LIKE string [ESCAPE string]
+//!                 | [NOT] (CONTAINS | STARTSWITH | ENDSWITH) string ]
 //! sum       = product { ("+" | "-") product }
 //! product   = signed { ("*" | "/") signed }
 //! signed    = ("+" | "-") signed | name | literal | "(" or ")"

@@ -14,6 +14,7 @@ mod config;
 mod consume;
 mod dev;
 mod dlq;
+mod filter;
 mod find;
 mod generate;
 mod group;
@@ -190,6 +191,10 @@ pub fn main() -> ExitCode {
 
 /// Like [`main`], with the given arguments. The first is the program's name.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    if let Some(code) = work::run_if_helper_process() {
+        return code;
+    }
+
     let args = Args::try_parse_from(args).unwrap_or_else(|error| suggestions::add_suggestion(error).exit());
     let context =
         CommandContext { cluster: args.cluster, certificate: args.certificate, key: args.key, output: args.output };

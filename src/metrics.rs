@@ -6,8 +6,10 @@
 //!
 //! Counters and gauges without labels are single atomics, so hot paths take no lock, except a read lock for per-topic
 //! counters. Labels have few values, so that a scrape stays small whatever users do: no label names a client, and at
-//! most [`limits::METRIC_LABEL_VALUES_MAX`] topics, or pairs of consumer group and topic, are named
+//! most [`limits::METRIC_LABEL_VALUES_MAX`] topics, work queues, or pairs of consumer group and topic, are named
 //! ([`Metrics::topic_label`]).
+
+mod queues;
 
 use crate::{limits, types::NodeId};
 use parking_lot::RwLock;
@@ -28,6 +30,7 @@ use std::{
 };
 
 pub use crate::released::node::metrics::*;
+pub use queues::{QueueLabels, QueueMetrics, QueueSample};
 
 /// The media type of [`Metrics::encode`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -110,6 +113,8 @@ pub struct MetricFamilies {
     /// Approximate age of a consumer group's oldest uncommitted record. Written periodically by the node that leads the
     /// group's coordinator.
     pub group_lag_seconds: Family<ConsumerGroupLabels, Gauge>,
+    /// Records of work queues by state. Written periodically by the node, for the partitions that it leads.
+    pub queue: QueueMetrics,
     /// Fetches that wait for records. Written by sessions.
     pub fetches_parked: Gauge,
     /// Subscriptions that records are pushed to. Written by sessions.
@@ -265,6 +270,7 @@ impl Default for MetricFamilies {
             topic_fetch_bytes: Family::default(),
             group_lag_records: Family::default(),
             group_lag_seconds: Family::default(),
+            queue: QueueMetrics::default(),
             fetches_parked: Gauge::default(),
             subscriptions: Gauge::default(),
             connections: Gauge::default(),
@@ -327,6 +333,7 @@ impl MetricFamilies {
         registry.register("group_lag_records", help, self.group_lag_records.clone());
         let help = "Age of the oldest record that a consumer group has not committed yet";
         registry.register_with_unit("group_lag", help, Unit::Seconds, self.group_lag_seconds.clone());
+        self.queue.register(registry);
 
         registry.register("fetches_parked", "Fetch requests waiting for records", self.fetches_parked.clone());
         registry.register("subscriptions", "Active push subscriptions", self.subscriptions.clone());

@@ -129,6 +129,7 @@ fn scrape_every_metric() -> String {
     add_sample!(metrics::ListenerLabel { listener: any() } => certificate_expiration_timestamp_seconds);
     add_sample!(metrics::PoolLabel { pool: "" } => pool_used_bytes, pool_size_bytes);
     add_sample!(metrics::PeerStateLabel { state: "" } => peers);
+    registry.queue.publish(vec![(metrics::QueueLabels { topic: any(), queue: any() }, Default::default())]);
     metrics::to_prometheus_text(&registry.encode())
 }
 

@@ -1,5 +1,9 @@
 //! `highwater group`: lists and describes consumer groups and work queues; resets and deletes consumer groups.
 
+mod queue;
+
+pub(super) use queue::{WorkerSummary, age_ms};
+
 use super::{
     CommandContext,
     dlq::DLQ_GROUP,
@@ -8,8 +12,8 @@ use super::{
     topic::queues_of_topic,
 };
 use crate::{
-    client::{Admin, AdminError, Code, GroupDetails, GroupKind, GroupSummary, QueueState, TopicMetadata},
-    types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName},
+    client::{Admin, AdminError, Code, GroupDetails, GroupKind, GroupSummary, TopicMetadata},
+    types::{GroupName, Position, QUEUE_SETTING, QueueMode, TopicName},
 };
 use serde::Serialize;
 use std::{
@@ -28,7 +32,7 @@ pub(super) enum Command {
     /// List all consumer groups and work queues
     #[command(alias = "ls")]
     List,
-    /// Show a consumer group's members, offsets and lag, or a work queue's remaining, failed and blocked records
+    /// Show a consumer group's members, offsets and lag, or a work queue's records, workers and pauses
     Describe {
         /// Name of the consumer group or work queue
         group: GroupName,
@@ -124,9 +128,8 @@ async fn add_queue_advice<T>(
     let mut topics = timeout(lookup_timeout, admin.topics()).await.ok().and_then(Result::ok).unwrap_or_default();
     let is_listed = work_queue_names(&topics).contains(group.as_str());
     topics.retain(|topic| is_listed && (topic_filter.is_empty() || topic_filter.contains(&topic.name)));
-    let queue =
-        topics.iter().find_map(|topic| Some((&topic.name, queues_of_topic(topic).find(|(name, _)| name == group)?.1)));
-    let Some((topic, queue)) = queue else { return result.map_err(super::error_with_advice) };
+    let queue = topics.iter().find_map(|topic| Some((&topic.name, queue::find_queue(topic, group)?)));
+    let Some((topic, mut queue)) = queue else { return result.map_err(super::error_with_advice) };
 
     let alter = format!("highwater topic alter {topic}");
     let setting = format!("{QUEUE_SETTING}{group}");
@@ -134,7 +137,10 @@ async fn add_queue_advice<T>(
         None => String::new(),
         Some(Position::Time(_)) => "; a new queue can start at earliest, latest or an offset, not at a time".into(),
         Some(start) => {
-            format!(", then recreate it there with `{alter} --set {setting}='{}'`", QueueSpec { id: 0, start, ..queue })
+            queue.spec.id = 0;
+            queue.spec.start = start;
+            let options = output::shell_quote(&queue.to_string());
+            format!(", then recreate it there with `{alter} --set {setting}={}`", output::escape(&options))
         }
     };
     let advice =
@@ -188,121 +194,6 @@ impl Row for LagRow {
             or_dash(self.member.as_ref()),
         ]
     }
-}
-
-/// Table row with the state of a work queue in one partition.
-#[derive(Serialize)]
-struct QueueRow {
-    topic: String,
-    partition: u32,
-    unsettled: u64,
-    leased: u64,
-    failed: u64,
-    #[serde(rename = "dying")]
-    pending_dead_letters: u64,
-    /// Highest number of failed attempts of any record that is still in the queue.
-    attempts: u32,
-    /// Offset of the oldest record that is still in the queue, if there is one.
-    oldest: Option<u64>,
-    accepted: u64,
-    dead: u64,
-    expired: u64,
-    purged: u64,
-    /// Number of keys blocked by a failed record. `blocked_records` counts the records that wait behind such records,
-    /// and `top_blocking_offset` is the offset of the failed record that blocks the most.
-    blocked_keys: u64,
-    blocked_records: u64,
-    #[serde(rename = "blocked_most_by")]
-    top_blocking_offset: Option<u64>,
-    #[serde(rename = "stuck")]
-    blocked_reason: String,
-}
-
-impl Row for QueueRow {
-    const COLUMNS: &'static [&'static str] = &[
-        "TOPIC",
-        "PARTITION",
-        "REMAINING",
-        "IN PROGRESS",
-        "FAILED",
-        "ATTEMPTS",
-        "OLDEST OFFSET",
-        "DONE",
-        "DEAD",
-        "EXPIRED",
-        "PURGED",
-    ];
-    fn cells(&self) -> Vec<String> {
-        let attempts = self.attempts.to_string();
-        let numbers = [self.accepted, self.dead + self.pending_dead_letters, self.expired, self.purged];
-        let first =
-            [self.partition.to_string(), self.unsettled.to_string(), self.leased.to_string(), self.failed.to_string()];
-        let cells = std::iter::once(self.topic.clone()).chain(first).chain([attempts, or_dash(self.oldest)]);
-        cells.chain(numbers.map(|n| n.to_string())).collect()
-    }
-}
-
-impl From<QueueState> for QueueRow {
-    fn from(QueueState { topic, partition, state }: QueueState) -> Self {
-        Self {
-            topic: topic.to_string(),
-            partition,
-            unsettled: state.unsettled,
-            leased: state.leased,
-            failed: state.failed,
-            pending_dead_letters: state.dying,
-            attempts: state.attempts,
-            oldest: (state.unsettled > 0).then_some(state.start),
-            accepted: state.accepted,
-            dead: state.dead,
-            expired: state.expired,
-            purged: state.purged,
-            blocked_keys: state.blocked.map_or(0, |blocked| blocked.keys),
-            blocked_records: state.blocked.map_or(0, |blocked| blocked.records),
-            top_blocking_offset: state.blocked.map(|blocked| blocked.worst),
-            blocked_reason: state.stuck,
-        }
-    }
-}
-
-async fn describe_queue(
-    context: &CommandContext,
-    admin: &Admin,
-    group: &GroupName,
-    queues: BTreeMap<TopicName, QueueSpec>,
-) -> anyhow::Result<()> {
-    let topics: Vec<_> = queues.keys().cloned().collect();
-    let states = admin.describe_queue(group, &topics, None).await.map_err(super::error_with_advice)?;
-    let rows: Vec<_> = states.into_iter().map(QueueRow::from).collect();
-
-    if context.output == OutputFormat::Table {
-        for (topic, queue) in &queues {
-            output::print_line(format!("work queue {group} of topic {topic}: {queue}"))?;
-        }
-    }
-    context.output.print_rows(&rows, "")?;
-
-    for row in rows.iter().filter(|row| !row.blocked_reason.is_empty()) {
-        output::eprint_line(format!(
-            "{}/{}: dead-lettering is blocked with {} pending: {}",
-            row.topic, row.partition, row.pending_dead_letters, row.blocked_reason
-        ));
-    }
-
-    for row in rows.iter().filter(|_| context.output == OutputFormat::Table) {
-        let Some(offset) = row.top_blocking_offset else { continue };
-        let keys = output::pluralize(row.blocked_keys, "key");
-        let records = output::pluralize(row.blocked_records, "record");
-        let location = format!("{}/{}", row.topic, row.partition);
-        output::print_line(format!(
-            "{location}: {keys} blocked, with {records} waiting; see `highwater why {location}:{offset}`"
-        ))?;
-    }
-
-    if let Some(row) = rows.iter().find(|row| row.dead > 0) {
-        context.print_hint(|| format!("list the dead letters with `highwater dlq list {} -g {group}`", row.topic));
-    }
-    Ok(())
 }
 
 #[derive(Serialize)]
@@ -398,9 +289,11 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 .print_rows(&rows, "no consumer groups; create one with `highwater consume TOPIC -g NAME`")?;
         }
         Command::Describe { group } => {
-            let queues = admin.queues_of(&group).await.map_err(super::error_with_advice)?;
+            let topics = admin.topics().await.map_err(super::error_with_advice)?;
+            let mut queues = BTreeMap::new();
+            queues.extend(topics.iter().filter_map(|it| Some((it.name.clone(), queue::find_queue(it, &group)?))));
             if !queues.is_empty() {
-                describe_queue(context, &admin, &group, queues).await?;
+                queue::describe(context, &admin, &group, queues).await?;
                 if topics_of_group_named_like_queue(&admin, &group).await.is_none() {
                     return Ok(());
                 }

@@ -1,6 +1,6 @@
 //! Output of the same rows as tables for people or JSON for machines. A closed pipe (`| head`) is an error here, which
 //! `main` treats as a normal end; `println!` would panic. Messages other than results go to stderr, whether or not it
-//! is read.
+//! is read. Everything that is printed here is escaped, so that users' text cannot control a terminal.
 
 use serde::Serialize;
 use std::{
@@ -8,6 +8,9 @@ use std::{
     fmt::Display,
     io::{IsTerminal as _, Write as _},
 };
+
+/// The control characters that text of several lines keeps.
+const LAYOUT_CHARACTERS: [char; 2] = ['\n', '\t'];
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -43,19 +46,27 @@ impl OutputFormat {
     pub(crate) fn print_value(self, value: &impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
         match self {
             Self::Json => print_line(serde_json::to_string_pretty(value)?),
-            Self::Table => print_line(text()),
+            Self::Table => print_line(escape_for_terminal(text().as_bytes())),
         }
     }
 }
 
-/// Prints a line to stderr, ignoring errors so that the command continues.
+/// Prints a message to stderr, escaped for a terminal. Errors are ignored, so that the command continues.
 pub(crate) fn eprint_line(line: impl Display) {
-    let _ = writeln!(std::io::stderr(), "{line}");
+    let _ = writeln!(std::io::stderr(), "{}", escape_for_terminal(line.to_string().as_bytes()));
 }
 
-/// Prints a line to stdout.
+/// Prints text or JSON to stdout. Characters that control a terminal are escaped as in JSON, which keeps its meaning.
 pub(crate) fn print_line(line: impl Display) -> anyhow::Result<()> {
-    Ok(writeln!(std::io::stdout(), "{line}")?)
+    Ok(writeln!(std::io::stdout(), "{}", escape_as_in_json(line.to_string()))?)
+}
+
+fn escape_as_in_json(text: String) -> String {
+    let is_unsafe = |c: char| needs_escape(c) && !LAYOUT_CHARACTERS.contains(&c);
+    if !text.contains(is_unsafe) {
+        return text;
+    }
+    text.chars().map(|c| if is_unsafe(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() }).collect()
 }
 
 /// Quotes a word for a shell, if it needs quotes.
@@ -104,11 +115,10 @@ fn needs_escape(c: char) -> bool {
 
 /// Like [`escape`], for text of several lines: keeps line breaks and tabs, and shows invalid UTF-8 like `\xe9`.
 pub(crate) fn escape_for_terminal(bytes: &[u8]) -> String {
-    const KEPT: [char; 2] = ['\n', '\t'];
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
-        for part in chunk.valid().split_inclusive(KEPT) {
-            let (content, separator) = part.split_at(part.trim_end_matches(KEPT).len());
+        for part in chunk.valid().split_inclusive(LAYOUT_CHARACTERS) {
+            let (content, separator) = part.split_at(part.trim_end_matches(LAYOUT_CHARACTERS).len());
             text += &escape(content);
             text += separator;
         }
@@ -119,7 +129,8 @@ pub(crate) fn escape_for_terminal(bytes: &[u8]) -> String {
 
 /// Formats aligned columns, numbers to the right. A table of few rows that is wider than the terminal is transposed.
 pub(crate) fn format_table(columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
-    let rows: Vec<Vec<String>> = rows.into_iter().collect();
+    let escape_row = |row: Vec<String>| row.iter().map(|cell| escape(cell).into_owned()).collect();
+    let rows: Vec<Vec<String>> = rows.into_iter().map(escape_row).collect();
     let table_text = align_columns(columns, rows.clone());
     match terminal_width() {
         Some(width) => fit_to_width(width, table_text, columns, &rows),
@@ -213,6 +224,21 @@ mod tests {
         assert_eq!(escape_for_terminal(b"a\tb\n\x1b[2J\r\x7f"), "a\tb\n\\x1b[2J\\x0d\\x7f");
         assert_eq!(escape_for_terminal("caf\u{e9} \u{9b}2J".as_bytes()), "caf\u{e9} \\x9b2J");
         assert_eq!(escape_for_terminal(b"caf\xe9"), "caf\\xe9");
+    }
+
+    #[test]
+    fn table_cell_with_a_line_break_or_an_escape_stays_in_its_row() {
+        let table = format_table(&["KEY"], [vec!["a\nb\t\x1b[2J\u{202e}".into()]]);
+        assert_eq!(table, "KEY\na\\nb\\t\\x1b[2J\\u{202e}");
+        assert_eq!(escape(&escape("a\n\x07")), "a\\n\\x07");
+    }
+
+    #[test]
+    fn json_keeps_its_value_when_terminal_controls_are_escaped() {
+        let value = serde_json::json!({ "key": "\u{9b}2J\x7f\n\u{202e}" });
+        let printed = escape_as_in_json(serde_json::to_string_pretty(&value).unwrap());
+        assert!(printed.is_ascii() && !printed.contains('\x7f'), "{printed}");
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&printed).unwrap(), value);
     }
 
     #[test]

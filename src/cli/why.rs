@@ -2,18 +2,27 @@
 //! record is *settled* once it has left a queue: completed, dead-lettered, expired or purged. A *dead letter* is its
 //! copy in the dead-letter topic.
 
+mod queue;
+
 use super::{
-    CommandContext,
-    dlq::{self, DeadLetter},
+    CommandContext, error_with_advice,
+    group::WorkerSummary,
     output::{self, Row},
 };
 use crate::{
-    client::{Client, Code, Delivery, GroupKind, QueuePartition, RecordState, Stage},
-    types::{GroupName, Position, TopicName},
+    client::{Admin, Client, Code, Delivery, GroupKind, QueueQuery, TopicMetadata},
+    types::{GroupName, Position, QUEUE_SETTING, QueueConfig, TopicName},
 };
-use jiff::{SignedDuration, Timestamp};
+use anyhow::Context as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use queue::QueuedRecord;
 use serde::Serialize;
-use std::{process::ExitCode, str::FromStr, time::Duration};
+use std::{fmt, process::ExitCode, str::FromStr, time::Duration};
+
+/// Maximum number of queues that are queried at a time.
+const CONCURRENT_QUERIES_MAX: usize = 16;
+/// Timeout for reading the record itself; without it, its age and the effect of filters are not shown.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments of `why`.
 #[derive(clap::Args)]
@@ -43,6 +52,12 @@ impl FromStr for RecordLocation {
     }
 }
 
+impl fmt::Display for RecordLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}:{}", self.topic, self.partition, self.offset)
+    }
+}
+
 /// The record's history in one group.
 #[derive(Serialize)]
 struct RecordHistory {
@@ -53,14 +68,36 @@ struct RecordHistory {
     attempts: Option<u32>,
     #[serde(rename = "said")]
     details: String,
+    /// Number of deliveries, whether or not they failed; absent unless the record is in a queue.
+    deliveries: Option<u32>,
+    /// The worker that holds the record.
+    worker: Option<WorkerSummary>,
+    age_ms: Option<u64>,
+    /// Reasons why the queue delivers or forwards no records in this partition, if the record waits for that.
+    pauses: Vec<String>,
+}
+
+impl RecordHistory {
+    fn new(group: &GroupName, kind: &'static str, state: &'static str, details: String) -> Self {
+        Self {
+            group: group.to_string(),
+            kind,
+            state,
+            attempts: None,
+            details,
+            deliveries: None,
+            worker: None,
+            age_ms: None,
+            pauses: Vec::new(),
+        }
+    }
 }
 
 impl Row for RecordHistory {
     const COLUMNS: &'static [&'static str] = &["GROUP", "KIND", "STATE", "FAILURES", "DETAILS"];
     fn cells(&self) -> Vec<String> {
-        let details = output::escape_for_terminal(self.details.as_bytes());
-        let attempts = super::output::or_dash(self.attempts);
-        vec![self.group.clone(), self.kind.into(), self.state.into(), attempts, details]
+        let attempts = output::or_dash(self.attempts);
+        vec![self.group.clone(), self.kind.into(), self.state.into(), attempts, self.details.clone()]
     }
 }
 
@@ -70,27 +107,54 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
     Ok(ExitCode::SUCCESS)
 }
 
-async fn collect_histories(client: &Client, record: &RecordLocation) -> anyhow::Result<Vec<RecordHistory>> {
-    let RecordLocation { topic, partition, offset } = record;
+/// Contacts only the leader of the record's own partition, so the topic's other partitions need none.
+async fn collect_histories(client: &Client, location: &RecordLocation) -> anyhow::Result<Vec<RecordHistory>> {
+    let RecordLocation { topic, partition, offset } = location;
     let admin = client.admin();
-    let ends = admin.list_offsets(topic, Position::Latest).await.map_err(super::error_with_advice)?;
-    let end = ends.get(partition).copied();
-    let end = end.ok_or_else(|| {
-        anyhow::anyhow!("partition {partition} not found: topic {topic} has partitions 0 to {}", ends.len() - 1)
-    })?;
+    let described = admin.describe_topic(topic).await.map_err(error_with_advice)?;
+    let last_partition = described.partitions.len().saturating_sub(1);
+    anyhow::ensure!(
+        *partition as usize <= last_partition,
+        "partition {partition} not found: topic {topic} has partitions 0 to {last_partition}"
+    );
+    let stored = admin.stored_offsets(&described, *partition).await.map_err(error_with_advice)?;
+    let end = stored.end;
     anyhow::ensure!(*offset < end, "offset {offset} does not exist yet: {topic}/{partition} ends at offset {end}");
 
-    let mut histories = Vec::new();
-    let described = admin.describe_topic(topic).await.map_err(super::error_with_advice)?;
-    let groups = described.settings.iter().filter_map(|(name, _)| name.strip_prefix(crate::types::QUEUE_SETTING));
-    for group in groups.filter_map(|group| group.parse::<GroupName>().ok()) {
-        let queue = fetch_queue_state(client, record, &group).await?;
-        histories.push(history_in_queue(client, record, group, queue).await?);
-    }
+    let queues: Vec<_> = queue_configs(&described).collect();
+    let record = if queues.is_empty() || *offset < stored.start { None } else { read_record(client, location).await };
+    let explain = async |(group, config): &(GroupName, QueueConfig)| {
+        let query = QueueQuery::default().partition(*partition).record(*offset);
+        let found = admin.inspect_queue_in(group, std::slice::from_ref(&described), query).await;
+        let (queue, details) = found.map_err(error_with_advice)?.pop().context("the partition was not described")?;
+        let queued = QueuedRecord { location, record: record.as_ref(), group, config, queue: queue.state, details };
+        anyhow::Ok(queued.explain(client).await)
+    };
+    let explanations = stream::iter(&queues).map(|queue| explain(queue)).buffered(CONCURRENT_QUERIES_MAX);
 
-    for group in
-        super::group::list_consumer_groups(&admin).await?.into_iter().filter(|group| group.kind == GroupKind::Offset)
-    {
+    let mut histories: Vec<_> = explanations.try_collect().await?;
+    histories.extend(histories_in_consumer_groups(&admin, location).await?);
+    Ok(histories)
+}
+
+fn queue_configs(topic: &TopicMetadata) -> impl Iterator<Item = (GroupName, QueueConfig)> {
+    let settings = topic.settings.iter();
+    settings.filter_map(|(name, text)| Some((name.strip_prefix(QUEUE_SETTING)?.parse().ok()?, text.parse().ok()?)))
+}
+
+async fn read_record(client: &Client, location: &RecordLocation) -> Option<Delivery> {
+    let start = (location.topic.clone(), location.partition, Position::Offset(location.offset));
+    let mut consumer = client.consumer().assign([start]).await.ok()?;
+    let records = consumer.poll(READ_TIMEOUT).await.ok()?;
+    records.into_iter().find(|record| record.offset == location.offset)
+}
+
+async fn histories_in_consumer_groups(admin: &Admin, location: &RecordLocation) -> anyhow::Result<Vec<RecordHistory>> {
+    let RecordLocation { topic, partition, offset } = location;
+    let groups = super::group::list_consumer_groups(admin).await?;
+
+    let mut histories = Vec::new();
+    for group in groups.into_iter().filter(|group| group.kind == GroupKind::Offset) {
         let (state, details) = match admin.committed(&group.group, topic).await {
             Err(error) if error.code() == Some(Code::UnknownGroup) => continue,
             Err(error) => ("unknown", error.to_string()),
@@ -102,160 +166,7 @@ async fn collect_histories(client: &Client, record: &RecordLocation) -> anyhow::
                 None => ("unknown", "no committed offset in this partition".into()),
             },
         };
-        histories.push(RecordHistory {
-            group: group.group.to_string(),
-            kind: "offset",
-            state,
-            attempts: None,
-            details,
-        });
+        histories.push(RecordHistory::new(&group.group, "offset", state, details));
     }
-
     Ok(histories)
-}
-
-/// Fetches the state of a queue in the record's partition, including the state of that record.
-async fn fetch_queue_state(
-    client: &Client,
-    record: &RecordLocation,
-    group: &GroupName,
-) -> anyhow::Result<QueuePartition> {
-    let RecordLocation { topic, partition, offset } = record;
-    let states = client.admin().describe_queue(group, std::slice::from_ref(topic), Some(*offset)).await;
-    let found = states.map_err(super::error_with_advice)?.into_iter().find(|state| state.partition == *partition);
-    found.map(|found| found.state).ok_or_else(|| anyhow::anyhow!("topic {topic} has no partition {partition}"))
-}
-
-async fn history_in_queue(
-    client: &Client,
-    record: &RecordLocation,
-    group: GroupName,
-    queue: QueuePartition,
-) -> anyhow::Result<RecordHistory> {
-    let outcome = describe_outcome(&queue, record.offset);
-    let RecordState { stage, attempts, reason, not_before_ms, last_ms, behind, .. } = queue.record.unwrap_or_default();
-    let last_failure = || format!("last failure {}: {reason}", format_relative_time(last_ms));
-    let history = |state, attempts, details| RecordHistory {
-        group: group.to_string(),
-        kind: "queue",
-        state,
-        attempts: Some(attempts),
-        details,
-    };
-    let settled = || RecordHistory { attempts: None, ..history("settled", 0, outcome) };
-
-    Ok(match stage {
-        Stage::Unborn => history("not there yet", 0, String::new()),
-        Stage::Fresh => match behind {
-            Some(blocking_offset) => history(
-                "waiting",
-                0,
-                format!("blocked by {}/{}:{blocking_offset}, which has the same key", record.topic, record.partition),
-            ),
-            None => history("waiting", 0, "waiting for a worker".into()),
-        },
-        Stage::Leased if attempts > 0 => history("at work", attempts, last_failure()),
-        Stage::Leased => history("at work", 0, "leased to a worker, first attempt".into()),
-        Stage::Failed if not_before_ms <= super::time::now_ms().unsigned_abs() => {
-            history("failed", attempts, format!("{}; waiting for a worker", last_failure()))
-        }
-        Stage::Failed => history(
-            "failed",
-            attempts,
-            format!("{}; next attempt {}", last_failure(), format_relative_time(not_before_ms)),
-        ),
-        Stage::Dying => history("dead", attempts, format!("{}; being moved to the dead-letter topic", last_failure())),
-        // This queue has dead-lettered nothing, so a dead letter that names this record is from an earlier topic or
-        // queue of the same name.
-        Stage::Settled if queue.dead == 0 => settled(),
-        Stage::Settled => match find_dead_letter(client, record, &group).await? {
-            Some(dead_letter) => {
-                let letter = DeadLetter::from(&dead_letter);
-                let location = RecordLocation {
-                    topic: dead_letter.topic,
-                    partition: dead_letter.partition,
-                    offset: dead_letter.offset,
-                };
-                // A dead-letter topic that the user created may lack the `dlq` queue.
-                let listed = fetch_queue_state(client, &location, &dlq::DLQ_GROUP.parse()?)
-                    .await
-                    .ok()
-                    .and_then(|list| list.record);
-                let follow_up = match listed.map(|listed| listed.stage) {
-                    Some(Stage::Settled) => "already replayed or purged".to_owned(),
-                    _ => format!("see `highwater dlq list {} -g {group}`", record.topic),
-                };
-                history("dead", letter.attempts, format!("{}; {follow_up}", letter.reason))
-            }
-            None => settled(),
-        },
-    })
-}
-
-/// Describes how a record without a dead letter was settled. A queue keeps only totals, so all outcomes seen in the
-/// partition are named.
-fn describe_outcome(queue: &QueuePartition, offset: u64) -> String {
-    let total = queue.unsettled + queue.accepted + queue.dead + queue.expired + queue.purged;
-    let start_offset = queue.end.saturating_sub(total);
-    if offset < start_offset {
-        return format!("skipped: the queue started at offset {start_offset}");
-    }
-
-    let outcomes = [(queue.accepted, "completed by a worker"), (queue.expired, "expired"), (queue.purged, "purged")];
-    let outcomes: Vec<_> =
-        outcomes.into_iter().filter(|(records, _)| *records > 0).map(|(_, outcome)| outcome).collect();
-    match (outcomes.join(", or "), queue.dead) {
-        (details, _) if details.is_empty() => "moved to another topic (no matching dead letter found)".into(),
-        (details, 0) => details,
-        (details, _) => format!("{details} (no matching dead letter found)"),
-    }
-}
-
-/// Finds the newest dead letter of a record, even if it was replayed or purged.
-async fn find_dead_letter(
-    client: &Client,
-    record: &RecordLocation,
-    group: &GroupName,
-) -> anyhow::Result<Option<Delivery>> {
-    let Some(dead) = dlq::find_dead_letter_topic(client, &record.topic, group).await? else { return Ok(None) };
-    let origin = format!("{}/{}:{}", record.topic, record.partition, record.offset);
-    let mut reader = client.read_all(&dead).await.map_err(super::error_with_advice)?;
-    let is_match = |dead: &Delivery| {
-        let letter = DeadLetter::from(dead);
-        letter.has_origin(&origin) && letter.is_from_queue(&record.topic, group)
-    };
-
-    let mut newest = None;
-    while let Some(records) = reader.next().await.map_err(super::error_with_advice)? {
-        newest = records.into_iter().rfind(is_match).or(newest);
-    }
-    Ok(newest)
-}
-
-/// Formats a time relative to now: `3 s ago`, `in 5 min`.
-fn format_relative_time(ms: u64) -> String {
-    let Ok(at) = Timestamp::from_millisecond(i64::try_from(ms).unwrap_or(i64::MAX)) else { return "never".into() };
-    let now = Timestamp::from_millisecond(super::time::now_ms()).unwrap_or(at);
-    let since = now.duration_since(at);
-    let format_span =
-        |span: Duration| super::time::format_duration(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
-    match since > SignedDuration::ZERO {
-        true => format!("{} ago", format_span(since.unsigned_abs())),
-        false => format!("in {}", format_span(since.unsigned_abs())),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cli_explains_finished_job_using_only_outcomes_that_occurred_in_its_partition() {
-        let queue =
-            |accepted, expired| QueuePartition { end: 9, unsettled: 2, accepted, expired, ..Default::default() };
-        assert_eq!(describe_outcome(&queue(4, 0), 3), "completed by a worker");
-        assert_eq!(describe_outcome(&queue(0, 4), 3), "expired");
-        assert_eq!(describe_outcome(&queue(2, 2), 3), "completed by a worker, or expired");
-        assert_eq!(describe_outcome(&queue(4, 0), 2), "skipped: the queue started at offset 3");
-    }
 }

@@ -367,6 +367,21 @@ impl Admin {
         Ok(self.topic_offsets(name, at).await?.0)
     }
 
+    /// Returns the offsets of the records that one partition has now. The topic's other partitions need no leader.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn stored_offsets(
+        &self,
+        topic: &TopicMetadata,
+        partition: u32,
+    ) -> Result<std::ops::Range<u64>, AdminError> {
+        let at = TopicPartition { topic: topic.id, partition };
+        let lookup = async |position| match self.query_offsets(vec![(at, topic.name.to_string(), position)]).await {
+            (_, Some(error)) => Err(error),
+            (found, None) => Ok(found.get(&at).copied().unwrap_or_default()),
+        };
+        Ok(lookup(Position::Earliest).await?..lookup(Position::Latest).await?)
+    }
+
     async fn topic_offsets(
         &self,
         name: &TopicName,

@@ -283,10 +283,24 @@ impl Admin {
         topics: &[TopicName],
         query: QueueQuery,
     ) -> Result<Vec<(QueueState, QueueDetails)>, AdminError> {
+        let mut described = Vec::new();
+        for name in topics {
+            described.push(self.describe_topic(name).await?);
+        }
+        self.inspect_queue_in(group, &described, query).await
+    }
+
+    /// Like [`inspect_queue`](Self::inspect_queue), for topics whose metadata the caller has already fetched.
+    pub(crate) async fn inspect_queue_in(
+        &self,
+        group: &GroupName,
+        topics: &[super::TopicMetadata],
+        query: QueueQuery,
+    ) -> Result<Vec<(QueueState, QueueDetails)>, AdminError> {
         let client = self.client();
         let mut pending = BTreeMap::new();
-        for name in topics {
-            let topic = self.describe_topic(name).await?;
+        for topic in topics {
+            let name = &topic.name;
             let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
             let partitions = match query.partition {
                 Some(partition) if partition >= count => return Err(partition_not_found(name, partition, count)),

@@ -1,6 +1,10 @@
 //! Work queues from the command line: `work`, `dlq`, `why`, `schedule`, and the queue output of `group` and `topic`.
 
+mod bench;
+mod dead_letters;
+mod inspection;
 mod settings;
+mod supervision;
 
 use crate::support::{self, ChildGuard, Cluster};
 use rustix::process::{Pid, Signal};

@@ -1,0 +1,282 @@
+//! Explains the state of one record in a work queue.
+
+use super::{RecordHistory, RecordLocation};
+use crate::{
+    cli::{
+        dlq::{self, DeadLetter},
+        error_with_advice,
+        group::{WorkerSummary, age_ms},
+        time,
+    },
+    client::{Client, Delivery, QueueDetails, QueuePartition, QueueQuery, RecordState, Stage},
+    filter::Filter,
+    types::{GroupName, QueueConfig, QueueMode, TARGET_QUEUE_HEADER},
+};
+
+/// A record, as one queue sees it.
+pub(super) struct QueuedRecord<'a> {
+    pub(super) location: &'a RecordLocation,
+    /// The record itself, unless it could not be read.
+    pub(super) record: Option<&'a Delivery>,
+    pub(super) group: &'a GroupName,
+    pub(super) config: &'a QueueConfig,
+    pub(super) queue: QueuePartition,
+    pub(super) details: QueueDetails,
+}
+
+impl QueuedRecord<'_> {
+    /// Returns the record's history, with its dead letter if it has one.
+    pub(super) async fn explain(&self, client: &Client) -> RecordHistory {
+        let mut history = self.history();
+        // If this queue has dead-lettered nothing, a dead letter that names this record is from an earlier topic or
+        // queue of the same name.
+        if self.state().stage != Stage::Settled || self.queue.dead == 0 || self.is_schedule() {
+            return history;
+        }
+
+        match self.find_dead_letter(client).await {
+            Ok(Some(dead_letter)) => {
+                let letter = DeadLetter::from(&dead_letter);
+                let follow_up = match is_replayed_or_purged(client, &dead_letter).await {
+                    Some(true) => "already replayed or purged".to_owned(),
+                    _ => format!("see `highwater dlq list {} -g {}`", self.location.topic, self.group),
+                };
+                history.state = "dead";
+                history.attempts = Some(letter.attempts);
+                history.details = format!("{}; {follow_up}", letter.reason);
+            }
+            Ok(None) => {}
+            Err(error) => history.details = format!("its dead letter, if it has one, could not be read: {error}"),
+        }
+        history
+    }
+
+    fn is_schedule(&self) -> bool {
+        self.config.spec.mode == QueueMode::Schedule
+    }
+
+    fn state(&self) -> RecordState {
+        self.queue.record.clone().unwrap_or_default()
+    }
+
+    /// Returns the history as far as the queue knows it.
+    fn history(&self) -> RecordHistory {
+        let record = self.state();
+        let deliveries = self.details.record.as_ref().map(|details| details.deliveries);
+        let worker = self.details.record.as_ref().and_then(|it| it.worker.clone()).map(WorkerSummary::from);
+
+        let mut details = Vec::new();
+        if record.attempts > 0 {
+            details.push(format!("last failure {}: {}", format_relative_time(record.last_ms), record.reason));
+        }
+        let state = match record.stage {
+            Stage::Unborn => "not there yet",
+            Stage::Fresh | Stage::Failed => {
+                details.extend(self.reasons_for_waiting(&record));
+                if record.attempts > 0 { "failed" } else { "waiting" }
+            }
+            Stage::Leased => {
+                let lease = worker.as_ref().map_or_else(|| "leased to a worker".into(), WorkerSummary::describe_lease);
+                details.push(match deliveries {
+                    Some(delivery @ 2..) => format!("{lease}, delivery {delivery}"),
+                    _ if record.attempts == 0 => format!("{lease}, first attempt"),
+                    _ => lease,
+                });
+                "at work"
+            }
+            Stage::Dying if self.is_schedule() => {
+                details.push("due; being moved to its topic".into());
+                "waiting"
+            }
+            Stage::Dying => {
+                details.push("being moved to the dead-letter topic".into());
+                "dead"
+            }
+            Stage::Settled => {
+                details.push(self.describe_outcome());
+                "settled"
+            }
+        };
+
+        let is_unsettled = !matches!(record.stage, Stage::Unborn | Stage::Settled);
+        let pauses =
+            if is_unsettled && record.stage != Stage::Leased { self.details.pauses.clone() } else { Vec::new() };
+        let age = self.record.map(|record| age_ms(record.timestamp));
+        details.extend(pauses.iter().cloned());
+        details.extend(age.filter(|_| is_unsettled).map(|age| format!("{} old", time::format_duration(age))));
+        RecordHistory {
+            attempts: (record.stage != Stage::Settled).then_some(record.attempts),
+            deliveries: deliveries.filter(|_| is_unsettled),
+            worker,
+            age_ms: age,
+            pauses,
+            ..RecordHistory::new(self.group, "queue", state, details.join("; "))
+        }
+    }
+
+    fn reasons_for_waiting(&self, record: &RecordState) -> Vec<String> {
+        if let Some(exclusion) = self.describe_exclusion() {
+            return vec![format!("will be skipped: {exclusion}")];
+        }
+
+        let RecordLocation { topic, partition, offset } = self.location;
+        let mut reasons = Vec::new();
+        if record.not_before_ms > time::now_ms().unsigned_abs() {
+            let event = if self.is_schedule() { "due" } else { "next attempt" };
+            reasons.push(format!("{event} {}", format_relative_time(record.not_before_ms)));
+        }
+        if let Some(blocking_offset) = record.behind {
+            reasons.push(format!("blocked by {topic}/{partition}:{blocking_offset}, which has the same key"));
+        } else if matches!(self.config.spec.mode, QueueMode::Exclusive | QueueMode::Failover)
+            && self.queue.start < *offset
+        {
+            let mode = self.config.spec.mode;
+            reasons
+                .push(format!("blocked by {topic}/{partition}:{}, which is earlier (mode {mode})", self.queue.start));
+        }
+        if self.details.record.as_ref().is_some_and(|details| details.is_suspect) {
+            reasons
+                .push("its worker was lost; it waits for its turn, as a worker runs one such record at a time".into());
+        }
+
+        if reasons.is_empty() {
+            reasons.push(if self.is_schedule() { "waiting for its due time" } else { "waiting for a worker" }.into());
+        }
+        reasons
+    }
+
+    /// Returns the reason why the queue, as it is defined now, delivers the record to no worker.
+    fn describe_exclusion(&self) -> Option<String> {
+        let headers = &self.record.filter(|_| !self.is_schedule())?.headers;
+        let target = headers.iter().rfind(|header| header.name == TARGET_QUEUE_HEADER);
+        if let Some(target) = target.and_then(|header| header.value.as_deref())
+            && target != self.group.as_str().as_bytes()
+        {
+            return Some(format!("it is addressed to the queue {}", String::from_utf8_lossy(target)));
+        }
+
+        let filter: Filter = self.config.filter.as_ref()?.parse().ok()?;
+        (!filter.matches(headers)).then(|| format!("it does not match the queue's filter ({filter})"))
+    }
+
+    /// Describes how a record without a dead letter was settled. A queue keeps only totals, so all outcomes seen in the
+    /// partition are named.
+    fn describe_outcome(&self) -> String {
+        if self.is_schedule() {
+            return "delivered or cancelled".into();
+        }
+
+        let Self { queue, details, .. } = self;
+        let total = queue.unsettled + queue.accepted + queue.dead + queue.expired + queue.purged + details.filtered;
+        let start_offset = queue.end.saturating_sub(total);
+        if self.location.offset < start_offset {
+            return format!("skipped: the queue started at offset {start_offset}");
+        }
+        if let Some(exclusion) = self.describe_exclusion().filter(|_| details.filtered > 0) {
+            return format!("skipped: {exclusion}");
+        }
+
+        // A record that passes the filter now is taken to have passed it before.
+        let has_other_outcomes = queue.accepted + queue.expired + queue.purged > 0;
+        let filtered = if self.record.is_some() && has_other_outcomes { 0 } else { details.filtered };
+        let outcomes = [
+            (queue.accepted, "completed by a worker"),
+            (queue.expired, "expired"),
+            (queue.purged, "purged"),
+            (filtered, "filtered out"),
+        ];
+        let outcomes: Vec<_> = outcomes.into_iter().filter(|(records, _)| *records > 0).map(|(_, it)| it).collect();
+        match (outcomes.join(", or "), queue.dead) {
+            (outcomes, _) if outcomes.is_empty() => "moved to another topic (no matching dead letter found)".into(),
+            (outcomes, 0) => outcomes,
+            (outcomes, _) => format!("{outcomes} (no matching dead letter found)"),
+        }
+    }
+
+    /// Finds the newest dead letter of the record, even if it was replayed or purged.
+    async fn find_dead_letter(&self, client: &Client) -> anyhow::Result<Option<Delivery>> {
+        let Self { location, group, .. } = self;
+        let Some(dead) = dlq::find_dead_letter_topic(client, &location.topic, group).await? else { return Ok(None) };
+        let origin = location.to_string();
+        let mut reader = client.read_all(&dead).await.map_err(error_with_advice)?;
+        let is_match = |dead: &Delivery| {
+            let letter = DeadLetter::from(dead);
+            letter.has_origin(&origin) && letter.is_from_queue(&location.topic, group)
+        };
+
+        let mut newest = None;
+        while let Some(records) = reader.next().await.map_err(error_with_advice)? {
+            newest = records.into_iter().rfind(is_match).or(newest);
+        }
+        Ok(newest)
+    }
+}
+
+/// `None` if that is not known: a dead-letter topic that the user created may lack the `dlq` queue.
+async fn is_replayed_or_purged(client: &Client, letter: &Delivery) -> Option<bool> {
+    let query = QueueQuery::default().partition(letter.partition).record(letter.offset);
+    let group = dlq::DLQ_GROUP.parse().ok()?;
+    let (queue, _) =
+        client.admin().inspect_queue(&group, std::slice::from_ref(&letter.topic), query).await.ok()?.pop()?;
+    Some(queue.state.record?.stage == Stage::Settled)
+}
+
+/// Formats a time, in milliseconds since 1970, relative to now: `3 s ago`, `in 5 min`.
+fn format_relative_time(ms: u64) -> String {
+    let now_ms = time::now_ms().unsigned_abs();
+    let span = time::format_duration(ms.abs_diff(now_ms));
+    if ms < now_ms { format!("{span} ago") } else { format!("in {span}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::{RecordDetails, WorkerLeases};
+
+    fn explain(config: &str, offset: u64, queue: QueuePartition, details: QueueDetails) -> String {
+        let location = RecordLocation { topic: "jobs".parse().unwrap(), partition: 0, offset };
+        let group = "workers".parse().unwrap();
+        let config = config.parse().unwrap();
+        QueuedRecord { location: &location, record: None, group: &group, config: &config, queue, details }
+            .history()
+            .details
+    }
+
+    #[test]
+    fn cli_explains_finished_job_using_only_outcomes_that_occurred_in_its_partition() {
+        let outcome = |accepted, expired, filtered, offset| {
+            let queue = QueuePartition { end: 9, unsettled: 2, accepted, expired, ..Default::default() };
+            explain("", offset, queue, QueueDetails { filtered, ..Default::default() })
+        };
+        assert_eq!(outcome(4, 0, 0, 3), "completed by a worker");
+        assert_eq!(outcome(0, 4, 0, 3), "expired");
+        assert_eq!(outcome(2, 2, 0, 3), "completed by a worker, or expired");
+        assert_eq!(outcome(2, 0, 2, 3), "completed by a worker, or filtered out");
+        assert_eq!(outcome(4, 0, 0, 2), "skipped: the queue started at offset 3");
+    }
+
+    #[test]
+    fn cli_names_the_worker_of_a_leased_record_and_every_reason_why_another_waits() {
+        let queue = |stage, behind| QueuePartition {
+            record: Some(RecordState { stage, behind, ..Default::default() }),
+            ..Default::default()
+        };
+        let details =
+            |record| QueueDetails { record: Some(record), pauses: vec!["paused".into()], ..Default::default() };
+
+        let worker = Some(WorkerLeases { name: "web-1".into(), records: 1, held_ms: 3_000 });
+        let leased = details(RecordDetails { deliveries: 2, worker, is_suspect: false });
+        assert_eq!(explain("", 5, queue(Stage::Leased, None), leased), "leased to web-1 for 3 s, delivery 2");
+
+        let suspect = details(RecordDetails { is_suspect: true, ..Default::default() });
+        assert_eq!(
+            explain("mode=keyed", 5, queue(Stage::Failed, Some(2)), suspect),
+            "blocked by jobs/0:2, which has the same key; its worker was lost; it waits for its turn, as a worker runs \
+             one such record at a time; paused"
+        );
+        assert_eq!(
+            explain("mode=exclusive", 5, queue(Stage::Fresh, None), QueueDetails::default()),
+            "blocked by jobs/0:0, which is earlier (mode exclusive)"
+        );
+    }
+}

@@ -13,6 +13,11 @@ pub trait Host: Send + Sync + 'static {
     fn random_u64(&self) -> u64;
     /// Starts a task in the background; the task runs until its future completes.
     fn spawn(&self, task: BoxFuture<'static, ()>);
+    /// Returns a name by which an operator can find this process; it is the default name of workers. Without one, each
+    /// worker gets a random name.
+    fn process_name(&self) -> Option<String> {
+        None
+    }
 }
 
 /// `Host` that uses the operating system's clock and entropy, and runs tasks on the tokio runtime that it was created
@@ -48,6 +53,12 @@ impl Host for TokioHost {
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         drop(self.runtime.spawn(task));
+    }
+
+    fn process_name(&self) -> Option<String> {
+        let from_environment = || ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| std::env::var(name).ok());
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok().or_else(from_environment);
+        Some(format!("{}:{}", host.as_deref().map_or("unknown-host", str::trim), std::process::id()))
     }
 }
 

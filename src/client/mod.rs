@@ -93,6 +93,7 @@ mod queues;
 mod quic;
 mod record;
 mod refresher;
+mod replay;
 mod schedule;
 mod stats;
 pub mod worker;
@@ -106,16 +107,18 @@ pub use dial::Dialer;
 pub use error::{ConnectError, ConsumeError, LookupError, ProduceError, RequestError, SendError};
 pub use host::{Host, TokioHost};
 pub use producer::Producer;
-pub use queues::{NewQueue, QueueState};
+pub use queues::{NewQueue, QueueQuery, QueueState};
 pub use quic::QuicDialer;
 pub use record::{Acked, Delivery, Record};
+pub use replay::{Replay, ReplayError, SkippedLetter};
 pub use stats::Stats;
-pub use worker::{Failure, Job, Jobs, WorkError, Worker};
+pub use worker::{DetachedJob, Failure, Job, Jobs, WorkError, Worker};
 
 // Types that appear in responses, re-exported so that applications need not know the protocol.
 pub use crate::api::{
     Blocked, ClusterStatusAnswer as ClusterStatus, Code, ErrorCode, GroupKind, GroupSummary, NodeStatus,
-    PartitionMetadata, QueuePartition, RecordState, Refused, ReplicaState, ReplicaStatus, Stage, TopicMetadata,
+    PartitionMetadata, QueueDetails, QueuePartition, RecordDetails, RecordState, Refused, ReplicaState, ReplicaStatus,
+    Stage, TopicMetadata, WorkerLeases,
 };
 
 use crate::{

@@ -1,65 +1,63 @@
-//! Acquirer: the task of a work queue's worker that leases records from partition leaders, one partition after the
-//! other, and turns each record into a job for the application. A leader without records is watched by a long poll.
-//!
-//! The worker's credit is the number of records and bytes that it may hold at a time. A verdict reports the outcome
-//! of a leased record to the leader: done, failed or returned.
+//! Acquirer: the task of a worker that leases records from partition leaders, one request at a time and within the
+//! worker's free credit, and passes them to the application as jobs. Partitions without records are watched by long
+//! polls, which lease nothing and so need no credit.
 
 use super::{
-    Job, JobLease, WorkError, WorkerState,
+    Job, WorkError, WorkerState,
+    abandon::Abandoner,
     credit::CreditAmount,
-    is_queue_setting_for,
-    settler::{RENEWALS_PER_LEASE, Settlement},
+    grant::{Grant, GrantedJobs, partition_of},
+    is_queue_setting_for, isolation,
+    rotation::{Rotation, RoutedPartition, ShardId, Turn},
+    settler::Settlement,
 };
 use crate::{
-    api::{Acquire, Acquired, AcquiredPartition, Code, Lease, Message, Verdict},
-    batch::{self, Record},
-    client::{Delivery, LookupError, RequestError, cluster::Route, pool::unexpected_response},
+    api::{Acquire, AcquireOptions, Acquired, Code, Message},
+    client::{LookupError, RequestError, cluster::Route, pool::unexpected_response},
     clock,
-    types::{NodeId, TopicName, TopicPartition},
+    types::{NodeId, TopicPartition},
     wire::Frame,
 };
-use bytes::Bytes;
 use futures_util::{
     future::{BoxFuture, FutureExt as _},
     stream::{FuturesUnordered, StreamExt},
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::Instant,
 };
-use tokio::{sync::mpsc, time::Instant};
 
-/// Maximum number of records that one request acquires.
-const RECORDS_PER_REQUEST_MAX: usize = 1_000;
-/// Timeout of the long poll at a leader that has no records.
+/// Timeout of the long poll on partitions that have no records.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a leasing request waits for records if it covers all partitions, which saves a busy worker the long
+/// poll and a second request. It is short because closing the worker waits for the response, and because the term of a
+/// lease counts from the request.
+const LEASING_WAIT: Duration = Duration::from_millis(50);
 /// Time that the response to an `Acquire` request may take beyond the time for which the request lets the leader wait.
 const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 /// Delay before the next request to a node that rejected a request or did not respond.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which topics are checked for added partitions.
 const PARTITION_DISCOVERY_INTERVAL: Duration = Duration::from_secs(2);
-/// Minimum time for which sending a verdict is retried; if the record's lease is longer, its length applies.
-const SETTLE_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
-type RoutesByNode = BTreeMap<NodeId, BTreeMap<TopicPartition, Route>>;
-type LongPollResult = (NodeId, Result<Frame, RequestError>);
+type LongPollResult = (ShardId, Result<Frame, RequestError>);
 
 pub(super) struct Acquirer {
     shared: Arc<WorkerState>,
     jobs: mpsc::UnboundedSender<Result<Job, WorkError>>,
     settlements: mpsc::UnboundedSender<Settlement>,
-    routes: RoutesByNode,
-    /// Long polls that resolve when records are available, each with its node.
+    abandoner: Abandoner,
+    rotation: Rotation,
+    /// Time at which the routes are read again even if the metadata has not changed: bans on leaders end silently.
+    routes_expire_at: Instant,
+    /// Time at which the metadata is next refreshed to find added partitions.
+    discovery_at: Instant,
+    /// Long polls that resolve when records are available, one for each shard that is not ready.
     long_polls: FuturesUnordered<BoxFuture<'static, LongPollResult>>,
-    polled_nodes: BTreeSet<NodeId>,
+    /// Whether some long poll ignores suspects, because the worker held one when it was sent.
+    do_polls_ignore_suspects: bool,
     node_retry_at: BTreeMap<NodeId, Instant>,
-    /// Partition that is requested first, until it has supplied as many records as the worker's credit allows at a
-    /// time, or has no more.
-    current_partition: Option<TopicPartition>,
-    /// Number of records that may still be acquired from the partition in `current_partition`.
-    remaining_quota: usize,
 }
 
 impl Acquirer {
@@ -68,16 +66,18 @@ impl Acquirer {
         jobs: mpsc::UnboundedSender<Result<Job, WorkError>>,
         settlements: mpsc::UnboundedSender<Settlement>,
     ) -> Self {
+        let now = clock::now();
         Self {
+            abandoner: Abandoner::new(shared.clone()),
+            rotation: Rotation::new(shared.credit.limit.records),
             shared,
             jobs,
             settlements,
-            routes: RoutesByNode::new(),
+            routes_expire_at: now,
+            discovery_at: now + PARTITION_DISCOVERY_INTERVAL,
             long_polls: FuturesUnordered::new(),
-            polled_nodes: BTreeSet::new(),
+            do_polls_ignore_suspects: false,
             node_retry_at: BTreeMap::new(),
-            current_partition: None,
-            remaining_quota: 0,
         }
     }
 
@@ -95,80 +95,49 @@ impl Acquirer {
     }
 
     async fn acquire_loop(&mut self) -> Result<(), WorkError> {
-        let mut changes = self.shared.inner.cluster.subscribe_changes();
+        let shared = self.shared.clone();
+        let mut changes = shared.inner.cluster.subscribe_changes();
         loop {
-            let available = self.shared.credit.wait_available().await;
-            changes.mark_unchanged();
-            if self.shared.inner.cluster.pool.is_closed() {
+            let available = shared.credit.wait_available().await;
+            if shared.inner.cluster.pool.is_closed() {
                 return Err(WorkError::Closed);
             }
 
-            let all_leaders_known = self.update_routes()?;
-            // Watches are polled also while other nodes have records.
+            let now = clock::now();
+            if self.routes_expire_at <= now || changes.has_changed().unwrap_or(false) {
+                changes.mark_unchanged();
+                self.update_routes(now)?;
+            }
+            if self.do_polls_ignore_suspects && !shared.credit.holds_suspect() {
+                self.cancel_long_polls();
+            }
+            // Long polls are checked also while other partitions have records.
             while let Some(Some(poll_result)) = self.long_polls.next().now_or_never() {
                 self.handle_long_poll_result(poll_result)?;
             }
 
-            let now = clock::now();
-            if let Some(node) = self.select_next_node(now) {
-                let is_single_partition = self.routes.values().map(BTreeMap::len).sum::<usize>() == 1;
-                let records =
-                    if is_single_partition { available.records } else { available.records.min(self.remaining_quota) };
-                self.acquire_from(node, CreditAmount { records: records.min(RECORDS_PER_REQUEST_MAX), ..available })
-                    .await?;
+            self.node_retry_at.retain(|_, until| *until > now);
+            let is_usable = |node| !self.node_retry_at.contains_key(&node);
+            if let Some(turn) = self.rotation.next_turn(available.records, is_usable) {
+                self.acquire(&turn, available.bytes).await?;
                 continue;
             }
 
-            if !all_leaders_known {
-                self.shared.inner.cluster.request_refresh();
-            }
-
-            let next_retry_at = self.node_retry_at.values().filter(|until| **until > now).min().copied();
-            let wake_at = next_retry_at
-                .unwrap_or(now + if all_leaders_known { PARTITION_DISCOVERY_INTERVAL } else { RETRY_DELAY });
+            let wake_at = self.node_retry_at.values().copied().fold(self.routes_expire_at, Instant::min);
             tokio::select! {
                 biased;
                 Some(poll_result) = self.long_polls.next() => self.handle_long_poll_result(poll_result)?,
-                _ = changes.changed() => {}
-                () = tokio::time::sleep_until(wake_at) => if all_leaders_known { self.shared.inner.cluster.request_refresh() },
+                _ = changes.changed() => self.routes_expire_at = now,
+                () = shared.credit.wait_until_no_suspect(), if self.do_polls_ignore_suspects => {}
+                () = tokio::time::sleep_until(wake_at) => {}
             }
         }
     }
 
-    fn handle_long_poll_result(&mut self, (node, poll_result): LongPollResult) -> Result<(), WorkError> {
-        self.polled_nodes.remove(&node);
-        match poll_result {
-            Ok(frame) => self.check_response(node, &frame).map(drop),
-            Err(error) => self.handle_request_error(node, &error),
-        }
-    }
-
-    /// Chooses the partition to request next, round-robin among those that may have records, and returns its leader.
-    fn select_next_node(&mut self, now: Instant) -> Option<NodeId> {
-        let is_available = |node: &NodeId| {
-            !self.polled_nodes.contains(node) && self.node_retry_at.get(node).is_none_or(|until| *until <= now)
-        };
-        let candidates = self.routes.iter().filter(|(node, _)| is_available(node)).flat_map(|(_, routes)| routes);
-
-        let was_served = |partition| {
-            if self.remaining_quota > 0 {
-                Some(partition) < self.current_partition
-            } else {
-                Some(partition) <= self.current_partition
-            }
-        };
-        let (partition, route) = candidates.min_by_key(|(partition, _)| (was_served(**partition), **partition))?;
-
-        if self.current_partition.replace(*partition) != Some(*partition) || self.remaining_quota == 0 {
-            self.remaining_quota = self.shared.credit.limit.records;
-        }
-        Some(route.node)
-    }
-
-    /// Updates `routes` from the client's metadata; returns whether every partition has a known leader.
-    fn update_routes(&mut self) -> Result<bool, WorkError> {
+    /// Reads the partitions and their leaders from the client's metadata.
+    fn update_routes(&mut self, now: Instant) -> Result<(), WorkError> {
         let cluster = &self.shared.inner.cluster;
-        let mut routes = RoutesByNode::new();
+        let mut routes = Vec::new();
         let mut all_leaders_known = true;
         for topic in &self.shared.topics {
             let known = cluster.cached_topic(&topic.name).filter(|known| known.id == topic.id);
@@ -176,128 +145,168 @@ impl Acquirer {
             for partition in 0..known.partitions {
                 let partition = TopicPartition { topic: topic.id, partition };
                 match cluster.route(partition) {
-                    Some(route) => drop(routes.entry(route.node).or_default().insert(partition, route)),
+                    Some(route) => routes.push((partition, route)),
                     None => all_leaders_known = false,
                 }
             }
         }
 
-        if routes != self.routes {
-            // Nodes that are watched may lead other partitions by now.
-            self.long_polls.clear();
-            self.polled_nodes.clear();
-            self.routes = routes;
+        if !all_leaders_known || self.discovery_at <= now {
+            cluster.request_refresh();
+            self.discovery_at = now + PARTITION_DISCOVERY_INTERVAL;
         }
-        Ok(all_leaders_known)
-    }
+        self.routes_expire_at = if all_leaders_known { self.discovery_at } else { now + RETRY_DELAY };
 
-    fn request_records(
-        &self,
-        node: NodeId,
-        capacity: CreditAmount,
-        wait: Duration,
-    ) -> BoxFuture<'static, Result<Frame, RequestError>> {
-        let mut partitions: Vec<_> = self.routes.get(&node).into_iter().flat_map(BTreeMap::keys).collect();
-        partitions.sort_by_key(|partition| Some(**partition) < self.current_partition);
-
-        let acquire = Acquire {
-            group: self.shared.group.clone(),
-            partitions: partitions.iter().map(|partition| (partition.topic, partition.partition)).collect(),
-            records_max: u32::try_from(capacity.records).unwrap_or(u32::MAX),
-            bytes_max: u32::try_from(capacity.bytes).unwrap_or(u32::MAX),
-            wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
-        };
-
-        let inner = self.shared.inner.clone();
-        Box::pin(async move { inner.cluster.call(node, acquire, wait + RESPONSE_TIMEOUT_MARGIN).await })
-    }
-
-    /// Acquires records from a node and turns them into jobs; starts a long poll at the node if it has no records.
-    async fn acquire_from(&mut self, node: NodeId, capacity: CreditAmount) -> Result<(), WorkError> {
-        // The request has its own task, so that its records are returned to the queue even if the acquirer stops
-        // waiting for them.
-        let (response_tx, response_rx) = tokio::sync::oneshot::channel();
-        let request = self.request_records(node, capacity, Duration::ZERO);
-        let sent_at = clock::now();
-        let remaining_quota = std::mem::take(&mut self.remaining_quota);
-        let settlements = self.settlements.clone();
-        self.shared.inner.host.spawn(Box::pin(async move {
-            drop(
-                response_tx
-                    .send(request.await.map(|frame| AcquireResponseGuard { frame, settlements: Some(settlements) })),
-            );
-        }));
-
-        let partitions = self.routes.get(&node).into_iter().flat_map(BTreeMap::keys).copied().collect();
-        let response = async { response_rx.await.unwrap_or(Err(RequestError::Closed)) };
-        let response = self.shared.await_while_leader(node, partitions, response).await;
-        let mut response = match response {
-            Ok(response) => response,
-            Err(error) => return self.handle_request_error(node, &error),
-        };
-
-        let acquired = self.check_response(node, &response.frame)?;
-        response.settlements = None;
-
-        let mut body = response.frame.body();
-        let mut has_records = false;
-        for partition_response in &acquired.partitions {
-            let batches = body.split_to((partition_response.bytes as usize).min(body.len()));
-            has_records |= !partition_response.leases.is_empty();
-            let filled_request =
-                partition_response.leases.iter().map(|it| it.end - it.first).sum::<u64>() == capacity.records as u64;
-            if filled_request
-                && self.current_partition
-                    == Some(TopicPartition { topic: partition_response.topic, partition: partition_response.partition })
-            {
-                self.remaining_quota = remaining_quota.saturating_sub(capacity.records);
-            }
-            self.create_jobs(partition_response, batches, sent_at);
-        }
-
-        if !has_records && !self.node_retry_at.contains_key(&node) {
-            self.start_long_poll(node);
+        if self.rotation.set_routes(routes) {
+            self.cancel_long_polls();
         }
         Ok(())
     }
 
-    /// Starts a long poll at a node. The request has a task of its own, so that it continues while the acquirer waits
+    /// Builds a request; `id` is 0 for one that leases nothing.
+    fn build_request(
+        &self,
+        id: u64,
+        partitions: &[RoutedPartition],
+        capacity: CreditAmount,
+        wait: Duration,
+    ) -> Acquire {
+        let holds_suspect = self.shared.credit.holds_suspect();
+        Acquire {
+            group: self.shared.group.clone(),
+            partitions: partitions.iter().map(|(partition, _)| (partition.topic, partition.partition)).collect(),
+            records_max: u32::try_from(capacity.records).unwrap_or(u32::MAX),
+            bytes_max: u32::try_from(capacity.bytes).unwrap_or(u32::MAX),
+            wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
+            options: AcquireOptions { request: id, holds_suspect, ..self.shared.options.clone() },
+        }
+    }
+
+    /// Acquires records and hands them out as jobs; starts long polls on the shards that have none.
+    async fn acquire(&mut self, turn: &Turn, bytes_max: usize) -> Result<(), WorkError> {
+        let id = self.shared.inner.host.random_u64().max(1);
+        let grant = match self.request_records(id, turn, bytes_max).await {
+            Ok(grant) => grant,
+            Err(error) => return self.handle_request_error(turn.node, &error),
+        };
+
+        // A leader that lost its role or its majority cannot tell whether its grant will still be committed.
+        let acquired = self.check_response(turn.node, &turn.partitions, &grant.frame)?;
+        let is_undecided = |code| {
+            matches!(
+                code,
+                Code::NotLeader | Code::NoQuorum | Code::OutcomeUnknown | Code::TimedOut | Code::ShuttingDown
+            )
+        };
+        let failed =
+            acquired.partitions.iter().filter(|it| it.error.as_ref().is_some_and(|error| is_undecided(error.code)));
+        self.abandoner.abandon(id, failed.map(partition_of).collect());
+
+        let supplied = grant.count_records();
+        let granted = grant.into_jobs(&self.shared, |partition| find_route(&turn.partitions, partition))?;
+        for shard in self.rotation.finish_turn(turn, &supplied) {
+            if self.node_retry_at.contains_key(&turn.node) {
+                self.rotation.mark_ready(shard);
+            } else {
+                self.start_long_poll(shard);
+            }
+        }
+
+        match granted {
+            GrantedJobs::Concurrent(jobs) => jobs.into_iter().for_each(|job| drop(self.jobs.send(Ok(job)))),
+            GrantedJobs::Alone(job) => isolation::run_alone(&self.shared, *job, &self.jobs).await,
+        }
+        Ok(())
+    }
+
+    /// Sends a leasing request, and abandons it if its outcome stays unknown.
+    async fn request_records(&mut self, id: u64, turn: &Turn, bytes_max: usize) -> Result<Grant, RequestError> {
+        let partitions = || turn.partitions.iter().map(|(partition, _)| *partition).collect();
+        let connecting = self.shared.inner.cluster.connection(turn.node);
+        let connection = self.shared.await_while_leader(turn.node, partitions(), connecting).await?;
+
+        let wait = if self.rotation.has_single_shard() { LEASING_WAIT } else { Duration::ZERO };
+        let capacity = CreditAmount { records: turn.records_max, bytes: bytes_max };
+        let request = self.build_request(id, &turn.partitions, capacity, wait);
+
+        // The request has its own task, so that its records are returned to the queue even if the acquirer stops
+        // waiting for them.
+        let (response_tx, response_rx) = oneshot::channel();
+        let settlements = self.settlements.clone();
+        let sent_at = clock::now();
+        self.shared.inner.host.spawn(Box::pin(async move {
+            let response = connection.call(request, wait + RESPONSE_TIMEOUT_MARGIN).await;
+            drop(response_tx.send(response.map(|frame| Grant::new(frame, sent_at, settlements))));
+        }));
+
+        let response = async { response_rx.await.unwrap_or(Err(RequestError::Closed)) };
+        let response = self.shared.await_while_leader(turn.node, partitions(), response).await;
+        if let Err(RequestError::Unreachable { .. } | RequestError::TimedOut { .. }) = &response {
+            self.abandoner.abandon(id, partitions());
+        }
+        response
+    }
+
+    /// Starts a long poll on a shard. The request has a task of its own, so that it continues while the acquirer waits
     /// for credit.
-    fn start_long_poll(&mut self, node: NodeId) {
-        let request = self.request_records(node, CreditAmount::default(), LONG_POLL_TIMEOUT);
-        let (mut response_tx, response_rx) = tokio::sync::oneshot::channel();
+    fn start_long_poll(&mut self, shard: ShardId) {
+        let (node, partitions) = self.rotation.shard(shard);
+        let request = self.build_request(0, partitions, CreditAmount::default(), LONG_POLL_TIMEOUT);
+        self.do_polls_ignore_suspects |= request.options.holds_suspect;
+
+        let inner = self.shared.inner.clone();
+        let (mut response_tx, response_rx) = oneshot::channel();
         self.shared.inner.host.spawn(Box::pin(async move {
             tokio::select! {
                 biased;
                 () = response_tx.closed() => {}
-                response = request => drop(response_tx.send(response)),
+                response = inner.cluster.call(node, request, LONG_POLL_TIMEOUT + RESPONSE_TIMEOUT_MARGIN) => {
+                    drop(response_tx.send(response));
+                }
             }
         }));
-
-        self.polled_nodes.insert(node);
-        self.long_polls.push(Box::pin(async move { (node, response_rx.await.unwrap_or(Err(RequestError::Closed))) }));
+        self.long_polls.push(Box::pin(async move { (shard, response_rx.await.unwrap_or(Err(RequestError::Closed))) }));
     }
 
-    /// Extracts a node's response about its partitions, and handles rejections.
-    fn check_response<'f>(&mut self, node: NodeId, frame: &'f Frame) -> Result<&'f Acquired, WorkError> {
+    fn cancel_long_polls(&mut self) {
+        self.long_polls.clear();
+        self.do_polls_ignore_suspects = false;
+        self.rotation.mark_all_ready();
+    }
+
+    fn handle_long_poll_result(&mut self, (shard, poll_result): LongPollResult) -> Result<(), WorkError> {
+        self.rotation.mark_ready(shard);
+        let (node, partitions) = self.rotation.shard(shard);
+        let partitions = partitions.to_vec();
+        match poll_result {
+            Ok(frame) => self.check_response(node, &partitions, &frame).map(drop),
+            Err(error) => self.handle_request_error(node, &error),
+        }
+    }
+
+    /// Extracts a node's response to a request for these partitions, and handles rejections.
+    fn check_response<'f>(
+        &mut self,
+        node: NodeId,
+        requested: &[RoutedPartition],
+        frame: &'f Frame,
+    ) -> Result<&'f Acquired, WorkError> {
         let Message::Acquired(acquired) = &frame.message else {
             return Err(unexpected_response(&format!("node {node}"), "Acquire", &frame.message).into());
         };
-        self.node_retry_at.remove(&node);
 
         let cluster = &self.shared.inner.cluster;
-        for partition_response in &acquired.partitions {
-            let Some(rejection) = &partition_response.error else { continue };
-            let partition = TopicPartition { topic: partition_response.topic, partition: partition_response.partition };
-            self.node_retry_at.insert(node, clock::now() + RETRY_DELAY);
-            let Some(topic) = self.shared.topics.iter().find(|topic| topic.id == partition_response.topic) else {
-                continue;
-            };
+        for response in &acquired.partitions {
+            let Some(rejection) = &response.error else { continue };
+            let now = clock::now();
+            self.node_retry_at.insert(node, now + RETRY_DELAY);
+            self.routes_expire_at = now;
+            let Some(topic) = self.shared.topic(response.topic) else { continue };
 
             match rejection.code {
                 Code::NotLeader | Code::ShuttingDown | Code::UnknownPartition => {
-                    if let Some(route) = self.routes.get(&node).and_then(|routes| routes.get(&partition)) {
-                        cluster.handle_rejection(partition, *route, rejection);
+                    if let Some(route) = find_route(requested, partition_of(response)) {
+                        cluster.handle_rejection(partition_of(response), route, rejection);
                     }
                 }
                 // Either the node does not know the new queue yet, or this client does not know that it was removed.
@@ -305,20 +314,23 @@ impl Acquirer {
                     let known = cluster.cached_topic(&topic.name);
                     let is_group_queue = |(name, _): &(String, String)| is_queue_setting_for(name, &self.shared.group);
                     if known.is_some_and(|known| !known.settings.iter().any(is_group_queue)) {
-                        let group = self.shared.group.clone();
-                        let topic = Some(topic.name.clone());
-                        return Err(WorkError::NoQueue { group, topic });
+                        return Err(WorkError::NoQueue {
+                            group: self.shared.group.clone(),
+                            topic: Some(topic.name.clone()),
+                        });
                     }
                     cluster.request_refresh();
                 }
                 code if code.is_retriable() || code == Code::UnknownTopic || code == Code::Offline => {
-                    cluster.request_refresh()
+                    cluster.request_refresh();
                 }
                 _ => {
                     let topic = topic.name.clone();
-                    let partition = partition_response.partition;
-                    let rejection = rejection.clone();
-                    return Err(WorkError::Refused { topic, partition, refused: rejection });
+                    return Err(WorkError::Refused {
+                        topic,
+                        partition: response.partition,
+                        refused: rejection.clone(),
+                    });
                 }
             }
         }
@@ -326,8 +338,15 @@ impl Acquirer {
     }
 
     fn handle_request_error(&mut self, node: NodeId, error: &RequestError) -> Result<(), WorkError> {
-        if *error == RequestError::Closed {
-            return Err(WorkError::Closed);
+        match error {
+            RequestError::Closed => return Err(WorkError::Closed),
+            // The node does not accept the worker's options.
+            RequestError::Refused { refused }
+                if matches!(refused.code, Code::BadRequest | Code::BadSetting | Code::Unsupported) =>
+            {
+                return Err(error.clone().into());
+            }
+            _ => {}
         }
 
         tracing::debug!(%node, %error, "failed to acquire records");
@@ -335,116 +354,8 @@ impl Acquirer {
         self.shared.inner.cluster.request_refresh();
         Ok(())
     }
-
-    /// Turns a partition's acquired records into jobs. `sent_at` is the time at which the request was sent.
-    fn create_jobs(&self, partition_response: &AcquiredPartition, batches: Bytes, sent_at: Instant) {
-        let partition = TopicPartition { topic: partition_response.topic, partition: partition_response.partition };
-        let Some(topic) = self.shared.topics.iter().find(|topic| topic.id == partition_response.topic) else { return };
-
-        if partition_response.lease_ms > 0 {
-            let is_shorter = |known: &mut u64| {
-                partition_response.lease_ms < std::mem::replace(known, partition_response.lease_ms.min(*known))
-            };
-            self.shared.lease_ms.send_if_modified(is_shorter);
-        }
-
-        let lease_term =
-            partition_response.is_ordered.then_some((sent_at, Duration::from_millis(partition_response.lease_ms)));
-        // A response that took as long as its lease is void: the next record of a key may be with another worker.
-        if lease_term.is_some_and(|(since, length)| since + length <= clock::now()) {
-            return return_records(partition_response, &self.settlements);
-        }
-
-        let mut records = decode_records(batches);
-        for leased in &partition_response.leases {
-            for offset in leased.first..leased.end {
-                let lease = Lease { first: offset, end: offset + 1, ..*leased };
-                let record = records.remove(&offset);
-                let job_lease = JobLease {
-                    partition,
-                    lease,
-                    settle_timeout: SETTLE_TIMEOUT_MIN.max(Duration::from_millis(partition_response.lease_ms)),
-                    settlements: self.settlements.clone(),
-                    credit: Some(
-                        self.shared.credit.acquire(record.as_ref().map_or(0, |(record, _)| record_size(record))),
-                    ),
-                    lost: self.shared.track_lease(partition, lease, lease_term),
-                    is_delivered: false,
-                };
-
-                match record {
-                    Some((record, leader_epoch)) => {
-                        let record =
-                            to_delivery(&topic.name, partition.partition, record, leader_epoch, leased.attempt);
-                        let _ = self.jobs.send(Ok(Job { record, lease: job_lease }));
-                    }
-                    None => job_lease
-                        .reject("failed to decode record: its batch is corrupt or exceeds the decompressed size limit"),
-                }
-            }
-        }
-
-        if lease_term.is_some_and(|(since, length)| since + length / RENEWALS_PER_LEASE <= clock::now()) {
-            self.shared.renewal_needed.notify_one();
-        }
-    }
 }
 
-/// Response to an `Acquire` request whose records have not become jobs yet. If it is dropped in that state, the records
-/// return to their queue unprocessed.
-struct AcquireResponseGuard {
-    frame: Frame,
-    /// Channel on which the records are returned to their queue; `None` once the records become jobs.
-    settlements: Option<mpsc::UnboundedSender<Settlement>>,
-}
-
-impl Drop for AcquireResponseGuard {
-    fn drop(&mut self) {
-        if let (Message::Acquired(acquired), Some(settlements)) = (&self.frame.message, &self.settlements) {
-            acquired.partitions.iter().for_each(|partition_response| return_records(partition_response, settlements));
-        }
-    }
-}
-
-fn return_records(partition_response: &AcquiredPartition, settlements: &mpsc::UnboundedSender<Settlement>) {
-    let partition = TopicPartition { topic: partition_response.topic, partition: partition_response.partition };
-    for lease in &partition_response.leases {
-        let deadline = clock::now() + SETTLE_TIMEOUT_MIN;
-        let lease = *lease;
-        let verdict = Verdict::Return;
-        let _ = settlements.send(Settlement {
-            partition,
-            lease,
-            verdict,
-            deadline,
-            result_tx: None,
-            is_retry: false,
-            _credit: None,
-        });
-    }
-}
-
-/// Counts the bytes of a record's key, value and headers.
-fn record_size(record: &Record) -> usize {
-    let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
-    let headers: usize = record.headers.iter().map(|header| header.name.len() + len(&header.value)).sum();
-    len(&record.key) + len(&record.value) + headers
-}
-
-/// Decodes batches into a map from offset to record, each with the epoch of the leader that appended it. Undecodable
-/// data is left out.
-fn decode_records(batches: Bytes) -> BTreeMap<u64, (Record, u64)> {
-    let mut records = BTreeMap::new();
-    for batch in batch::split_trusted(batches).map_while(Result::ok) {
-        let epoch = u64::try_from(batch.header().partition_leader_epoch).unwrap_or(0);
-        records.extend(batch.records().map_while(Result::ok).map(|record| (record.offset, (record, epoch))));
-    }
-    records
-}
-
-fn to_delivery(topic: &TopicName, partition: u32, record: Record, leader_epoch: u64, attempt: u32) -> Delivery {
-    let Record { offset, timestamp, key, value, headers } = record;
-    let topic = topic.clone();
-    let redelivered = attempt > 1;
-    Delivery { topic, partition, offset, timestamp, key, value, headers, leader_epoch, attempt, redelivered }
+fn find_route(partitions: &[RoutedPartition], wanted: TopicPartition) -> Option<Route> {
+    partitions.iter().find(|(partition, _)| *partition == wanted).map(|(_, route)| *route)
 }

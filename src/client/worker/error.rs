@@ -5,7 +5,7 @@
 
 use crate::{
     advice::{Advice, Reaction},
-    api::{Code, ErrorCode, Refused},
+    api::{Code, ErrorCode, Refused, Verdict},
     client::{
         AdminError, ConsumeError, LookupError, RequestError,
         error::{advice_for_code, reaction_for_code},
@@ -131,25 +131,55 @@ impl Advice for WorkError {
 /// redelivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    pub(super) reason: String,
-    pub(super) is_permanent: bool,
-    pub(super) delay: Option<Duration>,
+    reason: String,
+    kind: FailureKind,
+    delay: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FailureKind {
+    Retriable,
+    Permanent,
+    Interrupted,
 }
 
 impl Failure {
     /// Creates a permanent failure: the record goes to the dead-letter topic at once.
     pub fn dead(reason: impl fmt::Display) -> Self {
-        Self { is_permanent: true, ..Self::again(reason) }
+        Self { kind: FailureKind::Permanent, ..Self::again(reason) }
     }
 
     /// Creates a retriable failure: the record is redelivered after the queue's backoff.
     pub fn again(reason: impl fmt::Display) -> Self {
-        Self { reason: reason.to_string(), is_permanent: false, delay: None }
+        Self { reason: reason.to_string(), kind: FailureKind::Retriable, delay: None }
+    }
+
+    /// Creates an interruption, for a job that was ended by something other than its record, such as a shutdown or an
+    /// outage of a service that all jobs need. The record uses up no attempt. It is redelivered at once, unless
+    /// [`after`](Self::after) sets a delay.
+    pub fn interrupted() -> Self {
+        Self { kind: FailureKind::Interrupted, ..Self::again("interrupted") }
     }
 
     /// Sets the delay before the record is redelivered, in place of the queue's backoff.
     pub fn after(self, delay: Duration) -> Self {
         Self { delay: Some(delay), ..self }
+    }
+
+    pub(super) fn timed_out(time_limit: Duration) -> Self {
+        Self::again(format!("the job exceeded its time limit of {time_limit:?}"))
+    }
+
+    /// Converts the failure to a verdict that the record's leader understands.
+    pub(super) fn into_verdict(self, supports_interrupt: bool) -> Verdict {
+        let Self { reason, kind, delay } = self;
+        let delay_ms = delay.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
+        match kind {
+            FailureKind::Retriable => Verdict::Release { delay_ms, reason },
+            FailureKind::Permanent => Verdict::Reject { reason },
+            FailureKind::Interrupted if supports_interrupt => Verdict::Interrupt { delay_ms: delay_ms.unwrap_or(0) },
+            FailureKind::Interrupted => Verdict::Return,
+        }
     }
 
     pub(super) fn from_panic(panic: &(dyn Any + Send)) -> Self {

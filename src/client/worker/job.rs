@@ -3,7 +3,7 @@
 //! Each job ends with a verdict, which is sent to the partition's leader: done, failed or returned. To settle a job is
 //! to send that verdict. The worker's credit is the number of records and bytes that it may hold at a time.
 
-use super::{Failure, WorkError, credit::CreditPermit, settler::Settlement};
+use super::{Failure, WorkError, WorkerState, credit::CreditPermit, settler::Settlement};
 use crate::{
     api::{Lease, Verdict},
     client::Delivery,
@@ -14,13 +14,21 @@ use futures_util::Stream;
 use std::{
     fmt,
     pin::Pin,
-    task::{Context, Poll},
+    sync::Arc,
+    task::{Context, Poll, ready},
     time::Duration,
 };
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::Instant,
+};
 
-/// A leased record to be worked on. Its lease is renewed for as long as the job exists. Dropping the job returns the
-/// record to its queue at once, and counts as a failed attempt.
+/// Time for which a job's lease is still renewed after its time limit, so that its holder can stop and fail it.
+const TIME_LIMIT_GRACE: Duration = Duration::from_secs(5);
+
+/// A leased record to be worked on. Its lease is renewed for as long as the job exists and is within its
+/// [time limit](Self::time_limit). Dropping the job returns the record to its queue at once, and counts as a failed
+/// attempt unless its lease was [lost](Self::lost).
 #[must_use = "dropping a job counts as a failed attempt and returns its record to the queue"]
 pub struct Job {
     /// The leased record; its `attempt` and `redelivered` fields say whether a worker had it before.
@@ -60,7 +68,29 @@ impl Job {
         self.lease.settle(Verdict::Return).await
     }
 
+    /// Returns the record to its queue after processing began, for example at a shutdown: its next delivery is marked
+    /// as `redelivered`, but it uses up no attempt. The same as failing with [`Failure::interrupted`].
+    pub async fn interrupt(self) -> Result<(), WorkError> {
+        self.lease.fail(Failure::interrupted()).await
+    }
+
+    /// Returns the number of earlier deliveries that count towards the queue's `attempts`. The record's `attempt` also
+    /// counts deliveries that were interrupted, or whose worker was lost.
+    pub fn failures(&self) -> u32 {
+        self.lease.failures
+    }
+
+    /// Returns the time that the job may take from when [`Jobs`] handed it out: the shorter of the worker's and the
+    /// queue's timeout, if either is set. The job's holder must stop the work after that time and [fail](Self::fail)
+    /// the job. Five seconds later its lease is no longer renewed, and is reported as [lost](Self::lost).
+    pub fn time_limit(&self) -> Option<Duration> {
+        self.lease.time_limit
+    }
+
     /// Resolves when the lease is lost: another worker gets the record, and work on it is wasted.
+    ///
+    /// In an ordered queue, a lease that could not be renewed is reported as lost before it expires: by a fifth of its
+    /// length, and by at most 2 s. Work that stops within that time does not overlap with the key's next job.
     pub async fn lost(&mut self) {
         self.lease.wait_lost().await;
     }
@@ -72,6 +102,7 @@ impl Job {
 
 /// A job's lease on its record.
 pub(super) struct JobLease {
+    pub(super) shared: Arc<WorkerState>,
     pub(super) partition: TopicPartition,
     pub(super) lease: Lease,
     pub(super) settle_timeout: Duration,
@@ -79,6 +110,12 @@ pub(super) struct JobLease {
     /// The job's share of the credit; taken out when its verdict is submitted.
     pub(super) credit: Option<CreditPermit>,
     pub(super) lost: oneshot::Receiver<()>,
+    pub(super) failures: u32,
+    pub(super) time_limit: Option<Duration>,
+    /// Whether the leader accepts [`Verdict::Interrupt`].
+    pub(super) supports_interrupt: bool,
+    /// End of the time limit; set when the job is handed to the application.
+    pub(super) deadline: Option<Instant>,
     /// Whether the job was handed to the application.
     pub(super) is_delivered: bool,
 }
@@ -88,9 +125,9 @@ impl JobLease {
         self.settle(Verdict::Accept).await
     }
 
-    pub(super) async fn fail(self, Failure { reason, is_permanent, delay }: Failure) -> Result<(), WorkError> {
-        let delay_ms = delay.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
-        self.settle(if is_permanent { Verdict::Reject { reason } } else { Verdict::Release { delay_ms, reason } }).await
+    pub(super) async fn fail(self, failure: Failure) -> Result<(), WorkError> {
+        let verdict = failure.into_verdict(self.supports_interrupt);
+        self.settle(verdict).await
     }
 
     /// Resolves when the lease is lost.
@@ -101,9 +138,34 @@ impl JobLease {
         }
     }
 
-    /// Sends the record to the dead-letter topic with this reason, because no worker can process it.
-    pub(super) fn reject(mut self, reason: &str) {
-        self.submit_verdict(Verdict::Reject { reason: reason.into() }, None);
+    fn is_lost(&mut self) -> bool {
+        self.lost.is_terminated() || self.lost.try_recv() != Err(oneshot::error::TryRecvError::Empty)
+    }
+
+    /// Marks the job as handed to the application, which starts its time limit.
+    fn start(&mut self) {
+        self.is_delivered = true;
+        self.deadline = self.time_limit.and_then(|limit| clock::now().checked_add(limit));
+        if let Some(at) = self.deadline.and_then(|deadline| deadline.checked_add(TIME_LIMIT_GRACE)) {
+            self.shared.leases.give_up_at(self.partition, &self.lease, at);
+        }
+    }
+
+    /// Returns the verdict for a job that is dropped without one.
+    fn verdict_on_drop(&mut self) -> Verdict {
+        if !self.is_delivered {
+            return Verdict::Return;
+        }
+
+        let is_overdue = self.deadline.is_some_and(|deadline| deadline <= clock::now());
+        let is_lost = self.is_lost();
+        let failure = match self.time_limit {
+            Some(limit) if is_overdue => Failure::timed_out(limit),
+            // The leader may still honour a lease that the worker has given up, and the record is not at fault.
+            _ if is_lost && self.supports_interrupt => Failure::interrupted(),
+            _ => Failure::again("job dropped by its worker").after(Duration::ZERO),
+        };
+        failure.into_verdict(self.supports_interrupt)
     }
 
     fn settle(mut self, verdict: Verdict) -> impl Future<Output = Result<(), WorkError>> {
@@ -135,8 +197,10 @@ impl JobLease {
 
 impl Drop for JobLease {
     fn drop(&mut self) {
-        let dropped = || Verdict::Release { delay_ms: Some(0), reason: "job dropped by its worker".into() };
-        self.submit_verdict(if self.is_delivered { dropped() } else { Verdict::Return }, None);
+        if self.credit.is_some() {
+            let verdict = self.verdict_on_drop();
+            self.submit_verdict(verdict, None);
+        }
     }
 }
 
@@ -160,14 +224,18 @@ impl Jobs {
 
     /// Waits for a job as [`next`](Self::next) does, and returns it with others that are ready, up to `max_jobs` in
     /// all. The worker's concurrency bounds a batch too; in a keyed queue a batch has at most one record per key.
+    ///
+    /// A record that is suspected of crashing its worker is handed out only after all other jobs have been settled, and
+    /// is then the only job. An application that keeps its jobs while it waits for more delays that record, and all
+    /// others, by 15 s or more.
     pub async fn batch(&mut self, max_jobs: usize) -> Option<Result<Vec<Job>, WorkError>> {
         Some(self.next().await?.map(|first| {
             let mut jobs = vec![first];
             while jobs.len() < max_jobs
                 && let Ok(received) = self.receiver.try_recv()
             {
-                match mark_delivered(received) {
-                    Ok(job) => jobs.push(job),
+                match received {
+                    Ok(job) => jobs.extend(hand_out(job)),
                     Err(error) => self.pending_error = Some(error),
                 }
             }
@@ -184,11 +252,13 @@ impl Jobs {
     }
 }
 
-fn mark_delivered(received: Result<Job, WorkError>) -> Result<Job, WorkError> {
-    received.map(|mut job| {
-        job.lease.is_delivered = true;
-        job
-    })
+/// Starts a job, unless its lease was lost while it waited for the application.
+fn hand_out(mut job: Job) -> Option<Job> {
+    if job.lease.is_lost() {
+        return None;
+    }
+    job.lease.start();
+    Some(job)
 }
 
 impl Stream for Jobs {
@@ -198,7 +268,13 @@ impl Stream for Jobs {
         if let Some(error) = self.pending_error.take() {
             return Poll::Ready(Some(Err(error)));
         }
-        self.receiver.poll_recv(cx).map(|received| received.map(mark_delivered))
+
+        while let Some(received) = ready!(self.receiver.poll_recv(cx)) {
+            if let Some(item) = received.map(hand_out).transpose() {
+                return Poll::Ready(Some(item));
+            }
+        }
+        Poll::Ready(None)
     }
 }
 

@@ -7,46 +7,61 @@
 //!
 //! ```text
 //!  Acquirer ─ leases records within the free credit, partition by partition ─▶ Jobs ─▶ Job ─ done, fail, dropped
-//!                                                                                       │
-//!  Settler ◀─ verdicts, batched per leader; renews the leases of unsettled jobs ◀───────┘
+//!  Renewer ─ renews the leases of jobs without a verdict ─────────────────────────────▶ │
+//!  Settler ◀─ verdicts, batched per leader ◀────────────────────────────────────────────┘
 //! ```
 //! Invariants:
 //! - unsettled records and those being requested together never exceed the concurrency, and their bytes exceed the
 //!   limit by at most one record;
-//! - a request that acquires records is never cancelled: records that are no longer wanted are returned to the queue;
-//! - each job submits exactly one verdict, at the latest when it is dropped.
+//! - at most one unsettled record is a suspect: a record whose previous worker was lost;
+//! - a request that acquires records is never cancelled: records that are no longer wanted are returned to the queue,
+//!   and a request without a response is abandoned;
+//! - each job that is not detached submits exactly one verdict, at the latest when it is dropped.
 
+mod abandon;
 mod acquirer;
 mod credit;
+mod detached;
 mod error;
+mod grant;
+mod held;
+mod isolation;
 mod job;
+mod renewer;
+mod rotation;
 mod settler;
+mod state;
 
+pub use detached::DetachedJob;
 pub use error::{Failure, WorkError};
 pub use job::{Job, Jobs};
 
-use super::{ClientState, Delivery, RequestError, Topic, pool::lock};
-use crate::types::{GroupName, NodeId, QUEUE_SETTING, TopicName, TopicPartition};
+use super::{ClientState, Delivery, RequestError, Topic};
+use crate::{
+    api::{AcquireOptions, Code, Refused},
+    filter::Filter,
+    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QUEUE_SETTING, TopicName},
+};
 use acquirer::Acquirer;
 use credit::{CreditAmount, WorkerCredit};
 use futures_util::future::FutureExt;
+use held::HeldLeases;
 use job::JobLease;
-use parking_lot::Mutex;
-use std::{collections::BTreeMap, fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
-use tokio::{
-    sync::{Notify, mpsc, oneshot, watch},
-    time::Instant,
-};
+use renewer::Renewer;
+use settler::Settler;
+use state::WorkerState;
+use std::{fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use tokio::sync::{Notify, mpsc, watch};
 
 /// Lease length that is assumed until a leader has reported the real one, in milliseconds.
 const LEASE_MS_DEFAULT: u64 = 30_000;
 /// Default limit on the bytes of records that a worker holds.
 const BYTES_MAX_DEFAULT: usize = 64 << 20;
-/// Time without a response after which the worker refreshes its metadata, in case the leader has changed.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Number of characters to which a worker's name is shortened, since every request carries it.
+const NAME_CHARS_MAX: usize = 100;
 
-/// Settings of a worker, which [`run`](Self::run) or [`jobs`](Self::jobs) starts. The number of attempts and the length
-/// of a lease are settings of the queue.
+/// Settings of a worker, which [`run`](Self::run) or [`jobs`](Self::jobs) starts. The number of attempts and the
+/// backoff between them are settings of the queue.
 #[must_use = "a worker does nothing until `run` or `jobs` is called"]
 pub struct Worker {
     inner: Arc<ClientState>,
@@ -54,6 +69,11 @@ pub struct Worker {
     topics: Vec<TopicName>,
     concurrency: usize,
     bytes_max: usize,
+    name: Option<String>,
+    timeout: Option<Duration>,
+    lease: Option<Duration>,
+    is_durable: bool,
+    filter: Option<Filter>,
 }
 
 impl fmt::Debug for Worker {
@@ -67,33 +87,20 @@ impl fmt::Debug for Worker {
     }
 }
 
-/// State shared by a worker's tasks.
-struct WorkerState {
-    inner: Arc<ClientState>,
-    group: GroupName,
-    topics: Vec<Arc<Topic>>,
-    credit: WorkerCredit,
-    /// Leases of the records that jobs hold, by partition and offset, each with the channel that notifies its job when
-    /// the lease is lost.
-    leases: Mutex<BTreeMap<(TopicPartition, u64), HeldLease>>,
-    /// Length of the shortest lease among the worker's queues, in milliseconds.
-    lease_ms: watch::Sender<u64>,
-    /// Signal that jobs have arrived whose leases may end before the next round of renewals.
-    renewal_needed: Notify,
-}
-
-struct HeldLease {
-    lease: crate::api::Lease,
-    /// Start and length of the lease; set only in queues that keep an order. The start is when the last request that
-    /// the leader confirmed was sent, so this worker ends the job before the leader delivers a record of the same key
-    /// to another worker.
-    term: Option<(Instant, Duration)>,
-    _lost_tx: oneshot::Sender<()>,
-}
-
 impl Worker {
     pub(super) fn new(inner: Arc<ClientState>, group: GroupName) -> Self {
-        Self { inner, group, topics: Vec::new(), concurrency: 1, bytes_max: BYTES_MAX_DEFAULT }
+        Self {
+            inner,
+            group,
+            topics: Vec::new(),
+            concurrency: 1,
+            bytes_max: BYTES_MAX_DEFAULT,
+            name: None,
+            timeout: None,
+            lease: None,
+            is_durable: false,
+            filter: None,
+        }
     }
 
     /// Restricts the worker to these topics. Default: all topics that have a queue for the group.
@@ -115,12 +122,53 @@ impl Worker {
         self
     }
 
+    /// Sets the name under which `highwater group describe` and `highwater why` show the worker, shortened to 100
+    /// characters. Default: the host's name and the process id.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Limits the time that a job may take; exceeding it is a failed attempt. If the queue has a `timeout` too, the
+    /// shorter one applies. [`run`](Self::run) enforces the limit; with [`jobs`](Self::jobs), see [`Job::time_limit`].
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Sets the length of this worker's leases, from 1 s to 12 h: the time for which a record stays with the worker
+    /// after its last renewal. Default: the queue's `lease`.
+    pub fn lease(mut self, length: Duration) -> Self {
+        self.lease = Some(length);
+        self
+    }
+
+    /// Lets the worker's leases outlive its connections: they end only by a verdict or by expiry. Jobs then survive a
+    /// reconnect and can be [detached](Job::detach), but the records of a crashed worker wait for the whole lease. By
+    /// default, a queue in mode `any` redelivers records as soon as their worker's connection ends.
+    pub fn keep_leases_on_disconnect(mut self) -> Self {
+        self.is_durable = true;
+        self
+    }
+
+    /// Restricts the worker to records whose headers match the filter. The others stay in the queue for other workers;
+    /// in an ordered queue, they hold back the later records of their key or partition meanwhile.
+    pub fn filter(mut self, filter: Filter) -> Self {
+        self.filter = Some(filter);
+        self
+    }
+
     /// Hands each record to `handler`, in a task of its own, until an error stops the worker. `Ok` settles the record
     /// as done. After an error or a panic the record is redelivered after the queue's backoff, or dead-lettered when
     /// its attempts are used up; [`Failure::dead`] dead-letters it at once.
     ///
     /// Leases are renewed meanwhile. If a lease is lost all the same, because the cluster was unreachable for too long,
-    /// its handler's future is dropped. Dropping this future stops the worker; running handlers run to completion.
+    /// its handler's future is dropped. So is that of a handler that exceeds the [time limit](Self::timeout), which
+    /// counts as a failure. Dropping this future stops the worker; running handlers run to completion.
+    ///
+    /// # Errors
+    /// Those of [`jobs`](Self::jobs), and [`WorkError::Refused`] if a partition's leader is too old for the worker's
+    /// filter or lease options.
     pub async fn run<F, R>(self, handler: F) -> Result<(), WorkError>
     where
         F: Fn(Delivery) -> R + Send + Sync + 'static,
@@ -133,64 +181,123 @@ impl Worker {
         while let Some(job) = jobs.next().await {
             let job = job?;
             let handler = handler.clone();
-            host.spawn(Box::pin(async move {
-                let (record, mut lease) = job.into_parts();
-                let topic = record.topic.clone();
-                let partition = record.partition;
-                let offset = record.offset;
-
-                let outcome = tokio::select! {
-                    biased;
-                    () = lease.wait_lost() => None,
-                    // State that a panic leaves inconsistent belongs to the handler.
-                    outcome = AssertUnwindSafe(async { handler(record).await }).catch_unwind() => Some(outcome),
-                };
-
-                let settled = match outcome {
-                    None => return tracing::warn!(%topic, partition, offset, "lease lost; cancelling job handler"),
-                    Some(Ok(Ok(()))) => lease.acknowledge().await,
-                    Some(Ok(Err(failure))) => lease.fail(failure).await,
-                    Some(Err(panic)) => lease.fail(Failure::from_panic(&*panic)).await,
-                };
-                if let Err(error) = settled {
-                    tracing::warn!(%topic, partition, offset, %error, "failed to settle job; it may be redelivered");
-                }
-            }));
+            host.spawn(Box::pin(async move { run_job(job, &*handler).await }));
         }
 
         Ok(())
     }
 
     /// Starts the worker and returns its jobs, which the caller settles.
-    pub async fn jobs(self) -> Result<Jobs, WorkError> {
-        let Self { inner, group, topics, concurrency, bytes_max } = self;
-        let topics = resolve_queue_topics(&inner, &group, topics).await?;
-        let credit = WorkerCredit::new(CreditAmount { records: concurrency, bytes: bytes_max });
-        let leases = Mutex::default();
-        let lease_ms = watch::Sender::new(LEASE_MS_DEFAULT);
-        let shared = Arc::new(WorkerState {
-            inner: inner.clone(),
-            group,
-            topics,
-            credit,
-            leases,
-            lease_ms,
-            renewal_needed: Notify::new(),
-        });
+    ///
+    /// # Errors
+    /// - [`WorkError::NoQueue`] if the group has no queue in a named topic, or in any topic.
+    /// - [`WorkError::Request`] with [`Code::BadSetting`] if the lease length or the timeout is out of range.
+    pub async fn jobs(mut self) -> Result<Jobs, WorkError> {
+        self.validate()?;
+        let topics = resolve_queue_topics(&self.inner, &self.group, std::mem::take(&mut self.topics)).await?;
+        let shared = self.into_state(topics);
+        let host = shared.inner.host.clone();
 
         // The channels are unbounded, but the credit bounds their contents.
         let (job_tx, job_rx) = mpsc::unbounded_channel();
         let (settlement_tx, settlement_rx) = mpsc::unbounded_channel();
         let (stopped_tx, stopped_rx) = watch::channel(());
 
-        let settler = settler::run(shared.clone(), settlement_rx);
-        inner.host.spawn(Box::pin(async move {
-            settler.await;
+        let settler = Settler::new(shared.clone());
+        host.spawn(Box::pin(async move {
+            settler.run(settlement_rx).await;
             drop(stopped_tx);
         }));
-        inner.host.spawn(Box::pin(Acquirer::new(shared, job_tx, settlement_tx).run()));
 
+        let renewer = Renewer::new(shared.clone());
+        let mut stopped = stopped_rx.clone();
+        host.spawn(Box::pin(async move {
+            tokio::select! {
+                biased;
+                _ = stopped.changed() => {}
+                () = renewer.run() => {}
+            }
+        }));
+
+        host.spawn(Box::pin(Acquirer::new(shared, job_tx, settlement_tx).run()));
         Ok(Jobs { receiver: job_rx, pending_error: None, stopped: stopped_rx })
+    }
+
+    fn validate(&self) -> Result<(), RequestError> {
+        let lease_range = Duration::from_millis(QUEUE_LEASE_MS_MIN)..=Duration::from_millis(QUEUE_LEASE_MS_MAX);
+        let message = match (self.lease, self.timeout) {
+            (Some(lease), _) if !lease_range.contains(&lease) => {
+                format!("invalid lease duration {lease:?}: expected between 1 s and 12 h")
+            }
+            (_, Some(Duration::ZERO)) => "invalid job timeout: expected more than 0".to_owned(),
+            _ => return Ok(()),
+        };
+        Err(RequestError::Refused { refused: Refused::new(Code::BadSetting, message) })
+    }
+
+    fn into_state(self, topics: Vec<Arc<Topic>>) -> Arc<WorkerState> {
+        let host = &self.inner.host;
+        let name = self.name.or_else(|| host.process_name());
+        let name = name.unwrap_or_else(|| format!("worker-{:06x}", host.random_u64() >> 40));
+        let options = AcquireOptions {
+            worker: name.chars().take(NAME_CHARS_MAX).collect(),
+            lease_ms: self.lease.map_or(0, |lease| u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)),
+            is_durable: self.is_durable,
+            filter: self.filter.as_ref().map(Filter::to_string).unwrap_or_default(),
+            // Durable leases may be detached, and then no longer count towards the concurrency.
+            is_serial: self.concurrency == 1 && !self.is_durable,
+            ..AcquireOptions::default()
+        };
+
+        Arc::new(WorkerState {
+            inner: self.inner,
+            group: self.group,
+            topics,
+            options,
+            timeout: self.timeout,
+            credit: WorkerCredit::new(CreditAmount { records: self.concurrency, bytes: self.bytes_max }),
+            leases: HeldLeases::default(),
+            lease_ms: watch::Sender::new(LEASE_MS_DEFAULT),
+            renewal_needed: Notify::new(),
+        })
+    }
+}
+
+/// Runs the handler until it returns, exceeds its time limit or loses its lease, and settles the job.
+async fn run_job<R>(job: Job, handler: impl FnOnce(Delivery) -> R)
+where
+    R: Future<Output = Result<(), Failure>>,
+{
+    let (record, mut lease) = job.into_parts();
+    let topic = record.topic.clone();
+    let partition = record.partition;
+    let offset = record.offset;
+
+    let time_limit = lease.time_limit;
+    let handle = async move {
+        let handling = handler(record);
+        match time_limit {
+            Some(limit) => {
+                tokio::time::timeout(limit, handling).await.unwrap_or_else(|_| Err(Failure::timed_out(limit)))
+            }
+            None => handling.await,
+        }
+    };
+    let outcome = tokio::select! {
+        biased;
+        () = lease.wait_lost() => None,
+        // State that a panic leaves inconsistent belongs to the handler.
+        outcome = AssertUnwindSafe(handle).catch_unwind() => Some(outcome),
+    };
+
+    let settled = match outcome {
+        None => return tracing::warn!(%topic, partition, offset, "lease lost; cancelling job handler"),
+        Some(Ok(Ok(()))) => lease.acknowledge().await,
+        Some(Ok(Err(failure))) => lease.fail(failure).await,
+        Some(Err(panic)) => lease.fail(Failure::from_panic(&*panic)).await,
+    };
+    if let Err(error) = settled {
+        tracing::warn!(%topic, partition, offset, %error, "failed to settle job; it may be redelivered");
     }
 }
 
@@ -225,71 +332,4 @@ async fn resolve_queue_topics(
 
 fn is_queue_setting_for(setting: &str, group: &GroupName) -> bool {
     setting.strip_prefix(QUEUE_SETTING) == Some(group.as_str())
-}
-
-impl WorkerState {
-    /// Waits for a node's response, and fails early once other nodes lead all these partitions. Refreshes metadata
-    /// meanwhile, since no other task refreshes it while the worker's credit is used up.
-    async fn await_while_leader<T>(
-        &self,
-        node: NodeId,
-        partitions: Vec<TopicPartition>,
-        response: impl Future<Output = Result<T, RequestError>>,
-    ) -> Result<T, RequestError> {
-        let cluster = &self.inner.cluster;
-        let mut response = std::pin::pin!(response);
-        loop {
-            if let Ok(response) = tokio::time::timeout(LEADER_CHECK_INTERVAL, &mut response).await {
-                return response.inspect_err(|_| cluster.request_refresh());
-            }
-
-            if partitions.iter().all(|partition| cluster.route(*partition).is_some_and(|route| route.node != node)) {
-                return Err(RequestError::Unreachable {
-                    node: format!("node {node}"),
-                    why: "partition leadership moved to other nodes".into(),
-                });
-            }
-            cluster.request_refresh();
-        }
-    }
-
-    fn track_lease(
-        &self,
-        partition: TopicPartition,
-        lease: crate::api::Lease,
-        term: Option<(Instant, Duration)>,
-    ) -> oneshot::Receiver<()> {
-        let (lost_tx, lost_rx) = oneshot::channel();
-        lock(&self.leases).insert((partition, lease.first), HeldLease { lease, term, _lost_tx: lost_tx });
-        lost_rx
-    }
-
-    /// Records that the leader confirmed a renewal of this lease: the lease now counts from `sent_at`, the time at
-    /// which the renewal was sent.
-    fn record_renewal(&self, partition: TopicPartition, lease: &crate::api::Lease, sent_at: Instant) {
-        let mut held = lock(&self.leases);
-        let held = held.get_mut(&(partition, lease.first)).filter(|held| held.lease.id == lease.id);
-        if let Some((since, _)) = held.and_then(|held| held.term.as_mut()) {
-            *since = sent_at.max(*since);
-        }
-    }
-
-    /// Ends the jobs of ordered queues whose leases were not renewed in time; returns when the next such lease would
-    /// run out.
-    fn expire_overdue_leases(&self, now: Instant) -> Option<Instant> {
-        let mut held = lock(&self.leases);
-        let expiry = |held: &HeldLease| held.term.map(|(since, length)| since + length);
-        held.retain(|_, held| expiry(held).is_none_or(|expiry| now < expiry));
-        held.values().filter_map(expiry).min()
-    }
-
-    /// Forgets a lease and notifies the job that holds it. Does nothing if this worker holds the record under another
-    /// lease by now.
-    fn untrack_lease(&self, partition: TopicPartition, lease: &crate::api::Lease) {
-        let mut held = lock(&self.leases);
-        let key = (partition, lease.first);
-        if held.get(&key).is_some_and(|held| held.lease.id == lease.id) {
-            held.remove(&key);
-        }
-    }
 }

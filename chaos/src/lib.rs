@@ -11,5 +11,5 @@ pub mod observe;
 pub mod sim;
 pub mod soak;
 
-pub use highwater::chaos::{checker, history, real};
+pub use highwater::chaos::{checker, history, jobs::QueueWorkload, real};
 use highwater::chaos::{jobs, workload};

@@ -156,7 +156,11 @@ fn simulate(args: &SimArgs) -> anyhow::Result<bool> {
 
     let options = |seed| {
         let base = args.which.options(seed);
-        sim::Options { nodes: args.nodes.unwrap_or(base.nodes), queue: args.queue, ..base }
+        let options = sim::Options { nodes: args.nodes.unwrap_or(base.nodes), ..base };
+        match args.queue {
+            Some(mode) => options.with_queue(mode),
+            None => options,
+        }
     };
     let seed_set = SeedSet {
         seed: args.which.seed,

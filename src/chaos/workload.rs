@@ -98,7 +98,7 @@ pub async fn read_replica(
             return Err(format!("the replica's high watermark is {}, expected {}", response.high_watermark, range.end));
         }
 
-        for batch in batch::split(frame.body()) {
+        for batch in batch::split_stored(frame.body()) {
             let batch = batch.map_err(|error| {
                 let text = format!("node {node} served a corrupt batch at or after offset {offset}: {error}");
                 on_damaged(text.clone());

@@ -307,10 +307,10 @@ pub(super) async fn probe_availability(world: Rc<World>, process: u32) {
 }
 
 /// Requests a leadership transfer of a partition to node `to`; returns whether it succeeded.
-pub(super) async fn transfer_leader(world: &World, partition: u32, to: u32) -> bool {
+pub(super) async fn transfer_leader(world: &World, topic: &TopicName, partition: u32, to: u32) -> bool {
     let client = connect(world, 51).await;
     world.record(51, EventKind::LeaderTransfer { partition });
-    let done = client.admin().transfer_leader(&topic(), partition, NodeId(to)).await.is_ok();
+    let done = client.admin().transfer_leader(topic, partition, NodeId(to)).await.is_ok();
     client.close();
     done
 }

@@ -3,6 +3,7 @@
 //! In frames mode the simulated network carries whole messages in memory; in full mode it carries datagrams, with QUIC
 //! and TLS on top.
 
+use highwater::types::TopicName;
 use serde::{Deserialize, Serialize};
 
 /// A node, by its number or by its role at the last [`Fault::AssignRoles`].
@@ -279,6 +280,30 @@ pub enum Fault {
         /// Milliseconds until the node restarts.
         down_ms: u64,
     },
+    /// A node shuts down gracefully, handing over its leaderships, and restarts.
+    Restart {
+        /// The target node.
+        node: u32,
+        /// Milliseconds until the node restarts.
+        down_ms: u64,
+    },
+    /// The leadership of a partition of any topic, such as the work queue's, is transferred to the next node.
+    TransferLeaderOf {
+        /// The topic.
+        topic: TopicName,
+        /// The partition.
+        partition: u32,
+    },
+    /// The node that leads a partition of any topic loses power, if possible while it has unsynced writes, and
+    /// restarts.
+    CrashLeaderOf {
+        /// The topic.
+        topic: TopicName,
+        /// The partition.
+        partition: u32,
+        /// Milliseconds until the node restarts.
+        down_ms: u64,
+    },
     /// Assigns a `Role` to each node with a voter of a partition, for later faults to refer to. The variants from
     /// `Disconnect` on do not delay the next fault: their effect lasts until it is undone or the fault phase ends.
     #[serde(rename = "choose")]
@@ -378,6 +403,11 @@ impl Fault {
         "transfer",
     ];
 
+    /// Whether this is routine operation rather than a failure: leaders move only by handing over.
+    pub(super) fn is_planned(&self) -> bool {
+        matches!(self, Fault::Restart { .. } | Fault::TransferLeaderOf { .. })
+    }
+
     pub(super) fn name(&self) -> &'static str {
         match self {
             Fault::Crash { .. } => "crash",
@@ -406,6 +436,9 @@ impl Fault {
             Fault::CpuThrottle { .. } => "stutter",
             Fault::FailReplicas { .. } => "fail",
             Fault::CancelShutdown { .. } => "close",
+            Fault::Restart { .. } => "restart",
+            Fault::TransferLeaderOf { .. } => "transfer_leader_of",
+            Fault::CrashLeaderOf { .. } => "crash_leader_of",
             Fault::AssignRoles { .. } => "choose",
             Fault::AwaitNewLeader { .. } => "choose_again",
             Fault::Disconnect { .. } => "cut",

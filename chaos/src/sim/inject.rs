@@ -2,9 +2,12 @@
 
 use super::{
     faults::{Fault, NodeRef, OutageKind},
+    jobs,
     net::{ClientTransport, NetworkQuality},
+    nodes::SHUTDOWN_TIMEOUT,
     world::World,
 };
+use highwater::types::TopicName;
 use std::{rc::Rc, time::Duration};
 
 /// Duration in milliseconds of the network partition that stands in for a broken connection when the simulation runs
@@ -282,6 +285,20 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
             world.start(node).await;
             had_effect
         }
+        Fault::Restart { node, down_ms } => {
+            let had_effect = world.cancel_and_retry_shutdown(node, SHUTDOWN_TIMEOUT).await;
+            sleep_ms(down_ms).await;
+            world.start(node).await;
+            had_effect
+        }
+        Fault::TransferLeaderOf { topic, partition } => match jobs::leader_of(world, &topic, partition) {
+            Some(from) => request_transfer(world, &topic, partition, from % world.options.nodes + 1).await,
+            None => false,
+        },
+        Fault::CrashLeaderOf { topic, partition, down_ms } => match jobs::leader_of(world, &topic, partition) {
+            Some(node) => crash_and_restart(world, node, down_ms).await,
+            None => false,
+        },
         Fault::AssignRoles { partition, random } => roles.assign(world, partition, random),
         Fault::AwaitNewLeader { ms } => roles.await_new_leader(world, ms).await,
         Fault::Disconnect { node, .. }
@@ -400,10 +417,15 @@ async fn transfer_leader(world: &Rc<World>, partition: u32, unreachable: bool) -
         world.partition(from, to);
     }
 
-    let request = super::clients::transfer_leader(world, partition, to);
-    let done = tokio::time::timeout(Duration::from_secs(3), request).await.unwrap_or(false);
+    let done = request_transfer(world, &super::clients::topic(), partition, to).await;
     if unreachable {
         world.heal_between(from, to);
     }
     done || unreachable
+}
+
+/// Requests a leadership transfer to node `to`; returns whether it succeeded within three seconds.
+async fn request_transfer(world: &World, topic: &TopicName, partition: u32, to: u32) -> bool {
+    let request = super::clients::transfer_leader(world, topic, partition, to);
+    tokio::time::timeout(Duration::from_secs(3), request).await.unwrap_or(false)
 }

@@ -42,6 +42,7 @@ pub use script::Script;
 pub use seed_set::{SeedBudget, SeedSet, Totals, run_seeds};
 
 use crate::{
+    QueueWorkload,
     checker::{self, Verdict},
     history::History,
 };
@@ -77,6 +78,8 @@ pub struct Options {
     pub pattern: FaultPattern,
     /// Mode of the run's work queue, if it has one.
     pub queue: Option<highwater::types::QueueMode>,
+    /// The jobs and workers of that queue.
+    pub queue_workload: QueueWorkload,
 }
 
 /// The pattern in which faults are drawn.
@@ -116,7 +119,13 @@ impl Options {
                 FaultPattern::Standard
             },
             queue: None,
+            queue_workload: QueueWorkload::default(),
         }
+    }
+
+    /// Returns these options with a work queue of this mode, and every kind of job that the mode supports.
+    pub fn with_queue(self, mode: highwater::types::QueueMode) -> Self {
+        Self { queue: Some(mode), queue_workload: QueueWorkload::mixed(mode), ..self }
     }
 
     /// Like [`Self::new`], but for 12 virtual seconds of the [brief](FaultPattern::Brief) pattern, with settings varied

@@ -26,7 +26,7 @@ pub(super) const SIMULATION_START_UNIX_MS: u64 = 1_767_225_600_000;
 const START_ATTEMPTS_MAX: u32 = 12;
 
 /// Deadline for a node's shutdown, allowing for leadership transfers and a slow disk.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Waits until the node starts closing, and 2 ms longer.
 async fn wait_until_closing(node: &Node) {

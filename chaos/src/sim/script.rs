@@ -5,6 +5,7 @@
 //! run with an injected bug.
 
 use super::{FaultPattern, FaultSchedule, Options, Outcome, Step, run};
+use crate::QueueWorkload;
 use serde::{Deserialize, Serialize};
 use std::{path::Path, rc::Rc, sync::Arc};
 
@@ -36,6 +37,10 @@ pub struct Script {
     /// Mode of a work queue beside the topic; no queue, if absent.
     #[serde(default, with = "crate::jobs::by_name", skip_serializing_if = "Option::is_none")]
     pub queue: Option<highwater::types::QueueMode>,
+    /// The jobs and workers of that queue; the default workload if absent.
+    #[serde(rename = "jobs")]
+    #[serde(default, skip_serializing_if = "QueueWorkload::is_default")]
+    pub queue_workload: QueueWorkload,
     /// The mix of faults and the world's settings; the default schedule if absent.
     #[serde(rename = "storm")]
     #[serde(default, skip_serializing_if = "FaultSchedule::is_default")]
@@ -71,6 +76,7 @@ impl Script {
             retention_ms: options.retention_ms,
             full_mode: options.full_mode,
             queue: options.queue,
+            queue_workload: options.queue_workload.clone(),
             schedule: FaultSchedule::clone(&options.schedule),
             required_coverage: outcome
                 .coverage
@@ -139,6 +145,7 @@ impl Script {
             retention_ms: self.retention_ms,
             full_mode: self.full_mode,
             queue: self.queue,
+            queue_workload: self.queue_workload.clone(),
             schedule: Arc::new(self.schedule.clone()),
             script: (!self.faults.is_empty()).then(|| Rc::new(self.faults.clone())),
             // The file defines the mix of faults, so it must not vary with the seed as in `Options::new`.
@@ -171,8 +178,8 @@ mod tests {
             let script = Script::read(&path).unwrap();
             let reparsed: Script = serde_json::from_str(&script.to_text().unwrap()).unwrap();
             assert_eq!(
-                (&reparsed.about, &reparsed.faults, &reparsed.schedule),
-                (&script.about, &script.faults, &script.schedule)
+                (&reparsed.about, &reparsed.faults, &reparsed.schedule, &reparsed.queue_workload),
+                (&script.about, &script.faults, &script.schedule, &script.queue_workload)
             );
             assert!(!script.about.is_empty());
             count += 1;

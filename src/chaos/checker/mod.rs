@@ -54,7 +54,16 @@
 //! | `queues` | key overlap, key reordered | a job was delivered while another job of its key was being processed, or after a later job of its key |
 //! | | settled then delivered | a job was redelivered after it was acknowledged as done |
 //! | | credit exceeded, released twice | a worker held more jobs than its credit; a scheduled job was released to its topic twice |
-//! | | attempts lost | a job's attempt number was not above the number of its acknowledged failures |
+//! | | attempts lost | a job was delivered with fewer attempts or failures than its acknowledged failures imply |
+//! | | repeat unmarked | two deliveries of a job were both not marked as redelivered |
+//! | | repeated by planned move | a job that had not failed was delivered again, although leaders moved only by plan and no worker crashed |
+//! | | charged without failure | a job was delivered with more failures than workers had reported, and no worker was lost while it ran only that job |
+//! | | dead without cause | a job was dead-lettered, but was not rejected, did not use up its attempts, and no worker was lost while it ran only that job |
+//! | | filter ignored, job skipped | a worker received a job that its filter does not match; a job left the queue although no worker received it |
+//! | | job lost | an acknowledged job that was not cancelled is missing from the queue's topic |
+//! | | job damaged, dead letter damaged | a job in the queue's topic, or its dead letter, differs from what was sent |
+//! | | released early | a scheduled job was delivered before its due time, by more than any clock was ahead |
+//! | | cancelled then released | a scheduled job arrived although its cancellation was confirmed |
 //! | | dead-lettered twice, left in two ways, left in none or two ways | a job did not end exactly once, as done or as a dead letter; or the queue's own counts disagree with that |
 //! | `liveness` | write gap | a producer's records waited over 10 s for an acknowledgement, while a majority of the partition's voters was up, connected and reachable |
 //! | | left behind | a producer had no acknowledgement for 2 s while others kept receiving theirs, with no fault active |

@@ -38,6 +38,7 @@ pub(super) fn check(events: &[Event], index: &HistoryIndex, anomalies: &mut Vec<
     let Some(retention_us) = index.retention_us else { return };
     let mut starts: BTreeMap<Partition, u64> = BTreeMap::new();
     let mut clocks = ClockSkews::default();
+    let mut raft_groups = None;
 
     for event in events {
         let (partition, start) = match &event.kind {
@@ -46,8 +47,14 @@ pub(super) fn check(events: &[Event], index: &HistoryIndex, anomalies: &mut Vec<
                 clocks.by_node.insert((event.process, *ahead_ms));
                 continue;
             }
-            // Other topics need no filter: they lose no records within a run, so their logs start at 0.
-            EventKind::Node { node_event: NodeEvent::Watermarks { partition, log_start, .. }, .. } => {
+            EventKind::RaftGroups { groups } => {
+                raft_groups = Some(groups);
+                continue;
+            }
+            // Other topics, such as the work queue's schedule, have a retention of their own.
+            EventKind::Node { node_event: NodeEvent::Watermarks { group, partition, log_start, .. }, .. }
+                if raft_groups.is_none_or(|groups| groups.contains(group)) =>
+            {
                 (*partition, *log_start)
             }
             EventKind::FinalRead { partition, start, .. } => (*partition, *start),

@@ -9,9 +9,11 @@
 
 mod node_event;
 mod operation;
+mod queue_event;
 
 pub use node_event::NodeEvent;
 pub use operation::{FailureReason, Operation};
+pub use queue_event::{JobDetails, QueueEvent};
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -305,7 +307,13 @@ pub enum EventKind {
         credit: usize,
         /// Lease time in milliseconds, after which a silent worker loses its jobs.
         lease_ms: u64,
+        /// Number of failed attempts after which a job is dead-lettered; absent in older histories.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        attempts_max: Option<u32>,
     },
+    /// A step in the life of a job, or a declaration about the work queue workload.
+    #[serde(rename = "job")]
+    Queue(QueueEvent),
     /// A worker started a job.
     #[serde(rename = "job_begun")]
     JobStarted {
@@ -317,6 +325,9 @@ pub enum EventKind {
         key: u64,
         /// Number of deliveries of the job, this one included.
         attempt: u32,
+        /// The rest of what the worker was told; absent in older histories.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        details: Option<JobDetails>,
     },
     /// A worker stopped working on a job, with any outcome.
     #[serde(rename = "job_ended")]
@@ -360,6 +371,9 @@ pub enum EventKind {
         partition: Partition,
         /// The job's offset in the queue's topic.
         offset: u64,
+        /// A hash over the key, the value and the producer's headers; absent in older histories.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        digest: Option<u64>,
     },
     /// At the end: the broker's own counts of the ways in which a partition's jobs left the queue.
     #[serde(rename = "queue_left")]
@@ -454,9 +468,24 @@ mod tests {
         let mut history = History::default();
         history.push(5, 2, EventKind::Node { incarnation: 3, node_event: parked });
         history.push(6, 2, EventKind::RealTime);
+        history.push(7, 71, EventKind::Queue(QueueEvent::Sent { job: 1, digest: u64::MAX, delay_ms: Some(5) }));
+        history.push(8, 98, EventKind::Queue(QueueEvent::Audited));
         let mut text = Vec::new();
         history.write(&mut text).unwrap();
         let events = text.split_inclusive(|byte| *byte == b'\n').map(|line| serde_json::from_slice(line).unwrap());
         assert_eq!(events.collect::<Vec<Event>>(), history.events, "field names must be unique within a line");
+    }
+
+    #[test]
+    fn queue_events_of_older_histories_are_parsed() {
+        let lines = [
+            r#"{"at":1,"process":0,"e":"queue","is_keyed":true,"credit":3,"lease_ms":5000}"#,
+            r#"{"at":2,"process":72,"e":"job_begun","partition":0,"offset":4,"key":1,"attempt":1}"#,
+            r#"{"at":3,"process":98,"e":"dead_letter","partition":0,"offset":4}"#,
+        ];
+        for line in lines {
+            let event: Event = serde_json::from_str(line).unwrap();
+            assert_eq!(serde_json::to_string(&event).unwrap(), line);
+        }
     }
 }

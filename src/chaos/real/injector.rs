@@ -211,6 +211,7 @@ impl<'a> FaultInjector<'a> {
                 for node in victims {
                     let offset_s = self.clock_offsets_s.entry(node).or_default();
                     *offset_s += by_s;
+                    self.load.record_clock_offset(node, *offset_s);
                     managed.set_clock_offset(node, *offset_s)?;
                     self.record_node_fault(node, &format!("had its clock shifted by {by_s:+} s"));
                 }

@@ -209,6 +209,11 @@ impl Load {
         self.record(0, EventKind::Fault { text });
     }
 
+    /// Records that a node's wall clock is `offset_s` seconds ahead from now on.
+    pub(super) fn record_clock_offset(&self, node: u32, offset_s: i64) {
+        self.record(node, EventKind::ClockSkew { ahead_ms: offset_s.saturating_mul(1_000) });
+    }
+
     /// Records which nodes are healthy and fully reachable from here on.
     pub(super) fn record_healthy_nodes(&self, nodes: impl IntoIterator<Item = u32>) {
         let none = BTreeSet::new;

@@ -7,6 +7,8 @@
 //! `ProposalSequence` (the position of the last accepted entry) that prefixes it, and a restored machine takes any
 //! command.
 
+mod queues;
+
 use super::{Input, KIB, MIB, Target};
 use crate::{
     batch,
@@ -212,7 +214,8 @@ fn checkpoint_seeds<M: FuzzedMachine>() -> Vec<Vec<u8>> {
         machine.apply(EntryContext { index, term: 1, stamp_ms: index }, &command, &mut Vec::new());
         seeds.push([&[1], &machine.checkpoint()[..]].concat());
     }
-    let last = seeds.pop().map(|last| [&[0], &last[2..]].concat());
+    // With a first byte of 0, the target supplies the version.
+    let last = seeds.pop().map(|last| if last[1] == M::VERSION { [&[0], &last[2..]].concat() } else { last });
     seeds.into_iter().step_by(3).chain(last).collect()
 }
 
@@ -221,7 +224,7 @@ impl FuzzedMachine for PartitionMachine {
     impl_after_setup!();
 
     fn setup_commands() -> Vec<Command> {
-        vec![
+        let mut commands = vec![
             partition::produce(header_only_batch(None, 2)),
             partition::produce(header_only_batch(Some((1, 0, 0)), 3)),
             partition::produce(header_only_batch(Some((1, 0, 3)), 1)),
@@ -229,7 +232,9 @@ impl FuzzedMachine for PartitionMachine {
             partition::produce(header_only_batch(Some((2, 0, i32::MAX)), 4)),
             partition::Trim { offset: 3 }.command(),
             partition::ExpireProducers { before_ms: 1 }.command(),
-        ]
+        ];
+        commands.extend(queues::setup_commands(machine_after::<Self>(commands.clone()).next_offset()));
+        commands
     }
 
     fn generate_command(&self, input: &mut Input<'_>) -> Command {
@@ -238,6 +243,7 @@ impl FuzzedMachine for PartitionMachine {
             0 => partition::Trim { offset: self.next_offset().saturating_sub(input.u64()) }.command(),
             1 => partition::ExpireProducers { before_ms: input.u64() }.command(),
             2 => partition::produce(header_only_batch(None, i32::from(input.u8()))),
+            6 | 7 => queues::generate_command(self, input),
             _ => {
                 let id = i64::from(choice >> 6);
                 let epoch = i16::from(input.u8() % 3);
@@ -264,6 +270,7 @@ impl FuzzedMachine for PartitionMachine {
         }
         assert!(after.epochs().iter().all(|(epoch, first)| after.epoch_of(*first) == Some(*epoch)));
         assert_eq!(after.oldest_producer_timestamp_ms().is_some(), after.producer_count() > 0);
+        queues::check_invariants(before, after);
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{CATCH_UP_TIMEOUT, Load, RETRY_DELAY};
 use crate::chaos::{
     history::EventKind,
-    jobs::{self, QueueHarness},
+    jobs::{self, QueueHarness, QueueWorkload},
 };
 use crate::{
     client::{Builder, Client},
@@ -19,6 +19,7 @@ use tokio::{task::JoinSet, time::timeout};
 
 struct RealQueueHarness {
     load: Rc<Load>,
+    workload: QueueWorkload,
     addresses: Vec<String>,
     env: Env,
     wait_reason: RefCell<String>,
@@ -26,6 +27,10 @@ struct RealQueueHarness {
 }
 
 impl QueueHarness for RealQueueHarness {
+    fn workload(&self) -> &QueueWorkload {
+        &self.workload
+    }
+
     fn record(&self, process: u32, kind: EventKind) {
         self.load.record(process, kind);
     }
@@ -66,6 +71,7 @@ impl Load {
     ) -> anyhow::Result<()> {
         let harness = Rc::new(RealQueueHarness {
             load: self,
+            workload: QueueWorkload::mixed(mode),
             addresses,
             env: Env::real(),
             wait_reason: RefCell::default(),

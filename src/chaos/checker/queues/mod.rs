@@ -1,5 +1,8 @@
 //! Checks of work queues: each job ends exactly once, as done or as a dead letter; jobs of one key run one at a time
-//! and in order.
+//! and in order. The submodules check the single deliveries, and the contents of the topics at the end.
+
+mod contents;
+mod deliveries;
 
 use super::{Anomaly, anomaly};
 use crate::chaos::history::{Event, EventKind, Partition};
@@ -35,6 +38,9 @@ struct QueueChecker {
 }
 
 pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
+    deliveries::check(events, anomalies);
+    contents::check(events, anomalies);
+
     let mut checker = QueueChecker::default();
     for event in events {
         checker.handle_event(event, anomalies);
@@ -95,7 +101,7 @@ pub(super) fn check(events: &[Event], anomalies: &mut Vec<Anomaly>) {
 impl QueueChecker {
     fn handle_event(&mut self, event: &Event, anomalies: &mut Vec<Anomaly>) {
         match event.kind {
-            EventKind::QueueCreated { is_keyed, credit, lease_ms } => {
+            EventKind::QueueCreated { is_keyed, credit, lease_ms, .. } => {
                 (self.keyed_lease_us, self.credit) = (is_keyed.then_some(lease_ms * 1_000), credit);
             }
             EventKind::JobReleased { partition, job } if !self.released.insert(job) => {
@@ -105,7 +111,7 @@ impl QueueChecker {
                     format!("scheduled job {job} arrived more than once"),
                 ));
             }
-            EventKind::JobStarted { partition, offset, key, attempt } => {
+            EventKind::JobStarted { partition, offset, key, attempt, details } => {
                 let job_id = (partition, offset);
                 if let Some(done_at) = self.done_at.get(&job_id) {
                     let text = format!("job {offset} was completed at {done_at} µs and redelivered at {} µs", event.at);
@@ -113,9 +119,12 @@ impl QueueChecker {
                 }
 
                 let failures = self.failures.get(&job_id).copied().unwrap_or(0);
-                if attempt <= failures {
-                    let text =
-                        format!("job {offset} had failed {failures} times, but was delivered as attempt {attempt}");
+                let counted = details.map_or(attempt.saturating_sub(1), |details| details.failures);
+                if attempt <= failures || counted < failures {
+                    let text = format!(
+                        "job {offset} had failed {failures} times, \
+                         but was delivered as attempt {attempt} with {counted} failures"
+                    );
                     anomalies.push(anomaly("attempts lost", partition, text));
                 }
 
@@ -144,7 +153,7 @@ impl QueueChecker {
             }
             EventKind::JobDone { partition, offset } => drop(self.done_at.insert((partition, offset), event.at)),
             EventKind::JobFailed { partition, offset } => *self.failures.entry((partition, offset)).or_default() += 1,
-            EventKind::DeadLetter { partition, offset } => {
+            EventKind::DeadLetter { partition, offset, .. } => {
                 *self.dead_letters.entry((partition, offset)).or_default() += 1
             }
             _ => {}

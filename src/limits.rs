@@ -57,6 +57,12 @@ pub const FILTER_PATTERNS_MAX: usize = 64;
 /// Maximum length of a part of a `LIKE` pattern that is between two `%` and contains `_`, in characters. Up to this
 /// length, it is found in one pass over the header.
 pub const FILTER_WILDCARD_PART_CHARS_MAX: usize = 128;
+/// Work after which a filtered fetch or push responds with the progress that it has made, in bytes decoded or compared.
+/// A long run of records that do not match thus takes many short requests, none of which times out.
+pub const FILTER_READ_WORK_MAX: u64 = 8 * MIB as u64;
+/// Maximum number of filtered stream reads that a node decodes at once. Each takes a thread, and memory for one
+/// decompressed batch.
+pub const FILTER_SCANS_MAX: usize = 8;
 
 // ---- releases
 
@@ -83,8 +89,9 @@ pub const PARTITIONS_DEFAULT: u32 = 1;
 pub const PARTITIONS_PER_TOPIC_MAX: u32 = 1_000;
 /// Maximum number of partition replicas on one node: a replica that has ever been active takes 1.2–1.4 MB of memory.
 pub const REPLICAS_PER_NODE_MAX: u32 = 4_000;
-/// Maximum number of topics, and of pairs of consumer group and topic, that get a metric label of their own, so that a
-/// scrape stays small. Further topics share one label; of the pairs, those with the least lag are left out.
+/// Maximum number of topics, of work queues, and of pairs of consumer group and topic, that get a metric label of their
+/// own, so that a scrape stays small. Further topics and queues share one label; of the pairs, those with the least lag
+/// are left out.
 pub const METRIC_LABEL_VALUES_MAX: usize = 200;
 /// Upper estimate of the memory of a replica that has ever been active, in bytes.
 pub const REPLICA_BYTES: u32 = 1_400_000;
@@ -150,19 +157,36 @@ pub const QUEUES_PER_TOPIC_BEFORE_UPGRADE_MAX: usize = 32;
 pub const TOPIC_QUEUE_SETTINGS_BYTES_MAX: usize = 768 << 10;
 /// Maximum bytes of the `queue.GROUP` settings of all topics together: half of the largest response, which lists them.
 pub const CLUSTER_QUEUE_SETTINGS_BYTES_MAX: usize = 16 << 20;
-/// Maximum number of runs (ranges of records that were settled out of order, or failed) that a queue tracks per
-/// partition, at up to about 150 bytes each. At the limit new records are not delivered.
+/// Maximum number of runs (ranges of records that failed together) that a queue tracks per partition below feature level
+/// 3, at about 150 bytes each. At the limit new records are not delivered.
 pub const QUEUE_RUNS_MAX: usize = 100_000;
+/// Number of runs of retries and leases per queue and partition beyond which further retries are stored compactly: they
+/// share their reason with others, and may be late by an eighth of their delay.
+pub const QUEUE_EXACT_RETRIES_MAX: usize = 10_000;
+/// Number of a partition's oldest ready records among which a queue with priorities chooses.
+pub const QUEUE_PRIORITY_WINDOW: u64 = 100_000;
+/// Maximum number of different filters of workers whose matches a queue tracks per partition. Beyond it, the records are
+/// checked anew for the filter that was unused for longest.
+pub const QUEUE_WORKER_FILTERS_MAX: usize = 1_024;
+/// Maximum length of a worker's name, in bytes; a longer one is cut.
+pub const QUEUE_WORKER_NAME_BYTES_MAX: usize = 128;
 /// Maximum number of records that a queue leases to its workers from one partition at a time.
 pub const QUEUE_LEASED_MAX: usize = 100_000;
 /// Maximum number of records that one request can settle or renew.
 pub const QUEUE_SETTLED_MAX: usize = 10_000;
 /// Cap on the delay between two attempts at a record, in milliseconds: 10 minutes. The delay doubles with each failure
-/// up to this cap, before jitter; a queue whose initial backoff is longer keeps that delay.
+/// up to this cap; a queue whose initial backoff is longer keeps that delay.
 pub const QUEUE_RETRY_DELAY_MS_MAX: u64 = 600_000;
-/// Maximum number of a partition's records that are waiting to be copied to the dead-letter topic. At the limit the
-/// queue pauses deliveries.
-pub const QUEUE_PENDING_DEAD_LETTERS_MAX: u64 = 1_000;
+/// Maximum number of runs (ranges of records that failed together) that wait for a queue's dead-letter topic in one
+/// partition. The queue pauses deliveries at this limit, which it reaches only if that topic cannot be written.
+pub const QUEUE_PENDING_DEAD_LETTERS_MAX: u64 = 200_000;
+/// Number of such runs beyond which further ones keep only `QUEUE_SHORT_REASON_BYTES` of their reason.
+pub const QUEUE_FULL_REASONS_MAX: usize = 30_000;
+/// Length to which reasons are cut beyond `QUEUE_FULL_REASONS_MAX`, in bytes.
+pub const QUEUE_SHORT_REASON_BYTES: usize = 80;
+/// Maximum number of keys with outstanding records that a queue in mode `keyed` tracks per partition, at about 60 bytes
+/// each. At the limit it reads the keys of no further records.
+pub const QUEUE_KEYS_MAX: usize = 4_000_000;
 /// Maximum number of a partition's records that are blocked by an earlier record with the same key, at most 16 bytes of
 /// memory each. At the limit a queue that keeps the order of keys reads the keys of no further records.
 pub const QUEUE_PARKED_MAX: usize = 2_000_000;
@@ -172,6 +196,12 @@ pub const QUEUE_CACHE_BYTES_MAX: usize = 32 << 20;
 /// Longest delay with which a record can be scheduled, in milliseconds: ten years. A later time is taken for a mistake
 /// in its unit.
 pub const SCHEDULE_AHEAD_MS_MAX: u64 = 3_653 * 86_400_000;
+/// Retention of a dead-letter topic that a queue creates, in milliseconds: 30 days, so that dead letters outlast a
+/// holiday.
+pub const DEAD_LETTER_RETENTION_MS_DEFAULT: u64 = 30 * 24 * 3_600_000;
+/// Size of a node's pool for dead letters and due records on their way to their target, in bytes. It is below the size
+/// of the send queue to a peer, which replication shares.
+pub const FORWARDING_BYTES_MAX: u64 = 48 * MIB as u64;
 /// Maximum bytes that are kept of the reason why a record failed.
 pub const QUEUE_REASON_BYTES_MAX: usize = 500;
 

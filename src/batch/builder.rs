@@ -15,6 +15,7 @@ use bytes::Bytes;
 #[derive(Clone, Debug, Default)]
 pub struct Builder {
     compression: Compression,
+    limits: Limits,
     producer: Option<Producer>,
     records: Vec<u8>,
     count: u32,
@@ -22,10 +23,58 @@ pub struct Builder {
     max_timestamp: i64,
 }
 
+/// The limits of the batch that a builder encodes.
+#[derive(Clone, Copy, Debug)]
+struct Limits {
+    batch_bytes: u32,
+    records_bytes: u32,
+    headers: u32,
+    /// Whether a compressed batch that exceeds `batch_bytes` is compressed again with more effort.
+    recompress: bool,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            batch_bytes: limits::BATCH_BYTES_MAX,
+            records_bytes: limits::RECORDS_BYTES_MAX,
+            headers: limits::RECORD_HEADERS_MAX,
+            recompress: false,
+        }
+    }
+}
+
 impl Builder {
     /// Creates a builder for an empty batch that will use this compression.
     pub fn new(compression: Compression) -> Self {
         Self { compression, ..Self::default() }
+    }
+
+    /// Creates a builder for copies of stored records, with the limits of stored batches. It recompresses as
+    /// [`recompress_to_fit`](Self::recompress_to_fit) describes.
+    #[cfg(feature = "node-core")]
+    pub(crate) fn for_copies(compression: Compression) -> Self {
+        let limits = Limits {
+            batch_bytes: limits::STORED_BATCH_BYTES_MAX,
+            records_bytes: limits::STORED_RECORDS_BYTES_MAX,
+            headers: limits::STORED_RECORD_HEADERS_MAX,
+            recompress: true,
+        };
+        Self { limits, ..Self::new(compression) }
+    }
+
+    /// Like [`for_copies`](Self::for_copies), but within the limits of produced batches, which the nodes and clients of
+    /// every release can read.
+    #[cfg(feature = "node-core")]
+    pub(crate) fn for_portable_copies(compression: Compression) -> Self {
+        let limits = Limits { headers: limits::RECORD_HEADERS_READ_MAX, recompress: true, ..Limits::default() };
+        Self { limits, ..Self::new(compression) }
+    }
+
+    /// Sets whether [`build`](Self::build) tries stronger zstd settings on a compressed batch that is too large. They
+    /// can take seconds, but a stored record may need them: its producer may have compressed it that well.
+    pub(crate) fn recompress_to_fit(&mut self, recompress: bool) {
+        self.limits.recompress = recompress;
     }
 
     /// Sets the idempotent producer. May be called until the batch is built.
@@ -42,19 +91,19 @@ impl Builder {
         value: Option<&[u8]>,
         headers: &[RecordHeader],
     ) -> Result<(), BuildError> {
-        if headers.len() > limits::RECORD_HEADERS_MAX as usize {
-            return Err(BuildError::Headers { count: headers.len(), count_max: limits::RECORD_HEADERS_MAX });
+        if headers.len() > self.limits.headers as usize {
+            return Err(BuildError::Headers { count: headers.len(), count_max: self.limits.headers });
         }
 
         let base_timestamp = if self.count == 0 { timestamp } else { self.base_timestamp };
         let body_len = self.body_len(timestamp.wrapping_sub(base_timestamp), key, value, headers);
         let bytes = self.records.len() as u64 + body_len as u64 + varint::encoded_len(len_to_i64(body_len)) as u64;
-        if bytes > u64::from(limits::RECORDS_BYTES_MAX) {
-            return Err(BuildError::RecordsTooLarge { bytes, bytes_max: limits::RECORDS_BYTES_MAX });
+        if bytes > u64::from(self.limits.records_bytes) {
+            return Err(BuildError::RecordsTooLarge { bytes, bytes_max: self.limits.records_bytes });
         }
         let uncompressed = bytes + HEADER_LEN as u64;
-        if self.compression == Compression::None && uncompressed > u64::from(limits::BATCH_BYTES_MAX) {
-            return Err(BuildError::TooLarge { bytes: uncompressed, bytes_max: limits::BATCH_BYTES_MAX });
+        if self.compression == Compression::None && uncompressed > u64::from(self.limits.batch_bytes) {
+            return Err(BuildError::TooLarge { bytes: uncompressed, bytes_max: self.limits.batch_bytes });
         }
 
         self.base_timestamp = base_timestamp;
@@ -119,12 +168,14 @@ impl Builder {
             return Err(BuildError::Empty);
         }
 
-        let compressed = compression::compress(self.compression, &self.records);
-        let codec = if compressed.is_some() { self.compression } else { Compression::None };
-        let records = compressed.as_deref().unwrap_or(&self.records);
+        let compressed = self.compress();
+        let (codec, records) = match &compressed {
+            Some((codec, records)) => (*codec, records),
+            None => (Compression::None, &self.records),
+        };
         let len = HEADER_LEN + records.len();
-        if len > limits::BATCH_BYTES_MAX as usize {
-            return Err(BuildError::TooLarge { bytes: len as u64, bytes_max: limits::BATCH_BYTES_MAX });
+        if len > self.limits.batch_bytes as usize {
+            return Err(BuildError::TooLarge { bytes: len as u64, bytes_max: self.limits.batch_bytes });
         }
 
         let to_i32 = |n: usize| i32::try_from(n).expect("batch size is within the limit");
@@ -151,6 +202,19 @@ impl Builder {
         bytes.extend_from_slice(&header.to_bytes());
         bytes.extend_from_slice(records);
         Ok(Batch { header, bytes: Bytes::from(bytes) })
+    }
+
+    /// Returns the compressed records with their codec; `None` if they stay uncompressed.
+    fn compress(&self) -> Option<(Compression, Vec<u8>)> {
+        let compressed = compression::compress(self.compression, &self.records);
+        let bytes_max = self.limits.batch_bytes as usize - HEADER_LEN;
+        if self.limits.recompress
+            && compressed.as_ref().unwrap_or(&self.records).len() > bytes_max
+            && let Some(smaller) = compression::compress_within(&self.records, bytes_max)
+        {
+            return Some((Compression::Zstd, smaller));
+        }
+        compressed.map(|records| (self.compression, records))
     }
 
     fn body_len(&self, delta: i64, key: Option<&[u8]>, value: Option<&[u8]>, headers: &[RecordHeader]) -> usize {

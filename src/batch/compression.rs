@@ -1,5 +1,5 @@
 //! Compression codecs of a batch. A decompression bomb is rejected at the size limit, before memory is allocated for
-//! it.
+//! it. Decompression allows the margin of stored copies, but its errors name the limit for producers.
 
 use super::RecordsError;
 use crate::limits;
@@ -116,6 +116,21 @@ pub(super) fn compress(codec: Compression, records: &[u8]) -> Option<Vec<u8>> {
     out.ok().filter(|out| out.len() < records.len())
 }
 
+/// Compresses records to at most `bytes_max` bytes with zstd, at rising levels and with a window that spans all of
+/// them; `None` if no level suffices. The highest level takes seconds for the largest records.
+pub(super) fn compress_within(records: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
+    use zstd::zstd_safe::CParameter;
+    const LEVELS: [i32; 3] = [3, 9, 19];
+
+    let compress_at = |level| {
+        let mut compressor = zstd::bulk::Compressor::new(level)?;
+        compressor.set_parameter(CParameter::WindowLog(limits::ZSTD_WINDOW_LOG_MAX))?;
+        compressor.set_parameter(CParameter::EnableLongDistanceMatching(true))?;
+        compressor.compress(records)
+    };
+    LEVELS.into_iter().filter_map(|level| compress_at(level).ok()).find(|out| out.len() <= bytes_max)
+}
+
 fn compress_lz4(records: &[u8]) -> io::Result<Vec<u8>> {
     use std::io::Write;
     // The frame has no content size and has independent blocks, because every Kafka client can read that form.
@@ -135,7 +150,7 @@ pub(super) fn decompress(codec: Compression, records: &Bytes) -> Result<Bytes, R
             // Retries in one shot, which needs no window buffer: the highest levels require larger windows than
             // streaming allows.
             Err(error @ RecordsError::Compressed { .. }) => {
-                let decompressed = zstd::bulk::decompress(records, limits::RECORDS_BYTES_MAX as usize);
+                let decompressed = zstd::bulk::decompress(records, limits::STORED_RECORDS_BYTES_MAX as usize);
                 decompressed.map(Bytes::from).map_err(|_| error)
             }
             result => result,
@@ -167,7 +182,7 @@ fn decompress_snappy(records: &[u8]) -> Result<Bytes, RecordsError> {
         }
 
         let start = out.len();
-        if start + len > limits::RECORDS_BYTES_MAX as usize {
+        if start + len > limits::STORED_RECORDS_BYTES_MAX as usize {
             return Err(RecordsError::TooLarge { bytes_max: limits::RECORDS_BYTES_MAX });
         }
 
@@ -196,11 +211,11 @@ fn decompress_snappy(records: &[u8]) -> Result<Bytes, RecordsError> {
 }
 
 fn read_bounded(reader: impl Read, map_error: impl FnOnce(io::Error) -> RecordsError) -> Result<Bytes, RecordsError> {
-    let max = limits::RECORDS_BYTES_MAX;
+    let max = limits::STORED_RECORDS_BYTES_MAX;
     let mut out = Vec::new();
     reader.take(u64::from(max) + 1).read_to_end(&mut out).map_err(map_error)?;
     if out.len() > max as usize {
-        return Err(RecordsError::TooLarge { bytes_max: max });
+        return Err(RecordsError::TooLarge { bytes_max: limits::RECORDS_BYTES_MAX });
     }
     Ok(out.into())
 }

@@ -6,14 +6,18 @@
 //!
 //! **Invariants**
 //! - A [`Batch`] is complete and intact: magic 2, its length, CRC-32C, `1 ≤ count == last_offset_delta + 1`, no more
-//!   records than its bytes can hold, at most [`limits::BATCH_BYTES_MAX`] bytes, a supported codec.
-//! - Reading records never yields more than [`limits::RECORDS_BYTES_MAX`] bytes and never panics, whatever a producer
-//!   sent.
+//!   records than its bytes can hold, a supported codec.
+//! - A produced batch has at most [`limits::BATCH_BYTES_MAX`] bytes. A copy that a broker builds, such as a dead
+//!   letter, may have [`limits::STORED_BATCH_BYTES_MAX`].
+//! - Reading records never yields more than [`limits::STORED_RECORDS_BYTES_MAX`] bytes and never panics, whatever a
+//!   producer sent.
 //!
 //! Sequence checks and the assignment of offsets are not here: the partition's state machine does them.
 
 mod builder;
 mod compression;
+#[cfg(feature = "node-core")]
+mod encoded;
 mod error;
 mod header;
 mod partitioner;
@@ -24,6 +28,8 @@ mod varint;
 
 pub use builder::Builder;
 pub use compression::Compression;
+#[cfg(feature = "node-core")]
+pub(crate) use encoded::{EncodedRecord, EncodedRecords};
 pub use error::{BatchError, BuildError, RecordsError};
 pub use header::{HEADER_LEN, Header, PREFIX_LEN, Producer};
 pub use partitioner::{murmur2, partition_of_key};
@@ -44,8 +50,14 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Checks that `bytes` are exactly one batch.
+    /// Checks that `bytes` are exactly one batch, of a size that a producer may send.
     pub fn parse(bytes: Bytes) -> Result<Self, BatchError> {
+        peek_header(&bytes, limits::BATCH_BYTES_MAX)?;
+        Self::parse_stored(bytes)
+    }
+
+    /// Like [`parse`](Self::parse), for a batch from a broker, which may be larger.
+    pub fn parse_stored(bytes: Bytes) -> Result<Self, BatchError> {
         let batch = Self::trusted(bytes)?;
         let header = &batch.header;
         let count = header.records_count;
@@ -76,7 +88,7 @@ impl Batch {
     /// Checks only magic and length, unlike [`parse`](Self::parse). Meant for bytes that were validated at admission
     /// and have been protected by another checksum since (the log's or a frame's).
     pub fn trusted(bytes: Bytes) -> Result<Self, BatchError> {
-        let (header, len) = peek_header(&bytes)?;
+        let (header, len) = peek_header(&bytes, limits::STORED_BATCH_BYTES_MAX)?;
         match bytes.len() - len {
             0 => Ok(Self { header, bytes }),
             extra => Err(BatchError::Trailing { extra: extra as u64 }),
@@ -182,16 +194,16 @@ impl std::fmt::Debug for Batch {
     }
 }
 
-/// Returns the header and the size in bytes of the first batch in `bytes`, if that batch is complete and within the
-/// size limit.
-fn peek_header(bytes: &[u8]) -> Result<(Header, usize), BatchError> {
+/// Returns the header and the size in bytes of the first batch in `bytes`, if that batch is complete and has at most
+/// `bytes_max` bytes.
+fn peek_header(bytes: &[u8], bytes_max: u32) -> Result<(Header, usize), BatchError> {
     let header = Header::read(bytes)?;
     if header.magic != 2 {
         return Err(BatchError::Magic { actual: header.magic });
     }
     let len = header.bytes_len()?;
-    if len > limits::BATCH_BYTES_MAX as usize {
-        return Err(BatchError::TooLarge { bytes: len as u64, bytes_max: limits::BATCH_BYTES_MAX });
+    if len > bytes_max as usize {
+        return Err(BatchError::TooLarge { bytes: len as u64, bytes_max });
     }
     if bytes.len() < len {
         return Err(BatchError::Truncated { needed: len as u64, actual: bytes.len() as u64 });
@@ -201,20 +213,26 @@ fn peek_header(bytes: &[u8]) -> Result<(Header, usize), BatchError> {
 
 /// Iterates over the consecutive batches in `bytes`, each checked by [`Batch::parse`]. Ends at the first error.
 pub fn split(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
-    split_into_raw_batches(bytes).map(|raw_batch| raw_batch.and_then(Batch::parse))
+    split_into_raw_batches(bytes, limits::BATCH_BYTES_MAX).map(|raw_batch| raw_batch.and_then(Batch::parse))
+}
+
+/// Iterates like [`split`] over batches from a broker, each checked by [`Batch::parse_stored`].
+pub fn split_stored(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
+    split_into_raw_batches(bytes, limits::STORED_BATCH_BYTES_MAX)
+        .map(|raw_batch| raw_batch.and_then(Batch::parse_stored))
 }
 
 /// Iterates like [`split`], but checks each batch only by [`Batch::trusted`].
 pub fn split_trusted(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
-    split_into_raw_batches(bytes).map(|raw_batch| raw_batch.and_then(Batch::trusted))
+    split_into_raw_batches(bytes, limits::STORED_BATCH_BYTES_MAX).map(|raw_batch| raw_batch.and_then(Batch::trusted))
 }
 
-fn split_into_raw_batches(mut rest: Bytes) -> impl Iterator<Item = Result<Bytes, BatchError>> {
+fn split_into_raw_batches(mut rest: Bytes, bytes_max: u32) -> impl Iterator<Item = Result<Bytes, BatchError>> {
     std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
         }
-        let raw_batch = peek_header(&rest).map(|(_, len)| rest.split_to(len));
+        let raw_batch = peek_header(&rest, bytes_max).map(|(_, len)| rest.split_to(len));
         if raw_batch.is_err() {
             rest.clear();
         }

@@ -74,10 +74,13 @@ impl Records {
     }
 }
 
-/// Validates all records of a batch without keeping any, and returns their largest timestamp.
+/// Validates all records of a produced batch without keeping any, and returns their largest timestamp.
 pub(super) fn validate_records(batch: &Batch) -> Result<i64, RecordsError> {
     let codec = batch.header().codec().unwrap_or(Codec::NONE);
     let records = codec.decompress(&batch.bytes().slice(HEADER_LEN..))?;
+    if records.len() > limits::RECORDS_BYTES_MAX as usize {
+        return Err(RecordsError::TooLarge { bytes_max: limits::RECORDS_BYTES_MAX });
+    }
 
     let mut position = 0;
     let mut max_timestamp = i64::MIN;
@@ -90,6 +93,60 @@ pub(super) fn validate_records(batch: &Batch) -> Result<i64, RecordsError> {
     match records.len() - position {
         0 => Ok(max_timestamp),
         extra => Err(RecordsError::Trailing { extra: extra as u64 }),
+    }
+}
+
+/// The size and some header values of a record, from [`Batch::summarize_records`].
+#[cfg(feature = "node-core")]
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RecordSummary<'a, const N: usize> {
+    /// The record's index in its batch.
+    pub(crate) index: u32,
+    /// The record's encoded size before compression, in bytes.
+    pub(crate) bytes: usize,
+    pub(crate) header_count: u32,
+    /// The value of the last header with each of the requested names. A null value is empty.
+    pub(crate) values: [Option<&'a [u8]>; N],
+}
+
+#[cfg(feature = "node-core")]
+impl Batch {
+    /// Visits the records that [`records`](Self::records) yields, and fails as it does, without allocating for each.
+    pub(crate) fn summarize_records<const N: usize>(
+        &self,
+        names: [&str; N],
+        mut visit: impl FnMut(RecordSummary<'_, N>),
+    ) -> Result<(), RecordsError> {
+        let codec = self.header().codec().unwrap_or(Codec::NONE);
+        let records = codec.decompress(&self.bytes().slice(HEADER_LEN..))?;
+
+        let mut position = 0;
+        for index in 0..self.count() {
+            let mut decoder = RecordDecoder { bytes: &records, position, end: records.len(), index };
+            decoder.read_preamble(self)?;
+            decoder.skip_field("invalid key length")?;
+            decoder.skip_field("invalid value length")?;
+
+            let header_count = decoder.read_header_count(limits::STORED_RECORD_HEADERS_MAX)?;
+            let mut values = [None; N];
+            for _ in 0..header_count {
+                let name = decoder.borrow_field("invalid header name length")?;
+                let name = name.ok_or_else(|| decoder.malformed("null header name"))?;
+                let value = decoder.borrow_field("invalid header value length")?;
+                if let Some(wanted) = names.iter().position(|wanted| wanted.as_bytes() == name) {
+                    values[wanted] = Some(value.unwrap_or_default());
+                }
+            }
+            decoder.check_fully_read()?;
+
+            visit(RecordSummary { index, bytes: decoder.position - position, header_count, values });
+            position = decoder.position;
+        }
+
+        match records.len() - position {
+            0 => Ok(()),
+            extra => Err(RecordsError::Trailing { extra: extra as u64 }),
+        }
     }
 }
 
@@ -114,7 +171,7 @@ struct RecordDecoder<'a> {
     index: u32,
 }
 
-impl RecordDecoder<'_> {
+impl<'a> RecordDecoder<'a> {
     fn read_record(&mut self, batch: &Batch) -> Result<Record, RecordsError> {
         let timestamp = self.read_preamble(batch)?;
         let key = self.read_field("invalid key length")?;
@@ -153,7 +210,7 @@ impl RecordDecoder<'_> {
 
     fn read_headers(&mut self) -> Result<Vec<RecordHeader>, RecordsError> {
         let mut headers = Vec::new();
-        for _ in 0..self.read_header_count()? {
+        for _ in 0..self.read_header_count(limits::STORED_RECORD_HEADERS_MAX)? {
             let name =
                 self.read_field("invalid header name length")?.ok_or_else(|| self.malformed("null header name"))?;
             // Kafka clients may write any bytes as a name; invalid UTF-8 is replaced on reading, as Java's client
@@ -164,10 +221,10 @@ impl RecordDecoder<'_> {
         Ok(headers)
     }
 
-    fn read_header_count(&mut self) -> Result<u32, RecordsError> {
+    fn read_header_count(&mut self, count_max: u32) -> Result<u32, RecordsError> {
         let count = self.read_i32("invalid header count")?;
         let count = u32::try_from(count).map_err(|_| self.malformed("negative header count"))?;
-        if count > limits::RECORD_HEADERS_READ_MAX {
+        if count > count_max {
             return Err(self.malformed("too many headers"));
         }
         Ok(count)
@@ -178,7 +235,7 @@ impl RecordDecoder<'_> {
         let timestamp = self.read_preamble(batch)?;
         self.skip_field("invalid key length")?;
         self.skip_field("invalid value length")?;
-        for _ in 0..self.read_header_count()? {
+        for _ in 0..self.read_header_count(limits::RECORD_HEADERS_READ_MAX)? {
             if !self.skip_field("invalid header name length")? {
                 return Err(self.malformed("null header name"));
             }
@@ -190,9 +247,14 @@ impl RecordDecoder<'_> {
 
     /// Skips a field. Returns false if it is null.
     fn skip_field(&mut self, reason: &'static str) -> Result<bool, RecordsError> {
-        let len = self.read_length(reason)?;
-        self.position += len.unwrap_or(0);
-        Ok(len.is_some())
+        Ok(self.borrow_field(reason)?.is_some())
+    }
+
+    /// Like [`read_field`](Self::read_field), without sharing ownership of the bytes.
+    fn borrow_field(&mut self, reason: &'static str) -> Result<Option<&'a [u8]>, RecordsError> {
+        let Some(len) = self.read_length(reason)? else { return Ok(None) };
+        self.position += len;
+        Ok(Some(&self.bytes[self.position - len..self.position]))
     }
 
     /// Reads a length-prefixed field; a length of −1 gives `None`.

@@ -126,7 +126,7 @@ fn error_for_invalid_record_batch_header_describes_the_problem() {
 
 #[test]
 fn record_batch_that_decompresses_beyond_the_size_limit_is_rejected() {
-    let zeros = vec![0; limits::RECORDS_BYTES_MAX as usize + 1];
+    let zeros = vec![0; limits::STORED_RECORDS_BYTES_MAX as usize + 1];
     for codec in [Compression::Lz4, Compression::Zstd] {
         let records = compression::compress(codec, &zeros).unwrap();
         assert_eq!(

@@ -22,7 +22,7 @@ use std::{sync::Arc, time::Duration};
 const POOL_WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time after which a response that already has records is sent without further reads. Reading many partitions from
 /// disk, one after the other, may outlast the client's timeout, and the client would repeat the same fetch.
-const READ_TIME_MAX: Duration = Duration::from_millis(500);
+pub(super) const READ_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The batches of one response, with their permit from the response pool.
 #[derive(Debug, Default)]
@@ -34,15 +34,19 @@ pub(super) struct FetchData {
 }
 
 /// Reservation in the response pool that grows as one response is read.
-struct PoolReservation {
+pub(super) struct PoolReservation {
     pool: BytePool,
-    permit: Option<BytePermit>,
+    pub(super) permit: Option<BytePermit>,
 }
 
 impl PoolReservation {
+    pub(super) fn new(broker: &Broker) -> Self {
+        Self { pool: broker.response_pool.clone(), permit: None }
+    }
+
     /// Reserves more bytes; returns false if they do not fit. Waits for capacity only while nothing is reserved yet,
     /// since two responses that each hold bytes and wait for more could deadlock.
-    async fn reserve(&mut self, bytes: u64) -> Result<bool, Refused> {
+    pub(super) async fn reserve(&mut self, bytes: u64) -> Result<bool, Refused> {
         let additional = match (self.pool.try_acquire(bytes), &self.permit) {
             (Ok(additional), _) => additional,
             (Err(_), Some(_)) => return Ok(false),
@@ -126,7 +130,7 @@ pub(super) async fn read_for_fetch(broker: Broker, fetch: Arc<api::Fetch>, first
     let start = reads.partition_point(|progress| progress.index < first);
     reads.rotate_left(start);
 
-    let mut reservation = PoolReservation { pool: broker.response_pool.clone(), permit: None };
+    let mut reservation = PoolReservation::new(&broker);
     let mut total = 0;
     let mut rounds = 0;
     let started = clock::now();
@@ -205,7 +209,7 @@ async fn read_partition(
         ReadResult::Cached(batches) => (batches, None),
         ReadResult::FromDisk(disk_read) => {
             // The first batch is always returned in full, even if it is larger.
-            let read_bytes = read_bytes.max(limits::BATCH_BYTES_MAX.into());
+            let read_bytes = read_bytes.max(limits::STORED_BATCH_BYTES_MAX.into());
             // A batch that does not fit would be read and verified for nothing. The next is assumed to be as large as
             // the last.
             let is_full = progress.batches.last().is_some_and(|last| last.bytes_len() as u64 > remaining);
@@ -261,7 +265,7 @@ async fn read_partition(
     Ok(bytes)
 }
 
-fn partition_response(
+pub(super) fn partition_response(
     request: &FetchPartition,
     snapshot: Option<PartitionSnapshot>,
     rejection: Option<Refused>,
@@ -274,6 +278,7 @@ fn partition_response(
         log_start: snapshot.map_or(0, |snapshot| snapshot.log_start),
         high_watermark: snapshot.map_or(0, |snapshot| snapshot.high_watermark),
         bytes: u32::try_from(bytes).expect("response size should be at most FETCH_BYTES_MAX plus one batch"),
+        next_offset: None,
     }
 }
 
@@ -312,11 +317,11 @@ pub(super) async fn read_for_subscription(
         Err(rejection) => return (ReadOutcome::Rejected(rejection), None),
     };
 
-    let mut reservation = PoolReservation { pool: broker.response_pool.clone(), permit: None };
+    let mut reservation = PoolReservation::new(&broker);
     let batches = match handle.read(request.offset, usize::try_from(bytes_max).unwrap_or(usize::MAX)) {
         ReadResult::Cached(batches) => batches,
         ReadResult::FromDisk(disk_read) => {
-            if let Err(rejection) = reservation.reserve(bytes_max.max(limits::BATCH_BYTES_MAX.into())).await {
+            if let Err(rejection) = reservation.reserve(bytes_max.max(limits::STORED_BATCH_BYTES_MAX.into())).await {
                 return (ReadOutcome::Rejected(rejection), None);
             }
             match disk_read.await {

@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     api::{self, FetchPartition},
+    filter::Filter,
     limits,
     partition::WakeAt,
     types::TopicPartition,
@@ -30,9 +31,16 @@ use std::collections::{BTreeSet, VecDeque};
 /// read.
 const UNWRITTEN_BYTES_MAX: u64 = 2 * limits::FETCH_PARTITION_BYTES_MAX as u64;
 
+/// Returns how much a filtered delivery of this size counts against [`UNWRITTEN_BYTES_MAX`]. One without records uses
+/// no credit, so only that limit keeps such deliveries from piling up.
+pub(super) fn filtered_backlog_bytes(bytes: u64) -> u64 {
+    bytes.max(limits::KIB.into())
+}
+
 /// State of one push subscription.
 pub(super) struct Subscription {
     stream_id: StreamId,
+    filter: Option<Filter>,
     credit: SubscriptionCredit,
     /// The subscribed partitions; `None` for one that was removed.
     partitions: Vec<Option<SubscribedPartition>>,
@@ -124,12 +132,16 @@ impl SessionMachine {
         view: &impl PartitionView,
         effects: &mut Vec<Effect>,
     ) {
-        if let Err(rejection) = self.check_admission(subscribe.partitions.len()) {
-            for partition in subscribe.partitions {
-                effects.push(Effect::NotifyRemoval { stream_id, partition, rejection: rejection.clone() });
+        let admitted = self.check_admission(subscribe.partitions.len());
+        let filter = match admitted.and_then(|()| self.parse_filter(&subscribe.filter)) {
+            Ok(filter) => filter,
+            Err(rejection) => {
+                for partition in subscribe.partitions {
+                    effects.push(Effect::NotifyRemoval { stream_id, partition, rejection: rejection.clone() });
+                }
+                return;
             }
-            return;
-        }
+        };
 
         self.partition_count += subscribe.partitions.len();
         let mut credit = SubscriptionCredit::default();
@@ -143,8 +155,10 @@ impl SessionMachine {
 
         let previous = self.subscription_by_stream.insert(stream_id, id);
         assert!(previous.is_none(), "actor should reject a second subscription on a stream");
-        self.subscriptions
-            .insert(id, Subscription { stream_id, credit, partitions, ready, reading: None, unwritten_bytes: 0 });
+        self.subscriptions.insert(
+            id,
+            Subscription { stream_id, filter, credit, partitions, ready, reading: None, unwritten_bytes: 0 },
+        );
 
         self.schedule_reads(id, view, effects);
     }
@@ -266,6 +280,15 @@ impl SessionMachine {
                 let stream_id = subscription.stream_id;
                 effects.push(Effect::Deliver { stream_id, subscription: id, index, records });
             }
+            ReadOutcome::Filtered { records, bytes, next_offset } => {
+                assert!(next_offset > entry.request.offset, "filtered read should check at least one record");
+                subscription.credit.complete_reservation(CreditAmount { records, bytes });
+                entry.request.offset = next_offset;
+                subscription.unwritten_bytes += filtered_backlog_bytes(bytes);
+                subscription.ready.push_back(index);
+                let stream_id = subscription.stream_id;
+                effects.push(Effect::Deliver { stream_id, subscription: id, index, records });
+            }
             ReadOutcome::TooLarge { bytes } => {
                 entry.bytes_needed = bytes;
                 subscription.credit.complete_reservation(CreditAmount::default());
@@ -304,7 +327,8 @@ impl SessionMachine {
             let (wake_at, epoch) = match classify_position(&entry.request, view.snapshot(&entry.request)) {
                 ReaderPosition::Behind(_) => {
                     let available = subscription.credit.available();
-                    let bytes = available.bytes.min(limits::FETCH_PARTITION_BYTES_MAX.into());
+                    // A dead letter's batch may be larger than the limit of a read.
+                    let bytes = available.bytes.min(entry.bytes_needed.max(limits::FETCH_PARTITION_BYTES_MAX.into()));
                     let busy = subscription.reading.is_some() || subscription.unwritten_bytes >= UNWRITTEN_BYTES_MAX;
                     let lacks_bytes = bytes < entry.bytes_needed;
                     saving_credit |= !busy && lacks_bytes && entry.bytes_needed <= subscription.credit.bytes_free_max;
@@ -319,6 +343,7 @@ impl SessionMachine {
                         subscription: id,
                         index,
                         partition: entry.request.clone(),
+                        filter: subscription.filter.clone(),
                         records: available.records,
                         bytes,
                     });

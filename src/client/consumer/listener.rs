@@ -73,7 +73,7 @@ pub struct Credit {
     /// Maximum number of records that are sent to the listener and not handled yet.
     pub records: u32,
     /// Maximum number of bytes that are sent to the listener and not handled yet. Each subscription gets at least one
-    /// batch's worth ([`crate::limits::BATCH_BYTES_MAX`]), or a large batch could never be sent.
+    /// batch's worth ([`crate::limits::STORED_BATCH_BYTES_MAX`]), or a large batch could never be sent.
     pub bytes: u32,
 }
 

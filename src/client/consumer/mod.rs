@@ -26,6 +26,7 @@ pub use notice::Notice;
 
 use super::{ClientState, ConsumeError, Delivery, Topic, cluster::Route, pool::lock};
 use crate::{
+    filter::Filter,
     limits,
     types::{Generation, MemberId, Position, TopicName, TopicPartition},
 };
@@ -57,6 +58,14 @@ struct Options {
     fetch_wait: Duration,
     poll_records_max: usize,
     out_of_range: OutOfRange,
+    filter: Option<Filter>,
+}
+
+impl Options {
+    /// Returns the filter as requests carry it.
+    fn filter_text(&self) -> String {
+        self.filter.as_ref().map(Filter::to_string).unwrap_or_default()
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +119,7 @@ impl ConsumerState {
         membership: Option<Arc<Membership>>,
     ) -> Self {
         Self {
-            cursors: Mutex::new(PartitionCursors::new(options.out_of_range)),
+            cursors: Mutex::new(PartitionCursors::new(options.out_of_range, options.filter.clone())),
             inner,
             options,
             errors: Mutex::default(),
@@ -149,7 +158,7 @@ impl ConsumerState {
     /// fetched again.
     fn start_listening(&self, credit: Credit) {
         let records = CreditLedger::new(credit.records, 1);
-        let bytes = CreditLedger::new(credit.bytes, limits::BATCH_BYTES_MAX);
+        let bytes = CreditLedger::new(credit.bytes, limits::STORED_BATCH_BYTES_MAX);
         *lock(&self.ledgers) = Some(CreditLedgers { records, bytes });
 
         let mut cursors = lock(&self.cursors);
@@ -333,7 +342,7 @@ impl Consumer {
     }
 
     /// Returns the offset of the next record to deliver; `None` while that offset is being looked up, or if the
-    /// partition is not assigned.
+    /// partition is not assigned. With a [`filter`](Builder::filter), it is the offset of the next record to check.
     pub fn position(&self, topic: &TopicName, partition: u32) -> Option<u64> {
         let cursors = lock(&self.shared.cursors);
         cursors.position(cursors.find(topic, partition)?)

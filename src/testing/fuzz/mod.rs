@@ -1,6 +1,7 @@
 //! Fuzz targets of the broker: frames, batches and config. Those for state machines are in `machines`, broker-to-broker
 //! requests in `services`. See [`highwater_raft::testing::fuzz`].
 
+mod filter;
 mod machines;
 mod services;
 
@@ -28,6 +29,7 @@ pub fn targets() -> Vec<Target> {
         Target { name: "record_batch", run: record_batch, seeds: batch_seeds, allocates_max: 80 * MIB },
         Target { name: "kafka_request", run: kafka::fuzz::fuzz_request, seeds: kafka::fuzz::seeds, allocates_max: MIB },
         Target { name: "config", run: config, seeds: config_seeds, allocates_max: MIB },
+        filter::TARGET,
     ];
     own.into_iter().chain(machines::TARGETS.iter().copied()).chain([services::TARGET]).chain(raft_targets()).collect()
 }
@@ -133,7 +135,7 @@ fn check_batch(batch: &Batch) {
         bytes += fields + record.headers.iter().map(|header| header.name.len()).sum::<usize>();
         records.push(record);
     }
-    assert!(bytes <= limits::RECORDS_BYTES_MAX as usize && records.len() <= batch.count() as usize);
+    assert!(bytes <= limits::STORED_RECORDS_BYTES_MAX as usize && records.len() <= batch.count() as usize);
 
     let producer = Producer { id: ProducerId(9), epoch: 2, sequence: 77 };
     let with_producer = batch.with_producer(producer);

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     api::FetchedPartition,
-    batch::split,
+    batch::split_stored,
     client::ConsumeError,
     types::{Position, TopicName, TopicPartition},
 };
@@ -231,7 +231,8 @@ impl PartitionCursors {
     }
 
     /// Buffers the fetched records of a partition. For pushed records, `credited_records` is the number of records,
-    /// from the requested offset on, that the subscription's credit covers; later records are ignored.
+    /// from the requested offset on, that the subscription's credit covers; later records are ignored. A response
+    /// to which the node applied the filter states its end itself.
     pub(in crate::client::consumer) fn buffer_records(
         &mut self,
         target: FetchTarget,
@@ -260,8 +261,9 @@ impl PartitionCursors {
         }
 
         let end_max = credited_records.map_or(u64::MAX, |records| target.offset.saturating_add(records.into()));
+        let end_max = response.next_offset.unwrap_or(end_max);
         let mut credit = credit;
-        for batch in split(body) {
+        for batch in split_stored(body) {
             let damaged_error = |reason: String| ConsumeError::Damaged {
                 topic: cursor.topic.clone(),
                 partition: target.partition.partition,
@@ -303,6 +305,9 @@ impl PartitionCursors {
             });
         }
 
+        if let Some(next_offset) = response.next_offset {
+            cursor.skip_fetched_to(next_offset);
+        }
         if credited_records.is_some() {
             add_credit(&mut self.freed_credit, subscription_id, credit);
         }

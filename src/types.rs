@@ -1,11 +1,16 @@
 //! Ids and small value types that every layer shares. Names are validated when parsed or decoded, so a name is always
 //! valid.
 
+mod dead_letter;
 mod msgpack;
 mod name;
 mod queue;
 mod queue_config;
+#[cfg(feature = "client")]
+mod schedule;
 
+pub use dead_letter::DEAD_LETTER_QUEUE;
+pub(crate) use dead_letter::{DEAD_LETTER_HEADER_PREFIX, is_routing_header};
 pub(crate) use msgpack::decode;
 pub use name::{GroupName, MemberId, NAME_BYTES_MAX, NameError, TopicName};
 pub use queue::{
@@ -17,6 +22,8 @@ pub(crate) use queue_config::new_queue_id;
 pub use queue_config::{
     PRIORITY_DEFAULT, PRIORITY_HEADER, PRIORITY_MAX, QueueConfig, TARGET_QUEUE_HEADER, queue_added_in_version,
 };
+#[cfg(feature = "client")]
+pub(crate) use schedule::{SCHEDULE_COPY_HEADER, parse_schedule_copy};
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};

@@ -1,7 +1,7 @@
 //! The node builder. Parts that are not supplied default to the real implementation.
 
 use super::{
-    FirstFailure, Node, NodeError, NodeState, bootstrap::ClusterDiscovery, dead_letters, lag, no_network::NoNetwork,
+    FirstFailure, Node, NodeError, NodeState, bootstrap::ClusterDiscovery, lag, no_network::NoNetwork,
     replicas::ReplicaManager, rollback_detection, segment_repair, startup::Startup, status::NodeHealth,
 };
 use crate::{
@@ -237,7 +237,7 @@ impl Builder {
             partitions: partitions.clone(),
             seed: Arc::new(move |request| responder.handle_seed_request(request)),
             entries: segment_repair::entries_handler(manager.clone()),
-            append: dead_letters::append_handler(partitions.clone(), controller.clone()),
+            append: crate::queue::forwarding::append_handler(partitions.clone(), controller.clone()),
             env: env.clone(),
         }));
 
@@ -295,7 +295,7 @@ impl Builder {
 
         let startup = Startup {
             config,
-            env,
+            env: env.clone(),
             directory,
             host,
             quic,
@@ -315,6 +315,11 @@ impl Builder {
                 certificates.clone().reload_on_change(certificate_watch.clone(), config.clone(), quic.clone())
             });
         }
+        let queue_monitor = {
+            let (partitions, controller, metrics) = (partitions.clone(), controller.clone(), metrics.clone());
+            move || super::queue_metrics::run(partitions.clone(), controller.clone(), metrics.clone(), env.clone())
+        };
+        startup.spawn_restarting("queue monitor", queue_monitor);
         startup.spawn_restarting("consumer lag monitor", move || {
             lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });

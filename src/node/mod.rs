@@ -17,12 +17,12 @@
 mod bootstrap;
 mod builder;
 mod cluster_view;
-mod dead_letters;
 mod error;
 mod lag;
 mod leader_balancer;
 mod membership;
 mod no_network;
+mod queue_metrics;
 mod queues;
 mod replicas;
 mod restart_backoff;
@@ -39,7 +39,6 @@ pub use error::NodeError;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use {
     bootstrap::{FoundingRecord, SeedStatus},
-    dead_letters::AppendResponse,
     segment_repair::{EntriesPage, EntriesRequest, PageEntry},
 };
 

@@ -4,7 +4,7 @@
 use super::{
     FirstFailure, NodeError,
     bootstrap::{ClusterDiscovery, FoundingRecord},
-    dead_letters, membership, queues,
+    membership, queues,
     replicas::{FailedReplica, ReplicaManager},
     retention, rollback_detection, segment_repair,
 };
@@ -16,6 +16,7 @@ use crate::{
     },
     partition::Partitions,
     peer::gossip,
+    queue::{forwarding, scheduling},
     runtime::{Env, PeerClient, Phase, PhaseTracker, catch_panic, restart_on_panic},
 };
 use highwater_raft::{
@@ -223,9 +224,12 @@ impl Startup {
         self.spawn_restarting("queue sync", move || queues::run(handles().0, handles().1));
         let startup = self.clone();
         let handles = parts.clone();
-        self.spawn_restarting("dead-letter forwarder", move || {
-            let (manager, controller, peer_client) = handles();
-            dead_letters::run(manager, controller, peer_client, startup.partitions.clone(), startup.env.clone())
+        self.spawn_restarting("forwarding", move || {
+            forwarding::run(handles().1, handles().2, startup.partitions.clone(), startup.env.clone())
+        });
+        let startup = self.clone();
+        self.spawn_restarting("scheduling", move || {
+            scheduling::run(startup.partitions.clone(), startup.controller.clone(), startup.env.clone())
         });
         let startup = self.clone();
         self.spawn_restarting("retention", move || {

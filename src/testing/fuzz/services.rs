@@ -11,7 +11,8 @@ use crate::{
         CONTROLLER_GROUP, CommandOutput, Controller, ExecuteError, ExecuteResponse, ReplicaProblem,
         machine::{Addresses, AllocateProducerIds, Command, RegisterNode},
     },
-    node::{AppendResponse, EntriesPage, EntriesRequest, FoundingRecord, PageEntry, SeedStatus},
+    node::{EntriesPage, EntriesRequest, FoundingRecord, PageEntry, SeedStatus},
+    queue::forwarding::AppendResponse,
     partition,
     peer::{
         PeerServer,

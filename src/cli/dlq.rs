@@ -7,19 +7,24 @@ use super::{
     record::JsonOutputRecord,
 };
 use crate::{
-    batch::RecordHeader,
-    client::{Browse, Client, Delivery, Record},
-    types::{GroupName, QUEUE_SETTING, TopicName},
+    client::{Browse, Client, Delivery},
+    types::{DEAD_LETTER_QUEUE, GroupName, QUEUE_SETTING, TopicName},
 };
 use anyhow::Context as _;
 use jiff::Timestamp;
 use serde::Serialize;
-use std::{collections::BTreeMap, io::Write as _, process::ExitCode};
+use std::{
+    collections::BTreeSet,
+    io::{IsTerminal as _, Write as _},
+    process::ExitCode,
+};
 
 /// Name of the work queue on a dead-letter topic that tracks which of its records are not yet replayed or purged.
-pub(super) const DLQ_GROUP: &str = "dlq";
-/// The prefix of the headers that describe a dead letter's history.
-const HEADER_PREFIX: &str = "dead-letter-";
+pub(super) const DLQ_GROUP: &str = DEAD_LETTER_QUEUE;
+/// The number of dead letters that are replayed, purged or aligned in a table together.
+const PAGE_LETTERS: usize = 10_000;
+/// The size at which a page ends with fewer dead letters, in bytes.
+const PAGE_BYTES: usize = 8 << 20;
 /// The number of characters that a table shows of a key.
 const KEY_CHARS_MAX: usize = 60;
 
@@ -33,18 +38,22 @@ pub(super) enum Command {
     Show(DeadLetterFilter),
     /// Replay dead letters to their original topic or another one, and remove them from the list
     ///
-    /// Replayed records are new records: every consumer group and work queue that reads the topic receives them.
+    /// Replayed records are new records: every consumer group and work queue that reads the topic receives them. A dead
+    /// letter that cannot be sent is named and stays on the list, and the command fails after replaying the others.
     Replay {
         #[command(flatten)]
         which: DeadLetterFilter,
         /// Destination topic [default: the original topic]
         #[arg(long, value_name = "TOPIC")]
         to: Option<TopicName>,
+        /// Deliver the records only to the work queue in which they failed; consumer groups still read them
+        #[arg(long)]
+        only_failed_queue: bool,
         /// Only list the records; change nothing
         #[arg(long)]
         dry_run: bool,
     },
-    /// Permanently remove dead letters from the list
+    /// Permanently remove dead letters from the list, and free their space
     Purge {
         #[command(flatten)]
         which: DeadLetterFilter,
@@ -75,11 +84,10 @@ pub(super) struct DeadLetterFilter {
 }
 
 impl DeadLetterFilter {
-    fn matches(&self, letter: &DeadLetter) -> bool {
-        let Self { numbers, reason, with_key, .. } = self;
-        (numbers.is_empty() || numbers.contains(&letter.number))
-            && reason.as_ref().is_none_or(|reason| letter.reason.contains(reason))
-            && with_key.as_ref().is_none_or(|key| letter.key.as_ref() == Some(key))
+    fn matches_content(&self, letter: &Delivery) -> bool {
+        let has_reason = |text: &str| letter.dead_letter_header("reason").unwrap_or_default().contains(text);
+        let has_key = |text: &str| letter.key.as_deref().is_some_and(|key| String::from_utf8_lossy(key) == text);
+        self.reason.as_deref().is_none_or(has_reason) && self.with_key.as_deref().is_none_or(has_key)
     }
 
     fn matches_all(&self) -> bool {
@@ -102,6 +110,9 @@ pub(super) struct DeadLetter {
     #[serde(rename = "died")]
     dead_lettered_at: String,
     pub(super) reason: String,
+    /// Description of the parts of the record that the letter lacks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lost: Option<String>,
 }
 
 impl DeadLetter {
@@ -114,6 +125,14 @@ impl DeadLetter {
     pub(super) fn has_origin(&self, origin: &str) -> bool {
         self.origin == origin
     }
+
+    /// Describes the letter in one line that is safe for a terminal.
+    fn describe(&self) -> String {
+        let Self { number, origin, attempts, dead_lettered_at, reason, .. } = self;
+        let attempts = output::pluralize((*attempts).into(), "attempt");
+        let line = format!("{number}: {origin}, dead-lettered at {dead_lettered_at} after {attempts}: {reason}");
+        output::escape(&line).into_owned()
+    }
 }
 
 impl Row for DeadLetter {
@@ -125,8 +144,10 @@ impl Row for DeadLetter {
             }
             key => key.to_owned(),
         };
-        let key = output::escape_for_terminal(key.as_bytes());
-        let reason = output::escape_for_terminal(self.reason.as_bytes());
+        let reason = match &self.lost {
+            Some(lost) => format!("{} (incomplete: {lost})", self.reason),
+            None => self.reason.clone(),
+        };
         vec![
             self.number.to_string(),
             self.origin.clone(),
@@ -140,22 +161,19 @@ impl Row for DeadLetter {
 
 impl From<&Delivery> for DeadLetter {
     fn from(record: &Delivery) -> Self {
-        let header_text = |name: &str| {
-            let header = record.headers.iter().find(|header| header.name.strip_prefix(HEADER_PREFIX) == Some(name));
-            let value = header.and_then(|header| header.value.as_deref()).unwrap_or_default();
-            String::from_utf8_lossy(value).into_owned()
-        };
+        let header_text = |name| record.dead_letter_header(name).unwrap_or_default();
         let dead_lettered_at = header_text("last-ms").parse().ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
         Self {
             number: record.offset,
             origin: format!("{}/{}:{}", header_text("topic"), header_text("partition"), header_text("offset")),
-            group: header_text("group"),
+            group: header_text("group").to_owned(),
             key: record.key.as_deref().map(|key| String::from_utf8_lossy(key).into_owned()),
             attempts: header_text("attempts").parse().unwrap_or(0),
             dead_lettered_at: dead_lettered_at
                 .map(|at| at.round(jiff::Unit::Second).unwrap_or(at).to_string())
                 .unwrap_or_default(),
-            reason: header_text("reason"),
+            reason: header_text("reason").to_owned(),
+            lost: record.dead_letter_header("lost").map(str::to_owned),
         }
     }
 }
@@ -203,97 +221,132 @@ async fn execute(context: &CommandContext, client: &Client, command: Command) ->
         None => find_sole_queue_of_topic(client, &which.topic).await?,
     };
 
-    let qualifier = if which.matches_all() { "" } else { " that match the filter" };
-    let empty_notice = format!("queue {group} of topic {} has no dead letters{qualifier}", which.topic);
-    let browse = match find_dead_letter_topic(client, &which.topic, &group).await? {
-        Some(dead_letter_topic) => {
-            Some(client.browse(&DLQ_GROUP.parse()?, &dead_letter_topic).await.map_err(super::error_with_advice)?)
-        }
-        None => None,
-    };
-    let mut pages =
-        DeadLetterPages { browse, filter: which, group: &group, not_found: which.numbers.clone(), count: 0 };
-
-    match &command {
+    let mut pages = DeadLetterPages::open(client, which, &group).await?;
+    let (skipped, action) = match &command {
         Command::List(_) | Command::Replay { dry_run: true, .. } | Command::Purge { dry_run: true, .. } => {
-            let mut letters = Vec::new();
-            while let Some(page) = pages.next_page().await? {
-                if context.output == OutputFormat::Json {
-                    // JSON is streamed with one record per line, since there may be many.
-                    page.iter().try_for_each(|(letter, _)| output::print_line(serde_json::to_string(letter)?))?;
-                    continue;
-                }
-                letters.extend(page.into_iter().map(|(letter, _)| letter));
-            }
-
-            if !letters.is_empty() {
-                context.output.print_rows(&letters, "")?;
-            }
+            list(context, &mut pages).await?;
+            (0, "listed")
         }
-        Command::Show(_) => {
-            while let Some(page) = pages.next_page().await? {
-                for (letter, record) in page {
-                    if context.output == OutputFormat::Json {
-                        output::print_line(serde_json::to_string(&JsonOutputRecord::from(&record))?)?;
-                        continue;
-                    }
-
-                    let DeadLetter { number, origin, attempts, dead_lettered_at, reason, .. } = letter;
-                    let attempts = output::pluralize(attempts.into(), "attempt");
-                    context.print_hint(|| {
-                        format!("{number}: {origin}, dead-lettered at {dead_lettered_at} after {attempts}: {reason}")
-                    });
-                    let mut out = std::io::stdout();
-                    out.write_all(record.value.as_deref().unwrap_or_default())?;
-                    out.write_all(b"\n")?;
-                }
-            }
-        }
-        Command::Replay { to, .. } => {
+        Command::Show(_) => (show(context, client, &mut pages).await?, "shown"),
+        Command::Replay { to, only_failed_queue, .. } => {
             let to = to.as_ref().unwrap_or(&which.topic);
-            let producer = client.producer().build();
-            while let Some(page) = pages.next_page().await? {
-                let mut receipts = Vec::new();
-                for (_, record) in &page {
-                    receipts.push(producer.send(to_replay_record(record, to)).await.map_err(super::error_with_advice)?);
-                }
-                for receipt in receipts {
-                    receipt.await.map_err(super::error_with_advice)?;
-                }
-
-                // Records leave the list only after their copies are acknowledged, so that a crash loses none.
-                purge_page(client, &page).await?;
-            }
-
-            let summary = || format!("{} replayed to {to}", output::pluralize(pages.count, "record"));
-            context.output.print_value(&serde_json::json!({ "replayed": pages.count, "to": to.as_str() }), summary)?;
-            if pages.count > 0 {
-                context.print_hint(|| {
-                    format!("every consumer group and queue that reads {to} receives them as new records")
-                });
-            }
+            (replay(context, client, &mut pages, to, only_failed_queue.then_some(&group)).await?, "replayed")
         }
         Command::Purge { .. } => {
             while let Some(page) = pages.next_page().await? {
-                purge_page(client, &page).await?;
+                client.purge_letters(page.iter()).await.map_err(super::error_with_advice)?;
             }
             let summary = || format!("{} purged", output::pluralize(pages.count, "dead letter"));
             context.output.print_value(&serde_json::json!({ "purged": pages.count }), summary)?;
+            (0, "purged")
         }
-    }
+    };
 
+    let list_command = format!("highwater dlq list {} -g {group}", which.topic);
     let not_found: Vec<_> = pages.not_found.iter().map(u64::to_string).collect();
     anyhow::ensure!(
         not_found.is_empty(),
-        "dead letters not found: {}; list the available ones with `highwater dlq list {} -g {group}`",
-        not_found.join(", "),
-        which.topic
+        "dead letters not found: {}; list the available ones with `{list_command}`",
+        not_found.join(", ")
+    );
+    anyhow::ensure!(
+        skipped == 0,
+        "{} could not be {action}; list the remaining ones with `{list_command}`",
+        output::pluralize(skipped, "dead letter")
     );
 
     if pages.count == 0 {
-        context.print_hint(|| empty_notice);
+        let qualifier = if which.matches_all() { "" } else { " that match the filter" };
+        context.print_hint(|| format!("queue {group} of topic {} has no dead letters{qualifier}", which.topic));
     }
     Ok(())
+}
+
+async fn list(context: &CommandContext, pages: &mut DeadLetterPages<'_>) -> anyhow::Result<()> {
+    let print_table = |rows: Vec<Vec<String>>| output::print_line(output::format_table(DeadLetter::COLUMNS, rows));
+
+    let mut rows = Vec::new();
+    while let Some(page) = pages.next_page().await? {
+        let letters = page.iter().map(DeadLetter::from);
+        if context.output == OutputFormat::Json {
+            // JSON is streamed with one record per line, since there may be many.
+            let lines: Result<Vec<_>, _> = letters.map(|letter| serde_json::to_string(&letter)).collect();
+            output::print_line(lines?.join("\n"))?;
+            continue;
+        }
+
+        rows.extend(letters.map(|letter| letter.cells()));
+        if rows.len() >= PAGE_LETTERS {
+            print_table(std::mem::take(&mut rows))?;
+        }
+    }
+
+    if rows.is_empty() { Ok(()) } else { print_table(rows) }
+}
+
+/// Prints the letters' values. Returns the number of letters whose value is lost.
+async fn show(context: &CommandContext, client: &Client, pages: &mut DeadLetterPages<'_>) -> anyhow::Result<u64> {
+    let is_terminal = std::io::stdout().is_terminal();
+    let mut skipped = 0;
+    while let Some(page) = pages.next_page().await? {
+        for record in page {
+            let completed = client.complete_letter(&record).await;
+            let is_lost = completed.is_err();
+            if let Err(reason) = &completed {
+                output::eprint_line(format!("dead letter {}: {}", record.offset, output::escape(reason)));
+                skipped += 1;
+            }
+
+            let record = completed.ok().flatten().unwrap_or(record);
+            if context.output == OutputFormat::Json {
+                output::print_line(serde_json::to_string(&JsonOutputRecord::from(&record))?)?;
+            } else if !is_lost {
+                context.print_hint(|| DeadLetter::from(&record).describe());
+                let value = record.value.as_deref().unwrap_or_default();
+                let escaped = is_terminal.then(|| output::escape_for_terminal(value));
+                std::io::stdout()
+                    .write_all(&[escaped.as_ref().map_or(value, |text| text.as_bytes()), b"\n"].concat())?;
+            }
+        }
+    }
+    Ok(skipped)
+}
+
+/// Replays the letters. Returns the number of those that could not be sent.
+async fn replay(
+    context: &CommandContext,
+    client: &Client,
+    pages: &mut DeadLetterPages<'_>,
+    to: &TopicName,
+    only_queue: Option<&GroupName>,
+) -> anyhow::Result<u64> {
+    let mut replay = client.replay(to.clone());
+    if let Some(group) = only_queue {
+        replay = replay.only_queue(group.clone());
+    }
+
+    let mut skipped = 0;
+    while let Some(page) = pages.next_page().await? {
+        for letter in replay.send(&page).await.map_err(super::error_with_advice)? {
+            let reason = output::escape(&letter.reason);
+            output::eprint_line(format!("dead letter {} was not replayed: {reason}", letter.offset));
+            skipped += 1;
+        }
+    }
+
+    let replayed = pages.count - skipped;
+    let mut result = serde_json::json!({ "replayed": replayed, "to": to.as_str() });
+    if skipped > 0 {
+        result["skipped"] = skipped.into();
+    }
+    context.output.print_value(&result, || format!("{} replayed to {to}", output::pluralize(replayed, "record")))?;
+    if replayed > 0 {
+        context.print_hint(|| match only_queue {
+            Some(group) => format!("queue {group} and every consumer group that reads {to} receive them"),
+            None => format!("every consumer group and queue that reads {to} receives them as new records"),
+        });
+    }
+    Ok(skipped)
 }
 
 /// Reader that returns, page by page, the dead letters that a command's options select.
@@ -302,55 +355,59 @@ struct DeadLetterPages<'a> {
     browse: Option<Browse>,
     filter: &'a DeadLetterFilter,
     group: &'a GroupName,
-    /// Numbers of requested dead letters that have not been found yet.
-    not_found: Vec<u64>,
+    /// Numbers of the requested dead letters; empty if all are requested.
+    numbers: BTreeSet<u64>,
+    /// Those of `numbers` that have not been found yet.
+    not_found: BTreeSet<u64>,
     /// Number of records returned so far.
     count: u64,
 }
 
-impl DeadLetterPages<'_> {
-    async fn next_page(&mut self) -> anyhow::Result<Option<Vec<(DeadLetter, Delivery)>>> {
-        let Self { browse: Some(browse), filter, group, not_found, count } = self else { return Ok(None) };
-        while let Some(records) = browse.next().await.map_err(super::error_with_advice)? {
-            let letters = records.into_iter().map(|record| (DeadLetter::from(&record), record));
-            let mut page: Vec<_> = letters.filter(|(letter, _)| letter.is_from_queue(&filter.topic, group)).collect();
-            not_found.retain(|n| page.iter().all(|(letter, _)| letter.number != *n));
-            page.retain(|(letter, _)| filter.matches(letter));
+impl<'a> DeadLetterPages<'a> {
+    async fn open(client: &Client, filter: &'a DeadLetterFilter, group: &'a GroupName) -> anyhow::Result<Self> {
+        let browse = match find_dead_letter_topic(client, &filter.topic, group).await? {
+            Some(topic) => Some(client.browse(&DLQ_GROUP.parse()?, &topic).await.map_err(super::error_with_advice)?),
+            None => None,
+        };
+        let mut numbers = BTreeSet::new();
+        numbers.extend(&filter.numbers);
+        Ok(Self { browse, filter, group, not_found: numbers.clone(), numbers, count: 0 })
+    }
+
+    async fn next_page(&mut self) -> anyhow::Result<Option<Vec<Delivery>>> {
+        let Self { browse: Some(browse), filter, group, numbers, not_found, count } = self else { return Ok(None) };
+
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        while page.len() < PAGE_LETTERS
+            && bytes < PAGE_BYTES
+            && let Some(records) = browse.next().await.map_err(super::error_with_advice)?
+        {
+            // A letter keeps its whole batch in memory, so those that are left out count too.
+            let read_bytes: usize = records.iter().map(content_bytes).sum();
+            for record in records {
+                if record.dead_letter_header("topic") == Some(filter.topic.as_str())
+                    && record.dead_letter_header("group") == Some(group.as_str())
+                    && (numbers.is_empty() || numbers.contains(&record.offset))
+                {
+                    not_found.remove(&record.offset);
+                    if filter.matches_content(&record) {
+                        page.push(record);
+                    }
+                }
+            }
             if !page.is_empty() {
-                *count += page.len() as u64;
-                return Ok(Some(page));
+                bytes += read_bytes;
             }
         }
-        Ok(None)
+
+        *count += page.len() as u64;
+        Ok(Some(page).filter(|page| !page.is_empty()))
     }
 }
 
-async fn purge_page(client: &Client, page: &[(DeadLetter, Delivery)]) -> anyhow::Result<()> {
-    let mut by_partition: BTreeMap<_, Vec<(u64, u64)>> = BTreeMap::new();
-    for (_, record) in page {
-        let ranges = by_partition.entry((&record.topic, record.partition)).or_default();
-        match ranges.last_mut() {
-            Some(last) if last.1 == record.offset => last.1 += 1,
-            _ => ranges.push((record.offset, record.offset + 1)),
-        }
-    }
-
-    for ((topic, partition), ranges) in by_partition {
-        let purged = client.admin().purge_queue(&DLQ_GROUP.parse()?, topic, partition, ranges).await;
-        purged.map_err(super::error_with_advice)?;
-    }
-    Ok(())
-}
-
-/// Rebuilds the original record for topic `to`, without the dead-letter headers.
-fn to_replay_record(record: &Delivery, to: &TopicName) -> Record {
-    let headers = record.headers.iter().filter(|header: &&RecordHeader| !header.name.starts_with(HEADER_PREFIX));
-    Record {
-        topic: to.clone(),
-        partition: None,
-        timestamp: Some(record.timestamp),
-        key: record.key.clone(),
-        value: record.value.clone(),
-        headers: headers.cloned().collect(),
-    }
+fn content_bytes(record: &Delivery) -> usize {
+    let header_values = record.headers.iter().map(|header| &header.value);
+    let fields = [&record.key, &record.value].into_iter().chain(header_values).flatten();
+    fields.map(|field| field.len()).sum::<usize>() + record.headers.iter().map(|it| it.name.len()).sum::<usize>()
 }

@@ -54,6 +54,7 @@ impl Builder {
             batch_bytes: 256 << 10,
             linger: Duration::ZERO,
             compression: None,
+            recompress: false,
             in_flight_max: IN_FLIGHT_MAX,
             delivery_timeout: Duration::from_secs(120),
             idempotent: true,
@@ -79,6 +80,12 @@ impl Builder {
     pub fn compression(mut self, compression: Compression) -> Self {
         self.settings.compression = Some(compression);
         self
+    }
+
+    /// Compresses with zstd, and with as much effort as a record needs to fit into a batch.
+    pub(super) fn compress_to_fit(mut self) -> Self {
+        self.settings.recompress = true;
+        self.compression(Compression::Zstd)
     }
 
     /// Sets when the broker acknowledges a record. Default: once the record is on the disks of a majority of replicas.

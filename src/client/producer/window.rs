@@ -49,6 +49,8 @@ pub(super) struct BatchSettings {
     pub(super) linger: Duration,
     /// Compression of batches; `None` uses the topic's `compression` setting.
     pub(super) compression: Option<Compression>,
+    /// Whether a compressed batch that is too large is compressed again with more effort.
+    pub(super) recompress: bool,
     pub(super) in_flight_max: usize,
     pub(super) delivery_timeout: Duration,
     pub(super) idempotent: bool,
@@ -208,6 +210,7 @@ impl SendWindow {
         });
         if !fits {
             let mut builder = Builder::new(self.settings.compression.unwrap_or_default());
+            builder.recompress_to_fit(self.settings.recompress);
             push_record(&mut builder, record)?;
             if let Some(entry) = self.entries.back_mut() {
                 entry.closed = true;

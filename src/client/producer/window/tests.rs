@@ -22,6 +22,7 @@ fn new_window(idempotent: bool) -> SendWindow {
         batch_bytes: 1,
         linger: Duration::ZERO,
         compression: None,
+        recompress: false,
         in_flight_max: 5,
         delivery_timeout: Duration::from_secs(120),
         idempotent,

@@ -1,0 +1,327 @@
+//! Replaying dead letters: produces their records again, and removes them from their dead-letter queue.
+//!
+//! **Invariant:** a letter is removed only after its whole record was acknowledged.
+
+use super::{
+    AdminError, Client, ConsumeError, Delivery, LookupError, ProduceError, Producer, Record, SendError,
+    consumer::OutOfRange,
+};
+use crate::{
+    advice::{Advice, Reaction},
+    api::{Code, EXPIRY_HEADER},
+    batch::{self, RecordHeader},
+    limits,
+    types::{
+        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, Position, QUEUE_SETTING, TARGET_QUEUE_HEADER,
+        TopicName, is_routing_header,
+    },
+};
+use std::{collections::BTreeMap, time::Duration};
+
+/// Longest time for which the source record of an incomplete letter is awaited.
+const SOURCE_READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Upper bound of the bytes by which a batch of one record exceeds the record's estimated size.
+const BATCH_OVERHEAD_BYTES: usize = batch::HEADER_LEN + 32;
+
+/// Sender of dead letters back to a topic.
+///
+/// ```
+/// # use highwater::{Client, types::DEAD_LETTER_QUEUE};
+/// # async fn run(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let replay = client.replay("jobs".parse()?).only_queue("workers".parse()?);
+/// let mut letters = client.browse(&DEAD_LETTER_QUEUE.parse()?, &"jobs.workers.dead".parse()?).await?;
+/// while let Some(page) = letters.next().await? {
+///     for skipped in replay.send(&page).await? {
+///         eprintln!("dead letter {} was kept: {}", skipped.offset, skipped.reason);
+///     }
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+#[must_use = "a replay does nothing until `send` is called"]
+pub struct Replay {
+    client: Client,
+    topic: TopicName,
+    only_queue: Option<GroupName>,
+    producer: Producer,
+    /// The producer of records that fit into a batch only when they are compressed.
+    compressing_producer: Producer,
+}
+
+/// A dead letter that could not be replayed, and is still in its dead-letter queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SkippedLetter {
+    /// The letter's partition in the dead-letter topic.
+    pub partition: u32,
+    /// The letter's offset in the dead-letter topic.
+    pub offset: u64,
+    /// A description of the problem.
+    pub reason: String,
+}
+
+/// A failure of [`Replay::send`] that is not caused by a particular letter.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReplayError {
+    /// The destination has no queue with the name that was given to [`Replay::only_queue`].
+    #[error("topic {topic} has no queue {group}, so no worker would receive the records")]
+    NoQueue {
+        /// The destination.
+        topic: TopicName,
+        /// The name of the queue.
+        group: GroupName,
+    },
+    /// The destination could not be looked up.
+    #[error(transparent)]
+    Lookup(#[from] LookupError),
+    /// The producer accepts no records.
+    #[error(transparent)]
+    Send(#[from] SendError),
+    /// The destination did not acknowledge records.
+    #[error(transparent)]
+    Produce(#[from] ProduceError),
+    /// Letters were replayed, but could not be removed from their dead-letter queue.
+    #[error(transparent)]
+    Purge(#[from] AdminError),
+}
+
+impl Advice for ReplayError {
+    fn reaction(&self) -> Reaction {
+        match self {
+            Self::NoQueue { .. } => Reaction::Reject,
+            Self::Lookup(error) => error.reaction(),
+            Self::Send(error) => error.reaction(),
+            Self::Produce(error) => error.reaction(),
+            Self::Purge(error) => error.reaction(),
+        }
+    }
+
+    fn advice(&self) -> String {
+        match self {
+            Self::NoQueue { .. } => "create the queue, or replay to all queues of the topic".into(),
+            Self::Lookup(error) => error.advice(),
+            Self::Send(error) => error.advice(),
+            Self::Produce(error) => error.advice(),
+            Self::Purge(error) => error.advice(),
+        }
+    }
+}
+
+impl Client {
+    /// Prepares to replay dead letters to `topic`.
+    pub fn replay(&self, topic: TopicName) -> Replay {
+        Replay {
+            client: self.clone(),
+            topic,
+            only_queue: None,
+            producer: self.producer().build(),
+            compressing_producer: self.producer().compress_to_fit().build(),
+        }
+    }
+
+    /// Removes dead letters from their dead-letter queue.
+    pub(crate) async fn purge_letters(&self, letters: impl Iterator<Item = &Delivery>) -> Result<(), AdminError> {
+        let mut by_partition: BTreeMap<_, Vec<(u64, u64)>> = BTreeMap::new();
+        for letter in letters {
+            let ranges = by_partition.entry((&letter.topic, letter.partition)).or_default();
+            match ranges.last_mut() {
+                Some(last) if last.1 == letter.offset => last.1 += 1,
+                _ => ranges.push((letter.offset, letter.offset + 1)),
+            }
+        }
+
+        let queue = GroupName::from_static(DEAD_LETTER_QUEUE);
+        for ((topic, partition), ranges) in by_partition {
+            for ranges in ranges.chunks(limits::QUEUE_SETTLED_MAX) {
+                self.admin().purge_queue(&queue, topic, partition, ranges.to_vec()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes a letter that has a `dead-letter-lost` header from its source record. Returns `None` for a letter that
+    /// is complete, and a description of the problem if the source record cannot be read.
+    pub(crate) async fn complete_letter(&self, letter: &Delivery) -> Result<Option<Delivery>, String> {
+        let Some(lost) = letter.dead_letter_header("lost") else { return Ok(None) };
+        let source = match self.read_source_record(letter).await {
+            // The topic may have been created again since.
+            Ok(Some(source))
+                if source.timestamp == letter.timestamp && (letter.key.is_none() || source.key == letter.key) =>
+            {
+                source
+            }
+            Ok(_) | Err(ConsumeError::OutOfRange { .. }) => {
+                return Err(format!("it is incomplete ({lost}), and its source record is no longer available"));
+            }
+            Err(error) => return Err(format!("it is incomplete ({lost}), and reading its source failed: {error}")),
+        };
+
+        let mut headers = source.headers;
+        headers.retain(|header| !is_routing_header(&header.name) && header.name != EXPIRY_HEADER);
+        let is_history = |header: &&RecordHeader| is_routing_header(&header.name) && !header.name.ends_with("-lost");
+        headers.extend(letter.headers.iter().filter(is_history).cloned());
+        Ok(Some(Delivery { key: source.key, value: source.value, headers, ..letter.clone() }))
+    }
+
+    async fn read_source_record(&self, letter: &Delivery) -> Result<Option<Delivery>, ConsumeError> {
+        let origin = || -> Option<(TopicName, u32, u64)> {
+            let header = |name| letter.dead_letter_header(name);
+            Some((header("topic")?.parse().ok()?, header("partition")?.parse().ok()?, header("offset")?.parse().ok()?))
+        };
+        let Some((topic, partition, offset)) = origin() else { return Ok(None) };
+
+        let consumer = self.consumer().out_of_range(OutOfRange::Error).poll_records_max(1);
+        let mut consumer = consumer.assign([(topic, partition, Position::Offset(offset))]).await?;
+        Ok(consumer.poll(SOURCE_READ_TIMEOUT).await?.into_iter().find(|record| record.offset == offset))
+    }
+}
+
+impl Delivery {
+    /// Returns the value of the header `dead-letter-NAME`, if it is text.
+    pub(crate) fn dead_letter_header(&self, name: &str) -> Option<&str> {
+        let has_name = |header: &&RecordHeader| header.name.strip_prefix(DEAD_LETTER_HEADER_PREFIX) == Some(name);
+        str::from_utf8(self.headers.iter().rfind(has_name)?.value.as_deref()?).ok()
+    }
+}
+
+/// The outcomes of the letters of one call to [`Replay::send`].
+#[derive(Default)]
+struct Progress<'a> {
+    replayed: Vec<&'a Delivery>,
+    skipped: Vec<SkippedLetter>,
+}
+
+impl Progress<'_> {
+    fn skip(&mut self, letter: &Delivery, reason: String) {
+        self.skipped.push(SkippedLetter { partition: letter.partition, offset: letter.offset, reason });
+    }
+}
+
+impl Replay {
+    /// Addresses the records to one work queue: the topic's other queues skip them. Consumers still read them.
+    pub fn only_queue(mut self, group: GroupName) -> Self {
+        self.only_queue = Some(group);
+        self
+    }
+
+    /// Produces the records of these dead letters in order, without their history, and removes the letters from their
+    /// dead-letter queue. A record that is too large otherwise is compressed. Returns the letters that could not be
+    /// replayed; they stay in the queue.
+    ///
+    /// If the future is dropped, letters may be replayed and not removed.
+    ///
+    /// # Errors
+    /// Fails if the destination or the dead-letter topic is missing or unavailable. Letters that were replayed before
+    /// the failure are removed, unless that is what failed.
+    pub async fn send(&self, letters: &[Delivery]) -> Result<Vec<SkippedLetter>, ReplayError> {
+        let mut progress = Progress::default();
+        let produced = self.produce(letters, &mut progress).await;
+        self.client.purge_letters(progress.replayed.into_iter()).await?;
+
+        progress.skipped.sort_by_key(|letter| (letter.partition, letter.offset));
+        produced.map(|()| progress.skipped)
+    }
+
+    async fn produce<'a>(&self, letters: &'a [Delivery], progress: &mut Progress<'a>) -> Result<(), ReplayError> {
+        let topic = self.client.topic(&self.topic).await?;
+        let setting = |name: &str| topic.settings.iter().find(|(key, _)| key == name).map(|(_, value)| value);
+        if let Some(group) = &self.only_queue
+            && setting(&format!("{QUEUE_SETTING}{group}")).is_none()
+        {
+            return Err(ReplayError::NoQueue { topic: self.topic.clone(), group: group.clone() });
+        }
+        let batch_bytes_max = setting("max.batch.bytes").and_then(|bytes| bytes.parse().ok());
+        let batch_bytes_max = batch_bytes_max.unwrap_or(limits::BATCH_BYTES_MAX as usize);
+
+        // Records keep their order because each run for one producer is acknowledged before the next begins.
+        let mut run = Vec::new();
+        let mut run_is_large = false;
+        for letter in letters {
+            let record = match self.client.complete_letter(letter).await {
+                Ok(completed) => self.to_record(completed.as_ref().unwrap_or(letter)),
+                Err(reason) => {
+                    progress.skip(letter, reason);
+                    continue;
+                }
+            };
+
+            let is_large = record.estimated_size() + BATCH_OVERHEAD_BYTES > batch_bytes_max;
+            // Large records go one at a time, which bounds the memory of those that were read from their source.
+            if is_large || run_is_large {
+                self.produce_run(&std::mem::take(&mut run), run_is_large, progress).await?;
+            }
+            run.push((letter, record));
+            run_is_large = is_large;
+        }
+        self.produce_run(&run, run_is_large, progress).await
+    }
+
+    async fn produce_run<'a>(
+        &self,
+        run: &[(&'a Delivery, Record)],
+        is_large: bool,
+        progress: &mut Progress<'a>,
+    ) -> Result<(), ReplayError> {
+        let producer = if is_large { &self.compressing_producer } else { &self.producer };
+        let mut result = Ok(());
+
+        let mut receipts = Vec::new();
+        for (letter, record) in run {
+            match producer.send(record.clone()).await {
+                Ok(receipt) => receipts.push((*letter, record, receipt)),
+                Err(error @ (SendError::Record(_) | SendError::TooLarge { .. })) => {
+                    progress.skip(letter, error.to_string());
+                }
+                Err(error) => {
+                    result = Err(error.into());
+                    break;
+                }
+            }
+        }
+
+        for (letter, record, receipt) in receipts {
+            let mut acked = receipt.await;
+            // The record may have been rejected only for another one in its batch.
+            if run.len() > 1
+                && acked.as_ref().is_err_and(is_caused_by_records)
+                && let Ok(receipt) = producer.send(record.clone()).await
+            {
+                acked = receipt.await;
+            }
+
+            match acked {
+                Ok(_) => progress.replayed.push(letter),
+                Err(error) if is_caused_by_records(&error) => progress.skip(letter, error.to_string()),
+                Err(error) if result.is_ok() => result = Err(error.into()),
+                Err(_) => {}
+            }
+        }
+        result
+    }
+
+    /// Rebuilds a letter's original record.
+    fn to_record(&self, letter: &Delivery) -> Record {
+        let own = letter.headers.iter().filter(|header| !is_routing_header(&header.name)).cloned();
+        let target = self.only_queue.as_ref().map(|group| RecordHeader::new(TARGET_QUEUE_HEADER, group.to_string()));
+        Record {
+            topic: self.topic.clone(),
+            partition: None,
+            timestamp: Some(letter.timestamp),
+            key: letter.key.clone(),
+            value: letter.value.clone(),
+            headers: own.chain(target).collect(),
+        }
+    }
+}
+
+/// Whether a batch was certainly not appended, because of its content.
+fn is_caused_by_records(error: &ProduceError) -> bool {
+    match error {
+        ProduceError::Refused { refused, maybe_appended: false, .. } => {
+            matches!(refused.code, Code::BatchTooLarge | Code::BadBatch)
+        }
+        ProduceError::Batch(_) => true,
+        _ => false,
+    }
+}

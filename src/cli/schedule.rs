@@ -2,7 +2,7 @@
 
 use super::{
     CommandContext,
-    output::{self, Row},
+    output::{self, OutputFormat, Row},
 };
 use crate::{
     client::{Admin, Client, Delivery},
@@ -39,9 +39,14 @@ fn parse_id(text: &str) -> Result<(u32, u64), String> {
 
 /// The number of characters shown of a record's value.
 const VALUE_CHARS_MAX: usize = 60;
+/// The number of rows that are aligned together. Laying out a table takes several times the memory of its rows.
+const PAGE_ROWS_MAX: usize = 10_000;
 
 #[derive(Serialize)]
 struct ScheduledRow {
+    /// The order of delivery within a partition: due time, then id.
+    #[serde(skip)]
+    order: (Option<i64>, u32, u64),
     id: String,
     #[serde(rename = "at")]
     due_at: String,
@@ -64,12 +69,29 @@ impl From<&Delivery> for ScheduledRow {
         let at = at.and_then(|at| str::from_utf8(at.value.as_deref()?).ok()?.parse().ok());
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Self {
+            order: (at, record.partition, record.offset),
             id: format!("{}:{}", record.partition, record.offset),
             due_at: at.and_then(|ms| Timestamp::from_millisecond(ms).ok()).map(|at| at.to_string()).unwrap_or_default(),
             key: record.key.as_deref().map(text),
             value: text(record.value.as_deref().unwrap_or_default()),
         }
     }
+}
+
+fn print_list(format: OutputFormat, rows: &[ScheduledRow]) -> anyhow::Result<()> {
+    if format == OutputFormat::Json || rows.len() <= PAGE_ROWS_MAX {
+        return format
+            .print_rows(rows, "no scheduled records; schedule one with `highwater produce TOPIC --delay 30s`");
+    }
+
+    // Pages are of equal size, because a table of few rows may be transposed.
+    let pages = rows.chunks(rows.len().div_ceil(rows.len().div_ceil(PAGE_ROWS_MAX)));
+    for (number, page) in pages.enumerate() {
+        let table = output::format_table(ScheduledRow::COLUMNS, page.iter().map(Row::cells));
+        let without_heading = table.split_once('\n').filter(|_| number > 0).map(|(_, rows)| rows);
+        output::print_line(without_heading.unwrap_or(&table))?;
+    }
+    Ok(())
 }
 
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
@@ -99,10 +121,8 @@ async fn execute(context: &CommandContext, client: &Client, command: Command) ->
                 }
             }
 
-            rows.sort_by_cached_key(|row| row.due_at.parse::<Timestamp>().ok());
-            context
-                .output
-                .print_rows(&rows, "no scheduled records; schedule one with `highwater produce TOPIC --delay 30s`")?;
+            rows.sort_unstable_by_key(|row| row.order);
+            print_list(context.output, &rows)?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Cancel { topic, ids } => {

@@ -90,9 +90,9 @@ impl Admin {
         Ok(schedule)
     }
 
-    /// Cancels the scheduled record at this partition and offset of `schedule`. Returns `false` when the record was
-    /// delivered, is about to be, or was cancelled before, possibly by an earlier attempt of this call whose response
-    /// was lost.
+    /// Cancels the scheduled record that was acknowledged with this partition and offset of `schedule`. Returns `false`
+    /// when the record was delivered, is about to be, or was cancelled before, possibly by an earlier attempt of this
+    /// call whose response was lost.
     ///
     /// # Errors
     /// - [`AdminError::Partition`] with [`Code::OffsetOutOfRange`] if there is no record at `offset`.

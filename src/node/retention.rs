@@ -4,7 +4,7 @@
 //!   its stamp, the time that the leader gave it, not from the timestamps that producers write.
 //! - By bytes: the oldest segments are removed, as long as the newer ones hold `retention.bytes`.
 //! - Records that a work queue of the topic has not settled (finished with) stay, up to `retention.hold.bytes`, unless
-//!   `retention.hold` is `none`.
+//!   `retention.hold` is `none`. A schedule moves its few old records to the end of the log (`queue::scheduling`).
 //! - Each replica removes whole files independently: a segment is removed when all of it lies below the log start.
 //! - The logs of the controller and of group coordinators are cut at their newest checkpoint that lies on a boundary
 //!   between segments.
@@ -24,6 +24,7 @@ use crate::{
         machine::{ExpireProducers, Trim},
     },
     peer::clocks,
+    queue::machine::Queues,
     runtime::{Env, PeerClient},
     types::TopicPartition,
 };
@@ -112,16 +113,38 @@ async fn expire_queue_records(
     now_ms: Option<u64>,
 ) -> io::Result<()> {
     let (Some(topic), Some(now_ms)) = (metadata.topic(handle.partition().topic), now_ms) else { return Ok(()) };
-    for (_, queue) in topic.settings.queues() {
-        let Some(ttl_ms) = queue.ttl_ms else { continue };
-        let end = handle.watermarks().high_watermark;
-        let cutoff_ms = now_ms.saturating_sub(ttl_ms);
-        let log = hosted.raft.log();
-        let first_unexpired =
-            log.first_kept(|entry| stamp_ms(&entry.payload).is_none_or(|appended_ms| appended_ms >= cutoff_ms)).await?;
-        handle.expire_records(queue.id, first_unexpired.unwrap_or(end));
+    let specs = topic.settings.queue_configs().map(|(_, queue)| &queue.spec);
+    let mut queues: Vec<_> = specs.filter_map(|spec| Some((spec.ttl_ms?, spec.id))).collect();
+    if queues.is_empty() {
+        return Ok(());
+    }
+
+    queues.sort_unstable();
+    let end = handle.watermarks().high_watermark;
+    let add_starts = move |state: &Queues| -> Vec<_> {
+        let add_start = |(ttl_ms, queue)| Some((ttl_ms, queue, state.cursors().get(&queue)?.start()));
+        queues.into_iter().filter_map(add_start).collect()
+    };
+    let Ok(queues) = handle.inspect_queues(add_starts).await else { return Ok(()) };
+
+    // A longer time to live expires no more records than a shorter one, so most queues need no search of their own.
+    let mut searched_ttl_ms = None;
+    let mut expired_end = end;
+    for (ttl_ms, queue, start) in queues {
+        if start < expired_end && searched_ttl_ms.replace(ttl_ms) != Some(ttl_ms) {
+            expired_end = first_appended_since(hosted, now_ms.saturating_sub(ttl_ms)).await?.unwrap_or(end);
+        }
+        if start < expired_end {
+            handle.expire_records(queue, expired_end);
+        }
     }
     Ok(())
+}
+
+/// Returns the offset of the first record that was appended at or after `cutoff_ms`.
+async fn first_appended_since(hosted: &HostedReplica, cutoff_ms: u64) -> io::Result<Option<u64>> {
+    let log = hosted.raft.log();
+    log.first_kept(|entry| stamp_ms(&entry.payload).is_none_or(|appended_ms| appended_ms >= cutoff_ms)).await
 }
 
 /// Returns the offset below which retention removes the partition's records; 0 if it keeps all.
@@ -139,17 +162,14 @@ async fn retention_offset(
 
     let mut offset = 0;
     if let Some((ms, now_ms)) = topic.settings.retention_ms(retention.ms.0).zip(now_ms) {
-        let cutoff_ms = now_ms.saturating_sub(ms);
-        let first_retained =
-            log.first_kept(|entry| stamp_ms(&entry.payload).is_none_or(|appended_ms| appended_ms >= cutoff_ms)).await?;
-        offset = first_retained.unwrap_or(end);
+        offset = first_appended_since(hosted, now_ms.saturating_sub(ms)).await?.unwrap_or(end);
     }
 
     if let Some(bytes) = topic.settings.retention_bytes(retention.bytes.0) {
         offset = offset.max(log.offset_within(bytes).await?);
     }
 
-    if topic.settings.queues().next().is_some() && topic.settings.retains_unsettled_records() {
+    if topic.settings.queue_count() > 0 && topic.settings.retains_unsettled_records() {
         // A partition that has not learnt of its topic's queues yet keeps all its records.
         let held = offset.min(handle.first_unsettled_offset().unwrap_or(0));
         offset = match topic.settings.retention_hold_bytes() {

@@ -51,6 +51,8 @@ fn texts() {
     write_section(&mut out, "raft: start a network", transport_start_errors());
 
     write_section(&mut out, "names", name_errors());
+    let filters = ["region == 'eu'", "region = \"eu\"", "x-region = 'eu'", "region IN ('eu'"];
+    write_section(&mut out, "filters", filters.map(|text| text.parse::<highwater::Filter>().unwrap_err()));
     write_section(&mut out, "batches", batch_errors());
     write_section(&mut out, "records", records_errors());
     write_section(&mut out, "building batches", batch_build_errors());
@@ -86,6 +88,8 @@ fn texts() {
     write_section(&mut out, "client: consume", client_consume_errors());
     write_section(&mut out, "client: admin", client_admin_errors());
     write_section(&mut out, "client: worker", client_worker_errors());
+    let no_queue = client::ReplayError::NoQueue { topic: topic(), group: "workers".parse().unwrap() };
+    write_section(&mut out, "client: replay", [no_queue]);
     write_section(&mut out, "embed: publish", publish_errors());
 
     insta::assert_snapshot!(out);

@@ -66,6 +66,10 @@ pub struct Fetch {
     /// Partitions with the offsets to start at.
     #[serde(rename = "p", default)]
     pub partitions: Vec<FetchPartition>,
+    /// An SQL-92 condition on headers, which selects the records to return; empty for all records. Older releases
+    /// ignore it, so the client must apply it too. `bytes_min` and `records_min` count records before filtering.
+    #[serde(rename = "f", default, skip_serializing_if = "String::is_empty")]
+    pub filter: String,
 }
 
 /// A partition of a [`Fetch`] or [`Subscribe`].
@@ -91,7 +95,7 @@ pub struct FetchPartition {
 /// Response to [`Fetch`]; the body holds the batches of all partitions, in the order of the list.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Fetched {
-    /// Partitions that have records or an error.
+    /// Partitions that have records, an error or a new `next_offset`.
     #[serde(rename = "p", default)]
     pub partitions: Vec<FetchedPartition>,
 }
@@ -117,6 +121,10 @@ pub struct FetchedPartition {
     /// Length of the partition's batches in the body, in bytes.
     #[serde(rename = "n", default)]
     pub bytes: u32,
+    /// The offset at which to continue, if the node applied a filter. The records below it that the body lacks do not
+    /// match, and the body may be empty.
+    #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
+    pub next_offset: Option<u64>,
 }
 
 /// Resolves positions (earliest, latest, a time or an offset) to offsets. Each partition's leader first confirms
@@ -193,6 +201,10 @@ pub struct Subscribe {
     /// Initial credit in bytes.
     #[serde(rename = "b", default)]
     pub bytes: u32,
+    /// An SQL-92 condition on headers, which selects the records to return; empty for all records. Older releases
+    /// ignore it, so the client must apply it too. Records that the node leaves out use no credit.
+    #[serde(rename = "f", default, skip_serializing_if = "String::is_empty")]
+    pub filter: String,
 }
 
 /// Records for a subscription; the body holds their batches.

@@ -65,6 +65,8 @@ pub struct Broker {
     pub(super) peer_client: Arc<dyn PeerClient>,
     /// Pool that bounds the memory held by responses.
     pub(super) response_pool: BytePool,
+    /// Slots that bound the filtered reads in progress.
+    pub(super) filter_scan_slots: Arc<tokio::sync::Semaphore>,
     /// Node-wide counter for unique ids: of lease owners, of waits for queue records, of consumer sessions and of
     /// waiting fetches.
     pub(super) id_counter: Arc<AtomicU64>,
@@ -93,6 +95,7 @@ impl Broker {
             groups,
             peer_client,
             response_pool,
+            filter_scan_slots: Arc::new(tokio::sync::Semaphore::new(crate::limits::FILTER_SCANS_MAX)),
             id_counter: Arc::default(),
             metadata_waiters: Arc::default(),
         }

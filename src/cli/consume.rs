@@ -13,8 +13,12 @@ use super::{
     waiting::{with_wait_notice, with_wait_notice_above_progress_bar},
 };
 use crate::{
-    client::{Admin, Client, ConsumeError, Consumer, Delivery, consumer::Notice},
+    client::{
+        Admin, Client, ConsumeError, Consumer, Delivery,
+        consumer::{Builder, Notice},
+    },
     clock,
+    filter::Filter,
     types::{GroupName, Position, TopicName},
 };
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
@@ -50,6 +54,10 @@ pub(super) struct Args {
     /// Consume only this partition (cannot be used with --group)
     #[arg(long, conflicts_with = "group")]
     partition: Option<u32>,
+    /// Print only the records whose headers match this SQL-92 condition, such as "region = 'eu' AND amount > 100". The
+    /// broker evaluates it. A consumer group's offsets advance past the other records
+    #[arg(long, value_name = "CONDITION", value_parser = super::filter::FilterParser, allow_hyphen_values = true)]
+    filter: Option<Filter>,
     /// Exit after this many records, waiting for them if needed
     #[arg(long)]
     count: Option<u64>,
@@ -61,8 +69,19 @@ pub(super) struct Args {
     key_separator: Option<Separator>,
 }
 
+impl Args {
+    fn consumer_builder(&self, client: &Client) -> Builder {
+        match &self.filter {
+            Some(filter) => client.consumer().filter(filter.clone()),
+            None => client.consumer(),
+        }
+    }
+}
+
 /// The timeout of one poll.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout of one poll with a filter: no record announces that the end of a partition was reached.
+const FILTERED_POLL_TIMEOUT: Duration = Duration::from_millis(20);
 /// Interval between queries of the group's committed offsets: other members may hold some of the partitions.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -75,6 +94,7 @@ const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 const PROCESSING_TIME_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
+    super::filter::print_warning(args.filter.as_ref());
     let mut signals = ShutdownSignals::install()?;
     // A signal is the normal end of `--follow` without `--count`; any other run was cut short by it.
     let signal_exit_code =
@@ -216,10 +236,10 @@ impl<'a> TopicReader<'a> {
                 let from = args.from.unwrap_or(Position::Earliest);
                 let consumer = match args.partition.is_none() && (args.follow || args.count.is_some()) {
                     // Partitions that are added to the topic while the command waits are read too.
-                    true => client.consumer().follow([args.topic.clone()], from).await,
+                    true => args.consumer_builder(client).follow([args.topic.clone()], from).await,
                     false => {
                         let assignments = partitions.into_iter().map(|partition| (args.topic.clone(), partition, from));
-                        client.consumer().assign(assignments).await
+                        args.consumer_builder(client).assign(assignments).await
                     }
                 };
                 (consumer.map_err(super::error_with_advice)?, BTreeMap::new())
@@ -249,6 +269,7 @@ impl<'a> TopicReader<'a> {
         let is_bounded = !args.follow && args.count.is_none();
         let group = args.group.as_ref().filter(|_| is_bounded);
         let mut end_committed = pin!(wait_until_committed(admin, group, &args.topic, remaining.clone()));
+        let poll_timeout = if is_bounded && args.filter.is_some() { FILTERED_POLL_TIMEOUT } else { POLL_TIMEOUT };
 
         loop {
             let is_count_reached = args.count.is_some_and(|count| self.consumed_count >= count);
@@ -261,7 +282,7 @@ impl<'a> TopicReader<'a> {
                 biased;
                 code = signals.recv() => return Ok(Some(code)),
                 () = &mut end_committed => return Ok(None),
-                records = consumer.poll(POLL_TIMEOUT) => records,
+                records = consumer.poll(poll_timeout) => records,
             };
             report_retention_removals(consumer, &mut self.reported_removals);
 

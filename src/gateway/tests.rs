@@ -521,7 +521,12 @@ async fn leader_change_fails_pending_requests_with_not_leader_error() {
         let mut client = node.client().await;
         let mut subscriber = client.open_stream().await;
         client.send(node.fetch_request(30_000, 0), None).await;
-        let subscribe = api::Subscribe { partitions: vec![node.fetch_partition(0, 0)], records: 10, bytes: 1 << 20 };
+        let subscribe = api::Subscribe {
+            partitions: vec![node.fetch_partition(0, 0)],
+            records: 10,
+            bytes: 1 << 20,
+            filter: String::new(),
+        };
         subscriber.send(subscribe, None).await;
         run_pending_tasks().await;
 
@@ -548,7 +553,8 @@ async fn unsubscribing_while_records_are_being_read_frees_the_memory_reserved_fo
         client.request(node.produce_request(0), Some(batch(3))).await;
         client.request(node.produce_request(1), Some(batch(3))).await;
         let partitions = vec![node.fetch_partition(0, 0), node.fetch_partition(1, 0)];
-        let subscribe = || api::Subscribe { partitions: partitions.clone(), records: 10, bytes: 1 << 20 };
+        let subscribe =
+            || api::Subscribe { partitions: partitions.clone(), records: 10, bytes: 1 << 20, filter: String::new() };
 
         // Both frames go in one write, so that a read is under way when the subscription ends, or (second case) loses a
         // partition.
@@ -573,7 +579,9 @@ async fn subscriber_receives_no_more_records_than_its_flow_control_credit_allows
         let mut client = node.client().await;
         let mut subscriber = client.open_stream().await;
         let partitions = vec![node.fetch_partition(0, 0), node.fetch_partition(1, 0)];
-        let correlation = subscriber.send(api::Subscribe { partitions, records: 5, bytes: 1 << 20 }, None).await;
+        let correlation = subscriber
+            .send(api::Subscribe { partitions, records: 5, bytes: 1 << 20, filter: String::new() }, None)
+            .await;
         for partition in [0, 1, 0, 1] {
             client.request(node.produce_request(partition), Some(batch(4))).await;
         }
@@ -865,7 +873,12 @@ async fn broker_closes_connection_with_a_reason_when_client_subscribes_twice_on_
         let node = test_node().await;
         let client = node.client().await;
         let mut subscriber = client.open_stream().await;
-        let subscribe = || api::Subscribe { partitions: vec![node.fetch_partition(0, 0)], records: 10, bytes: 1 << 20 };
+        let subscribe = || api::Subscribe {
+            partitions: vec![node.fetch_partition(0, 0)],
+            records: 10,
+            bytes: 1 << 20,
+            filter: String::new(),
+        };
         subscriber.send(subscribe(), None).await;
         subscriber.send(api::Unsubscribe::default(), None).await;
         assert_eq!(

@@ -6,9 +6,11 @@
 //! An arbiter is a thread that runs actors.
 
 use super::{
+    filtered,
     machine::{Effect, FetchId, Input, ReadOutcome, SessionMachine, StreamId, SubscriptionId},
     observe,
     read::{FetchData, PreparedDelivery, partition_removed_notice, read_for_fetch, read_for_subscription},
+    subscription::filtered_backlog_bytes,
 };
 use crate::{
     api::{self, Code, Refused},
@@ -72,6 +74,14 @@ pub struct PushedDelivery {
     pub body: Vec<Bytes>,
     /// The batches' permit from the response pool.
     pub permit: Option<BytePermit>,
+}
+
+impl PushedDelivery {
+    /// Returns the amount to pass to [`Session::report_bytes_written`] once this delivery is written.
+    pub fn backlog_bytes(&self) -> u64 {
+        let api::FetchedPartition { bytes, next_offset, .. } = self.delivery.partition;
+        if next_offset.is_some() { filtered_backlog_bytes(bytes.into()) } else { bytes.into() }
+    }
 }
 
 /// A handle to the actor that holds a connection's fetches and subscriptions. Clones address the same actor, from any
@@ -451,7 +461,12 @@ impl ConsumerSession {
             }
             Effect::ReadForFetch { id, first_index } => {
                 let Some(pending_fetch) = self.machine.fetches.get(&id) else { return };
-                let read = read_for_fetch(self.broker.clone(), pending_fetch.fetch.clone(), first_index);
+                let broker = self.broker.clone();
+                let fetch = pending_fetch.fetch.clone();
+                let read = match pending_fetch.filter.clone() {
+                    None => read_for_fetch(broker, fetch, first_index).left_future(),
+                    Some(filter) => filtered::read_for_fetch(broker, fetch, filter, first_index).map(Ok).right_future(),
+                };
                 let completed = read.map(move |prepared| ReadCompleted::Fetch { id, result: prepared });
                 self.start_read(completed);
             }
@@ -471,8 +486,14 @@ impl ConsumerSession {
                     pending.slot.respond(Err(rejection));
                 }
             }
-            Effect::ReadForSubscription { subscription, index, partition, records, bytes } => {
-                let read = read_for_subscription(self.broker.clone(), partition, records, bytes);
+            Effect::ReadForSubscription { subscription, index, partition, filter, records, bytes } => {
+                let broker = self.broker.clone();
+                let read = match filter {
+                    None => read_for_subscription(broker, partition, records, bytes).left_future(),
+                    Some(filter) => {
+                        filtered::read_for_subscription(broker, partition, filter, records, bytes).right_future()
+                    }
+                };
                 let completed = read.map(move |(outcome, delivery)| ReadCompleted::Subscription {
                     subscription,
                     index,

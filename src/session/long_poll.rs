@@ -7,6 +7,10 @@
 //! half of the missing bytes have arrived, a new round starts with a shorter distance. The uncounted bytes of all
 //! partitions stay below half of those missing, so a fetch never sleeps past its last missing byte, and a wait costs
 //! about 2n·log₂(missing / n) messages.
+//!
+//! A fetch with a filter responds at once if it finds records on arrival, even if none matches: the client may be
+//! waiting to reach the end of the partition. Once parked, it skips records that do not match and keeps waiting, but
+//! reports them within [`SKIP_REPORT_DELAY`].
 
 use super::{
     machine::{
@@ -17,17 +21,35 @@ use super::{
 };
 use crate::{
     api::{self, Refused},
+    filter::Filter,
     limits,
     partition::WakeAt,
 };
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
+
+/// Longest time for which a parked fetch withholds that it has skipped records, so that positions keep advancing.
+const SKIP_REPORT_DELAY: Duration = Duration::from_millis(250);
+/// Bytes of a filter that count as one partition against the session's limit, which thus bounds the memory of parsed
+/// filters too.
+const FILTER_BYTES_PER_PARTITION: usize = 256;
+
+/// The filter of a fetch, and its progress.
+#[derive(Clone)]
+pub(super) struct FetchFilter {
+    pub(super) filter: Filter,
+    /// Offsets below which no record matches, by the index of the partition in the request.
+    pub(super) skipped_to: BTreeMap<usize, u64>,
+}
 
 /// A fetch that has no response yet.
 pub(super) struct PendingFetch {
     pub(super) stream_id: StreamId,
     pub(super) fetch: Arc<api::Fetch>,
+    pub(super) filter: Option<FetchFilter>,
     deadline: Instant,
+    /// Whether the fetch has ever been parked.
+    has_waited: bool,
     /// Whether to respond with the available data without waiting.
     skip_wait: bool,
     state: FetchState,
@@ -101,6 +123,11 @@ pub(super) fn bytes_max(fetch: &api::Fetch) -> u64 {
     }
 }
 
+/// Returns how much a fetch counts against the session's limit of partitions.
+fn partition_weight(fetch: &api::Fetch) -> usize {
+    fetch.partitions.len() + fetch.filter.len() / FILTER_BYTES_PER_PARTITION
+}
+
 impl SessionMachine {
     pub(super) fn handle_fetch(
         &mut self,
@@ -111,12 +138,13 @@ impl SessionMachine {
         view: &impl PartitionView,
         effects: &mut Vec<Effect>,
     ) {
-        if let Err(rejection) = self.check_admission(fetch.partitions.len()) {
-            effects.push(Effect::Reject { id, rejection });
-            return;
-        }
+        let parsed = self.parse_filter(&fetch.filter);
+        let filter = match parsed.and_then(|filter| self.check_admission(partition_weight(&fetch)).map(|()| filter)) {
+            Ok(filter) => filter.map(|filter| FetchFilter { filter, skipped_to: BTreeMap::new() }),
+            Err(rejection) => return effects.push(Effect::Reject { id, rejection }),
+        };
 
-        self.partition_count += fetch.partitions.len();
+        self.partition_count += partition_weight(&fetch);
         self.rotations.entry(stream_id).or_default();
 
         let wait = Duration::from_millis(fetch.wait_ms_max.min(limits::FETCH_WAIT_MS_MAX).into());
@@ -135,7 +163,15 @@ impl SessionMachine {
 
         let previous = self.fetches.insert(
             id,
-            PendingFetch { stream_id, fetch: Arc::new(fetch), deadline, skip_wait, state: FetchState::Reading },
+            PendingFetch {
+                stream_id,
+                fetch: Arc::new(fetch),
+                filter,
+                deadline,
+                has_waited: false,
+                skip_wait,
+                state: FetchState::Reading,
+            },
         );
         assert!(previous.is_none(), "fetch id should be unique");
 
@@ -191,7 +227,9 @@ impl SessionMachine {
             self.rotations.entry(pending.stream_id).and_modify(|rotation| *rotation = rotation.wrapping_add(1));
         }
 
+        let has_skipped = !summary.skipped_to.is_empty();
         if has_enough
+            || (has_skipped && !pending.has_waited)
             || pending.skip_wait
             || summary.has_rejection
             || summary.is_truncated
@@ -203,6 +241,10 @@ impl SessionMachine {
             return;
         }
 
+        if has_skipped {
+            self.record_skipped(now, id, summary.skipped_to);
+        }
+
         // Both minimums must be met: wait for the bytes first, then check the records again.
         let (unit, missing) = if bytes_missing > 0 {
             (FetchThresholdUnit::Bytes, bytes_missing)
@@ -210,6 +252,17 @@ impl SessionMachine {
             (FetchThresholdUnit::Records, records_missing)
         };
         self.park_fetch_waiters(id, unit, missing, &summary.snapshots, effects);
+    }
+
+    /// Stores the progress of a fetch that keeps waiting, so that its next read does not check the same records again.
+    fn record_skipped(&mut self, now: Instant, id: FetchId, skipped_to: BTreeMap<usize, u64>) {
+        let Some(PendingFetch { filter: Some(filter), deadline, .. }) = self.fetches.get_mut(&id) else { return };
+        filter.skipped_to = skipped_to;
+
+        let earlier = (*deadline).min(now + SKIP_REPORT_DELAY);
+        let previous = std::mem::replace(deadline, earlier);
+        self.remove_deadline(previous, id);
+        self.add_deadline(earlier, id);
     }
 
     fn park_fetch_waiters(
@@ -242,9 +295,10 @@ impl SessionMachine {
         }
 
         let parked = ParkedFetch { unit, missing, next_round_threshold: missing / 2, wake_distance: distance, waiters };
-        let state = &mut self.fetches.get_mut(&id).expect("fetch should still be pending").state;
-        self.parked_fetches += usize::from(matches!(state, FetchState::Reading));
-        *state = FetchState::Parked(parked);
+        let pending = self.fetches.get_mut(&id).expect("fetch should still be pending");
+        self.parked_fetches += usize::from(!pending.is_parked());
+        pending.state = FetchState::Parked(parked);
+        pending.has_waited = true;
     }
 
     pub(super) fn handle_fetch_wakeup(
@@ -353,7 +407,7 @@ impl SessionMachine {
 
     fn remove_fetch(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
         let Some(pending) = self.fetches.remove(&id) else { return };
-        self.partition_count -= pending.fetch.partitions.len();
+        self.partition_count -= partition_weight(&pending.fetch);
         self.remove_deadline(pending.deadline, id);
         if let FetchState::Parked(parked) = pending.state {
             self.parked_fetches -= 1;

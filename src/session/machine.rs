@@ -19,7 +19,9 @@ use super::{
     view::{PartitionSnapshot, PartitionView},
 };
 use crate::{
+    advice::Advice,
     api::{self, Code, FetchPartition, Refused},
+    filter::{Filter, FilterError},
     limits,
     partition::WakeAt,
     types::TopicPartition,
@@ -108,6 +110,9 @@ pub(super) struct ReadSummary {
     /// Each partition's watermarks at the time of the count, in the order of the request. The list is complete unless
     /// `has_rejection` is set.
     pub(super) snapshots: Vec<PartitionSnapshot>,
+    /// If a filter matched no record at all: the offsets up to which partitions were checked, by their index in the
+    /// request.
+    pub(super) skipped_to: BTreeMap<usize, u64>,
 }
 
 /// The result of a read for a subscription.
@@ -116,6 +121,8 @@ pub(super) enum ReadOutcome {
     /// Batches were read. They are sent in full, but if the credit in records ends within the last one, `records`
     /// counts only up to there.
     Batches { records: u64, bytes: u64 },
+    /// A filter was applied up to `next_offset`, and selected these records, which may be none.
+    Filtered { records: u64, bytes: u64, next_offset: u64 },
     /// The first batch has `bytes` bytes, which is more than the credit reserved for the read.
     TooLarge { bytes: u64 },
     /// No records are available at the offset.
@@ -155,6 +162,7 @@ pub(super) enum Effect {
         subscription: SubscriptionId,
         index: usize,
         partition: FetchPartition,
+        filter: Option<Filter>,
         records: u64,
         bytes: u64,
     },
@@ -188,7 +196,7 @@ pub(super) struct SessionMachine {
     deadlines: BTreeSet<(Instant, FetchId)>,
     /// The token counter, shared by all sessions of the node because partitions know waiters by token alone.
     last_token: Arc<AtomicU64>,
-    /// The number of partitions in all fetches and subscriptions.
+    /// The number of partitions in all fetches and subscriptions. The long filter of a fetch counts as several.
     pub(super) partition_count: usize,
     /// The number of fetches that are parked to wait for records.
     pub(super) parked_fetches: usize,
@@ -196,6 +204,8 @@ pub(super) struct SessionMachine {
     pub(super) rotations: BTreeMap<StreamId, usize>,
     /// Whether the node is closing, so that no request may wait.
     pub(super) draining: bool,
+    /// The filter that was parsed last: a consumer sends the same one with every fetch.
+    last_filter: Option<Filter>,
 }
 
 impl SessionMachine {
@@ -212,6 +222,7 @@ impl SessionMachine {
             parked_fetches: 0,
             rotations: BTreeMap::new(),
             draining: false,
+            last_filter: None,
         }
     }
 
@@ -298,6 +309,18 @@ impl SessionMachine {
             ));
         }
         Ok(())
+    }
+
+    /// Parses the filter of a request; an empty text is no filter.
+    pub(super) fn parse_filter(&mut self, text: &str) -> Result<Option<Filter>, Refused> {
+        if text.is_empty() {
+            return Ok(None);
+        }
+        if self.last_filter.as_ref().is_none_or(|last| last.as_str() != text) {
+            let reject = |error: FilterError| Refused::new(Code::BadRequest, format!("{error}; {}", error.advice()));
+            self.last_filter = Some(text.parse().map_err(reject)?);
+        }
+        Ok(self.last_filter.clone())
     }
 
     pub(super) fn park(

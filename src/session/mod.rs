@@ -5,7 +5,7 @@
 //! Entry points: [`Session`] is the handle of a connection's actor, for fetches and subscriptions. Produce, offsets and
 //! requests about the cluster go through [`Broker`](crate::broker::Broker), which all sessions of a node share. The
 //! rules are in `machine` (with `long_poll` for long polls and `subscription` for push); the actor only feeds it inputs
-//! and carries out its effects, such as reads.
+//! and carries out its effects, such as reads (`read`, and `filtered` for requests with a filter).
 //!
 //! **Invariants**
 //! - Nothing here polls for changes: a session acts on a request, a wake-up, a deadline or a finished read.
@@ -16,6 +16,7 @@
 //! Not here: admission (`auth`), streams and frames (`gateway`), assignments of group members (`consumer_group`).
 
 mod actor;
+mod filtered;
 mod long_poll;
 mod machine;
 mod observe;

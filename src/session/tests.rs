@@ -1,6 +1,7 @@
 //! Tests of the session's state machine against model partitions: no fetch completes late or early, and no
 //! subscription gets more than its credit (the records and bytes that the client has granted).
 
+mod filters;
 mod follower;
 mod unready_leader;
 
@@ -233,7 +234,7 @@ impl Harness {
 
     /// Completes the oldest pending read of a subscription.
     fn complete_read(&mut self) {
-        let Some(Effect::ReadForSubscription { subscription, index, partition, records, bytes }) =
+        let Some(Effect::ReadForSubscription { subscription, index, partition, records, bytes, .. }) =
             self.pending_reads.pop_front()
         else {
             return;
@@ -347,7 +348,8 @@ proptest! {
                     let partitions = (0..partitions)
                         .map(|p| fetch_partition(p, harness.partitions[p as usize].high_watermark().saturating_sub(lag)))
                         .collect();
-                    harness.fetch(id, api::Fetch { wait_ms_max: wait, bytes_min, records_min, bytes_max: 0, partitions });
+                    let fetch = api::Fetch { wait_ms_max: wait, bytes_min, records_min, ..api::Fetch::default() };
+                    harness.fetch(id, api::Fetch { partitions, ..fetch });
                 }
                 Step::Sleep(ms) => {
                     harness.advance_time(ms);
@@ -390,7 +392,8 @@ proptest! {
     ) {
         let mut harness = Harness::new(3);
         let partitions = (0..3).map(|p| fetch_partition(p, 0)).collect();
-        harness.submit(Input::Subscribe { stream_id: 4, id: 1, subscribe: api::Subscribe { partitions, records: 0, bytes: 0 } });
+        let subscribe = api::Subscribe { partitions, ..api::Subscribe::default() };
+        harness.submit(Input::Subscribe { stream_id: 4, id: 1, subscribe });
         prop_assert!(harness.pending_reads.is_empty(), "no read should start without credit");
 
         let mut granted = 0_u64;
@@ -537,8 +540,12 @@ fn fetch_is_accepted_or_rejected_according_to_its_offset_and_replica_role_and_re
 #[test]
 fn subscription_drops_only_the_partition_whose_leader_changed() {
     let mut harness = Harness::new(2);
-    let subscribe =
-        api::Subscribe { partitions: vec![fetch_partition(0, 0), fetch_partition(1, 0)], records: 100, bytes: 10_000 };
+    let subscribe = api::Subscribe {
+        partitions: vec![fetch_partition(0, 0), fetch_partition(1, 0)],
+        records: 100,
+        bytes: 10_000,
+        filter: String::new(),
+    };
     harness.submit(Input::Subscribe { stream_id: 9, id: 1, subscribe });
 
     harness.move_leader(0);
@@ -605,7 +612,7 @@ fn subscription_does_not_starve_partition_with_large_batches_in_favor_of_small_b
     harness.submit(Input::Subscribe {
         stream_id: 1,
         id: 1,
-        subscribe: api::Subscribe { partitions, records: 1_000, bytes: 1_000_000 },
+        subscribe: api::Subscribe { partitions, records: 1_000, bytes: 1_000_000, filter: String::new() },
     });
 
     let mut unhandled = VecDeque::new();

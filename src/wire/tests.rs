@@ -19,7 +19,15 @@ fn fetch_partition() -> FetchPartition {
 }
 
 fn fetched_partition() -> FetchedPartition {
-    FetchedPartition { topic: TOPIC, partition: 2, error: None, log_start: 5, high_watermark: 900, bytes: 70 }
+    FetchedPartition {
+        topic: TOPIC,
+        partition: 2,
+        error: None,
+        log_start: 5,
+        high_watermark: 900,
+        bytes: 70,
+        next_offset: None,
+    }
 }
 
 fn commit_offset() -> CommitOffset {
@@ -30,7 +38,7 @@ fn lease() -> Lease {
     Lease { first: 5, end: 8, id: 1 << 40, attempt: 2 }
 }
 
-/// Returns one message of each kind with every field set.
+/// Returns one message of each kind with every field of its first release set.
 pub(crate) fn samples() -> Vec<Message> {
     let name = || "orders".parse::<crate::types::TopicName>().unwrap();
     let group = || "billing".parse::<crate::types::GroupName>().unwrap();
@@ -90,6 +98,7 @@ pub(crate) fn samples() -> Vec<Message> {
             records_min: 2,
             bytes_max: 1 << 20,
             partitions: vec![fetch_partition()],
+            filter: String::new(),
         }
         .into(),
         Fetched {
@@ -107,7 +116,7 @@ pub(crate) fn samples() -> Vec<Message> {
         .into(),
         InitProducer {}.into(),
         ProducerReady { producer: ProducerId(1 << 50), epoch: 3 }.into(),
-        Subscribe { partitions: vec![fetch_partition()], records: 100, bytes: 1 << 20 }.into(),
+        Subscribe { partitions: vec![fetch_partition()], records: 100, bytes: 1 << 20, filter: String::new() }.into(),
         Delivery { partition: fetched_partition(), records: 7 }.into(),
         Grant { records: 10, bytes: 1000 }.into(),
         Unsubscribe { partitions: vec![(TOPIC, 2)] }.into(),
@@ -199,8 +208,15 @@ pub(crate) fn samples() -> Vec<Message> {
         TransferLeader { topic: TOPIC, partition: 1, target: NodeId(2) }.into(),
         Start { group: group(), member: member(), generation: Generation(4), offsets: vec![start] }.into(),
         Started { offsets: vec![start] }.into(),
-        Acquire { group: group(), partitions: vec![(TOPIC, 2)], records_max: 10, bytes_max: 1 << 20, wait_ms: 500 }
-            .into(),
+        Acquire {
+            group: group(),
+            partitions: vec![(TOPIC, 2)],
+            records_max: 10,
+            bytes_max: 1 << 20,
+            wait_ms: 500,
+            options: AcquireOptions::default(),
+        }
+        .into(),
         Acquired {
             partitions: vec![AcquiredPartition {
                 is_ordered: false,
@@ -210,6 +226,10 @@ pub(crate) fn samples() -> Vec<Message> {
                 lease_ms: 30_000,
                 leases: vec![lease()],
                 bytes: 70,
+                supports_options: false,
+                timeout_ms: 0,
+                uncharged: Vec::new(),
+                suspect: None,
             }],
         }
         .into(),
@@ -238,11 +258,17 @@ pub(crate) fn samples() -> Vec<Message> {
         .into(),
         Renew {
             group: group(),
-            partitions: vec![RenewPartition { topic: TOPIC, partition: 2, leases: vec![lease()] }],
+            partitions: vec![RenewPartition { topic: TOPIC, partition: 2, leases: vec![lease()], running_alone: None }],
         }
         .into(),
-        DescribeQueue { group: group(), partitions: vec![(TOPIC, 2)], record_offset: Some(7), with_settled: true }
-            .into(),
+        DescribeQueue {
+            group: group(),
+            partitions: vec![(TOPIC, 2)],
+            record_offset: Some(7),
+            with_settled: true,
+            filter: String::new(),
+        }
+        .into(),
         QueueDescription {
             partitions: vec![QueuePartition {
                 refused: Some(not_leader_error()),
@@ -270,6 +296,7 @@ pub(crate) fn samples() -> Vec<Message> {
                 }),
                 settled: vec![(9, 12)],
             }],
+            details: Vec::new(),
         }
         .into(),
         PurgeQueue {
@@ -309,6 +336,53 @@ fn frames_match_golden_files() {
         assert_eq!(decode(&bytes).unwrap().message, message);
     }
     assert_eq!(VERSION, 1);
+}
+
+/// Returns the samples that have fields for filters and worker options, with those fields set.
+fn extended_samples() -> Vec<Message> {
+    let filter = || "region = 'eu'".to_owned();
+    let extend = |mut message: Message| {
+        match &mut message {
+            Message::Fetch(fetch) => fetch.filter = filter(),
+            Message::Fetched(fetched) => fetched.partitions[0].next_offset = Some(800),
+            Message::Subscribe(subscribe) => subscribe.filter = filter(),
+            Message::Delivery(delivery) => delivery.partition.next_offset = Some(800),
+            Message::Acquire(acquire) => {
+                acquire.options = AcquireOptions {
+                    worker: "worker-1".into(),
+                    request: 9,
+                    abandoned: vec![8],
+                    lease_ms: 60_000,
+                    is_durable: true,
+                    filter: filter(),
+                    holds_suspect: true,
+                    is_serial: true,
+                };
+            }
+            Message::Acquired(acquired) => {
+                let partition = &mut acquired.partitions[0];
+                partition.supports_options = true;
+                partition.timeout_ms = 300_000;
+                partition.uncharged = vec![(5, 7, 1)];
+                partition.suspect = Some(Suspect { offset: 5, must_run_alone: true });
+            }
+            Message::Settle(settle) => settle.partitions[0].verdicts[0].1 = Verdict::Interrupt { delay_ms: 500 },
+            Message::Renew(renew) => renew.partitions[0].running_alone = Some(5),
+            Message::DescribeQueue(describe) => describe.filter = filter(),
+            _ => return None,
+        }
+        Some(message)
+    };
+    samples().into_iter().filter_map(extend).collect()
+}
+
+#[test]
+fn frames_with_filters_and_worker_options_match_golden_files() {
+    for message in extended_samples() {
+        let bytes = encode(message.clone());
+        golden(&format!("wire/{:02}-{:?}-extended.hex", message.kind() as u8, message.kind()), &bytes);
+        assert_eq!(decode(&bytes).unwrap().message, message);
+    }
 }
 
 /// Error codes must stay stable: their numbers are sent in error responses, and their names are labels of metrics.

@@ -20,6 +20,7 @@ mod commands;
 mod disk_failure;
 mod embedded;
 mod end_to_end;
+mod filters;
 mod gap;
 mod idle;
 mod invalid_input;

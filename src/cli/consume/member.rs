@@ -21,7 +21,7 @@ pub(super) async fn join(
 ) -> anyhow::Result<(Consumer, BTreeMap<(String, u32), u64>)> {
     let admin = client.admin();
     let from = args.from.unwrap_or(Position::Earliest);
-    let mut builder = client.consumer().process_time_max(PROCESSING_TIME_MAX);
+    let mut builder = args.consumer_builder(client).process_time_max(PROCESSING_TIME_MAX);
     let mut removed = BTreeMap::new();
 
     match find_group(&admin, group).await? {

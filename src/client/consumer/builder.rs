@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     client::{ClientState, ConsumeError, pool::lock},
+    filter::Filter,
     limits,
     types::{GroupName, Position, TopicName, TopicPartition},
 };
@@ -52,6 +53,7 @@ impl Builder {
                 fetch_wait: Duration::from_secs(1),
                 poll_records_max: 1_000,
                 out_of_range: OutOfRange::default(),
+                filter: None,
             },
             auto_commit_interval: Some(Duration::from_secs(1)),
             session_timeout: None,
@@ -97,6 +99,16 @@ impl Builder {
     /// at the log start.
     pub fn out_of_range(mut self, policy: OutOfRange) -> Self {
         self.options.out_of_range = policy;
+        self
+    }
+
+    /// Delivers only the records whose headers match `filter`. The broker evaluates it, and does not send the others.
+    /// Default: all records.
+    ///
+    /// Positions and committed offsets advance past the other records, so **no member of the consumer group gets them
+    /// later**: give all members the same filter.
+    pub fn filter(mut self, filter: Filter) -> Self {
+        self.options.filter = Some(filter);
         self
     }
 

@@ -351,6 +351,7 @@ impl Fetcher {
             records_min: 0,
             bytes_max: u32::try_from(capacity).unwrap_or(u32::MAX),
             partitions: targets.iter().map(|(target, _)| to_fetch_partition(target)).collect(),
+            filter: options.filter_text(),
         };
 
         let inner = self.shared.inner.clone();
@@ -406,8 +407,10 @@ impl Fetcher {
                             other => self.handle_node_failure(node, &unexpected_response("the node", "Fetch", &other)),
                         }
                     }
-                    Err(RequestError::Refused { refused: rejection }) if rejection.code == Code::ShuttingDown => {
-                        self.handle_node_shutdown(node, &in_flight, &rejection);
+                    Err(RequestError::Refused { refused: rejection })
+                        if matches!(rejection.code, Code::ShuttingDown | Code::BadRequest) =>
+                    {
+                        self.handle_fetch_rejection(node, &in_flight, &rejection);
                     }
                     Err(error) => self.handle_node_failure(node, &error),
                 }
@@ -441,9 +444,9 @@ impl Fetcher {
         self.shared.inner.cluster.request_refresh();
     }
 
-    /// Handles a fetch that was rejected because its node shuts down: nothing new for the fetch's partitions goes to
-    /// that node while their new leaders are awaited.
-    fn handle_node_shutdown(&self, node: NodeId, in_flight: &InFlightFetch, rejection: &Refused) {
+    /// Applies the rejection of a whole fetch to each of its partitions. If the node shuts down, nothing new for them
+    /// goes to that node while their new leaders are awaited. If it does not accept the filter, they fail.
+    fn handle_fetch_rejection(&self, node: NodeId, in_flight: &InFlightFetch, rejection: &Refused) {
         for (partition, target) in &in_flight.targets {
             let epoch = in_flight.route_epochs.get(partition).copied().unwrap_or(0);
             self.shared.handle_rejection(*target, Route { node, epoch }, RejectionOffsets::default(), rejection);

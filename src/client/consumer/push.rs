@@ -107,7 +107,7 @@ async fn run_subscription(
     let FrameStream { mut sender, mut receiver } = connection.open_stream().await?;
 
     let partitions = targets.iter().map(|(target, _)| to_fetch_partition(target)).collect();
-    let subscribe = Subscribe { partitions, records: 0, bytes: 0 };
+    let subscribe = Subscribe { partitions, records: 0, bytes: 0, filter: shared.options.filter_text() };
     let mut targets: BTreeMap<_, _> =
         targets.into_iter().map(|(target, route)| (target.partition, (target, route))).collect();
     let on_stream_closed = |StreamClosed(reason)| {
@@ -171,7 +171,7 @@ fn handle_delivery(
 
     shared.clear_rejection(partition);
     let buffered = lock(&shared.cursors).buffer_records(*target, &response, body, id, Some(delivery.records));
-    target.offset += u64::from(delivery.records);
+    target.offset = response.next_offset.unwrap_or(target.offset + u64::from(delivery.records));
     shared.release_freed_credit();
 
     match buffered {

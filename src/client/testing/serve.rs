@@ -223,6 +223,7 @@ fn read_partition(
         log_start: 0,
         high_watermark: 0,
         bytes: 0,
+        next_offset: None,
     };
 
     let Some(replica) = state.partitions.get(&topic_partition).filter(|_| response.error.is_none()) else {

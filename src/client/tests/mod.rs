@@ -4,6 +4,7 @@ mod closing;
 mod consumer;
 mod credit;
 mod deleted_topics;
+mod filters;
 mod group;
 mod intercepted;
 mod listener;

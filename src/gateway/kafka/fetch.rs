@@ -108,6 +108,7 @@ async fn handle_fetch(
                 records_min: 0,
                 bytes_max: unsigned(request.max_bytes).max(1),
                 partitions: to_fetch,
+                filter: String::new(),
             };
             poll_records(client, fetch).await?
         }

@@ -131,7 +131,7 @@ struct WriteBatch {
 impl WriteBatch {
     fn add_delivery(&mut self, push: PushedDelivery) {
         self.bytes += push.body.iter().map(Bytes::len).sum::<usize>();
-        self.pushed_bytes += u64::from(push.delivery.partition.bytes);
+        self.pushed_bytes += push.backlog_bytes();
         self.frames.push(Frame::new(push.correlation_id, push.delivery).with_body(push.body));
         self.permits.extend(push.permit);
     }

@@ -159,7 +159,12 @@ async fn client_stream_can_have_only_one_subscription_at_a_time() {
     run_local(async {
         let node = test_node().await;
         let mut client = node.client().await;
-        let subscribe = || api::Subscribe { partitions: vec![node.fetch_partition(0, 0)], records: 1, bytes: 1 << 20 };
+        let subscribe = || api::Subscribe {
+            partitions: vec![node.fetch_partition(0, 0)],
+            records: 1,
+            bytes: 1 << 20,
+            filter: String::new(),
+        };
         client.send(subscribe(), None).await;
         client.request(api::Unsubscribe::default(), None).await;
         client.send(subscribe(), None).await;

@@ -50,6 +50,10 @@ impl PartitionCursors {
 
                     cursor.position = record.offset + 1;
                     cursor.leader_epoch = batch.leader_epoch;
+                    if self.filter.as_ref().is_some_and(|filter| !filter.matches(&record.headers)) {
+                        continue;
+                    }
+
                     let redelivered = record.offset < cursor.redelivered_below;
                     deliveries.push(Delivery {
                         topic: cursor.topic.clone(),
@@ -73,12 +77,13 @@ impl PartitionCursors {
                     return Some(failure);
                 }
                 Some(Ok(_)) | None => {
-                    // Batches may end with offsets that have no record (markers, compacted records): the position skips
-                    // them.
-                    cursor.position = cursor.position.max(batch.offset_end);
+                    // Batches may end with offsets that have no record (markers, compacted or filtered records): the
+                    // position skips them.
+                    let offset_end = batch.offset_end;
                     self.buffered_bytes -= batch.bytes;
                     add_credit(&mut self.delivered_credit, batch.subscription_id, batch.credit);
                     cursor.batches.pop_front();
+                    cursor.skip_position_to(offset_end);
                 }
             }
         }

@@ -15,6 +15,8 @@
 //! - records of a partition are delivered in order, without a gap, from its position on; a response is used only if it
 //!   belongs to the cursor's present version and begins at or before `fetch_from`, and only its records from
 //!   `fetch_from` on;
+//! - a record that the filter does not match counts as delivered once all records before it are, and likewise as
+//!   processed;
 //! - a cursor gets a new version with each seek, pause, revocation and loss of its partition: responses to requests of
 //!   older versions are ignored;
 //! - a revoked partition delivers nothing more, and stays until all its delivered records are processed;
@@ -29,6 +31,7 @@ pub(super) use assignment::StartPosition;
 use super::Notice;
 use crate::{
     batch::Records,
+    filter::Filter,
     types::{Generation, Position, TopicName, TopicPartition},
 };
 use std::collections::{BTreeMap, VecDeque};
@@ -151,6 +154,33 @@ impl PartitionCursor {
         self.processed = offset;
     }
 
+    /// Moves the position past records that are not delivered.
+    fn skip_position_to(&mut self, offset: u64) {
+        if offset > self.position {
+            self.position = offset;
+            // The epoch of the last delivered record may have ended below this offset. A Kafka client that resumed from
+            // a commit with both would conclude that the log was truncated.
+            self.leader_epoch = 0;
+        }
+    }
+
+    /// Notes that the records from `fetch_from` up to `offset` do not match the filter.
+    fn skip_fetched_to(&mut self, offset: u64) {
+        if offset <= self.fetch_from {
+            return;
+        }
+
+        self.fetch_from = offset;
+        if let Some(last) = self.batches.back_mut() {
+            last.offset_end = offset;
+            return;
+        }
+        if self.processed == self.position {
+            self.processed = offset;
+        }
+        self.skip_position_to(offset);
+    }
+
     /// Whether the cursor's position is resolved to an offset, and its partition has not failed.
     fn has_valid_position(&self) -> bool {
         matches!(self.state, CursorState::Active | CursorState::VerifyingPosition)
@@ -196,6 +226,8 @@ pub(super) struct PartitionCursors {
     unprocessed: Vec<TopicPartition>,
     next_version: u64,
     out_of_range_policy: OutOfRange,
+    /// Applied to every buffered record, because a node of an older release sends them all.
+    filter: Option<Filter>,
     freed_credit: CreditBySubscription,
     /// Credit held by records delivered to the application; freed when they are processed.
     delivered_credit: CreditBySubscription,
@@ -204,7 +236,7 @@ pub(super) struct PartitionCursors {
 }
 
 impl PartitionCursors {
-    pub(super) fn new(policy: OutOfRange) -> Self {
+    pub(super) fn new(policy: OutOfRange, filter: Option<Filter>) -> Self {
         Self {
             by_partition: BTreeMap::new(),
             buffered_bytes: 0,
@@ -212,6 +244,7 @@ impl PartitionCursors {
             unprocessed: Vec::new(),
             next_version: 0,
             out_of_range_policy: policy,
+            filter,
             freed_credit: CreditBySubscription::new(),
             delivered_credit: CreditBySubscription::new(),
             former_delivered_offsets: BTreeMap::new(),

@@ -12,7 +12,7 @@ use bytes::Bytes;
 const PARTITION: TopicPartition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
 
 fn cursors_at(from: u64) -> PartitionCursors {
-    let mut cursors = PartitionCursors::new(OutOfRange::Earliest);
+    let mut cursors = PartitionCursors::new(OutOfRange::Earliest, None);
     cursors.add(PARTITION, "t".parse().unwrap(), Position::Offset(from));
     cursors
 }
@@ -41,6 +41,7 @@ fn push_batch(
         log_start: 0,
         high_watermark: 1_000,
         bytes: u32::try_from(body.len()).unwrap(),
+        next_offset: None,
     };
 
     let records = u32::try_from(offsets.end - target.offset).unwrap();

@@ -7,10 +7,11 @@
 
 use bytes::Bytes;
 use highwater::{
-    batch::{Builder, Compression, Producer},
+    batch::{Builder, Compression, Producer, RecordHeader},
     consumer_group::machine as coordinator,
     controller::machine as controller,
     partition::machine as partition,
+    queue::machine as queue,
     types::{Generation, NodeId, Position, ProducerId, QueueMode, TopicId, TopicPartition},
 };
 use highwater_raft::{
@@ -101,11 +102,11 @@ fn partition_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fil
         "partition",
         partition::CHECKPOINT_VERSION,
         "",
-        &[&QUEUE_COMMAND_KINDS[..], &[partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER]].concat(),
+        &[&QUEUE_COMMAND_KINDS[..], &UPGRADED_COMMAND_KINDS, &[partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER]].concat(),
         &commands,
     );
 
-    use partition::{
+    use queue::{
         AttachQueue, DeadLetterProducer, DetachQueue, RangeUpdate, RecordChange, SetDeadLetterProducer, UpdateRecords,
     };
     let attach = |queue| AttachQueue {
@@ -121,15 +122,15 @@ fn partition_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fil
     let lease = 3 << 32 | 1;
     let reason = || "exit code 1".into();
     let steps = vec![
-        step(0, 2, RecordChange::Lease { lease, until_ms: 10_000 }),
+        step(0, 2, RecordChange::Lease { lease, until_ms: 10_000, holder: None }),
         step(0, 1, RecordChange::Accept),
         step(1, 2, RecordChange::Release { not_before_ms: 5_000, reason: reason() }),
         step(2, 3, RecordChange::Reject { reason: reason() }),
         step(4, 5, RecordChange::Accept),
         step(5, 6, RecordChange::Reject { reason: reason() }),
-        step(5, 6, RecordChange::DeadLettered),
+        step(5, 6, RecordChange::Forwarded),
         step(6, 7, RecordChange::Purge),
-        step(7, 9, RecordChange::Lease { lease: lease + 1, until_ms: 12_000 }),
+        step(7, 9, RecordChange::Lease { lease: lease + 1, until_ms: 12_000, holder: None }),
         step(8, 9, RecordChange::Return),
     ];
 
@@ -145,13 +146,106 @@ fn partition_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fil
     ];
 
     let other_kinds = [partition::TRIM, partition::EXPIRE_PRODUCERS, partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER];
+    let other_kinds = [&other_kinds[..], &UPGRADED_COMMAND_KINDS].concat();
     let version = partition::CHECKPOINT_VERSION_QUEUES;
     assert_golden_format::<partition::PartitionMachine>("partition-queues", version, "", &other_kinds, &commands);
+
+    let commands = [&commands[..], &upgraded_queue_commands(), &schedule_commands()].concat();
+    let version = partition::CHECKPOINT_VERSION_UPGRADED_QUEUES;
+    assert_golden_format::<partition::PartitionMachine>("partition-upgraded", version, "", &other_kinds, &commands);
 }
+
+/// Returns a batch with one record for each list of headers.
+fn batch_with_headers(records: &[&[(&str, &'static str)]], producer: Option<Producer>) -> highwater::batch::Batch {
+    let mut builder = Builder::new(Compression::None);
+    for headers in records {
+        let headers: Vec<_> = headers.iter().map(|(name, value)| RecordHeader::new(*name, *value)).collect();
+        builder.push(1_000, None, Some(b"value"), &headers).unwrap();
+    }
+    builder.producer(producer);
+    builder.build().unwrap()
+}
+
+/// Upgrades queue 64, appends the offsets 10 to 19, and applies each change that only upgraded queues accept.
+fn upgraded_queue_commands() -> Vec<Command> {
+    use queue::{Isolation, LeaseHolder, RangeUpdate, RecordChange, ReserveDeliveries, UpdateRecords};
+    let holder =
+        LeaseHolder { worker: "host:7".into(), request: 5, lease_ms: 9_000, is_durable: true, is_serial: true };
+    let updates = [
+        (10, 17, RecordChange::Lease { lease: 3 << 32 | 3, until_ms: 20_000, holder: Some(holder.into()) }),
+        (10, 11, RecordChange::Interrupt { not_before_ms: 11_000 }),
+        (11, 12, RecordChange::Suspect { isolation: Isolation::Suspect }),
+        (12, 13, RecordChange::Suspect { isolation: Isolation::Alone }),
+        (13, 14, RecordChange::Crash { not_before_ms: 12_000, reason: "connection lost".into() }),
+        (14, 15, RecordChange::Expire),
+        (17, 18, RecordChange::FilterOut),
+        (18, 19, RecordChange::Cancel),
+    ];
+    let updates = updates.map(|(first, end, change)| RangeUpdate { first, end, change }).into();
+    let batch = batch_with_headers(&[&[][..]; 10], Some(Producer { id: ProducerId(9), epoch: 0, sequence: 40 }));
+    vec![
+        queue::upgrade_queues(),
+        partition::produce_after_gap(batch.into_bytes()),
+        ReserveDeliveries { queue: 64, term: 3, inherited_end: 10, end: 20 }.command(),
+        UpdateRecords { queue: 64, updates }.command(),
+    ]
+}
+
+/// Schedules the offsets 20 to 23. The first becomes due, and two are rewritten, of which one is then cancelled.
+fn schedule_commands() -> Vec<Command> {
+    use queue::{
+        AttachQueue, RangeUpdate, RecordChange, UpdateRecords,
+        schedule::{DueKey, IdRun, UpdateSchedule, Zone, ZoneChange, rewrite_scheduled},
+    };
+    let (queue, mode) = (96, QueueMode::Schedule);
+    let attach =
+        AttachQueue { queue, start: 20, mode, attempts_max: 5, backoff_ms: 1_000, lease_ms: 9_000, version: 3 };
+    let far = ("deliver-at-ms", "900000");
+    let scheduled = batch_with_headers(&[&[("deliver-at-ms", "5000")], &[far], &[far], &[far]], None);
+    let zone = Zone {
+        first: 21,
+        end: 24,
+        earliest: DueKey { due_ms: 900_000, id: 21 },
+        latest_due_ms: 900_000,
+        cost: 512,
+        records: 3,
+        record_bytes: 30,
+        position: 0,
+        since_ms: 13_000,
+        has_copies: false,
+    };
+    let update = UpdateSchedule {
+        queue,
+        revision: 0,
+        due: vec![IdRun { first: 20, end: 21, id: 20 }],
+        late_from_ms: 12_000,
+        cancelled: Vec::new(),
+        zones: Some(ZoneChange { removed: Vec::new(), added: vec![zone], indexed_end: 24, indexed_bytes: 120 }),
+    };
+    let copies = batch_with_headers(&[&[far, ("schedule-copy", "21,21")], &[far, ("schedule-copy", "22,22")]], None);
+    let updates = [(22, RecordChange::Cancel), (23, RecordChange::Due)];
+    let updates = updates.map(|(first, change)| RangeUpdate { first, end: first + 1, change }).into();
+    vec![
+        attach.command(),
+        partition::produce(scheduled.into_bytes()),
+        update.command(),
+        rewrite_scheduled(copies),
+        UpdateRecords { queue, updates }.command(),
+    ]
+}
+
+/// Command kinds that need feature level 3.
+const UPGRADED_COMMAND_KINDS: [u8; 5] = [
+    queue::UPGRADE_QUEUES,
+    queue::RESERVE_DELIVERIES,
+    queue::UPDATE_SCHEDULE,
+    queue::REWRITE_SCHEDULED,
+    partition::PRODUCE_AFTER_GAP,
+];
 
 /// Command kinds of work queues.
 const QUEUE_COMMAND_KINDS: [u8; 4] =
-    [partition::ATTACH_QUEUE, partition::DETACH_QUEUE, partition::UPDATE_RECORDS, partition::SET_DEAD_LETTER_PRODUCER];
+    [queue::ATTACH_QUEUE, queue::DETACH_QUEUE, queue::UPDATE_RECORDS, queue::SET_DEAD_LETTER_PRODUCER];
 
 #[test]
 fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_files() {
@@ -236,6 +330,19 @@ fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fi
     let other_kinds: Vec<_> = commands.iter().map(|command| command.kind).collect();
     let raise = [C::RaiseFeatureLevel(controller::RaiseFeatureLevel { level: 2 }).encode()];
     assert_golden_format::<controller::ControllerMachine>("controller-level", 2, "", &other_kinds, &raise);
+
+    // The 33rd queue has a long id.
+    let options = "timeout=1m priorities=on filter=region = 'eu'";
+    let settings = (0..33).map(|n| (format!("queue.q{n:02}"), Some(if n == 32 { options } else { "" }.into())));
+    let alter = controller::AlterTopic {
+        name: name("orders"),
+        settings: settings.collect(),
+        partitions: 0,
+        avoid: Default::default(),
+    };
+    let raise = C::RaiseFeatureLevel(controller::RaiseFeatureLevel { level: 3 });
+    let commands = [&commands[..3], &[raise.encode(), C::AlterTopic(alter).encode()]].concat();
+    assert_golden_format::<controller::ControllerMachine>("controller-queues", 2, "", &other_kinds, &commands);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::{
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName},
 };
 use futures_util::StreamExt as _;
-use queue_options::{QueueOptions, merge_queue_options};
+use queue_options::{QueueOptions, merge_queue_options, print_filter_warnings};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -207,6 +207,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 format!("created topic {topic}: {partitions}, {replicas} each")
             })?;
             print_duration_hints(context, &settings);
+            print_filter_warnings(&settings);
 
             let next_command = match queues.first() {
                 Some(group) => {
@@ -281,6 +282,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             let row = TopicRow::from(admin.describe_topic(&topic).await.map_err(super::error_with_advice)?);
             context.output.print_rows(&[row], "")?;
             print_duration_hints(context, &settings);
+            print_filter_warnings(&settings);
 
             let added = settings.iter().filter(|(name, _)| !queues.contains_key(name));
             let added = added.filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING)?.parse().ok());

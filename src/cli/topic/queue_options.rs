@@ -1,9 +1,11 @@
 //! Options of work queues on the command line: the flags of `topic create`, and the changes of `topic alter`.
 
 use crate::{
+    cli::filter::{FilterParser, print_warning},
     filter::Filter,
-    types::{QueueConfig, QueueMode},
+    types::{QUEUE_SETTING, QueueConfig, QueueMode},
 };
+use std::collections::BTreeSet;
 
 const HEADING: &str = "Queue options";
 
@@ -30,8 +32,9 @@ pub(in crate::cli) struct QueueOptions {
     #[arg(long, requires = "queues", help_heading = HEADING)]
     priorities: bool,
     /// Deliver only records whose headers match this SQL expression, such as "region = 'eu'"; skip the others
-    #[arg(long, value_name = "EXPRESSION", value_hint = clap::ValueHint::Other, requires = "queues", help_heading = HEADING)]
-    filter: Option<String>,
+    #[arg(long, value_name = "EXPRESSION", value_hint = clap::ValueHint::Other, requires = "queues")]
+    #[arg(value_parser = FilterParser, allow_hyphen_values = true, help_heading = HEADING)]
+    filter: Option<Filter>,
 }
 
 impl QueueOptions {
@@ -50,11 +53,16 @@ impl QueueOptions {
         let config = text.parse::<QueueConfig>();
         let config = config.map_err(|expected| anyhow::anyhow!("invalid queue options: expected {expected}"))?;
 
-        if let Some(filter) = &filter {
-            filter.parse::<Filter>().map_err(crate::cli::error_with_advice)?;
-        }
+        let filter = filter.map(|filter| filter.to_string());
         Ok(QueueConfig { has_priorities: priorities, filter, ..config })
     }
+}
+
+/// Warns of the filters in these topic settings that are valid but probably mistakes.
+pub(super) fn print_filter_warnings(settings: &[(String, String)]) {
+    let queues = settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING));
+    let filters: BTreeSet<_> = queues.filter_map(|(_, text)| QueueConfig::split_filter(text).1).collect();
+    filters.into_iter().for_each(|text| print_warning(text.parse().ok().as_ref()));
 }
 
 /// Merges the `NAME=VALUE` options of `changes` into a queue's `old` ones; `NAME=` restores a default.

@@ -17,7 +17,7 @@ fn cli_sets_and_changes_the_time_limit_priorities_and_filter_of_a_queue() {
 
     let create = "topic create jobs --queue w --timeout 300s --priorities --filter";
     let (code, stderr) = run_with_last(&cluster, create, "region = ");
-    assert!(code == Some(1) && stderr.contains("invalid filter at position"), "{stderr}");
+    assert!(code == Some(2) && stderr.contains("invalid filter at position"), "{stderr}");
     assert_eq!(run_with_last(&cluster, create, "region IN ('a, b')").0, Some(0));
     assert!(queue().ends_with(" timeout=5m priorities=on filter=region IN ('a, b')"), "{}", queue());
 

@@ -96,6 +96,9 @@ pub mod controller;
 #[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod partition;
+#[cfg(feature = "node-core")]
+#[doc(hidden)]
+pub mod queue;
 
 #[cfg(feature = "node-core")]
 #[doc(hidden)]

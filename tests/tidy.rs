@@ -21,36 +21,36 @@ const LAYERS: &[(&str, &str)] = &[
     ("api", "types clock advice limits batch filter"),
     ("wire", "types clock advice limits batch filter tls api"),
     ("replica", "types clock advice limits batch filter config metrics runtime"),
-    (
-        "controller partition consumer_group",
-        "types clock advice limits batch filter config metrics runtime api replica",
-    ),
+    ("controller consumer_group", "types clock advice limits batch filter config metrics runtime api replica"),
+    // A queue is part of its partition's state machine and actor, and forwards records to other partitions.
+    ("partition", "types clock advice limits batch filter config metrics runtime api replica queue"),
+    ("queue", "types clock advice limits batch filter config metrics runtime api replica controller partition"),
     (
         "peer",
         "types clock advice limits batch filter config metrics runtime api replica controller partition \
-         consumer_group",
+         consumer_group queue",
     ),
     (
         "auth quota",
         "types clock advice limits batch filter config metrics runtime api replica controller partition \
-         consumer_group peer",
+         consumer_group queue peer",
     ),
     (
         "broker",
         "types clock advice limits batch filter config metrics runtime api replica controller partition \
-         consumer_group peer auth quota",
+         consumer_group queue peer auth quota",
     ),
     (
         "session",
         "types clock advice limits batch filter config metrics runtime api replica controller partition \
-         consumer_group peer auth quota broker",
+         consumer_group queue peer auth quota broker",
     ),
     // A gateway reaches partitions, consumer groups and the controller only through broker and session.
     ("gateway", "types clock advice limits batch filter config metrics tls runtime api wire auth quota broker session"),
     (
         "node",
         "types clock advice limits batch filter config metrics tls runtime api wire replica controller partition \
-         consumer_group peer auth quota broker session gateway",
+         consumer_group queue peer auth quota broker session gateway",
     ),
     ("client", "types clock advice limits batch filter tls api wire"),
     // In-process clients connect to the nodes that are embedded in the program.
@@ -64,14 +64,14 @@ const LAYERS: &[(&str, &str)] = &[
 const CLI_MODULES_USING_NODE: &[&str] = &["serve", "dev", "cert", "config"];
 /// Modules that may use highwater-raft.
 const MODULES_USING_RAFT: &[&str] =
-    &["advice", "replica", "controller", "partition", "consumer_group", "peer", "node", "testing"];
+    &["advice", "replica", "controller", "partition", "queue", "consumer_group", "peer", "node", "testing"];
 /// Items of highwater-raft that every layer may use: the clock and environment abstractions, and the ids.
 const RAFT_ITEMS_FOR_ALL_LAYERS: &[&str] =
     &["clock", "env", "observe", "signatures_by_inner", "NodeId", "GroupId", "ReplicaId", "BootId", "DirectoryId"];
 /// Items of highwater-raft that state machines may use.
 const RAFT_ITEMS_FOR_MACHINES: &[&str] = &["machine", "NodeId", "GroupId", "ReplicaId", "DirectoryId", "Payload"];
 /// Modules whose state machines are replicated: even the identifier `now` is forbidden there.
-const REPLICATED_MODULES: &[&str] = &["controller", "partition", "consumer_group"];
+const REPLICATED_MODULES: &[&str] = &["controller", "partition", "queue", "consumer_group"];
 
 /// Identifiers that no state machine may use.
 const IMPURE_NAMES: &str = "SystemTime Env rand random random_u64 random_below random_bytes now_ms actix \
@@ -158,6 +158,7 @@ fn check_purity(file: &str, path: &[&str]) -> Option<&'static str> {
         ["crate", used, submodule, ..] if replicated && used == own_module => {
             !contains_word("actor leader follower observe", submodule)
         }
+        ["crate", "partition" | "queue", "machine", ..] if contains_word("partition queue", own_module) => true,
         ["crate", used, ..] if replicated => used == own_module || contains_word("types limits batch filter advice", used),
         ["highwater_raft", used, ..] => RAFT_ITEMS_FOR_MACHINES.contains(&used),
         ["tokio", "time", "Instant" | "Duration", ..] => !replicated,

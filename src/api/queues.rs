@@ -286,7 +286,7 @@ pub struct RenewPartition {
     #[serde(rename = "l", default)]
     pub leases: Vec<Lease>,
     /// The offset of a [`Suspect`] among `leases` that is the worker's only job. If the worker is lost from now on,
-    /// the record is charged for it.
+    /// the record is charged for it. A renewal without it withdraws that.
     #[serde(rename = "a", default, skip_serializing_if = "is_default")]
     pub running_alone: Option<u64>,
 }

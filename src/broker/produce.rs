@@ -189,7 +189,9 @@ impl Broker {
 
         let max_timestamp = batches.iter().map(|batch| batch.header().max_timestamp).max();
         self.check_timestamp(produce.topic, max_timestamp.unwrap_or(-1))?;
-        self.validate_scheduled_records(produce.topic, batches)?;
+        if topic.settings.has_schedule() {
+            crate::queue::scheduling::validate(batches, self.env.now_ms())?;
+        }
 
         let max_bytes = topic.settings.batch_bytes_max() as usize;
         match batches.iter().map(|batch| batch.bytes().len()).max() {
@@ -218,10 +220,7 @@ impl Broker {
 
         if handle.first_unsettled_offset().is_none() {
             // Queues are attached before a partition's first records, or `start=latest` would skip these.
-            let metadata = self.controller.metadata();
-            if let Some(topic) = metadata.topic(produce.topic) {
-                handle.reconcile_queues(topic.settings.queues().map(|(_, queue)| queue), metadata.version);
-            }
+            handle.reconcile_queues(&self.controller.metadata(), self.controller.feature_level());
         }
 
         let ack = produce.ack;

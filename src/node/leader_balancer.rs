@@ -11,7 +11,7 @@ use crate::{
     limits,
     types::NodeId,
 };
-use highwater_raft::{GroupId, ReplicaId};
+use highwater_raft::{GroupId, ReplicaId, group::TransferError};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
@@ -47,7 +47,7 @@ pub(super) async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, 
             progress.get(&target).copied().flatten().is_some_and(|matched| matched.index + LAG_ENTRIES_MAX >= last)
         };
         if let Some(target) = target.filter(|target| is_caught_up(target.id))
-            && let Err(error) = hosted.raft.transfer(target.id).await
+            && let Err(error) = transfer(hosted, target.id).await
         {
             tracing::debug!(group = leader_move.group.0, %error, "failed to transfer leadership");
         }
@@ -67,21 +67,33 @@ pub(super) async fn transfer_all(
     let led: Vec<_> =
         manager.hosted_replicas().into_values().filter(|hosted| hosted.raft.role().borrow().leading).collect();
     for chunk in led.chunks(limits::TRANSFERS_AT_ONCE) {
-        let transfers = chunk.iter().filter_map(|hosted| {
+        let transfers = chunk.iter().map(|hosted| {
             let role = hosted.raft.role().borrow().clone();
             let is_eligible = |(id, member): &(&ReplicaId, &highwater_raft::group::Member)| {
                 let node = member.node.into();
                 let is_staying = peers.contains(&node) && !controller.replica_health().is_shutting_down(node);
                 member.voter && **id != hosted.replica && is_staying
             };
-            let target = role.members.iter().find(is_eligible).map(|(id, _)| *id)?;
-            let raft = hosted.raft.clone();
-            Some(async move { raft.transfer(target).await })
+            let target = role.members.iter().find(is_eligible).map(|(id, _)| *id);
+            async move {
+                // The leases are logged even without a successor: they then outlive a restart of this node.
+                if let Some(handle) = &hosted.handle {
+                    handle.hand_over_queues().await;
+                }
+                hosted.raft.transfer(target?).await.ok()
+            }
         });
 
         // A transfer that fails costs the others an election, not data.
         if tokio::time::timeout_at(deadline, futures_util::future::join_all(transfers)).await.is_err() {
             return;
         }
+    }
+}
+
+async fn transfer(hosted: &HostedReplica, target: ReplicaId) -> Result<(), TransferError> {
+    match &hosted.handle {
+        Some(handle) => handle.transfer_leadership(target).await,
+        None => hosted.raft.transfer(target).await,
     }
 }

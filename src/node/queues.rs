@@ -6,10 +6,7 @@
 //! leader.
 
 use super::replicas::ReplicaManager;
-use crate::{
-    controller::{Controller, machine::Metadata},
-    partition::{Handle, Role},
-};
+use crate::{controller::Controller, limits, partition::Role};
 use std::time::Duration;
 
 /// The delay during which changes of metadata and leaders are batched. It also covers a replica that reports its own
@@ -17,6 +14,8 @@ use std::time::Duration;
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
 /// The interval at which all leaders are sent their queues again, to make up for failed proposals.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
+/// The timeout of an attempt to raise the cluster's feature level.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends leaders their topics' queues, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
@@ -28,11 +27,19 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
         leaders.mark_unchanged();
 
         let snapshot = controller.metadata();
-        manager
-            .hosted_replicas()
-            .into_values()
-            .filter_map(|hosted| hosted.handle)
-            .for_each(|handle| sync_queues(&handle, &snapshot));
+        let feature_level = controller.feature_level();
+        let handles = manager.hosted_replicas().into_values().filter_map(|hosted| hosted.handle);
+        for handle in handles.filter(|handle| handle.watermarks().role == Role::Leader) {
+            handle.reconcile_queues(&snapshot, feature_level);
+        }
+
+        // Queues from an older release get the current rules once all nodes are upgraded. Until then this fails at once.
+        if feature_level < limits::QUEUE_UPGRADE_SINCE
+            && snapshot.topics.values().any(|topic| topic.settings.queue_count() > 0)
+            && controller.ensure_feature_level(limits::QUEUE_UPGRADE_SINCE, FEATURE_LEVEL_TIMEOUT).await.is_ok()
+        {
+            continue;
+        }
 
         tokio::select! {
             biased;
@@ -40,12 +47,5 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
             result = leaders.changed() => if result.is_err() { return },
             () = tokio::time::sleep(RESYNC_INTERVAL) => {}
         }
-    }
-}
-
-/// Sends a partition's replica, if it is the leader, the queues of its topic.
-pub(super) fn sync_queues(handle: &Handle, metadata: &Metadata) {
-    if let Some(topic) = metadata.topic(handle.partition().topic).filter(|_| handle.watermarks().role == Role::Leader) {
-        handle.reconcile_queues(topic.settings.queues().map(|(_, queue)| queue), metadata.version);
     }
 }

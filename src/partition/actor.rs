@@ -7,9 +7,8 @@
 use super::{
     error::{ProduceError, Unavailable},
     handle::{self, ParkRequest, PartitionContext, Produce, Produced, Request, SharedPartitionState},
-    machine::{self, CommandRejection, PartitionMachine, QueueEffect, Reply},
+    machine::{self, CommandRejection, PartitionMachine, Reply},
     observe,
-    queue::{LeaderQueues, PendingProposal, Rollback},
     serve::{self, BatchIndexItem},
     watermarks::{Role, Watermarks},
 };
@@ -17,6 +16,7 @@ use crate::{
     limits,
     metrics::Metrics,
     partition::{Waiters, WakeReason},
+    queue::{CompletedProposal, LeaderQueues, PendingProposal, Replica, machine::QueueEffect},
     replica::{AppliedEntry, EntryAnnotation, Outbox, Outcome, RaftStatus, ReplicaLogic},
     runtime::{Env, ReplySlot},
     types::AckLevel,
@@ -31,7 +31,7 @@ use std::{
 use tokio::time::Instant;
 
 /// A request waiting for a command or a barrier of this partition.
-pub(super) enum PendingRequest {
+pub(crate) enum PendingRequest {
     /// A batch of a produce request.
     Batch(Rc<PendingProduce>),
     Barrier(ReplySlot<Result<(), Unavailable>>),
@@ -43,7 +43,7 @@ pub(super) enum PendingRequest {
 }
 
 /// A produce request whose batches are in flight.
-pub(super) struct PendingProduce {
+pub(crate) struct PendingProduce {
     ack: AckLevel,
     batches: usize,
     progress: RefCell<ProduceProgress>,
@@ -105,7 +105,7 @@ fn build_ack(base_offset: Option<u64>, epoch: u64, level: AckLevel, status: &Raf
 }
 
 /// The partition's replica logic: its state outside the replicated machine.
-pub(super) struct PartitionLogic {
+pub(crate) struct PartitionLogic {
     pub(super) shared: Arc<SharedPartitionState>,
     directory: Directory,
     metrics: Metrics,
@@ -118,8 +118,10 @@ pub(super) struct PartitionLogic {
     /// other replica could be elected, but rejects produce requests and barriers.
     quorum_lost: bool,
     env: Env,
-    /// Failed proposals about work queues, whose changes to the leader's leases are still to be rolled back.
-    rollbacks: Vec<Rollback>,
+    /// This turn's outcomes of proposals about work queues, which the leader's queues have yet to follow up on.
+    completed: Vec<CompletedProposal>,
+    /// The number of records that have ever become pending in the work queues, when it was last published.
+    pending_total: u64,
 }
 
 impl PartitionLogic {
@@ -137,7 +139,8 @@ impl PartitionLogic {
             previous_watermarks,
             quorum_lost: false,
             env: context.env.clone(),
-            rollbacks: Vec::new(),
+            completed: Vec::new(),
+            pending_total: 0,
         }
     }
 
@@ -190,6 +193,23 @@ impl PartitionLogic {
         }
     }
 
+    fn publish_queues(&mut self, machine: &PartitionMachine) {
+        let mut first_unsettled = handle::NO_QUEUE;
+        let mut pending = 0_u64;
+        let mut pending_total = 0_u64;
+        for cursor in machine.queues().values() {
+            first_unsettled = first_unsettled.min(cursor.start());
+            pending = pending.saturating_add(cursor.pending_count());
+            pending_total = pending_total.wrapping_add(cursor.counts().next_dead_letter_ordinal);
+        }
+
+        self.shared.first_unsettled.store(first_unsettled, Relaxed);
+        self.shared.pending_forwards.store(pending, Relaxed);
+        if std::mem::replace(&mut self.pending_total, pending_total) != pending_total && pending > 0 {
+            self.shared.forwarding_signal.notify_one();
+        }
+    }
+
     fn park(&mut self, status: &RaftStatus, park: ParkRequest) {
         let watermarks = self.shared.watermarks.read();
         let ParkRequest { wake_at, epoch, waiter } = park;
@@ -239,7 +259,7 @@ impl ReplicaLogic for PartitionLogic {
     fn start_term(&mut self, _: &PartitionMachine, status: &RaftStatus, _: &mut Outbox<Self>) -> LeaderQueues {
         self.metrics.leaderships_won.inc();
         self.quorum_lost = false;
-        self.rollbacks.clear();
+        self.completed.clear();
         tracing::debug!(partition = %self.shared.partition, epoch = status.term, "became partition leader");
         LeaderQueues::new(status.term)
     }
@@ -257,13 +277,15 @@ impl ReplicaLogic for PartitionLogic {
             Request::Barrier(slot) if Bug::StaleLeader.is_injected() => slot.respond(Ok(())),
             Request::Barrier(slot) if self.quorum_lost => slot.respond(Err(Unavailable::NoQuorum)),
             Request::Barrier(slot) => outbox.barrier(PendingRequest::Barrier(slot)),
-            Request::Queue(request) => queues.handle_request(machine, status, &self.env, request, outbox),
+            Request::Queue(request) => {
+                queues.handle_request(Replica { machine, status, env: &self.env }, request, outbox)
+            }
             Request::EndOfEpoch(epoch, slot) => slot.respond(Ok(machine.end_of_epoch(epoch))),
             Request::ListProducers(slot) => slot.respond(Ok(machine.producers())),
-            // A `PRODUCE_ALLOWING_UNKNOWN_PRODUCER` command carries a batch, so it is dropped whenever the produce
-            // request that follows it will be rejected.
+            // These commands carry a batch, so they are dropped whenever the produce request that follows them will be
+            // rejected.
             Request::Propose(command)
-                if command.kind == machine::PRODUCE_ALLOWING_UNKNOWN_PRODUCER
+                if matches!(command.kind, machine::PRODUCE_ALLOWING_UNKNOWN_PRODUCER | machine::PRODUCE_AFTER_GAP)
                     && (self.quorum_lost || self.directory.is_low_on_space()) => {}
             Request::Propose(command) => outbox.propose(command, PendingRequest::Internal),
             Request::ExpireProducers(expire) => {
@@ -315,11 +337,7 @@ impl ReplicaLogic for PartitionLogic {
             return;
         }
 
-        let first_unsettled = machine.queues().values().map(|cursor| cursor.start()).min();
-        self.shared.first_unsettled.store(first_unsettled.unwrap_or(handle::NO_QUEUE), Relaxed);
-        self.shared
-            .pending_dead_letters
-            .store(machine.queues().values().map(|cursor| cursor.pending_dead_letter_count()).sum(), Relaxed);
+        self.publish_queues(machine);
         self.shared.timestamp_ms.store(machine.timestamp_ms(), Relaxed);
 
         let previous = self.shared.watermarks.read();
@@ -361,7 +379,7 @@ impl ReplicaLogic for PartitionLogic {
         let epoch = status.term;
         match slot {
             PendingRequest::Internal => {}
-            PendingRequest::Queue(pending) => self.rollbacks.extend(pending.complete(outcome, status)),
+            PendingRequest::Queue(pending) => self.completed.push(pending.complete(outcome, status)),
             PendingRequest::Barrier(slot) => slot.respond(match outcome {
                 Outcome::BarrierPassed => Ok(()),
                 Outcome::NoQuorum => Err(Unavailable::NoQuorum),
@@ -423,8 +441,8 @@ impl ReplicaLogic for PartitionLogic {
             !self.waiters.has_due_waiter(watermarks.bytes_at_hw, watermarks.high_watermark),
             "a waiting fetch has enough data but was not woken"
         );
-        let rollbacks = std::mem::take(&mut self.rollbacks);
-        queues.and_then(|queues| queues.finish_turn(machine, status, &self.env, rollbacks, outbox))
+        let completed = std::mem::take(&mut self.completed);
+        queues.and_then(|queues| queues.finish_turn(Replica { machine, status, env: &self.env }, completed, outbox))
     }
 
     fn on_stopped(&mut self) {

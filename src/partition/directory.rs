@@ -1,7 +1,7 @@
 //! The partitions hosted on this node.
 
-use super::{Handle, queue::RecordTableCache};
-use crate::types::TopicPartition;
+use super::Handle;
+use crate::{queue::records::RecordTableCache, types::TopicPartition};
 use arc_swap::ArcSwap;
 use std::{collections::BTreeMap, sync::Arc};
 

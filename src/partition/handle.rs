@@ -9,7 +9,7 @@
 use super::{
     actor::PartitionLogic,
     error::{FetchError, ProduceError, Unavailable},
-    machine, queue, serve,
+    machine, serve,
     tail::{TailBudget, TailCache},
     watermarks::{AtomicWatermarks, Role, Watermarks},
 };
@@ -17,6 +17,7 @@ use crate::{
     batch::{Batch, Producer},
     metrics::Metrics,
     partition::{Waiter, WakeAt},
+    queue,
     replica::{self, ActorAddress, ReplicaHandle, ReplicaIdentity},
     runtime::{BytePermit, Env, ReplySlot},
     types::{AckLevel, Position, TopicPartition},
@@ -36,6 +37,7 @@ use std::{
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
+use tokio::sync::Notify;
 
 /// A handle to this node's replica of a partition. Clones refer to the same replica, and may be used from any thread.
 #[derive(Clone)]
@@ -65,8 +67,10 @@ pub(super) struct SharedPartitionState {
     pub(super) raft: OnceLock<highwater_raft::group::Group>,
     /// The lowest offset that some work queue of the partition has not settled; [`NO_QUEUE`] without queues.
     pub(super) first_unsettled: AtomicU64,
-    /// The number of records that work queues have given up on and that are not in their dead-letter topics yet.
-    pub(super) pending_dead_letters: AtomicU64,
+    /// The number of dead letters and due records that are not in their target topics yet.
+    pub(super) pending_forwards: AtomicU64,
+    /// Notified when further records become pending.
+    pub(super) forwarding_signal: Arc<Notify>,
     /// The leader's timestamp on the last applied entry, in milliseconds since 1970.
     pub(super) timestamp_ms: AtomicU64,
 }
@@ -168,7 +172,7 @@ pub struct ResolvedOffset {
 
 /// Messages to the partition's actor.
 #[derive(Debug)]
-pub(super) enum Request {
+pub(crate) enum Request {
     Produce(Produce),
     Park(ParkRequest),
     Unpark {
@@ -213,9 +217,18 @@ impl Handle {
         Some(self.0.first_unsettled.load(Relaxed)).filter(|offset| *offset != NO_QUEUE)
     }
 
-    /// Whether work queues of this partition have given up on records that are not in their dead-letter topics yet.
-    pub fn has_pending_dead_letters(&self) -> bool {
-        self.0.pending_dead_letters.load(Relaxed) > 0
+    /// Whether the partition has dead letters or due records that are not in their target topics yet.
+    pub fn has_pending_forwards(&self) -> bool {
+        self.0.pending_forwards.load(Relaxed) > 0
+    }
+
+    /// Returns the signal that is notified when further records are to be forwarded.
+    pub(crate) fn forwarding_signal(&self) -> Arc<Notify> {
+        self.0.forwarding_signal.clone()
+    }
+
+    pub(crate) fn send_to_queues(&self, request: queue::Request) {
+        self.send(Request::Queue(request));
     }
 
     /// The time with which a leader stamped the last applied entry, in milliseconds since 1970. It never goes back.
@@ -414,7 +427,8 @@ impl Handle {
             raft: OnceLock::new(),
             first_unsettled: AtomicU64::new(NO_QUEUE),
             timestamp_ms: AtomicU64::new(0),
-            pending_dead_letters: AtomicU64::new(0),
+            pending_forwards: AtomicU64::new(0),
+            forwarding_signal: Arc::default(),
         });
 
         let logic = PartitionLogic::new(shared.clone(), context, previous_watermarks);
@@ -441,10 +455,9 @@ impl Handle {
 
     /// Transfers leadership to the replica `target`; fails unless this replica leads.
     pub(crate) async fn transfer_leadership(&self, target: ReplicaId) -> Result<(), TransferError> {
-        match self.0.raft.get() {
-            Some(raft) => raft.transfer(target).await,
-            None => Err(TransferError::NotLeader { hint: None }),
-        }
+        let raft = self.0.raft.get().ok_or(TransferError::NotLeader { hint: None })?;
+        self.hand_over_queues().await;
+        raft.transfer(target).await.inspect_err(|_| self.resume_queues())
     }
 
     /// Notifies a leader whether it has lost its quorum: most replicas are damaged, and no majority responds. Such a

@@ -6,19 +6,18 @@
 
 use super::{
     actor::PartitionLogic,
-    error::{ProduceError, Unavailable},
+    error::ProduceError,
     handle::{Produced, ServedBatch, SharedPartitionState},
     machine::PartitionMachine,
     serve::{self, BatchIndexItem},
 };
-use crate::{api::SettleResult, batch::Batch, runtime::ReplySlot};
+use crate::{batch::Batch, runtime::ReplySlot};
 use std::{
     cell::RefCell,
     sync::{Arc, Weak},
 };
 
 type ProduceSlot = ReplySlot<Result<Produced, ProduceError>>;
-type SettleSlot = ReplySlot<Result<Vec<SettleResult>, Unavailable>>;
 
 thread_local! {
     /// The guesses of each replica whose actor runs on this thread.
@@ -96,10 +95,4 @@ impl PartitionLogic {
             f(&mut all[index].1)
         })
     }
-}
-
-/// `SettleNotAwaited`: responds before the proposal is committed, and returns a slot that discards the real outcome.
-pub(super) fn reply_early(slot: SettleSlot, results: &[SettleResult]) -> SettleSlot {
-    slot.respond(Ok(results.to_vec()));
-    ReplySlot::ignored()
 }

@@ -11,17 +11,15 @@ mod handle;
 mod injected_bugs;
 pub mod machine;
 mod observe;
-mod queue;
 mod serve;
 mod tail;
 mod waiters;
 mod watermarks;
 
+pub(crate) use actor::{PartitionLogic, PendingRequest};
 pub use directory::Partitions;
 pub use error::{FetchError, ProduceError, Unavailable};
 pub use handle::{Handle, ParkRequest, PartitionContext, Produce, Produced, ReadResult, ResolvedOffset, ServedBatch};
-pub use queue::{DeadLetterTask, LeaseGrant, Watch};
-pub(crate) use queue::{LeasedRecordsToSend, parse_time_header};
 pub use tail::{TailBudget, TailCache};
 pub use waiters::{Waiter, Waiters, WakeAt, WakeReason, WakeTarget, Wakeup};
 pub use watermarks::{Role, Watermarks};

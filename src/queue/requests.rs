@@ -1,271 +1,301 @@
-//! Work queues of a partition: the leader's state beside the replicated cursors, and the requests to that leader.
+//! The requests about work queues that a partition's leader serves, as methods of the partition's [`Handle`].
 //!
-//! A queue's *cursor* holds the replicated states of its records. Mode `any` keeps no order; the other modes are
-//! *ordered*. An `owner` is the id of a worker's connection. A record that the queue has *given up* on is *dead*, and
-//! is copied to a dead-letter topic.
-//!
-//! ```text
-//!  Acquire ─▶ lease table (one term) ─▶ records                         mode any: no entry
-//!                    │ other modes: an entry first, so that the next leader knows the lease too
-//!  Settle, expiry ───┴─▶ one entry per turn ─▶ cursor (record states) ─▶ responses, watches
-//! ```
-//! The only way to wait for records is a [`Watch`]: a notification that some are available, after which the worker asks
-//! again. A watch that is not notified ends at its deadline, with the term, or when it is dropped.
-
-mod describe;
-mod keys;
-mod leader;
-mod leases;
-mod tables;
-#[cfg(test)]
-mod tests;
-
-pub(super) use leader::{LeaderQueues, PendingProposal, Rollback};
-pub(crate) use tables::{LeasedRecordsToSend, RecordTableCache, parse_time_header};
+//! An `owner` is the id of a worker's connection. The only way to wait for records is a [`Watch`]: a notification that
+//! some are available, after which the worker asks again.
 
 use super::{
-    Handle, Unavailable, handle,
-    machine::{AttachQueue, DeadLetterProducer, PendingDeadLetter, RangeUpdate, RecordChange, UpdateRecords},
+    backlog::{Demand, Scan},
+    leader::{TopicQueues, WatchRequest},
+    machine::{AttachQueue, LeaseHolder, Queues, RangeUpdate, RecordChange, UpdateRecords},
+    records::Disposition,
 };
 use crate::{
-    api::{Lease, QueuePartition, SettleResult, Verdict},
+    api::{Lease, QueueDetails, QueuePartition, SettleResult, Suspect, Verdict},
+    controller::machine::Metadata,
+    partition::{Handle, Unavailable},
     runtime::ReplySlot,
-    types::QueueSpec,
+    types::QueueConfig,
 };
+use futures_util::future::BoxFuture;
 use highwater_raft::machine::Command;
-use tokio::time::Instant;
+use std::{fmt, sync::Arc};
+use tokio::time::{Duration, Instant};
+
+/// The longest that a planned change of leader waits for the leases to be logged.
+const HAND_OVER_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The channel through which the leader responds to a request.
 pub(super) type QueueReplySlot<T> = ReplySlot<Result<T, Unavailable>>;
 
 /// Messages about queues to the partition's actor.
 #[derive(Debug)]
-pub(super) enum Request {
-    /// Announces the topic's queues as of metadata `version`, so that the leader attaches and detaches queues to match.
-    Reconcile {
-        queues: Vec<AttachQueue>,
-        version: u64,
-    },
-    Acquire {
-        queue: u64,
-        owner: u64,
-        records_max: usize,
-        keys_supplied: bool,
-        slot: QueueReplySlot<LeaseGrant>,
-    },
-    /// Supplies the key hashes of the records from `first` on.
-    SupplyKeys {
-        queue: u64,
-        first: u64,
-        keys: Vec<Option<u64>>,
-    },
-    Watch(WatchRequest),
-    Unwatch {
-        queue: u64,
-        token: u64,
-    },
-    Settle {
-        queue: u64,
-        owner: u64,
-        settled: Vec<(Lease, Verdict)>,
-        slot: QueueReplySlot<Vec<SettleResult>>,
-    },
-    Renew {
-        queue: u64,
-        owner: u64,
-        leases: Vec<Lease>,
-        slot: QueueReplySlot<Vec<SettleResult>>,
-    },
-    /// Reports that a worker's connection has closed.
+pub(crate) enum Request {
+    /// A request to the queue with this id.
+    Queue(u64, QueueRequest),
+    Reconcile(TopicQueues),
     Disconnect {
         owner: u64,
     },
-    Describe {
-        queue: u64,
-        record: Option<u64>,
-        with_settled: bool,
-        slot: QueueReplySlot<QueuePartition>,
-    },
-    NextDeadLetter(QueueReplySlot<Option<DeadLetterTask>>),
-    DeadLetterFailed {
-        queue: u64,
-        reason: String,
-    },
-    /// Proposes a command, and responds with the number of a queue's records that changed state once the command is
-    /// applied.
+    Inspect(Inspection),
     Propose(Command, QueueReplySlot<u64>),
-    /// Expires the records below offset `end`, which have outlived the queue's time to live.
-    Expire {
-        queue: u64,
-        end: u64,
-    },
+    HandOver(QueueReplySlot<()>),
+    Resume,
 }
 
-/// A record that is to be copied to a dead-letter topic.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeadLetterTask {
-    /// The id of the queue that gave up on the record.
-    pub queue: u64,
-    /// The record's offset and failed attempts, and its ordinal among the queue's dead records.
-    pub record: PendingDeadLetter,
-    /// The producer that writes the queue's dead letters, and its destination; `None` before the queue's first dead
-    /// record.
-    pub producer: Option<DeadLetterProducer>,
-}
-
-/// A request to be notified when records are available.
+/// Messages to one queue; see the methods of [`Handle`] that send them.
 #[derive(Debug)]
-pub(super) struct WatchRequest {
-    pub(super) queue: u64,
-    pub(super) owner: u64,
-    pub(super) token: u64,
-    pub(super) until: Instant,
-    pub(super) slot: QueueReplySlot<bool>,
+pub(crate) enum QueueRequest {
+    Acquire(Box<LeaseRequest>, QueueReplySlot<LeaseGrant>),
+    Scanned(Scan),
+    Watch(u64, WatchRequest),
+    Unwatch(u64),
+    Settle { owner: u64, verdicts: Vec<(Lease, Verdict)>, slot: QueueReplySlot<Vec<SettleResult>> },
+    Discard(Vec<Lease>, Disposition),
+    Renew(Renewal, QueueReplySlot<Vec<SettleResult>>),
+    Abandon(Vec<u64>, QueueReplySlot<()>),
+    Describe(DescribeRequest, QueueReplySlot<(QueuePartition, QueueDetails)>),
+    ForwardingError(Option<String>),
+    Expire { end: u64 },
 }
 
-/// Records leased to a worker.
+/// A function that reads the replicated state of the queues.
+pub(crate) struct Inspection(pub(super) Box<dyn FnOnce(&Queues) + Send>);
+
+impl fmt::Debug for Inspection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Inspection")
+    }
+}
+
+/// A connection that wants records.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Requester {
+    pub(crate) owner: u64,
+    pub(crate) demand: Demand,
+    /// Whether the worker's options need upgraded queues; until then it gets no records.
+    pub(crate) needs_upgrade: bool,
+}
+
+/// A request to lease records.
+#[derive(Clone, Debug)]
+pub(crate) struct LeaseRequest {
+    pub(crate) requester: Requester,
+    /// The worker and its terms; a `lease_ms` of 0 selects the queue's.
+    pub(crate) holder: LeaseHolder,
+    pub(crate) config: Arc<QueueConfig>,
+    /// The most records to lease; 0 only asks whether any are available.
+    pub(crate) records_max: u64,
+    /// The offset up to which the leader may ask for scans. It is fixed, so that producers cannot prolong the request.
+    pub(crate) scan_end: u64,
+    /// Whether the requester has just supplied a scan, and now prefers a few records to another scan.
+    pub(crate) has_scanned: bool,
+}
+
+/// The response to a request to lease records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseGrant {
-    /// The time the worker may hold the records without renewing, in milliseconds.
-    pub lease_ms: u64,
-    /// Whether the queue keeps an order, so that the worker must stop processing a record whose lease it could not
-    /// renew.
-    pub is_ordered: bool,
     /// The leases, each on a range of records, in offset order.
     pub leases: Vec<Lease>,
-    /// The offset from which the leader needs record keys ([`Handle::supply_record_key_hashes`]) before it can deliver
-    /// more.
-    pub keys_from: Option<u64>,
+    /// The time the worker may hold the records without renewing, in milliseconds.
+    pub lease_ms: u64,
+    /// Whether the queue keeps an order, so that the worker must stop a job whose lease it could not renew.
+    pub is_ordered: bool,
+    /// Whether the partition's queues are upgraded.
+    pub is_upgraded: bool,
+    /// Earlier deliveries that did not count as failures, as `(first, end, count)`.
+    pub uncharged: Vec<(u64, u64, u32)>,
+    /// The leased record whose previous worker was lost.
+    pub suspect: Option<Suspect>,
+    /// Without leases: the offset from which the leader needs a scan before it can deliver.
+    pub scan_from: Option<u64>,
+    /// Without leases: whether a request for records would have got some.
+    pub is_available: bool,
+}
+
+/// A request to renew leases.
+#[derive(Debug, Default)]
+pub(crate) struct Renewal {
+    pub(crate) owner: u64,
+    pub(crate) leases: Vec<Lease>,
+    /// The offset of the suspect that is the worker's only job.
+    pub(crate) running_alone: Option<u64>,
+    /// The queue's time limit for a job, in milliseconds.
+    pub(crate) timeout_ms: Option<u64>,
+}
+
+/// The optional parts of a queue's description.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DescribeRequest {
+    /// The offset of a record to describe.
+    pub(crate) record: Option<u64>,
+    pub(crate) with_settled: bool,
+    /// A worker's filter, whose matching records are to be counted.
+    pub(crate) filter: Option<String>,
+}
+
+/// The notification of a [`Watch`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Availability {
+    /// The watch's deadline has come.
+    #[default]
+    None,
+    /// Records are ready; other workers may take them first.
+    Ready,
+    /// There are records that have to be scanned, and some of them may be ready then.
+    Unscanned,
 }
 
 /// A pending notification that records are available; cancelled on drop.
 #[must_use = "dropping a `Watch` cancels its notification that records are available"]
 pub struct Watch {
-    handle: Handle,
-    queue: u64,
-    token: u64,
-    response: futures_util::future::BoxFuture<'static, Result<bool, Unavailable>>,
+    /// The partition, the queue and the token; `None` once the watch is notified.
+    registration: Option<(Handle, u64, u64)>,
+    response: BoxFuture<'static, Result<Availability, Unavailable>>,
 }
 
 impl Watch {
-    /// Resolves to `true` when records are available (other workers may take them first), or to `false` at the watch's
-    /// deadline.
-    pub async fn notified(&mut self) -> Result<bool, Unavailable> {
-        (&mut self.response).await
+    /// Waits for the notification.
+    pub async fn notified(mut self) -> Result<Availability, Unavailable> {
+        let notification = (&mut self.response).await;
+        self.registration = None;
+        notification
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.handle.send_queue_request(Request::Unwatch { queue: self.queue, token: self.token });
+        if let Some((handle, queue, token)) = &self.registration {
+            handle.send_to_queues(Request::Queue(*queue, QueueRequest::Unwatch(*token)));
+        }
     }
 }
 
 impl Handle {
-    fn send_queue_request(&self, request: Request) {
-        self.send(handle::Request::Queue(request));
-    }
-
-    async fn call_queue<T: Send + 'static>(
+    /// Sends a request at once, and returns a future for its response.
+    fn call_queues<T: Send + 'static>(
         &self,
         request: impl FnOnce(QueueReplySlot<T>) -> Request,
-    ) -> Result<T, Unavailable> {
-        self.call(|slot| handle::Request::Queue(request(slot))).await
+    ) -> BoxFuture<'static, Result<T, Unavailable>> {
+        let (slot, response) = ReplySlot::channel();
+        self.send_to_queues(request(slot));
+        Box::pin(response)
     }
 
-    /// Notifies the leader which queues the topic has as of metadata `version`.
-    pub(crate) fn reconcile_queues(&self, queues: impl Iterator<Item = QueueSpec>, version: u64) {
-        let queues: Vec<_> = queues.map(|queue| AttachQueue::from(&queue)).collect();
+    /// Notifies the leader which queues its topic has in `metadata`, so that it attaches and detaches queues to match.
+    pub(crate) fn reconcile_queues(&self, metadata: &Metadata, feature_level: u32) {
+        let Some(topic) = metadata.topic(self.partition().topic) else { return };
+        let mut queues: Vec<_> = topic.settings.queue_configs().map(|(_, it)| AttachQueue::from(&it.spec)).collect();
+        queues.sort_unstable_by_key(|attach| attach.queue);
+
         if !queues.is_empty() || self.first_unsettled_offset().is_some() {
-            self.send_queue_request(Request::Reconcile { queues, version });
+            self.send_to_queues(Request::Reconcile(TopicQueues { queues, version: metadata.version, feature_level }));
         }
     }
 
-    /// Leases available records to a connection without waiting for more. In mode `keyed`, if few records with known
-    /// keys are left, the grant asks for more keys instead (`keys_from`), unless the caller has just supplied some
-    /// (`keys_supplied`).
-    pub async fn acquire(
-        &self,
-        queue: u64,
-        owner: u64,
-        records_max: usize,
-        keys_supplied: bool,
-    ) -> Result<LeaseGrant, Unavailable> {
-        self.call_queue(|slot| Request::Acquire { queue, owner, records_max, keys_supplied, slot }).await
+    /// Leases available records without waiting for more.
+    pub(crate) async fn acquire(&self, queue: u64, request: LeaseRequest) -> Result<LeaseGrant, Unavailable> {
+        self.call_queues(|slot| Request::Queue(queue, QueueRequest::Acquire(Box::new(request), slot))).await
     }
 
-    /// Gives the leader the key hashes of the records from `first` on.
-    pub fn supply_record_key_hashes(&self, queue: u64, first: u64, keys: Vec<Option<u64>>) {
-        self.send_queue_request(Request::SupplyKeys { queue, first, keys });
+    /// Gives the leader the properties of some records.
+    pub(crate) fn supply_scan(&self, queue: u64, scan: Scan) {
+        self.send_to_queues(Request::Queue(queue, QueueRequest::Scanned(scan)));
     }
 
-    /// Registers for a notification when records are available. `token` must be unique on the node.
-    pub fn watch(&self, queue: u64, owner: u64, token: u64, until: Instant) -> Watch {
-        let (slot, response) = ReplySlot::channel();
-        self.send_queue_request(Request::Watch(WatchRequest { queue, owner, token, until, slot }));
-        Watch { handle: self.clone(), queue, token, response: Box::pin(response) }
+    /// Registers for a notification when records are available. `token` must be above all earlier ones on the node.
+    pub(crate) fn watch(&self, queue: u64, requester: Requester, token: u64, until: Instant) -> Watch {
+        let watch = |slot| QueueRequest::Watch(token, WatchRequest { requester, until, slot });
+        let response = self.call_queues(|slot| Request::Queue(queue, watch(slot)));
+        Watch { registration: Some((self.clone(), queue, token)), response }
     }
 
-    /// Submits a worker's verdicts (accept, reject, …) on its leases, and resolves to the result for each lease. The
-    /// request is sent before the future is first polled.
+    /// Submits a worker's verdicts, and resolves to the result for each lease. The request is sent before the future is
+    /// first polled.
     pub fn settle(
         &self,
         queue: u64,
         owner: u64,
-        settled: Vec<(Lease, Verdict)>,
-    ) -> impl Future<Output = Result<Vec<SettleResult>, Unavailable>> + Send + use<> {
-        let (slot, response) = ReplySlot::channel();
-        self.send_queue_request(Request::Settle { queue, owner, settled, slot });
-        response
+        verdicts: Vec<(Lease, Verdict)>,
+    ) -> BoxFuture<'static, Result<Vec<SettleResult>, Unavailable>> {
+        self.call_queues(|slot| Request::Queue(queue, QueueRequest::Settle { owner, verdicts, slot }))
+    }
+
+    /// Removes records from the queue that were leased, and then found not to be for any worker.
+    pub(crate) fn discard(&self, queue: u64, leases: Vec<Lease>, disposition: Disposition) {
+        if !leases.is_empty() {
+            self.send_to_queues(Request::Queue(queue, QueueRequest::Discard(leases, disposition)));
+        }
     }
 
     /// Renews a worker's leases.
-    pub async fn renew(&self, queue: u64, owner: u64, leases: Vec<Lease>) -> Result<Vec<SettleResult>, Unavailable> {
-        self.call_queue(|slot| Request::Renew { queue, owner, leases, slot }).await
+    pub(crate) async fn renew(&self, queue: u64, renewal: Renewal) -> Result<Vec<SettleResult>, Unavailable> {
+        self.call_queues(|slot| Request::Queue(queue, QueueRequest::Renew(renewal, slot))).await
     }
 
-    /// Reports a closed connection. In mode `any` its records are released at once; in the ordered modes, when their
-    /// leases expire.
+    /// Returns the records to the queue that were leased by these requests, whose responses no worker received.
+    pub(crate) async fn abandon_requests(&self, queue: u64, requests: Vec<u64>) -> Result<(), Unavailable> {
+        self.call_queues(|slot| Request::Queue(queue, QueueRequest::Abandon(requests, slot))).await
+    }
+
+    /// Reports a closed connection. In mode `any` its records are released at once, unless their leases are durable; in
+    /// the ordered modes, when their leases expire.
     pub fn report_disconnect(&self, owner: u64) {
-        self.send_queue_request(Request::Disconnect { owner });
+        self.send_to_queues(Request::Disconnect { owner });
     }
 
-    /// Returns the next record to copy to a dead-letter topic. Queues for which `report_dead_letter_failure` reported a
-    /// failure to copy come last.
-    pub(crate) async fn next_dead_letter(&self) -> Result<Option<DeadLetterTask>, Unavailable> {
-        self.call_queue(Request::NextDeadLetter).await
+    /// Runs `inspect` on the replicated state of the queues, in the actor of a leader that is ready. It must be quick.
+    pub(crate) async fn inspect_queues<T: Send + 'static>(
+        &self,
+        inspect: impl FnOnce(&Queues) -> T + Send + 'static,
+    ) -> Result<T, Unavailable> {
+        self.call_queues(|slot| Request::Inspect(Inspection(Box::new(|queues| slot.respond(Ok(inspect(queues)))))))
+            .await
     }
 
-    /// Records why copying a queue's dead records to its dead-letter topic has failed.
-    pub(crate) fn report_dead_letter_failure(&self, queue: u64, reason: String) {
-        self.send_queue_request(Request::DeadLetterFailed { queue, reason });
+    /// Sets or clears the reason why a queue's pending records cannot be forwarded.
+    pub(crate) fn report_forwarding_error(&self, queue: u64, reason: Option<String>) {
+        self.send_to_queues(Request::Queue(queue, QueueRequest::ForwardingError(reason)));
     }
 
     /// Expires the records below `end` that no worker holds.
     pub(crate) fn expire_records(&self, queue: u64, end: u64) {
-        self.send_queue_request(Request::Expire { queue, end });
+        self.send_to_queues(Request::Queue(queue, QueueRequest::Expire { end }));
     }
 
-    /// Proposes a command and waits until it is applied. Returns how many records of a queue changed state.
-    pub(crate) async fn propose_and_wait(&self, command: Command) -> Result<u64, Unavailable> {
-        self.call_queue(|slot| Request::Propose(command, slot)).await
+    /// Proposes a command, and resolves to the number of records of a queue that it changed once it is applied. The
+    /// command is sent before the future is first polled.
+    pub(crate) fn propose_and_wait(&self, command: Command) -> BoxFuture<'static, Result<u64, Unavailable>> {
+        self.call_queues(|slot| Request::Propose(command, slot))
     }
 
     /// Removes the records in the offset ranges `first .. end` from a queue, at an operator's request. With `cancel`,
-    /// records that are already given up stay. Returns how many records were removed.
+    /// pending records stay. Returns how many records were removed.
     pub async fn purge(&self, queue: u64, records: &[(u64, u64)], cancel: bool) -> Result<u64, Unavailable> {
         let change = || if cancel { RecordChange::Cancel } else { RecordChange::Purge };
         let update = |(first, end): &(u64, u64)| RangeUpdate { first: *first, end: *end, change: change() };
         self.propose_and_wait(UpdateRecords { queue, updates: records.iter().map(update).collect() }.command()).await
     }
 
-    /// Describes a queue's state and, optionally, one record's.
-    pub async fn describe_queue(
+    /// Describes a queue. The details lack the timestamp of the oldest record, which only the log has.
+    pub(crate) async fn describe_queue(
         &self,
         queue: u64,
-        record: Option<u64>,
-        with_settled: bool,
-    ) -> Result<QueuePartition, Unavailable> {
-        self.call_queue(|slot| Request::Describe { queue, record, with_settled, slot }).await
+        request: DescribeRequest,
+    ) -> Result<(QueuePartition, QueueDetails), Unavailable> {
+        self.call_queues(|slot| Request::Queue(queue, QueueRequest::Describe(request, slot))).await
+    }
+
+    /// Prepares the queues for a planned change of leader: pauses deliveries, and waits a short time for all leases to
+    /// be in the log, so that the next leader repeats no running job.
+    pub(crate) async fn hand_over_queues(&self) {
+        if self.first_unsettled_offset().is_some() {
+            // If this fails, the change of leader is like an unplanned one.
+            let _ = tokio::time::timeout(HAND_OVER_WAIT_MAX, self.call_queues(Request::HandOver)).await;
+        }
+    }
+
+    /// Resumes deliveries after a change of leader has failed.
+    pub(crate) fn resume_queues(&self) {
+        self.send_to_queues(Request::Resume);
     }
 }

@@ -77,15 +77,16 @@ pub(crate) mod native {
 
 pub(crate) mod partition {
     pub use crate::partition::{
-        DeadLetterTask as Burying, LeaseGrant as Grant, ParkRequest as Park, PartitionContext as Around,
-        ReadResult as Read, ResolvedOffset as Found, ServedBatch as Served, TailCache as TailLog, WakeReason as Why,
-        Watermarks as Marks,
+        ParkRequest as Park, PartitionContext as Around, ReadResult as Read, ResolvedOffset as Found,
+        ServedBatch as Served, TailCache as TailLog, WakeReason as Why, Watermarks as Marks,
     };
+    pub use crate::queue::{LeaseGrant as Grant, Watch};
 
     pub(crate) mod released_machine {
-        pub use crate::partition::machine::{
-            AttachQueue as Attach, CommandRejection as Refusal, DeadLetterProducer as Burial, DeliveryState as State,
-            DetachQueue as Detach, NewState as Became, OutcomeCounts as Counts, PendingDeadLetter as Dying,
+        pub use crate::partition::machine::CommandRejection as Refusal;
+        pub use crate::queue::machine::{
+            ATTACH_QUEUE, AttachQueue as Attach, DETACH_QUEUE, DeadLetterProducer as Burial, DeliveryState as State,
+            DetachQueue as Detach, Failures, NewState as Became, OutcomeCounts as Counts, PendingRange as Dying,
             QueueCursor as Cursor, QueueEffect as Effect, RangeUpdate as Step, RecordChange as Change,
             SetDeadLetterProducer as BuryBy, UpdateRecords as Steps,
         };

@@ -146,7 +146,7 @@ fn hidden_paths_of_earlier_releases_resolve() {
     }
     {
         use crate::partition::{
-            Around, Burying, Found, Grant, Marks, Park, Read, Served, TailLog, Why,
+            Around, Found, Grant, Marks, Park, Read, Served, TailLog, Why,
             machine::{
                 Attach, Became, Burial, BuryBy, Change, Counts, Cursor, Detach, Dying, Effect, Refusal, State, Step,
                 Steps,

@@ -226,6 +226,12 @@ impl<D: ReplicaLogic> Outbox<D> {
         self.commands.iter().map(|(command, _)| command)
     }
 
+    /// Returns the proposed commands with their slots.
+    #[cfg(test)]
+    pub fn into_proposals(self) -> Vec<(Command, D::Slot)> {
+        self.commands
+    }
+
     /// Completes `slot` after a read-index round that begins after this call; all barriers of a turn share the round.
     pub fn barrier(&mut self, slot: D::Slot) {
         self.barriers.push(slot);

@@ -4,7 +4,8 @@ use super::{repair::produce_padded, *};
 use crate::{
     batch::{Compression, Producer},
     limits,
-    partition::machine::{PartitionMachine, RangeUpdate, RecordChange, Trim, UpdateRecords},
+    partition::machine::{PartitionMachine, Trim},
+    queue::machine::{RangeUpdate, RecordChange, UpdateRecords},
     replica::ProposalSequence,
     types::ProducerId,
 };
@@ -185,7 +186,10 @@ async fn lagging_follower_restores_producer_and_queue_state_from_checkpoint() {
             restored.restore(&machine).unwrap();
             assert_eq!(restored.producer_count(), producers as usize, "in the checkpoint of node {n}");
             let cursor = &restored.queues()[&queue];
-            assert!(cursor.unsettled_count(restored.next_offset()) > 1_000_000 && cursor.run_count() == 10_000);
+            assert!(
+                cursor.unsettled_count(restored.next_offset()) > 1_000_000
+                    && cursor.settled().len() + cursor.unsettled_runs().count() == 10_000
+            );
             checkpoints.push(base);
         }
         assert!(checkpoints.iter().all(|base| base == &checkpoints[0]), "checkpoints differ");

@@ -2,11 +2,15 @@
 //! equal bytes.
 
 use super::{
-    PartitionMachine, QueueCursor,
+    PartitionMachine,
     epochs::EpochHistory,
     producers::{AppendedBatch, ProducerState, ProducerTable},
 };
-use crate::{limits, types::ProducerId};
+use crate::{
+    limits,
+    queue::machine::{LogPosition, QueueCursor, Queues},
+    types::ProducerId,
+};
 use bytes::Bytes;
 use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
@@ -17,6 +21,8 @@ use std::collections::BTreeMap;
 pub const CHECKPOINT_VERSION: u8 = 1;
 /// Checkpoint version of a partition with work queues. The first release rejects this version.
 pub const CHECKPOINT_VERSION_QUEUES: u8 = 2;
+/// Checkpoint version of a partition whose work queues are upgraded. Release 70eead6 rejects this version.
+pub const CHECKPOINT_VERSION_UPGRADED_QUEUES: u8 = 3;
 
 #[derive(Serialize, Deserialize)]
 struct StoredPartition {
@@ -59,11 +65,16 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
         timestamp_ms: machine.timestamp_ms,
         epochs: machine.epochs.entries().to_vec(),
         producers: machine.producers.states().iter().map(|(id, state)| (*id, store_producer(state))).collect(),
-        queues: machine.queues.clone(),
-        queues_version: machine.queues_version,
+        queues: machine.queues.to_stored(),
+        queues_version: machine.queues.version(),
     };
 
-    let mut out = vec![if stored.queues.is_empty() { CHECKPOINT_VERSION } else { CHECKPOINT_VERSION_QUEUES }];
+    let version = match (machine.queues.is_upgraded(), stored.queues.is_empty()) {
+        (true, _) => CHECKPOINT_VERSION_UPGRADED_QUEUES,
+        (false, false) => CHECKPOINT_VERSION_QUEUES,
+        (false, true) => CHECKPOINT_VERSION,
+    };
+    let mut out = vec![version];
     rmp_serde::encode::write_named(&mut out, &stored).expect("encoding to a Vec cannot fail");
     out.into()
 }
@@ -71,9 +82,9 @@ pub(super) fn encode(machine: &PartitionMachine) -> Bytes {
 pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
     let damaged = |reason: String| Damaged { what: "partition checkpoint", why: reason };
     let (version, body) = bytes.split_first().ok_or_else(|| damaged("no data".into()))?;
-    if ![CHECKPOINT_VERSION, CHECKPOINT_VERSION_QUEUES].contains(version) {
+    if !(CHECKPOINT_VERSION..=CHECKPOINT_VERSION_UPGRADED_QUEUES).contains(version) {
         return Err(damaged(format!(
-            "unsupported format version {version} (this release reads up to {CHECKPOINT_VERSION_QUEUES}): \
+            "unsupported format version {version} (this release reads up to {CHECKPOINT_VERSION_UPGRADED_QUEUES}): \
                  run the release that wrote it"
         )));
     }
@@ -115,8 +126,9 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
     let producers = ProducerTable::from_map(states)
         .ok_or_else(|| damaged("a producer has no batches, or two producers have the same last batch".into()))?;
 
-    let queues = queues.into_iter().map(|(queue, cursor)| Ok((queue, cursor.validate(log_start, next_offset)?)));
-    let queues = queues.collect::<Result<_, _>>().map_err(damaged)?;
+    let log = LogPosition { log_start, next_offset, timestamp_ms: stamp_ms };
+    let is_upgraded = *version == CHECKPOINT_VERSION_UPGRADED_QUEUES;
+    let queues = Queues::from_stored(queues, queues_version, is_upgraded, log).map_err(damaged)?;
 
-    Ok(PartitionMachine { log_start, next_offset, timestamp_ms: stamp_ms, epochs, producers, queues, queues_version })
+    Ok(PartitionMachine { log_start, next_offset, timestamp_ms: stamp_ms, epochs, producers, queues })
 }

@@ -11,7 +11,7 @@
 //!   commands take none.
 //! * `log_start ≤ next_offset`; neither ever goes back.
 //! * Each batch of an idempotent producer is appended once, and in order (`producers`).
-//! * The states of a work queue's records are decided here, and kept in the queue's *cursor* (`cursor`).
+//! * The states of a work queue's records are decided by `queue::machine`, which is part of this machine.
 //! * No clock is read: the time is the leader's timestamp on the entry, and never goes back.
 //!
 //! Not here: bytes of records (the log has them), waiting fetches (`partition/waiters.rs`), retention's policy (a
@@ -19,32 +19,25 @@
 
 mod checkpoint;
 mod command;
-mod cursor;
 mod epochs;
 mod injected_bugs;
 mod producers;
-mod ranges;
 mod reply;
-mod runs;
 #[cfg(test)]
 mod tests;
 
-pub use checkpoint::{CHECKPOINT_VERSION, CHECKPOINT_VERSION_QUEUES};
-pub use command::{
-    ATTACH_QUEUE, AttachQueue, DETACH_QUEUE, DetachQueue, EXPIRE_PRODUCERS, ExpireProducers, PRODUCE, RangeUpdate,
-    RecordChange, SET_DEAD_LETTER_PRODUCER, SetDeadLetterProducer, TRIM, Trim, UPDATE_RECORDS, UpdateRecords, produce,
+pub use checkpoint::{CHECKPOINT_VERSION, CHECKPOINT_VERSION_QUEUES, CHECKPOINT_VERSION_UPGRADED_QUEUES};
+pub use command::{EXPIRE_PRODUCERS, ExpireProducers, PRODUCE, TRIM, Trim, produce};
+pub use producers::{
+    PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER, produce_after_gap, produce_allowing_unknown_producer,
 };
-pub use cursor::{
-    DeadLetterProducer, DeliveryState, Failures, NewState, OutcomeCounts, PendingDeadLetter, QueueCursor,
-};
-pub use producers::{PRODUCE_ALLOWING_UNKNOWN_PRODUCER, produce_allowing_unknown_producer};
 pub use reply::{CommandRejection, Reply};
 
 pub use crate::partition::released_machine::*;
 
 use crate::{
     batch::{Batch, BatchError, Header, Producer},
-    limits,
+    queue::machine::{LogPosition, QueueCursor, QueueEffect, Queues, REWRITE_SCHEDULED},
     types::decode,
 };
 use bytes::Bytes;
@@ -53,21 +46,6 @@ use highwater_raft::machine::{Command, Damaged, EntryContext, Machine};
 use highwater_util::Bug;
 use producers::{ProducerTable, SequenceCheck};
 use std::collections::BTreeMap;
-
-/// A side effect of an entry that the leader acts on: records of a work queue changed state. It is the only kind of
-/// effect, because every replica derives watermarks, acknowledgements and readable batches from the replies and the
-/// state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct QueueEffect {
-    /// The queue's id.
-    pub queue: u64,
-    /// The offset of the first record.
-    pub first: u64,
-    /// The offset after the last record.
-    pub end: u64,
-    /// The records' new state.
-    pub new_state: NewState,
-}
 
 /// The replicated state machine of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,22 +56,23 @@ pub struct PartitionMachine {
     timestamp_ms: u64,
     epochs: EpochHistory,
     producers: ProducerTable,
-    /// The cursor of each work queue, which holds the states of its records, by queue id.
-    queues: BTreeMap<u64, QueueCursor>,
-    /// The highest version of the cluster's metadata that attached, changed or detached a work queue.
-    queues_version: u64,
+    queues: Queues,
 }
 
 impl PartitionMachine {
     /// Returns the cursors of the partition's work queues, by queue id.
     pub fn queues(&self) -> &BTreeMap<u64, QueueCursor> {
+        self.queues.cursors()
+    }
+
+    /// Returns the whole state of the partition's work queues.
+    pub fn queue_state(&self) -> &Queues {
         &self.queues
     }
 
-    /// Returns the version of the cluster's metadata below which [`AttachQueue`] and [`DetachQueue`] commands are
-    /// ignored as outdated.
-    pub fn queues_version(&self) -> u64 {
-        self.queues_version
+    /// Returns the extent of the log, and the time of its last entry.
+    pub fn log_position(&self) -> LogPosition {
+        LogPosition { log_start: self.log_start, next_offset: self.next_offset, timestamp_ms: self.timestamp_ms }
     }
 
     /// The offset that the next record gets.
@@ -166,6 +145,9 @@ impl PartitionMachine {
             {
                 SequenceCheck::Next
             }
+            Some(producer) if command.kind == PRODUCE_AFTER_GAP && self.producers.can_skip_to(producer) => {
+                SequenceCheck::Next
+            }
             Some(producer) => self.producers.check_sequence(producer, records)?,
             None => SequenceCheck::Next,
         };
@@ -191,63 +173,23 @@ impl PartitionMachine {
         if offset > self.log_start {
             self.log_start = offset;
             self.epochs.trim(offset, self.next_offset);
-            for (queue, cursor) in &mut self.queues {
-                effects.extend(cursor.trim(offset).into_iter().map(|range| queue_effect(*queue, range)));
-            }
+            self.queues.trim(offset, effects);
         }
         Ok(Reply::Trimmed { log_start: self.log_start })
     }
 
-    fn attach_queue(&mut self, attach: &AttachQueue) -> Result<Reply, CommandRejection> {
-        if attach.version < self.queues_version {
-            return Ok(Reply::Applied);
-        }
-
-        let queue_count = self.queues.len();
-        match self.queues.get_mut(&attach.queue) {
-            Some(cursor) => cursor.apply_settings(attach),
-            // Twice the topic's limit: removed queues may be detached a little later than new ones are attached.
-            None if queue_count >= 2 * limits::QUEUES_PER_TOPIC_MAX => {
-                return Err(CommandRejection::TooManyQueues { queues: queue_count });
-            }
-            None => {
-                self.queues.insert(attach.queue, QueueCursor::new(attach, self.log_start, self.next_offset));
-            }
-        }
-
-        self.queues_version = attach.version;
-        Ok(Reply::Applied)
-    }
-
-    fn cursor_mut(&mut self, queue: u64) -> Result<&mut QueueCursor, CommandRejection> {
-        self.queues.get_mut(&queue).ok_or(CommandRejection::UnknownQueue { queue })
-    }
-
-    fn update_records(
+    /// Appends a batch of copies of scheduled records, which replace their originals.
+    fn rewrite_scheduled(
         &mut self,
-        UpdateRecords { queue, updates }: &UpdateRecords,
+        at: EntryContext,
+        command: &Command,
         effects: &mut Vec<QueueEffect>,
     ) -> Result<Reply, CommandRejection> {
-        let next_offset = self.next_offset;
-        let timestamp_ms = self.timestamp_ms;
-        let cursor = self.cursor_mut(*queue)?;
-
-        let mut records = 0_u64;
-        let mut skipped = Vec::new();
-        for update in updates {
-            let changed = cursor.apply_update(update, next_offset, timestamp_ms);
-            // Leases are never reported as skipped: a renewal within the same millisecond changes nothing, yet has
-            // succeeded.
-            if !matches!(update.change, RecordChange::Lease { .. }) {
-                let firsts = [update.first].into_iter().chain(changed.iter().map(|(_, end, _)| *end));
-                let ends = changed.iter().map(|(first, ..)| *first).chain([update.end]);
-                skipped.extend(firsts.zip(ends).filter(|(first, end)| first < end));
-            }
-            records = changed.iter().fold(records, |records, (first, end, _)| records.saturating_add(end - first));
-            effects.extend(changed.into_iter().map(|changed| queue_effect(*queue, changed)));
+        let reply = self.append(at, command)?;
+        if let Reply::Produced { base_offset, duplicate: false, .. } = reply {
+            self.queues.rewrite_scheduled(&parse_batch(&command.body)?, base_offset, self.log_position(), effects);
         }
-
-        Ok(Reply::RecordsUpdated { records, skipped })
+        Ok(reply)
     }
 
     fn try_apply(
@@ -263,34 +205,16 @@ impl PartitionMachine {
         };
 
         match command.kind {
-            PRODUCE | PRODUCE_ALLOWING_UNKNOWN_PRODUCER => self.append(at, command),
+            PRODUCE | PRODUCE_ALLOWING_UNKNOWN_PRODUCER | PRODUCE_AFTER_GAP => self.append(at, command),
             TRIM => self.trim(decode(&command.body).map_err(malformed)?, effects),
-            ATTACH_QUEUE => self.attach_queue(&decode(&command.body).map_err(malformed)?),
-            DETACH_QUEUE => {
-                let DetachQueue { queue, version } = decode(&command.body).map_err(malformed)?;
-                if version >= self.queues_version {
-                    self.queues_version = version;
-                    self.queues.remove(&queue);
-                }
-                Ok(Reply::Applied)
-            }
-            UPDATE_RECORDS => self.update_records(&decode(&command.body).map_err(malformed)?, effects),
-            SET_DEAD_LETTER_PRODUCER => {
-                let SetDeadLetterProducer { queue, producer } = decode(&command.body).map_err(malformed)?;
-                self.cursor_mut(queue)?.set_dead_letter_producer(producer);
-                Ok(Reply::Applied)
-            }
             EXPIRE_PRODUCERS => {
                 let ExpireProducers { before_ms } = decode(&command.body).map_err(malformed)?;
                 Ok(Reply::Expired { producers: self.producers.expire(before_ms) })
             }
-            kind => Err(CommandRejection::UnknownCommand { kind }),
+            REWRITE_SCHEDULED if self.queues.is_upgraded() => self.rewrite_scheduled(at, command, effects),
+            _ => self.queues.apply(command, self.log_position(), effects),
         }
     }
-}
-
-fn queue_effect(queue: u64, (first, end, new_state): (u64, u64, NewState)) -> QueueEffect {
-    QueueEffect { queue, first, end, new_state }
 }
 
 /// Parses a command's batch, which the leader checked before proposing it. Apply must cope with any bytes, so the

@@ -8,7 +8,8 @@
 //! * sequences wrap from `i32::MAX` to 0;
 //! * a higher epoch begins at 0 and fences the lower ones for good;
 //! * an unknown producer must begin at 0: a later sequence may be the retry of a batch that was forgotten. Only
-//!   [`produce_allowing_unknown_producer`] accepts any sequence from an unknown producer.
+//!   [`produce_allowing_unknown_producer`] accepts any sequence from an unknown producer, and only
+//!   [`produce_after_gap`] lets a producer skip sequence numbers.
 //!
 //! **Invariant:** `by_last_offset` holds each producer exactly once, under the base offset of its last batch. Offsets
 //! rise, so `by_last_offset` is ordered by last append, and therefore by timestamp too.
@@ -29,6 +30,15 @@ pub const PRODUCE_ALLOWING_UNKNOWN_PRODUCER: u8 = 8;
 /// an unknown producer.
 pub fn produce_allowing_unknown_producer(batch: Bytes) -> Command {
     Command { kind: PRODUCE_ALLOWING_UNKNOWN_PRODUCER, body: batch }
+}
+
+/// Number that identifies the [`produce_after_gap`] command in the log.
+pub const PRODUCE_AFTER_GAP: u8 = 13;
+
+/// Returns a command that appends one batch as [`produce`](super::produce) does, but also accepts a sequence number
+/// less than 2^30 after the expected one, and any from an unknown producer. It needs feature level 3.
+pub fn produce_after_gap(batch: Bytes) -> Command {
+    Command { kind: PRODUCE_AFTER_GAP, body: batch }
 }
 
 /// A remembered batch of a producer: its first sequence number, its record count, and the offset at which it was
@@ -121,6 +131,14 @@ impl ProducerTable {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether the producer is unknown, or none of the sequence numbers from this one on has been used.
+    pub(super) fn can_skip_to(&self, producer: Producer) -> bool {
+        self.states.get(&producer.id).is_none_or(|state| {
+            let gap = u64::from(producer.sequence.wrapping_sub(state.next_sequence())) % SEQUENCE_MODULUS;
+            state.epoch == producer.epoch && gap < SEQUENCE_MODULUS / 2
+        })
     }
 
     pub(super) fn check_sequence(&self, producer: Producer, records: u32) -> Result<SequenceCheck, CommandRejection> {

@@ -1,26 +1,24 @@
 //! The cursor of one work queue in one partition: replicated state that says which records are settled, and what
 //! happened to the others.
 //!
-//! A record is *settled* once it has left the queue. After too many failed attempts or a rejection, a record is a
-//! *pending dead letter* until it is copied to the dead-letter topic; its *ordinal* counts the queue's earlier dead
-//! letters. A *run* is a range of consecutive records in the same state.
+//! A record is *settled* once it has left the queue, and *pending* while it waits to be forwarded to another topic. All
+//! other records are *outstanding*. A *run* is a range of consecutive records in the same state.
 //!
 //! ```text
-//!  start                                                          next offset
-//!    │ undelivered │ settled │ waiting │ pending dead letter │ undelivered │
-//!    └─────────────────── runs, for all but "undelivered" ─────────────────┘
+//!  start                                              next offset
+//!    │ undelivered │ settled │ waiting │ pending │ undelivered │
 //! ```
 //! **Invariants**
 //! - All records below `start` are settled, and the record at `start` is not.
-//! - Runs are ordered, disjoint, and merged wherever possible, so equal states encode to equal bytes.
-//! - A record leaves a queue in exactly one of four ways, each counted: accepted, dead-lettered, expired, purged.
-//!
-//! In mode `any`, which keeps no order, only the partition's leader knows the leases (`partition/queue/`); the cursor
-//! records just their outcomes. In the other, *ordered* modes the cursor has the leases too.
+//! - `runs`, `settled` and `retries` are disjoint, and merged wherever possible, so equal states encode to equal bytes.
+//! - A record leaves a queue in exactly one way, and each is counted.
+//! - A record without a state has never been delivered, unless it lies in the leader's [`Reservation`] or is a
+//!   [possible repeat](QueueCursor::is_possible_repeat).
 
 use super::{
-    command::{AttachQueue, RangeUpdate, RecordChange},
-    runs::{DeliveryStateRun, DeliveryStateRuns},
+    LogPosition, RangeMap, RetryIndex, ScheduleIndex,
+    command::{AttachQueue, RangeUpdate, ReserveDeliveries},
+    state::{self, DeliveryState, Failures, OutcomeCounts, Records, TransitionContext},
 };
 use crate::{
     limits,
@@ -29,152 +27,80 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A record's failed attempts.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failures {
-    /// The number of deliveries that ended without success.
-    #[serde(rename = "a", default)]
-    pub attempts: u32,
-    /// The time of the first failure, in milliseconds since 1970.
-    #[serde(rename = "f", default)]
-    pub first_ms: u64,
-    /// The time of the last failure, in milliseconds since 1970.
-    #[serde(rename = "l", default)]
-    pub last_ms: u64,
-    /// The reason for the last failure.
-    #[serde(rename = "r", default)]
-    pub reason: Box<str>,
-}
-
-impl Failures {
-    fn with_failure(self, reason: &str, timestamp_ms: u64) -> Self {
-        let first_ms = if self.attempts == 0 { timestamp_ms } else { self.first_ms };
-        let mut end = reason.len().min(limits::QUEUE_REASON_BYTES_MAX);
-        while !reason.is_char_boundary(end) {
-            end -= 1;
-        }
-        let reason = reason[..end].into();
-        Self { attempts: self.attempts.saturating_add(1), first_ms, last_ms: timestamp_ms, reason }
-    }
-}
-
-/// The state of a delivered record. A record without a state was never delivered, or was returned unprocessed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DeliveryState {
-    /// The record was accepted, dead-lettered, expired or purged.
-    #[serde(rename = "s")]
-    Settled,
-    /// The record failed and waits for redelivery.
-    #[serde(rename = "w")]
-    Waiting {
-        /// The failed attempts.
-        #[serde(rename = "f")]
-        failures: Failures,
-        /// The earliest redelivery, in milliseconds since 1970.
-        #[serde(rename = "n", default)]
-        not_before_ms: u64,
-    },
-    /// The record is leased to a worker; used only in the ordered modes.
-    #[serde(rename = "l")]
-    Leased {
-        /// The earlier failed attempts.
-        #[serde(rename = "f")]
-        failures: Failures,
-        /// The lease's id.
-        #[serde(rename = "i", default)]
-        lease: u64,
-        /// The time at which the lease expires unless it is renewed, in milliseconds since 1970.
-        #[serde(rename = "u", default)]
-        until_ms: u64,
-    },
-    /// The record was given up, and is to be copied to the dead-letter topic.
-    #[serde(rename = "d")]
-    PendingDeadLetter {
-        /// The failed attempts.
-        #[serde(rename = "f")]
-        failures: Failures,
-        /// The ordinal of the run's first record: the number of records that the queue gave up before that one.
-        #[serde(rename = "n", default)]
-        ordinal: u64,
-    },
-}
-
-impl DeliveryState {
-    /// Returns the state of a run's second part when the run is split after `records` records. Only the ordinal of
-    /// `PendingDeadLetter` differs.
-    fn after_split(&self, records: u64) -> Self {
-        match self.clone() {
-            Self::PendingDeadLetter { failures, ordinal } => {
-                Self::PendingDeadLetter { failures, ordinal: ordinal.wrapping_add(records) }
-            }
-            same => same,
-        }
-    }
-}
-
-/// Counts of records by the way they left the queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OutcomeCounts {
-    /// Records that a worker completed.
-    #[serde(rename = "a", default)]
-    pub accepted: u64,
-    /// Records copied to the dead-letter topic.
-    #[serde(rename = "d", default)]
-    pub dead_lettered: u64,
-    /// Records removed by retention or by the queue's time to live.
-    #[serde(rename = "e", default)]
-    pub expired: u64,
-    /// Records removed by an operator.
-    #[serde(rename = "p", default)]
-    pub purged: u64,
-    /// The number of records given up so far, which is also the ordinal of the next such record.
-    #[serde(rename = "n", default)]
-    pub next_dead_letter_ordinal: u64,
-}
-
-/// The idempotent producer, used by this cursor alone, that copies dead records to the dead-letter topic.
+/// The idempotent producer, used by this cursor alone, that forwards pending records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetterProducer {
     /// The producer's id.
     #[serde(rename = "i")]
     pub producer: ProducerId,
-    /// The dead-letter topic.
+    /// The target topic.
     #[serde(rename = "t")]
     pub topic: TopicId,
-    /// The partition of the dead-letter topic.
+    /// The partition of the target topic.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// The ordinal of the pending dead letter that the producer sends with sequence number 0.
+    /// The ordinal of the pending record that the producer sends with sequence number 0.
     #[serde(rename = "n", default)]
     pub first_ordinal: u64,
 }
 
-/// A record that is to be copied to the dead-letter topic.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PendingDeadLetter {
-    /// The record's offset.
-    pub offset: u64,
-    /// The record's ordinal: the number of records that the queue gave up before it.
+/// The records `first .. end`, which are to be forwarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PendingRange<'a> {
+    /// The offset of the first record.
+    pub first: u64,
+    /// The offset after the last record.
+    pub end: u64,
+    /// The first record's ordinal: the number of records that became pending before it.
     pub ordinal: u64,
-    /// The record's failed attempts.
-    pub failures: Failures,
+    /// The failures of dead letters; `None` for scheduled records that are due.
+    pub failures: Option<&'a Failures>,
 }
 
-/// The new state of records, for updating the leader's lease table.
+/// The kind of state that records have entered, for updating the leader's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NewState {
     /// The records are settled.
     Settled,
-    /// The records are due for redelivery from this time on, in milliseconds since 1970.
-    Waiting(u64),
+    /// The records can be delivered, now or later.
+    Waiting,
     /// The records are leased to a worker.
     Leased,
-    /// The records were given up, and are to be dead-lettered.
-    PendingDeadLetter,
+    /// The records are to be forwarded.
+    Pending,
+}
+
+/// The records that a leader may deliver without first writing their leases to the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reservation {
+    /// The leader's term.
+    #[serde(rename = "t", default)]
+    pub term: u64,
+    /// The offset below which the leader may deliver.
+    #[serde(rename = "e", default)]
+    pub end: u64,
+    /// The offset below which earlier leaders may have delivered.
+    #[serde(rename = "r", default)]
+    pub possible_repeats_end: u64,
+}
+
+impl Reservation {
+    fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Consecutive records in the same state, up to the offset `end`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Run {
+    #[serde(rename = "e")]
+    end: u64,
+    #[serde(rename = "s")]
+    state: DeliveryState,
 }
 
 /// The replicated state of one work queue in one partition; see the module docs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueCursor {
     #[serde(rename = "m", default)]
     mode: QueueMode,
@@ -187,37 +113,36 @@ pub struct QueueCursor {
     #[serde(rename = "s", default)]
     start: u64,
     #[serde(rename = "c", default)]
-    counts: OutcomeCounts,
+    pub(super) counts: OutcomeCounts,
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
-    dead_letter_producer: Option<DeadLetterProducer>,
+    pub(super) dead_letter_producer: Option<DeadLetterProducer>,
+    /// The runs with a state of their own, by first offset. A checkpoint of version 2 has the settled ones here too.
     #[serde(rename = "r", default)]
-    runs: DeliveryStateRuns,
-    /// The number of records in settled runs; derived from `runs`.
+    runs: BTreeMap<u64, Run>,
+    /// The settled records above `start`.
+    #[serde(rename = "z", default, skip_serializing_if = "RangeMap::is_empty")]
+    settled: RangeMap,
+    #[serde(rename = "w", default, skip_serializing_if = "RetryIndex::is_empty")]
+    retries: RetryIndex,
+    #[serde(rename = "d", default, skip_serializing_if = "Reservation::is_unused")]
+    reservation: Reservation,
+    #[serde(rename = "h", default, skip_serializing_if = "ScheduleIndex::is_empty")]
+    pub(super) schedule: ScheduleIndex,
+    /// A copy of [`Queues::is_upgraded`](super::Queues::is_upgraded).
     #[serde(skip)]
-    settled_count: u64,
-    /// The number of records in `PendingDeadLetter` runs; derived from `runs`.
+    pub(super) is_upgraded: bool,
+    /// The number of pending records; derived from `runs`.
     #[serde(skip)]
-    pending_dead_letters: u64,
-    /// The first offset of each `PendingDeadLetter` run, by the ordinal of the run's first record; derived from `runs`.
+    pending_count: u64,
+    /// The first offset of each pending run, by the ordinal of the run's first record; derived from `runs`.
     #[serde(skip)]
-    dead_letter_runs: BTreeMap<u64, u64>,
+    pending_runs: BTreeMap<u64, u64>,
 }
 
 impl QueueCursor {
-    pub(super) fn new(attach: &AttachQueue, log_start: u64, next_offset: u64) -> Self {
-        let mut cursor = Self {
-            mode: QueueMode::Any,
-            attempts_max: 0,
-            backoff_ms: 0,
-            lease_ms: 0,
-            start: attach.start.clamp(log_start, next_offset),
-            counts: OutcomeCounts::default(),
-            dead_letter_producer: None,
-            runs: DeliveryStateRuns::default(),
-            settled_count: 0,
-            pending_dead_letters: 0,
-            dead_letter_runs: BTreeMap::new(),
-        };
+    pub(super) fn new(attach: &AttachQueue, log: LogPosition, is_upgraded: bool) -> Self {
+        let mut cursor =
+            Self { start: attach.start.clamp(log.log_start, log.next_offset), is_upgraded, ..Self::default() };
         cursor.apply_settings(attach);
         cursor
     }
@@ -239,7 +164,7 @@ impl QueueCursor {
         self.mode
     }
 
-    /// Returns the number of failed attempts after which a record is given up and dead-lettered.
+    /// Returns the number of failures after which a record is dead-lettered.
     pub fn attempts_max(&self) -> u32 {
         self.attempts_max
     }
@@ -259,197 +184,182 @@ impl QueueCursor {
         self.start
     }
 
+    /// Whether commands of feature level 3 may be proposed.
+    pub fn is_upgraded(&self) -> bool {
+        self.is_upgraded
+    }
+
     /// Returns the counts of records by the way they left the queue.
     pub fn counts(&self) -> OutcomeCounts {
         self.counts
     }
 
-    /// Returns the dead-letter producer, once one is set.
+    /// Returns the producer that forwards pending records, once one is set.
     pub fn dead_letter_producer(&self) -> Option<DeadLetterProducer> {
         self.dead_letter_producer
     }
 
-    /// Returns the number of runs, settled and unsettled.
-    pub fn run_count(&self) -> usize {
-        self.runs.len()
+    /// Returns the newest leader's reservation.
+    pub fn reservation(&self) -> Reservation {
+        self.reservation
+    }
+
+    /// Returns the settled records above [`start`](Self::start).
+    pub fn settled(&self) -> &RangeMap {
+        &self.settled
+    }
+
+    /// Returns the retries that are not among the [`unsettled_runs`](Self::unsettled_runs).
+    pub fn retries(&self) -> &RetryIndex {
+        &self.retries
     }
 
     /// Returns the number of unsettled records below `next_offset`.
     pub fn unsettled_count(&self, next_offset: u64) -> u64 {
-        next_offset.saturating_sub(self.start).saturating_sub(self.settled_count)
+        let unsettled = next_offset.saturating_sub(self.start).saturating_sub(self.settled.count());
+        unsettled.saturating_sub(self.cancelled_copies().count())
     }
 
-    /// Returns the number of records that were given up and are not in the dead-letter topic yet.
-    pub fn pending_dead_letter_count(&self) -> u64 {
-        self.pending_dead_letters
+    /// Returns the number of records that wait to be forwarded.
+    pub fn pending_count(&self) -> u64 {
+        self.pending_count
     }
 
-    /// The state of a record; `None` for one that was not delivered yet.
+    /// Returns the number of runs of pending records.
+    pub fn pending_run_count(&self) -> usize {
+        self.pending_runs.len()
+    }
+
+    /// Returns the number of runs of outstanding records that have a state of their own.
+    pub fn outstanding_run_count(&self) -> usize {
+        self.runs.len().saturating_sub(self.pending_runs.len())
+    }
+
+    /// Whether a leader that died may have delivered this record without leaving a trace in the log.
+    pub fn is_possible_repeat(&self, offset: u64) -> bool {
+        offset < self.reservation.possible_repeats_end
+    }
+
+    /// Returns the state of a record; `None` for one that was not delivered yet. The ordinal in the state is that of
+    /// the first record of its run.
     pub fn state(&self, offset: u64) -> Option<&DeliveryState> {
-        if offset < self.start {
-            return Some(&DeliveryState::Settled);
-        }
-        match self.runs.unsettled.range(..=offset).next_back() {
-            Some((_, run)) if offset < run.end => Some(&run.state),
-            _ => self
-                .runs
-                .settled
-                .at_or_after(offset)
-                .filter(|(first, _)| *first <= offset)
-                .map(|_| &DeliveryState::Settled),
-        }
+        self.segment_at(offset, offset.saturating_add(1)).1
     }
 
-    /// Returns the number of a record's next attempt, from 1, and its earliest time in milliseconds since 1970 (0 for
-    /// at once). `None` if the record is settled, leased or given up.
-    pub fn next_attempt(&self, offset: u64) -> Option<(u32, u64)> {
-        match self.state(offset) {
-            None => Some((1, 0)),
-            Some(DeliveryState::Waiting { failures, not_before_ms }) => {
-                Some((failures.attempts.saturating_add(1), *not_before_ms))
-            }
-            Some(DeliveryState::Settled | DeliveryState::Leased { .. } | DeliveryState::PendingDeadLetter { .. }) => {
-                None
-            }
-        }
+    /// Divides `first .. end` into ranges of records in the same state, as `(first, end, state)`.
+    pub fn segments(&self, mut first: u64, end: u64) -> impl Iterator<Item = (u64, u64, Option<&DeliveryState>)> {
+        std::iter::from_fn(move || {
+            let (until, state) = (first < end).then(|| self.segment_at(first, end))?;
+            Some((std::mem::replace(&mut first, until), until, state))
+        })
     }
 
-    /// Returns the first range of undelivered records at or above `offset` and below `end`, half-open.
-    pub fn next_undelivered_range(&self, offset: u64, end: u64) -> Option<(u64, u64)> {
-        let mut first = offset.max(self.start);
-        let until = loop {
-            match self.runs.at_or_after(first) {
-                Some((next, run_end)) if next <= first => first = run_end,
-                next => break next.map_or(end, |(next, _)| end.min(next)),
-            }
-        };
-        (first < until).then_some((first, until))
-    }
-
-    /// Iterates over all runs in offset order, as `(first, end, state)`.
-    pub fn runs(&self) -> impl Iterator<Item = (u64, u64, &DeliveryState)> {
-        self.runs.iter()
-    }
-
-    /// Whether the records from `offset` on have to wait: the unsettled runs number `limits::QUEUE_RUNS_MAX` or more,
-    /// and all lie below `offset`.
-    pub fn is_blocked_by_run_limit(&self, offset: u64) -> bool {
-        self.runs.unsettled.len() >= limits::QUEUE_RUNS_MAX
-            && self.runs.unsettled.last_key_value().is_some_and(|(_, run)| run.end <= offset)
+    /// Iterates over the ranges in `first .. end` that are neither settled nor pending. Adjacent ranges may touch.
+    pub fn outstanding(&self, first: u64, end: u64) -> impl Iterator<Item = (u64, u64)> {
+        let segments = self.segments(first, end).filter(|(.., state)| state.is_none_or(DeliveryState::is_outstanding));
+        segments.map(|(first, end, _)| (first, end))
     }
 
     /// Whether all records `first .. end` are settled.
     pub fn is_settled(&self, first: u64, end: u64) -> bool {
         let first = first.max(self.start);
-        first >= end || self.runs.settled.at_or_after(first).is_some_and(|range| range.0 <= first && end <= range.1)
+        first >= end || self.settled.at_or_after(first).is_some_and(|range| range.0 <= first && end <= range.1)
+    }
+
+    /// Iterates over the runs that have a state of their own, in offset order, as `(first, end, state)`.
+    pub fn unsettled_runs(&self) -> impl Iterator<Item = (u64, u64, &DeliveryState)> {
+        self.runs.iter().map(|(first, run)| (*first, run.end, &run.state))
+    }
+
+    /// Iterates over the records that are to be forwarded, in the order of their ordinals.
+    pub fn pending_forwards(&self) -> impl Iterator<Item = PendingRange<'_>> {
+        self.pending_forwards_from(0)
+    }
+
+    /// Like [`pending_forwards`](Self::pending_forwards), but leaves out the records with an ordinal below `ordinal`.
+    pub fn pending_forwards_from(&self, ordinal: u64) -> impl Iterator<Item = PendingRange<'_>> {
+        let from = self.pending_runs.range(..=ordinal).next_back().map_or(0, |(from, _)| *from);
+        self.pending_runs.range(from..).filter_map(move |(run_ordinal, first)| {
+            let run = self.runs.get(first)?;
+            let skipped = ordinal.saturating_sub(*run_ordinal);
+            let first = first.checked_add(skipped).filter(|first| *first < run.end)?;
+            Some(PendingRange { first, end: run.end, ordinal: run_ordinal + skipped, failures: run.state.failures() })
+        })
     }
 
     /// Estimates the heap bytes of the cursor's runs, assuming that B-tree nodes are half full.
     #[cfg(test)]
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.runs.settled.heap_bytes() + 2 * self.runs.unsettled.len() * size_of::<(u64, DeliveryStateRun)>()
+        self.settled.heap_bytes() + self.retries.heap_bytes() + 2 * self.runs.len() * size_of::<(u64, Run)>()
     }
 
-    /// Iterates over the unsettled runs in offset order, as `(first, end, state)`.
-    pub fn unsettled_runs(&self) -> impl Iterator<Item = (u64, u64, &DeliveryState)> {
-        self.runs.unsettled.iter().map(|(first, run)| (*first, run.end, &run.state))
-    }
-
-    /// Returns the next record to copy to the dead-letter topic: the pending dead letter with the lowest ordinal.
-    pub fn next_dead_letter(&self) -> Option<PendingDeadLetter> {
-        let (ordinal, offset) = self.dead_letter_runs.first_key_value()?;
-        match &self.runs.unsettled.get(offset)?.state {
-            DeliveryState::PendingDeadLetter { failures, .. } => {
-                Some(PendingDeadLetter { offset: *offset, ordinal: *ordinal, failures: failures.clone() })
-            }
-            _ => None,
+    /// Returns the state at `offset`, and how far it extends below `end`.
+    fn segment_at(&self, offset: u64, end: u64) -> (u64, Option<&DeliveryState>) {
+        const SETTLED: &DeliveryState = &DeliveryState::Settled;
+        if offset < self.start {
+            return (self.start.min(end), Some(SETTLED));
         }
+        if let Some((_, run)) = self.run_at(offset) {
+            return (run.end.min(end), Some(&run.state));
+        }
+
+        let mut until = self.runs.range(offset..).next().map_or(end, |(first, _)| end.min(*first));
+        match self.settled.within(offset, until).next() {
+            Some((first, end)) if first == offset => return (end, Some(SETTLED)),
+            Some((first, _)) => until = first,
+            None => {}
+        }
+        match self.retries.first_within(offset, until) {
+            Some((first, end, state)) if first == offset => return (end, Some(state)),
+            Some((first, ..)) => until = first,
+            None => {}
+        }
+        (if self.is_possible_repeat(offset) { until.min(self.reservation.possible_repeats_end) } else { until }, None)
     }
 
-    pub(super) fn set_dead_letter_producer(&mut self, producer: DeadLetterProducer) {
-        self.dead_letter_producer = Some(producer);
+    fn run_at(&self, offset: u64) -> Option<(u64, &Run)> {
+        self.runs.range(..=offset).next_back().filter(|(_, run)| offset < run.end).map(|(first, run)| (*first, run))
+    }
+
+    pub(super) fn reserve(&mut self, command: &ReserveDeliveries) {
+        let reservation = &mut self.reservation;
+        if command.term > reservation.term {
+            let inherited = reservation.end.min(command.inherited_end);
+            reservation.possible_repeats_end = reservation.possible_repeats_end.max(inherited);
+        }
+        (reservation.term, reservation.end) = (command.term, command.end);
     }
 
     /// Applies an update to the records whose state allows it. Returns the changed ranges with their new states.
-    pub(super) fn apply_update(
-        &mut self,
-        update: &RangeUpdate,
-        next_offset: u64,
-        timestamp_ms: u64,
-    ) -> Vec<(u64, u64, NewState)> {
-        let attempts_max = self.attempts_max;
-        self.transition_range(update.first.max(self.start), update.end.min(next_offset), |counts, records, old| {
-            let failures = match &old {
-                None => Failures::default(),
-                Some(DeliveryState::Waiting { failures, .. } | DeliveryState::Leased { failures, .. }) => {
-                    failures.clone()
-                }
-                // A record that was given up takes no update but dead-lettering or a purge.
-                Some(DeliveryState::PendingDeadLetter { .. })
-                    if matches!(update.change, RecordChange::DeadLettered) =>
-                {
-                    counts.dead_lettered = counts.dead_lettered.saturating_add(records);
-                    return Some(DeliveryState::Settled);
-                }
-                Some(DeliveryState::PendingDeadLetter { .. }) if matches!(update.change, RecordChange::Purge) => {
-                    counts.purged = counts.purged.saturating_add(records);
-                    return Some(DeliveryState::Settled);
-                }
-                Some(DeliveryState::PendingDeadLetter { .. } | DeliveryState::Settled) => return old,
-            };
-
-            let mark_dead_letter = |counts: &mut OutcomeCounts, failures| {
-                let ordinal = counts.next_dead_letter_ordinal;
-                counts.next_dead_letter_ordinal = ordinal.wrapping_add(records);
-                Some(DeliveryState::PendingDeadLetter { failures, ordinal })
-            };
-
-            match &update.change {
-                RecordChange::Accept => {
-                    counts.accepted = counts.accepted.saturating_add(records);
-                    Some(DeliveryState::Settled)
-                }
-                RecordChange::Expire => {
-                    counts.expired = counts.expired.saturating_add(records);
-                    Some(DeliveryState::Settled)
-                }
-                RecordChange::Purge | RecordChange::Cancel => {
-                    counts.purged = counts.purged.saturating_add(records);
-                    Some(DeliveryState::Settled)
-                }
-                RecordChange::Release { not_before_ms, reason } => {
-                    let failures = failures.with_failure(reason, timestamp_ms);
-                    if failures.attempts >= attempts_max {
-                        return mark_dead_letter(counts, failures);
-                    }
-                    Some(DeliveryState::Waiting { failures, not_before_ms: *not_before_ms })
-                }
-                RecordChange::Reject { reason } => {
-                    mark_dead_letter(counts, failures.with_failure(reason, timestamp_ms))
-                }
-                // A leased record cannot go to another lease; only its own lease can be renewed.
-                RecordChange::Lease { lease, .. }
-                    if !matches!(&old, None | Some(DeliveryState::Waiting { .. })) && !has_lease_id(&old, *lease) =>
-                {
-                    old
-                }
-                RecordChange::Lease { lease, until_ms } => {
-                    Some(DeliveryState::Leased { failures, lease: *lease, until_ms: *until_ms })
-                }
-                RecordChange::Return => match failures.attempts {
-                    0 => None,
-                    _ => Some(DeliveryState::Waiting { failures, not_before_ms: 0 }),
-                },
-                RecordChange::DeadLettered => old,
-            }
+    pub(super) fn apply_update(&mut self, update: &RangeUpdate, log: LogPosition) -> Vec<(u64, u64, NewState)> {
+        let is_crowded = self.is_upgraded && self.pending_runs.len() >= limits::QUEUE_FULL_REASONS_MAX;
+        let context = TransitionContext {
+            timestamp_ms: log.timestamp_ms,
+            attempts_max: self.attempts_max,
+            reason_bytes_max: if is_crowded { limits::QUEUE_SHORT_REASON_BYTES } else { usize::MAX },
+        };
+        let end = update.end.min(log.next_offset);
+        self.transition_range(update.first, end, log.timestamp_ms, |counts, records| {
+            state::transition(records, &update.change, counts, &context)
         })
     }
 
     /// Expires the records below `log_start`, which retention removed.
     pub(super) fn trim(&mut self, log_start: u64) -> Vec<(u64, u64, NewState)> {
-        self.transition_range(self.start, log_start, |counts, records, _| {
-            counts.expired = counts.expired.saturating_add(records);
+        let changed = self.transition_range(0, log_start, 0, |counts, records| {
+            counts.expired = counts.expired.saturating_add(records.count);
             Some(DeliveryState::Settled)
+        });
+        self.trim_schedule(log_start);
+        changed
+    }
+
+    /// Settles the outstanding records in `first .. end` without counting them, because copies replace them. `end` must
+    /// not exceed the partition's next offset.
+    pub(super) fn settle_uncounted(&mut self, first: u64, end: u64) -> Vec<(u64, u64, NewState)> {
+        self.transition_range(first, end, 0, |_, records| match records.state {
+            Some(state) if !state.is_outstanding() => Some(state),
+            _ => Some(DeliveryState::Settled),
         })
     }
 
@@ -459,151 +369,162 @@ impl QueueCursor {
         &mut self,
         first: u64,
         end: u64,
-        mut transition: impl FnMut(&mut OutcomeCounts, u64, Option<DeliveryState>) -> Option<DeliveryState>,
+        timestamp_ms: u64,
+        mut transition: impl FnMut(&mut OutcomeCounts, Records) -> Option<DeliveryState>,
     ) -> Vec<(u64, u64, NewState)> {
         let mut changed = Vec::new();
-        if first >= end {
-            return changed;
-        }
-
-        let mut counts = self.counts;
-        self.split_run_at(first);
-        self.split_run_at(end);
-
-        let mut offset = first;
+        let mut offset = first.max(self.start);
         while offset < end {
-            let old = self.runs.unsettled.remove(&offset);
-            let until = match &old {
-                Some(run) => run.end,
-                None => match self.runs.at_or_after(offset) {
-                    Some((settled, run_end)) if settled <= offset => {
-                        offset = run_end;
-                        continue;
-                    }
-                    next => next.map_or(end, |(next, _)| end.min(next)),
-                },
-            };
-
-            let old = old.map(|run| run.state);
-            if let Some(DeliveryState::PendingDeadLetter { ordinal, .. }) = old {
-                self.pending_dead_letters -= until - offset;
-                self.dead_letter_runs.remove(&ordinal);
+            let (until, old) = self.segment_at(offset, end);
+            let first = std::mem::replace(&mut offset, until);
+            if old == Some(&DeliveryState::Settled) {
+                continue;
             }
 
-            let new = transition(&mut counts, until - offset, old.clone());
-            if new != old {
-                changed.push((offset, until, to_lease_table_state(new.as_ref())));
+            let old = old.map(|old| old.advanced_by(self.run_at(first).map_or(0, |(run_first, _)| first - run_first)));
+            let is_possible_repeat = self.is_possible_repeat(first);
+            let new =
+                transition(&mut self.counts, Records { count: until - first, state: old.clone(), is_possible_repeat });
+            if new == old {
+                continue;
+            }
+
+            changed.push((first, until, NewState::of(new.as_ref())));
+            if old.is_some() {
+                self.clear_state(first, until);
             }
             if let Some(state) = new {
-                self.insert_run(offset, until, state);
+                self.set_state(first, until, state, timestamp_ms);
             }
-            offset = until;
-        }
-
-        self.merge_runs_at(end);
-        self.counts = counts;
-
-        if let Some(end) = self.runs.settled.pop_first_if_starts_at(self.start) {
-            self.settled_count -= end - self.start;
-            self.start = end;
         }
         changed
     }
 
-    /// Splits the unsettled run that spans `offset`, if there is one, so that a run begins there.
-    fn split_run_at(&mut self, offset: u64) {
-        let Some((first, run)) =
-            self.runs.unsettled.range_mut(..offset).next_back().filter(|(_, run)| run.end > offset)
+    /// Removes the state of records that are in one run, or in the index of retries.
+    fn clear_state(&mut self, first: u64, end: u64) {
+        let Some((run_first, run)) =
+            self.run_at(first).map(|(first, _)| first).and_then(|first| self.remove_run(first))
         else {
-            return;
+            return self.retries.remove(first, end);
         };
-
-        let second = DeliveryStateRun { end: run.end, state: run.state.after_split(offset - first) };
-        run.end = offset;
-        if let DeliveryState::PendingDeadLetter { ordinal, .. } = second.state {
-            self.dead_letter_runs.insert(ordinal, offset);
+        if end < run.end {
+            self.insert_run(end, Run { end: run.end, state: run.state.advanced_by(end - run_first) });
         }
-        self.runs.unsettled.insert(offset, second);
+        if run_first < first {
+            self.insert_run(run_first, Run { end: first, state: run.state });
+        }
     }
 
-    fn insert_run(&mut self, first: u64, end: u64, state: DeliveryState) {
+    /// Gives a state to records that have none.
+    fn set_state(&mut self, first: u64, end: u64, state: DeliveryState, timestamp_ms: u64) {
         match state {
-            DeliveryState::Settled => {
-                self.settled_count += end - first;
-                return self.runs.settled.insert(first, end);
+            DeliveryState::Settled if first == self.start => {
+                self.start = self.settled.at_or_after(end).filter(|next| next.0 == end).map_or(end, |next| next.1);
+                self.settled.remove(end, self.start);
             }
-            DeliveryState::PendingDeadLetter { ordinal, .. } => {
-                self.pending_dead_letters += end - first;
-                self.dead_letter_runs.insert(ordinal, first);
+            DeliveryState::Settled => self.settled.insert(first, end),
+            DeliveryState::Waiting { failures, not_before_ms }
+                if self.is_upgraded && self.outstanding_run_count() >= limits::QUEUE_EXACT_RETRIES_MAX =>
+            {
+                self.retries.insert(first, end, failures, not_before_ms, timestamp_ms);
             }
-            DeliveryState::Waiting { .. } | DeliveryState::Leased { .. } => {}
+            state => {
+                self.insert_run(first, Run { end, state });
+                self.merge_runs_at(end);
+                self.merge_runs_at(first);
+            }
         }
+    }
 
-        self.runs.unsettled.insert(first, DeliveryStateRun { end, state });
-        self.merge_runs_at(first);
+    fn insert_run(&mut self, first: u64, run: Run) {
+        if let Some(ordinal) = run.state.ordinal() {
+            self.pending_count += run.end - first;
+            self.pending_runs.insert(ordinal, first);
+        }
+        self.runs.insert(first, run);
+    }
+
+    fn remove_run(&mut self, first: u64) -> Option<(u64, Run)> {
+        let run = self.runs.remove(&first)?;
+        if let Some(ordinal) = run.state.ordinal() {
+            self.pending_count -= run.end - first;
+            self.pending_runs.remove(&ordinal);
+        }
+        Some((first, run))
     }
 
     /// Merges two runs that meet at `offset` if their states match.
     fn merge_runs_at(&mut self, offset: u64) {
-        let Some(next) = self.runs.unsettled.get(&offset) else { return };
-        let Some((first, previous)) = self.runs.unsettled.range(..offset).next_back() else { return };
-        if previous.end == offset && previous.state.after_split(offset - first) == next.state {
-            let first = *first;
-            let end = next.end;
-            if let DeliveryState::PendingDeadLetter { ordinal, .. } = next.state {
-                self.dead_letter_runs.remove(&ordinal);
-            }
-            self.runs.unsettled.remove(&offset);
-            self.runs.unsettled.entry(first).and_modify(|run| run.end = end);
+        let Some(next) = self.runs.get(&offset) else { return };
+        let Some((&first, previous)) = self.runs.range(..offset).next_back() else { return };
+        if previous.end == offset
+            && previous.state.advanced_by(offset - first) == next.state
+            && let Some(((_, previous), (_, next))) = self.remove_run(first).zip(self.remove_run(offset))
+        {
+            self.insert_run(first, Run { end: next.end, state: previous.state });
         }
     }
 
+    /// Returns a copy for a checkpoint. Until the upgrade, it has the layout that release 70eead6 reads.
+    pub(super) fn to_stored(&self) -> Self {
+        let mut stored = self.clone();
+        if !self.is_upgraded {
+            let settled = std::mem::take(&mut stored.settled);
+            stored.runs.extend(settled.iter().map(|(first, end)| (first, Run { end, state: DeliveryState::Settled })));
+        }
+        stored
+    }
+
     /// Validates a cursor read from a checkpoint and rebuilds its derived fields.
-    pub(super) fn validate(mut self, log_start: u64, next_offset: u64) -> Result<Self, String> {
+    pub(super) fn validate(mut self, log: LogPosition, is_upgraded: bool) -> Result<Self, String> {
+        let LogPosition { log_start, next_offset, .. } = log;
         if self.start < log_start || self.start > next_offset {
             return Err(format!("queue start {} is outside offsets {log_start}..{next_offset}", self.start));
         }
+        let invalid = |(first, end): (u64, u64)| format!("invalid offset range {first}..{end} in the queue state");
 
         let mut end = self.start;
-        for (first, run) in &self.runs.unsettled {
-            let is_settled = run.state == DeliveryState::Settled;
-            if *first < end || run.end <= *first || run.end > next_offset || (is_settled && *first == self.start) {
-                return Err(format!(
-                    "invalid offset range {first}..{} in the queue state (previous range ends at {end})",
-                    run.end
-                ));
+        for (first, run) in std::mem::take(&mut self.runs) {
+            let overlaps = first < end || self.settled.within(first, run.end).next().is_some();
+            if overlaps || run.end <= first || run.end > next_offset {
+                return Err(invalid((first, run.end)));
             }
             end = run.end;
             match run.state {
-                DeliveryState::Settled => {
-                    self.settled_count += run.end - first;
-                    self.runs.settled.insert(*first, run.end);
-                }
-                DeliveryState::PendingDeadLetter { ordinal, .. } => {
-                    self.pending_dead_letters += run.end - first;
-                    self.dead_letter_runs.insert(ordinal, *first);
-                }
-                DeliveryState::Waiting { .. } | DeliveryState::Leased { .. } => {}
+                DeliveryState::Settled => self.settled.insert(first, run.end),
+                _ => self.insert_run(first, run),
             }
         }
 
-        self.runs.unsettled.retain(|_, run| run.state != DeliveryState::Settled);
+        let is_misplaced =
+            |(first, end, tag): &(u64, u64, u64)| *first <= self.start || *end > next_offset || *tag != 0;
+        if let Some((first, end, _)) = self.settled.tagged_within(0, u64::MAX).find(is_misplaced) {
+            return Err(invalid((first, end)));
+        }
+
+        let is_misplaced = |(first, end): &(u64, u64)| {
+            let overlaps_run = self.runs.range(..*end).next_back().is_some_and(|(_, run)| run.end > *first);
+            *first < self.start
+                || *end > next_offset
+                || overlaps_run
+                || self.settled.within(*first, *end).next().is_some()
+        };
+        if let Some(range) = self.retries.validate()?.iter().find(is_misplaced) {
+            return Err(invalid(range));
+        }
+
+        self.is_upgraded = is_upgraded;
         Ok(self)
     }
 }
 
-fn has_lease_id(state: &Option<DeliveryState>, lease_id: u64) -> bool {
-    matches!(state, Some(DeliveryState::Leased { lease, .. }) if *lease == lease_id)
-}
-
-/// Converts a record's state to the form that the leader's lease table needs. A record without a state may be delivered
-/// at once.
-fn to_lease_table_state(state: Option<&DeliveryState>) -> NewState {
-    match state {
-        None => NewState::Waiting(0),
-        Some(DeliveryState::Settled) => NewState::Settled,
-        Some(DeliveryState::Waiting { not_before_ms, .. }) => NewState::Waiting(*not_before_ms),
-        Some(DeliveryState::Leased { .. }) => NewState::Leased,
-        Some(DeliveryState::PendingDeadLetter { .. }) => NewState::PendingDeadLetter,
+impl NewState {
+    fn of(state: Option<&DeliveryState>) -> Self {
+        match state {
+            None | Some(DeliveryState::Waiting { .. }) => Self::Waiting,
+            Some(DeliveryState::Settled) => Self::Settled,
+            Some(DeliveryState::Leased { .. }) => Self::Leased,
+            Some(DeliveryState::PendingDeadLetter { .. } | DeliveryState::Due { .. }) => Self::Pending,
+        }
     }
 }

@@ -2,7 +2,12 @@
 //! record.
 
 use super::*;
-use crate::types::QueueMode;
+use crate::{
+    queue::machine::{
+        AttachQueue, DeliveryState, OutcomeCounts, RangeUpdate, RecordChange, UpdateRecords, upgrade_queues,
+    },
+    types::QueueMode,
+};
 use proptest::prelude::*;
 
 /// The model's state of one record.
@@ -30,9 +35,9 @@ fn operations() -> impl Strategy<Value = Vec<Operation>> {
         4 => Just(RecordChange::Accept),
         4 => (0..3u64, reason()).prop_map(|(not_before_ms, reason)| RecordChange::Release { not_before_ms, reason }),
         1 => reason().prop_map(|reason| RecordChange::Reject { reason }),
-        2 => (1..3u64).prop_map(|lease| RecordChange::Lease { lease, until_ms: 9 }),
+        2 => (1..3u64).prop_map(|lease| RecordChange::Lease { lease, until_ms: 9, holder: None }),
         1 => Just(RecordChange::Return),
-        1 => Just(RecordChange::DeadLettered),
+        1 => Just(RecordChange::Forwarded),
         1 => Just(RecordChange::Purge),
         1 => Just(RecordChange::Cancel),
         1 => Just(RecordChange::Expire),
@@ -74,7 +79,7 @@ impl CursorModel {
                 ModelState::Settled | ModelState::PendingDeadLetter(..) => {
                     let counts = &mut self.counts;
                     match (&old, change) {
-                        (ModelState::PendingDeadLetter(..), RecordChange::DeadLettered) => counts.dead_lettered += 1,
+                        (ModelState::PendingDeadLetter(..), RecordChange::Forwarded) => counts.dead_lettered += 1,
                         (ModelState::PendingDeadLetter(..), RecordChange::Purge) => counts.purged += 1,
                         _ => continue,
                     }
@@ -109,7 +114,8 @@ impl CursorModel {
                 },
                 RecordChange::Return if failures == 0 => ModelState::Undelivered,
                 RecordChange::Return => ModelState::Waiting(failures, 0),
-                RecordChange::DeadLettered => old,
+                RecordChange::Forwarded => old,
+                other => panic!("the model lacks {other:?}"),
             };
         }
     }
@@ -128,7 +134,8 @@ impl CursorModel {
 }
 
 fn to_model_state(cursor: &QueueCursor, offset: u64) -> ModelState {
-    let first = cursor.runs().map(|(first, ..)| first).take_while(|first| *first <= offset).last().unwrap_or(0);
+    let first =
+        cursor.unsettled_runs().map(|(first, ..)| first).take_while(|first| *first <= offset).last().unwrap_or(0);
     match cursor.state(offset) {
         None => ModelState::Undelivered,
         Some(DeliveryState::Settled) => ModelState::Settled,
@@ -139,6 +146,7 @@ fn to_model_state(cursor: &QueueCursor, offset: u64) -> ModelState {
         Some(DeliveryState::PendingDeadLetter { failures, ordinal: n }) => {
             ModelState::PendingDeadLetter(failures.attempts, n + offset - first)
         }
+        Some(DeliveryState::Due { .. }) => panic!("record {offset} is not scheduled"),
     }
 }
 
@@ -148,6 +156,7 @@ proptest! {
     #[test]
     fn work_queue_state_stored_as_ranges_agrees_with_reference_model_that_tracks_each_record(
         operations in operations(),
+        is_upgraded: bool,
     ) {
         let mut machine = PartitionMachine::default();
         let mut one_by_one = PartitionMachine::default();
@@ -155,6 +164,9 @@ proptest! {
         let at = EntryContext { index: 1, term: 1, stamp_ms: 7 };
         for machine in [&mut machine, &mut one_by_one] {
             machine.apply(at, &attach(3), &mut Vec::new());
+            if is_upgraded {
+                machine.apply(at, &upgrade_queues(), &mut Vec::new());
+            }
         }
 
         for operation in operations {
@@ -205,9 +217,9 @@ proptest! {
                 ModelState::PendingDeadLetter(_, n) => Some((*n, offset)),
                 _ => None,
             });
-            prop_assert_eq!(cursor.next_dead_letter().map(|dead_letter| (dead_letter.ordinal, dead_letter.offset)), next.min());
+            prop_assert_eq!(cursor.pending_forwards().next().map(|pending| (pending.ordinal, pending.first)), next.min());
             let first = model.records.iter().position(|known| *known == ModelState::Undelivered).map(|n| n as u64);
-            prop_assert_eq!(cursor.next_undelivered_range(0, machine.next_offset()).map(|(first, _)| first), first);
+            prop_assert_eq!(cursor.segments(0, machine.next_offset()).find(|it| it.2.is_none()).map(|it| it.0), first);
         }
     }
 }
@@ -225,6 +237,6 @@ fn work_queue_checkpoint_stays_small_when_many_consecutive_records_are_acknowled
         machine.apply(at, &UpdateRecords { queue: 64, updates }.command(), &mut Vec::new());
     }
 
-    assert_eq!(machine.queues()[&64].run_count(), 1);
+    assert_eq!(machine.queues()[&64].settled().len(), 1);
     assert!(machine.checkpoint().len() < empty + 50);
 }

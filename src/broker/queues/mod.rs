@@ -1,0 +1,253 @@
+//! Work queue requests: leasing records to a connection's workers, and settling them.
+//!
+//! A lease gives a record to one worker for a limited time. Settling applies a verdict, such as processed, failed or
+//! rejected, to the record.
+
+mod acquire;
+
+pub use acquire::AcquireResponse;
+
+use super::Broker;
+use crate::{
+    advice::Advice,
+    api::{self, Code, Lease, Refused, SettledPartition},
+    filter::{Filter, FilterError},
+    limits,
+    partition::{Handle, Role, Unavailable},
+    queue::{DescribeRequest, Renewal},
+    types::{GroupName, QueueConfig, TopicPartition},
+};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+
+/// Owner of a connection's leases. Records that are still leased when the connection ends go to other workers. Clones
+/// share the same leases.
+#[derive(Clone)]
+pub struct Leaseholder(Arc<LeaseholderState>);
+
+struct LeaseholderState {
+    owner: u64,
+    partitions: Mutex<BTreeMap<TopicPartition, Handle>>,
+}
+
+impl Leaseholder {
+    fn owner(&self) -> u64 {
+        self.0.owner
+    }
+
+    fn track_partition(&self, handle: &Handle) {
+        let mut partitions = self.0.partitions.lock();
+        partitions.insert(handle.partition(), handle.clone());
+    }
+
+    /// Releases all leases of the connection, which has closed.
+    pub fn release_all(&self) {
+        let partitions = std::mem::take(&mut *self.0.partitions.lock());
+        partitions.values().for_each(|handle| handle.report_disconnect(self.0.owner));
+    }
+}
+
+impl Drop for LeaseholderState {
+    fn drop(&mut self) {
+        let partitions = self.partitions.get_mut();
+        partitions.values().for_each(|handle| handle.report_disconnect(self.owner));
+    }
+}
+
+/// A work queue in one partition that this node leads.
+#[derive(Clone)]
+struct PartitionQueue {
+    config: Arc<QueueConfig>,
+    handle: Handle,
+}
+
+impl PartitionQueue {
+    fn id(&self) -> u64 {
+        self.config.spec.id
+    }
+
+    /// Whether all queues of the partition are known to be empty, which takes no message to its actor.
+    fn is_empty(&self) -> bool {
+        let watermarks = self.handle.watermarks();
+        self.handle.first_unsettled_offset().is_some_and(|offset| offset >= watermarks.high_watermark)
+    }
+}
+
+impl Broker {
+    /// Creates the owner of a new connection's leases.
+    pub fn new_leaseholder(&self) -> Leaseholder {
+        let owner = self.id_counter.fetch_add(1, Relaxed) + 1;
+        Leaseholder(Arc::new(LeaseholderState { owner, partitions: Mutex::default() }))
+    }
+
+    fn find_queue(&self, group: &GroupName, partition: TopicPartition) -> Result<PartitionQueue, Refused> {
+        let handle = self.find_partition(partition)?;
+        if handle.watermarks().role != Role::Leader {
+            return Err(self.not_served_error(partition));
+        }
+
+        let metadata = self.controller.metadata();
+        let topic = metadata.topic(partition.topic).ok_or_else(|| self.not_served_error(partition))?;
+        let Some(config) = topic.settings.queue_config(group) else {
+            let name = metadata.name_of(partition.topic).map(ToString::to_string).unwrap_or_default();
+            let message = format!(
+                "queue {group} does not exist on topic {name}; \
+                 create it with `highwater topic alter {name} --set queue.{group}=`"
+            );
+            return Err(Refused::new(Code::UnknownGroup, message));
+        };
+        Ok(PartitionQueue { config, handle })
+    }
+
+    fn unavailable_error(&self, queue: &PartitionQueue, unavailable: &Unavailable) -> Refused {
+        self.map_offline_error(queue.handle.partition(), unavailable.to_error_response())
+    }
+
+    /// Submits a worker's verdicts on records. The verdicts are sent to the partitions before this returns, so that
+    /// calls keep their order.
+    pub fn settle(
+        &self,
+        holder: &Leaseholder,
+        settle: api::Settle,
+    ) -> impl Future<Output = Result<api::Settled, Refused>> + use<> {
+        let leases = settle.partitions.iter().flat_map(|request| request.verdicts.iter().map(|(lease, _)| lease));
+        let validated = check_partition_count(settle.partitions.len()).and_then(|()| check_leases(leases));
+
+        let submit = |request: api::SettlePartition| {
+            let partition = TopicPartition { topic: request.topic, partition: request.partition };
+            let queue = self.find_queue(&settle.group, partition);
+            let verdicts =
+                request.verdicts.into_iter().map(|(lease, verdict)| (lease, verdict.truncate_reason())).collect();
+            let queue = queue.inspect(|queue| holder.track_partition(&queue.handle));
+            let pending = queue.map(|queue| (queue.handle.settle(queue.id(), holder.owner(), verdicts), queue));
+
+            let broker = self.clone();
+            async move {
+                let pending = async {
+                    let (pending, queue) = pending?;
+                    pending.await.map_err(|error| broker.unavailable_error(&queue, &error))
+                };
+                to_partition_settle_result(pending.await)
+            }
+        };
+
+        let pending = validated.map(|()| join_all(settle.partitions.into_iter().map(submit).collect::<Vec<_>>()));
+        async move { Ok(api::Settled { partitions: pending?.await }) }
+    }
+
+    /// Extends the leases on records that the connection's workers are still processing.
+    pub async fn renew(self, holder: Leaseholder, renew: api::Renew) -> Result<api::Settled, Refused> {
+        check_partition_count(renew.partitions.len())?;
+        check_leases(renew.partitions.iter().flat_map(|request| &request.leases))?;
+
+        let renewals = renew.partitions.into_iter().map(|request| {
+            let partition = TopicPartition { topic: request.topic, partition: request.partition };
+            let queue = self.find_queue(&renew.group, partition);
+            let broker = self.clone();
+            let holder = holder.clone();
+            async move {
+                let queue = queue?;
+                holder.track_partition(&queue.handle);
+                let api::RenewPartition { leases, running_alone, .. } = request;
+                let renewal =
+                    Renewal { owner: holder.owner(), leases, running_alone, timeout_ms: queue.config.timeout_ms };
+                let result = queue.handle.renew(queue.id(), renewal).await;
+                result.map_err(|error| broker.unavailable_error(&queue, &error))
+            }
+        });
+
+        let result = join_all(renewals.collect::<Vec<_>>()).await;
+        Ok(api::Settled { partitions: result.into_iter().map(to_partition_settle_result).collect() })
+    }
+
+    pub(super) async fn describe_queue(&self, describe: api::DescribeQueue) -> Result<api::QueueDescription, Refused> {
+        check_partition_count(describe.partitions.len())?;
+        let request = DescribeRequest {
+            record: describe.record_offset,
+            with_settled: describe.with_settled,
+            filter: parse_filter(&describe.filter)?.map(|_| describe.filter.clone()),
+        };
+
+        let descriptions = describe.partitions.iter().map(|(topic, partition)| async {
+            let queue = self.find_queue(&describe.group, TopicPartition { topic: *topic, partition: *partition })?;
+            let described = queue.handle.describe_queue(queue.id(), request.clone()).await;
+            let (state, mut details) = described.map_err(|error| self.unavailable_error(&queue, &error))?;
+            if state.unsettled > 0 {
+                let tables = self.partitions.record_tables();
+                details.oldest_timestamp = tables.timestamp_of(&queue.handle, state.start, &self.env).await;
+            }
+            Ok((state, details))
+        });
+
+        let refused = |error| (api::QueuePartition { refused: Some(error), ..Default::default() }, Default::default());
+        let descriptions = join_all(descriptions.collect::<Vec<_>>()).await;
+        let (partitions, details) = descriptions.into_iter().map(|result| result.unwrap_or_else(refused)).unzip();
+        Ok(api::QueueDescription { partitions, details })
+    }
+
+    pub(super) async fn purge_queue(&self, purge: api::PurgeQueue) -> Result<api::Purged, Refused> {
+        if let Some((first, end)) = purge.ranges.iter().find(|(first, end)| first >= end) {
+            let message = format!("invalid offset range {first}..{end}: end must be greater than start");
+            return Err(Refused::new(Code::BadRequest, message));
+        }
+
+        let partition = TopicPartition { topic: purge.topic, partition: purge.partition };
+        let queue = self.find_queue(&purge.group, partition)?;
+        let purged = queue.handle.purge(queue.id(), &purge.ranges, purge.keep_pending_dead_letters).await;
+        purged.map(|records| api::Purged { records }).map_err(|error| self.unavailable_error(&queue, &error))
+    }
+}
+
+fn to_partition_settle_result(result: Result<Vec<api::SettleResult>, Refused>) -> SettledPartition {
+    SettledPartition { error: result.as_ref().err().cloned(), results: result.unwrap_or_default() }
+}
+
+/// Parses a filter; an empty text is none.
+fn parse_filter(text: &str) -> Result<Option<Filter>, Refused> {
+    let invalid = |error: FilterError| Refused::new(Code::BadRequest, format!("{error}; {}", error.advice()));
+    (!text.is_empty()).then(|| text.parse().map_err(invalid)).transpose()
+}
+
+fn check_partition_count(partitions: usize) -> Result<(), Refused> {
+    let max_partitions = limits::PARTITIONS_PER_SESSION_MAX as usize;
+    let message =
+        || format!("too many partitions in one request ({partitions}, maximum {max_partitions}): split the request");
+    if partitions > max_partitions { Err(Refused::new(Code::BadRequest, message())) } else { Ok(()) }
+}
+
+/// Validates the offset ranges of leases that a client sent.
+fn check_leases<'a>(leases: impl Iterator<Item = &'a Lease>) -> Result<(), Refused> {
+    let mut records = 0_u64;
+    let max_records = limits::QUEUE_SETTLED_MAX as u64;
+    for Lease { first, end, id: lease, .. } in leases {
+        if first >= end {
+            let message = format!("invalid offset range {first}..{end}: end must be greater than start");
+            return Err(Refused::new(Code::BadRequest, message));
+        }
+
+        records = records.saturating_add(if *lease == 0 { 1 } else { end - first });
+        if records > max_records {
+            let message = format!("too many records in one request (maximum {max_records}): split the request");
+            return Err(Refused::new(Code::BadRequest, message));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_queue_rejects_request_with_inverted_or_oversized_offset_range() {
+        let lease = |first, end, lease| Lease { first, end, id: lease, attempt: 1 };
+        let check = |leases: &[Lease]| check_leases(leases.iter()).map_err(|error| error.message);
+        assert_eq!(check(&[lease(5, 8, 1), lease(0, u64::MAX, 0)]), Ok(()));
+        insta::assert_snapshot!(check(&[lease(9, 5, 1)]).unwrap_err(), @"invalid offset range 9..5: end must be greater than start");
+        insta::assert_snapshot!(check(&[lease(0, u64::MAX, 1)]).unwrap_err(), @"too many records in one request (maximum 10000): split the request");
+    }
+}

@@ -1,0 +1,175 @@
+//! A worker's requests about the leases that it holds: verdicts, renewals, and giving up leases that it never received.
+
+use super::{
+    Turn,
+    acquire::time_limit,
+    proposals::{FollowUp, Response, merge_changes},
+    queue::{Queue, lease_change},
+};
+use crate::{
+    api::{Lease, SettleResult, Verdict},
+    queue::{
+        Renewal,
+        leases::{RecordLease, unknown_holder},
+        machine::{DeliveryState, Isolation, QueueCursor, RecordChange},
+        requests::QueueReplySlot,
+        retries,
+    },
+    runtime::ReplySlot,
+    types::QueueMode,
+};
+use highwater_util::Bug;
+use std::sync::Arc;
+use tokio::time::Duration;
+
+impl Queue {
+    /// Checks that a connection holds the lease `claimed`, and returns its offsets. An earlier leader's unlogged lease
+    /// enters the table here.
+    fn claim(
+        &mut self,
+        cursor: &QueueCursor,
+        claimed: &Lease,
+        owner: u64,
+        turn: &Turn<'_>,
+    ) -> Result<Vec<u64>, SettleResult> {
+        if claimed.id == 0 {
+            let offsets = self.leases.select(claimed.first, claimed.end, |lease| lease.owner == Some(owner));
+            return match offsets.is_empty() {
+                false => Ok(offsets),
+                true if cursor.is_settled(claimed.first, claimed.end.min(turn.end)) => {
+                    Err(SettleResult::AlreadySettled)
+                }
+                true => Err(SettleResult::LeaseLost),
+            };
+        }
+
+        match self.leases.check(cursor, claimed, turn.term) {
+            _ if claimed.end > turn.end => return Err(SettleResult::LeaseLost),
+            SettleResult::Applied => {}
+            result => return Err(result),
+        }
+
+        for offset in claimed.first..claimed.end {
+            match self.leases.get(offset).map(|lease| lease.owner) {
+                Some(current) if current == Some(owner) => continue,
+                Some(_) => self.leases.update(offset, |lease| lease.owner = Some(owner)),
+                None => {
+                    let failures = cursor.state(offset).and_then(DeliveryState::failures);
+                    let isolation = failures.map_or(Isolation::None, |failures| failures.isolation);
+                    let holder = Arc::new(unknown_holder(cursor));
+                    let lease = RecordLease::new(claimed.id, holder, claimed.attempt, isolation, turn.now);
+                    self.leases.insert(offset, RecordLease { owner: Some(owner), ..lease });
+                    self.backlog.withhold(offset, offset + 1);
+                    self.unlogged.push_back((turn.now, offset, offset + 1));
+                }
+            }
+            // Whoever holds an earlier leader's lease is the active connection of mode `failover`.
+            self.activate(cursor, owner);
+        }
+        Ok((claimed.first..claimed.end).collect())
+    }
+
+    pub(super) fn settle(
+        &mut self,
+        cursor: &QueueCursor,
+        owner: u64,
+        verdicts: &[(Lease, Verdict)],
+        slot: QueueReplySlot<Vec<SettleResult>>,
+        turn: &mut Turn<'_>,
+    ) {
+        let mut results = Vec::new();
+        let mut changes = Vec::new();
+        let mut unlogged_returns = Vec::new();
+        for (index, (claimed, verdict)) in verdicts.iter().enumerate() {
+            let offsets = self.claim(cursor, claimed, owner, turn);
+            results.push(offsets.as_ref().err().copied().unwrap_or(SettleResult::Applied));
+
+            for offset in offsets.unwrap_or_default() {
+                let change = retries::change_for_verdict(cursor, offset, verdict, turn.now_ms);
+                self.leases.update(offset, |lease| {
+                    lease.is_busy = true;
+                    match change == RecordChange::Return && !lease.is_logged {
+                        true => unlogged_returns.push(offset),
+                        false => changes.push((offset, change, index)),
+                    }
+                });
+            }
+        }
+
+        self.forget_leases(cursor, &unlogged_returns, turn.now_ms);
+        if changes.is_empty() {
+            return slot.respond(Ok(results));
+        }
+
+        let slot = if Bug::SettleNotAwaited.is_injected() { reply_early(slot, &results) } else { slot };
+        changes.sort_unstable_by_key(|(offset, ..)| *offset);
+        let follow_up = FollowUp::Ended(changes.iter().map(|(offset, ..)| *offset).collect());
+        let records = changes.iter().map(|(offset, _, index)| (*offset, *index)).collect();
+        let updates = merge_changes(changes.into_iter().map(|(offset, change, _)| (offset, change)));
+        self.proposal(follow_up, Response::LeaseResults(slot, results, records)).propose_updates(updates, turn.outbox);
+        self.extend_reservation(cursor, turn);
+    }
+
+    pub(super) fn renew(
+        &mut self,
+        cursor: &QueueCursor,
+        renewal: &Renewal,
+        slot: QueueReplySlot<Vec<SettleResult>>,
+        turn: &mut Turn<'_>,
+    ) {
+        let now = turn.now;
+        let is_ordered = cursor.mode() != QueueMode::Any && !Bug::LeasesNotLogged.is_injected();
+        let mut results = Vec::new();
+        let mut to_log = Vec::new();
+        for claimed in &renewal.leases {
+            let offsets = self.claim(cursor, claimed, renewal.owner, turn).and_then(|offsets| {
+                let is_overdue = |offset: &u64| self.leases.get(*offset)?.timeout_at.filter(|at| *at <= now);
+                if offsets.iter().any(|offset| is_overdue(offset).is_some()) {
+                    Err(SettleResult::LeaseLost)
+                } else {
+                    Ok(offsets)
+                }
+            });
+            results.push(offsets.as_ref().err().copied().unwrap_or(SettleResult::Applied));
+
+            for offset in offsets.unwrap_or_default() {
+                self.activate(cursor, renewal.owner);
+                self.leases.update(offset, |lease| {
+                    lease.until = now + Duration::from_millis(lease.holder.lease_ms);
+                    if lease.holder.request != 0 || renewal.running_alone.is_some() {
+                        lease.is_running_alone = renewal.running_alone == Some(offset);
+                    }
+                    lease.apply_time_limit(time_limit(renewal.timeout_ms), cursor.mode(), now);
+
+                    // A commit proves that this replica still leads, so that no other can give the record away.
+                    if is_ordered || lease.holder.is_durable {
+                        lease.is_logged = true;
+                        to_log.push(offset);
+                    }
+                });
+            }
+        }
+
+        if to_log.is_empty() {
+            return slot.respond(Ok(results));
+        }
+        to_log.sort_unstable();
+        let updates = self.updates_for(&to_log, |_, lease| lease_change(cursor, lease, turn.now_ms));
+        let response = Response::LeaseResults(slot, results, Vec::new());
+        self.proposal(FollowUp::Nothing, response).propose_updates(updates, turn.outbox);
+    }
+
+    /// Returns the records that were leased in response to `requests` to the queue. Returns whether none is left; if
+    /// one is, the call must be repeated in a later turn.
+    pub(super) fn abandon(&mut self, requests: &[u64], turn: &mut Turn<'_>) -> bool {
+        let is_abandoned = |lease: &RecordLease| lease.holder.request != 0 && requests.contains(&lease.holder.request);
+        self.end_leases(&self.leases.select(0, u64::MAX, is_abandoned), |_, _| RecordChange::Return, turn);
+        !self.leases.range(0, u64::MAX).any(|(_, lease)| is_abandoned(lease))
+    }
+}
+
+/// `SettleNotAwaited`: confirms verdicts before they are committed.
+fn reply_early(slot: QueueReplySlot<Vec<SettleResult>>, results: &[SettleResult]) -> QueueReplySlot<Vec<SettleResult>> {
+    slot.respond(Ok(results.to_vec()));
+    ReplySlot::ignored()
+}

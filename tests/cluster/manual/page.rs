@@ -3,7 +3,7 @@
 /// Matches any text in an expected output.
 const WILDCARD: &str = "...";
 /// Beginnings of the notices that commands print when they have waited for a second, as on a busy machine.
-const WAIT_NOTICES: [&str; 2] = ["waiting for ", "connecting to "];
+const WAIT_NOTICES: [&str; 3] = ["waiting for ", "waiting: ", "connecting to "];
 
 /// An `sh` block.
 #[derive(Default)]

@@ -123,17 +123,17 @@ async fn collect_histories(client: &Client, location: &RecordLocation) -> anyhow
 
     let queues: Vec<_> = queue_configs(&described).collect();
     let record = if queues.is_empty() || *offset < stored.start { None } else { read_record(client, location).await };
-    let explain = async |(group, config): &(GroupName, QueueConfig)| {
+    let (admin, described, record) = (&admin, std::slice::from_ref(&described), record.as_ref());
+    let explanations = stream::iter(&queues).map(|(group, config)| async move {
         let query = QueueQuery::default().partition(*partition).record(*offset);
-        let found = admin.inspect_queue_in(group, std::slice::from_ref(&described), query).await;
-        let (queue, details) = found.map_err(error_with_advice)?.pop().context("the partition was not described")?;
-        let queued = QueuedRecord { location, record: record.as_ref(), group, config, queue: queue.state, details };
+        let mut found = admin.inspect_queue_in(group, described, query).await.map_err(error_with_advice)?;
+        let (queue, details) = found.pop().context("the partition was not described")?;
+        let queued = QueuedRecord { location, record, group, config, queue: queue.state, details };
         anyhow::Ok(queued.explain(client).await)
-    };
-    let explanations = stream::iter(&queues).map(|queue| explain(queue)).buffered(CONCURRENT_QUERIES_MAX);
+    });
 
-    let mut histories: Vec<_> = explanations.try_collect().await?;
-    histories.extend(histories_in_consumer_groups(&admin, location).await?);
+    let mut histories: Vec<_> = explanations.buffered(CONCURRENT_QUERIES_MAX).try_collect().await?;
+    histories.extend(histories_in_consumer_groups(admin, location).await?);
     Ok(histories)
 }
 

@@ -46,7 +46,7 @@ use tokio::runtime;
 
 /// Timeout for ending the commands and releasing their records, once the worker no longer waits for them.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay before a worker without `--drain` says that it does not exit by itself.
+/// Idle time after which a worker without `--drain` says, once, that it waits for records.
 const IDLE_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// Arguments of `work`: the queue, and the command to run for each record.
@@ -181,7 +181,7 @@ async fn connect_and_work(context: CommandContext, args: Args) -> anyhow::Result
     };
     let mut reporter = Reporter::new(&monitor, console.clone());
     let working = async {
-        let result = run_jobs(jobs, &runner, &mut reporter, &mut signals).await;
+        let result = run_jobs(&args, jobs, &runner, &mut reporter, &mut signals).await;
         supervisor.terminate_all().await;
         result
     };
@@ -189,7 +189,6 @@ async fn connect_and_work(context: CommandContext, args: Args) -> anyhow::Result
         biased;
         result = working => result,
         error = supervisor.reap_children() => Err(error).context("failed to wait for commands"),
-        never = announce_waiting(&args, &console) => match never {},
     };
 
     client.disconnect().await;
@@ -215,16 +214,9 @@ async fn connect_and_work(context: CommandContext, args: Args) -> anyhow::Result
     Ok(shutdown.exit_code())
 }
 
-async fn announce_waiting(args: &Args, console: &Console) -> std::convert::Infallible {
-    if !args.drain {
-        tokio::time::sleep(IDLE_NOTICE_DELAY).await;
-        console.report("waiting for records (Ctrl-C to stop)");
-    }
-    std::future::pending().await
-}
-
 /// Runs jobs until the queue is drained, a signal comes, or an error affects more than one record.
 async fn run_jobs(
+    args: &Args,
     mut jobs: Jobs,
     runner: &JobRunner<'_>,
     reporter: &mut Reporter<'_>,
@@ -233,6 +225,7 @@ async fn run_jobs(
     let JobRunner { monitor, shutdown, console, .. } = runner;
     let mut running = FuturesUnordered::new();
     let mut drained = Box::pin(monitor.run());
+    let mut is_idle_notice_due = !args.drain;
 
     let result = loop {
         console.set_status(|| format!("{}, {} running", reporter.counts(), running.len()));
@@ -253,6 +246,10 @@ async fn run_jobs(
                 None => break Ok(()),
             },
             drained = &mut drained => break drained,
+            () = tokio::time::sleep(IDLE_NOTICE_DELAY), if is_idle_notice_due && running.is_empty() => {
+                console.report("waiting for records (Ctrl-C to stop)");
+                is_idle_notice_due = false;
+            }
         }
     };
 

@@ -169,5 +169,5 @@ fn worker_with_a_filter_drains_only_matching_records_and_passes_only_their_own_k
     assert_eq!(String::from_utf8_lossy(&output.stdout), "taken [] YQBi last\n", "{stderr}");
     assert!(stderr.contains("NUL byte") && stderr.contains("share HIGHWATER_HEADER_X_A"), "{stderr}");
     assert_not_charged(&cluster, "jobs", 1);
-    assert_prints(&cluster, "work jobs -g workers --filter tier= -- true", 2, "--filter");
+    assert_prints(&cluster, "work jobs -g workers --filter tier= -- true", 2, "invalid filter at position 6");
 }

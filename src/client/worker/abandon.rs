@@ -4,12 +4,13 @@
 //! current leader returns them to the queue at once and counts no attempt. Each id is sent in a request of its own,
 //! which needs no credit, and which names only the partitions from which that request produced no jobs.
 
-use super::{WorkerState, settler::is_transient};
+use super::{WorkerState, grant::partition_of, settler::is_transient};
 use crate::{
-    api::{Acquire, AcquireOptions, Message},
-    client::cluster::Route,
+    api::{Acquire, AcquireOptions, Code, Message},
+    client::{RequestError, cluster::Route},
     clock,
     types::{NodeId, TopicPartition},
+    wire::Frame,
 };
 use futures_util::future::join_all;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -63,6 +64,27 @@ impl Drop for Abandoner {
     }
 }
 
+/// Returns the partitions of a leasing request that may have leased records although the worker received none.
+pub(super) fn undecided_partitions(
+    requested: Vec<TopicPartition>,
+    response: &Result<Frame, RequestError>,
+) -> Vec<TopicPartition> {
+    // A leader that lost its role or its majority cannot tell whether its grant will still be committed.
+    let is_undecided = |code| {
+        matches!(code, Code::NotLeader | Code::NoQuorum | Code::OutcomeUnknown | Code::TimedOut | Code::ShuttingDown)
+    };
+
+    match response {
+        Ok(Frame { message: Message::Acquired(acquired), .. }) => {
+            let partitions = acquired.partitions.iter();
+            let failed = partitions.filter(|it| it.error.as_ref().is_some_and(|error| is_undecided(error.code)));
+            failed.map(partition_of).collect()
+        }
+        Err(RequestError::Unreachable { .. } | RequestError::TimedOut { .. }) => requested,
+        _ => Vec::new(),
+    }
+}
+
 /// Sends the abandonment to the partitions' leaders, and returns the partitions for which it has to be repeated.
 async fn send_to_leaders(shared: &WorkerState, request: u64, partitions: Vec<TopicPartition>) -> Vec<TopicPartition> {
     let mut remaining = Vec::new();
@@ -103,7 +125,7 @@ async fn send(
 
     let mut remaining = Vec::new();
     for response in acquired.partitions {
-        let partition = TopicPartition { topic: response.topic, partition: response.partition };
+        let partition = partition_of(&response);
         if let Some((rejection, route)) = response.error.filter(is_transient).zip(routes.get(&partition)) {
             cluster.handle_rejection(partition, *route, &rejection);
             remaining.push(partition);

@@ -4,7 +4,7 @@
 
 use super::{
     Job, WorkError, WorkerState,
-    abandon::Abandoner,
+    abandon::{Abandoner, undecided_partitions},
     credit::CreditAmount,
     grant::{Grant, GrantedJobs, partition_of},
     is_queue_setting_for, isolation,
@@ -12,7 +12,7 @@ use super::{
     settler::Settlement,
 };
 use crate::{
-    api::{Acquire, AcquireOptions, Acquired, Code, Message},
+    api::{Acquire, AcquireOptions, Code, Message},
     client::{LookupError, RequestError, cluster::Route, pool::unexpected_response},
     clock,
     types::{NodeId, TopicPartition},
@@ -47,7 +47,7 @@ pub(super) struct Acquirer {
     shared: Arc<WorkerState>,
     jobs: mpsc::UnboundedSender<Result<Job, WorkError>>,
     settlements: mpsc::UnboundedSender<Settlement>,
-    abandoner: Abandoner,
+    abandoner: Arc<Abandoner>,
     rotation: Rotation,
     /// Time at which the routes are read again even if the metadata has not changed: bans on leaders end silently.
     routes_expire_at: Instant,
@@ -68,7 +68,7 @@ impl Acquirer {
     ) -> Self {
         let now = clock::now();
         Self {
-            abandoner: Abandoner::new(shared.clone()),
+            abandoner: Arc::new(Abandoner::new(shared.clone())),
             rotation: Rotation::new(shared.credit.limit.records),
             shared,
             jobs,
@@ -184,24 +184,12 @@ impl Acquirer {
 
     /// Acquires records and hands them out as jobs; starts long polls on the shards that have none.
     async fn acquire(&mut self, turn: &Turn, bytes_max: usize) -> Result<(), WorkError> {
-        let id = self.shared.inner.host.random_u64().max(1);
-        let grant = match self.request_records(id, turn, bytes_max).await {
+        let grant = match self.request_records(turn, bytes_max).await {
             Ok(grant) => grant,
             Err(error) => return self.handle_request_error(turn.node, &error),
         };
 
-        // A leader that lost its role or its majority cannot tell whether its grant will still be committed.
-        let acquired = self.check_response(turn.node, &turn.partitions, &grant.frame)?;
-        let is_undecided = |code| {
-            matches!(
-                code,
-                Code::NotLeader | Code::NoQuorum | Code::OutcomeUnknown | Code::TimedOut | Code::ShuttingDown
-            )
-        };
-        let failed =
-            acquired.partitions.iter().filter(|it| it.error.as_ref().is_some_and(|error| is_undecided(error.code)));
-        self.abandoner.abandon(id, failed.map(partition_of).collect());
-
+        self.check_response(turn.node, &turn.partitions, &grant.frame)?;
         let supplied = grant.count_records();
         let granted = grant.into_jobs(&self.shared, |partition| find_route(&turn.partitions, partition))?;
         for shard in self.rotation.finish_turn(turn, &supplied) {
@@ -220,31 +208,33 @@ impl Acquirer {
     }
 
     /// Sends a leasing request, and abandons it if its outcome stays unknown.
-    async fn request_records(&mut self, id: u64, turn: &Turn, bytes_max: usize) -> Result<Grant, RequestError> {
+    async fn request_records(&mut self, turn: &Turn, bytes_max: usize) -> Result<Grant, RequestError> {
         let partitions = || turn.partitions.iter().map(|(partition, _)| *partition).collect();
         let connecting = self.shared.inner.cluster.connection(turn.node);
         let connection = self.shared.await_while_leader(turn.node, partitions(), connecting).await?;
 
         let wait = if self.rotation.has_single_shard() { LEASING_WAIT } else { Duration::ZERO };
         let capacity = CreditAmount { records: turn.records_max, bytes: bytes_max };
+        let id = self.shared.inner.host.random_u64().max(1);
         let request = self.build_request(id, &turn.partitions, capacity, wait);
 
         // The request has its own task, so that its records are returned to the queue even if the acquirer stops
         // waiting for them.
         let (response_tx, response_rx) = oneshot::channel();
         let settlements = self.settlements.clone();
+        let abandoner = self.abandoner.clone();
+        let requested = partitions();
         let sent_at = clock::now();
         self.shared.inner.host.spawn(Box::pin(async move {
             let response = connection.call(request, wait + RESPONSE_TIMEOUT_MARGIN).await;
+            abandoner.abandon(id, undecided_partitions(requested, &response));
             drop(response_tx.send(response.map(|frame| Grant::new(frame, sent_at, settlements))));
         }));
 
-        let response = async { response_rx.await.unwrap_or(Err(RequestError::Closed)) };
+        let response = async { Ok(response_rx.await.unwrap_or(Err(RequestError::Closed))) };
         let response = self.shared.await_while_leader(turn.node, partitions(), response).await;
-        if let Err(RequestError::Unreachable { .. } | RequestError::TimedOut { .. }) = &response {
-            self.abandoner.abandon(id, partitions());
-        }
-        response
+        // The partitions have new leaders, which need not wait until the request to the old one times out.
+        response.inspect_err(|_| self.abandoner.abandon(id, partitions()))?
     }
 
     /// Starts a long poll on a shard. The request has a task of its own, so that it continues while the acquirer waits
@@ -279,18 +269,13 @@ impl Acquirer {
         let (node, partitions) = self.rotation.shard(shard);
         let partitions = partitions.to_vec();
         match poll_result {
-            Ok(frame) => self.check_response(node, &partitions, &frame).map(drop),
+            Ok(frame) => self.check_response(node, &partitions, &frame),
             Err(error) => self.handle_request_error(node, &error),
         }
     }
 
-    /// Extracts a node's response to a request for these partitions, and handles rejections.
-    fn check_response<'f>(
-        &mut self,
-        node: NodeId,
-        requested: &[RoutedPartition],
-        frame: &'f Frame,
-    ) -> Result<&'f Acquired, WorkError> {
+    /// Handles the rejections in a node's response to a request for these partitions.
+    fn check_response(&mut self, node: NodeId, requested: &[RoutedPartition], frame: &Frame) -> Result<(), WorkError> {
         let Message::Acquired(acquired) = &frame.message else {
             return Err(unexpected_response(&format!("node {node}"), "Acquire", &frame.message).into());
         };
@@ -334,7 +319,7 @@ impl Acquirer {
                 }
             }
         }
-        Ok(acquired)
+        Ok(())
     }
 
     fn handle_request_error(&mut self, node: NodeId, error: &RequestError) -> Result<(), WorkError> {

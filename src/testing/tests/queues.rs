@@ -1,8 +1,14 @@
 //! Tests of work queues on a simulated cluster, mostly of three nodes whose leaders are killed.
 
+mod attempts;
 mod credit;
+mod forwarding;
 mod invalid_input;
 mod leaders;
+mod lease_options;
+mod metrics;
+mod scheduling;
+mod selection;
 mod settings;
 
 use super::{TIMEOUT, TestCluster};
@@ -48,6 +54,20 @@ fn record_number(record: &Delivery) -> u32 {
     std::str::from_utf8(record.value.as_deref().unwrap()).unwrap().parse().unwrap()
 }
 
+fn record_numbers(jobs: &[Job]) -> Vec<u32> {
+    jobs.iter().map(|job| record_number(&job.record)).collect()
+}
+
+/// Runs a test in two queue modes: `any`, whose leases only the leader knows, and `keyed`, whose leases are in the log.
+fn in_both_modes(queue: &str, records: u32, test: impl AsyncFn(&TestCluster, &Client)) {
+    for mode in ["any", "keyed"] {
+        TestCluster::builder().seed(40).run(async |cluster| {
+            eprintln!("mode {mode}");
+            test(&cluster, &setup(&cluster, 1, &format!("mode={mode} {queue}"), records).await).await;
+        });
+    }
+}
+
 /// Kills the leader of the first partition, and starts it again once another node leads.
 async fn replace_leader(cluster: &TestCluster) {
     let leader = cluster.leader(&jobs_topic(), 0).await;
@@ -71,6 +91,23 @@ async fn drain_jobs(jobs: &mut Jobs) -> Vec<Job> {
         all.extend(batch.unwrap().unwrap());
     }
     all
+}
+
+/// Accepts jobs one by one until none has arrived for a second, and returns their numbers in that order.
+async fn process_in_turn(jobs: &mut Jobs) -> Vec<u32> {
+    let mut numbers = Vec::new();
+    while let Ok(job) = timeout(Duration::from_secs(1), jobs.next()).await {
+        let job = job.unwrap().unwrap();
+        numbers.push(record_number(&job.record));
+        job.done().await.unwrap();
+    }
+    numbers
+}
+
+/// Adds up a counter of the queue over all partitions.
+async fn total(client: &Client, counter: impl Fn(&QueuePartition) -> u64) -> u64 {
+    let states = client.admin().describe_queue(&workers_group(), &[jobs_topic()], None).await.unwrap();
+    states.iter().map(|queue| counter(&queue.state)).sum()
 }
 
 /// Returns the queue's state in the first partition.

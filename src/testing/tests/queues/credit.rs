@@ -63,6 +63,22 @@ fn backlog_on_one_node_does_not_stop_a_worker_from_receiving_jobs_from_other_nod
 }
 
 #[test]
+fn idle_worker_of_many_partitions_receives_a_record_from_each_without_delay() {
+    TestCluster::builder().nodes(1).seed(63).run(|cluster| async move {
+        let client = setup(&cluster, 20, "", 0).await;
+        let mut jobs = start_worker(&client, 4).await;
+        assert!(drain_jobs(&mut jobs).await.is_empty());
+
+        for partition in (0..20).rev() {
+            fill_partitions(&client, partition..partition + 1, 1, 1).await;
+            let job = timeout(Duration::from_millis(50), jobs.next()).await.unwrap().unwrap().unwrap();
+            assert_eq!(job.record.partition, partition);
+            job.done().await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn queue_worker_exceeds_its_limit_on_bytes_in_flight_by_at_most_one_record() {
     TestCluster::builder().seed(62).run(|cluster| async move {
         let client = setup(&cluster, 3, "mode=keyed", 0).await;

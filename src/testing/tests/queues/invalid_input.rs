@@ -39,6 +39,7 @@ fn work_queue_reports_the_specific_problem_with_each_invalid_lease_or_ack_reques
             records_max,
             bytes_max: 0,
             wait_ms: 0,
+            options: Default::default(),
         };
         let Message::Acquired(Acquired { partitions }) = send_request(&mut stream, acquire("nobody", 1)).await else {
             panic!()

@@ -6,20 +6,6 @@ use crate::{
     client::{AdminError, RequestError},
 };
 
-fn record_numbers(jobs: &[Job]) -> Vec<u32> {
-    jobs.iter().map(|job| record_number(&job.record)).collect()
-}
-
-/// Runs a test in two queue modes: `any`, whose leases only the leader knows, and `keyed`, whose leases are in the log.
-fn in_both_modes(queue: &str, records: u32, test: impl AsyncFn(&TestCluster, &Client)) {
-    for mode in ["any", "keyed"] {
-        TestCluster::builder().seed(40).run(async |cluster| {
-            eprintln!("mode {mode}");
-            test(&cluster, &setup(&cluster, 1, &format!("mode={mode} {queue}"), records).await).await;
-        });
-    }
-}
-
 #[test]
 fn acknowledging_a_batch_of_jobs_and_browsing_a_queue_both_survive_leader_changes() {
     in_both_modes("", 7, async |cluster, client| {
@@ -145,7 +131,7 @@ fn worker_does_not_overestimate_its_lease_when_the_network_delays_delivery_of_a_
         // The second job arrives just after a round of renewals.
         tokio::time::sleep(Duration::from_millis(300)).await;
         first.done().await.unwrap();
-        cluster.delay_frames_to_clients(leader, Duration::from_millis(2_800));
+        cluster.delay_frames_to_clients(leader, Duration::from_millis(2_200));
         let mut late = next_job(&mut worker).await;
         cluster.isolate_clients(TIMEOUT);
         timeout(Duration::from_millis(202), late.lost()).await.expect("the job should be lost when its lease expires");
@@ -175,6 +161,8 @@ fn acknowledging_a_job_fails_if_it_was_dead_lettered_while_its_worker_was_unreac
         let mut job = next_job(&mut start_worker(&client, 1).await).await;
         cluster.isolate_clients(Duration::from_secs(4));
         job.lost().await;
+        let redelivered = next_job(&mut start_worker(&cluster.client().await, 1).await).await;
+        redelivered.fail("failed").await.unwrap();
         wait_for_state(&client, |state| state.dead == 1).await;
         assert!(matches!(job.done().await, Err(WorkError::Lost { offset: 0, .. })));
     });
@@ -392,7 +380,14 @@ fn acknowledgement_of_a_range_of_queue_records_survives_a_leader_change() {
         let partitions = vec![(topic, 0)];
         send_request(
             &mut stream,
-            Acquire { group: workers_group(), partitions, records_max: 5, bytes_max: 0, wait_ms: 9_000 },
+            Acquire {
+                group: workers_group(),
+                partitions,
+                records_max: 5,
+                bytes_max: 0,
+                wait_ms: 9_000,
+                options: Default::default(),
+            },
         )
         .await;
         let settled = vec![(Lease { first: 0, end: 3, id: 0, attempt: 0 }, Verdict::Accept)];

@@ -5,6 +5,7 @@ mod consume;
 mod load;
 mod page_cache;
 mod probe;
+mod queues;
 mod usage;
 mod work;
 
@@ -37,6 +38,8 @@ pub(super) enum Command {
     Latency(consume::LatencyArgs),
     /// Measure work queue throughput: records produced, delivered to a worker and completed per second
     Work(work::WorkArgs),
+    /// Measure work queues under difficult loads, each against a baseline from the same run
+    Queues(queues::QueuesArgs),
 }
 
 /// Options of the temporary topic that a benchmark creates and deletes, and of the disk probe.
@@ -153,6 +156,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         Command::Produce(args) => run_produce(context, args).await,
         Command::Consume(args) => consume::run(context, args).await,
         Command::Work(args) => work::run(context, args).await,
+        Command::Queues(args) => queues::run(context, args).await,
         Command::Latency(args) => consume::run_latency(context, args).await,
     }
 }

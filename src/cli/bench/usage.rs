@@ -21,21 +21,34 @@ pub(super) struct ResourceUsage {
 impl ResourceUsage {
     /// Samples the current usage; `None` if it is unavailable.
     pub(super) fn sample(cluster: &ClusterFile) -> Option<Self> {
-        let pids: Option<Vec<u32>> = cluster.nodes.iter().map(|node| node.pid).collect();
-        let pids = pids.filter(|pids| !pids.is_empty())?;
-        let mut cpu_s = read_cpu_s(Path::new("/proc/self"))?;
-        let mut node_rss_mb = 0.0_f64;
-        for pid in pids {
-            let process = PathBuf::from(format!("/proc/{pid}"));
-            cpu_s += self::read_cpu_s(&process)?;
-            node_rss_mb = node_rss_mb.max(read_rss_mb(&process)?);
-        }
+        let nodes = NodeUsage::sample_all(cluster)?;
+        let cpu_s = read_cpu_s(Path::new("/proc/self"))? + nodes.iter().map(|node| node.cpu_s).sum::<f64>();
+        let node_rss_mb = nodes.iter().map(|node| node.rss_mb).fold(0.0, f64::max);
         Some(Self { cpu_s, node_rss_mb })
     }
 
     /// Seconds of CPU since `before`, in all processes together.
     pub(super) fn cpu_s_since(&self, before: &Self) -> f64 {
         self.cpu_s - before.cpu_s
+    }
+}
+
+/// Sample of one node's resource usage.
+pub(super) struct NodeUsage {
+    /// CPU time since the node started, in seconds.
+    pub(super) cpu_s: f64,
+    /// Resident memory, in megabytes.
+    pub(super) rss_mb: f64,
+}
+
+impl NodeUsage {
+    /// Samples the current usage of each node; `None` if it is unavailable.
+    pub(super) fn sample_all(cluster: &ClusterFile) -> Option<Vec<Self>> {
+        let samples = cluster.nodes.iter().map(|node| {
+            let process = PathBuf::from(format!("/proc/{}", node.pid?));
+            Some(Self { cpu_s: read_cpu_s(&process)?, rss_mb: read_rss_mb(&process)? })
+        });
+        samples.collect::<Option<Vec<_>>>().filter(|samples| !samples.is_empty())
     }
 }
 

@@ -85,8 +85,7 @@ pub(in crate::cli) async fn run(context: CommandContext, args: WorkArgs) -> anyh
 
         let record = Record::new(topic.clone(), vec![b'x'; args.bed.size]);
         if let Some(backlog) = args.backlog {
-            produce_record_copies(&client, &record, backlog).await?;
-            return drain_backlog(&context, &args, &extra_clients[0], &topic, backlog).await;
+            return drain_backlog(&context, &args, (&client, &extra_clients[0]), &record, backlog).await;
         }
         produce_record_copies(&client, &record.key(ALWAYS_FAILING_KEY), args.blocked.unwrap_or(0)).await?;
 
@@ -243,19 +242,23 @@ async fn produce_record_copies(client: &Client, record: &Record, records: u64) -
     producer.close().await.map(drop).map_err(error_with_advice)
 }
 
-/// Drains a backlog one batch at a time, and prints the rate and the latency of acquiring a batch.
+/// Drains a backlog of copies of `record` one batch at a time, and prints the rate and the latency of acquiring a
+/// batch. Each run starts with the whole backlog.
 async fn drain_backlog(
     context: &CommandContext,
     args: &WorkArgs,
-    client: &Client,
-    topic: &TopicName,
-    mut remaining: u64,
+    (client, worker_client): (&Client, &Client),
+    record: &Record,
+    backlog: u64,
 ) -> anyhow::Result<ExitCode> {
+    let mut remaining = 0;
     for batch_size in &args.unsettled {
-        let worker = client.worker("bench".parse()?).topics([topic.clone()]).concurrency(*batch_size);
+        produce_record_copies(client, record, backlog - remaining).await?;
+        remaining = backlog;
+
+        let worker = worker_client.worker("bench".parse()?).topics([record.topic.clone()]).concurrency(*batch_size);
         let mut jobs = worker.jobs().await.map_err(error_with_advice)?;
 
-        let backlog = remaining;
         let started = clock::now();
         let mut acquire_latency = new_histogram()?;
         while remaining > 0 && (clock::now() - started).as_secs() < args.seconds {

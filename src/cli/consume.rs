@@ -270,11 +270,20 @@ impl<'a> TopicReader<'a> {
         let group = args.group.as_ref().filter(|_| is_bounded);
         let mut end_committed = pin!(wait_until_committed(admin, group, &args.topic, remaining.clone()));
         let poll_timeout = if is_bounded && args.filter.is_some() { FILTERED_POLL_TIMEOUT } else { POLL_TIMEOUT };
+        let mut last_position_sum = 0;
 
         loop {
             let is_count_reached = args.count.is_some_and(|count| self.consumed_count >= count);
             if is_count_reached || (is_bounded && is_at_end(consumer, &args.topic, remaining)) {
                 return Ok(None);
+            }
+
+            // Skipping records that the filter does not match is progress, not a wait.
+            if args.filter.is_some() {
+                let position_sum: u64 = remaining.keys().filter_map(|it| consumer.position(&args.topic, *it)).sum();
+                if std::mem::replace(&mut last_position_sum, position_sum) != position_sum {
+                    self.idle.since.set(Some(clock::now()));
+                }
             }
 
             self.idle.remaining.replace(remaining.keys().copied().collect());

@@ -87,6 +87,8 @@ pub(super) struct Backlog {
     selections: BTreeMap<Arc<str>, Selection>,
     /// The retries that went before new records, in units of `1 / NEW_RECORDS_PER_RETRY`.
     retry_debt: u64,
+    /// The end of the last retry that was taken, unless a new record was taken since.
+    last_retry_end: u64,
 }
 
 impl Backlog {
@@ -179,6 +181,7 @@ impl Backlog {
             taken.push((first, end));
             remaining = if kind == Kind::Alone { 0 } else { remaining - (end - first) };
             accepts_suspect = false;
+            self.last_retry_end = if kind == Kind::Retry { end } else { 0 };
             self.retry_debt = match kind {
                 Kind::First => self.retry_debt.saturating_sub(end - first),
                 _ => (self.retry_debt + (end - first) * NEW_RECORDS_PER_RETRY)
@@ -196,9 +199,11 @@ impl Backlog {
             return Some(suspect);
         }
 
-        let retries_must_wait = self.retry_debt >= RETRY_BURST * NEW_RECORDS_PER_RETRY;
+        // Once the retries have started over at a lower offset, some are failing again and again.
+        let is_burst_over = self.retry_debt >= RETRY_BURST * NEW_RECORDS_PER_RETRY;
+        let must_wait = |it: &Candidate| it.kind == Kind::Retry && (is_burst_over || it.first < self.last_retry_end);
         let candidates = kinds.iter().filter_map(|kind| ready.first(*kind));
-        candidates.min_by_key(|it| (Reverse(it.priority), retries_must_wait && it.kind == Kind::Retry, it.first))
+        candidates.min_by_key(|it| (Reverse(it.priority), must_wait(it), it.first))
     }
 
     fn ready_for(&self, demand: &Demand) -> Option<&ReadyRecords> {

@@ -121,7 +121,7 @@ fn scheduled_records_are_delivered_once_and_in_order_while_leaders_crash_and_rec
         let (client, schedule) = setup(&cluster, 200).await;
         let start_ms = cluster.now_ms() + 2_000;
         let due_ms = |n: u32| start_ms + u64::from(n * 7_919 % 120) * 100;
-        schedule_records(&client, &schedule, (0..3_000).map(|n| (n, due_ms(n)))).await;
+        schedule_records(&client, &schedule, (0..1_200).map(|n| (n, due_ms(n)))).await;
 
         let mut cancelled = Vec::new();
         for (round, topic) in (0..).zip([&schedule, &jobs_topic(), &schedule, &schedule]) {
@@ -135,9 +135,9 @@ fn scheduled_records_are_delivered_once_and_in_order_while_leaders_crash_and_rec
         }
 
         wait_for_state(&client, &schedule, |state| state.unsettled == 0).await;
-        assert!(state(&client, &schedule, None).await.end > 3_000, "records should have been rewritten");
+        assert!(state(&client, &schedule, None).await.end > 1_200, "records should have been rewritten");
         assert!(!cancelled.is_empty());
-        let mut expected: Vec<_> = (0..3_000).filter(|n| !cancelled.contains(n)).collect();
+        let mut expected: Vec<_> = (0..1_200).filter(|n| !cancelled.contains(n)).collect();
         expected.sort_by_key(|n| due_ms(*n));
         assert_eq!(delivered(&client).await.iter().map(record_number).collect::<Vec<_>>(), expected);
     });

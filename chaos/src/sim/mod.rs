@@ -123,7 +123,7 @@ impl Options {
         }
     }
 
-    /// Returns these options with a work queue of this mode, and every kind of job that the mode supports.
+    /// Returns these options with a work queue of this mode, and a mixed workload.
     pub fn with_queue(self, mode: highwater::types::QueueMode) -> Self {
         Self { queue: Some(mode), queue_workload: QueueWorkload::mixed(mode), ..self }
     }

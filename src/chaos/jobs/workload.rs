@@ -75,7 +75,7 @@ impl Default for QueueWorkload {
             scheduled_one_in: 3,
             delay_ms: (0, 1_000),
             far_one_in: 0,
-            far_delay_ms: (6_000, 12_000),
+            far_delay_ms: (4_000, 6_000),
             cancel_one_in: 0,
             cancel_after_percent: (0, 110),
             schedule_retention_ms: None,
@@ -94,7 +94,7 @@ impl Default for QueueWorkload {
 }
 
 impl QueueWorkload {
-    /// Returns a workload with every kind of job that a queue of this mode supports.
+    /// Returns a workload with every kind of job that a queue of this mode can keep up with.
     pub fn mixed(mode: QueueMode) -> Self {
         Self {
             // In the other modes a single worker receives all jobs of a partition.
@@ -106,7 +106,8 @@ impl QueueWorkload {
             cancel_one_in: 4,
             schedule_retention_ms: Some(1_000),
             rejected_one_in: 17,
-            poison_one_in: 97,
+            // In an ordered mode each crash blocks keys for a whole lease, so the backlog would keep growing.
+            poison_one_in: if mode == QueueMode::Any { 97 } else { 0 },
             ..Self::default()
         }
     }

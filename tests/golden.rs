@@ -47,16 +47,19 @@ fn assert_golden_format<M: Machine<Reply: Debug> + Default>(
         );
     }
 
+    let written = machine.checkpoint();
     let is_known = |kind: &u8| {
         let command = Command { kind: *kind, body: Bytes::new() };
-        let reply = M::default().apply(EntryContext { index: 1, term: 3, stamp_ms: 0 }, &command, &mut Vec::new());
+        // Some kinds are known only in some states, such as after the upgrade of queues.
+        let mut probe = M::default();
+        probe.restore(&written).unwrap();
+        let reply = probe.apply(EntryContext { index: 1_000, term: 3, stamp_ms: 0 }, &command, &mut Vec::new());
         !format!("{reply:?}").contains("UnknownCommand")
     };
     let known: BTreeSet<u8> = (0..=u8::MAX).filter(is_known).collect();
     let covered_kinds = commands.iter().map(|command| command.kind).chain(kinds_tested_elsewhere.iter().copied());
     assert_eq!(known, covered_kinds.collect(), "{name}: golden files must cover every command kind");
 
-    let written = machine.checkpoint();
     golden(&format!("machines/{name}-checkpoint-v{version}{suffix}.hex"), &written);
     assert_eq!(written[0], version);
 
@@ -102,7 +105,7 @@ fn partition_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fil
         "partition",
         partition::CHECKPOINT_VERSION,
         "",
-        &[&QUEUE_COMMAND_KINDS[..], &UPGRADED_COMMAND_KINDS, &[partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER]].concat(),
+        &[&QUEUE_COMMAND_KINDS[..], &LEVEL_3_COMMAND_KINDS, &[partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER]].concat(),
         &commands,
     );
 
@@ -146,7 +149,7 @@ fn partition_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fil
     ];
 
     let other_kinds = [partition::TRIM, partition::EXPIRE_PRODUCERS, partition::PRODUCE_ALLOWING_UNKNOWN_PRODUCER];
-    let other_kinds = [&other_kinds[..], &UPGRADED_COMMAND_KINDS].concat();
+    let other_kinds = [&other_kinds[..], &LEVEL_3_COMMAND_KINDS].concat();
     let version = partition::CHECKPOINT_VERSION_QUEUES;
     assert_golden_format::<partition::PartitionMachine>("partition-queues", version, "", &other_kinds, &commands);
 
@@ -234,14 +237,8 @@ fn schedule_commands() -> Vec<Command> {
     ]
 }
 
-/// Command kinds that need feature level 3.
-const UPGRADED_COMMAND_KINDS: [u8; 5] = [
-    queue::UPGRADE_QUEUES,
-    queue::RESERVE_DELIVERIES,
-    queue::UPDATE_SCHEDULE,
-    queue::REWRITE_SCHEDULED,
-    partition::PRODUCE_AFTER_GAP,
-];
+/// Command kinds of feature level 3 that a partition knows before its queues are upgraded.
+const LEVEL_3_COMMAND_KINDS: [u8; 2] = [queue::UPGRADE_QUEUES, partition::PRODUCE_AFTER_GAP];
 
 /// Command kinds of work queues.
 const QUEUE_COMMAND_KINDS: [u8; 4] =

@@ -7,7 +7,8 @@ use super::{
     abandon::{Abandoner, undecided_partitions},
     credit::CreditAmount,
     grant::{Grant, GrantedJobs, partition_of},
-    is_queue_setting_for, isolation,
+    is_queue_setting_for,
+    isolation::{self, IsolatedJob},
     rotation::{Rotation, RoutedPartition, ShardId, Turn},
     settler::Settlement,
 };
@@ -58,6 +59,8 @@ pub(super) struct Acquirer {
     /// Whether some long poll ignores suspects, because the worker held one when it was sent.
     do_polls_ignore_suspects: bool,
     node_retry_at: BTreeMap<NodeId, Instant>,
+    /// A job that still ran alone when acquiring resumed.
+    isolated: Option<IsolatedJob>,
 }
 
 impl Acquirer {
@@ -78,6 +81,7 @@ impl Acquirer {
             long_polls: FuturesUnordered::new(),
             do_polls_ignore_suspects: false,
             node_retry_at: BTreeMap::new(),
+            isolated: None,
         }
     }
 
@@ -201,8 +205,13 @@ impl Acquirer {
         }
 
         match granted {
-            GrantedJobs::Concurrent(jobs) => jobs.into_iter().for_each(|job| drop(self.jobs.send(Ok(job)))),
-            GrantedJobs::Alone(job) => isolation::run_alone(&self.shared, *job, &self.jobs).await,
+            GrantedJobs::Concurrent(jobs) => {
+                if let Some(isolated) = self.isolated.take_if(|_| !jobs.is_empty()) {
+                    isolated.end_isolation(&self.shared);
+                }
+                jobs.into_iter().for_each(|job| drop(self.jobs.send(Ok(job))));
+            }
+            GrantedJobs::Alone(job) => self.isolated = isolation::run_alone(&self.shared, *job, &self.jobs).await,
         }
         Ok(())
     }

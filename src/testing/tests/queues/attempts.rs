@@ -139,6 +139,35 @@ fn application_that_keeps_its_jobs_still_receives_a_record_that_should_run_alone
 }
 
 #[test]
+fn long_job_is_charged_for_a_lost_worker_unless_another_job_has_joined_it() {
+    for (is_joined, failures) in [(false, 3), (true, 0)] {
+        TestCluster::builder().nodes(1).seed(77).run(async |cluster| {
+            let client = setup(&cluster, 1, "backoff=0", 1).await;
+            lose_workers(&cluster, 2).await;
+            let crashing = cluster.client().await;
+            let mut jobs = start_worker(&crashing, 2).await;
+            let mut held = vec![next_job(&mut jobs).await];
+
+            sleep(Duration::from_secs(35)).await;
+            if is_joined {
+                produce(&client, 1..2).await;
+            }
+            held.extend(drain_jobs(&mut jobs).await);
+            assert_eq!(held.len(), 1 + usize::from(is_joined));
+            crashing.close();
+
+            let mut jobs = start_worker(&client, 1).await;
+            let mut job = next_job(&mut jobs).await;
+            if job.record.offset == 1 {
+                job.done().await.unwrap();
+                job = next_job(&mut jobs).await;
+            }
+            assert_eq!(job.failures(), failures);
+        });
+    }
+}
+
+#[test]
 fn grant_whose_response_died_with_the_leader_costs_neither_an_attempt_nor_a_whole_lease() {
     TestCluster::builder().seed(73).run(async |cluster| {
         let client = setup(&cluster, 1, "mode=keyed attempts=1 lease=10m", 2).await;

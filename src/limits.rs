@@ -165,8 +165,8 @@ pub const QUEUE_RUNS_MAX: usize = 100_000;
 pub const QUEUE_EXACT_RETRIES_MAX: usize = 10_000;
 /// Number of a partition's oldest ready records among which a queue with priorities chooses.
 pub const QUEUE_PRIORITY_WINDOW: u64 = 100_000;
-/// Maximum number of different filters of workers whose matches a queue tracks per partition. Beyond it, the records are
-/// checked anew for the filter that was unused for longest.
+/// Maximum number of different filters that a queue's workers use in one partition at a time. A worker with a further
+/// filter waits.
 pub const QUEUE_WORKER_FILTERS_MAX: usize = 1_024;
 /// Maximum length of a worker's name, in bytes; a longer one is cut.
 pub const QUEUE_WORKER_NAME_BYTES_MAX: usize = 128;

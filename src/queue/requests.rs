@@ -54,6 +54,7 @@ pub(crate) enum QueueRequest {
     Renew(Renewal, QueueReplySlot<Vec<SettleResult>>),
     Abandon(Vec<u64>, QueueReplySlot<()>),
     Describe(DescribeRequest, QueueReplySlot<(QueuePartition, QueueDetails)>),
+    Disconnect { owner: u64 },
     ForwardingError(Option<String>),
     Expire { end: u64 },
 }

@@ -10,6 +10,9 @@ use crate::{
 };
 use std::collections::{BTreeMap, VecDeque};
 
+/// The most keys with parked records that a description checks against the index of retries.
+const SAMPLED_KEYS_MAX: usize = 50_000;
+
 /// The order of the outstanding records within each key. Keys are identified by their hashes.
 #[derive(Default)]
 pub(in crate::queue) struct PerKeyQueues {
@@ -113,14 +116,19 @@ impl PerKeyQueues {
 
     /// Counts the keys whose head has failed, and the records parked behind those heads. `None` if there are none.
     pub(in crate::queue) fn count_blocked(&self, cursor: &QueueCursor) -> Option<Blocked> {
+        let has_failed = |state: &DeliveryState| state.failures().is_some_and(|failures| failures.attempts > 0);
+        let failed_runs = cursor.unsettled_runs().filter(|(.., state)| has_failed(state));
+        let exact = failed_runs.flat_map(|(first, end, _)| self.key_of_head.range(first..end));
+
+        // The index of retries may have millions of heads, and as many keys may have parked records.
+        let sampled = self.parked.keys().take(if cursor.retries().is_empty() { 0 } else { SAMPLED_KEYS_MAX });
+        let indexed = sampled.filter_map(|key| Some((self.head_of_key.get(key)?, key)));
+        let indexed = indexed.filter(|(head, _)| cursor.retries().cohort_of(**head).is_some());
+
         let mut blocked = Blocked::default();
         let mut records_max = 0;
-        for (key, parked) in &self.parked {
-            let Some(&head) = self.head_of_key.get(key) else { continue };
-            if cursor.state(head).and_then(DeliveryState::failures).is_none_or(|failures| failures.attempts == 0) {
-                continue;
-            }
-
+        for (&head, key) in exact.chain(indexed) {
+            let Some(parked) = self.parked.get(key) else { continue };
             blocked.keys += 1;
             blocked.records += parked.len() as u64;
             if (parked.len(), blocked.worst) > (records_max, head) {

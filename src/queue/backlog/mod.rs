@@ -85,6 +85,8 @@ pub(super) struct Backlog {
     /// In modes `exclusive` and `failover`, the first outstanding record.
     head: Option<u64>,
     selections: BTreeMap<Arc<str>, Selection>,
+    /// The last time that a filter was one too many, in milliseconds since 1970.
+    filter_refused_ms: Option<u64>,
     /// The retries that went before new records, in units of `1 / NEW_RECORDS_PER_RETRY`.
     retry_debt: u64,
     /// The end of the last retry that was taken, unless a new record was taken since.
@@ -165,10 +167,15 @@ impl Backlog {
         let mut taken = Vec::new();
         let mut remaining = if self.has_leases_of_unknown_keys() { 0 } else { records_max };
         let mut accepts_suspect = !demand.holds_suspect;
+        let mut taken_priority = None;
         while remaining > 0
-            && let Some(Candidate { kind, first, end, .. }) = self.next_candidate(demand, kinds, accepts_suspect)
+            && let Some(Candidate { kind, priority, first, end }) = self.next_candidate(demand, kinds, accepts_suspect)
         {
             let is_suspect = matches!(kind, Kind::Suspect | Kind::Alone);
+            // A response that is cut for its size keeps the lowest offsets, so it must not mix priorities.
+            if *taken_priority.get_or_insert(priority) != priority {
+                break;
+            }
             let end = end.min(first + if is_suspect { 1 } else { remaining });
 
             // The cursor is ahead of this index during a turn: entries are applied first, and their effects last.

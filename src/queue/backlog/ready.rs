@@ -38,6 +38,13 @@ impl ReadyRecords {
         self.sets.entry((kind, Reverse(priority))).or_default().insert(first, end);
     }
 
+    /// Adds those of the records `first .. end` that `other` has.
+    pub(super) fn copy_from(&mut self, other: &Self, first: u64, end: u64) {
+        for ((kind, Reverse(priority)), set) in &other.sets {
+            set.within(first, end).for_each(|(first, end)| self.insert(*kind, *priority, first, end));
+        }
+    }
+
     pub(super) fn remove(&mut self, first: u64, end: u64) {
         self.sets.retain(|_, set| {
             set.remove(first, end);

@@ -16,6 +16,9 @@ use crate::{
 use highwater_util::Bug;
 use std::sync::Arc;
 
+/// The time for which a filter counts as in use after a request, in milliseconds; longer than a worker's long poll.
+const FILTER_IN_USE_MS: u64 = 40_000;
+
 /// The settings of a queue that decide what a scan reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::queue) struct ScanRules {
@@ -79,7 +82,7 @@ impl Backlog {
 
         // Retries do not count as `wanted` records: they could fill every request, and new records would never be read.
         let has_enough = self.ready_for(demand).is_some_and(|ready| match (self.rules.has_priorities, wanted) {
-            (true, _) => ready.count(&[Kind::First, Kind::Retry]) >= limits::QUEUE_PRIORITY_WINDOW,
+            (true, _) => ready.count(&[Kind::First]) >= limits::QUEUE_PRIORITY_WINDOW,
             (false, 0) => ready.count(&[Kind::First, Kind::Retry]) > 0,
             (false, _) => ready.count(&[Kind::First]) >= wanted,
         });
@@ -115,7 +118,7 @@ impl Backlog {
         // A scan that leaves a gap after the admitted records admits none; the same goes for a selection.
         let end = scan.first + scan.records.len() as u64;
         let continuing = |position: u64| if scan.first <= position { position.min(end) } else { end };
-        let admit_from = if self.admits_by_scan() { continuing(self.admitted) } else { end };
+        let admit_from = if self.admits_by_scan() && !self.keys.is_full() { continuing(self.admitted) } else { end };
         let selection = scan.filter.as_ref().and_then(|filter| self.selections.get_mut(filter));
         let select_from = selection.as_ref().map_or(end, |selection| continuing(selection.scanned));
 
@@ -151,7 +154,10 @@ impl Backlog {
         }
 
         if let Some(selection) = selection.filter(|_| select_from < end) {
-            selected.into_iter().for_each(|(first, end, ())| selection.matches.insert(first, end));
+            for (first, end, ()) in selected {
+                selection.matches.insert(first, end);
+                selection.ready.copy_from(&self.ready, first, end);
+            }
             selection.scanned = end;
         }
         keyless.into_iter().for_each(|(first, end, ())| self.keyless.insert(first, end));
@@ -166,12 +172,18 @@ impl Backlog {
         for (first, end, disposition) in dropped {
             withheld.extend(self.withhold_free(first, end).into_iter().map(|(first, end)| (first, end, disposition)));
         }
-        self.refresh(cursor, admit_from.min(select_from), end, now_ms);
+        self.refresh(cursor, admit_from, end, now_ms);
         blocked_heads.into_iter().for_each(|head| self.remove_ready(head, head + 1));
         withheld
     }
 
-    /// Starts or keeps tracking the records that a worker's filter matches.
+    /// Whether a worker waits because the queue tracks too many filters.
+    pub(in crate::queue) fn is_refusing_filters(&self, now_ms: u64) -> bool {
+        self.filter_refused_ms.is_some_and(|refused_ms| now_ms.saturating_sub(refused_ms) < FILTER_IN_USE_MS)
+    }
+
+    /// Starts or keeps tracking the records that a worker's filter matches. Beyond the limit of filters in use, the
+    /// worker gets no records.
     pub(in crate::queue) fn track_filter(&mut self, cursor: &QueueCursor, demand: &Demand, now_ms: u64) {
         let Some(filter) = &demand.filter else { return };
         if let Some(selection) = self.selections.get_mut(filter) {
@@ -180,9 +192,13 @@ impl Backlog {
         }
 
         if self.selections.len() >= limits::QUEUE_WORKER_FILTERS_MAX {
-            let oldest = self.selections.iter().min_by_key(|(_, selection)| selection.used_ms);
-            oldest.map(|(filter, _)| filter.clone()).and_then(|filter| self.selections.remove(&filter));
+            self.selections.retain(|_, selection| now_ms.saturating_sub(selection.used_ms) < FILTER_IN_USE_MS);
         }
+        if self.selections.len() >= limits::QUEUE_WORKER_FILTERS_MAX {
+            self.filter_refused_ms = Some(now_ms);
+            return;
+        }
+
         let selection = Selection {
             scanned: cursor.start(),
             matches: RangeMap::default(),

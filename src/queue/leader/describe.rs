@@ -91,6 +91,13 @@ impl Queue {
                 "too many records wait behind failing or unclaimed keys to read further ones; fix or purge them".into(),
             ),
             (
+                self.backlog.is_refusing_filters(turn.now_ms),
+                format!(
+                    "workers use more than {} different filters; the surplus get no records",
+                    limits::QUEUE_WORKER_FILTERS_MAX
+                ),
+            ),
+            (
                 !deliverable_kinds(cursor).contains(&Kind::First),
                 "too many records wait for a retry; upgrade all nodes to this release to lift the limit".into(),
             ),

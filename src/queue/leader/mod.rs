@@ -182,14 +182,10 @@ impl LeaderQueues {
             Request::Reconcile(topic) => {
                 reconcile::reconcile(machine.queue_state(), topic, &mut self.attached_version, turn.outbox);
             }
-            // A node that shuts down closes connections whose workers carry on with the next leader.
-            Request::Disconnect { .. } if turn.is_handing_over => {}
             Request::Disconnect { owner } => {
                 let is_affected = |queue: &&Queue| queue.leases.len() > 0 || queue.active.is_some();
                 for id in self.queues.values().filter(is_affected).map(|queue| queue.id).collect::<Vec<_>>() {
-                    if let Some((queue, cursor)) = self.touch(machine, id) {
-                        queue.disconnect(cursor, owner, &mut turn);
-                    }
+                    self.handle_queue_request(replica, id, QueueRequest::Disconnect { owner }, &mut turn);
                 }
             }
             Request::Inspect(inspect) if replica.status.ready => (inspect.0)(machine.queue_state()),
@@ -240,9 +236,14 @@ impl LeaderQueues {
                 true => slot.respond(Ok(())),
                 false => self.deferred.push((id, QueueRequest::Abandon(requests, slot))),
             },
+            QueueRequest::Disconnect { owner } => {
+                if !queue.disconnect(cursor, owner, turn) {
+                    self.deferred.push((id, request));
+                }
+            }
             QueueRequest::Describe(request, slot) => slot.respond(Ok(queue.describe(cursor, &request, turn))),
             QueueRequest::ForwardingError(error) => queue.forwarding_error = error,
-            QueueRequest::Expire { end } => queue.expire_below(cursor, end, turn),
+            QueueRequest::Expire { end } => queue.expiring = 0..end,
         }
     }
 
@@ -254,6 +255,7 @@ impl LeaderQueues {
             QueueRequest::Settle { slot, .. } | QueueRequest::Renew(_, slot) => slot.respond(Err(not_ready)),
             QueueRequest::Describe(_, slot) => slot.respond(Err(not_ready)),
             QueueRequest::Watch(..) => self.deferred.push((id, request)),
+            QueueRequest::Disconnect { .. } if !status.ready => self.deferred.push((id, request)),
             QueueRequest::Abandon(_, slot) => slot.respond(Err(not_ready)),
             QueueRequest::Unwatch(token) => {
                 self.queues.get_mut(&id).and_then(|queue| queue.watches.remove(&token));
@@ -262,6 +264,7 @@ impl LeaderQueues {
             }
             QueueRequest::Scanned(_)
             | QueueRequest::Discard(..)
+            | QueueRequest::Disconnect { .. }
             | QueueRequest::ForwardingError(_)
             | QueueRequest::Expire { .. } => {}
         }

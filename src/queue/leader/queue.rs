@@ -14,20 +14,22 @@ use crate::{
     queue::{
         backlog::Backlog,
         leases::{LeaseTable, RecordLease},
-        machine::{NewState, QueueCursor, RangeUpdate, RecordChange, ReserveDeliveries},
+        machine::{DeliveryState, NewState, QueueCursor, RangeUpdate, RecordChange, ReserveDeliveries},
         records::Disposition,
         retries::{self, WorkerLoss},
     },
     types::QueueMode,
 };
 use highwater_util::Bug;
-use std::collections::VecDeque;
+use std::{collections::VecDeque, ops::Range};
 use tokio::time::{Duration, Instant};
 
 /// The age at which an unlogged lease is logged. A job that has run this long survives the death of its leader.
 const LEASE_LOGGING_DELAY: Duration = Duration::from_millis(500);
 /// The most records that a reservation reaches beyond the last delivery; after a crash they count as redeliveries.
 const RESERVED_AHEAD_MAX: u64 = 20_000;
+/// The number of ranges that one command expires, so that applying it does not hold up the partition.
+const EXPIRED_RANGES_PER_STEP_MAX: usize = 8_192;
 
 /// The leader's view of its reservation.
 #[derive(Default)]
@@ -66,6 +68,10 @@ pub(super) struct Queue {
     to_log_again: Vec<u64>,
     /// The number of commands in flight that log leases or move the reservation.
     writes_in_flight: usize,
+    /// The records that have outlived the queue's time to live, and are still to be expired.
+    pub(super) expiring: Range<u64>,
+    /// The number of commands in flight that remove withheld records.
+    drops_in_flight: usize,
     /// The reason why pending records cannot be forwarded.
     pub(super) forwarding_error: Option<String>,
     /// The time at which the queue needs a turn even if nothing happens.
@@ -85,6 +91,8 @@ impl Queue {
             unlogged: VecDeque::new(),
             to_log_again: Vec::new(),
             writes_in_flight: 0,
+            expiring: 0..0,
+            drops_in_flight: 0,
             forwarding_error: None,
             deadline: None,
         };
@@ -129,6 +137,7 @@ impl Queue {
             (FollowUp::Logged(offsets), false) => self.to_log_again.extend(offsets),
             (FollowUp::Logged(_), true) | (FollowUp::Nothing, _) => {}
             (FollowUp::Dropped(ranges), _) => {
+                self.drops_in_flight -= 1;
                 ranges.into_iter().for_each(|(first, end)| self.backlog.restore(cursor, first, end, turn.now_ms));
             }
             (FollowUp::Reserved { withdrawals, .. }, _) if withdrawals < self.reservation.withdrawals => {}
@@ -145,6 +154,7 @@ impl Queue {
             self.release_lost(cursor, &expired, WorkerLoss::LeaseExpired, turn);
         }
 
+        self.expire_next(cursor, turn);
         self.log_leases(cursor, if turn.is_handing_over { Duration::ZERO } else { LEASE_LOGGING_DELAY }, turn);
         if turn.is_handing_over && self.writes_in_flight == 0 && self.reservation.proposed_end > 0 {
             self.reservation.withdrawals += 1;
@@ -162,14 +172,21 @@ impl Queue {
     }
 
     /// Ends the leases of a connection that has closed. In the ordered modes they run out instead, since their jobs may
-    /// still be running.
-    pub(super) fn disconnect(&mut self, cursor: &QueueCursor, owner: u64, turn: &mut Turn<'_>) {
+    /// still be running. Returns whether that is done; if not, the call must be repeated in a later turn.
+    pub(super) fn disconnect(&mut self, cursor: &QueueCursor, owner: u64, turn: &mut Turn<'_>) -> bool {
         self.active.take_if(|active| active.owner == owner);
-        if cursor.mode() == QueueMode::Any {
-            let offsets =
-                self.leases.select(0, u64::MAX, |lease| lease.owner == Some(owner) && !lease.holder.is_durable);
-            self.release_lost(cursor, &offsets, WorkerLoss::Disconnected, turn);
+        if cursor.mode() != QueueMode::Any {
+            return true;
         }
+        // A node that shuts down closes connections whose workers carry on with the next leader.
+        if turn.is_handing_over {
+            return false;
+        }
+
+        let is_lost = |lease: &RecordLease| lease.owner == Some(owner) && !lease.holder.is_durable;
+        let is_complete = !self.leases.range(0, u64::MAX).any(|(_, lease)| lease.is_busy && is_lost(lease));
+        self.release_lost(cursor, &self.leases.select(0, u64::MAX, is_lost), WorkerLoss::Disconnected, turn);
+        is_complete
     }
 
     fn release_lost(&mut self, cursor: &QueueCursor, offsets: &[u64], loss: WorkerLoss, turn: &mut Turn<'_>) {
@@ -208,6 +225,7 @@ impl Queue {
     ) {
         for ranges in ranges.chunks(UPDATES_PER_COMMAND_MAX) {
             let update = |&(first, end, disposition)| RangeUpdate { first, end, change: removal(cursor, disposition) };
+            self.drops_in_flight += 1;
             let follow_up = FollowUp::Dropped(ranges.iter().map(|(first, end, _)| (*first, *end)).collect());
             self.proposal(follow_up, Response::None).propose_updates(ranges.iter().map(update).collect(), turn.outbox);
         }
@@ -225,12 +243,21 @@ impl Queue {
         self.end_leases(&offsets.collect::<Vec<_>>(), |_, _| removal(cursor, disposition), turn);
     }
 
-    /// Expires the records below `end` that no worker holds.
-    pub(super) fn expire_below(&mut self, cursor: &QueueCursor, end: u64, turn: &mut Turn<'_>) {
-        let Some((first, _)) = cursor.outstanding(cursor.start(), end.min(turn.end)).next() else { return };
-        let free = self.backlog.withhold_free(first, end.min(turn.end));
-        let expired: Vec<_> = free.into_iter().map(|(first, end)| (first, end, Disposition::Expired)).collect();
-        self.drop_records(cursor, &expired, turn);
+    /// Expires the next of the `expiring` records that no worker holds, once the previous ones are gone.
+    fn expire_next(&mut self, cursor: &QueueCursor, turn: &mut Turn<'_>) {
+        while self.drops_in_flight == 0 && !self.expiring.is_empty() {
+            let first = self.expiring.start.max(cursor.start());
+            let segments: Vec<_> =
+                cursor.segments(first, self.expiring.end.min(turn.end)).take(EXPIRED_RANGES_PER_STEP_MAX).collect();
+            let end = segments.last().map_or(self.expiring.end, |(_, end, _)| *end);
+            self.expiring.start = end;
+
+            if segments.iter().any(|(.., state)| state.is_none_or(DeliveryState::is_outstanding)) {
+                let free = self.backlog.withhold_free(first, end);
+                let expired: Vec<_> = free.into_iter().map(|(first, end)| (first, end, Disposition::Expired)).collect();
+                self.drop_records(cursor, &expired, turn);
+            }
+        }
     }
 
     /// Logs the leases that have been unlogged for `age`.

@@ -19,7 +19,7 @@ use crate::{
     types::QueueMode,
 };
 use highwater_util::Bug;
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 use tokio::time::Duration;
 
 impl Queue {
@@ -162,7 +162,9 @@ impl Queue {
     /// Returns the records that were leased in response to `requests` to the queue. Returns whether none is left; if
     /// one is, the call must be repeated in a later turn.
     pub(super) fn abandon(&mut self, requests: &[u64], turn: &mut Turn<'_>) -> bool {
-        let is_abandoned = |lease: &RecordLease| lease.holder.request != 0 && requests.contains(&lease.holder.request);
+        let mut abandoned = BTreeSet::new();
+        abandoned.extend(requests.iter().filter(|request| **request != 0).copied());
+        let is_abandoned = |lease: &RecordLease| abandoned.contains(&lease.holder.request);
         self.end_leases(&self.leases.select(0, u64::MAX, is_abandoned), |_, _| RecordChange::Return, turn);
         !self.leases.range(0, u64::MAX).any(|(_, lease)| is_abandoned(lease))
     }

@@ -65,7 +65,8 @@ fn round_due_time(not_before_ms: u64, now_ms: u64) -> u64 {
 }
 
 impl RetryIndex {
-    pub(super) fn is_empty(&self) -> bool {
+    /// Whether no record is in the index.
+    pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 

@@ -132,3 +132,24 @@ async fn waiting_workers_are_notified_one_per_record() {
     leader.acquire(worker(1), 1);
     assert!(leader.deadline.unwrap() > clock::now() + Duration::from_secs(20));
 }
+
+#[tokio::test(start_paused = true)]
+async fn one_grant_does_not_mix_priorities() {
+    let mut leader = Leader::new("priorities=on", [PLAIN, PLAIN, ScannedRecord { priority: 9, ..PLAIN }]);
+    assert_eq!(offsets(&leader.acquire(worker(1), 9)), [2]);
+    assert_eq!(offsets(&leader.acquire(worker(1), 9)), [0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_whose_filter_is_one_too_many_waits_without_displacing_the_others() {
+    let mut leader = Leader::new("", []);
+    let filtered = |n: usize| Worker { filter: Some(n.to_string().leak()), ..worker(1) };
+    (0..crate::limits::QUEUE_WORKER_FILTERS_MAX).for_each(|n| drop(leader.acquire(filtered(n), 1)));
+    leader.produce([PLAIN]);
+
+    let surplus = Worker { filter: Some(EVEN), ..worker(2) };
+    assert!(leader.acquire(surplus, 1).is_empty());
+    assert!(leader.describe(None).1.pauses[0].contains("different filters"));
+    leader.wait(40_000).await;
+    assert_eq!(offsets(&leader.acquire(surplus, 1)), [0]);
+}

@@ -140,3 +140,18 @@ async fn queue_ends_in_the_later_mode_when_two_changes_of_mode_are_in_flight() {
     leader.commit();
     assert_eq!(leader.cursor().mode(), QueueMode::Any);
 }
+
+#[tokio::test(start_paused = true)]
+async fn disconnect_releases_a_grant_in_flight_and_is_remembered_during_a_failed_hand_over() {
+    let mut leader = Leader::new("", [PLAIN]);
+    let _grant = leader.begin_acquire(worker(1), 1, 1);
+    leader.disconnect(worker(1));
+    assert_eq!(leader.acquire(worker(2), 1).len(), 1);
+
+    leader.turn(None, Some(Request::HandOver(ReplySlot::ignored())));
+    leader.disconnect(worker(2));
+    assert_eq!(leader.describe(None).0.leased, 1);
+    leader.turn(None, Some(Request::Resume));
+    leader.commit();
+    assert_eq!(leader.acquire(worker(3), 1).len(), 1);
+}

@@ -88,3 +88,17 @@ async fn healthy_records_are_delivered_while_many_dead_letters_wait_to_be_forwar
     let (state, details) = leader.describe(None);
     assert_eq!((state.dying, details.pauses), (3_000, vec!["the disk is full".to_owned()]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn time_to_live_expires_a_fragmented_backlog_in_several_entries() {
+    let mut leader = Leader::new("", vec![PLAIN; 10_000]);
+    let purge = |n: u64| RangeUpdate { first: 2 * n + 1, end: 2 * n + 2, change: RecordChange::Purge };
+    leader.apply(&UpdateRecords { queue: QUEUE, updates: (0..5_000).map(purge).collect() }.command());
+
+    leader.send(QueueRequest::Expire { end: u64::MAX });
+    assert_eq!(leader.in_flight.len(), 1);
+    leader.resolve_next(true);
+    assert!((1..5_000).contains(&leader.cursor().counts().expired));
+    leader.commit();
+    assert_eq!(leader.cursor().counts().expired, 5_000);
+}

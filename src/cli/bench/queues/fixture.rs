@@ -2,6 +2,7 @@
 
 use super::{Case, QueuesArgs};
 use crate::{
+    batch::Compression,
     cli::{CommandContext, bench::delete_temp_topic, error_with_advice},
     client::{Client, Job, Jobs, NewTopic, Producer, Record, WorkError, Worker},
     clock, limits,
@@ -20,6 +21,9 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const BULK_CONCURRENCY: usize = 20_000;
 /// Time for which a bulk load waits to fill a batch.
 const BULK_LINGER: Duration = Duration::from_secs(5);
+/// The number and size of the records that fill the nodes' caches: 320 MB, above [`limits::CACHE_BYTES_DEFAULT`].
+const FILLER_RECORDS: u64 = 320_000;
+const FILLER_RECORD_BYTES: usize = 1_000;
 /// Bounds of the interval at which an offset is polled. It is a hundredth of the time waited so far.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
@@ -115,7 +119,22 @@ impl<'a> Fixture<'a> {
 
     /// Produces records in full batches, and returns the time until all were acknowledged.
     pub(super) async fn produce(&self, records: impl Iterator<Item = Record>) -> anyhow::Result<Duration> {
-        let producer = self.client.producer().compression(self.args.compression).linger(BULK_LINGER);
+        self.produce_with(self.args.compression, records).await
+    }
+
+    /// Produces enough uncompressed records to fill the nodes' caches.
+    pub(super) async fn fill_caches(&self, topic: &TopicName) -> anyhow::Result<()> {
+        let value = Bytes::from(vec![b'x'; FILLER_RECORD_BYTES]);
+        let records = (0..FILLER_RECORDS).map(|_| Record::new(topic.clone(), value.clone()));
+        self.produce_with(Compression::None, records).await.map(drop)
+    }
+
+    async fn produce_with(
+        &self,
+        compression: Compression,
+        records: impl Iterator<Item = Record>,
+    ) -> anyhow::Result<Duration> {
+        let producer = self.client.producer().compression(compression).linger(BULK_LINGER);
         let producer = producer.batch_bytes(limits::BATCH_BYTES_MAX as usize).build();
 
         let started = clock::now();

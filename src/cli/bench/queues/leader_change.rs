@@ -39,8 +39,13 @@ pub(super) async fn measure_scheduled(fixture: &Fixture<'_>) -> anyhow::Result<V
     fixture.report_progress(format!("producing {}", output::pluralize(records, "plain record")));
     let plain = fixture.create_topic("plain", 1, None).await?;
     let ((), idle_mb) = with_peak_memory(fixture, async { Ok(()) }).await?;
-    let produce = fixture.produce((0..records).map(|number| fixture.record(&plain, number)));
-    let (_, plain_mb) = with_peak_memory(fixture, produce).await?;
+    let (_, plain_mb) = with_peak_memory(fixture, async {
+        if !idle_mb.is_empty() {
+            fixture.fill_caches(&plain).await?;
+        }
+        fixture.produce((0..records).map(|number| fixture.record(&plain, number))).await
+    })
+    .await?;
 
     let (mut comparisons, scheduled_mb) = with_peak_memory(fixture, async {
         fixture.report_progress(format!("scheduling {}", output::pluralize(records, "record")));

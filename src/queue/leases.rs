@@ -34,6 +34,8 @@ pub(super) struct RecordLease {
     pub(super) isolation: Isolation,
     /// Whether the worker runs no other record, so that this one is to blame if the worker is lost.
     pub(super) is_running_alone: bool,
+    /// Whether the worker may have been unable to renew, because the leader changed or did not serve for a while.
+    pub(super) is_excused: bool,
     pub(super) since: Instant,
     pub(super) until: Instant,
     /// The time after which the lease is not renewed, because the job has exceeded the queue's time limit.
@@ -54,6 +56,7 @@ impl RecordLease {
             attempt,
             isolation,
             is_running_alone: false,
+            is_excused: false,
             since: now,
             timeout_at: None,
             is_logged: false,
@@ -94,7 +97,7 @@ impl LeaseTable {
 
             // The lease starts over: this node's wall clock may differ from that of the leader that granted it.
             let mut lease = RecordLease::new(*lease, Arc::new(holder), attempt, failures.isolation, now);
-            lease.is_logged = true;
+            (lease.is_logged, lease.is_excused) = (true, true);
             if cursor.mode() == QueueMode::Any && !lease.holder.is_durable && lease.holder.request != 0 {
                 lease.until = lease.until.min(now + CLAIM_TIMEOUT);
             }
@@ -163,6 +166,16 @@ impl LeaseTable {
         change(lease);
         if !lease.is_busy {
             self.deadlines.insert((lease.until, offset));
+        }
+    }
+
+    /// Gives workers time to renew after the leader has been unable to serve them, and excuses those that do not.
+    pub(super) fn excuse_all(&mut self, now: Instant) {
+        for offset in self.leases.keys().copied().collect::<Vec<_>>() {
+            self.update(offset, |lease| {
+                lease.is_excused = true;
+                lease.until = lease.until.max(now + CLAIM_TIMEOUT.min(Duration::from_millis(lease.holder.lease_ms)));
+            });
         }
     }
 

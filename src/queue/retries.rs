@@ -3,7 +3,7 @@
 //! | the delivery ends because | counts as a delivery | counts as a failure |
 //! |---|---|---|
 //! | the worker returns the record unprocessed, or never received it | no | no |
-//! | the worker was interrupted, or never claimed its lease from a new leader | yes | no |
+//! | the worker was interrupted, or did not renew after a change or outage of the leader | yes | no |
 //! | the worker was lost | yes | only if the record ran alone |
 //! | the job failed, or exceeded its time limit | yes | yes |
 //!
@@ -78,7 +78,7 @@ pub(super) fn change_for_loss(
         return RecordChange::Release { not_before_ms, reason: loss.reason().into() };
     }
 
-    if lease.owner.is_none() {
+    if lease.is_excused {
         RecordChange::Interrupt { not_before_ms: 0 }
     } else if lease.is_running_alone {
         RecordChange::Crash { not_before_ms, reason: loss.reason().into() }

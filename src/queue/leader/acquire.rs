@@ -60,9 +60,12 @@ impl Queue {
     }
 
     /// Reserves a ready record for the active connection of mode `failover`, for the length of a lease. Returns that
-    /// connection and the end of the reservation, unless there is none or its time is up.
+    /// connection and the end of the reservation, unless there is none, its filter rejects the record, or its time is up.
     pub(super) fn reserve_for_active(&mut self, cursor: &QueueCursor, now: Instant) -> Option<(u64, Instant)> {
         let active = self.active.as_mut().filter(|_| cursor.mode() == QueueMode::Failover)?;
+        if self.backlog.count_ready(&active.demand, deliverable_kinds(cursor)) == 0 {
+            return None;
+        }
         let until = *active.until.get_or_insert(now + Duration::from_millis(cursor.lease_ms()));
         (now < until).then_some((active.owner, until))
     }
@@ -101,6 +104,9 @@ impl Queue {
         }
 
         self.activate(cursor, owner);
+        if let Some(active) = &mut self.active {
+            active.demand.filter.clone_from(&demand.filter);
+        }
         let ranges = self.backlog.take(cursor, &demand, kinds, records_max, turn.now_ms);
         self.grant(cursor, request, lease_id, &ranges, slot, turn);
     }

@@ -33,6 +33,10 @@ use tokio::time::{Duration, Instant};
 
 /// The time after which deliveries resume if a hand-over is followed by neither a new leader nor a request to resume.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest time between two turns while workers hold leases, so that a stall of this node is noticed.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay of such a turn that counts as a stall.
+const STALL_DELAY_MIN: Duration = Duration::from_millis(500);
 
 /// The leader's state for a partition's work queues, for one term.
 pub(crate) struct LeaderQueues {
@@ -52,6 +56,8 @@ pub(crate) struct LeaderQueues {
     /// Requests that wait for an entry in flight about the same records, or for their queue to be attached.
     deferred: Vec<(u64, QueueRequest)>,
     hand_over: Option<HandOver>,
+    /// Whether this leader was unable to serve in its last turn.
+    was_unready: bool,
     /// The version of the cluster's metadata in the newest `AttachQueue` command that this leader proposed.
     attached_version: u64,
     clock: MonotonicClock,
@@ -125,6 +131,7 @@ impl LeaderQueues {
             seen_settings: None,
             deferred: Vec::new(),
             hand_over: None,
+            was_unready: false,
             attached_version: 0,
             clock: MonotonicClock { at: clock::now(), ms: 0 },
         }
@@ -148,6 +155,15 @@ impl LeaderQueues {
             now_ms: self.clock.advance(now, env.now_ms().max(machine.timestamp_ms())),
             outbox,
         };
+
+        // Workers are not to blame for leases that they could not renew meanwhile.
+        let is_late = self.deadlines.first().is_some_and(|(at, _)| *at + STALL_DELAY_MIN < now);
+        if status.ready && (self.was_unready || is_late) {
+            self.deadlines.clear();
+            self.touched.extend(self.queues.keys());
+            self.queues.values_mut().for_each(|queue| queue.leases.excuse_all(now));
+        }
+        self.was_unready = !status.ready;
 
         let state = machine.queue_state();
         let settings = Some((state.version(), state.is_upgraded(), state.cursors().len()));
@@ -344,6 +360,8 @@ impl LeaderQueues {
             queue.backlog.reconfigure(cursor, None);
 
             let deadline = queue.maintain(cursor, turn);
+            let stall_check = (queue.leases.len() > 0).then(|| turn.now + STALL_CHECK_INTERVAL);
+            let deadline = deadline.into_iter().chain(stall_check).min();
             if let Some(previous) = std::mem::replace(&mut queue.deadline, deadline) {
                 self.deadlines.remove(&(previous, id));
             }

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     api::Lease,
     queue::{
-        backlog::Backlog,
+        backlog::{Backlog, Demand},
         leases::{LeaseTable, RecordLease},
         machine::{DeliveryState, NewState, QueueCursor, RangeUpdate, RecordChange, ReserveDeliveries},
         records::Disposition,
@@ -47,9 +47,10 @@ pub(super) struct ReservationProgress {
 }
 
 /// The connection that gets all records in mode `failover`.
-#[derive(Clone, Copy)]
 pub(super) struct ActiveConnection {
     pub(super) owner: u64,
+    /// The records that it accepts.
+    pub(super) demand: Demand,
     /// The deadline for the connection to take a ready record.
     pub(super) until: Option<Instant>,
 }
@@ -320,7 +321,8 @@ impl Queue {
 
     /// Makes `owner` the connection that gets all records in mode `failover`.
     pub(super) fn activate(&mut self, cursor: &QueueCursor, owner: u64) {
-        self.active = (cursor.mode() == QueueMode::Failover).then_some(ActiveConnection { owner, until: None });
+        let demand = self.active.take().filter(|active| active.owner == owner).map(|it| it.demand).unwrap_or_default();
+        self.active = (cursor.mode() == QueueMode::Failover).then_some(ActiveConnection { owner, demand, until: None });
     }
 }
 

@@ -135,6 +135,7 @@ impl Queue {
             for offset in offsets.unwrap_or_default() {
                 self.activate(cursor, renewal.owner);
                 self.leases.update(offset, |lease| {
+                    lease.is_excused = false;
                     lease.until = now + Duration::from_millis(lease.holder.lease_ms);
                     if lease.holder.request != 0 || renewal.running_alone.is_some() {
                         lease.is_running_alone = renewal.running_alone == Some(offset);

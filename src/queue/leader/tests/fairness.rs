@@ -163,3 +163,21 @@ async fn queue_writes_only_what_older_replicas_read_until_it_is_upgraded() {
         [0, 1].map(|offset| leader.cursor().state(offset).and_then(|it| it.failures()).map(|it| it.attempts));
     assert_eq!(failures, [None, Some(1)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn outage_or_stall_of_the_leader_makes_no_record_a_suspect() {
+    for has_quorum in [false, true] {
+        let mut leader = Leader::new("mode=keyed lease=3s", [keyed(1), keyed(2)]);
+        let leases = leader.acquire(worker(1), 2);
+        leader.status.ready = has_quorum;
+        leader.turn(None, None);
+        tokio::time::advance(Duration::from_secs(5)).await;
+        leader.status.ready = true;
+
+        leader.wait(2_000).await;
+        leader.settle(worker(1), &leases[..1], &Verdict::Accept);
+        leader.wait(2_000).await;
+        let grant = leader.grant(worker(2), 2);
+        assert_eq!((grant.uncharged, grant.suspect), (vec![(1, 2, 1)], None));
+    }
+}

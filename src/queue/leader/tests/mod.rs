@@ -185,9 +185,14 @@ impl Leader {
         response.now_or_never().expect("the request is answered").unwrap()
     }
 
+    /// Lets time pass, with a turn at each deadline, and then commits everything.
     async fn wait(&mut self, ms: u64) {
-        tokio::time::advance(Duration::from_millis(ms)).await;
-        self.turn(None, None);
+        let end = clock::now() + Duration::from_millis(ms);
+        while clock::now() < end {
+            tokio::time::advance(self.deadline.map_or(end, |at| at.min(end)).saturating_duration_since(clock::now()))
+                .await;
+            self.turn(None, None);
+        }
         self.commit();
     }
 

@@ -130,7 +130,7 @@ async fn waiting_workers_are_notified_one_per_record() {
     assert!(leader.deadline.unwrap() < soon, "the notified worker may never acquire the record");
 
     leader.acquire(worker(1), 1);
-    assert!(leader.deadline.unwrap() > clock::now() + Duration::from_secs(20));
+    assert!(leader.deadline.unwrap() > soon);
 }
 
 #[tokio::test(start_paused = true)]
@@ -152,4 +152,17 @@ async fn worker_whose_filter_is_one_too_many_waits_without_displacing_the_others
     assert!(leader.describe(None).1.pauses[0].contains("different filters"));
     leader.wait(40_000).await;
     assert_eq!(offsets(&leader.acquire(surplus, 1)), [0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failover_queue_reserves_only_records_that_the_active_worker_accepts() {
+    let mut leader = Leader::new("mode=failover", [PLAIN; 3]);
+    let even = Worker { filter: Some(EVEN), ..worker(1) };
+    let leases = leader.acquire(even, 1);
+    leader.settle(even, &leases, &Verdict::Accept);
+
+    let leases = leader.acquire(worker(2), 1);
+    assert_eq!(offsets(&leases), [1]);
+    leader.settle(worker(2), &leases, &Verdict::Accept);
+    assert!(leader.acquire(even, 1).is_empty(), "the second worker is the active one now");
 }

@@ -8,24 +8,30 @@ use super::machine::{Failures, Queues};
 use crate::{
     api::{Code, EXPIRY_HEADER, Refused},
     batch::RecordHeader,
+    clock,
     controller::{
-        Controller,
+        Controller, ExecuteError,
         machine::{Command, CreateTopic, Metadata},
     },
     limits,
     partition::{Handle, Partitions, Role, machine::Trim},
     runtime::Env,
     types::{
-        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, QUEUE_SETTING, TopicId, TopicName, is_routing_header,
+        DEAD_LETTER_HEADER_PREFIX, DEAD_LETTER_QUEUE, GroupName, QUEUE_SETTING, QueueMode, TopicId, TopicName,
+        is_routing_header,
     },
 };
+use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
+use tokio::time::Instant;
 
 /// The timeout for creating a dead-letter topic.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which a node does not try again to create a dead-letter topic that the controller rejected.
+const REJECTION_CACHE_TIME: Duration = Duration::from_secs(5);
 /// The interval at which replayed and purged letters are deleted. Each stays for at least one interval, during which
 /// `highwater why` can still explain its record.
 const DELETE_INTERVAL: Duration = Duration::from_secs(12);
@@ -91,32 +97,76 @@ fn history_header(name: &str, value: &'static str) -> RecordHeader {
     RecordHeader::new(format!("{DEAD_LETTER_HEADER_PREFIX}{name}"), value)
 }
 
-/// Creates a dead-letter topic, unless it exists. This node's metadata may show it only a moment later.
+/// A node's attempts to create dead-letter topics. All partitions and queues that need a topic share one attempt.
+#[derive(Default)]
+pub(super) struct TopicCreations(Mutex<BTreeMap<TopicName, Creation>>);
+
+struct Creation {
+    next_attempt: Instant,
+    /// The result of the last completed attempt; `Ok` during the first one.
+    result: Result<(), Refused>,
+}
+
+impl TopicCreations {
+    /// Awaits `create`, unless another attempt is running or was just rejected: then returns the last result at once.
+    /// After `Ok` the topic exists or is being created. A cancelled attempt counts as running until its timeout.
+    pub(super) async fn attempt(
+        &self,
+        name: &TopicName,
+        create: impl Future<Output = Result<(), ExecuteError>>,
+    ) -> Result<(), Refused> {
+        {
+            let now = clock::now();
+            let mut creations = self.0.lock();
+            if let Some(creation) = creations.get(name).filter(|creation| now < creation.next_attempt) {
+                return creation.result.clone();
+            }
+            // A failure outlasts its delay, so that the reported reason does not change during the next attempt.
+            creations.retain(|_, creation| now < creation.next_attempt + REJECTION_CACHE_TIME);
+            let result = creations.remove(name).map_or(Ok(()), |creation| creation.result);
+            creations.insert(name.clone(), Creation { next_attempt: now + CREATE_TIMEOUT, result });
+        }
+
+        let created = create.await;
+        let is_rejected = matches!(created, Err(ExecuteError::Rejected(_)));
+        match created.map_err(|error| error.to_api_error()) {
+            Err(error) if error.code != Code::TopicExists => {
+                let next_attempt = clock::now() + if is_rejected { REJECTION_CACHE_TIME } else { Duration::ZERO };
+                self.0.lock().insert(name.clone(), Creation { next_attempt, result: Err(error.clone()) });
+                Err(error)
+            }
+            _ => {
+                self.0.lock().remove(name);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Creates a dead-letter topic. This node's metadata may show it only a moment later.
 pub(super) async fn create_topic(
     controller: &Controller,
-    name: TopicName,
+    name: &TopicName,
     replication_factor: u32,
     env: &Env,
-) -> Result<(), Refused> {
+) -> Result<(), ExecuteError> {
     let settings = [
         ("retention.ms".into(), limits::DEAD_LETTER_RETENTION_MS_DEFAULT.to_string()),
+        // Otherwise the node's default would delete letters that are still listed.
+        ("retention.bytes".into(), "unlimited".into()),
         // Otherwise the topic's queue would keep every listed letter past its retention.
         ("retention.hold".into(), "none".into()),
         (format!("{QUEUE_SETTING}{DEAD_LETTER_QUEUE}"), String::new()),
     ];
     let create = CreateTopic {
-        name,
+        name: name.clone(),
         id: TopicId::from_random(env.random_bytes()),
         partitions: 1,
         replication_factor,
         settings: settings.into(),
         avoid: BTreeSet::new(),
     };
-
-    match controller.execute(Command::CreateTopic(create), CREATE_TIMEOUT).await.map_err(|error| error.to_api_error()) {
-        Err(rejection) if rejection.code != Code::TopicExists => Err(rejection),
-        _ => Ok(()),
-    }
+    controller.execute(Command::CreateTopic(create), CREATE_TIMEOUT).await.map(drop)
 }
 
 /// Deletes replayed and purged letters from the partitions that this node leads, for as long as the node runs: advances
@@ -151,7 +201,7 @@ pub(super) async fn delete_removed_letters(partitions: &Partitions, controller: 
 }
 
 /// Returns the first offset that a queue of the partition needs, if this node leads the partition, letters were purged
-/// from it, and the log starts earlier.
+/// from it, and the log starts earlier. Returns `None` until its queues are upgraded: a rollback must find all letters.
 async fn first_needed_offset(handle: &Handle, metadata: &Metadata) -> Option<u64> {
     let watermarks = handle.watermarks();
     if watermarks.role != Role::Leader || !watermarks.ready || handle.first_unsettled_offset()? <= watermarks.log_start
@@ -166,14 +216,16 @@ async fn first_needed_offset(handle: &Handle, metadata: &Metadata) -> Option<u64
         let cursors = queues.cursors();
         // A queue that has no cursor yet may start at the oldest record.
         let first_needed = all.iter().map(|queue| cursors.get(queue).map_or(0, |cursor| cursor.start())).min();
-        first_needed.filter(|_| cursors.get(&letters).is_some_and(|cursor| cursor.counts().purged > 0))
+        let has_purged = cursors.get(&letters).is_some_and(|cursor| cursor.counts().purged > 0);
+        first_needed.filter(|_| has_purged && queues.is_upgraded())
     };
     handle.inspect_queues(inspect).await.ok()?
 }
 
-/// Returns the topics that queues name in their `dead` option.
+/// Returns the topics that queues name in their `dead` option. In a schedule, that option names the live topic.
 fn find_explicit_targets(metadata: &Metadata) -> BTreeSet<TopicName> {
     let queues = metadata.topics.values().flat_map(|topic| topic.settings.queue_configs());
+    let queues = queues.filter(|(_, queue)| queue.spec.mode != QueueMode::Schedule);
     let mut targets = BTreeSet::new();
     targets.extend(queues.filter_map(|(_, queue)| queue.spec.dead_letter.clone()));
     targets

@@ -26,7 +26,10 @@ mod tests;
 pub(crate) use append::AppendResponse;
 pub(crate) use append::append_handler;
 
-use super::{dead_letters, machine::Queues};
+use super::{
+    dead_letters::{self, TopicCreations},
+    machine::Queues,
+};
 use crate::{
     controller::Controller,
     limits,
@@ -64,6 +67,7 @@ struct Forwarder {
     pool: BytePool,
     /// The same for queues whose last append failed. Theirs may hang again, and must not take the others' memory.
     retry_pool: BytePool,
+    topic_creations: TopicCreations,
 }
 
 /// Forwards the pending records of the partitions that this node leads, and deletes their replayed and purged dead
@@ -72,7 +76,8 @@ pub(crate) async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>
     let retry_bytes = limits::FORWARDING_BYTES_MAX / 4;
     let pool = BytePool::new("forwarding", limits::FORWARDING_BYTES_MAX - retry_bytes);
     let retry_pool = BytePool::new("forwarding retry", retry_bytes);
-    let forwarder = Forwarder { controller, peer_client, partitions, env, pool, retry_pool };
+    let topic_creations = TopicCreations::default();
+    let forwarder = Forwarder { controller, peer_client, partitions, env, pool, retry_pool, topic_creations };
 
     tokio::select! {
         biased;

@@ -175,8 +175,9 @@ impl<'a> Source<'a> {
                 return Err(PassError::Blocked(format!("target topic {target_name} does not exist; {advice}")));
             }
 
-            let Forwarder { controller, env, .. } = self.node;
-            let created = dead_letters::create_topic(controller, target_name.clone(), replication_factor, env).await;
+            let Forwarder { controller, env, topic_creations, .. } = self.node;
+            let create = dead_letters::create_topic(controller, &target_name, replication_factor, env);
+            let created = topic_creations.attempt(&target_name, create).await;
             return Err(PassError::Blocked(match created {
                 Ok(()) => format!("dead-letter topic {target_name} is being created"),
                 Err(rejection) => format!("failed to create dead-letter topic {target_name}: {}", rejection.message),

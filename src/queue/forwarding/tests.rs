@@ -8,15 +8,19 @@ use super::{
 use crate::{
     api::{Code, EXPIRY_HEADER, Refused},
     batch::{Batch, Builder, Compression, Record, RecordHeader},
+    controller::ExecuteError,
     limits,
     queue::{
-        dead_letters::LetterHeaders,
+        dead_letters::{LetterHeaders, TopicCreations},
         machine::{DeadLetterProducer, Failures, PendingRange},
     },
     runtime::{Env, TaskSet},
-    types::{ProducerId, TARGET_QUEUE_HEADER, TopicId},
+    types::{ProducerId, TARGET_QUEUE_HEADER, TopicId, TopicName},
 };
 use bytes::Bytes;
+use futures_util::future::{FutureExt as _, join};
+use std::{cell::Cell, time::Duration};
+use tokio::time::sleep;
 
 const LAST_SEQUENCE: u32 = SEQUENCE_MODULUS - 1;
 
@@ -172,4 +176,31 @@ fn encoding_of_response_to_append_matches_golden_files() {
     };
     golden("peers/append.hex", Code::NotLeader, "its leader has moved", None);
     golden("peers/append-out-of-order.hex", Code::OutOfOrderSequence, "out of order", Some(7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn queues_share_one_attempt_to_create_a_topic_and_its_rejection() {
+    let creations = TopicCreations::default();
+    let (name, other) = (TopicName::from_static("a.dead"), TopicName::from_static("b.dead"));
+    let rejection = Refused::new(Code::BadBatch, "rejected");
+    let attempts = Cell::new(0);
+    let create = async || {
+        attempts.set(attempts.get() + 1);
+        sleep(Duration::from_millis(10)).await;
+        Err(ExecuteError::Rejected(rejection.clone()))
+    };
+    let attempt_twice = || join(creations.attempt(&name, create()), creations.attempt(&name, create()));
+
+    assert_eq!(attempt_twice().await, (Err(rejection.clone()), Ok(())));
+    assert_eq!(creations.attempt(&other, async { Ok(()) }).await, Ok(()));
+    for (delay_s, expected) in [(4, 1), (2, 2)] {
+        sleep(Duration::from_secs(delay_s)).await;
+        assert_eq!(attempt_twice().await, (Err(rejection.clone()), Err(rejection.clone())));
+        assert_eq!(attempts.get(), expected);
+    }
+
+    // A cancelled attempt does not block the topic for ever.
+    assert_eq!(creations.attempt(&other, std::future::pending()).now_or_never(), None);
+    sleep(Duration::from_secs(6)).await;
+    assert_eq!(creations.attempt(&other, create()).await, Err(rejection.clone()));
 }

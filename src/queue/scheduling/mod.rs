@@ -11,7 +11,8 @@
 //! **Invariants**
 //! - No record is marked before its due time by the leader's wall clock. Timestamps in the log are not used for that:
 //!   they never go back, so one leader with a fast clock would make all later ones deliver early.
-//! - Indexed records are marked in the order of due time and id.
+//! - Indexed records are marked in the order of due time and id, except while overdue zones overlap and cannot be
+//!   rewritten.
 //! - A pass is bounded in bytes, and may stop after any command.
 
 mod plan;

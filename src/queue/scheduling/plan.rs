@@ -53,7 +53,7 @@ pub(super) struct ScannedSource {
 }
 
 impl ScannedSource {
-    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> + Clone {
         self.batches.iter().flat_map(|batch| &batch.entries)
     }
 
@@ -82,17 +82,22 @@ pub(super) fn plan(queue: u64, selection: &Selection, batches: Vec<Vec<ServedBat
 
     let mut due = Vec::new();
     let mut cancelled = Vec::new();
-    for ScannedBatch { entries, template, .. } in sources.iter_mut().flat_map(|source| &mut source.batches) {
-        entries.retain(|entry| {
-            if entry.key < selection.release_before {
-                due.push((entry.key, entry.offset, template.since_ms));
-            } else if matches!(&selection.rewriting, Rewriting::Always(ids) if ids.contains(entry.key.id)) {
-                IdRun::push(&mut cancelled, entry.offset, entry.key.id);
-            } else {
-                return true;
-            }
-            false
-        });
+    // Without rewriting, strict order would cost a whole pass for every few records.
+    let is_unordered = matches!(selection.rewriting, Rewriting::Never) && holds_back_most(&sources, selection);
+    for source in &mut sources {
+        let releases_all_due = is_unordered && source.is_indexed;
+        for ScannedBatch { entries, template, .. } in &mut source.batches {
+            entries.retain(|entry| {
+                if entry.key < selection.release_before || (releases_all_due && entry.key.due_ms <= selection.now_ms) {
+                    due.push((entry.key, entry.offset, template.since_ms));
+                } else if matches!(&selection.rewriting, Rewriting::Always(ids) if ids.contains(entry.key.id)) {
+                    IdRun::push(&mut cancelled, entry.offset, entry.key.id);
+                } else {
+                    return true;
+                }
+                false
+            });
+        }
     }
     due.sort_unstable();
 
@@ -122,6 +127,14 @@ pub(super) fn plan(queue: u64, selection: &Selection, batches: Vec<Vec<ServedBat
         Rewriting::Never | Rewriting::IfCheaper => is_partial || selection.is_partial,
     };
     Plan { unreadable, updates, copies, is_partial }
+}
+
+/// Returns whether keeping the order holds back most of the due records in the pass's zones.
+fn holds_back_most(sources: &[ScannedSource], selection: &Selection) -> bool {
+    let entries = sources.iter().filter(|source| source.is_indexed).flat_map(ScannedSource::entries);
+    let due = entries.filter(|entry| entry.key.due_ms <= selection.now_ms);
+    let released = due.clone().filter(|entry| entry.key < selection.release_before).count();
+    (due.count() - released) as u64 > rewrite::GAIN_MIN * released as u64
 }
 
 /// Returns the command with which a leader marks an update's records as due before the upgrade.

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     batch::{Batch, Builder, Compression, Record, RecordHeader},
+    limits,
     queue::machine::schedule::{DueKey, batch_cost},
     types::SCHEDULE_COPY_HEADER,
 };
@@ -23,7 +24,9 @@ const READ_COST_MIN: u64 = 1 << 20;
 /// The cost of writing a record to all replicas, relative to that of reading it.
 const WRITE_COST_FACTOR: u64 = 16;
 /// The factor by which rewriting must lower the cost. It also bounds how often one record is rewritten.
-const GAIN_MIN: u64 = 4;
+pub(super) const GAIN_MIN: u64 = 4;
+/// The cost of a batch of copies, however large zones may be. It leaves room for the added headers.
+const COPY_BATCH_COST_MAX: u32 = limits::BATCH_BYTES_MAX / 2;
 
 /// Returns the batches of copies that the pass appends. `sources` has the records that still wait after `released`
 /// others were marked as due.
@@ -121,8 +124,8 @@ fn build_copies(zones: &[&ScannedSource], cost_max: u32) -> Vec<Batch> {
     }
     records.sort_unstable_by_key(|(key, ..)| *key);
 
-    let build = |records: &[(DueKey, u32, Record)]| {
-        let mut builder = Builder::for_copies(compression);
+    let build = |records: &[(DueKey, u32, Record)], compression| {
+        let mut builder = Builder::for_portable_copies(compression);
         for (key, _, record) in records {
             let mut headers = record.headers.clone();
             headers.push(RecordHeader::new(SCHEDULE_COPY_HEADER, format!("{},{}", key.id, record.offset)));
@@ -130,6 +133,9 @@ fn build_copies(zones: &[&ScannedSource], cost_max: u32) -> Vec<Batch> {
         }
         builder.build().ok()
     };
-    // A record that fits into no batch of copies, because its producer compressed it better, just stays in place.
-    split_into_batches(&records, |(_, bytes, _)| *bytes, cost_max).filter_map(|(records, _)| build(records)).collect()
+    // A record that exceeds the limits for producers with the added header, even compressed, just stays in place.
+    let batches = split_into_batches(&records, |(_, bytes, _)| *bytes, cost_max.min(COPY_BATCH_COST_MAX));
+    batches
+        .filter_map(|(records, _)| build(records, compression).or_else(|| build(records, Compression::Zstd)))
+        .collect()
 }

@@ -181,12 +181,14 @@ impl Scheduler {
     ) -> Result<Snapshot, PassError> {
         let (queue, local_index) = (self.queue, self.local_index.clone());
         let (high_watermark, now_ms) = (self.handle.watermarks().high_watermark, self.env.now_ms());
+        // Copies take space as produced records do, and the actor rejects only those.
+        let has_space = !self.controller.replica_health().is_disk_full(self.controller.node());
         let inspect = move |queues: &Queues| {
             let cursor = queues.cursors().get(&queue)?;
             let is_upgraded = queues.is_upgraded();
             let index = if is_upgraded { cursor.schedule_index() } else { &*local_index };
             // Any other queue of the topic would take the copies for new records.
-            let can_rewrite = is_upgraded && queues.cursors().len() == 1;
+            let can_rewrite = is_upgraded && has_space && queues.cursors().len() == 1;
             let view = ScheduleView { index, cursor, high_watermark, now_ms, can_rewrite, limits: PassLimits::DEFAULT };
 
             let next_due_ms = index.zones().earliest_first().next().map(|zone| zone.earliest.due_ms);

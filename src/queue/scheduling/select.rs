@@ -51,6 +51,7 @@ pub(super) struct Source {
 /// When a pass rewrites the records that still wait after it.
 #[derive(Clone, Debug)]
 pub(super) enum Rewriting {
+    /// Due records may then be marked beyond [`Selection::release_before`], out of order.
     Never,
     IfCheaper,
     /// All but the copies with these cancelled ids are rewritten, because they hold back retention.

@@ -121,6 +121,42 @@ fn overdue_records_that_overlap_in_more_zones_than_a_pass_reads_are_delivered_in
 }
 
 #[test]
+fn overdue_records_that_cannot_be_rewritten_are_read_once_and_lose_their_order_only_if_they_are_shuffled() {
+    for span_ms in [1, 500] {
+        let mut schedule = Schedule::before_upgrade(PassLimits { cost: 256 << 10, ..PassLimits::DEFAULT });
+        for first in (0..2_000).step_by(100) {
+            schedule.produce(Compression::None, (first..first + 100).map(|id| (2_000 + scatter(id, span_ms), 1_000)));
+        }
+        schedule.produce(Compression::None, [(MONTH_MS, 1)]);
+        schedule.run(None);
+
+        (schedule.now_ms, schedule.bytes_read) = (HOUR_MS, 0);
+        schedule.produce(Compression::None, [(2_000, 1)]);
+        let mut delivered = schedule.run(None);
+        assert!(schedule.bytes_read < 3_000_000, "{} bytes were read", schedule.bytes_read);
+        assert_eq!(delivered.is_sorted(), span_ms == 1);
+        delivered.sort_unstable();
+        assert!(delivered.into_iter().eq((0..2_000).chain([2_001])));
+    }
+}
+
+#[test]
+fn copy_of_the_largest_record_stays_within_the_limit_for_producers() {
+    let mut schedule = Schedule::new(PassLimits::DEFAULT);
+    let mut builder = Builder::new(Compression::None);
+    builder
+        .push(0, None, Some(&vec![0; 1_000_000]), &[RecordHeader::new(SCHEDULE_HEADER, MONTH_MS.to_string())])
+        .unwrap();
+    let overhead = builder.build().unwrap().bytes().len() - 1_000_000;
+    schedule.produce(Compression::None, [(MONTH_MS, limits::BATCH_BYTES_MAX as usize - overhead - 8)]);
+    (0..4).for_each(|_| deliver_others(&mut schedule, 900));
+
+    schedule.now_ms += 2 * HOUR_MS;
+    schedule.run(RETENTION);
+    assert!((1..=limits::BATCH_BYTES_MAX as usize).contains(&schedule.bytes_rewritten), "{}", schedule.bytes_rewritten);
+}
+
+#[test]
 fn due_records_wait_while_too_many_are_pending_but_new_ones_are_indexed() {
     let mut schedule = Schedule::new(PassLimits { pending: 5, ..PassLimits::DEFAULT });
     for _ in 0..2 {

@@ -58,6 +58,8 @@ struct Model {
     pending: Vec<u64>,
     cancelled: u64,
     proposed: Vec<Command>,
+    /// Whether the current pass may give up the order: it cannot rewrite, and leaves work for the next one.
+    may_overtake: bool,
 }
 
 impl Model {
@@ -85,13 +87,15 @@ impl Model {
             let is_overtaken = |(other, other_ms): &(&u64, &u64)| {
                 (**other_ms, **other) < (due_ms, id) && (**other_ms == due_ms || **other < indexed_end)
             };
-            assert_eq!(self.waiting.iter().find(is_overtaken), None, "overtaken by {id}, which is due at {due_ms}");
+            let overtaken = self.waiting.iter().find(is_overtaken).filter(|_| !self.may_overtake);
+            assert_eq!(overtaken, None, "overtaken by {id}, which is due at {due_ms}");
             self.pending.push(id);
         }
     }
 
     /// Returns whether the pass had anything to do.
     fn pass(&mut self, for_retention: bool, cancel: Option<Index>, lost_after: Option<Index>) -> bool {
+        self.may_overtake = !self.schedule.machine.queue_state().is_upgraded() && self.schedule.select(None).is_partial;
         let writes = self.schedule.plan(for_retention.then_some(Retention { ms: Some(100), bytes: None }));
         cancel.into_iter().for_each(|which| self.cancel(which));
 
@@ -167,8 +171,15 @@ proptest! {
         steps in prop::collection::vec(step(), 20..120),
     ) {
         let schedule = if is_upgraded { Schedule::new(LIMITS) } else { Schedule::before_upgrade(LIMITS) };
-        let mut model =
-            Model { schedule, ids: vec![], waiting: BTreeMap::new(), pending: vec![], cancelled: 0, proposed: vec![] };
+        let mut model = Model {
+            schedule,
+            ids: vec![],
+            waiting: BTreeMap::new(),
+            pending: vec![],
+            cancelled: 0,
+            proposed: vec![],
+            may_overtake: false,
+        };
         steps.into_iter().for_each(|step| model.step(step));
 
         model.drain();

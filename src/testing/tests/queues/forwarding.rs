@@ -266,6 +266,7 @@ fn new_dead_letter_topic_expires_letters_that_are_still_listed() {
         wait_for_state(&client, |state| state.dead == 3).await;
         let settings = client.admin().describe_topic(&DEAD).await.unwrap().settings;
         assert!(settings.contains(&("retention.ms".into(), "2592000000".into())), "{settings:?}");
+        assert!(settings.contains(&("retention.bytes".into(), "unlimited".into())), "{settings:?}");
 
         set(&client, &DEAD, "retention.ms", "1000").await;
         tokio::time::sleep(Duration::from_secs(65)).await;
@@ -284,6 +285,8 @@ fn purged_letters_are_deleted_once_no_queue_needs_them_but_records_of_other_topi
         update(&cluster, &[reject(0..10)]).await;
         wait_for_state(&client, |state| state.dead == 10).await;
 
+        // A schedule names its topic in the option `dead`.
+        admin.ensure_schedule(&jobs_topic()).await.unwrap();
         set(&client, &jobs_topic(), "queue.dlq", "").await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         admin.purge_queue(&DLQ, &jobs_topic(), 0, vec![(0, 10)]).await.unwrap();

@@ -116,6 +116,26 @@ fn far_off_records_hold_back_no_retention_and_are_listed_and_cancelled_by_their_
 }
 
 #[test]
+fn records_are_not_rewritten_while_the_leader_is_low_on_disk_space() {
+    TestCluster::builder().nodes(1).seed(74).run(|cluster| async move {
+        let (client, schedule) = setup(&cluster, 4_000).await;
+        let now_ms = cluster.now_ms();
+        schedule_records(&client, &schedule, [(0, now_ms + 3_600_000)]).await;
+        schedule_records(&client, &schedule, (1..100).map(|n| (n, now_ms))).await;
+        wait_for_state(&client, &schedule, |state| state.unsettled == 1).await;
+
+        let leader = cluster.leader(&schedule, 0).await;
+        let node = cluster.node(leader).unwrap();
+        node.controller().replica_health().set_disk_full(leader, true);
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(state(&client, &schedule, None).await.end, 100);
+
+        node.controller().replica_health().set_disk_full(leader, false);
+        wait_for_state(&client, &schedule, |state| state.end == 101).await;
+    });
+}
+
+#[test]
 fn scheduled_records_are_delivered_once_and_in_order_while_leaders_crash_and_records_are_rewritten() {
     TestCluster::builder().seed(73).run(|cluster| async move {
         let (client, schedule) = setup(&cluster, 200).await;

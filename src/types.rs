@@ -14,8 +14,8 @@ pub(crate) use dead_letter::{DEAD_LETTER_HEADER_PREFIX, is_routing_header};
 pub(crate) use msgpack::decode;
 pub use name::{GroupName, MemberId, NAME_BYTES_MAX, NameError, TopicName};
 pub use queue::{
-    QUEUE_ATTEMPTS_MAX, QUEUE_BACKOFF_MS_MAX, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QUEUE_SETTING, QueueMode,
-    QueueSpec, SCHEDULE_HEADER,
+    EXPIRY_HEADER, QUEUE_ATTEMPTS_MAX, QUEUE_BACKOFF_MS_MAX, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QUEUE_SETTING,
+    QueueMode, QueueSpec, SCHEDULE_HEADER,
 };
 #[cfg(feature = "node-core")]
 pub(crate) use queue_config::new_queue_id;

@@ -88,8 +88,7 @@ fn texts() {
     write_section(&mut out, "client: consume", client_consume_errors());
     write_section(&mut out, "client: admin", client_admin_errors());
     write_section(&mut out, "client: worker", client_worker_errors());
-    let no_queue = client::ReplayError::NoQueue { topic: topic(), group: "workers".parse().unwrap() };
-    write_section(&mut out, "client: replay", [no_queue]);
+    write_section(&mut out, "client: replay", client_replay_errors());
     write_section(&mut out, "embed: publish", publish_errors());
 
     insta::assert_snapshot!(out);
@@ -425,6 +424,11 @@ fn controller_rejections() -> Vec<highwater::controller::machine::Rejection> {
         Rejection::InvalidFilter { group: group(), error: "region = ".parse::<highwater::Filter>().unwrap_err() },
         Rejection::QueueSettingsTooLarge { scope: "topic", bytes: 900_000, bytes_max: 786_432 },
         Rejection::DeadLetterCycle { cycle: vec![(name(), group()), ("failed".parse().unwrap(), group())] },
+        Rejection::InvalidScheduleOption {
+            group: "schedule".parse().unwrap(),
+            option: "ttl",
+            consequence: "records would expire before they are due",
+        },
         Rejection::PartitionsOfOrderedQueue {
             name: name(),
             queue_topic: name(),
@@ -603,6 +607,17 @@ fn client_worker_errors() -> Vec<client::WorkError> {
         WorkError::Refused { topic: topic(), partition: 3, refused: not_leader_error() },
         WorkError::Lost { topic: topic(), partition: 3, offset: 4711 },
         WorkError::Closed,
+    ]
+}
+
+fn client_replay_errors() -> Vec<client::ReplayError> {
+    use client::ReplayError;
+    vec![
+        ReplayError::NoQueue { topic: topic(), group: "workers".parse().unwrap() },
+        ReplayError::Lookup(LookupError::UnknownTopic { topic: topic() }),
+        ReplayError::Send(SendError::Closed),
+        ReplayError::Produce(client::ProduceError::Closed),
+        ReplayError::Purge(AdminError::Request(RequestError::Closed)),
     ]
 }
 

@@ -159,7 +159,9 @@ fn check_purity(file: &str, path: &[&str]) -> Option<&'static str> {
             !contains_word("actor leader follower observe", submodule)
         }
         ["crate", "partition" | "queue", "machine", ..] if contains_word("partition queue", own_module) => true,
-        ["crate", used, ..] if replicated => used == own_module || contains_word("types limits batch filter advice", used),
+        ["crate", used, ..] if replicated => {
+            used == own_module || contains_word("types limits batch filter advice", used)
+        }
         ["highwater_raft", used, ..] => RAFT_ITEMS_FOR_MACHINES.contains(&used),
         ["tokio", "time", "Instant" | "Duration", ..] => !replicated,
         ["tokio", ..] | ["std", "fs" | "net" | "thread", ..] => false,

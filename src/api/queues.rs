@@ -11,9 +11,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Name of the record header that holds an expiry time, in milliseconds since 1970: from then on, queues deliver the
-/// record to no worker.
-pub const EXPIRY_HEADER: &str = "expires-at-ms";
+pub use crate::types::EXPIRY_HEADER;
 
 /// Leases records of a queue, from partitions that the receiving node leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -368,7 +366,8 @@ pub struct QueueDetails {
     /// addressed to another queue.
     #[serde(rename = "f", default)]
     pub filtered: u64,
-    /// Timestamp of the oldest unsettled record, in milliseconds since 1970.
+    /// Timestamp of the oldest unsettled record, in milliseconds since 1970; for a record that a schedule has
+    /// delivered, its due time if that is later.
     #[serde(rename = "o", default)]
     pub oldest_timestamp: Option<i64>,
     /// Time by which the most overdue scheduled record has missed its due time, in milliseconds.

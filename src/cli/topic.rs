@@ -279,10 +279,12 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             );
 
             admin.alter_topic(&topic, changes, partitions).await.map_err(super::error_with_advice)?;
-            let row = TopicRow::from(admin.describe_topic(&topic).await.map_err(super::error_with_advice)?);
-            context.output.print_rows(&[row], "")?;
+            let altered = admin.describe_topic(&topic).await.map_err(super::error_with_advice)?;
+            let abandoned = abandoned_dead_letter_topics(&queues, &altered);
+            context.output.print_rows(&[TopicRow::from(altered)], "")?;
             print_duration_hints(context, &settings);
             print_filter_warnings(&settings);
+            warn_about_earlier_dead_letters(&admin, abandoned).await;
 
             let added = settings.iter().filter(|(name, _)| !queues.contains_key(name));
             let added = added.filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING)?.parse().ok());
@@ -304,6 +306,36 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
         }
     }
     Ok(())
+}
+
+/// Returns the queues whose dead-letter topic has changed, each with its previous one. `before` has the topic's
+/// previous `queue.GROUP` settings.
+fn abandoned_dead_letter_topics(
+    before: &BTreeMap<String, String>,
+    after: &TopicMetadata,
+) -> Vec<(GroupName, TopicName)> {
+    let abandoned = |(group, queue): (GroupName, QueueSpec)| {
+        let old_queue: QueueSpec = before.get(&format!("{QUEUE_SETTING}{group}"))?.parse().ok()?;
+        let old_topic = old_queue.dead_letter_of(&after.name, &group).ok()?;
+        let is_kept = queue.dead_letter_of(&after.name, &group).is_ok_and(|new_topic| new_topic == old_topic);
+        (!is_kept && old_queue.mode != QueueMode::Schedule).then_some((group, old_topic))
+    };
+    queues_of_topic(after).filter_map(abandoned).collect()
+}
+
+/// Warns about each previous dead-letter topic that exists, since `dlq` reads only a queue's current one.
+async fn warn_about_earlier_dead_letters(admin: &Admin, mut abandoned: Vec<(GroupName, TopicName)>) {
+    if !abandoned.is_empty()
+        && let Ok(topics) = admin.topics().await
+    {
+        abandoned.retain(|(_, name)| topics.iter().any(|topic| topic.name == *name));
+    }
+    for (group, topic) in abandoned {
+        output::eprint_line(format!(
+            "earlier dead letters of queue {group} stay in {topic}, where `highwater dlq` no longer finds them; list \
+             that topic with `highwater consume {topic} --from earliest`, or set dead={topic} again to replay them"
+        ));
+    }
 }
 
 /// Warns about each new queue that has the name of a consumer group that reads the topic.
@@ -384,5 +416,23 @@ mod tests {
             partitions: vec![online, lost],
         };
         insta::assert_snapshot!(describe_offline_partitions(&topic).collect::<Vec<_>>().join("\n"), @"orders/1: the partition is offline: 2 of its 3 replicas are damaged or lost (node 2, node 3) (start one of these nodes with its original data directory, if that was only moved or not mounted; otherwise back up the remaining data, then delete and recreate the topic)");
+    }
+
+    #[test]
+    fn altering_a_queue_reports_its_previous_dead_letter_topic_only_if_that_changes() {
+        let settings = |texts: [&str; 3]| {
+            ["queue.a", "queue.b", "queue.c"].map(str::to_owned).into_iter().zip(texts.map(str::to_owned)).collect()
+        };
+        let before: Vec<_> = settings(["", "", "dead=x"]);
+        let after = TopicMetadata {
+            name: "jobs".parse().unwrap(),
+            id: TopicId::default(),
+            replication_factor: 1,
+            settings: settings(["dead=other", "dead=jobs.b.dead attempts=2", ""]),
+            partitions: Vec::new(),
+        };
+        let abandoned = abandoned_dead_letter_topics(&before.into_iter().collect(), &after);
+        let abandoned: Vec<_> = abandoned.iter().map(|(group, topic)| (group.as_str(), topic.as_str())).collect();
+        assert_eq!(abandoned, [("a", "jobs.a.dead"), ("c", "x")]);
     }
 }

@@ -36,6 +36,7 @@ impl<'a> TopicChange<'a> {
         let queues = self.changed_queues();
         self.check_size()?;
         check_filters(&queues)?;
+        queues.iter().try_for_each(|queue| self.check_schedule(queue))?;
         self.check_dead_letter_cycles(&queues)?;
 
         let Some(topic) = self.after.topics.get(self.name) else { return Ok(()) };
@@ -73,6 +74,26 @@ impl<'a> TopicChange<'a> {
             Some((scope, bytes, bytes_max)) => Err(Rejection::QueueSettingsTooLarge { scope, bytes, bytes_max }),
             None => Ok(()),
         }
+    }
+
+    /// Rejects the options with which a schedule would not deliver all its records.
+    fn check_schedule(&self, ChangedQueue { group, before, after }: &ChangedQueue<'_>) -> Result<(), Rejection> {
+        let reject =
+            |option, consequence| Err(Rejection::InvalidScheduleOption { group: group.clone(), option, consequence });
+        let before = before.filter(|before| before.spec.mode == QueueMode::Schedule);
+
+        if after.spec.mode != QueueMode::Schedule {
+            // A queue of an ordinary topic that was given this mode by mistake can be changed back.
+            let destination = before.and_then(|before| before.spec.dead_letter.as_ref());
+            if destination.and_then(|topic| topic.scheduled_records_topic().ok()).as_ref() == Some(self.name) {
+                return reject("mode", "its records would never be delivered");
+            }
+        } else if after.spec.ttl_ms.is_some() && after.spec.ttl_ms != before.and_then(|before| before.spec.ttl_ms) {
+            return reject("ttl", "records would expire before they are due");
+        } else if after.filter.is_some() && after.filter.as_ref() != before.and_then(|before| before.filter.as_ref()) {
+            return reject("filter", "a schedule must deliver all its records");
+        }
+        Ok(())
     }
 
     /// Searches breadth first for a way back to the topic from the targets that the command gives its queues.

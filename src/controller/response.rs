@@ -170,6 +170,7 @@ pub(crate) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
         | Rejection::InvalidFilter { .. }
         | Rejection::QueueSettingsTooLarge { .. }
         | Rejection::DeadLetterCycle { .. }
+        | Rejection::InvalidScheduleOption { .. }
         | Rejection::PartitionsOfOrderedQueue { .. }
         | Rejection::InvalidSetting(_) => Code::BadSetting,
         Rejection::UnknownRaftGroup { .. } | Rejection::UnknownReplica { .. } => Code::UnknownPartition,

@@ -84,7 +84,7 @@ impl Sampler {
                     // A schedule forwards its records when they are due, not when they have failed.
                     sample = QueueSample { ready: state.dying, pending_dead_letters: 0, dead_lettered: 0, ..sample };
                 } else if state.unsettled > 0 {
-                    sample.oldest_age_ms = self.age_ms(handle, state.start).await.unwrap_or(0);
+                    sample.oldest_age_ms = self.age_ms(handle, state.start, mode).await.unwrap_or(0);
                 }
                 samples.push((labels(name, group), sample));
             }
@@ -92,12 +92,12 @@ impl Sampler {
         samples
     }
 
-    async fn age_ms(&mut self, handle: &Handle, offset: u64) -> Option<u64> {
+    async fn age_ms(&mut self, handle: &Handle, offset: u64, mode: QueueMode) -> Option<u64> {
         let record = (handle.partition(), offset);
         let timestamp = match self.timestamps.get(&record) {
             Some((timestamp, _)) => *timestamp,
             None => {
-                let read = self.partitions.record_tables().timestamp_of(handle, offset, &self.env);
+                let read = self.partitions.record_tables().timestamp_of(handle, offset, mode, &self.env);
                 timeout(RESPONSE_TIMEOUT, read).await.ok()??
             }
         };

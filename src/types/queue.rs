@@ -9,6 +9,9 @@ use std::{fmt, str::FromStr};
 pub const QUEUE_SETTING: &str = "queue.";
 /// Header with the time at which a scheduled record is to be delivered, in milliseconds since 1970.
 pub const SCHEDULE_HEADER: &str = "deliver-at-ms";
+/// Name of the record header that holds an expiry time, in milliseconds since 1970: from then on, queues deliver the
+/// record to no worker.
+pub const EXPIRY_HEADER: &str = "expires-at-ms";
 /// Upper limit of a queue's attempts per record: a job that needs more will never succeed.
 pub const QUEUE_ATTEMPTS_MAX: u32 = 1_000;
 /// Shortest lease, in milliseconds: a worker's renewal must reach the leader within a third of the lease.

@@ -178,7 +178,8 @@ impl Broker {
             let (state, mut details) = described.map_err(|error| self.unavailable_error(&queue, &error))?;
             if state.unsettled > 0 {
                 let tables = self.partitions.record_tables();
-                details.oldest_timestamp = tables.timestamp_of(&queue.handle, state.start, &self.env).await;
+                let mode = queue.config.spec.mode;
+                details.oldest_timestamp = tables.timestamp_of(&queue.handle, state.start, mode, &self.env).await;
             }
             Ok((state, details))
         });

@@ -51,6 +51,9 @@ struct QueueRow {
     filter: Option<String>,
     #[serde(skip)]
     is_schedule: bool,
+    /// Number of records that wait to be moved to another topic: dead letters, or the due records of a schedule.
+    #[serde(skip)]
+    pending_forwards: u64,
 }
 
 /// The records of one partition that a worker holds.
@@ -104,24 +107,27 @@ impl QueueRow {
     const WORKER_COLUMNS: &'static [&'static str] = &["TOPIC", "PARTITION", "WORKER", "RECORDS", "HELD FOR"];
 
     fn new(QueueState { topic, partition, state }: QueueState, details: QueueDetails, config: QueueConfig) -> Self {
+        // The broker counts all records that it moves to another topic as dead, but a schedule delivers them that way.
+        let is_schedule = config.spec.mode == QueueMode::Schedule;
+        let (delivered, due) = if is_schedule { (state.dead, state.dying) } else { (0, 0) };
         Self {
             topic: topic.to_string(),
             partition,
             unsettled: state.unsettled,
             leased: state.leased,
             failed: state.failed,
-            pending_dead_letters: state.dying,
+            pending_dead_letters: state.dying - due,
             attempts: state.attempts,
             oldest: (state.unsettled > 0).then_some(state.start),
-            accepted: state.accepted,
-            dead: state.dead,
+            accepted: state.accepted + delivered,
+            dead: state.dead - delivered,
             expired: state.expired,
             purged: state.purged,
             blocked_keys: state.blocked.map_or(0, |blocked| blocked.keys),
             blocked_records: state.blocked.map_or(0, |blocked| blocked.records),
             top_blocking_offset: state.blocked.map(|blocked| blocked.worst),
             blocked_reason: state.stuck,
-            ready: details.ready,
+            ready: details.ready + due,
             delayed: details.delayed,
             suspects: details.suspects,
             filtered: details.filtered,
@@ -132,7 +138,8 @@ impl QueueRow {
             timeout_ms: config.timeout_ms,
             priorities: config.has_priorities,
             filter: config.filter,
-            is_schedule: config.spec.mode == QueueMode::Schedule,
+            is_schedule,
+            pending_forwards: state.dying,
         }
     }
 
@@ -207,7 +214,7 @@ pub(super) async fn describe(
     }
 
     for row in rows.iter().filter(|row| !row.blocked_reason.is_empty()) {
-        let QueueRow { topic, partition, pending_dead_letters: pending, blocked_reason, .. } = row;
+        let QueueRow { topic, partition, pending_forwards: pending, blocked_reason, .. } = row;
         let activity = if row.is_schedule { "delivery" } else { "dead-lettering" };
         let reason = output::escape(blocked_reason);
         output::eprint_line(format!("{topic}/{partition}: {activity} is blocked with {pending} pending: {reason}"));
@@ -270,5 +277,13 @@ mod tests {
         jobs/0: topic \x07 is full
         jobs/0: 1 key blocked, with 2 records waiting; see `highwater why jobs/0:4`
         ");
+    }
+
+    #[test]
+    fn schedule_counts_delivered_records_as_done_and_due_ones_as_ready() {
+        let state = QueuePartition { unsettled: 2, dying: 2, dead: 5, ..Default::default() };
+        let state = QueueState { topic: "jobs.later".parse().unwrap(), partition: 0, state };
+        let row = QueueRow::new(state, QueueDetails::default(), "mode=schedule".parse().unwrap());
+        assert_eq!((row.accepted, row.ready, row.dead, row.pending_dead_letters), (5, 2, 0, 0));
     }
 }

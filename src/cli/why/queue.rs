@@ -10,8 +10,9 @@ use crate::{
     },
     client::{Client, Delivery, QueueDetails, QueuePartition, QueueQuery, RecordState, Stage},
     filter::Filter,
-    types::{GroupName, QueueConfig, QueueMode, TARGET_QUEUE_HEADER},
+    types::{EXPIRY_HEADER, GroupName, QueueConfig, QueueMode, SCHEDULE_HEADER, TARGET_QUEUE_HEADER},
 };
+use std::borrow::Cow;
 
 /// A record, as one queue sees it.
 pub(super) struct QueuedRecord<'a> {
@@ -101,7 +102,7 @@ impl QueuedRecord<'_> {
         let is_unsettled = !matches!(record.stage, Stage::Unborn | Stage::Settled);
         let pauses =
             if is_unsettled && record.stage != Stage::Leased { self.details.pauses.clone() } else { Vec::new() };
-        let age = self.record.map(|record| age_ms(record.timestamp));
+        let age = self.arrival_ms().map(age_ms);
         details.extend(pauses.iter().cloned());
         details.extend(age.filter(|_| is_unsettled).map(|age| format!("{} old", time::format_duration(age))));
         RecordHistory {
@@ -115,8 +116,8 @@ impl QueuedRecord<'_> {
     }
 
     fn reasons_for_waiting(&self, record: &RecordState) -> Vec<String> {
-        if let Some(exclusion) = self.describe_exclusion() {
-            return vec![format!("will be skipped: {exclusion}")];
+        if let Some(exclusion) = self.other_addressee().or_else(|| self.filter_mismatch()).or_else(|| self.expiry()) {
+            return vec![format!("will be removed when a worker next asks for records: {exclusion}")];
         }
 
         let RecordLocation { topic, partition, offset } = self.location;
@@ -145,18 +146,33 @@ impl QueuedRecord<'_> {
         reasons
     }
 
-    /// Returns the reason why the queue, as it is defined now, delivers the record to no worker.
-    fn describe_exclusion(&self) -> Option<String> {
-        let headers = &self.record.filter(|_| !self.is_schedule())?.headers;
-        let target = headers.iter().rfind(|header| header.name == TARGET_QUEUE_HEADER);
-        if let Some(target) = target.and_then(|header| header.value.as_deref())
-            && target != self.group.as_str().as_bytes()
-        {
-            return Some(format!("it is addressed to the queue {}", String::from_utf8_lossy(target)));
-        }
+    /// Returns the value of the record's last header of this name; `None` in a schedule, which only passes records on.
+    fn header(&self, name: &str) -> Option<Cow<'_, str>> {
+        let header = self.record.filter(|_| !self.is_schedule())?.headers.iter().rfind(|header| header.name == name)?;
+        header.value.as_deref().map(String::from_utf8_lossy)
+    }
 
+    /// Returns the time from which the record's age counts: its timestamp, or its due time if that is later.
+    fn arrival_ms(&self) -> Option<i64> {
+        let timestamp = self.record?.timestamp;
+        let due_ms = self.header(SCHEDULE_HEADER).and_then(|text| text.parse().ok());
+        Some(timestamp.max(due_ms.unwrap_or(timestamp)))
+    }
+
+    fn other_addressee(&self) -> Option<String> {
+        let target = self.header(TARGET_QUEUE_HEADER).filter(|target| target != self.group.as_str())?;
+        Some(format!("it is addressed to the queue {target}"))
+    }
+
+    fn filter_mismatch(&self) -> Option<String> {
+        let headers = &self.record.filter(|_| !self.is_schedule())?.headers;
         let filter: Filter = self.config.filter.as_ref()?.parse().ok()?;
         (!filter.matches(headers)).then(|| format!("it does not match the queue's filter ({filter})"))
+    }
+
+    fn expiry(&self) -> Option<String> {
+        let expiry_ms: u64 = self.header(EXPIRY_HEADER)?.parse().ok()?;
+        (expiry_ms <= time::now_ms().unsigned_abs()).then(|| format!("it expired {}", format_relative_time(expiry_ms)))
     }
 
     /// Describes how a record without a dead letter was settled. A queue keeps only totals, so all outcomes seen in the
@@ -172,24 +188,27 @@ impl QueuedRecord<'_> {
         if self.location.offset < start_offset {
             return format!("skipped: the queue started at offset {start_offset}");
         }
-        if let Some(exclusion) = self.describe_exclusion().filter(|_| details.filtered > 0) {
+        if let Some(exclusion) = self.other_addressee().filter(|_| details.filtered > 0) {
             return format!("skipped: {exclusion}");
         }
 
-        // A record that passes the filter now is taken to have passed it before.
-        let has_other_outcomes = queue.accepted + queue.expired + queue.purged > 0;
-        let filtered = if self.record.is_some() && has_other_outcomes { 0 } else { details.filtered };
         let outcomes = [
-            (queue.accepted, "completed by a worker"),
-            (queue.expired, "expired"),
-            (queue.purged, "purged"),
-            (filtered, "filtered out"),
+            (queue.accepted > 0, "completed by a worker"),
+            (queue.expired > 0, "expired"),
+            (queue.purged > 0, "purged"),
+            (details.filtered > 0 || self.config.filter.is_some(), "filtered out"),
         ];
-        let outcomes: Vec<_> = outcomes.into_iter().filter(|(records, _)| *records > 0).map(|(_, it)| it).collect();
-        match (outcomes.join(", or "), queue.dead) {
+        let outcomes: Vec<_> = outcomes.into_iter().filter_map(|(is_possible, it)| is_possible.then_some(it)).collect();
+        let outcome = match (outcomes.join(", or "), queue.dead) {
             (outcomes, _) if outcomes.is_empty() => "moved to another topic (no matching dead letter found)".into(),
             (outcomes, 0) => outcomes,
             (outcomes, _) => format!("{outcomes} (no matching dead letter found)"),
+        };
+
+        // This decides nothing: the filter may have changed since the record was settled.
+        match self.filter_mismatch() {
+            Some(mismatch) => format!("{outcome}; {mismatch} as it is now"),
+            None => outcome,
         }
     }
 
@@ -231,7 +250,10 @@ fn format_relative_time(ms: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::{RecordDetails, WorkerLeases};
+    use crate::{
+        batch::RecordHeader,
+        client::{RecordDetails, WorkerLeases},
+    };
 
     fn explain(config: &str, offset: u64, queue: QueuePartition, details: QueueDetails) -> String {
         let location = RecordLocation { topic: "jobs".parse().unwrap(), partition: 0, offset };
@@ -278,5 +300,64 @@ mod tests {
             explain("mode=exclusive", 5, queue(Stage::Fresh, None), QueueDetails::default()),
             "blocked by jobs/0:0, which is earlier (mode exclusive)"
         );
+    }
+
+    fn history_with_header(config: &str, (name, value): (&str, &str), stage: Stage) -> RecordHistory {
+        let location = RecordLocation { topic: "jobs".parse().unwrap(), partition: 0, offset: 0 };
+        let record = Delivery {
+            topic: location.topic.clone(),
+            partition: 0,
+            offset: 0,
+            timestamp: 0,
+            key: None,
+            value: None,
+            headers: vec![RecordHeader::new(name, value.to_owned())],
+            leader_epoch: 1,
+            attempt: 1,
+            redelivered: false,
+        };
+        let state = Some(RecordState { stage, ..Default::default() });
+        QueuedRecord {
+            location: &location,
+            record: Some(&record),
+            group: &"workers".parse().unwrap(),
+            config: &config.parse().unwrap(),
+            queue: QueuePartition { end: 3, unsettled: 1, accepted: 1, record: state, ..Default::default() },
+            details: QueueDetails { filtered: 1, ..Default::default() },
+        }
+        .history()
+    }
+
+    #[test]
+    fn cli_does_not_infer_the_outcome_of_a_record_from_the_current_filter() {
+        let outcome = |config, header| history_with_header(config, header, Stage::Settled).details;
+        let both = "completed by a worker, or filtered out";
+        assert_eq!(outcome("", ("tier", "a")), both);
+        assert_eq!(outcome("filter=tier = 'a'", ("tier", "a")), both);
+        assert_eq!(
+            outcome("filter=tier = 'b'", ("tier", "a")),
+            format!("{both}; it does not match the queue's filter (tier = 'b') as it is now")
+        );
+        assert_eq!(outcome("", (TARGET_QUEUE_HEADER, "other")), "skipped: it is addressed to the queue other");
+    }
+
+    #[test]
+    fn cli_says_that_a_waiting_record_which_is_expired_or_filtered_out_will_be_removed() {
+        for (config, header, expected) in [
+            ("", (EXPIRY_HEADER, "1"), "will be removed when a worker next asks for records: it expired "),
+            ("filter=tier = 'b'", ("tier", "a"), "will be removed when a worker next asks for records: it does not"),
+            ("", (EXPIRY_HEADER, "99999999999999"), "waiting for a worker"),
+            ("mode=schedule", (EXPIRY_HEADER, "1"), "waiting for its due time"),
+        ] {
+            let details = history_with_header(config, header, Stage::Fresh).details;
+            assert!(details.starts_with(expected), "{details}");
+        }
+    }
+
+    #[test]
+    fn cli_counts_the_age_of_a_scheduled_record_from_its_due_time() {
+        let age_ms = |config| history_with_header(config, (SCHEDULE_HEADER, "99999999999999"), Stage::Fresh).age_ms;
+        assert_eq!(age_ms(""), Some(0));
+        assert!(age_ms("mode=schedule") > Some(0));
     }
 }

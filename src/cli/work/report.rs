@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     cli::{error_with_advice, output::format_count},
-    client::Delivery,
+    client::{Delivery, WorkError},
 };
 use std::fmt;
 
@@ -56,7 +56,12 @@ impl<'a> Reporter<'a> {
 
     pub(super) fn record(&mut self, FinishedJob { location, earlier_failures, outcome, settled }: FinishedJob) {
         if let Err(error) = settled {
-            return self.console.report(error_with_advice(error).to_string());
+            return self.console.report(match error {
+                WorkError::NoQueue { group, .. } => {
+                    format!("{location}: the job's result was not stored, because queue {group} was removed")
+                }
+                error => error_with_advice(error).to_string(),
+            });
         }
 
         let counts = &mut self.counts;

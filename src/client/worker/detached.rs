@@ -67,6 +67,7 @@ impl Client {
     /// # Errors
     /// - [`WorkError::Lost`] if the lease has expired, or the job was settled before.
     /// - [`WorkError::Lookup`] if the record's topic was deleted.
+    /// - [`WorkError::NoQueue`] if its queue was removed.
     pub async fn settle_job(&self, job: &DetachedJob, outcome: Result<(), Failure>) -> Result<(), WorkError> {
         let topic = self.inner.cluster.topic_with_partition(&job.topic, job.partition).await?;
         if topic.id != job.topic_id {

@@ -1,7 +1,7 @@
 //! Settler: the task of a worker that sends the verdicts of its jobs to partition leaders, in batches and with at most
 //! one request in flight per node. A verdict keeps its job's credit until the leader has confirmed it.
 
-use super::{WorkError, WorkerState, credit::CreditPermit};
+use super::{WorkError, WorkerState, credit::CreditPermit, is_queue_setting_for};
 use crate::{
     api::{Code, Lease, Message, Refused, Settle, SettlePartition, SettleResult, SettledPartition, Verdict},
     client::{RequestError, cluster::Route, pool::unexpected_response},
@@ -165,7 +165,7 @@ impl Settler {
                         self.report_result(settlement, Ok(result));
                     }
                 }
-                Some(SettledPartition { error: Some(rejection), .. }) if !is_transient(&rejection) => {
+                Some(SettledPartition { error: Some(rejection), .. }) if self.is_final(partition, &rejection) => {
                     for settlement in settlements {
                         self.report_result(settlement, Err(&rejection));
                     }
@@ -182,6 +182,18 @@ impl Settler {
         }
     }
 
+    /// Whether sending a rejected verdict again is useless. A node may not know a new queue yet, so a queue counts as
+    /// removed only once the client's metadata lacks it too.
+    fn is_final(&self, partition: TopicPartition, rejection: &Refused) -> bool {
+        if rejection.code != Code::UnknownGroup {
+            return !is_transient(rejection);
+        }
+
+        let WorkerState { inner, group, .. } = &*self.shared;
+        let known = self.shared.topic(partition.topic).and_then(|topic| inner.cluster.cached_topic(&topic.name));
+        known.is_some_and(|known| !known.settings.iter().any(|(name, _)| is_queue_setting_for(name, group)))
+    }
+
     /// Reports the leader's result for a verdict, or its rejection, to the job.
     fn report_result(&self, settlement: Settlement, result: Result<SettleResult, &Refused>) {
         let Some(result_tx) = settlement.result_tx else { return };
@@ -194,6 +206,9 @@ impl Settler {
             Ok(SettleResult::AlreadySettled) if settlement.is_retry => Ok(()),
             Ok(SettleResult::LeaseLost | SettleResult::AlreadySettled) => {
                 Err(WorkError::Lost { topic: topic_name(), partition, offset: settlement.lease.first })
+            }
+            Err(rejection) if rejection.code == Code::UnknownGroup => {
+                Err(WorkError::NoQueue { group: self.shared.group.clone(), topic: Some(topic_name()) })
             }
             Err(rejection) => Err(WorkError::Refused { topic: topic_name(), partition, refused: rejection.clone() }),
         });

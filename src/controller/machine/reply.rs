@@ -197,6 +197,16 @@ pub enum Rejection {
         /// The topics of the cycle, each with its queue that moves records to the next one.
         cycle: Vec<(TopicName, GroupName)>,
     },
+    /// An option would make a schedule lose its records.
+    #[error("cannot set {option} on queue {group}, which is a schedule: {consequence}")]
+    InvalidScheduleOption {
+        /// The queue's name.
+        group: GroupName,
+        /// The option's name.
+        option: &'static str,
+        /// What would happen to the scheduled records.
+        consequence: &'static str,
+    },
     /// More partitions would break the order that a queue guarantees.
     #[error(
         "cannot add partitions to topic {name}: keys would move to other partitions, \
@@ -302,6 +312,7 @@ impl Advice for Rejection {
             Self::DeadLetterCycle { .. } => {
                 "give one of these queues a dead-letter topic outside the cycle (dead=TOPIC)".into()
             }
+            Self::InvalidScheduleOption { .. } => "set the option on a queue of the destination topic".into(),
             Self::PartitionsOfOrderedQueue { queue_topic, group, mode, .. } => format!(
                 "stop the producers, wait until the queue and the topic's scheduled records are drained, \
                  set queue.{group} to mode=any, add the partitions to {queue_topic}, then set it back to mode={mode}"

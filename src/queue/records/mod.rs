@@ -24,7 +24,7 @@ use crate::{
     batch::Record,
     limits,
     runtime::Env,
-    types::GroupName,
+    types::{GroupName, QueueMode},
 };
 use cache::{SHARE_BYTES_MIN, WindowCache};
 use delivery::Packer;
@@ -134,15 +134,19 @@ impl RecordTableCache {
         Ok(packer.finish())
     }
 
-    /// Returns the timestamp of the record at `offset`, or `None` if it cannot be read.
-    pub(crate) async fn timestamp_of(&self, handle: &impl Log, offset: u64, env: &Env) -> Option<i64> {
+    /// Returns the timestamp of the record at `offset`, or `None` if it cannot be read. A scheduled record keeps its
+    /// timestamp when it is delivered, so unless `mode` is a schedule, its due time is returned if that is later.
+    pub(crate) async fn timestamp_of(&self, handle: &impl Log, offset: u64, mode: QueueMode, env: &Env) -> Option<i64> {
         let mut reader = Reader::new(self, handle, SHARE_BYTES_MIN, env);
         let window = reader.seek(offset..offset.checked_add(1)?, 0).await.ok()??;
         // The record counts as unread, because the same one is usually asked for again.
         reader.finish(&window, offset..offset);
 
         let records = window.records_at(offset)?;
-        Some(records.timestamp(&records.get(offset)))
+        let record = records.get(offset);
+        let timestamp = records.timestamp(&record);
+        let due_ms = rules::due_time_ms(&record).filter(|_| mode != QueueMode::Schedule);
+        Some(timestamp.max(due_ms.unwrap_or(timestamp)))
     }
 
     /// Decodes the records at `ranges`, which are sorted and disjoint, each `first .. end`. An unreadable record is

@@ -4,7 +4,7 @@ use crate::{
     api::EXPIRY_HEADER,
     batch::{EncodedRecord, EncodedRecords, RecordHeader},
     filter::Filter,
-    types::{GroupName, PRIORITY_DEFAULT, PRIORITY_HEADER, PRIORITY_MAX, TARGET_QUEUE_HEADER},
+    types::{GroupName, PRIORITY_DEFAULT, PRIORITY_HEADER, PRIORITY_MAX, SCHEDULE_HEADER, TARGET_QUEUE_HEADER},
 };
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
@@ -116,6 +116,12 @@ impl<'a> Classifier<'a> {
         record.header_bytes.clone_into(&mut self.previous_headers);
         self.previous
     }
+}
+
+/// Returns the time for which a record was scheduled, in milliseconds since 1970.
+pub(super) fn due_time_ms(record: &EncodedRecord<'_>) -> Option<i64> {
+    let (_, value) = record.headers().filter(|(name, _)| *name == SCHEDULE_HEADER.as_bytes()).last()?;
+    parse_time(value?)?.try_into().ok()
 }
 
 /// Parses a time in milliseconds, written in decimal digits.

@@ -3,7 +3,7 @@ use crate::{
     api::{Code, EXPIRY_HEADER},
     batch::{self, Batch, Builder, Compression, HEADER_LEN, RecordHeader},
     partition::{ReadResult, ServedBatch},
-    types::{PRIORITY_DEFAULT, PRIORITY_HEADER, TARGET_QUEUE_HEADER, TopicId, TopicPartition},
+    types::{PRIORITY_DEFAULT, PRIORITY_HEADER, SCHEDULE_HEADER, TARGET_QUEUE_HEADER, TopicId, TopicPartition},
 };
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -175,8 +175,8 @@ async fn compressed_batch_is_decoded_off_the_calling_thread_and_once_for_concurr
     let compressed = TestLog::new(1, &[batch_of(100, 10, Compression::Zstd)]);
 
     let guard = tables.decode_lock.lock().await;
-    assert_eq!(tables.timestamp_of(&plain, 5, &env).now_or_never(), Some(Some(5)));
-    assert_eq!(tables.timestamp_of(&compressed, 5, &env).now_or_never(), None);
+    assert_eq!(tables.timestamp_of(&plain, 5, QueueMode::Any, &env).now_or_never(), Some(Some(5)));
+    assert_eq!(tables.timestamp_of(&compressed, 5, QueueMode::Any, &env).now_or_never(), None);
     drop(guard);
 
     let is_decoded = async |offset: u64| {
@@ -263,7 +263,7 @@ async fn records_from_a_malformed_one_on_are_leased_but_unreadable() {
     let packed = deliver(&tables, &log, &[lease(1, 5)], 1 << 20).await;
     assert_eq!((received_offsets(&packed), packed.leased), (vec![1, 4], vec![lease(1, 5)]));
     assert_eq!(tables.scan(&log, 0, 1 << 20, &rules(), &env).await.unwrap(), [UNREADABLE; 5]);
-    assert_eq!(tables.timestamp_of(&log, 2, &env).await, None);
+    assert_eq!(tables.timestamp_of(&log, 2, QueueMode::Any, &env).await, None);
 
     let records = tables.read_records(&log, &[(1, 3), (4, 6)], 1 << 20, &env).await.unwrap();
     let found: Vec<_> = records.iter().map(|(offset, record)| (*offset, record.is_some())).collect();
@@ -309,4 +309,20 @@ async fn scan_and_delivery_agree_on_expired_filtered_and_addressed_records() {
     let packed = tables.read_leased_records(&log, &[lease(0, 8)], 1 << 20, &rules, &Env::real()).await.unwrap();
     assert_eq!(received_offsets(&packed), [0, 1, 2, 7]);
     assert_eq!((packed.expired, packed.filtered), (vec![lease(4, 5)], vec![lease(3, 4), lease(5, 7)]));
+}
+
+#[tokio::test]
+async fn timestamp_of_a_scheduled_record_is_its_later_due_time_except_in_the_schedule() {
+    for (due, mode, expected) in [
+        ("900", QueueMode::Any, 900),
+        ("100", QueueMode::Any, 500),
+        ("soon", QueueMode::Keyed, 500),
+        ("900", QueueMode::Schedule, 500),
+    ] {
+        let mut builder = Builder::new(Compression::None);
+        builder.push(500, None, None, &[RecordHeader::new(SCHEDULE_HEADER, due.to_owned())]).unwrap();
+        let log = TestLog::new(0, &[builder.build().unwrap()]);
+        let timestamp = RecordTableCache::default().timestamp_of(&log, 0, mode, &Env::real()).await;
+        assert_eq!(timestamp, Some(expected), "{due} in mode {mode}");
+    }
 }

@@ -12,7 +12,6 @@ use crate::{
         machine::{Addresses, AllocateProducerIds, Command, RegisterNode},
     },
     node::{EntriesPage, EntriesRequest, FoundingRecord, PageEntry, SeedStatus},
-    queue::forwarding::AppendResponse,
     partition,
     peer::{
         PeerServer,
@@ -20,6 +19,7 @@ use crate::{
         gossip::{self, GossipMessage},
         watermarks::OffsetRange,
     },
+    queue::forwarding::AppendResponse,
     replica::{Leader, Leaders},
     runtime::{Env, PeerClient, PeerClientError, Service},
     types::{self, NodeId, ProducerId},

@@ -225,3 +225,24 @@ fn partitions_cannot_be_added_while_a_queue_keeps_an_order() {
         leader.set("jobs", &[("w", mode)]).unwrap();
     }
 }
+
+#[test]
+fn schedule_rejects_new_options_that_would_lose_its_records() {
+    let mut leader = Leader::new(3);
+    leader.set("t.later", &[("schedule", "mode=schedule dead=t")]).unwrap();
+    for (text, option) in [
+        ("mode=schedule dead=t ttl=2s", "ttl"),
+        ("mode=schedule dead=t filter=a = 1", "filter"),
+        ("mode=any dead=t", "mode"),
+        ("", "mode"),
+    ] {
+        let error = leader.set("t.later", &[("schedule", text)]).unwrap_err();
+        assert!(error.starts_with(&format!("cannot set {option} on queue schedule,")), "{error}");
+    }
+    assert!(leader.set("u.later", &[("schedule", "mode=schedule dead=u ttl=2s")]).is_err());
+
+    leader.set_unchecked("t.later", &[("schedule", "mode=schedule dead=t ttl=2s")]).unwrap();
+    leader.set("t.later", &[("schedule", "mode=schedule dead=t ttl=2s attempts=2"), ("audit", "ttl=1h")]).unwrap();
+    assert!(leader.set("t.later", &[("schedule", "mode=schedule dead=t ttl=3s")]).is_err());
+    leader.set("t.later", &[("schedule", "mode=schedule dead=t")]).unwrap();
+}

@@ -84,3 +84,17 @@ fn adding_partitions_to_a_topic_with_a_keyed_queue_is_rejected_with_the_safe_pro
         admin.alter_topic(&jobs_topic(), set_mode(QueueMode::Keyed), 0).await.unwrap();
     });
 }
+
+#[test]
+fn verdict_for_a_removed_queue_fails_promptly_and_names_the_queue() {
+    TestCluster::builder().nodes(1).seed(65).run(|cluster| async move {
+        let client = setup(&cluster, 1, "", 1).await;
+        let mut jobs = start_worker(&client, 1).await;
+        let job = next_job(&mut jobs).await;
+        let admin = cluster.client().await.admin();
+        admin.alter_topic(&jobs_topic(), vec![("queue.workers".into(), None)], 0).await.unwrap();
+
+        let result = timeout(Duration::from_secs(5), job.done()).await.expect("the verdict should be given up");
+        assert!(matches!(result, Err(WorkError::NoQueue { .. })), "{result:?}");
+    });
+}

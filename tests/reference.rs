@@ -193,7 +193,7 @@ fn reference_page_for_limits_matches_the_constants_in_the_source_code() {
     assert_generated("limits", &[text]);
 }
 
-/// Evaluates a product or shift of numbers and known constants.
+/// Evaluates sums, products and shifts of numbers and known constants.
 fn evaluate(expression: &str, known: &BTreeMap<String, u64>) -> u64 {
     if let Some((value, bits)) = expression.split_once(" << ") {
         return evaluate(value, known) << evaluate(bits, known);
@@ -204,7 +204,7 @@ fn evaluate(expression: &str, known: &BTreeMap<String, u64>) -> u64 {
         let value = known.get(factor).copied().or_else(|| factor.replace('_', "").parse().ok());
         value.unwrap_or_else(|| panic!("cannot evaluate `{expression}`"))
     };
-    expression.split(" * ").map(factor).product()
+    expression.split(" + ").map(|term| term.split(" * ").map(factor).product::<u64>()).sum()
 }
 
 /// Formats a value in the largest unit that keeps it exact. The constant's name says what it measures.

@@ -19,8 +19,8 @@ pub(super) const PROCESS_NAME: &str = "job-launcher";
 /// Environment variable with a job's unique id. Descendants inherit it, which identifies them after they have left the
 /// job's session.
 pub(super) const JOB_ID_ENV: &str = "HIGHWATER_JOB_ID";
-/// Exit code of a launcher that could not execute its command.
-const LAUNCH_FAILED_EXIT_CODE: u8 = 127;
+/// Exit status of a launcher that could not execute its command. Only the worker sees it.
+const LAUNCH_FAILED_STATUS: u8 = 127;
 
 /// Returns a command that runs this program under another name.
 pub(super) fn helper_command(name: &str) -> io::Result<Command> {
@@ -44,7 +44,7 @@ pub(super) fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let job_id = std::env::var(JOB_ID_ENV).unwrap_or_default();
     let report = format!("{}{}", report_prefix(&job_id), error.raw_os_error().unwrap_or(Errno::INVAL.raw_os_error()));
     let _ = io::stderr().write_all(report.as_bytes());
-    ExitCode::from(LAUNCH_FAILED_EXIT_CODE)
+    ExitCode::from(LAUNCH_FAILED_STATUS)
 }
 
 fn execute(mut args: impl Iterator<Item = OsString>) -> io::Result<std::convert::Infallible> {

@@ -57,8 +57,8 @@ fn cohort_key(state: &DeliveryState) -> Option<CohortKey> {
 }
 
 /// Rounds a due time up to a multiple of a power of two that is at most an eighth of the remaining delay.
-fn round_due_time(not_before_ms: u64, now_ms: u64) -> u64 {
-    match not_before_ms.saturating_sub(now_ms) {
+fn round_due_time(not_before_ms: u64, timestamp_ms: u64) -> u64 {
+    match not_before_ms.saturating_sub(timestamp_ms) {
         0 => 0,
         delay_ms => not_before_ms.checked_next_multiple_of(1 << delay_ms.ilog2().saturating_sub(3)).unwrap_or(u64::MAX),
     }
@@ -93,8 +93,8 @@ impl RetryIndex {
     }
 
     /// Adds records that are not in the index.
-    pub(super) fn insert(&mut self, first: u64, end: u64, failures: Failures, not_before_ms: u64, now_ms: u64) {
-        let not_before_ms = round_due_time(not_before_ms, now_ms);
+    pub(super) fn insert(&mut self, first: u64, end: u64, failures: Failures, not_before_ms: u64, timestamp_ms: u64) {
+        let not_before_ms = round_due_time(not_before_ms, timestamp_ms);
         let key = (not_before_ms, failures.attempts, failures.uncharged, failures.lost_workers, failures.isolation);
         let newest = self.by_due_time.range((key, 0)..=(key, u64::MAX)).next_back().map(|(_, id)| *id);
         let open = newest.filter(|id| self.cohorts.get(id).is_some_and(|cohort| cohort.added < COHORT_RANGES_MAX));

@@ -173,6 +173,7 @@ async fn outage_or_stall_of_the_leader_makes_no_record_a_suspect() {
         leader.turn(None, None);
         tokio::time::advance(Duration::from_secs(5)).await;
         leader.status.ready = true;
+        leader.turn(None, None);
 
         leader.wait(2_000).await;
         leader.settle(worker(1), &leases[..1], &Verdict::Accept);

@@ -42,7 +42,7 @@ async fn records_that_keep_failing_leave_four_in_five_deliveries_to_new_records(
         leader.settle(worker(1), &failing, &failure());
         leader.settle(worker(1), &others, &Verdict::Accept);
     }
-    assert_eq!(healthy, 4_000);
+    assert!(healthy.abs_diff(4_000) <= 50, "{healthy} of 5,000 is more than one round off");
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - a partition's leader epoch never decreases, whichever node reports it;
-//! - after a node rejected a request as a partition's leader of epoch e, other than for lack of memory or disk space,
-//!   that node is banned: the partition has no route (leader to send to) until a later epoch, or another node of at
+//! - after a node rejected a request as a partition's leader of epoch e, other than for lack of memory, disk space or a
+//!   queue, it is banned: the partition has no route (leader to send to) until a later epoch, or another node of at
 //!   least e, is known ([`Cluster::refused`]). The client may have learned of an election before the winner did, so the
 //!   ban expires after a time that doubles with each rejection;
 //! - a deleted topic is removed completely, and stale metadata from a lagging node does not bring it back;
@@ -118,9 +118,9 @@ impl PartitionRoute {
     /// Bans a leader that rejected a request: for longer with each rejection, and for `LEADER_BAN_DURATION_MAX` at once
     /// if the node shuts down.
     fn ban_leader(&mut self, leader: Route, code: Code) {
-        // A node that is short of memory or disk still leads, and a ban would hold up this client's other requests for
-        // the partition.
-        if matches!(code, Code::Overloaded | Code::DiskFull) {
+        // A node that is short of memory or disk, or lacks a queue, still leads, and a ban would hold up this client's
+        // other requests for the partition.
+        if matches!(code, Code::Overloaded | Code::DiskFull | Code::UnknownGroup) {
             return;
         }
 
@@ -702,12 +702,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn client_keeps_routing_to_leader_that_is_overloaded_or_has_a_full_disk() {
+    async fn client_keeps_routing_to_leader_that_is_overloaded_has_a_full_disk_or_lacks_a_queue() {
         let mut entry = PartitionRoute::default();
         let leader = Route { node: NodeId(1), epoch: 1 };
         entry.update_leader(Some(leader.node), leader.epoch);
 
-        for code in [Code::Overloaded, Code::DiskFull] {
+        for code in [Code::Overloaded, Code::DiskFull, Code::UnknownGroup] {
             entry.ban_leader(leader, code);
             assert_eq!(entry.route(), Some(leader), "{code:?}");
         }

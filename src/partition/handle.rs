@@ -457,7 +457,10 @@ impl Handle {
     pub(crate) async fn transfer_leadership(&self, target: ReplicaId) -> Result<(), TransferError> {
         let raft = self.0.raft.get().ok_or(TransferError::NotLeader { hint: None })?;
         self.hand_over_queues().await;
-        raft.transfer(target).await.inspect_err(|_| self.resume_queues())
+        let result = raft.transfer(target).await;
+        // This replica may still lead even after a success: it may have been the target.
+        self.resume_queues();
+        result
     }
 
     /// Notifies a leader whether it has lost its quorum: most replicas are damaged, and no majority responds. Such a

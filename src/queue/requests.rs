@@ -295,7 +295,7 @@ impl Handle {
         }
     }
 
-    /// Resumes deliveries after a change of leader has failed.
+    /// Resumes deliveries if this replica still leads after a planned change of leader.
     pub(crate) fn resume_queues(&self) {
         self.send_to_queues(Request::Resume);
     }

@@ -37,13 +37,16 @@ pub(super) async fn measure_scheduled(fixture: &Fixture<'_>) -> anyhow::Result<V
 
     // Any records fill the nodes' caches and buffers; that memory is not the cost of scheduling.
     fixture.report_progress(format!("producing {}", output::pluralize(records, "plain record")));
+    let filler = fixture.create_topic("filler", 1, None).await?;
     let plain = fixture.create_topic("plain", 1, None).await?;
     let ((), idle_mb) = with_peak_memory(fixture, async { Ok(()) }).await?;
     let (_, plain_mb) = with_peak_memory(fixture, async {
         if !idle_mb.is_empty() {
-            fixture.fill_caches(&plain).await?;
+            fixture.fill_caches(&filler).await?;
         }
-        fixture.produce((0..records).map(|number| fixture.record(&plain, number))).await
+        // The header has no effect in a plain topic, and gives the records the size of scheduled ones.
+        let due_ms = now_ms();
+        fixture.produce((0..records).map(|number| fixture.record(&plain, number).deliver_at(&plain, due_ms))).await
     })
     .await?;
 

@@ -324,3 +324,15 @@ fn failed_records_are_redelivered_in_offset_order() {
         assert_eq!(process_in_turn(&mut start_worker(client, 1).await).await, [0, 1, 2, 3, 4, 5, 6]);
     });
 }
+
+#[test]
+fn transfer_to_the_current_leader_does_not_pause_deliveries() {
+    TestCluster::builder().nodes(3).seed(76).run(async |cluster| {
+        let client = setup(&cluster, 1, "", 1).await;
+        let leader = cluster.leader(&jobs_topic(), 0).await;
+        client.admin().describe_queue(&workers_group(), &[jobs_topic()], None).await.unwrap();
+
+        client.admin().transfer_leader(&jobs_topic(), 0, leader).await.unwrap();
+        assert_eq!(timeout(Duration::from_secs(1), accept_jobs(&client, 1)).await.unwrap(), [0]);
+    });
+}

@@ -17,18 +17,23 @@ pub const MIB: u32 = 1 << 20;
 
 // ---- records and batches
 
-/// Maximum size of a produced batch, in bytes. Large enough that the disk's and the network's per-batch costs vanish
-/// (256 KiB suffice), small enough that 64 of them fit into the smallest useful pool.
+/// Maximum size of a produced batch, in bytes, unless the topic's `max.batch.bytes` is higher. Large enough that the
+/// disk's and the network's per-batch costs vanish (256 KiB suffice), small enough that 64 of them fit into a pool.
 pub const BATCH_BYTES_MAX: u32 = MIB;
-/// Maximum size of a batch that a broker builds from stored records, such as a dead letter, in bytes. The margin is for
-/// added headers, and for a producer that compressed better than the broker does.
+/// Maximum size of a batch that a broker builds from the records of such a batch, such as a dead letter, in bytes. The
+/// margin is for added headers, and for a producer that compressed better than the broker does.
 pub const STORED_BATCH_BYTES_MAX: u32 = BATCH_BYTES_MAX + 256 * KIB;
-/// Maximum bytes of a batch's records before compression. A decompression bomb stops here; ordinary text compresses
-/// 16-fold at best.
+/// Highest value of a topic's `max.batch.bytes`, and maximum bytes of any produced batch's records before compression:
+/// a decompression bomb stops here. A batch is replicated and written as a whole, and delays other batches meanwhile.
+pub const LARGE_BATCH_BYTES_MAX: u32 = 32 * MIB;
+/// Maximum size of any stored batch, in bytes. The margin is for headers that a broker adds to a copy.
+pub const STORED_LARGE_BATCH_BYTES_MAX: u32 = LARGE_BATCH_BYTES_MAX + 256 * KIB;
+/// Maximum bytes of a batch's records before compression that every release can read. Native producers exceed it only
+/// if the topic's `max.batch.bytes` is above the default.
 pub const RECORDS_BYTES_MAX: u32 = 16 * MIB;
 /// Maximum bytes of a stored batch's records before compression. The margin is for headers that a broker adds to a
 /// copy.
-pub const STORED_RECORDS_BYTES_MAX: u32 = RECORDS_BYTES_MAX + 64 * KIB;
+pub const STORED_RECORDS_BYTES_MAX: u32 = LARGE_BATCH_BYTES_MAX + 64 * KIB;
 /// Minimum size of an uncompressed record: one byte each for length, attributes, two deltas, null key, null value and
 /// header count.
 pub const RECORD_BYTES_MIN: u32 = 7;
@@ -69,7 +74,7 @@ pub const FILTER_SCANS_MAX: usize = 8;
 /// Feature level of this release. Nodes exchange it, so that no log entry is written that replicas of an older release
 /// would reject; a node that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level
 /// 2 adds work queues and the replicated commands for Kafka clients; level 3 adds the upgraded state of queues, their
-/// options `timeout`, `priorities` and `filter`, and more than 32 queues per topic.
+/// options `timeout`, `priorities` and `filter`, more than 32 queues per topic, and large records.
 pub const FEATURE_LEVEL: u32 = 3;
 
 /// Feature level that the replicated commands for Kafka clients need: deleting committed offsets, storing a consumer
@@ -78,6 +83,8 @@ pub const KAFKA_COMMANDS_SINCE: u32 = 2;
 /// Feature level at which partitions upgrade the state of their queues, and from which queues may have a time limit,
 /// priorities or a filter.
 pub const QUEUE_UPGRADE_SINCE: u32 = 3;
+/// Feature level from which batches may exceed [`BATCH_BYTES_MAX`], or [`RECORDS_BYTES_MAX`] before compression.
+pub const LARGE_BATCHES_SINCE: u32 = 3;
 
 // ---- topics and consumer groups
 
@@ -215,7 +222,9 @@ pub const FRAME_MESSAGE_BYTES_MAX: u32 = MIB;
 pub const RESPONSE_MESSAGE_BYTES_MAX: u32 = 32 * MIB;
 /// Maximum bytes of a frame's body: the batches of one request.
 pub const FRAME_BODY_BYTES_MAX: u32 = 64 * MIB;
-/// Maximum bytes of a fetch response.
+/// Maximum bytes of a message between nodes: the largest batch, and the entries or copies that are sent with it.
+pub const PEER_MESSAGE_BYTES_MAX: u32 = STORED_LARGE_BATCH_BYTES_MAX + 8 * MIB;
+/// Maximum bytes of a fetch response, unless its first batch is larger.
 pub const FETCH_BYTES_MAX: u32 = 8 * MIB;
 /// Maximum bytes that a fetch reads from one partition before it moves on to the next, so that no partition starves the
 /// others.
@@ -246,6 +255,15 @@ pub const CONNECTION_WINDOW_BYTES_MAX: u32 = 16 * MIB;
 pub const HTTP_CONNECTIONS_MAX: usize = 128;
 /// Share of a pool's bytes, as a divisor, that one connection may hold once half of the pool is taken.
 pub const POOL_SHARE: u64 = 8;
+/// Time that a client may take to send a request or to read a response before the transfer counts as slow, in
+/// milliseconds. The time that its bytes take at [`PROMPT_BYTES_PER_S`] is added.
+pub const PROMPT_TRANSFER_MS: u64 = 200;
+/// Transfer rate below which a client counts as slow, in bytes per second. Slow transfers yield their memory when a
+/// pool is full.
+pub const PROMPT_BYTES_PER_S: u64 = 10 * MIB as u64;
+/// Memory that a node is assumed to need beside its caches and pools, in bytes. Caches and pools of default size shrink
+/// to half of the remaining memory.
+pub const NODE_BASE_BYTES: u64 = 96 * MIB as u64;
 
 /// Longest timeout that an application can set in the client, in milliseconds: a year. Longer timeouts are cut to this:
 /// they mean "never", and could overflow a clock.
@@ -361,8 +379,8 @@ const _: () = {
     assert!(STORED_BATCH_BYTES_MAX <= 2 * BATCH_BYTES_MAX, "the smallest pools and files must hold two such batches");
     assert!(STORED_RECORDS_BYTES_MAX <= i32::MAX as u32, "lengths inside a batch are signed 32-bit numbers");
     assert!(1 << ZSTD_WINDOW_LOG_MAX <= RECORDS_BYTES_MAX);
-    assert!(BATCH_BYTES_MAX <= FRAME_BODY_BYTES_MAX, "a batch must fit in a frame");
-    assert!(FETCH_BYTES_MAX <= FRAME_BODY_BYTES_MAX, "a fetch response must fit in a frame");
+    assert!(RECORDS_BYTES_MAX <= LARGE_BATCH_BYTES_MAX && STORED_RECORDS_BYTES_MAX < STORED_LARGE_BATCH_BYTES_MAX);
+    assert!(FETCH_BYTES_MAX + STORED_LARGE_BATCH_BYTES_MAX <= FRAME_BODY_BYTES_MAX, "a response must fit in a frame");
     assert!(FETCH_PARTITION_BYTES_MAX >= BATCH_BYTES_MAX, "a fetch must be able to return a complete batch");
     assert!(FETCH_PARTITION_BYTES_MAX <= FETCH_BYTES_MAX);
     assert!(PRODUCE_POOL_BYTES_DEFAULT >= FRAME_BODY_BYTES_MAX as u64, "the pool must fit the largest request");

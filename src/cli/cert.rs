@@ -33,7 +33,7 @@ pub(super) enum Command {
         )]
         nodes: Vec<u32>,
         /// Host name or IP address that clients use to reach the node (localhost and 127.0.0.1 are always included);
-        /// can be repeated
+        /// can be repeated, and applies to every --node
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
     },
@@ -112,6 +112,7 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
         }
         Command::Node { place, nodes, hosts } => {
             let authority = Authority::read(&place.out, &place.cluster_name, now_ms)?;
+            shared_hosts_warning(&nodes, &hosts).into_iter().for_each(output::eprint_line);
             for node in nodes {
                 let issued = authority.issue_node(NodeId(node), &hosts, place.validity_days_or(FOR_DAYS_DEFAULT))?;
                 created.push(CertFiles::from(issued.write(&place.out, &format!("node-{node}"))?));
@@ -132,6 +133,18 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
         }
     }
     Ok(created)
+}
+
+/// Returns a warning if there are fewer hosts than nodes, which is right only for nodes that share a machine.
+fn shared_hosts_warning(nodes: &[u32], hosts: &[String]) -> Option<String> {
+    (1..nodes.len()).contains(&hosts.len()).then(|| {
+        format!(
+            "warning: all {} certificates are valid only for {}; clients reject a node that advertises another host. \
+             For nodes on different machines, run this command once per node, with its own --host",
+            nodes.len(),
+            hosts.join(" and ")
+        )
+    })
 }
 
 /// Creates the certificates for a local cluster of nodes 1 to `nodes`, signed by the existing CA if there is one.
@@ -223,6 +236,15 @@ mod tests {
         execute(Command::Ca { place: CertOptions { days: Some(u32::MAX), ..cert_options(out.path(), "a") } }).unwrap();
         let place = CertOptions { days: Some(u32::MAX), ..cert_options(out.path(), "a") };
         execute(Command::Node { place, nodes: vec![65_535], hosts: Vec::new() }).unwrap();
+    }
+
+    #[test]
+    fn cli_cert_warns_when_several_nodes_get_one_host() {
+        let hosts = ["broker-1".to_owned(), "broker-2".to_owned()];
+        assert!(shared_hosts_warning(&[1, 2, 3], &hosts[..1]).unwrap().contains("once per node"));
+        assert_eq!(shared_hosts_warning(&[1], &hosts[..1]), None);
+        assert_eq!(shared_hosts_warning(&[1, 2], &hosts), None);
+        assert_eq!(shared_hosts_warning(&[1, 2, 3], &[]), None);
     }
 
     #[test]

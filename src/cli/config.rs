@@ -5,12 +5,14 @@ use super::{
     output::OutputFormat,
 };
 use crate::{
-    config::{Address, Config, Problems, Protocol},
+    config::{Address, Config, Listener, Problems, Protocol, TlsMode},
     limits,
+    tls::Certificate,
     types::NodeId,
 };
 use anyhow::{Context as _, bail};
 use std::{
+    collections::BTreeSet,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::ExitCode,
@@ -50,7 +52,24 @@ fn collect_warnings(file: &Path, config: &Config, earlier: &[(PathBuf, Config)])
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let missing_id =
         (!Config::sets_node_id(&text)).then(|| "node id is not set and defaults to 1; set `id` in [node]".to_owned());
-    missing_id.into_iter().chain(config.warnings()).chain(find_conflicts(config, earlier)).collect()
+    let mismatches = certificate_mismatches(config, TlsMode::Optional);
+    missing_id.into_iter().chain(config.warnings()).chain(mismatches).chain(find_conflicts(config, earlier)).collect()
+}
+
+/// Finds the listeners in this TLS mode whose certificate is not valid for their advertised host. Certificates that
+/// cannot be read are skipped: the file may be meant for another machine.
+fn certificate_mismatches(config: &Config, mode: TlsMode) -> Vec<String> {
+    let mismatch = |listener: &Listener| {
+        let certificate = Certificate::read(listener.certificate.as_ref().unwrap_or(&config.tls.certificate));
+        listener.certificate_mismatch(&certificate.ok()?)
+    };
+    config.listeners.0.iter().filter(|listener| listener.tls_mode() == mode).filter_map(mismatch).collect()
+}
+
+/// Returns the names of a node's Kafka listeners, sorted.
+fn kafka_listener_names(config: &Config) -> BTreeSet<String> {
+    let named = config.listeners.0.iter().zip(config.listeners.names());
+    named.filter(|(listener, _)| listener.protocol() == Protocol::Kafka).map(|(_, name)| name).collect()
 }
 
 /// Finds conflicts with the configs of other nodes of the same cluster.
@@ -67,6 +86,12 @@ fn find_conflicts(config: &Config, earlier: &[(PathBuf, Config)]) -> Vec<String>
         conflicts.extend(
             differing.map(|(name, _)| format!("[{name}] differs from {file}; it must be the same on all nodes")),
         );
+
+        for name in kafka_listener_names(config).symmetric_difference(&kafka_listener_names(other)) {
+            conflicts.push(format!(
+                "Kafka listener {name:?} is not in both this file and {file}; its clients cannot reach a node without it"
+            ));
+        }
     }
     conflicts
 }
@@ -85,11 +110,13 @@ fn check(output: OutputFormat, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> 
     for file in files {
         results.push(match Config::load(&file) {
             Ok(config) => {
+                let mismatches = certificate_mismatches(&config, TlsMode::Required);
+                let problems = mismatches.iter().map(|problem| format!("{}: {problem}", file.display())).collect();
                 let warnings = collect_warnings(&file, &config, &valid);
                 let node = Some(config.node.id.0);
                 let cluster = Some(config.cluster.name.clone());
                 valid.push((file.clone(), config));
-                CheckResult { file, node, cluster, problems: Vec::new(), warnings }
+                CheckResult { file, node, cluster, problems, warnings }
             }
             Err(problems) => {
                 let problems = problems.to_string().lines().map(str::to_owned).collect();
@@ -102,7 +129,7 @@ fn check(output: OutputFormat, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> 
         output.print_value(&results, String::new)?;
     } else {
         for CheckResult { file, node, cluster, problems, warnings } in &results {
-            if let (Some(node), Some(cluster)) = (node, cluster) {
+            if let (Some(node), Some(cluster), true) = (node, cluster, problems.is_empty()) {
                 let verdict = match warnings.len() {
                     0 => "no problems".into(),
                     count => super::output::pluralize(count as u64, "warning"),
@@ -117,7 +144,7 @@ fn check(output: OutputFormat, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> 
         }
     }
 
-    Ok(if valid.len() == results.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if results.iter().all(|result| result.problems.is_empty()) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Reads and checks a config file.
@@ -134,12 +161,30 @@ pub(super) fn cluster_file_from_config(path: &Path) -> anyhow::Result<ClusterFil
         bail!("{} has no native listener; use the config file of a node that has one", path.display());
     }
     Ok(ClusterFile {
+        nodes: vec![node],
+        fallback_addresses: native_addresses_of_other_seeds(&config),
         name: config.cluster.name,
         ca: config.tls.ca,
-        nodes: vec![node],
         from_dev: false,
         debug_build: false,
     })
+}
+
+/// Infers where the other seeds listen for native clients, which a node's config does not say: on their own hosts, with
+/// their ports laid out like this node's.
+fn native_addresses_of_other_seeds(config: &Config) -> Vec<String> {
+    let native = config.listeners.0.iter().find(|listener| listener.protocol() == Protocol::Native);
+    let (peer, control) = config.advertised_to_peers();
+
+    let infer = |seed: &crate::config::Seed| {
+        let shift = seed.peer.port().wrapping_sub(peer.port());
+        let has_same_layout = seed.control.port().wrapping_sub(control.port()) == shift;
+        let port = native?.advertised().port().wrapping_add(shift);
+        let seed_peer = seed.peer.to_string();
+        let (host, _) = seed_peer.rsplit_once(':')?;
+        (has_same_layout && seed.id != config.node.id).then(|| format!("{host}:{port}"))
+    };
+    config.cluster.seeds.iter().filter_map(infer).collect()
 }
 
 fn cluster_node(config: &Config, path: PathBuf) -> ClusterNode {
@@ -231,6 +276,53 @@ mod tests {
         ");
         duplicate.cluster.name = "another".into();
         assert_eq!(find_conflicts(&duplicate, &earlier), Vec::<String>::new());
+    }
+
+    #[test]
+    fn cli_config_reports_kafka_listeners_that_another_node_lacks_whatever_their_order() {
+        let with_listeners = |id, names: &[&str]| {
+            let mut config = build_dev_config(17420, 2, id).unwrap();
+            let kafka = Listener::with_protocol(Protocol::Kafka, ([127, 0, 0, 1], 1).into());
+            config
+                .listeners
+                .0
+                .extend(names.iter().map(|name| Listener { name: Some((*name).into()), ..kafka.clone() }));
+            config
+        };
+        let earlier = [(PathBuf::from("one.toml"), with_listeners(1, &["inside", "outside"]))];
+        assert_eq!(find_conflicts(&with_listeners(2, &["outside", "inside"]), &earlier), Vec::<String>::new());
+        assert!(find_conflicts(&with_listeners(2, &["inside"]), &earlier)[0].contains("\"outside\" is not in both"));
+    }
+
+    #[test]
+    fn cli_config_check_fails_if_a_required_certificate_is_not_valid_for_the_advertised_host() {
+        let dir = tempfile::tempdir().unwrap();
+        super::super::cert::create_certificates(dir.path(), "dev", 2, |id| Some(format!("broker-{id}"))).unwrap();
+        let file = dir.path().join("node.toml");
+        let pem = |node: u32| dir.path().join(format!("node-{node}.pem"));
+        let own = format!("certificate = {:?}\nkey = \"unread.key\"", pem(2));
+
+        // Kind, advertised host and further keys; then whether the file passes, and its number of warnings.
+        for (kind, host, keys, expected) in [
+            ("native", "broker-1", "", (true, 0)),
+            ("native", "broker-2", "", (false, 0)),
+            ("native", "10.0.0.1", "", (false, 0)),
+            ("native", "broker-2", &own, (true, 0)),
+            ("native", "broker-1", &own, (false, 0)),
+            ("kafka", "broker-2", "tls = \"required\"", (false, 0)),
+            ("kafka", "broker-2", "", (true, 1)),
+            ("kafka", "broker-2", "tls = \"off\"", (true, 0)),
+        ] {
+            let text = format!(
+                "node.id = 1\ntls.certificate = {:?}\n[[listener]]\nkind = {kind:?}\nbind = \"0.0.0.0:1\"\n\
+                 advertised = \"{host}:1\"\nanonymous = true\n{keys}",
+                pem(1)
+            );
+            std::fs::write(&file, text).unwrap();
+            let passes = check(OutputFormat::Json, vec![file.clone()]).unwrap() == ExitCode::SUCCESS;
+            let warnings = collect_warnings(&file, &load(&file).unwrap(), &[]);
+            assert_eq!((passes, warnings.len()), expected, "{kind} {host} {keys}");
+        }
     }
 
     #[test]

@@ -10,6 +10,8 @@
 //!   node-1/ …              each node's data; node-1.log its log
 //! ```
 
+mod exposure;
+
 use super::{
     find::{ClusterFile, ClusterNode},
     output,
@@ -20,6 +22,7 @@ use crate::{
     limits,
 };
 use anyhow::{Context as _, bail};
+use exposure::Exposure;
 use rustix::process::{Pid, Signal};
 use std::{
     io::ErrorKind,
@@ -51,6 +54,8 @@ pub(super) struct Args {
     /// is in use; with --port, the port after each node's four]
     #[arg(long)]
     kafka_port: Option<u16>,
+    #[command(flatten)]
+    exposure: Exposure,
     /// Do not restart nodes that exit
     #[arg(long)]
     no_restart: bool,
@@ -157,7 +162,7 @@ fn prepare_cluster(args: &Args) -> anyhow::Result<ClusterFile> {
             );
         }
 
-        let configs: Vec<Config> =
+        let mut configs: Vec<Config> =
             existing.nodes.iter().map(|node| super::config::load(&node.config)).collect::<Result<_, _>>()?;
         let first_port =
             configs.first().and_then(|config| config.listeners.0.first()).map(|listener| listener.bind.port());
@@ -170,7 +175,13 @@ fn prepare_cluster(args: &Args) -> anyhow::Result<ClusterFile> {
             );
         }
 
+        let is_changed = args.exposure.apply(&mut configs)?;
         check_ports_free(&configs, &port_conflict_advice(&existing))?;
+        exposure::warn_if_exposed(&configs);
+        if is_changed {
+            return write_cluster(dir, &configs);
+        }
+
         let stored = toml::from_str(&std::fs::read_to_string(&path)?)
             .with_context(|| format!("failed to parse {}", path.display()))?;
         return Ok(ClusterFile { debug_build: cfg!(debug_assertions), ..stored });
@@ -182,6 +193,7 @@ fn prepare_cluster(args: &Args) -> anyhow::Result<ClusterFile> {
     for (config, port) in configs.iter_mut().zip(kafka_ports(args)?) {
         config.listeners.0.push(Listener::with_protocol(Protocol::Kafka, ([127, 0, 0, 1], port).into()));
     }
+    args.exposure.apply(&mut configs)?;
 
     if let Some(data_dir) =
         configs.iter().map(|config| dir.join(&config.node.data_dir)).find(|data_dir| data_dir.exists())
@@ -193,24 +205,35 @@ fn prepare_cluster(args: &Args) -> anyhow::Result<ClusterFile> {
         );
     }
     check_ports_free(&configs, "choose other ports with --port")?;
+    exposure::warn_if_exposed(&configs);
+    write_cluster(dir, &configs)
+}
 
+/// Writes the certificates and config files of the nodes, and then `dev.toml`.
+fn write_cluster(dir: &Path, configs: &[Config]) -> anyhow::Result<ClusterFile> {
     std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let nodes = configs.iter().map(super::config::dev_node).collect();
     let cluster = ClusterFile {
         name: "dev".into(),
         ca: "certs/ca.pem".into(),
         nodes,
+        fallback_addresses: Vec::new(),
         from_dev: true,
         debug_build: cfg!(debug_assertions),
     };
-    super::cert::create_certificates(&dir.join("certs"), &cluster.name, args.nodes, |_| None)?;
+
+    let host = |id: u32| {
+        let config = configs.iter().find(|config| config.node.id.0 == id)?;
+        Some(config.listeners.0.first()?.advertised().host().to_owned())
+    };
+    super::cert::create_certificates(&dir.join("certs"), &cluster.name, u16::try_from(configs.len())?, host)?;
     for (config, node) in configs.iter().zip(&cluster.nodes) {
         let path = dir.join(&node.config);
         let written = std::fs::write(&path, super::config::render_dev_config(config));
         written.with_context(|| format!("failed to write {}", path.display()))?;
     }
 
-    cluster.write(&path)?;
+    cluster.write(&dir.join("dev.toml"))?;
     Ok(cluster)
 }
 
@@ -470,7 +493,14 @@ mod tests {
     use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
     fn dev_args(dir: &Path, port: Option<u16>) -> Args {
-        Args { nodes: 1, data_dir: dir.join("dev"), port, kafka_port: None, no_restart: false }
+        Args {
+            nodes: 1,
+            data_dir: dir.join("dev"),
+            port,
+            kafka_port: None,
+            exposure: Exposure::default(),
+            no_restart: false,
+        }
     }
 
     /// Returns the first of five consecutive ports that are free now.
@@ -530,6 +560,24 @@ mod tests {
         std::fs::remove_file(args.data_dir.join("dev.toml")).unwrap();
         std::fs::create_dir(args.data_dir.join("node-1")).unwrap();
         assert!(prepare_error(&args).contains("remove the data"));
+    }
+
+    #[test]
+    fn cli_dev_advertises_and_certifies_another_host_for_a_new_or_existing_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let port = find_free_ports();
+        let prepare = |host: Option<&str>| {
+            let exposure = Exposure { bind: None, advertise: host.map(str::to_owned) };
+            prepare_cluster(&Args { exposure, ..dev_args(dir.path(), Some(port)) }).unwrap().nodes.remove(0)
+        };
+
+        for (option, host) in [(Some("one"), "one"), (Some("two"), "two"), (None, "two")] {
+            let node = prepare(option);
+            assert_eq!((node.native, node.kafka), (format!("{host}:{port}"), format!("{host}:{}", port + 4)));
+            super::super::config::load(&dir.path().join("dev/node-1.toml")).unwrap();
+            let certificate = crate::tls::Certificate::read(&dir.path().join("dev/certs/node-1.pem")).unwrap();
+            assert!(certificate.is_valid_for(host));
+        }
     }
 
     /// A failed restart (full disk, no file descriptors) is retried after a delay and does not stop the supervisor.

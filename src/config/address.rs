@@ -26,6 +26,14 @@ impl Address {
     pub fn is_loopback(&self) -> bool {
         self.host == "localhost" || self.host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
     }
+
+    /// Whether the host is the wildcard address, which a socket can bind but nobody can connect to: `0.0.0.0` or `::`
+    /// in any spelling that resolvers accept, such as `0`.
+    pub fn is_wildcard(&self) -> bool {
+        let is_zero = |part: &str| u32::from_str_radix(part.trim_start_matches("0x"), 16) == Ok(0);
+        self.host.split('.').all(is_zero)
+            || self.host.parse().is_ok_and(|ip: std::net::IpAddr| ip.to_canonical().is_unspecified())
+    }
 }
 
 impl From<SocketAddr> for Address {

@@ -1,23 +1,37 @@
 //! Validation of a parsed config: ranges of values, and consistency between keys.
 
-use super::{Address, Config, Listener, Protocol, load::ProblemReport};
+use super::{Address, Config, Listener, Protocol, TlsMode, load::ProblemReport};
 use crate::{limits, tls, types};
 use std::{collections::BTreeMap, net::SocketAddr};
 
+/// Maximum length of a listener's name, in bytes. Nodes repeat these names in each gossip message.
+const LISTENER_NAME_BYTES_MAX: usize = 64;
+
 /// Returns warnings about settings that are valid but probably a mistake.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
-    let warning_for = |listener: &Listener| {
-        let bind = listener.bind;
-        let address = listener.advertised.as_ref()?;
-        let is_unreachable = address.is_loopback() && !bind.ip().is_loopback() && listener.protocol() != Protocol::Http;
-        is_unreachable.then(|| {
-            format!(
-                "the listener on {bind} advertises {address}, which clients on other machines cannot reach; \
-                 set `advertised` to this machine's host name or IP address"
-            )
-        })
-    };
-    config.listeners.0.iter().filter_map(warning_for).collect()
+    let mut warnings: Vec<_> = config.listeners.0.iter().filter_map(listener_warning).collect();
+    if config.topics.replication_factor == 2 {
+        warnings.push("topics.replication_factor is 2: writes need both replicas, so no node may fail; use 3".into());
+    }
+    if config.cluster.seeds.len() == 2 {
+        warnings.push("the cluster has 2 seeds: it needs both of them, so neither may fail; use 1, 3 or 5".into());
+    }
+    warnings
+}
+
+fn listener_warning(listener: &Listener) -> Option<String> {
+    let bind = listener.bind;
+    let address = listener.advertised.as_ref().filter(|_| listener.protocol() != Protocol::Http)?;
+    match (bind.ip().is_loopback(), address.is_loopback()) {
+        (false, true) => Some(format!(
+            "the listener on {bind} advertises {address}, which clients on other machines cannot reach; \
+             set `advertised` to this machine's host name or IP address"
+        )),
+        (true, false) => Some(format!(
+            "the listener on {bind} advertises {address}, which clients can reach only through a proxy on this machine"
+        )),
+        _ => None,
+    }
 }
 
 pub(super) fn check(config: &Config, report: &mut ProblemReport<'_>) {
@@ -25,7 +39,9 @@ pub(super) fn check(config: &Config, report: &mut ProblemReport<'_>) {
     check_node(config, report);
     for (i, listener) in config.listeners.0.iter().enumerate() {
         check_listener(&format!("listener.{i}"), listener, report);
+        check_listener_tls(&format!("listener.{i}"), listener, report);
     }
+    check_listener_names(config, report);
     check_ports(config, report);
     check_sizes(config, report);
     check_timings(config, report);
@@ -77,6 +93,7 @@ fn check_cluster(config: &Config, report: &mut ProblemReport<'_>) {
             );
         }
         for (key, address) in [("peer", &seed.peer), ("control", &seed.control)] {
+            check_advertised(&format!("{path}.{key}"), address, report);
             if addresses.insert(address, i).is_some() {
                 report.add_for_key(
                     &format!("{path}.{key}"),
@@ -84,6 +101,16 @@ fn check_cluster(config: &Config, report: &mut ProblemReport<'_>) {
                 );
             }
         }
+    }
+}
+
+/// Checks an address that is told to clients or to other nodes.
+fn check_advertised(path: &str, address: &Address, report: &mut ProblemReport<'_>) {
+    if address.is_wildcard() {
+        let message = format!(
+            "{address} is a wildcard address, which nobody can connect to; use the node's host name or IP address"
+        );
+        report.add_for_key(path, &message);
     }
 }
 
@@ -111,6 +138,7 @@ fn check_node(config: &Config, report: &mut ProblemReport<'_>) {
     ] {
         let bind_path = format!("node.{name}_bind");
         let advertised_path = format!("node.{name}_advertised");
+        advertised.iter().for_each(|address| check_advertised(&advertised_path, address, report));
         if let (Some(advertised), Some(seed)) = (advertised, seed)
             && advertised != seed
         {
@@ -173,11 +201,56 @@ fn check_listener(path: &str, listener: &Listener, report: &mut ProblemReport<'_
             let message = format!("{bind} listens on all interfaces: set `advertised` to the address that clients use");
             report.add_for_key(&key("bind"), &message);
         }
-        Some(address) if !is_exposed && !address.is_loopback() => {
-            let message = format!("the listener advertises {address}, but {bind} is only reachable from this machine");
+        Some(address) if address.is_wildcard() => check_advertised(&key("advertised"), address, report),
+        // A proxy exposes a loopback listener to the network, so it needs an authentication setting like any other.
+        Some(address)
+            if !is_exposed && !address.is_loopback() && !listener.anonymous && !listener.client_certificates =>
+        {
+            let message = format!(
+                "the listener advertises {address}, but {bind} is only reachable from this machine; \
+                 behind a local proxy, set client_certificates = true or anonymous = true"
+            );
             report.add_for_key(&key("advertised"), &message);
         }
         _ => {}
+    }
+}
+
+fn check_listener_tls(path: &str, listener: &Listener, report: &mut ProblemReport<'_>) {
+    let mut reject = |key: &str, message: &str| report.add_for_key(&format!("{path}.{key}"), message);
+
+    if listener.tls.is_some_and(|mode| mode != listener.tls_mode()) {
+        let message = match listener.protocol() {
+            Protocol::Native => "a native listener always uses TLS; remove this key",
+            Protocol::Http => "an http listener does not support TLS; remove this key",
+            Protocol::Kafka => "client_certificates requires TLS; set tls = \"required\", or remove this key",
+        };
+        reject("tls", message);
+    }
+
+    match (&listener.certificate, &listener.key) {
+        (Some(_), None) => reject("certificate", "certificate requires key, the path of its private key"),
+        (None, Some(_)) => reject("key", "key requires certificate, the path of the listener's certificate"),
+        (Some(_), Some(_)) if listener.tls_mode() == TlsMode::Off => {
+            reject("certificate", "this listener does not use TLS; remove certificate and key");
+        }
+        _ => {}
+    }
+}
+
+fn check_listener_names(config: &Config, report: &mut ProblemReport<'_>) {
+    let names = config.listeners.names();
+    for (i, name) in names.iter().enumerate() {
+        let path = format!("listener.{i}.name");
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+        if !(1..=LISTENER_NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_allowed) {
+            let message = format!(
+                "invalid listener name {name:?}; use 1 to {LISTENER_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
+            );
+            report.add_for_key(&path, &message);
+        } else if names[..i].contains(name) {
+            report.add_for_key(&path, &format!("duplicate listener name {name:?}; give each listener its own name"));
+        }
     }
 }
 

@@ -2,9 +2,10 @@
 //!
 //! **Invariant:** the node acts on [`Listener::protocol`]. [`ListenerKind`] is frozen, and only this module reads it.
 
-use super::Address;
+use super::{Address, Listeners};
+use crate::tls::Certificate;
 use serde::{Deserialize, Serialize};
-use std::{net::SocketAddr, path::PathBuf};
+use std::{collections::HashMap, net::SocketAddr, path::PathBuf};
 
 /// Protocol of a listener: the value of `kind` in `[[listener]]`. Later releases add protocols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -13,7 +14,7 @@ use std::{net::SocketAddr, path::PathBuf};
 pub enum Protocol {
     /// Highwater's native protocol, over QUIC (UDP).
     Native,
-    /// Apache Kafka's protocol, over TCP. A connection is encrypted if the client opens it with a TLS handshake.
+    /// Apache Kafka's protocol, over TCP, with or without TLS: see [`TlsMode`].
     Kafka,
     /// Health and metrics only, for monitors (TCP, without TLS). It is often unauthenticated, so nothing that shows
     /// records or changes the cluster is ever served on this protocol: the name `console` is reserved for that.
@@ -25,6 +26,26 @@ impl Protocol {
     pub const fn uses_udp(self) -> bool {
         matches!(self, Self::Native)
     }
+
+    /// Returns the name of a node's listener that has no `name` of its own and is number `index` (from 0) among the
+    /// unnamed listeners of this protocol: `kafka`, `kafka-2`, `kafka-3`, and so on.
+    pub fn default_listener_name(self, index: usize) -> String {
+        let kind = format!("{self:?}").to_lowercase();
+        if index == 0 { kind } else { format!("{kind}-{}", index + 1) }
+    }
+}
+
+/// Whether a listener encrypts its connections: the value of `tls` in `[[listener]]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum TlsMode {
+    /// Plaintext connections are closed.
+    Required,
+    /// A connection is encrypted if the client opens it with a TLS handshake.
+    Optional,
+    /// Connections that begin with a TLS handshake are closed.
+    Off,
 }
 
 /// Coarse view of a listener's [`Protocol`]. This enum gains no variants; use [`Listener::protocol`] to tell all
@@ -48,10 +69,19 @@ pub enum ListenerKind {
 pub struct Listener {
     /// Coarse view of [`protocol`](Self::protocol). Assigning a different kind changes the protocol to that kind's.
     pub kind: ListenerKind,
+    /// Name of the listener, unique on its node. A Kafka client is directed to the other nodes' listeners of the same
+    /// name. Default: see [`Listeners::names`].
+    pub name: Option<String>,
     /// Local address that the listener binds.
     pub bind: SocketAddr,
     /// Address advertised to clients. Default: `bind`.
     pub advertised: Option<Address>,
+    /// Whether connections are encrypted. Default: see [`tls_mode`](Self::tls_mode).
+    pub tls: Option<TlsMode>,
+    /// Certificate chain that this listener presents. Default: the node's certificate.
+    pub certificate: Option<PathBuf>,
+    /// Private key of [`certificate`](Self::certificate).
+    pub key: Option<PathBuf>,
     /// Whether clients are admitted without a certificate. A loopback listener admits them anyway, unless
     /// `client_certificates` is set.
     pub anonymous: bool,
@@ -72,8 +102,12 @@ impl Listener {
     pub const fn new(kind: ListenerKind, bind: SocketAddr) -> Self {
         Self {
             kind,
+            name: None,
             bind,
             advertised: None,
+            tls: None,
+            certificate: None,
+            key: None,
             anonymous: false,
             client_certificates: false,
             client_ca: None,
@@ -110,6 +144,56 @@ impl Listener {
     pub fn advertised(&self) -> Address {
         self.advertised.clone().unwrap_or_else(|| self.bind.into())
     }
+
+    /// Returns whether connections are encrypted: always on a native listener and with client certificates, never on an
+    /// HTTP listener, and otherwise as [`tls`](Self::tls) says, by default [`TlsMode::Optional`].
+    pub fn tls_mode(&self) -> TlsMode {
+        match self.protocol() {
+            Protocol::Native => TlsMode::Required,
+            Protocol::Http => TlsMode::Off,
+            Protocol::Kafka if self.client_certificates => TlsMode::Required,
+            Protocol::Kafka => self.tls.unwrap_or(TlsMode::Optional),
+        }
+    }
+
+    /// Describes the problem if the listener uses TLS and its certificate is not valid for the advertised host.
+    pub(crate) fn certificate_mismatch(&self, certificate: &Certificate) -> Option<String> {
+        let address = self.advertised();
+        let host = address.host();
+        let alternative = match self.tls_mode() {
+            TlsMode::Off => return None,
+            TlsMode::Optional => ", or set tls = \"off\" if its clients do not use TLS",
+            TlsMode::Required => "",
+        };
+        let remedy = match self.certificate {
+            Some(_) => "use a certificate for that host".to_owned(),
+            None => format!("issue one with `highwater cert node --host {host}`"),
+        };
+
+        (!address.is_wildcard() && !certificate.is_valid_for(host)).then(|| {
+            format!(
+                "the listener on {} advertises {address}, but its certificate is not valid for {host}, so clients \
+                 reject it; {remedy}{alternative}",
+                self.bind
+            )
+        })
+    }
+}
+
+impl Listeners {
+    /// Returns the name of each listener, in order: its own, or else [`Protocol::default_listener_name`]. Unnamed
+    /// listeners of different nodes thus match by their position.
+    pub fn names(&self) -> Vec<String> {
+        let mut unnamed_counts: HashMap<Protocol, usize> = HashMap::new();
+        let name_of = |listener: &Listener| {
+            listener.name.clone().unwrap_or_else(|| {
+                let count = unnamed_counts.entry(listener.protocol()).or_default();
+                *count += 1;
+                listener.protocol().default_listener_name(*count - 1)
+            })
+        };
+        self.0.iter().map(name_of).collect()
+    }
 }
 
 /// A [`Listener`] as a file spells it, where `kind` names any protocol.
@@ -117,9 +201,17 @@ impl Listener {
 #[serde(rename = "Listener", expecting = "a [[listener]] table")]
 struct ListenerTable {
     kind: Protocol,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
     bind: SocketAddr,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     advertised: Option<Address>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    tls: Option<TlsMode>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    certificate: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    key: Option<PathBuf>,
     #[serde(default)]
     anonymous: bool,
     #[serde(default)]
@@ -141,8 +233,18 @@ const fn is_true(value: &bool) -> bool {
 
 impl From<ListenerTable> for Listener {
     fn from(table: ListenerTable) -> Self {
-        let ListenerTable { kind, bind, advertised, anonymous, client_certificates, client_ca, manage } = table;
-        Self { advertised, anonymous, client_certificates, client_ca, manage, ..Self::with_protocol(kind, bind) }
+        Self {
+            name: table.name,
+            advertised: table.advertised,
+            tls: table.tls,
+            certificate: table.certificate,
+            key: table.key,
+            anonymous: table.anonymous,
+            client_certificates: table.client_certificates,
+            client_ca: table.client_ca,
+            manage: table.manage,
+            ..Self::with_protocol(table.kind, table.bind)
+        }
     }
 }
 
@@ -153,13 +255,17 @@ impl From<Listener> for ListenerTable {
             kind: _,
             newer_protocol: _,
             bind,
+            name,
             advertised,
+            tls,
+            certificate,
+            key,
             anonymous,
             client_certificates,
             client_ca,
             manage,
         } = listener;
-        Self { kind, bind, advertised, anonymous, client_certificates, client_ca, manage }
+        Self { kind, name, bind, advertised, tls, certificate, key, anonymous, client_certificates, client_ca, manage }
     }
 }
 
@@ -183,6 +289,15 @@ mod tests {
             assert_eq!(parsed, Listener::with_protocol(protocol, bind));
             assert_eq!(parsed, Listener { kind, ..Listener::with_protocol(Protocol::Http, bind) });
         }
+    }
+
+    #[test]
+    fn unnamed_listeners_are_numbered_by_protocol_whatever_named_listeners_lie_between() {
+        let unnamed = |protocol| Listener::with_protocol(protocol, loopback(1));
+        let named = Listener { name: Some("outside".into()), ..unnamed(Protocol::Kafka) };
+        let listeners =
+            Listeners(vec![named, unnamed(Protocol::Kafka), unnamed(Protocol::Native), unnamed(Protocol::Kafka)]);
+        assert_eq!(listeners.names(), ["outside", "kafka", "native", "kafka-2"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Reads a [`Config`] from text, and reports every problem with its line.
 
-use super::{Config, Listener, Listeners, Protocol, Seed, check};
+use super::{Config, Listener, Listeners, Protocol, Seed, TlsMode, check};
 use crate::advice::Advice;
 use serde::de::IntoDeserializer;
 use std::{collections::BTreeMap, fmt, ops::Range, path::Path};
@@ -89,7 +89,8 @@ impl Config {
         let mut report = ProblemReport { text, problems: Vec::new(), key_spans: BTreeMap::new() };
         let (table, errors) = DeTable::parse_recoverable(text);
         for error in &errors {
-            report.add_at_span(error.span(), error.message());
+            let hint = error.span().and_then(|span| describe_lookalike(text, span.start)).unwrap_or_default();
+            report.add_at_span(error.span(), &format!("{}{hint}", error.message().trim_end()));
         }
         collect_table_spans(&mut report.key_spans, "", table.get_ref());
 
@@ -121,7 +122,11 @@ impl Config {
 
         let bind = config.node.peer_bind;
         let listener = Listener {
+            name: Some("applications".into()),
             advertised: Some(address.clone()),
+            tls: Some(TlsMode::Required),
+            certificate: Some("listener.pem".into()),
+            key: Some("listener.key".into()),
             client_ca: Some("clients.pem".into()),
             manage: false,
             ..Listener::with_protocol(Protocol::Native, bind)
@@ -153,12 +158,27 @@ fn decode_text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
     Err((Some(line), format!("invalid byte 0x{:02x} in UTF-8 text; save the file as UTF-8", bytes[position])))
 }
 
+/// Returns a hint if the line at byte `position` has a character that looks like a space or a quote but is none in
+/// TOML. Text that was copied from a web page or a word processor often has them.
+fn describe_lookalike(text: &str, position: usize) -> Option<String> {
+    let line_start = text.get(..position)?.rfind('\n').map_or(0, |end| end + 1);
+    text[line_start..].lines().next()?.chars().find_map(|c| {
+        let what = match c {
+            '‘' | '’' | '“' | '”' | '„' => "quote",
+            _ if !c.is_ascii() && c.is_whitespace() || c == '\u{200b}' => "space",
+            _ => return None,
+        };
+        Some(format!("; this line has the character U+{:04X}: replace it with a plain {what}", u32::from(c)))
+    })
+}
+
 fn describe_error(error: &toml::de::Error) -> String {
     let message = error.message();
-    // `Protocol` is the only enum in a config, and serde's message lists its variants.
+    // serde's message lists the variants of the enum, but does not name it.
     let unknown_variant = message.strip_prefix("unknown variant `");
-    if let Some((kind, known)) = unknown_variant.and_then(|rest| rest.rsplit_once("`, expected one of ")) {
-        return describe_unknown_kind(kind, &known.replace('`', ""));
+    if let Some((value, known)) = unknown_variant.and_then(|rest| rest.rsplit_once("`, expected one of ")) {
+        let what = if known.contains("`native`") { "listener kind" } else { "value" };
+        return describe_unknown_variant(what, value, &known.replace('`', ""));
     }
 
     match message {
@@ -169,18 +189,18 @@ fn describe_error(error: &toml::de::Error) -> String {
     }
 }
 
-/// Describes a listener kind that is not in the comma-separated list `known`.
-fn describe_unknown_kind(kind: &str, known: &str) -> String {
-    if kind == "console" {
+/// Describes a value that is not in the comma-separated list `known`.
+fn describe_unknown_variant(what: &str, value: &str, known: &str) -> String {
+    if value == "console" {
         return r#"kind "console" is not supported in this release; use "http" for health and metrics"#.into();
     }
 
-    let similar = known.split(", ").find(|known| strsim::damerau_levenshtein(&kind.to_lowercase(), known) <= 2);
+    let similar = known.split(", ").find(|known| strsim::damerau_levenshtein(&value.to_lowercase(), known) <= 2);
     let suggestion = similar.map_or(String::new(), |known| format!("; did you mean {known:?}?"));
 
     let mut expected: Vec<_> = known.split(", ").map(|known| format!("{known:?}")).collect();
     let last = expected.pop().unwrap_or_default();
-    format!("unknown listener kind {kind:?}, expected {} or {last}{suggestion}", expected.join(", "))
+    format!("unknown {what} {value:?}, expected {} or {last}{suggestion}", expected.join(", "))
 }
 
 /// Problems found so far, and the text that they are in.

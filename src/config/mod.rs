@@ -26,7 +26,7 @@ mod load;
 mod tests;
 
 pub use address::Address;
-pub use listener::{Listener, ListenerKind, Protocol};
+pub use listener::{Listener, ListenerKind, Protocol, TlsMode};
 pub use load::{Problem, Problems};
 
 #[doc(hidden)]
@@ -152,7 +152,7 @@ pub struct Log {
     pub cache_bytes: u64,
     /// Memory for the newest batches, in bytes: for consumers at the end of their partitions.
     pub tail_bytes: u64,
-    /// Minimum free space of the file system, in bytes. Below it, produce requests are rejected.
+    /// Minimum free space of the file system, in bytes. Below it, the node stores no new records.
     pub free_bytes_min: u64,
 }
 

@@ -316,3 +316,76 @@ fn config_built_in_code_is_validated_like_a_config_file() {
     config.listeners.0[1].client_certificates = true;
     assert!(config.problems()[0].contains("an http listener does not support TLS"));
 }
+
+#[test]
+fn config_rejects_a_wildcard_in_every_address_that_is_told_to_others() {
+    for host in ["0.0.0.0", "[::]", "[::ffff:0.0.0.0]", "0", "0x0.0"] {
+        let errors = problems(&format!(
+            "[cluster]\nseeds = [{{ id = 1, peer = \"{host}:1\", control = \"{host}:2\" }}]\n\
+             [node]\nid = 2\npeer_bind = \"0.0.0.0:1\"\ncontrol_bind = \"0.0.0.0:2\"\n\
+             peer_advertised = \"{host}:1\"\ncontrol_advertised = \"{host}:2\"\n\
+             [[listener]]\nkind = \"kafka\"\nbind = \"0.0.0.0:3\"\nanonymous = true\nadvertised = \"{host}:3\"\n\
+             [[listener]]\nkind = \"native\"\nbind = \"127.0.0.1:3\"\nadvertised = \"{host}:3\""
+        ));
+        let lines: Vec<_> = errors.lines().map(|line| line.split(':').nth(1).unwrap()).collect();
+        assert_eq!(lines, ["2", "2", "7", "8", "13", "17"], "{errors}");
+        assert!(errors.lines().all(|line| line.contains("is a wildcard address")), "{errors}");
+    }
+    assert!(
+        ["10.0.0.0:1", "0.example.org:1", "[::1]:1"].iter().all(|it| !it.parse::<Address>().unwrap().is_wildcard())
+    );
+}
+
+#[test]
+fn config_rejects_conflicting_listener_names_and_tls_keys() {
+    let listener = |kind: &str, keys: &str| format!("[[listener]]\nkind = {kind:?}\nbind = \"127.0.0.1:0\"\n{keys}\n");
+    let errors = [
+        listener("kafka", "name = \"a\"") + &listener("native", "name = \"a\""),
+        listener("kafka", "") + &listener("kafka", "name = \"kafka\""),
+        listener("kafka", "name = \"a b\""),
+        listener("kafka", "tls = \"require\""),
+        listener("kafka", "tls = \"optional\"\nclient_certificates = true"),
+        listener("native", "tls = \"off\""),
+        listener("http", "tls = \"required\""),
+        listener("kafka", "certificate = \"a.pem\""),
+        listener("kafka", "key = \"a.key\""),
+        listener("kafka", "certificate = \"a.pem\"\nkey = \"a.key\"\ntls = \"off\""),
+    ];
+
+    insta::assert_snapshot!(errors.map(|text| problems(&text)).join("\n"), @r#"
+    x.toml:8: duplicate listener name "a"; give each listener its own name
+    x.toml:8: duplicate listener name "kafka"; give each listener its own name
+    x.toml:4: invalid listener name "a b"; use 1 to 64 letters, digits, '.', '_' or '-'
+    x.toml:4: unknown value "require", expected "required", "optional" or "off"; did you mean "required"?
+    x.toml:4: client_certificates requires TLS; set tls = "required", or remove this key
+    x.toml:4: a native listener always uses TLS; remove this key
+    x.toml:4: an http listener does not support TLS; remove this key
+    x.toml:4: certificate requires key, the path of its private key
+    x.toml:4: key requires certificate, the path of the listener's certificate
+    x.toml:4: this listener does not use TLS; remove certificate and key
+    "#);
+}
+
+#[test]
+fn loopback_listener_may_advertise_a_proxy_only_with_an_authentication_setting() {
+    let listener = "[[listener]]\nkind = \"kafka\"\nbind = \"127.0.0.1:9092\"\nadvertised = \"proxy:9092\"\n";
+    assert!(problems(listener).contains("behind a local proxy"));
+    let config = Config::parse(&format!("{listener}anonymous = true"), "x.toml").unwrap();
+    assert!(config.warnings()[0].contains("only through a proxy"));
+}
+
+#[test]
+fn config_warns_of_two_replicas_and_of_two_seeds() {
+    let mut config = Config::local(1, 3);
+    assert_eq!(config.warnings(), Vec::<String>::new());
+    config.topics.replication_factor = 2;
+    assert!(config.warnings()[0].contains("no node may fail"));
+    assert!(Config::local(1, 2).warnings()[0].contains("2 seeds"));
+}
+
+#[test]
+fn syntax_error_names_a_character_that_only_looks_like_a_space_or_quote() {
+    assert!(problems("[node]\nid\u{a0}= 1").contains("U+00A0: replace it with a plain space"));
+    assert!(problems("[node]\nrack = “a”").contains("U+201C: replace it with a plain quote"));
+    assert!(!problems("# “a”\n[node]\nrack = a").contains("U+"));
+}

@@ -4,11 +4,13 @@
 //! **Invariants**
 //! - A new certificate is used from the next handshake on; existing connections stay open.
 //! - Unusable files change nothing: the node keeps its current certificates and logs a warning.
+//! - A certificate that is not valid for its listener's advertised host is logged when it is loaded, but still used:
+//!   clients may be configured to expect another name.
 //! - From 30 days before a certificate expires, a warning is logged once a day; a metric has the expiry time.
 
 use super::Gateway;
 use crate::{
-    config::{self, Listener},
+    config::{self, Listener, TlsMode},
     metrics::ListenerLabel,
     runtime::Phase,
     tls::{self, Clients, FileWatcher, Identity, Pem, Revoked, Roots, TlsError},
@@ -46,10 +48,21 @@ impl Certificates {
         }
     }
 
+    /// Loads the certificate and key that a listener presents: its own, or else the node's.
+    pub(super) fn identity_of(&self, listener: &Listener) -> Result<Identity, TlsError> {
+        match &listener.certificate {
+            Some(certificate) => Identity::read(certificate, listener.key.as_ref().unwrap_or(certificate)),
+            None => self.identity(),
+        }
+    }
+
     /// Builds a listener's TLS config, which accepts all clients unless the listener requires client certificates.
     pub(super) fn server_config(&self, identity: &Identity, listener: &Listener) -> Result<ServerConfig, TlsError> {
         let clients = listener.client_certificates.then(|| self.client_auth(listener)).transpose()?;
-        tls::listener_config(identity, clients.as_ref())
+        match listener.protocol().uses_udp() {
+            true => tls::listener_config(identity, clients.as_ref()),
+            false => tls::tcp_listener_config(identity, clients.as_ref()),
+        }
     }
 
     fn client_auth(&self, listener: &Listener) -> Result<Clients, TlsError> {
@@ -64,10 +77,13 @@ impl Certificates {
 
     /// Returns the files that a listener's TLS config is built from.
     fn watched_files(&self, listener: &Listener) -> Vec<PathBuf> {
-        let identity_files = [&self.files.certificate, &self.files.key].into_iter().filter(|_| self.pem.is_none());
+        let identity_files = match &listener.certificate {
+            Some(certificate) => [Some(certificate), listener.key.as_ref()],
+            None => [&self.files.certificate, &self.files.key].map(|file| self.pem.is_none().then_some(file)),
+        };
         let client_auth_files = [Some(&self.files.ca), self.files.revoked.as_ref(), listener.client_ca.as_ref()];
         let client_auth_files = client_auth_files.into_iter().flatten().filter(|_| listener.client_certificates);
-        identity_files.chain(client_auth_files).cloned().collect()
+        identity_files.into_iter().flatten().chain(client_auth_files).cloned().collect()
     }
 }
 
@@ -87,10 +103,50 @@ impl Gateway {
         self.0.env.now_ms() / 1_000
     }
 
-    /// Records the expiry of the certificate now in use.
+    /// Loads the TLS config of a TCP listener, and keeps it up to date. The config is absent if TLS is off, or if it is
+    /// optional and the node has no usable certificate.
+    #[cfg(feature = "kafka")]
+    pub(super) fn load_tcp_tls(
+        &self,
+        listener: &Listener,
+        certificates: &Certificates,
+    ) -> Result<std::sync::Arc<arc_swap::ArcSwapOption<ServerConfig>>, TlsError> {
+        let tls = std::sync::Arc::new(arc_swap::ArcSwapOption::empty());
+        if listener.tls_mode() == TlsMode::Off {
+            return Ok(tls);
+        }
+
+        match certificates.identity_of(listener).and_then(|it| Ok((certificates.server_config(&it, listener)?, it))) {
+            Ok((config, identity)) => {
+                let current = tls.clone();
+                let install = move |config: ServerConfig| current.store(Some(config.into()));
+                install(config);
+                self.record_certificate_expiry(listener, &identity);
+
+                let env = &self.0.env;
+                let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), install);
+                env.spawn(crate::runtime::run_critical(env.clone(), "the certificate reload task", reload));
+            }
+            Err(error) if listener.client_certificates || listener.tls.is_some() || listener.certificate.is_some() => {
+                return Err(error);
+            }
+            Err(error) => tracing::debug!(%error, "no usable certificate: the listener accepts plaintext only"),
+        }
+        Ok(tls)
+    }
+
+    /// Records the expiry of the certificate now in use, and logs if that is not valid for the advertised host.
     pub(super) fn record_certificate_expiry(&self, listener: &Listener, identity: &Identity) {
+        match listener.certificate_mismatch(&identity.certificate()) {
+            Some(problem) if listener.tls_mode() == TlsMode::Required => tracing::error!("{problem}"),
+            Some(problem) => tracing::warn!("{problem}"),
+            None => {}
+        }
+
         let expires_at_s = identity.expires_at_s().unwrap_or(0);
-        self.0.certificate_expires_at_s.store(expires_at_s, Ordering::Relaxed);
+        if listener.certificate.is_none() {
+            self.0.certificate_expires_at_s.store(expires_at_s, Ordering::Relaxed);
+        }
         let gauge_value = i64::try_from(expires_at_s).unwrap_or(i64::MAX);
         let labels = ListenerLabel { listener: listener.bind.to_string() };
         self.0.broker.metrics().certificate_expiration_timestamp_seconds.get_or_create(&labels).set(gauge_value);
@@ -116,12 +172,13 @@ impl Gateway {
         install: impl Fn(ServerConfig),
     ) {
         let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
+        let mut expires_at_s = certificates.identity_of(&listener).ok().and_then(|it| it.expires_at_s());
         loop {
-            let interval = if self.warn_if_certificate_expiring() || watch.is_empty() {
-                EXPIRY_WARN_INTERVAL
-            } else {
-                EXPIRY_CHECK_INTERVAL
+            let has_warned = match listener.certificate {
+                Some(_) => self.warn_if_listener_certificate_expiring(&listener, expires_at_s),
+                None => self.warn_if_certificate_expiring(),
             };
+            let interval = if has_warned || watch.is_empty() { EXPIRY_WARN_INTERVAL } else { EXPIRY_CHECK_INTERVAL };
             tokio::select! {
                 biased;
                 () = &mut draining => return,
@@ -129,9 +186,11 @@ impl Gateway {
                 () = tokio::time::sleep(interval) => continue,
             }
 
-            match certificates.identity().and_then(|it| Ok((certificates.server_config(&it, &listener)?, it))) {
+            let identity = certificates.identity_of(&listener);
+            match identity.and_then(|it| Ok((certificates.server_config(&it, &listener)?, it))) {
                 Ok((config, identity)) => {
                     install(config);
+                    expires_at_s = identity.expires_at_s();
                     self.record_certificate_expiry(&listener, &identity);
                     tracing::info!(listener = %listener.bind, "reloaded TLS certificates");
                 }
@@ -144,7 +203,21 @@ impl Gateway {
         }
     }
 
-    /// Logs a warning if the certificate expires soon or has expired. Returns whether it did.
+    /// Logs a warning if a listener's own certificate expires soon or has expired. Returns whether it did.
+    fn warn_if_listener_certificate_expiring(&self, listener: &Listener, expires_at_s: Option<u64>) -> bool {
+        match expires_at_s.map(|expires_at_s| expires_at_s.saturating_sub(self.now_s())) {
+            Some(0) => tracing::error!(listener = %listener.bind, "listener certificate has expired; replace it"),
+            Some(remaining_s) if remaining_s <= EXPIRY_WARN_THRESHOLD_S => tracing::warn!(
+                listener = %listener.bind,
+                "listener certificate expires in {}; replace it (no restart needed)",
+                format_duration(remaining_s)
+            ),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Logs a warning if the node's certificate expires soon or has expired. Returns whether it did.
     pub(super) fn warn_if_certificate_expiring(&self) -> bool {
         let expires_at_s = self.0.certificate_expires_at_s.load(Ordering::Relaxed);
         let remaining_s = expires_at_s.saturating_sub(self.now_s());

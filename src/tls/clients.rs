@@ -1,9 +1,9 @@
-//! Verification of client certificates, and reading their names and expiry.
+//! Verification of client certificates, and reading the names and expiry of certificates.
 
-use super::{Identity, Roots, TlsError, provider, read_file, server_config_with_verifier};
+use super::{Identity, Roots, TlsError, parse_certificates, provider, read_file, server_config_with_verifier};
 use rustls::{
     CertificateError, DistinguishedName, Error, OtherError, ServerConfig,
-    pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime, pem::PemObject},
+    pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime, pem::PemObject},
     server::{
         WebPkiClientVerifier,
         danger::{ClientCertVerified, ClientCertVerifier},
@@ -50,6 +50,17 @@ pub struct Clients {
 /// Builds the TLS config of a listener that admits only certificates that satisfy `clients`; with `None` it asks for no
 /// certificate.
 pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result<ServerConfig, TlsError> {
+    server_config_with_verifier(identity, client_verifier(clients)?, &[&rustls::version::TLS13])
+}
+
+/// Like [`listener_config`], for a listener on TCP: it also accepts TLS 1.2, and negotiates no application protocol.
+pub(crate) fn tcp_listener_config(identity: &Identity, clients: Option<&Clients>) -> Result<ServerConfig, TlsError> {
+    let mut config = server_config_with_verifier(identity, client_verifier(clients)?, rustls::ALL_VERSIONS)?;
+    config.alpn_protocols.clear();
+    Ok(config)
+}
+
+fn client_verifier(clients: Option<&Clients>) -> Result<Option<Arc<dyn ClientCertVerifier>>, TlsError> {
     let verifier = clients.map(|clients| {
         let builder = WebPkiClientVerifier::builder_with_provider(clients.roots.0.clone(), provider())
             .with_crls(clients.revoked.0.clone())
@@ -59,7 +70,7 @@ pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result
         Ok(Arc::new(ClusterNameVerifier { inner, cluster: clients.cluster.clone(), allows_unnamed: clients.unnamed })
             as Arc<_>)
     });
-    server_config_with_verifier(identity, verifier.transpose()?)
+    verifier.transpose()
 }
 
 /// Returns the name in a client's or node's certificate, without the URI scheme: `orders/client/shop`. For a
@@ -71,7 +82,30 @@ pub fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
     Some(name.map_or_else(|| format!("serial {}", serial()), str::to_owned))
 }
 
+/// The first certificate of a chain: the one that names its owner.
+pub(crate) struct Certificate(CertificateDer<'static>);
+
+impl Certificate {
+    /// Reads the first certificate of a PEM file.
+    #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only `config check` reads a certificate alone"))]
+    pub(crate) fn read(file: &Path) -> Result<Self, TlsError> {
+        let mut chain = parse_certificates(&read_file(file)?, &file.display().to_string())?;
+        Ok(Self(chain.swap_remove(0)))
+    }
+
+    /// Whether a client that connects to `host`, a name or an IP address, finds it in this certificate.
+    pub(crate) fn is_valid_for(&self, host: &str) -> bool {
+        let parsed = EndEntityCert::try_from(&self.0).ok().zip(ServerName::try_from(host).ok());
+        parsed.is_some_and(|(certificate, name)| certificate.verify_is_valid_for_subject_name(&name).is_ok())
+    }
+}
+
 impl Identity {
+    /// Returns the certificate that names this identity.
+    pub(crate) fn certificate(&self) -> Certificate {
+        Certificate(self.chain[0].clone())
+    }
+
     /// Returns the earliest expiry in the certificate chain, in seconds since 1970.
     pub fn expires_at_s(&self) -> Option<u64> {
         self.chain.iter().filter_map(certificate_expiry_s).min()

@@ -11,7 +11,8 @@
 //! protocol.
 //!
 //! **Invariants**
-//! - Only TLS 1.3, only `ring`; no resumption (it would skip the check of certificates), no early data.
+//! - TLS 1.3 only, except that TCP listeners also accept TLS 1.2.
+//! - Only `ring`; no resumption (it would skip the check of certificates), no early data.
 //! - A private key's file is readable by its owner alone, from its first byte.
 //! - A CA is never overwritten: all certificates that it signed would be worthless.
 //!
@@ -28,6 +29,8 @@ mod make;
 mod tests;
 
 #[cfg(feature = "node-core")]
+pub(crate) use clients::{Certificate, tcp_listener_config};
+#[cfg(feature = "node-core")]
 pub use clients::{Clients, Revoked, listener_config, name_in};
 pub use error::TlsError;
 #[cfg(feature = "node-core")]
@@ -38,7 +41,7 @@ pub use make::{Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, Issued, Nam
 use crate::limits;
 use ring::hmac;
 use rustls::{
-    ClientConfig, RootCertStore, ServerConfig,
+    ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion,
     crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
@@ -168,15 +171,16 @@ pub fn server_config(
             Some(verifier.map_err(to_tls_error)?)
         }
     };
-    server_config_with_verifier(identity, verifier)
+    server_config_with_verifier(identity, verifier, &[&rustls::version::TLS13])
 }
 
 fn server_config_with_verifier(
     identity: &Identity,
     clients: Option<Arc<dyn ClientCertVerifier>>,
+    versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ServerConfig, TlsError> {
     let builder = ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
+        .with_protocol_versions(versions)
         .map_err(TlsError::from_rustls)?;
     let builder = match clients {
         None => builder.with_no_client_auth(),

@@ -292,3 +292,11 @@ fn revoked_client_certificate_is_rejected() {
     assert!(try_handshake(&revoked_client).is_err());
     assert_eq!(try_handshake(&valid_client), Ok(()), "a revocation list applies only to its own CA");
 }
+
+#[test]
+fn certificates_without_a_name_are_told_apart_by_their_serial_numbers() {
+    let ca = authority("orders");
+    let name = || name_in(&ca.issue_with_custom_uris(&[]).unwrap().identity().unwrap().chain[0]).unwrap();
+    let (one, other) = (name(), name());
+    assert!(one.starts_with("serial ") && one != other, "{one}, {other}");
+}

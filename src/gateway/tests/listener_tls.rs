@@ -1,0 +1,94 @@
+//! Tests of listeners' TLS modes, versions and certificates, over sockets on loopback.
+
+use super::*;
+use crate::config::TlsMode;
+use rustls::{
+    ClientConfig, RootCertStore, SupportedProtocolVersion,
+    pki_types::{CertificateDer, pem::PemObject as _},
+    version::{TLS12, TLS13},
+};
+use std::net::SocketAddr;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite},
+    net::TcpStream,
+};
+
+/// Whether the other end responds to an ApiVersions request of version 0.
+async fn responds(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
+    let is_sent = stream.write_all(b"\0\0\0\x0a\0\x12\0\0\0\0\0\x01\0\0").await.is_ok();
+    is_sent && stream.flush().await.is_ok() && stream.read_i32().await.is_ok()
+}
+
+async fn responds_over_tls(
+    address: SocketAddr,
+    authority: &tls::Authority,
+    version: &'static SupportedProtocolVersion,
+) -> bool {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(authority.certificate_pem().as_bytes()).unwrap()).unwrap();
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = builder.with_protocol_versions(&[version]).unwrap().with_root_certificates(roots);
+
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(config.with_no_client_auth()));
+    match connector.connect("localhost".try_into().unwrap(), TcpStream::connect(address).await.unwrap()).await {
+        Ok(stream) => responds(stream).await,
+        Err(_) => false,
+    }
+}
+
+fn new_authority(cluster: &str) -> tls::Authority {
+    tls::Authority::create(cluster, 100, Env::real().now_ms()).unwrap()
+}
+
+#[tokio::test]
+async fn kafka_listener_accepts_plaintext_and_tls_1_2_and_1_3_as_its_mode_says() {
+    run_local(async {
+        let node = TestNode::new(Env::real(), config::Pools::default()).await;
+        let authority = new_authority("test");
+
+        for (tls, client_certificates, expected) in [
+            (None, false, [true, true, true]),
+            (Some(TlsMode::Required), false, [false, true, true]),
+            (Some(TlsMode::Off), false, [true, false, false]),
+            (Some(TlsMode::Off), true, [false, false, false]),
+        ] {
+            let listener = Listener { tls, client_certificates, ..listener(ListenerKind::Kafka, [127, 0, 0, 1]) };
+            let address = node.gateway.listen_kafka(&listener, 0, &certificates(&authority)).await.unwrap();
+            let served = [
+                responds(TcpStream::connect(address).await.unwrap()).await,
+                responds_over_tls(address, &authority, &TLS12).await,
+                responds_over_tls(address, &authority, &TLS13).await,
+            ];
+            assert_eq!(served, expected, "{tls:?} {client_certificates}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn listeners_present_their_own_certificate_and_do_not_open_without_it() {
+    run_local(async {
+        let node = TestNode::new(Env::real(), config::Pools::default()).await;
+        let [cluster_ca, public_ca] = ["test", "public"].map(new_authority);
+        let certificates = certificates(&cluster_ca);
+        let directory = tempfile::tempdir().unwrap();
+        let [kafka, native] = [ListenerKind::Kafka, ListenerKind::Native].map(|kind| Listener {
+            certificate: Some(directory.path().join("own.pem")),
+            key: Some(directory.path().join("own.key")),
+            ..listener(kind, [127, 0, 0, 1])
+        });
+        assert!(node.gateway.listen_kafka(&kafka, 0, &certificates).await.is_err());
+
+        public_ca.issue_node(NodeId(1), &[], 50).unwrap().write(directory.path(), "own").unwrap();
+        let address = node.gateway.listen_kafka(&kafka, 0, &certificates).await.unwrap();
+        assert!(responds_over_tls(address, &public_ca, &TLS13).await);
+        assert!(!responds_over_tls(address, &cluster_ca, &TLS13).await);
+
+        let native = node.gateway.listen_native(&native, &certificates).unwrap();
+        let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
+        let trusting = tls::client_config(&public_ca.roots().unwrap(), None).unwrap();
+        let config = quic::client_config(trusting, quic::NetworkPath::Loopback).unwrap();
+        assert!(quic::connect(&endpoint, config, native.local_addr().unwrap(), "localhost").await.is_ok());
+    })
+    .await;
+}

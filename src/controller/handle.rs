@@ -5,7 +5,7 @@
 
 use super::{
     actor::{ControllerLogic, Request},
-    machine::{AllocateProducerIds, Command, Metadata, RaiseFeatureLevel},
+    machine::{AllocateProducerIds, Command, ControllerMachine, Metadata, RaiseFeatureLevel, Reply},
     replica_health::ReplicaHealth,
     response::{CommandOutput, ExecuteError, ExecuteResponse},
 };
@@ -14,7 +14,7 @@ use crate::{
     clock, limits,
     replica::{self, ActorAddress, Leader, Leaders, ReplicaHandle, ReplicaIdentity},
     runtime::{Env, PeerClient, ReplySlot, Service},
-    types::{NodeId, ProducerId, TopicId, TopicPartition, decode, encode},
+    types::{NodeId, ProducerId, TopicId, TopicName, TopicPartition, decode, encode},
 };
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -193,6 +193,14 @@ impl Controller {
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    /// Returns the outcome that a command which creates or alters the topic `name` would have, judged by this node's
+    /// metadata. Changes nothing.
+    pub fn dry_run(&self, name: &TopicName, command: &Command) -> Result<CommandOutput, ExecuteError> {
+        let capacity_of = |node| self.0.replica_health.replica_capacity_of(node);
+        let reply = ControllerMachine::dry_run(self.metadata(), name, command, capacity_of);
+        CommandOutput::from_reply(reply.unwrap_or_else(Reply::Rejected))
     }
 
     /// Runs a command if this node leads; also serves commands that other nodes forward.

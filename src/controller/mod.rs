@@ -13,9 +13,7 @@ mod replica_health;
 mod response;
 
 pub use handle::{CONTROLLER_GROUP, Controller};
-pub(crate) use queue_checks::check_partition_increase;
 pub use replica_health::{ReplicaHealth, ReplicaProblem};
-pub(crate) use response::rejection_to_api_error;
 pub use response::{CommandOutput, ExecuteError, ExecuteResponse};
 
 pub use crate::released::node::controller::*;

@@ -1,6 +1,6 @@
 //! Placement of replicas and preferred leaders: pure functions of the nodes' loads.
 
-use super::machine::{Metadata, ReplicaState};
+use super::machine::{Metadata, Placement, ReplicaState};
 use crate::types::NodeId;
 use highwater_raft::GroupId;
 use std::{
@@ -60,14 +60,19 @@ pub fn node_loads(metadata: &Metadata, avoid: &BTreeSet<NodeId>) -> BTreeMap<Nod
     let empty = |node: &NodeId| NodeLoad { avoid: avoid.contains(node), ..NodeLoad::default() };
     let mut loads: BTreeMap<_, _> = metadata.nodes.keys().map(|node| (*node, empty(node))).collect();
     for (_, group) in metadata.groups.iter().filter(|(id, _)| id.0 != crate::limits::CONTROLLER_GROUP) {
-        for (i, node) in group.nodes().into_iter().enumerate() {
-            if let Some(load) = loads.get_mut(&node) {
-                load.replicas += 1;
-                load.leaders += u32::from(i == 0);
-            }
-        }
+        count_group(&mut loads, group, u32::saturating_add);
     }
     loads
+}
+
+/// Adds a Raft group to the loads of its nodes or subtracts it, depending on `change`.
+pub(super) fn count_group(loads: &mut BTreeMap<NodeId, NodeLoad>, group: &Placement, change: fn(u32, u32) -> u32) {
+    for (i, node) in group.nodes().into_iter().enumerate() {
+        if let Some(load) = loads.get_mut(&node) {
+            load.replicas = change(load.replicas, 1);
+            load.leaders = change(load.leaders, u32::from(i == 0));
+        }
+    }
 }
 
 /// A leadership that should go to another node.

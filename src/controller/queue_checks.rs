@@ -3,7 +3,7 @@
 //! **Invariant:** a check rejects only what the command adds. A state that an older release has accepted, such as a
 //! cycle of dead-letter topics, blocks neither unrelated changes nor its own repair.
 
-use super::machine::{Metadata, Rejection, Settings};
+use super::machine::{Metadata, Rejection, Settings, Topic};
 use crate::{
     filter::Filter,
     limits,
@@ -19,8 +19,8 @@ pub(super) struct TopicChange<'a> {
     pub(super) settings: Vec<&'a str>,
     /// The metadata without the command.
     pub(super) before: &'a Metadata,
-    /// The metadata with the command applied.
-    pub(super) after: &'a Metadata,
+    /// The topic with the command applied.
+    pub(super) after: &'a Topic,
 }
 
 /// A queue that a command sets.
@@ -39,10 +39,9 @@ impl<'a> TopicChange<'a> {
         queues.iter().try_for_each(|queue| self.check_schedule(queue))?;
         self.check_dead_letter_cycles(&queues)?;
 
-        let Some(topic) = self.after.topics.get(self.name) else { return Ok(()) };
         match self.before.topics.get(self.name) {
-            Some(before) if before.partitions.len() < topic.partitions.len() => {
-                check_partition_increase(self.after, self.name, topic.partitions.len())
+            Some(before) if before.partitions.len() < self.after.partitions.len() => {
+                check_partition_increase(self.before, self.name, self.after)
             }
             _ => Ok(()),
         }
@@ -51,21 +50,22 @@ impl<'a> TopicChange<'a> {
     fn changed_queues(&self) -> Vec<ChangedQueue<'a>> {
         let changed_queue = |setting: &&str| {
             let group: GroupName = setting.strip_prefix(QUEUE_SETTING)?.parse().ok()?;
-            let find = |metadata: &'a Metadata| metadata.topics.get(self.name)?.settings.find_queue(&group);
-            Some(ChangedQueue { before: find(self.before), after: find(self.after)?, group })
+            let before = self.before.topics.get(self.name).and_then(|topic| topic.settings.find_queue(&group));
+            Some(ChangedQueue { before, after: self.after.settings.find_queue(&group)?, group })
         };
         self.settings.iter().filter_map(changed_queue).collect()
     }
 
     /// Keeps the definitions of queues small enough for the metadata responses that carry them.
     fn check_size(&self) -> Result<(), Rejection> {
-        let of_topic = |metadata: &Metadata| metadata.topics.get(self.name).map_or(0, |it| it.settings.queue_bytes());
-        let topic_bytes = of_topic(self.after);
-        if topic_bytes <= of_topic(self.before) {
+        let previous_bytes = self.before.topics.get(self.name).map_or(0, |topic| topic.settings.queue_bytes());
+        let topic_bytes = self.after.settings.queue_bytes();
+        if topic_bytes <= previous_bytes {
             return Ok(());
         }
 
-        let cluster_bytes = self.after.topics.values().map(|topic| topic.settings.queue_bytes()).sum();
+        let cluster_bytes: usize = self.before.topics.values().map(|topic| topic.settings.queue_bytes()).sum();
+        let cluster_bytes = cluster_bytes + topic_bytes - previous_bytes;
         let sizes = [
             ("topic", topic_bytes, limits::TOPIC_QUEUE_SETTINGS_BYTES_MAX),
             ("cluster", cluster_bytes, limits::CLUSTER_QUEUE_SETTINGS_BYTES_MAX),
@@ -115,7 +115,7 @@ impl<'a> TopicChange<'a> {
                 return Err(Rejection::DeadLetterCycle { cycle });
             }
 
-            if let Some(topic) = self.after.topics.get(&target)
+            if let Some(topic) = self.before.topics.get(&target)
                 && let Entry::Vacant(unvisited) = sources.entry(target.clone())
             {
                 unvisited.insert((source, group));
@@ -140,13 +140,9 @@ fn check_filters(queues: &[ChangedQueue<'_>]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks that the topic may grow to this number of `partitions`. Growth moves keys to other partitions, where their
+/// Checks that the topic may have grown to its number of partitions. Growth moves keys to other partitions, where their
 /// new records could be processed before or beside their old ones.
-pub(crate) fn check_partition_increase(
-    metadata: &Metadata,
-    name: &TopicName,
-    partitions: usize,
-) -> Result<(), Rejection> {
+fn check_partition_increase(metadata: &Metadata, name: &TopicName, topic: &Topic) -> Result<(), Rejection> {
     let check_unordered = |queue_topic: &TopicName, settings: &Settings| {
         let is_ordered = |mode| matches!(mode, QueueMode::Keyed | QueueMode::Exclusive | QueueMode::Failover);
         match settings.queue_configs().find(|(_, config)| is_ordered(config.spec.mode)) {
@@ -159,13 +155,12 @@ pub(crate) fn check_partition_increase(
             None => Ok(()),
         }
     };
-    let Some(topic) = metadata.topics.get(name) else { return Ok(()) };
     check_unordered(name, &topic.settings)?;
 
     // A scheduled record keeps the number of its partition, so a schedule may only catch up with its destination.
     let schedules = topic.settings.queue_configs().filter(|(_, config)| config.spec.mode == QueueMode::Schedule);
     schedules
         .filter_map(|(_, config)| metadata.topics.get_key_value(config.spec.dead_letter.as_ref()?))
-        .filter(|(_, destination)| destination.partitions.len() < partitions)
+        .filter(|(_, destination)| destination.partitions.len() < topic.partitions.len())
         .try_for_each(|(name, destination)| check_unordered(name, &destination.settings))
 }

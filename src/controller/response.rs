@@ -3,7 +3,7 @@
 use super::machine::{Rejection, Reply};
 use crate::{
     advice::{Advice, Reaction},
-    api::{Code, Refused},
+    api::{Code, ErrorCode, Refused},
     runtime::LostResponse,
     types::{NodeId, ProducerId, TopicId},
 };
@@ -155,17 +155,18 @@ impl Advice for ExecuteError {
     }
 }
 
-pub(crate) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
+pub(super) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
+    let message = format!("{rejection}; {}", rejection.advice());
     let code = match rejection {
+        Rejection::ReplicationFactorTooHigh { .. }
+        | Rejection::TooManyPartitions { .. }
+        | Rejection::NodeReplicaLimit { .. }
+        | Rejection::InsufficientMemory { .. } => return Refused::with_error_code(ErrorCode::LIMIT_EXCEEDED, message),
         Rejection::NotBootstrapped => Code::NotReady,
         Rejection::TopicExists { .. } | Rejection::TopicIdExists { .. } => Code::TopicExists,
         Rejection::TopicDeleted { .. } | Rejection::UnknownTopic { .. } => Code::UnknownTopic,
         Rejection::TooFewNodes { .. }
-        | Rejection::ReplicationFactorTooHigh { .. }
-        | Rejection::TooManyPartitions { .. }
         | Rejection::PartitionCountDecrease { .. }
-        | Rejection::NodeReplicaLimit { .. }
-        | Rejection::InsufficientMemory { .. }
         | Rejection::UnsupportedByNode { .. }
         | Rejection::InvalidFilter { .. }
         | Rejection::QueueSettingsTooLarge { .. }
@@ -184,7 +185,7 @@ pub(crate) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
         Rejection::ProducerIdsExhausted => Code::Internal,
     };
 
-    Refused::new(code, format!("{rejection}; {}", rejection.advice()))
+    Refused::new(code, message)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! | `HIGHWATER_KILLS` | number of kills whose write gap is measured |
 //! | `HIGHWATER_PARKED`, `HIGHWATER_GROUPS` | numbers of parked fetches and idle Raft groups |
 //! | `HIGHWATER_IDLE_SECONDS`, `HIGHWATER_OVERLOAD_SECONDS` | duration of the measurement |
+//! | `HIGHWATER_TOPICS` | number of topics in the measurement `many_topics`, which runs only with `--ignored` |
 //! | `HIGHWATER_LOGS` | a directory for the nodes' logs |
 //! | `HIGHWATER_SLOWER` | multiplies the cluster's timeouts, for a busy machine |
 
@@ -22,10 +23,14 @@ mod embedded;
 mod end_to_end;
 mod filters;
 mod gap;
+mod group_reset;
+mod health;
 mod idle;
 mod invalid_input;
+mod json_logs;
 mod lagging_replica;
 mod manual;
+mod many_topics;
 mod misconfigured;
 mod notices;
 mod operator_errors;

@@ -2,11 +2,11 @@
 //! states give equal bytes.
 
 use super::{ControllerMachine, Metadata};
-use crate::limits;
+use crate::{controller::placement::node_loads, limits};
 use bytes::Bytes;
 use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
 /// Version of the checkpoint format; changes with its layout.
 pub const CHECKPOINT_VERSION: u8 = 1;
@@ -78,5 +78,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
         return Err(damaged("a Raft group or replica id is in use but was never allocated".into()));
     }
 
-    Ok(ControllerMachine { metadata: Arc::new(metadata), next_group, next_replica, next_producer_block, feature_level })
+    let loads = node_loads(&metadata, &BTreeSet::new());
+    let metadata = Arc::new(metadata);
+    Ok(ControllerMachine { metadata, loads, next_group, next_replica, next_producer_block, feature_level })
 }

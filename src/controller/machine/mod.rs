@@ -41,13 +41,17 @@ pub use settings::{
 
 pub use crate::controller::released_machine::*;
 
-use crate::limits;
+use super::placement::{NodeLoad, node_loads};
+use crate::{limits, types::NodeId};
 use bytes::Bytes;
 use highwater_raft::{
     GroupId, ReplicaId,
     machine::{Command as RawCommand, Damaged, EntryContext, Machine},
 };
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// The type of side effects that an applied entry requests from the leader. The controller has none. Every node acts on
 /// the metadata that it has applied.
@@ -58,6 +62,8 @@ pub enum Effect {}
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControllerMachine {
     metadata: Arc<Metadata>,
+    /// The [`node_loads`] of `metadata`, kept so that the cost of a topic command does not grow with the number of topics.
+    loads: BTreeMap<NodeId, NodeLoad>,
     next_group: u64,
     next_replica: u64,
     next_producer_block: u64,
@@ -68,6 +74,7 @@ impl Default for ControllerMachine {
     fn default() -> Self {
         Self {
             metadata: Arc::default(),
+            loads: BTreeMap::new(),
             next_group: limits::PARTITION_GROUP_MIN,
             next_replica: u64::from(limits::NODE_ID_END),
             next_producer_block: 0,
@@ -113,7 +120,19 @@ impl ControllerMachine {
 
     fn apply_command(&mut self, raw: &RawCommand) -> Result<Reply, Rejection> {
         let command = Command::decode(raw).ok_or(Rejection::UnknownCommand { kind: raw.kind })?;
-        match command.map_err(|reason| Rejection::Malformed { kind: raw.kind, reason })? {
+        let command = command.map_err(|reason| Rejection::Malformed { kind: raw.kind, reason })?;
+        let version = self.metadata.version;
+        let result = self.execute(command);
+
+        // Topic commands update the loads themselves.
+        if self.metadata.version != version && ![CREATE_TOPIC, ALTER_TOPIC, DELETE_TOPIC].contains(&raw.kind) {
+            self.loads = node_loads(&self.metadata, &BTreeSet::new());
+        }
+        result
+    }
+
+    fn execute(&mut self, command: Command) -> Result<Reply, Rejection> {
+        match command {
             Command::Bootstrap(command) => self.bootstrap(command),
             Command::RegisterNode(command) => self.register_node(command),
             Command::CreateTopic(command) => self.create_topic(command),

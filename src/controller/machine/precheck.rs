@@ -4,14 +4,17 @@
 //! The *feature level* is a number that says which commands and settings the cluster may use; each release knows them
 //! up to some level.
 
-use super::{Command, ControllerMachine, Metadata, RaiseFeatureLevel, RegisterNode, Rejection, settings::feature_gate};
+use super::{
+    Command, ControllerMachine, Metadata, RaiseFeatureLevel, RegisterNode, Rejection, Reply, Topic,
+    settings::{feature_gate, value_feature_gate},
+};
 use crate::{
     controller::{placement::node_loads, queue_checks::TopicChange},
     limits,
     types::{NodeId, QUEUE_SETTING, QueueConfig, TopicName},
 };
 use highwater_raft::machine::Command as RawCommand;
-use std::collections::{BTreeMap, BTreeSet};
+use std::{collections::BTreeSet, sync::Arc};
 
 /// Describes the queues that need [`limits::QUEUE_UPGRADE_SINCE`] for their options.
 const EXTENDED_QUEUE: &str = "queue.GROUP with timeout, priorities or filter";
@@ -75,25 +78,61 @@ impl ControllerMachine {
             return Some(rejection);
         }
 
-        let mut dry_run = Self { feature_level: u32::MAX, ..self.clone() };
         // A command that the machine rejects passes the other checks: the machine's own error is more precise.
-        dry_run.apply_command(raw).ok()?;
-        let after = &*dry_run.metadata;
+        let mut after = self.scratch_copy(name);
+        after.execute(command.clone()).ok()?;
 
-        let settings = settings.into_iter().filter_map(|(name, value)| value.and(Some(name))).collect();
-        self.check_feature_level(feature_level_for_queue_count(after, name), level_of)
-            .or_else(|| TopicChange { name, settings, before: &self.metadata, after }.check().err())
-            .or_else(|| self.check_capacity(after, capacity_of))
+        self.check_feature_level(after.metadata.topics.get(name).and_then(feature_level_for_queue_count), level_of)
+            .or_else(|| self.check_topic_change(&after, name, &command, capacity_of).err())
     }
 
-    /// Rejects a change that adds replicas to a node beyond its capacity.
-    fn check_capacity(&self, after: &Metadata, capacity_of: impl Fn(NodeId) -> Option<u32>) -> Option<Rejection> {
-        let before = replica_counts(&self.metadata);
-        replica_counts(after).into_iter().find_map(|(node, replicas)| {
-            let capacity =
-                capacity_of(node).filter(|limit| replicas > *limit && before.get(&node) != Some(&replicas))?;
-            Some(Rejection::InsufficientMemory { node, replica_capacity: capacity })
-        })
+    /// Returns the reply that a command which creates or alters the topic `name` would get, without changing anything.
+    /// Feature levels are not checked.
+    pub(crate) fn dry_run(
+        metadata: Arc<Metadata>,
+        name: &TopicName,
+        command: &Command,
+        capacity_of: impl Fn(NodeId) -> Option<u32>,
+    ) -> Result<Reply, Rejection> {
+        let before = Self { loads: node_loads(&metadata, &BTreeSet::new()), metadata, ..Self::default() };
+        let mut after = before.scratch_copy(name);
+        let reply = after.execute(command.clone())?;
+        before.check_topic_change(&after, name, command, capacity_of)?;
+        Ok(reply)
+    }
+
+    /// Returns a machine on which a command for one topic can be tried. It has no other topic, so making it costs the
+    /// same however many there are.
+    fn scratch_copy(&self, name: &TopicName) -> Self {
+        let metadata = Metadata {
+            version: self.metadata.version,
+            cluster_id: self.metadata.cluster_id,
+            nodes: self.metadata.nodes.clone(),
+            topics: self.metadata.topics.get(name).map(|topic| (name.clone(), topic.clone())).into_iter().collect(),
+            ..Metadata::default()
+        };
+        Self { metadata: Arc::new(metadata), loads: self.loads.clone(), feature_level: u32::MAX, ..*self }
+    }
+
+    /// Checks the effect of a command on the topic `name` and on the nodes; `after` has the command applied.
+    fn check_topic_change(
+        &self,
+        after: &Self,
+        name: &TopicName,
+        command: &Command,
+        capacity_of: impl Fn(NodeId) -> Option<u32>,
+    ) -> Result<(), Rejection> {
+        if let Some(topic) = after.metadata.topics.get(name) {
+            let settings = settings_of(command).into_iter().filter_map(|(name, value)| value.and(Some(name))).collect();
+            TopicChange { name, settings, before: &self.metadata, after: topic }.check()?;
+        }
+
+        for (node, load) in after.loads.iter().filter(|(node, load)| self.loads.get(*node) != Some(*load)) {
+            if let Some(replica_capacity) = capacity_of(*node).filter(|capacity| load.replicas > *capacity) {
+                return Err(Rejection::InsufficientMemory { node: *node, replica_capacity });
+            }
+        }
+        Ok(())
     }
 }
 
@@ -111,25 +150,22 @@ fn settings_of(command: &Command) -> Vec<(&str, Option<&str>)> {
 fn required_feature_level(settings: &[(&str, Option<&str>)]) -> Option<(&'static str, u32)> {
     let gates = settings.iter().filter_map(|(name, value)| {
         let is_extended = name.starts_with(QUEUE_SETTING) && value.is_some_and(QueueConfig::names_extended_option);
-        if is_extended { Some((EXTENDED_QUEUE, limits::QUEUE_UPGRADE_SINCE)) } else { feature_gate(name) }
+        let extended = is_extended.then_some((EXTENDED_QUEUE, limits::QUEUE_UPGRADE_SINCE));
+        extended.or_else(|| value_feature_gate(name, *value)).or_else(|| feature_gate(name))
     });
     gates.max_by_key(|(_, level)| *level)
 }
 
-fn feature_level_for_queue_count(metadata: &Metadata, topic: &TopicName) -> Option<(&'static str, u32)> {
-    let count = metadata.topics.get(topic)?.settings.queue_count();
+fn feature_level_for_queue_count(topic: &Topic) -> Option<(&'static str, u32)> {
+    let count = topic.settings.queue_count();
     (count > limits::QUEUES_PER_TOPIC_BEFORE_UPGRADE_MAX).then_some((ADDITIONAL_QUEUE, limits::QUEUE_UPGRADE_SINCE))
-}
-
-fn replica_counts(metadata: &Metadata) -> BTreeMap<NodeId, u32> {
-    node_loads(metadata, &BTreeSet::new()).into_iter().map(|(node, load)| (node, load.replicas)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{
-        controller::machine::{Addresses, AlterTopic, CreateTopic, Reply, tests::bootstrap},
+        controller::machine::{Addresses, AlterTopic, CreateTopic, tests::bootstrap},
         types::TopicId,
     };
     use highwater_raft::{
@@ -190,6 +226,36 @@ mod tests {
         assert_eq!(machine.precheck(&register(4, 2), |_| None, current_level), Some(rejection));
         assert_eq!(machine.precheck(&register(4, 9), |_| None, current_level), None);
         assert_eq!(machine.precheck(&register(2, 2), |_| None, current_level), None);
+    }
+
+    #[test]
+    fn values_that_older_releases_reject_are_applied_only_at_feature_level_3() {
+        for (name, value) in [
+            ("retention.ms", "0"),
+            ("retention.bytes", "00"),
+            ("retention.hold.bytes", "0"),
+            ("message.timestamp.after.max.ms", "+0"),
+            ("max.batch.bytes", "1048577"),
+        ] {
+            let create = Command::CreateTopic(CreateTopic {
+                name: "clicks".parse().unwrap(),
+                id: TopicId([9; 16]),
+                partitions: 1,
+                replication_factor: 3,
+                settings: vec![(name.into(), value.into())],
+                avoid: BTreeSet::new(),
+            })
+            .encode();
+            let mut machine = ControllerMachine { feature_level: 2, ..machine() };
+
+            let rejection = machine.precheck(&create, |_| None, |_| 2);
+            assert!(matches!(rejection, Some(Rejection::UnsupportedByNode { .. })), "{name}");
+            assert!(matches!(machine.apply_command(&create), Err(Rejection::InvalidSetting(_))), "{name}");
+
+            assert_eq!(machine.precheck(&create, |_| None, current_level), None);
+            machine.apply_command(&machine.feature_level_command_for(&create, current_level).unwrap()).unwrap();
+            assert!(matches!(machine.apply_command(&create), Ok(Reply::TopicCreated { .. })), "{name}");
+        }
     }
 
     /// Replicas that run Highwater's first release reject a command with a setting that they do not know, whichever

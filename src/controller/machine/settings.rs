@@ -9,7 +9,7 @@ use crate::{
     advice::Advice,
     batch::Compression,
     limits,
-    types::{GroupName, QUEUE_SETTING, QueueConfig, QueueSpec},
+    types::{GroupName, QUEUE_SETTING, QueueConfig, QueueSpec, kafka_config::KAFKA_PREFIX},
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{collections::BTreeMap, sync::Arc};
@@ -31,8 +31,7 @@ const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
 /// (`LogAppendTime`).
 const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 const LOG_APPEND_TIME: &str = "LogAppendTime";
-/// Prefix of settings that only the Kafka gateway reads. The gateway checks their names and values.
-const KAFKA_PREFIX: &str = "kafka.";
+/// The name pattern of the settings that store Kafka configs. The broker checks them before it proposes them.
 const KAFKA_NAME_PATTERN: &str = "kafka.NAME";
 /// Maximum number of `kafka.` settings per topic.
 const KAFKA_SETTINGS_MAX: usize = 32;
@@ -73,6 +72,23 @@ pub(super) fn feature_gate(name: &str) -> Option<(&'static str, u32)> {
         return Some((KAFKA_NAME_PATTERN, 2));
     }
     SETTING_MIN_FEATURE_LEVELS.iter().find(|(gated, _)| *gated == name).copied()
+}
+
+/// Feature level from which the settings of retention and timestamps may be 0.
+const ZERO_LIMITS_SINCE: u32 = 3;
+
+/// Describes a value that older releases reject although they know the setting, and returns its feature level.
+pub(super) fn value_feature_gate(name: &str, value: Option<&str>) -> Option<(&'static str, u32)> {
+    match (name, value?.parse::<u64>().ok()?) {
+        (MAX_BATCH_BYTES, bytes) if bytes > limits::BATCH_BYTES_MAX.into() => {
+            Some(("max.batch.bytes above 1 MiB", limits::LARGE_BATCHES_SINCE))
+        }
+        (RETENTION_MS, 0) => Some(("retention.ms=0", ZERO_LIMITS_SINCE)),
+        (RETENTION_BYTES, 0) => Some(("retention.bytes=0", ZERO_LIMITS_SINCE)),
+        (RETENTION_HOLD_BYTES_SETTING, 0) => Some(("retention.hold.bytes=0", ZERO_LIMITS_SINCE)),
+        (TIMESTAMP_AFTER_MAX_MS, 0) => Some(("message.timestamp.after.max.ms=0", ZERO_LIMITS_SINCE)),
+        _ => None,
+    }
 }
 
 /// The reason why a setting was rejected.
@@ -306,7 +322,7 @@ impl Settings {
             return self.set_kafka_setting(name, value);
         }
 
-        let name = *SETTING_NAMES.iter().find(|known| **known == name).ok_or_else(|| unknown_setting(name))?;
+        let name = known_name(name)?;
         match value {
             Some(value) => self.insert(name, &validate_value(name, value)?),
             None => self.remove(name),
@@ -314,8 +330,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Sets a setting as the cluster's feature `level` allows. A setting that needs a higher level is rejected as
-    /// unknown, just as replicas of an older release reject it.
+    /// Sets a setting as the cluster's feature `level` allows. A setting or value that needs a higher level is
+    /// rejected, just as replicas of an older release reject it.
     pub(super) fn set_at_feature_level(
         &mut self,
         name: &str,
@@ -325,6 +341,13 @@ impl Settings {
         match feature_gate(name) {
             Some((_, required_level)) if required_level > level => Err(unknown_setting(name)),
             _ if name.starts_with(QUEUE_SETTING) => self.set_queue(name, value, level),
+            _ if value_feature_gate(name, value).is_some_and(|(_, required_level)| required_level > level) => {
+                Err(SettingError::InvalidValue {
+                    name: known_name(name)?,
+                    value: value.unwrap_or_default().into(),
+                    expected: "this value only after all nodes have been upgraded".into(),
+                })
+            }
             _ => self.set(name, value),
         }
     }
@@ -361,11 +384,10 @@ fn validate_value(name: &'static str, value: &str) -> Result<String, SettingErro
             Err(_) => Err(invalid(format!("one of {}", Compression::ALL.map(Compression::name).join(", ")))),
         },
         MAX_BATCH_BYTES => {
-            match number.filter(|n| (BATCH_BYTES_MIN..=u64::from(limits::BATCH_BYTES_MAX)).contains(n)) {
+            let max = u64::from(limits::LARGE_BATCH_BYTES_MAX);
+            match number.filter(|n| (BATCH_BYTES_MIN..=max).contains(n)) {
                 Some(n) => Ok(n.to_string()),
-                None => {
-                    Err(invalid(format!("a number of bytes from {BATCH_BYTES_MIN} to {}", limits::BATCH_BYTES_MAX)))
-                }
+                None => Err(invalid(format!("a number of bytes from {BATCH_BYTES_MIN} to {max}"))),
             }
         }
         TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
@@ -373,11 +395,11 @@ fn validate_value(name: &'static str, value: &str) -> Result<String, SettingErro
         RETENTION_HOLD_SETTING if ["groups", "none"].contains(&value) => Ok(value.into()),
         RETENTION_HOLD_SETTING => Err(invalid("groups or none".into())),
         _ if value == UNLIMITED || value == "-1" => Ok(UNLIMITED.into()),
-        _ => match number.filter(|n| *n > 0) {
+        _ => match number {
             Some(n) => Ok(n.to_string()),
             None => {
                 let unit = if name.ends_with(".bytes") { "bytes" } else { "milliseconds" };
-                Err(invalid(format!("a positive number of {unit}, or {UNLIMITED}")))
+                Err(invalid(format!("a number of {unit}, or {UNLIMITED}")))
             }
         },
     }
@@ -385,6 +407,10 @@ fn validate_value(name: &'static str, value: &str) -> Result<String, SettingErro
 
 /// The lowest allowed `max.batch.bytes`, in bytes; a smaller batch would hold no record of useful size.
 const BATCH_BYTES_MIN: u64 = 1_024;
+
+fn known_name(name: &str) -> Result<&'static str, SettingError> {
+    SETTING_NAMES.iter().copied().find(|known| *known == name).ok_or_else(|| unknown_setting(name))
+}
 
 fn unknown_setting(name: &str) -> SettingError {
     let similarity = |known: &&str| (strsim::jaro_winkler(name, known) * 1_000.0).round();

@@ -4,7 +4,7 @@ use super::{
     AlterTopic, ControllerMachine, CreateTopic, DeleteTopic, GroupPurpose, Placement, Rejection, Reply, Settings, Topic,
 };
 use crate::{
-    controller::placement::{node_loads, place},
+    controller::placement::{count_group, place},
     limits,
     types::{NodeId, QueueMode, TopicId, TopicName, TopicPartition},
 };
@@ -88,12 +88,14 @@ impl ControllerMachine {
     }
 
     fn remove_topic(&mut self, name: &TopicName) -> TopicId {
+        let mut loads = std::mem::take(&mut self.loads);
         let metadata = self.edit_metadata();
         let topic = metadata.topics.remove(name).expect("the caller checked that the topic exists");
         metadata.names.remove(&topic.id);
-        for group in &topic.partitions {
-            metadata.groups.remove(group);
+        for placement in topic.partitions.iter().filter_map(|group| metadata.groups.remove(group)) {
+            count_group(&mut loads, &placement, u32::saturating_sub);
         }
+        self.loads = loads;
         topic.id
     }
 
@@ -110,8 +112,8 @@ impl ControllerMachine {
         Ok(replication_factor)
     }
 
-    /// Places new Raft groups for these partitions of a topic. Ids are allocated only if the nodes have capacity for
-    /// all the groups.
+    /// Places new Raft groups for these partitions of a topic. Ids are allocated and loads are counted only if the
+    /// nodes have capacity for all the groups; the caller must then add the groups to the metadata.
     fn place_partitions(
         &mut self,
         topic: TopicId,
@@ -123,7 +125,8 @@ impl ControllerMachine {
             return Err(Rejection::TooManyPartitions { partitions: partitions.end });
         }
 
-        let loads = node_loads(&self.metadata, avoid);
+        let mut loads = self.loads.clone();
+        loads.iter_mut().for_each(|(node, load)| load.avoid = avoid.contains(node));
         let count = partitions.end - partitions.start;
         let too_few = Rejection::TooFewNodes { replication_factor, nodes: loads.len() };
         let placed = place(&loads, count, replication_factor).ok_or(too_few)?;
@@ -139,7 +142,9 @@ impl ControllerMachine {
 
         let create_group = |(partition, nodes): (u32, Vec<NodeId>)| {
             let group = self.allocate_group_id();
-            (group, self.new_placement(GroupPurpose::Partition(TopicPartition { topic, partition }), &nodes))
+            let placement = self.new_placement(GroupPurpose::Partition(TopicPartition { topic, partition }), &nodes);
+            count_group(&mut self.loads, &placement, u32::saturating_add);
+            (group, placement)
         };
         Ok(partitions.zip(placed).map(create_group).collect())
     }

@@ -2,6 +2,8 @@
 //! valid.
 
 mod dead_letter;
+#[cfg(feature = "node-core")]
+pub(crate) mod kafka_config;
 mod msgpack;
 mod name;
 mod queue;

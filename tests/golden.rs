@@ -423,7 +423,7 @@ fn group_coordinator_encodes_commands_and_checkpoints_as_in_the_golden_files() {
         "home",
         coordinator::CHECKPOINT_VERSION,
         "-idle",
-        &[coordinator::DELETE_OFFSETS, coordinator::STORE_ROSTER],
+        &[coordinator::DELETE_OFFSETS, coordinator::STORE_ROSTER, coordinator::SET_KAFKA_OPTIONS],
         &commands,
     );
 

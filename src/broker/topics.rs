@@ -8,7 +8,10 @@ use crate::{
         CommandOutput,
         machine::{AlterTopic, Command, CreateTopic, Metadata, Topic},
     },
-    types::{NodeId, TopicId, TopicName, TopicPartition},
+    types::{
+        NodeId, TopicId, TopicName, TopicPartition,
+        kafka_config::{KAFKA_PREFIX, find_config},
+    },
 };
 use std::{
     collections::BTreeSet,
@@ -128,8 +131,8 @@ impl Broker {
         self.controller.metadata().nodes.keys().copied().filter(|node| !alive.contains(node)).collect()
     }
 
-    pub(super) async fn create_topic(&self, create: api::CreateTopic) -> Result<api::TopicCreated, Refused> {
-        let started = clock::now();
+    /// Fills in the defaults of a request, and checks the rules that the controller does not know.
+    fn creation_command(&self, create: api::CreateTopic) -> Result<Command, Refused> {
         let api::CreateTopic { name, id, mut partitions, mut replication_factor, settings } = create;
         if partitions == 0 {
             partitions = self.config.topics.partitions;
@@ -139,20 +142,53 @@ impl Broker {
             replication_factor = self.config.topics.replication_factor.min(nodes);
         }
 
-        let id = id.unwrap_or_else(|| TopicId::from_random(self.env.random_bytes()));
-        let command =
-            CreateTopic { name, id, partitions, replication_factor, settings, avoid: self.unreachable_nodes() };
-        let CommandOutput::TopicCreated { id, partitions, replication_factor } =
-            self.execute_command(Command::CreateTopic(command)).await?
-        else {
-            return Err(unexpected_response_error("TopicCreated"));
-        };
+        settings.iter().try_for_each(|(name, value)| check_kafka_setting(name, value, || Ok(replication_factor)))?;
 
-        if !self.controller.wait_for_leaders(id, COMMAND_TIMEOUT.saturating_sub(started.elapsed())).await {
-            // The topic exists, and a retry would be rejected for that reason: clients find the leaders by themselves.
-            tracing::warn!(topic = %id, "topic created, but some partitions have no leader yet");
+        let id = id.unwrap_or_else(|| TopicId::from_random(self.env.random_bytes()));
+        let avoid = self.unreachable_nodes();
+        Ok(Command::CreateTopic(CreateTopic { name, id, partitions, replication_factor, settings, avoid }))
+    }
+
+    /// Checks the rules for a request that the controller does not know.
+    fn alteration_command(&self, alter: api::AlterTopic) -> Result<Command, Refused> {
+        let api::AlterTopic { name, settings, partitions } = alter;
+        let replication_factor = || match self.controller.metadata().topics.get(&name) {
+            Some(topic) => Ok(topic.replication_factor),
+            None => Err(Refused::new(Code::UnknownTopic, format!("topic {name} does not exist; check the name"))),
+        };
+        for (name, value) in &settings {
+            value.iter().try_for_each(|value| check_kafka_setting(name, value, replication_factor))?;
         }
-        Ok(api::TopicCreated { id, partitions, replication_factor })
+        Ok(Command::AlterTopic(AlterTopic { name, settings, partitions, avoid: self.unreachable_nodes() }))
+    }
+
+    /// Returns what the creation of a topic would, without creating it. The result has no topic id.
+    pub fn validate_topic_creation(&self, create: api::CreateTopic) -> Result<api::TopicCreated, Refused> {
+        let name = create.name.clone();
+        let output = self.controller.dry_run(&name, &self.creation_command(create)?);
+        Ok(api::TopicCreated { id: TopicId::default(), ..to_topic_created(output.map_err(|it| it.to_api_error())?)? })
+    }
+
+    /// Checks that a topic can be altered in this way, without altering it.
+    pub fn validate_topic_change(&self, alter: api::AlterTopic) -> Result<(), Refused> {
+        let name = alter.name.clone();
+        let output = self.controller.dry_run(&name, &self.alteration_command(alter)?);
+        output.map(drop).map_err(|error| error.to_api_error())
+    }
+
+    pub(super) async fn create_topic(&self, create: api::CreateTopic) -> Result<api::TopicCreated, Refused> {
+        let started = clock::now();
+        let name = create.name.clone();
+        let created = to_topic_created(self.execute_command(self.creation_command(create)?).await?)?;
+        if created.replication_factor == 2 {
+            tracing::warn!(topic = %name, "topic has 2 replicas: writes need both, so no node may fail");
+        }
+
+        if !self.controller.wait_for_leaders(created.id, COMMAND_TIMEOUT.saturating_sub(started.elapsed())).await {
+            // The topic exists, and a retry would be rejected for that reason: clients find the leaders by themselves.
+            tracing::warn!(topic = %name, "topic created, but some partitions have no leader yet");
+        }
+        Ok(created)
     }
 
     /// Deletes records: moves the log start of a partition up to the given offset.
@@ -172,16 +208,16 @@ impl Broker {
 
     pub(super) async fn alter_topic(&self, alter: api::AlterTopic) -> Result<Done, Refused> {
         let started = clock::now();
-        let api::AlterTopic { name, settings, partitions } = alter;
-        let command = AlterTopic { name: name.clone(), settings, partitions, avoid: self.unreachable_nodes() };
-        self.execute_command(Command::AlterTopic(command)).await?;
+        let name = alter.name.clone();
+        let partitions = alter.partitions;
+        self.execute_command(self.alteration_command(alter)?).await?;
 
         let metadata = self.controller.metadata();
         if partitions > 0
             && let Some(topic) = metadata.topics.get(&name)
             && !self.controller.wait_for_leaders(topic.id, COMMAND_TIMEOUT.saturating_sub(started.elapsed())).await
         {
-            tracing::warn!(topic = %topic.id, "partitions added, but some have no leader yet");
+            tracing::warn!(topic = %name, "partitions added, but some have no leader yet");
         }
         Ok(Done {})
     }
@@ -203,6 +239,24 @@ impl Drop for WaiterGuard {
     }
 }
 
-fn unexpected_response_error(expected: &str) -> Refused {
-    Refused::new(Code::Internal, format!("unexpected controller response (expected {expected}): report this as a bug"))
+/// Checks a setting if it stores a Kafka config. The receiving node does this, since a controller leader of an older
+/// release would accept any value.
+fn check_kafka_setting(
+    name: &str,
+    value: &str,
+    replication_factor: impl Fn() -> Result<u32, Refused>,
+) -> Result<(), Refused> {
+    let Some(name) = name.strip_prefix(KAFKA_PREFIX) else { return Ok(()) };
+    let replicas = replication_factor()?;
+    let checked = find_config(name).and_then(|config| config.check_stored_value(value, replicas));
+    checked.map_err(|message| Refused::new(Code::BadSetting, message))
+}
+
+fn to_topic_created(output: CommandOutput) -> Result<api::TopicCreated, Refused> {
+    match output {
+        CommandOutput::TopicCreated { id, partitions, replication_factor } => {
+            Ok(api::TopicCreated { id, partitions, replication_factor })
+        }
+        _ => Err(Refused::new(Code::Internal, "unexpected controller response to a creation: report this as a bug")),
+    }
 }

@@ -13,6 +13,12 @@ use std::{
 /// Longest name of a topic, group, member or client, in bytes (Kafka's limit for topics).
 pub const NAME_BYTES_MAX: usize = 249;
 
+/// Prefix of the names of topics and consumer groups that are reserved for the broker.
+const BROKER_PREFIX: &str = "__highwater";
+/// Kafka's internal topics. Tools that find one assume that it has Kafka's contents.
+const KAFKA_INTERNAL_TOPICS: [&str; 4] =
+    ["__consumer_offsets", "__transaction_state", "__share_group_state", "__cluster_metadata"];
+
 /// Error for an invalid name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
@@ -193,6 +199,21 @@ name!(
     /// Id of a member of a consumer group, given by the coordinator.
     MemberId, "member"
 );
+
+impl TopicName {
+    /// Whether clients cannot create a topic of this name: it begins with `__highwater`, or names an internal topic of
+    /// Kafka such as `__consumer_offsets`.
+    pub fn is_reserved(&self) -> bool {
+        self.as_str().starts_with(BROKER_PREFIX) || KAFKA_INTERNAL_TOPICS.contains(&self.as_str())
+    }
+}
+
+impl GroupName {
+    /// Whether clients cannot create a consumer group of this name: it begins with `__highwater`.
+    pub fn is_reserved(&self) -> bool {
+        self.as_str().starts_with(BROKER_PREFIX)
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -6,6 +6,7 @@ use crate::{
     api,
     client::NewTopic,
     consumer_group::machine::TopicInfo,
+    limits,
     replica::Leaders,
     testing::TestCluster,
     types::{NodeId, Position, TopicId},
@@ -159,7 +160,7 @@ fn consumer_group_created_before_any_topic_exists_starts_at_offset_zero() {
 async fn joining_consumer_group_with_reserved_name_fails_unless_the_group_already_exists() {
     let mut leader = TestLeader::new(StaticClusterView::default());
     let join = api::Join {
-        group: "__audit".parse().unwrap(),
+        group: "__highwater-audit".parse().unwrap(),
         member: None,
         topics: Vec::new(),
         session_timeout_ms: 1_000,
@@ -181,8 +182,8 @@ async fn joining_consumer_group_with_reserved_name_fails_unless_the_group_alread
     assert_ne!(join_error(&machine), Some(Code::BadName), "an existing group with a reserved name must keep working");
 }
 
-#[test]
-fn coordinator_at_its_metadata_limit_stores_committed_offsets_without_their_metadata() {
+#[tokio::test(start_paused = true)]
+async fn coordinator_at_its_metadata_limit_rejects_commits_that_would_add_metadata() {
     let topic = TopicId([1; 16]);
     let stamp_ms = 0;
     let mut machine = CoordinatorMachine::default();
@@ -202,44 +203,51 @@ fn coordinator_at_its_metadata_limit_stores_committed_offsets_without_their_meta
         }),
     );
 
-    let metadata = "w".repeat(limits::COMMIT_METADATA_BYTES_MAX as usize);
-    let offset = |partition| machine::CommitOffset {
-        partition: TopicPartition { topic, partition },
-        offset: 7,
-        leader_epoch: 1,
-        metadata: metadata.clone(),
+    let commit = |group: u32, metadata: &str| api::Commit {
+        group: format!("group-{group}").parse().unwrap(),
+        member: None,
+        generation: Generation(0),
+        sequence: 0,
+        offsets: (0..1_000)
+            .map(|partition| api::CommitOffset {
+                topic,
+                partition,
+                offset: 7,
+                leader_epoch: 1,
+                metadata: metadata.into(),
+            })
+            .collect(),
     };
-    for group in 0..40 {
-        let mut offsets: Vec<_> = (0..1_000).map(offset).collect();
-        strip_offset_metadata_if_at_limit(&machine, &mut offsets);
-        let group = format!("group-{group}").parse().unwrap();
-        apply(
-            &mut machine,
-            Command::Commit(machine::Commit { group, member: None, generation: Generation(0), sequence: 0, offsets }),
-        );
+    let error_of = |machine: &CoordinatorMachine, commit| {
+        let TestLeader { mut coordinator, status, mut term, .. } = TestLeader::new(StaticClusterView::default());
+        let (slot, response) = ResponseSlot::channel();
+        let mut outbox = Outbox::default();
+        coordinator.handle_as_leader(&mut term, machine, &status, Request::Commit(commit, slot), &mut outbox);
+        futures_util::FutureExt::now_or_never(response).and_then(Result::err).map(|error| error.error_code())
+    };
+
+    let metadata = "w".repeat(limits::COMMIT_METADATA_BYTES_MAX as usize);
+    for group in 0..17 {
+        assert_eq!(error_of(&machine, commit(group, &metadata)), None);
+        apply(&mut machine, Command::Commit(convert::to_commit_command(commit(group, &metadata))));
     }
 
-    let stored_bytes = machine.metadata_bytes();
-    assert!(
-        (limits::COORDINATOR_METADATA_BYTES_MAX..2 * limits::COORDINATOR_METADATA_BYTES_MAX).contains(&stored_bytes),
-        "{stored_bytes}"
-    );
-    assert!(machine.groups().values().all(|group| {
-        group.committed(TopicPartition { topic, partition: 999 }).is_some_and(|committed| committed.offset == 7)
-    }));
+    assert_eq!(error_of(&machine, commit(17, "w")), Some(api::ErrorCode::METADATA_TOO_LARGE));
+    assert_eq!(error_of(&machine, commit(17, "")), None);
+    assert_eq!(error_of(&machine, commit(0, &metadata)), None, "metadata may replace as much as it adds");
 
     let mut restored = CoordinatorMachine::default();
     restored.restore(&machine.checkpoint()).unwrap();
     assert!(restored == machine);
 
-    for group in 0..40 {
+    for group in 0..17 {
         apply(&mut machine, Command::Delete(machine::Delete { group: format!("group-{group}").parse().unwrap() }));
     }
     assert_eq!(machine.metadata_bytes(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn group_with_kafka_members_is_not_deleted_as_idle() {
+async fn group_with_kafka_members_or_a_longer_retention_time_is_not_deleted_as_idle() {
     let mut leader = TestLeader::new(StaticClusterView::default());
     let group: GroupName = "readers".parse().unwrap();
     let commit = machine::Commit {
@@ -257,6 +265,7 @@ async fn group_with_kafka_members_is_not_deleted_as_idle() {
         CoordinatorLogic::delete_idle_groups(
             &mut leader.term,
             &leader.machine,
+            10_000,
             before_ms,
             renew_before_ms,
             &mut outbox,
@@ -266,7 +275,16 @@ async fn group_with_kafka_members_is_not_deleted_as_idle() {
 
     let delete_command = Command::Delete(machine::Delete { group: group.clone() }).encode();
     assert_eq!(proposed(&mut leader, 900, 1_100), []);
-    assert_eq!(proposed(&mut leader, 1_100, 1_300), [delete_command]);
+    assert_eq!(proposed(&mut leader, 1_100, 1_300), std::slice::from_ref(&delete_command));
+
+    // The group was last used 9 s ago. A retention time that a Kafka client has committed outranks a shorter config.
+    for (retention_ms, expected) in [(9_500, Vec::new()), (8_500, vec![delete_command])] {
+        let options = machine::KafkaOptions { id: None, retention_ms };
+        let command = Command::SetKafkaOptions(machine::SetKafkaOptions { group: group.clone(), options });
+        leader.machine.apply(at, &command.encode(), &mut Vec::new());
+        leader.machine.restore(&leader.machine.checkpoint()).unwrap();
+        assert_eq!(proposed(&mut leader, 1_100, 1_300), expected);
+    }
 
     let join = classic::JoinRequest {
         group: group.clone(),
@@ -389,4 +407,21 @@ fn deleting_a_committed_offset_also_deletes_its_metadata() {
         .map(|committed| committed.partition.partition)
         .collect();
     assert_eq!((remaining, machine.metadata_bytes()), (vec![0], 7));
+}
+
+#[test]
+fn encoding_of_kafka_group_options_matches_golden_files() {
+    let group: GroupName = "billing".parse().unwrap();
+    let generation = Generation(0);
+    let commit = machine::Commit { group: group.clone(), member: None, generation, sequence: 0, offsets: Vec::new() };
+    let options = machine::KafkaOptions { id: Some("long id".into()), retention_ms: 2_592_000_000 };
+    let command = Command::SetKafkaOptions(machine::SetKafkaOptions { group, options }).encode();
+
+    let mut machine = CoordinatorMachine::default();
+    let at = highwater_raft::machine::EntryContext { index: 1, term: 1, stamp_ms: 1_000 };
+    machine.apply(at, &Command::Commit(commit).encode(), &mut Vec::new());
+    machine.apply(at, &command, &mut Vec::new());
+
+    highwater_raft::testing::golden("machines/home-kafka-options.hex", &[&[command.kind], &command.body[..]].concat());
+    highwater_raft::testing::golden("machines/home-checkpoint-v2-kafka-options.hex", &machine.checkpoint());
 }

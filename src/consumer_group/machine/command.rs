@@ -1,7 +1,7 @@
 //! The commands in the Raft log of a consumer group coordinator. Their bodies are MessagePack maps with one-letter
 //! keys.
 
-use super::{Roster, spec::Kind};
+use super::{KafkaOptions, Roster, spec::Kind};
 use crate::types::{Generation, GroupName, MemberId, Position, TopicId, TopicName, TopicPartition, decode, encode};
 use highwater_raft::machine::Command as Raw;
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,8 @@ pub const TOPICS_CHANGED: u8 = 9;
 pub const DELETE_OFFSETS: u8 = 10;
 /// Number that identifies the [`StoreRoster`] command in the log.
 pub const STORE_ROSTER: u8 = 11;
+/// Number that identifies the [`SetKafkaOptions`] command in the log.
+pub const SET_KAFKA_OPTIONS: u8 = 12;
 
 /// Adds a member or changes its subscription. Creates the group if it does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -199,6 +201,17 @@ pub struct StoreRoster {
     pub roster: Option<Roster>,
 }
 
+/// Replaces the [`KafkaOptions`] of an existing group. Needs feature level [`KafkaOptions::FEATURE_LEVEL`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetKafkaOptions {
+    /// The consumer group.
+    #[serde(rename = "g")]
+    pub group: GroupName,
+    /// The new options.
+    #[serde(rename = "o", default)]
+    pub options: KafkaOptions,
+}
+
 /// A topic as a coordinator knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicInfo {
@@ -250,6 +263,8 @@ pub enum Command {
     DeleteOffsets(DeleteOffsets),
     /// Stores or removes a Kafka group's last stable generation; see [`StoreRoster`].
     StoreRoster(StoreRoster),
+    /// Stores what Kafka clients have requested for a group; see [`SetKafkaOptions`].
+    SetKafkaOptions(SetKafkaOptions),
 }
 
 impl Command {
@@ -267,6 +282,7 @@ impl Command {
             Self::TopicsChanged(command) => (TOPICS_CHANGED, encode(command)),
             Self::DeleteOffsets(command) => (DELETE_OFFSETS, encode(command)),
             Self::StoreRoster(command) => (STORE_ROSTER, encode(command)),
+            Self::SetKafkaOptions(command) => (SET_KAFKA_OPTIONS, encode(command)),
         };
         Raw { kind, body }
     }
@@ -285,6 +301,7 @@ impl Command {
             TOPICS_CHANGED => decode(&raw.body).map(Self::TopicsChanged),
             DELETE_OFFSETS => decode(&raw.body).map(Self::DeleteOffsets),
             STORE_ROSTER => decode(&raw.body).map(Self::StoreRoster),
+            SET_KAFKA_OPTIONS => decode(&raw.body).map(Self::SetKafkaOptions),
             _ => return None,
         };
         Some(decoded.map_err(|error| error.to_string()))

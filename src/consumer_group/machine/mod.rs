@@ -35,13 +35,13 @@ pub use assign::assign;
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use command::{
     COMMIT, Command, Commit, CommitOffset, DELETE, DELETE_OFFSETS, Delete, DeleteOffsets, EXPIRE, Expire, JOIN, Join,
-    LEAVE, Leave, RECONCILE, RESET, Reconcile, Reset, SET_START_OFFSETS, STORE_ROSTER, Start, StoreRoster,
-    TOPICS_CHANGED, TopicInfo, TopicsChanged,
+    LEAVE, Leave, RECONCILE, RESET, Reconcile, Reset, SET_KAFKA_OPTIONS, SET_START_OFFSETS, STORE_ROSTER,
+    SetKafkaOptions, Start, StoreRoster, TOPICS_CHANGED, TopicInfo, TopicsChanged,
 };
 pub use reply::{Effect, Rejection, Reply};
 pub use roster::{OpaqueBytes, Roster, RosterMember};
 pub use spec::{GroupSpec, Kind};
-pub use state::{AssignedPartition, Group, Member, OffsetAndMetadata};
+pub use state::{AssignedPartition, Group, KafkaOptions, Member, OffsetAndMetadata};
 
 pub use crate::consumer_group::released_machine::*;
 
@@ -134,6 +134,7 @@ impl CoordinatorMachine {
             Command::TopicsChanged(command) => Ok(self.topics_changed(command, effects)),
             Command::DeleteOffsets(command) => self.delete_offsets(&command),
             Command::StoreRoster(command) => self.store_roster(command),
+            Command::SetKafkaOptions(command) => self.set_kafka_options(command),
         }?;
 
         if let Some(group) = used_group.and_then(|name| self.groups.get_mut(&name)) {

@@ -2,7 +2,7 @@
 
 use super::{
     Commit, CommitOffset, CoordinatorMachine, Delete, DeleteOffsets, Group, OffsetAndMetadata, Rejection, Reply, Reset,
-    Start, TopicInfo, state::PartitionProgress,
+    SetKafkaOptions, Start, TopicInfo, state::PartitionProgress,
 };
 use crate::{
     limits,
@@ -99,6 +99,29 @@ impl CoordinatorMachine {
             }
         }
         Ok(Reply::Reset)
+    }
+
+    pub(super) fn set_kafka_options(&mut self, command: SetKafkaOptions) -> Result<Reply, Rejection> {
+        let SetKafkaOptions { group, options } = command;
+        let state = self.groups.get_mut(&group).ok_or(Rejection::UnknownGroup { group })?;
+        state.kafka_options = options;
+        Ok(Reply::Reset)
+    }
+
+    /// Whether the coordinator can store commit metadata of these lengths, in bytes, for a group's partitions. At its
+    /// limit, it still accepts metadata that replaces at least as much.
+    pub fn has_room_for_metadata(
+        &self,
+        group: &GroupName,
+        lengths: impl Iterator<Item = (TopicPartition, usize)>,
+    ) -> bool {
+        if self.metadata_bytes < limits::COORDINATOR_METADATA_BYTES_MAX {
+            return true;
+        }
+
+        let lengths: BTreeMap<_, _> = lengths.collect();
+        let stored = |partition: &TopicPartition| Some(self.groups.get(group)?.committed(*partition)?.metadata.len());
+        lengths.values().sum::<usize>() <= lengths.keys().filter_map(stored).sum()
     }
 
     fn ensure_empty(&self, name: &GroupName) -> Result<(), Rejection> {

@@ -96,6 +96,27 @@ pub struct AssignedPartition {
     pub assigned_generation: Generation,
 }
 
+/// The properties of a group that only Kafka clients set, with their commits.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KafkaOptions {
+    /// The group's id, if it is too long to be derived from the group's name.
+    #[serde(rename = "i", default)]
+    pub id: Option<String>,
+    /// The time for which the unused group is kept at least, in milliseconds, whatever the node's config says.
+    #[serde(rename = "r", default)]
+    pub retention_ms: u64,
+}
+
+impl KafkaOptions {
+    /// The feature level from which groups can have these options.
+    pub const FEATURE_LEVEL: u32 = 3;
+
+    /// Whether no option is set.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// The state of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
@@ -117,6 +138,8 @@ pub struct Group {
     /// if no entry recorded such a time. Only the coordinator's leader reads it, to remove unused groups.
     #[serde(rename = "u", default, skip_serializing_if = "is_unset")]
     pub(super) last_used_ms: u64,
+    #[serde(rename = "k", default, skip_serializing_if = "KafkaOptions::is_empty")]
+    pub(super) kafka_options: KafkaOptions,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if passes a reference")]
@@ -134,6 +157,7 @@ impl Group {
             owners: BTreeMap::new(),
             progress: BTreeMap::new(),
             last_used_ms: 0,
+            kafka_options: KafkaOptions::default(),
         }
     }
 
@@ -141,6 +165,11 @@ impl Group {
     /// while it has members.
     pub fn idle_since_ms(&self) -> Option<u64> {
         self.members.is_empty().then_some(self.last_used_ms)
+    }
+
+    /// Returns what Kafka clients have requested for the group.
+    pub fn kafka_options(&self) -> &KafkaOptions {
+        &self.kafka_options
     }
 
     /// Returns the group's id, kind and start position.

@@ -5,7 +5,7 @@ use super::{
     configs::{self, ConfigType, SettingChanges, TOPIC_CONFIGS},
     describe_configs::RESOURCE_TOPIC,
     error::{ApiError, ErrorCode, ErrorScope},
-    handler::{SimpleHandler, duplicate_keys},
+    handler::{SimpleHandler, concurrently, duplicate_keys},
     wire::{
         AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
         StrBytes, alter_configs_response, incremental_alter_configs_response, message,
@@ -22,57 +22,72 @@ const SUBTRACT: i8 = 3;
 /// A requested change of one config: its name, Kafka's code of the operation, and the value.
 type ConfigEdit<'a> = (&'a str, i8, Option<&'a str>);
 
+/// A resource's type and name, with the changes to its configs.
+type ResourceEdits<'a> = ((i8, &'a str), Vec<ConfigEdit<'a>>);
+
 impl SimpleHandler for AlterConfigsRequest {
     async fn handle(self, client: &Client, _: i16) -> AlterConfigsResponse {
-        let mut responses = Vec::new();
-        for resource in self.resources {
+        let resources = self.resources.iter().map(|resource| {
             let requested = resource.configs.iter().map(|config| (&*config.name, SET, config.value.as_deref()));
             // Configs that the request omits are reset to their defaults.
             let omitted =
                 TOPIC_CONFIGS.iter().filter(|setting| requested.clone().all(|(name, ..)| name != setting.name));
             let edits = requested.clone().chain(omitted.map(|setting| (setting.name, DELETE, None))).collect();
-            let result =
-                alter_resource(client, resource.resource_type, &resource.resource_name, edits, self.validate_only);
-            let (code, message) = error_fields(result.await);
-            responses.push(message!(alter_configs_response::AlterConfigsResourceResponse {
+            ((resource.resource_type, &*resource.resource_name), edits)
+        });
+        let results = alter_resources(client, resources, self.validate_only).await;
+
+        let responses = self.resources.into_iter().zip(results).map(|(resource, (code, message))| {
+            message!(alter_configs_response::AlterConfigsResourceResponse {
                 error_code: code.into(),
                 error_message: message,
                 resource_type: resource.resource_type,
                 resource_name: resource.resource_name,
-            }));
-        }
-        message!(AlterConfigsResponse { responses })
+            })
+        });
+        message!(AlterConfigsResponse { responses: responses.collect() })
     }
 }
 
 impl SimpleHandler for IncrementalAlterConfigsRequest {
     async fn handle(self, client: &Client, _: i16) -> IncrementalAlterConfigsResponse {
-        let mut responses = Vec::new();
-        for resource in self.resources {
-            let edits = resource
-                .configs
-                .iter()
-                .map(|config| (&*config.name, config.config_operation, config.value.as_deref()))
-                .collect();
-            let result =
-                alter_resource(client, resource.resource_type, &resource.resource_name, edits, self.validate_only);
-            let (code, message) = error_fields(result.await);
-            responses.push(message!(incremental_alter_configs_response::AlterConfigsResourceResponse {
+        let resources = self.resources.iter().map(|resource| {
+            let edits =
+                resource.configs.iter().map(|config| (&*config.name, config.config_operation, config.value.as_deref()));
+            ((resource.resource_type, &*resource.resource_name), edits.collect())
+        });
+        let results = alter_resources(client, resources, self.validate_only).await;
+
+        let responses = self.resources.into_iter().zip(results).map(|(resource, (code, message))| {
+            message!(incremental_alter_configs_response::AlterConfigsResourceResponse {
                 error_code: code.into(),
                 error_message: message,
                 resource_type: resource.resource_type,
                 resource_name: resource.resource_name,
-            }));
-        }
-        message!(IncrementalAlterConfigsResponse { responses })
+            })
+        });
+        message!(IncrementalAlterConfigsResponse { responses: responses.collect() })
     }
 }
 
-fn error_fields(result: Result<(), ApiError>) -> (ErrorCode, Option<StrBytes>) {
-    match result {
-        Ok(()) => (ErrorCode::None, None),
-        Err(ApiError(code, message)) => (code, Some(message.into())),
-    }
+/// Alters the resources, and returns the error code and message of each.
+async fn alter_resources<'a>(
+    client: &Client,
+    resources: impl Iterator<Item = ResourceEdits<'a>> + Clone,
+    validate_only: bool,
+) -> Vec<(ErrorCode, Option<StrBytes>)> {
+    let duplicates = duplicate_keys(resources.clone().map(|(resource, _)| resource));
+    concurrently(resources, async |(resource, edits)| {
+        let result = match duplicates.contains(&resource) {
+            true => Err(ApiError(ErrorCode::InvalidRequest, "duplicate resource in request".into())),
+            false => alter_resource(client, resource.0, resource.1, edits, validate_only).await,
+        };
+        match result {
+            Ok(()) => (ErrorCode::None, None),
+            Err(ApiError(code, message)) => (code, Some(message.into())),
+        }
+    })
+    .await
 }
 
 async fn alter_resource(
@@ -82,7 +97,6 @@ async fn alter_resource(
     edits: Vec<ConfigEdit<'_>>,
     validate_only: bool,
 ) -> Result<(), ApiError> {
-    let invalid_config = |message| ApiError(ErrorCode::InvalidConfig, message);
     if resource_type != RESOURCE_TOPIC {
         let message = "only topic configs can be altered; change broker configs in the node's config file";
         return Err(ApiError(ErrorCode::InvalidRequest, message.into()));
@@ -96,15 +110,12 @@ async fn alter_resource(
         .map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))?;
 
     let settings: Vec<_> = translate_edits(&found.first().ok_or_else(unknown)?.settings, edits)?.into_iter().collect();
-    for (name, value) in &settings {
-        configs::validate_native_setting(&client.broker, name, value.as_deref()).map_err(invalid_config)?;
-    }
-
     let alter = api::AlterTopic { name: topic, settings, partitions: 0 };
     if validate_only || alter.settings.is_empty() {
-        return client.authorize(alter);
+        client.authorize(alter.clone())?;
+        return client.broker.validate_topic_change(alter).map_err(configs::to_api_error);
     }
-    client.call_broker(alter).await.map(drop).map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))
+    client.call_broker(alter).await.map(drop).map_err(configs::to_api_error)
 }
 
 /// Translates Kafka's edits into changes of a topic whose present settings are `current`.
@@ -131,7 +142,7 @@ fn translate_edits(current: &[(String, String)], edits: Vec<ConfigEdit<'_>>) -> 
                 )));
             }
         };
-        setting.add_setting_changes(value.as_deref(), &mut changes).map_err(invalid_config)?;
+        setting.add_setting_changes(value.as_deref(), &mut changes);
     }
     Ok(changes)
 }

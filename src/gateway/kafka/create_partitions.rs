@@ -4,28 +4,33 @@ use super::{
     client::Client,
     create_topics::check_assignments,
     error::{ApiError, ErrorCode, ErrorScope},
-    handler::SimpleHandler,
+    handler::{SimpleHandler, concurrently, duplicate_keys},
     wire::{
         CreatePartitionsRequest, CreatePartitionsResponse, StrBytes, create_partitions_request::CreatePartitionsTopic,
         create_partitions_response::CreatePartitionsTopicResult, message,
     },
 };
-use crate::{api, limits};
+use crate::api;
 
 impl SimpleHandler for CreatePartitionsRequest {
     async fn handle(self, client: &Client, _: i16) -> CreatePartitionsResponse {
-        let mut results = Vec::new();
-        for topic in self.topics {
-            let (code, message) = match add_partitions(client, &topic, self.validate_only).await {
+        let duplicates = duplicate_keys(self.topics.iter().map(|topic| &topic.name));
+        let results = concurrently(&self.topics, async |topic| {
+            let result = match duplicates.contains(&topic.name) {
+                true => Err(ApiError(ErrorCode::InvalidRequest, "duplicate topic name in request".into())),
+                false => add_partitions(client, topic, self.validate_only).await,
+            };
+            let (code, message) = match result {
                 Ok(()) => (ErrorCode::None, None),
                 Err(ApiError(code, message)) => (code, Some(StrBytes::from(message))),
             };
-            results.push(message!(CreatePartitionsTopicResult {
-                name: topic.name,
+            message!(CreatePartitionsTopicResult {
+                name: topic.name.clone(),
                 error_code: code.into(),
                 error_message: message,
-            }));
-        }
+            })
+        })
+        .await;
         message!(CreatePartitionsResponse { results })
     }
 }
@@ -43,11 +48,8 @@ async fn add_partitions(client: &Client, topic: &CreatePartitionsTopic, validate
         topic.assignments.iter().flatten().map(|assignment| assignment.broker_ids.as_slice()).collect::<Vec<_>>();
     check_assignments(client, &assigned)?;
 
-    let requested = u32::try_from(topic.count).ok().filter(|n| *n as usize > current);
-    let Some(partitions) = requested.filter(|n| *n <= limits::PARTITIONS_PER_TOPIC_MAX) else {
-        let max = limits::PARTITIONS_PER_TOPIC_MAX;
-        let count = topic.count;
-        let message = format!("invalid partition count {count}: must be above the current {current} and at most {max}");
+    let Some(partitions) = u32::try_from(topic.count).ok().filter(|n| *n as usize > current) else {
+        let message = format!("invalid partition count {}: must be above the current {current}", topic.count);
         return Err(ApiError(ErrorCode::InvalidPartitions, message));
     };
     if !assigned.is_empty() && assigned.len() != partitions as usize - current {
@@ -56,10 +58,10 @@ async fn add_partitions(client: &Client, topic: &CreatePartitionsTopic, validate
         return Err(ApiError(ErrorCode::InvalidReplicaAssignment, message));
     }
 
-    let alter = api::AlterTopic { name: name.clone(), settings: Vec::new(), partitions };
+    let alter = api::AlterTopic { name, settings: Vec::new(), partitions };
     if validate_only {
-        client.authorize(alter)?;
-        let checked = client.broker.check_partition_increase(&name, partitions);
+        client.authorize(alter.clone())?;
+        let checked = client.broker.validate_topic_change(alter);
         return checked.map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster));
     }
     client.call_broker(alter).await.map(drop).map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))

@@ -4,8 +4,8 @@ use super::{
     client::{Client, to_broker_id},
     configs::{self, SettingChanges, TOPIC_CONFIGS},
     describe_configs,
-    error::{ApiError, ErrorCode, ErrorScope},
-    handler::{SimpleHandler, duplicate_keys},
+    error::{ApiError, ErrorCode},
+    handler::{SimpleHandler, concurrently, duplicate_keys},
     wire::{
         CreateTopicsRequest, CreateTopicsResponse,
         create_topics_request::CreatableTopic,
@@ -13,10 +13,7 @@ use super::{
         message, topic_uuid,
     },
 };
-use crate::{
-    api::{self, Message},
-    limits,
-};
+use crate::api::{self, Message};
 
 /// Maximum topics in one request, since the response lists all configs of each.
 const TOPICS_MAX: usize = 2_000;
@@ -26,9 +23,8 @@ type TopicSettings = Vec<(String, String)>;
 
 impl SimpleHandler for CreateTopicsRequest {
     async fn handle(self, client: &Client, version: i16) -> CreateTopicsResponse {
-        let mut topics = Vec::new();
         let duplicates = duplicate_keys(self.topics.iter().map(|topic| &topic.name));
-        for topic in &self.topics {
+        let topics = concurrently(&self.topics, async |topic| {
             let created = match duplicates.contains(&topic.name) {
                 _ if self.topics.len() > TOPICS_MAX => {
                     Err(ApiError(ErrorCode::InvalidRequest, format!("too many topics in request (max {TOPICS_MAX})")))
@@ -37,17 +33,13 @@ impl SimpleHandler for CreateTopicsRequest {
                 false => create_topic(client, topic, self.validate_only).await,
             };
 
-            topics.push(match created {
+            match created {
                 Ok((created, settings)) => message!(CreatableTopicResult {
                     name: topic.name.clone(),
                     topic_id: topic_uuid(created.id),
                     num_partitions: i32::try_from(created.partitions).unwrap_or(-1),
                     replication_factor: i16::try_from(created.replication_factor).unwrap_or(-1),
-                    configs: (version >= 5).then(|| describe_topic_configs(
-                        client,
-                        &settings,
-                        created.replication_factor as usize
-                    )),
+                    configs: (version >= 5).then(|| describe_configs_of(client, &settings, created.replication_factor)),
                     error_message: None,
                 }),
                 Err(ApiError(code, message)) => message!(CreatableTopicResult {
@@ -58,13 +50,14 @@ impl SimpleHandler for CreateTopicsRequest {
                     replication_factor: -1,
                     configs: (version >= 5).then(Vec::new),
                 }),
-            });
-        }
+            }
+        })
+        .await;
         message!(CreateTopicsResponse { topics })
     }
 }
 
-fn describe_topic_configs(client: &Client, settings: &TopicSettings, replicas: usize) -> Vec<CreatableTopicConfigs> {
+fn describe_configs_of(client: &Client, settings: &TopicSettings, replicas: u32) -> Vec<CreatableTopicConfigs> {
     let described = TOPIC_CONFIGS
         .iter()
         .map(|setting| describe_configs::describe_config(client, settings, replicas, setting, false));
@@ -79,14 +72,11 @@ fn describe_topic_configs(client: &Client, settings: &TopicSettings, replicas: u
         .collect()
 }
 
-fn translate_configs(client: &Client, topic: &CreatableTopic) -> Result<TopicSettings, String> {
+fn translate_configs(topic: &CreatableTopic) -> Result<TopicSettings, String> {
     let mut changes = SettingChanges::new();
     for config in &topic.configs {
-        configs::find_config(&config.name)?.add_setting_changes(config.value.as_deref(), &mut changes)?;
+        configs::find_config(&config.name)?.add_setting_changes(config.value.as_deref(), &mut changes);
     }
-    changes
-        .iter()
-        .try_for_each(|(name, value)| configs::validate_native_setting(&client.broker, name, value.as_deref()))?;
     Ok(changes.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
 }
 
@@ -108,45 +98,35 @@ async fn create_topic(
         None => (topic.num_partitions, topic.replication_factor),
     };
 
-    // −1 is the cluster's default.
-    let partitions = match requested_counts.0 {
-        -1 => 0,
-        n => u32::try_from(n).ok().filter(|n| (1..=limits::PARTITIONS_PER_TOPIC_MAX).contains(n)).ok_or_else(|| {
-            let message = format!("invalid partition count {n}: expected 1 to {}", limits::PARTITIONS_PER_TOPIC_MAX);
-            ApiError(ErrorCode::InvalidPartitions, message)
-        })?,
-    };
+    let partitions = count_or_default(requested_counts.0).ok_or_else(|| {
+        let message = format!("invalid partition count {}: expected at least 1", requested_counts.0);
+        ApiError(ErrorCode::InvalidPartitions, message)
+    })?;
 
     let nodes = client.broker.nodes().len();
-    let replication_factor = match requested_counts.1 {
-        -1 => 0,
-        n => u32::try_from(n).ok().filter(|n| (1..=limits::REPLICATION_FACTOR_MAX).contains(n)).ok_or_else(|| {
-            let message = format!("invalid replication factor {n}: expected 1 to {}", limits::REPLICATION_FACTOR_MAX);
-            ApiError(ErrorCode::InvalidReplicationFactor, message)
-        })?,
-    };
-    if replication_factor as usize > nodes {
-        let message = format!("replication factor {replication_factor} exceeds the number of brokers ({nodes})");
-        return Err(ApiError(ErrorCode::InvalidReplicationFactor, message));
-    }
+    let replication_factor = count_or_default(requested_counts.1.into()).filter(|n| *n as usize <= nodes);
+    let replication_factor = replication_factor.ok_or_else(|| {
+        let message =
+            format!("invalid replication factor {}: expected 1 to the number of brokers ({nodes})", requested_counts.1);
+        ApiError(ErrorCode::InvalidReplicationFactor, message)
+    })?;
 
-    let settings = translate_configs(client, topic).map_err(|message| ApiError(ErrorCode::InvalidConfig, message))?;
+    let settings = translate_configs(topic).map_err(|message| ApiError(ErrorCode::InvalidConfig, message))?;
     let create = api::CreateTopic { name, id: None, partitions, replication_factor, settings: settings.clone() };
     if validate_only {
-        client.authorize(create)?;
-        let defaults = client.broker.topic_defaults();
-        let or_default = |requested, default| if requested == 0 { default } else { requested };
-        let partitions = or_default(partitions, defaults.0);
-        let replication_factor =
-            or_default(replication_factor, defaults.1.min(u32::try_from(nodes).unwrap_or(u32::MAX)));
-        return Ok((api::TopicCreated { partitions, replication_factor, ..api::TopicCreated::default() }, settings));
+        client.authorize(create.clone())?;
+        return Ok((client.broker.validate_topic_creation(create).map_err(configs::to_api_error)?, settings));
     }
 
-    match client.call_broker(create).await {
-        Ok(Message::TopicCreated(created)) => Ok((created, settings)),
-        Ok(_) => Err(ApiError(ErrorCode::UnknownServerError, "unexpected response to CreateTopic".into())),
-        Err(refused) => Err(ApiError::from_broker(refused, ErrorScope::Cluster)),
+    match client.call_broker(create).await.map_err(configs::to_api_error)? {
+        Message::TopicCreated(created) => Ok((created, settings)),
+        _ => Err(ApiError(ErrorCode::UnknownServerError, "unexpected response to CreateTopic".into())),
     }
+}
+
+/// Converts a count that must be positive, or −1 for the cluster's default, which the broker's requests write as 0.
+fn count_or_default(count: i32) -> Option<u32> {
+    if count == -1 { Some(0) } else { u32::try_from(count).ok().filter(|count| *count > 0) }
 }
 
 /// Validates explicit replica assignments and returns their replication factor. The named nodes must exist, but

@@ -4,15 +4,14 @@ use super::{
     client::Client,
     error::{ErrorCode, ErrorScope},
     group_id,
-    handler::SimpleHandler,
+    handler::{SimpleHandler, concurrently},
     wire::{DeleteGroupsRequest, DeleteGroupsResponse, delete_groups_response::DeletableGroupResult, message},
 };
 use crate::api;
 
 impl SimpleHandler for DeleteGroupsRequest {
     async fn handle(self, client: &Client, _: i16) -> DeleteGroupsResponse {
-        let mut results = Vec::new();
-        for group_id in self.groups_names {
+        let results = concurrently(self.groups_names, async |group_id| {
             let code = match group_id::parse(&group_id) {
                 Ok(group) => match client.call_broker(api::DeleteGroup { group }).await {
                     Ok(_) => ErrorCode::None,
@@ -20,8 +19,9 @@ impl SimpleHandler for DeleteGroupsRequest {
                 },
                 Err(_) => ErrorCode::InvalidGroupId,
             };
-            results.push(message!(DeletableGroupResult { group_id, error_code: code.into() }));
-        }
+            message!(DeletableGroupResult { group_id, error_code: code.into() })
+        })
+        .await;
         message!(DeleteGroupsResponse { results })
     }
 }

@@ -3,7 +3,7 @@
 use super::{
     client::{Client, to_kafka_offset},
     error::{ErrorCode, ErrorScope},
-    handler::SimpleHandler,
+    handler::{SimpleHandler, concurrently},
     wire::{
         DeleteRecordsRequest, DeleteRecordsResponse,
         delete_records_request::DeleteRecordsPartition,
@@ -18,23 +18,23 @@ const HIGH_WATERMARK: i64 = -1;
 
 impl SimpleHandler for DeleteRecordsRequest {
     async fn handle(self, client: &Client, _: i16) -> DeleteRecordsResponse {
-        let mut topics = Vec::new();
-        for topic in self.topics {
-            let mut partitions = Vec::new();
-            for requested in &topic.partitions {
-                let (code, low_watermark) = match delete_records(client, &topic.name, requested).await {
-                    Ok(log_start) => (ErrorCode::None, to_kafka_offset(log_start)),
-                    Err(code) => (code, -1),
-                };
-                let partition_index = requested.partition_index;
-                partitions.push(message!(DeleteRecordsPartitionResult {
-                    partition_index,
-                    low_watermark,
-                    error_code: code.into()
-                }));
-            }
-            topics.push(message!(DeleteRecordsTopicResult { name: topic.name, partitions }));
-        }
+        let requested =
+            self.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |partition| (topic, partition)));
+        let results = concurrently(requested, async |(topic, requested)| {
+            let (code, low_watermark) = match delete_records(client, &topic.name, requested).await {
+                Ok(log_start) => (ErrorCode::None, to_kafka_offset(log_start)),
+                Err(code) => (code, -1),
+            };
+            let partition_index = requested.partition_index;
+            message!(DeleteRecordsPartitionResult { partition_index, low_watermark, error_code: code.into() })
+        });
+
+        let mut results = results.await.into_iter();
+        let topics = self.topics.iter().map(|topic| {
+            let partitions = results.by_ref().take(topic.partitions.len()).collect();
+            message!(DeleteRecordsTopicResult { name: topic.name.clone(), partitions })
+        });
+        let topics = topics.collect();
         message!(DeleteRecordsResponse { topics })
     }
 }

@@ -3,7 +3,7 @@
 use super::{
     client::Client,
     error::{ErrorCode, ErrorScope},
-    handler::SimpleHandler,
+    handler::{SimpleHandler, concurrently},
     wire::{
         DeleteTopicsRequest, DeleteTopicsResponse, StrBytes, Uuid, delete_topics_response::DeletableTopicResult,
         message, topic_uuid,
@@ -21,10 +21,10 @@ impl SimpleHandler for DeleteTopicsRequest {
     async fn handle(self, client: &Client, version: i16) -> DeleteTopicsResponse {
         let by_id = self.topics.into_iter().map(|topic| (topic.name, topic.topic_id));
         let by_name = self.topic_names.into_iter().map(|name| (Some(name), Uuid::ZERO));
-        let mut responses = Vec::new();
-        for (name, id) in by_id.chain(by_name) {
-            responses.push(delete_topic(client, version, name, TopicId(id.to_bytes())).await);
-        }
+        let responses = concurrently(by_id.chain(by_name), async |(name, id)| {
+            delete_topic(client, version, name, TopicId(id.to_bytes())).await
+        })
+        .await;
         message!(DeleteTopicsResponse { responses })
     }
 }

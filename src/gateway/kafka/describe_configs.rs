@@ -74,6 +74,7 @@ impl SimpleHandler for DescribeConfigsRequest {
 fn documentation(name: &str) -> &'static str {
     match configs::find_config(name).map(|setting| setting.mapping) {
         Ok(ConfigMapping::DefaultOnly) => "Only the default value is supported.",
+        Ok(ConfigMapping::Majority) => "Always a majority of the replicas; a higher value is rejected.",
         Ok(ConfigMapping::StoredOnly) if configs::TIMESTAMP_BEFORE_MAX_MS.ends_with(name) => {
             "Enforced for Kafka producers only."
         }
@@ -92,10 +93,9 @@ async fn topic_configs(
     let name = name.parse().map_err(|_| (ErrorCode::InvalidTopicException, "invalid topic name"))?;
     let topics = client.topic_metadata(Some(vec![name])).await.unwrap_or_default();
     let topic = topics.first().ok_or(unknown)?;
-    let replicas = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
     Ok(TOPIC_CONFIGS
         .iter()
-        .map(|setting| describe_config(client, &topic.settings, replicas, setting, with_synonyms))
+        .map(|setting| describe_config(client, &topic.settings, topic.replication_factor, setting, with_synonyms))
         .collect())
 }
 
@@ -103,7 +103,7 @@ async fn topic_configs(
 pub(super) fn describe_config(
     client: &Client,
     settings: &[(String, String)],
-    replicas: usize,
+    replicas: u32,
     setting: &ConfigDef,
     with_synonyms: bool,
 ) -> DescribeConfigsResourceResult {
@@ -111,11 +111,15 @@ pub(super) fn describe_config(
     let default: StrBytes = match setting.name {
         "retention.ms" => retention_ms.to_string().into(),
         "retention.bytes" => retention_bytes.to_string().into(),
-        "min.insync.replicas" => (replicas / 2 + 1).to_string().into(),
+        "min.insync.replicas" => configs::majority(replicas).to_string().into(),
         _ => setting.default.into(),
     };
     let source = if *default == *setting.default { SOURCE_DEFAULT } else { SOURCE_STATIC_BROKER };
-    let topic_value = setting.value_from_settings(settings).map(StrBytes::from);
+    // The value that holds is described, even if the topic stores another one.
+    let topic_value = setting.value_from_settings(settings).map(|value| match setting.mapping {
+        ConfigMapping::DefaultOnly | ConfigMapping::Majority => default.clone(),
+        ConfigMapping::Native(_) | ConfigMapping::StoredOnly => StrBytes::from(value),
+    });
 
     let synonym = |value: &StrBytes, source| {
         message!(DescribeConfigsSynonym { name: setting.name.into(), value: Some(value.clone()), source })

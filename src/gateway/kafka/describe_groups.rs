@@ -4,7 +4,7 @@ use super::{
     client::Client,
     error::{ErrorCode, ErrorScope},
     group_id,
-    handler::{SimpleHandler, dedup_by_key},
+    handler::{SimpleHandler, concurrently, dedup_by_key},
     operations,
     wire::{
         DescribeGroupsRequest, DescribeGroupsResponse, StrBytes,
@@ -19,13 +19,13 @@ const GROUP_NOT_FOUND_MIN_VERSION: i16 = 6;
 
 impl SimpleHandler for DescribeGroupsRequest {
     async fn handle(self, client: &Client, version: i16) -> DescribeGroupsResponse {
-        let mut groups = Vec::new();
-        for group in dedup_by_key(self.groups, StrBytes::clone) {
+        let groups = concurrently(dedup_by_key(self.groups, StrBytes::clone), async |group| {
             let mut described = describe_group(client, version, group).await;
             described.authorized_operations =
                 operations::authorized(client, operations::GROUP, self.include_authorized_operations);
-            groups.push(described);
-        }
+            described
+        })
+        .await;
         message!(DescribeGroupsResponse { groups })
     }
 }

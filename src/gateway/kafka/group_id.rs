@@ -2,30 +2,54 @@
 //! `_` and `-`.
 //!
 //! An id that is a valid name is that name. Any other is escaped: `billing:eu` is `kafka--billing_3aeu` for native
-//! clients.
+//! clients. If the result is too long for a name, its end is replaced by a digest of the id. The mapping must never
+//! change, or groups would lose their offsets.
 
-use crate::types::{GroupName, NameError};
+use crate::types::{GroupName, NAME_BYTES_MAX, NameError};
+use ring::digest::{SHA256, digest};
 
 const PREFIX: &str = "kafka--";
+/// Marks the digest in a shortened name. No escaped id contains it, since `_` is otherwise followed by a hex digit.
+const DIGEST_MARKER: &str = "_x";
+/// Bytes of the digest that a shortened name keeps.
+const DIGEST_BYTES: usize = 16;
+/// Maximum length of an id that a coordinator stores, in bytes. A group with a longer one is listed by its name.
+const STORED_ID_BYTES_MAX: usize = 1_024;
 
-/// Converts a Kafka group id to a native group name. Fails for an id that is empty or too long.
+/// Converts a Kafka group id to a native group name. Fails only for the empty id.
 pub(super) fn parse(id: &str) -> Result<GroupName, NameError> {
-    let escape = |byte: u8| match byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-') {
-        true => char::from(byte).to_string(),
-        false => format!("_{byte:02x}"),
-    };
     match id.parse() {
-        Err(NameError::Character { .. } | NameError::Reserved { .. }) => {
-            format!("{PREFIX}{}", id.bytes().map(escape).collect::<String>()).parse()
-        }
+        Err(NameError::Character { .. } | NameError::Reserved { .. } | NameError::TooLong { .. }) => escape(id).parse(),
         parsed => parsed,
     }
 }
 
-/// Returns the Kafka group id that [`parse`] turns into this name.
+fn escape(id: &str) -> String {
+    let escape_byte = |byte: u8| match byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-') {
+        true => char::from(byte).to_string(),
+        false => format!("_{byte:02x}"),
+    };
+    let mut name = PREFIX.to_owned();
+    name.extend(id.bytes().take(NAME_BYTES_MAX).map(escape_byte));
+
+    if name.len() > NAME_BYTES_MAX {
+        name.truncate(NAME_BYTES_MAX - DIGEST_MARKER.len() - 2 * DIGEST_BYTES);
+        name.push_str(DIGEST_MARKER);
+        name.extend(digest(&SHA256, id.as_bytes()).as_ref()[..DIGEST_BYTES].iter().map(|byte| format!("{byte:02x}")));
+    }
+    name
+}
+
+/// Returns a Kafka group id that [`parse`] turns into this name: the original one, unless the name was shortened.
 pub(super) fn from_group_name(name: &GroupName) -> String {
     let id = unescape(name.as_str()).filter(|id| parse(id).is_ok_and(|parsed| parsed == *name));
     id.unwrap_or_else(|| name.to_string())
+}
+
+/// Returns the id if its group's coordinator should store it, because it cannot be derived from `name`.
+pub(super) fn id_to_store(id: &str, name: &GroupName) -> Option<String> {
+    let is_shortened = name.as_str() != id && name.as_str().contains(DIGEST_MARKER);
+    (is_shortened && id.len() <= STORED_ID_BYTES_MAX).then(|| id.to_owned())
 }
 
 fn unescape(name: &str) -> Option<String> {
@@ -50,6 +74,17 @@ mod tests {
         }
         assert_eq!(parse("a_b").unwrap().as_str(), "a_b");
         assert_eq!(parse("billing:eu").unwrap().as_str(), "kafka--billing_3aeu");
-        assert!(parse("").is_err() && parse(&":".repeat(100)).is_err());
+        assert!(parse("").is_err());
+    }
+
+    #[test]
+    fn long_kafka_group_ids_get_distinct_and_stable_names() {
+        let ids = ["g".repeat(250), "g".repeat(300), "g".repeat(32_767), ":".repeat(100), "订单".repeat(14)];
+        let names: std::collections::BTreeSet<_> = ids.iter().map(|id| parse(id).unwrap()).collect();
+        assert_eq!(names.len(), ids.len());
+        assert!(names.iter().all(|name| parse(&from_group_name(name)).unwrap() == *name));
+
+        let expected = format!("kafka--{}_x1512a6f6db80f3445f2af5598dc02ace", "g".repeat(208));
+        assert_eq!(parse(&ids[1]).unwrap().as_str(), expected);
     }
 }

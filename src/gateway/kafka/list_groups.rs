@@ -33,7 +33,7 @@ impl SimpleHandler for ListGroupsRequest {
 
         let listed = |group: GroupOverview| {
             message!(ListedGroup {
-                group_id: group_id::from_group_name(&group.group).into(),
+                group_id: group.id.unwrap_or_else(|| group_id::from_group_name(&group.group)).into(),
                 protocol_type: group.protocol_type.into(),
                 group_state: if version >= 4 { group.state.into() } else { StrBytes::default() },
                 group_type: if version >= 5 { CLASSIC.into() } else { StrBytes::default() },

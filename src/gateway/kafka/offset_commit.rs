@@ -6,6 +6,7 @@
 use super::{
     client::{Client, group_error_code, member_identity},
     error::{ErrorCode, ErrorScope},
+    group_id,
     handler::SimpleHandler,
     wire::{
         OffsetCommitRequest, OffsetCommitResponse, message,
@@ -13,7 +14,9 @@ use super::{
     },
 };
 use crate::{
-    api, limits,
+    api,
+    broker::classic::KafkaOptions,
+    limits,
     types::{TopicId, TopicPartition},
 };
 
@@ -97,6 +100,11 @@ impl SimpleHandler for OffsetCommitRequest {
         };
         match committed {
             Ok((identity, committed)) => {
+                // The offsets are stored either way, and the group's next commit tries again.
+                let id = group_id::id_to_store(&self.group_id, &identity.group);
+                let options = KafkaOptions { id, retention_ms: u64::try_from(self.retention_time_ms).unwrap_or(0) };
+                let _ = client.broker.set_kafka_options(identity.group.clone(), options).await;
+
                 if !deleted.is_empty() {
                     let code = group_error_code(client.broker.delete_offsets_for_kafka_client(identity, deleted).await);
                     delete_indexes.into_iter().for_each(|place| set_error_code(place, code));

@@ -5,7 +5,7 @@ use super::{
     client::Client,
     error::{ErrorCode, ErrorScope},
     group_id,
-    handler::SimpleHandler,
+    handler::{SimpleHandler, concurrently},
     wire::{
         OffsetDeleteRequest, OffsetDeleteResponse, message,
         offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic},
@@ -71,8 +71,9 @@ async fn delete_offsets(
     let mut subscribed = BTreeSet::new();
     // The coordinator accepts or rejects a request as a whole.
     if !try_delete(requested.values().flatten().copied().collect()).await? {
-        for (topic, partitions) in requested {
-            if !try_delete(partitions).await? {
+        let results = concurrently(requested, async |(topic, partitions)| (topic, try_delete(partitions).await));
+        for (topic, is_deleted) in results.await {
+            if !is_deleted? {
                 subscribed.insert(topic);
             }
         }

@@ -4,7 +4,7 @@ use super::{
     client::{Client, to_kafka_offset},
     error::{ApiWithLimitedErrorCodes, ErrorCode, ErrorScope},
     group_id,
-    handler::{SimpleHandler, dedup_by_key},
+    handler::{SimpleHandler, concurrently, dedup_by_key},
     wire::{
         OffsetFetchRequest, OffsetFetchResponse, StrBytes, message,
         offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics},
@@ -29,10 +29,8 @@ const TOPIC_ID_MIN_VERSION: i16 = 10;
 impl SimpleHandler for OffsetFetchRequest {
     async fn handle(self, client: &Client, version: i16) -> OffsetFetchResponse {
         if version >= BATCHING_MIN_VERSION {
-            let mut groups = Vec::new();
-            for group in dedup_by_key(self.groups, |group| group.group_id.clone()) {
-                groups.push(fetch_group_offsets(client, version, group).await);
-            }
+            let requested = dedup_by_key(self.groups, |group| group.group_id.clone());
+            let groups = concurrently(requested, async |group| fetch_group_offsets(client, version, group).await).await;
             return message!(OffsetFetchResponse { groups });
         }
 

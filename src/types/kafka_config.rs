@@ -1,0 +1,212 @@
+//! Kafka's topic configs, and the rule for which of their values a topic may store as `kafka.NAME`.
+//!
+//! **Invariant:** a value is rejected, through every protocol, if it asks for something that the broker does not do and
+//! the difference can harm. The rule applies to requests only: topics keep what an earlier release has stored.
+
+/// Prefix of the topic settings that store Kafka configs.
+pub(crate) const KAFKA_PREFIX: &str = "kafka.";
+
+/// How a Kafka topic config maps to Highwater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConfigMapping {
+    /// The config maps to the Highwater topic setting that the variant names.
+    Native(&'static str),
+    /// Only the default is supported; other values are rejected.
+    DefaultOnly,
+    /// The number of replicas that a write needs, which is always a majority.
+    Majority,
+    /// No value of the config can harm by being ignored. The topic stores the value as `kafka.NAME`, since tools read
+    /// it back and compare it with what they set.
+    StoredOnly,
+}
+
+/// Types of values, as DescribeConfigs numbers them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(i8)]
+pub(crate) enum ConfigType {
+    Boolean = 1,
+    String = 2,
+    Int = 3,
+    Long = 5,
+    Double = 6,
+    List = 7,
+}
+
+impl From<ConfigType> for i8 {
+    fn from(config_type: ConfigType) -> Self {
+        config_type as Self
+    }
+}
+
+/// The definition of a Kafka topic config.
+pub(crate) struct ConfigDef {
+    pub(crate) name: &'static str,
+    pub(crate) config_type: ConfigType,
+    /// The value for a topic that does not set this config.
+    pub(crate) default: &'static str,
+    pub(crate) mapping: ConfigMapping,
+}
+
+const fn define_config(
+    name: &'static str,
+    config_type: ConfigType,
+    default: &'static str,
+    mapping: ConfigMapping,
+) -> ConfigDef {
+    ConfigDef { name, config_type, default, mapping }
+}
+
+const LONG_MAX: &str = "9223372036854775807";
+
+/// All topic configs of Kafka 4.2.
+pub(crate) const TOPIC_CONFIGS: &[ConfigDef] = &[
+    define_config("cleanup.policy", ConfigType::List, "delete", ConfigMapping::DefaultOnly),
+    define_config("compression.gzip.level", ConfigType::Int, "-1", ConfigMapping::StoredOnly),
+    define_config("compression.lz4.level", ConfigType::Int, "9", ConfigMapping::StoredOnly),
+    define_config("compression.type", ConfigType::String, "producer", ConfigMapping::Native("compression")),
+    define_config("compression.zstd.level", ConfigType::Int, "3", ConfigMapping::StoredOnly),
+    define_config("delete.retention.ms", ConfigType::Long, "86400000", ConfigMapping::StoredOnly),
+    define_config("file.delete.delay.ms", ConfigType::Long, "60000", ConfigMapping::StoredOnly),
+    define_config("flush.messages", ConfigType::Long, "1", ConfigMapping::StoredOnly),
+    define_config("flush.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define_config("follower.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
+    define_config("index.interval.bytes", ConfigType::Int, "4096", ConfigMapping::StoredOnly),
+    define_config("leader.replication.throttled.replicas", ConfigType::List, "", ConfigMapping::StoredOnly),
+    define_config("local.retention.bytes", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
+    define_config("local.retention.ms", ConfigType::Long, "-2", ConfigMapping::StoredOnly),
+    define_config("max.compaction.lag.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define_config("max.message.bytes", ConfigType::Int, "1048576", ConfigMapping::Native("max.batch.bytes")),
+    define_config(
+        "message.timestamp.after.max.ms",
+        ConfigType::Long,
+        "3600000",
+        ConfigMapping::Native("message.timestamp.after.max.ms"),
+    ),
+    define_config("message.timestamp.before.max.ms", ConfigType::Long, LONG_MAX, ConfigMapping::StoredOnly),
+    define_config(
+        "message.timestamp.type",
+        ConfigType::String,
+        "CreateTime",
+        ConfigMapping::Native("message.timestamp.type"),
+    ),
+    define_config("min.cleanable.dirty.ratio", ConfigType::Double, "0.5", ConfigMapping::StoredOnly),
+    define_config("min.compaction.lag.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
+    define_config("min.insync.replicas", ConfigType::Int, "2", ConfigMapping::Majority),
+    define_config("preallocate", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("remote.log.copy.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("remote.log.delete.on.disable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
+    define_config("remote.storage.enable", ConfigType::Boolean, "false", ConfigMapping::DefaultOnly),
+    define_config("retention.bytes", ConfigType::Long, "-1", ConfigMapping::Native("retention.bytes")),
+    define_config("retention.ms", ConfigType::Long, "604800000", ConfigMapping::Native("retention.ms")),
+    define_config("segment.bytes", ConfigType::Int, "134217728", ConfigMapping::StoredOnly),
+    define_config("segment.index.bytes", ConfigType::Int, "10485760", ConfigMapping::StoredOnly),
+    define_config("segment.jitter.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
+    define_config("segment.ms", ConfigType::Long, "604800000", ConfigMapping::StoredOnly),
+    define_config("unclean.leader.election.enable", ConfigType::Boolean, "false", ConfigMapping::DefaultOnly),
+];
+
+/// Kafka's default for `max.message.bytes`, which tools send unchanged: 1 MiB plus 12 bytes for Kafka's log overhead.
+const KAFKA_MAX_MESSAGE_BYTES_DEFAULT: &str = "1048588";
+
+/// Returns how many of a partition's `replicas` must store a record before it is acknowledged.
+pub(crate) const fn majority(replicas: u32) -> u32 {
+    replicas / 2 + 1
+}
+
+/// Finds a topic config by its Kafka name.
+pub(crate) fn find_config(name: &str) -> Result<&'static ConfigDef, String> {
+    TOPIC_CONFIGS
+        .iter()
+        .find(|config| config.name == name)
+        .ok_or_else(|| format!("Unknown topic config name: {name:.100}"))
+}
+
+impl ConfigDef {
+    /// Whether `value` only asks for the default of the native setting that this config maps to.
+    pub(crate) fn means_native_default(&self, value: &str) -> bool {
+        matches!(
+            (self.name, value),
+            ("compression.type", "producer" | "gzip" | "snappy")
+                | ("max.message.bytes", KAFKA_MAX_MESSAGE_BYTES_DEFAULT)
+        )
+    }
+
+    /// Checks that a topic with this many `replicas` may store `value` as `kafka.NAME`.
+    pub(crate) fn check_stored_value(&self, value: &str, replicas: u32) -> Result<(), String> {
+        let problem = match self.mapping {
+            _ if !self.config_type.accepts(value) => Some(format!("not of type {:?}", self.config_type)),
+            ConfigMapping::Native(setting) if !self.means_native_default(value) => {
+                Some(format!("it has no effect as {KAFKA_PREFIX}{}; set {setting} instead", self.name))
+            }
+            ConfigMapping::DefaultOnly if !self.is_default(value) => {
+                Some(format!("only {} is supported", self.default))
+            }
+            ConfigMapping::Majority => min_insync_problem(value.parse().unwrap_or(0), replicas),
+            _ if self.name == "message.timestamp.before.max.ms" && value.starts_with('-') => {
+                Some("it must not be negative".into())
+            }
+            _ => None,
+        };
+        problem.map_or(Ok(()), |why| Err(format!("Invalid value {value:.100} for configuration {}: {why}", self.name)))
+    }
+
+    fn is_default(&self, value: &str) -> bool {
+        value == self.default || (self.config_type == ConfigType::Boolean && value.eq_ignore_ascii_case(self.default))
+    }
+}
+
+impl ConfigType {
+    fn accepts(self, value: &str) -> bool {
+        match self {
+            Self::Boolean => value.to_ascii_lowercase().parse::<bool>().is_ok(),
+            Self::Int => value.parse::<i32>().is_ok(),
+            Self::Long => value.parse::<i64>().is_ok(),
+            Self::Double => value.parse::<f64>().is_ok(),
+            Self::String | Self::List => true,
+        }
+    }
+}
+
+/// Describes the problem with a `min.insync.replicas` that promises more copies than a write gets, or that promises
+/// writes during a failure to a topic that tolerates none.
+fn min_insync_problem(minimum: u32, replicas: u32) -> Option<String> {
+    let majority = majority(replicas);
+    match minimum {
+        0 => Some("it must be at least 1".into()),
+        _ if minimum > majority => Some(format!(
+            "a write is acknowledged once a majority of the replicas has it, here {majority} of {replicas}; \
+             use {majority}, or a replication factor of {}",
+            2 * u64::from(minimum) - 1
+        )),
+        1 if replicas == 2 => {
+            Some("a write needs both of 2 replicas, so no node may fail; use a replication factor of 3".into())
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_accepted(name: &str, value: &str, replicas: u32) -> bool {
+        find_config(name).and_then(|config| config.check_stored_value(value, replicas)).is_ok()
+    }
+
+    #[test]
+    fn min_insync_replicas_is_accepted_up_to_a_majority_except_for_one_of_two() {
+        let accepted = |replicas| -> Vec<i32> {
+            (-1..=8).filter(|minimum| is_accepted("min.insync.replicas", &minimum.to_string(), replicas)).collect()
+        };
+        assert_eq!([1, 2, 3, 4, 5].map(accepted), [vec![1], vec![2], vec![1, 2], vec![1, 2, 3], vec![1, 2, 3]]);
+    }
+
+    #[test]
+    fn kafka_defaults_can_be_stored_unless_a_native_setting_holds_them() {
+        for config in TOPIC_CONFIGS.iter().filter(|config| !matches!(config.mapping, ConfigMapping::Native(_))) {
+            assert!(is_accepted(config.name, config.default, 3), "{}", config.name);
+        }
+        assert!(is_accepted("remote.storage.enable", "False", 3) && is_accepted("compression.type", "gzip", 3));
+        assert!(!is_accepted("retention.ms", "604800000", 3) && !is_accepted("compression.type", "zstd", 3));
+    }
+}

@@ -9,6 +9,7 @@
 //! history and checker in a deterministic simulation.
 
 pub mod checker;
+pub mod health;
 pub mod history;
 pub mod jobs;
 pub mod real;

@@ -31,7 +31,8 @@ pub fn decode(record: &Delivery) -> Value {
     record.value.as_deref().and_then(parse_value).unwrap_or(CORRUPT_VALUE)
 }
 
-fn parse_value(bytes: &[u8]) -> Option<Value> {
+/// Returns the value of a payload that [`encode`] produced.
+pub fn parse_value(bytes: &[u8]) -> Option<Value> {
     let (value, rest) = bytes.split_first_chunk::<8>()?;
     let is_intact = bytes.len() == PAYLOAD_BYTES && rest.iter().all(|byte| *byte == PADDING);
     is_intact.then(|| Value::from_be_bytes(*value))
@@ -71,13 +72,7 @@ pub async fn read_replica(
     range: Range<u64>,
     on_damaged: impl Fn(String),
 ) -> Result<ReplicaSummary, String> {
-    let mut stream = connection.open().await.map_err(describe_closed_stream)?;
-    let hello = Hello { version_min: 1, version_max: 1, client_name: "replica reader".into() };
-    match request(&mut stream, hello).await?.message {
-        Message::Welcome(welcome) if welcome.node == node => {}
-        other => return Err(format!("unexpected response to the handshake: {other:?}")),
-    }
-
+    let mut stream = open_stream(connection, node, "replica reader").await?;
     let mut offset = range.start;
     let mut first_offset = None;
     let mut hash = 0u64;
@@ -119,7 +114,17 @@ pub async fn read_replica(
     Ok((first_offset.unwrap_or(range.start), offset, hash))
 }
 
-async fn request(stream: &mut FrameStream, message: impl Into<Message>) -> Result<Frame, String> {
+/// Opens a stream and completes the handshake, which must be answered by `node`.
+pub(super) async fn open_stream(connection: &dyn Connection, node: NodeId, name: &str) -> Result<FrameStream, String> {
+    let mut stream = connection.open().await.map_err(describe_closed_stream)?;
+    let hello = Hello { version_min: 1, version_max: 1, client_name: name.into() };
+    match request(&mut stream, hello).await?.message {
+        Message::Welcome(welcome) if welcome.node == node => Ok(stream),
+        other => Err(format!("unexpected response to the handshake: {other:?}")),
+    }
+}
+
+pub(super) async fn request(stream: &mut FrameStream, message: impl Into<Message>) -> Result<Frame, String> {
     stream.sender.send(vec![Frame::new(0, message)]).await.map_err(describe_closed_stream)?;
     stream.receiver.receive().await.map_err(describe_closed_stream)
 }

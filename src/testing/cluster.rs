@@ -42,6 +42,7 @@ pub struct Builder {
     seed: u64,
     log_file_bytes: Option<u64>,
     coordinators: u64,
+    configure: fn(&mut Config),
 }
 
 impl Builder {
@@ -69,6 +70,13 @@ impl Builder {
     #[cfg(test)]
     pub(crate) fn coordinators(mut self, coordinators: u64) -> Self {
         self.coordinators = coordinators;
+        self
+    }
+
+    /// Sets a function that changes the config of each node.
+    #[cfg(test)]
+    pub(crate) fn configure(mut self, configure: fn(&mut Config)) -> Self {
+        self.configure = configure;
         self
     }
 
@@ -153,7 +161,7 @@ struct NodeSlot {
 impl TestCluster {
     /// Returns a builder with three nodes and seed 1.
     pub fn builder() -> Builder {
-        Builder { nodes: 3, seed: 1, log_file_bytes: None, coordinators: 2 }
+        Builder { nodes: 3, seed: 1, log_file_bytes: None, coordinators: 2, configure: |_| () }
     }
 
     /// Returns the ids of all nodes, up or down.
@@ -373,6 +381,7 @@ impl Builder {
         if let Some(bytes) = self.log_file_bytes {
             (config.log.wal_file_bytes, config.log.segment_bytes) = (bytes, bytes);
         }
+        (self.configure)(&mut config);
         config
     }
 }

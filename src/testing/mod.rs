@@ -75,6 +75,8 @@ mod server;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
+pub use crate::gateway::kafka::in_process::{KafkaConnection, KafkaError};
 pub use cluster::{Builder, TestCluster};
 pub use highwater_raft::testing::disk::SimDisk;
 pub use server::Outage;

@@ -6,12 +6,16 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 /// States that a set of runs must reach. The string literals are reported by the product's `observe::reached`; the
 /// simulator itself counts the states that are named by constants.
-const COVERAGE_POINTS: [&str; 22] = [
+const COVERAGE_POINTS: [&str; 26] = [
     UNSYNCED_BYTES_LOST,
     TORN_WRITE,
     SEND_FAILED,
     GROUP_RESET,
     TOPIC_EXISTS,
+    PROTOCOL_SEND_ACKED,
+    PROTOCOL_RECORDS_READ,
+    UNAVAILABLE_REPORTED,
+    UNDER_REPLICATED_REPORTED,
     "leader change with produce in flight",
     "node back before it was suspected",
     "checkpoint installed",
@@ -37,6 +41,10 @@ pub(super) const DATAGRAM_BLOCKED: &str = "datagram stopped on one way or both";
 pub(super) const SEND_FAILED: &str = "send that surely failed";
 pub(super) const GROUP_RESET: &str = "group reset";
 pub(super) const TOPIC_EXISTS: &str = "topic refused that exists";
+pub(super) const PROTOCOL_SEND_ACKED: &str = "send acknowledged in another protocol";
+pub(super) const PROTOCOL_RECORDS_READ: &str = "records read in another protocol";
+pub(super) const UNAVAILABLE_REPORTED: &str = "unavailable partition reported";
+pub(super) const UNDER_REPLICATED_REPORTED: &str = "under-replicated partition reported";
 pub(super) const TORN_WRITE: &str = "write of which a loss of power left a part";
 const UNSYNCED_BYTES_LOST: &str = "unsynced bytes really lost";
 

@@ -15,8 +15,6 @@ use std::{rc::Rc, time::Duration};
 const QUIC_CONNECTION_OUTAGE_MS: u64 = 700;
 /// Period of `Fault::CpuThrottle` in milliseconds: the node is paused once per period, as under a CPU quota.
 const THROTTLE_PERIOD_MS: u64 = 100;
-/// Time allowed for a replica that failed twice to wait out its restart back-off and return.
-const REPLICA_RESTART_TIME: Duration = Duration::from_secs(12);
 /// Time for which a node counts as impaired after a read error or a flipped bit, so that a damaged replica can be
 /// replaced.
 const RECOVERY_TIME: Duration = Duration::from_secs(20);
@@ -176,8 +174,10 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
             let Some(tasks) = world.tasks_of(node) else { return false };
             tasks.pause();
             world.set_impaired(node, true);
+            world.set_stopped(node, true);
             sleep_ms(ms).await;
             tasks.resume();
+            world.set_stopped(node, false);
             world.set_impaired(node, false);
             true
         }
@@ -190,6 +190,7 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
         }
         Fault::DiskStall { node, ms } => {
             world.with_disk(node, |disk| disk.stall(Duration::from_millis(ms)));
+            world.record_hung_disk(node, Duration::from_millis(ms));
             world.impair_for(node, Duration::from_millis(ms));
             world.is_running(node)
         }
@@ -274,7 +275,8 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
             had_effect
         }
         Fault::FailReplicas { node, interval_ms, ms } => {
-            world.impair_for(node, REPLICA_RESTART_TIME + Duration::from_millis(ms));
+            // The checker learns of the restart back-off that follows from the node's own events.
+            world.impair_for(node, Duration::from_millis(ms));
             let first = fail_replicas(world, node, interval_ms).await;
             sleep_ms(ms).await;
             first && fail_replicas(world, node, interval_ms).await

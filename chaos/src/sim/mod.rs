@@ -20,6 +20,7 @@ mod clients;
 mod coverage;
 mod faults;
 mod final_checks;
+mod health;
 mod inject;
 mod jobs;
 mod nemesis;
@@ -27,6 +28,7 @@ mod net;
 mod nodes;
 mod perturbations;
 mod pipeline;
+mod protocols;
 mod quorum_guard;
 mod reachability;
 mod schedule;
@@ -37,6 +39,7 @@ mod world;
 pub use coverage::{Coverage, format_coverage};
 pub use faults::{Fault, NodeRef, OutageKind, Role, Step};
 pub use perturbations::Perturbations;
+pub use protocols::Protocol;
 pub use schedule::{FaultKind, FaultSchedule};
 pub use script::Script;
 pub use seed_set::{SeedBudget, SeedSet, Totals, run_seeds};
@@ -80,6 +83,10 @@ pub struct Options {
     pub queue: Option<highwater::types::QueueMode>,
     /// The jobs and workers of that queue.
     pub queue_workload: QueueWorkload,
+    /// The protocols whose clients run beside the native ones.
+    pub protocols: Vec<Protocol>,
+    /// Whether each node's status and metrics are sampled, and compared with the truth.
+    pub checks_health: bool,
 }
 
 /// The pattern in which faults are drawn.
@@ -120,6 +127,8 @@ impl Options {
             },
             queue: None,
             queue_workload: QueueWorkload::default(),
+            protocols: Protocol::ALL.to_vec(),
+            checks_health: true,
         }
     }
 

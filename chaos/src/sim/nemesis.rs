@@ -312,12 +312,13 @@ fn draw_link_quality(world: &World) -> Fault {
 
 /// Draws a fault that can be combined with any other.
 fn draw_combinable_fault(world: &World) -> Fault {
-    match world.env.random_below(6) {
+    match world.env.random_below(7) {
         0 => Fault::Pause { node: random_node(world), ms: random_between(world, 300, 3_000) },
         1 => Fault::Kill { node: random_node(world), down_ms: random_downtime_ms(world) },
         2 => draw_fault(world, FaultKind::Crash),
         3 => draw_fault(world, FaultKind::CrashLeader),
         4 => draw_fault(world, FaultKind::Isolate),
+        5 => Fault::DiskFull { node: random_node(world), ms: random_between(world, 500, 5_000) },
         _ => draw_fault(world, FaultKind::DiskStall),
     }
 }

@@ -78,7 +78,7 @@ pub(super) async fn restart_stopped_nodes(
             continue;
         }
 
-        let disk_failed = Failures { files: 0, ..world.disk_failures(id) } != Failures::default();
+        let disk_failed = Failures { files: 0, full: 0, ..world.disk_failures(id) } != Failures::default();
         world.record(id, EventKind::Stopped { reason, disk_failed });
         world.take_down(id, Outage::PowerLost);
         tokio::time::sleep(Duration::from_millis(500 + world.env.random_below(1_000))).await;
@@ -128,7 +128,7 @@ impl World {
         self.nodes.borrow().get(&node).filter(|slot| slot.incarnation.is_some()).map(|slot| slot.server.tasks.clone())
     }
 
-    /// Starts a node that is down; tries again when its disk is full or fails.
+    /// Starts a node that is down; tries again when its disk fails.
     pub(super) async fn start(&self, id: u32) {
         for attempt in 1.. {
             {
@@ -191,8 +191,13 @@ impl World {
             None => builder,
         };
 
-        let node =
-            tasks.tag(builder.start()).await.inspect_err(|_| tasks.crash()).map_err(|error| error.to_string())?;
+        self.set_stopped(id, false);
+        let node = tasks.tag(builder.start()).await.map_err(|error| {
+            tasks.crash();
+            self.set_stopped(id, true);
+            error.to_string()
+        })?;
+        self.options.protocols.iter().for_each(|protocol| protocol.on_node_started(&node));
         let running = self.with_slot(id, |slot| {
             slot.incarnation = Some(Incarnation { number, shutdown_requested: Cell::default() });
             slot.server.serve(node)
@@ -268,6 +273,10 @@ impl World {
         self.net.detach(id);
         self.with_slot(id, |slot| slot.server.crash(outage));
         self.set_running(id, false);
+        self.update_outages(|outages| {
+            outages.stopped.insert(id);
+            outages.hung_disks.remove(&id);
+        });
         if !self.options.full_mode {
             // In full mode (QUIC) clients must notice the outage themselves.
             self.break_client_connections(id);

@@ -61,6 +61,7 @@ impl World {
         let state = self.reachability.borrow();
         if *state != before {
             self.record(0, state.to_event());
+            self.update_outages(|outages| outages.blocked_links.clone_from(&state.blocked));
         }
     }
 

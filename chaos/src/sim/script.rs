@@ -4,7 +4,7 @@
 //! A coverage point is a named rare state, such as a split vote. The scripts in `chaos/controls` test the checker: they
 //! run with an injected bug.
 
-use super::{FaultPattern, FaultSchedule, Options, Outcome, Step, run};
+use super::{FaultPattern, FaultSchedule, Options, Outcome, Protocol, Step, run};
 use crate::QueueWorkload;
 use serde::{Deserialize, Serialize};
 use std::{path::Path, rc::Rc, sync::Arc};
@@ -41,6 +41,13 @@ pub struct Script {
     #[serde(rename = "jobs")]
     #[serde(default, skip_serializing_if = "QueueWorkload::is_default")]
     pub queue_workload: QueueWorkload,
+    /// The protocols whose clients run beside the native ones; none, if absent.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub protocols: Vec<Protocol>,
+    /// Whether each node's status and metrics are sampled, and compared with the truth.
+    #[serde(rename = "health")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub checks_health: bool,
     /// The mix of faults and the world's settings; the default schedule if absent.
     #[serde(rename = "storm")]
     #[serde(default, skip_serializing_if = "FaultSchedule::is_default")]
@@ -77,6 +84,8 @@ impl Script {
             full_mode: options.full_mode,
             queue: options.queue,
             queue_workload: options.queue_workload.clone(),
+            protocols: options.protocols.clone(),
+            checks_health: options.checks_health,
             schedule: FaultSchedule::clone(&options.schedule),
             required_coverage: outcome
                 .coverage
@@ -146,6 +155,8 @@ impl Script {
             full_mode: self.full_mode,
             queue: self.queue,
             queue_workload: self.queue_workload.clone(),
+            protocols: self.protocols.clone(),
+            checks_health: self.checks_health,
             schedule: Arc::new(self.schedule.clone()),
             script: (!self.faults.is_empty()).then(|| Rc::new(self.faults.clone())),
             // The file defines the mix of faults, so it must not vary with the seed as in `Options::new`.

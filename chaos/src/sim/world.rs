@@ -7,15 +7,15 @@
 use super::{
     Coverage, Options, Step, admins, clients,
     coverage::{GROUP_RESET, SEND_FAILED, TOPIC_EXISTS},
-    final_checks, jobs, nemesis,
+    final_checks, health, jobs, nemesis,
     net::{ClientTransport, Net},
     nodes::{NodeSlot, SIMULATION_START_UNIX_MS, restart_stopped_nodes},
-    pipeline,
+    pipeline, protocols,
     quorum_guard::{LatestDiskDamage, VoterTracker},
     reachability::Reachability,
 };
 use crate::{
-    history::{EventKind, FailureReason, History, NodeEvent, Operation},
+    history::{EventKind, FailureReason, History, NodeEvent, Operation, Outages},
     observe,
 };
 use futures_util::future::BoxFuture;
@@ -49,6 +49,8 @@ pub(super) struct World {
     pub(super) coverage: RefCell<Coverage>,
     pub(super) client_transports: RefCell<Vec<(u32, ClientTransport)>>,
     pub(super) reachability: RefCell<Reachability>,
+    pub(super) outages: RefCell<Outages>,
+    next_protocol_client_id: Cell<u32>,
     history: Rc<RefCell<History>>,
     started_at: Instant,
     faults_stopped: Cell<bool>,
@@ -93,6 +95,8 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
         coverage: RefCell::default(),
         client_transports: RefCell::default(),
         reachability: RefCell::default(),
+        outages: RefCell::default(),
+        next_protocol_client_id: Cell::new(protocols::FIRST_CLIENT_ID),
         history,
         started_at: Instant::now(),
         faults_stopped: Cell::new(false),
@@ -192,6 +196,17 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
     }
     tasks.spawn_local(workload.tag(admins::reset_offsets(world.clone(), 42)));
 
+    for protocol in &world.options.protocols {
+        for client in (0..world.options.partitions).flat_map(|partition| protocol.clients(world, partition)) {
+            tasks.spawn_local(workload.tag(client));
+        }
+    }
+
+    let mut observers = tokio::task::JoinSet::new();
+    for node in world.node_ids().filter(|_| world.options.checks_health) {
+        observers.spawn_local(workload.tag(health::watch(world.clone(), node)));
+    }
+
     let mut workers = tokio::task::JoinSet::new();
     if world.options.queue.is_some() {
         tasks.spawn_local(workload.tag(jobs::produce(world.clone(), jobs::PRODUCER_CLIENT_ID)));
@@ -248,7 +263,12 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     })
-    .await
+    .await?;
+
+    if world.options.checks_health {
+        health::wait_for_healthy_reports(world).await;
+    }
+    Ok(())
 }
 
 async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> Result<T, String> {
@@ -319,6 +339,11 @@ impl World {
             format!("{} of {} records missing in partition {partition}", missing.count(), log.len())
         };
         logs.iter().map(line).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns an unused id for a client of another protocol.
+    pub(super) fn new_protocol_client_id(&self) -> u32 {
+        self.next_protocol_client_id.replace(self.next_protocol_client_id.get() + 1)
     }
 
     /// Returns the ids of all nodes, up or down.

@@ -37,6 +37,8 @@ pub(super) struct HistoryIndex {
     /// When each value was handed to its producer, and for which partition.
     pub(super) sends: BTreeMap<Value, SendInfo>,
     pub(super) acked: BTreeMap<Value, (Partition, u64)>,
+    /// The partition of each value that was acknowledged without an offset.
+    pub(super) acked_without_offset: BTreeMap<Value, Partition>,
     pub(super) failed: BTreeSet<Value>,
     /// All values that any acknowledgement or read showed at an offset, by partition and offset.
     pub(super) values_at_offset: BTreeMap<(Partition, u64), BTreeSet<Value>>,
@@ -82,6 +84,9 @@ impl HistoryIndex {
                 self.ack_epochs.insert((*partition, *offset), *epoch);
                 self.acked.insert(*value, (*partition, *offset));
                 self.record_value(event.at, *partition, *offset, *value, false);
+            }
+            EventKind::SendOkWithoutOffset { partition, value } => {
+                self.acked_without_offset.insert(*value, *partition);
             }
             EventKind::SendFail { value, .. } => {
                 self.sends_failed += 1;

@@ -131,6 +131,9 @@ impl LivenessChecker {
                     acked.push((*offset, now));
                 }
             }
+            EventKind::SendOkWithoutOffset { partition, value } => {
+                self.record_send_outcome(now, (process, *partition), *value, true, anomalies);
+            }
             EventKind::SendFail { partition, value } | EventKind::SendInfo { partition, value } => {
                 self.record_send_outcome(now, (process, *partition), *value, false, anomalies);
             }
@@ -165,8 +168,21 @@ impl LivenessChecker {
         node_event: &NodeEvent,
         anomalies: &mut Vec<Anomaly>,
     ) {
+        // A restart ends the back-offs of the node's previous incarnation.
+        if matches!(node_event, NodeEvent::Opened { .. })
+            && self.membership.incarnations.get(&node) != Some(&incarnation)
+            && let Some(reopened_at) = self.reachability.replicas_reopened_at.get_mut(&node)
+        {
+            *reopened_at = now.min(*reopened_at);
+        }
+
         match node_event {
             NodeEvent::LeaderElected { group, .. } => self.record_election(now, *group, anomalies),
+            NodeEvent::Failed { delay_ms, .. } => {
+                self.check_waits(now, anomalies);
+                self.reachability.record_replica_failure(node, now + delay_ms * 1_000);
+                self.available_since_cache.clear();
+            }
             NodeEvent::Opened { group, .. } | NodeEvent::Voters { group, .. } | NodeEvent::Faulty { group, .. } => {
                 if self.membership.raft_groups.contains(group) {
                     self.check_waits(now, anomalies);
@@ -246,7 +262,7 @@ impl LivenessChecker {
             .get(partition as usize)
             .and_then(|group| self.elections.get(group)?.back().copied());
         let stable_since =
-            (self.reachability.changed_at + POST_FAULT_GRACE_US).max(elected_at.unwrap_or(0) + ELECTION_GRACE_US);
+            (self.reachability.last_fault_at() + POST_FAULT_GRACE_US).max(elected_at.unwrap_or(0) + ELECTION_GRACE_US);
         if !is_acked && stable_since <= oldest && self.available_since(key).is_some() {
             let text = format!(
                 "process {process}: a send failed after {} while no fault was active",
@@ -430,6 +446,8 @@ struct Reachability {
     link_restored_at: BTreeMap<(u32, u32), u64>,
     node_reachable_at: BTreeMap<u32, u64>,
     client_reconnected_at: BTreeMap<u32, u64>,
+    /// Per node, the time by which all its failed replicas are due to be reopened. It may be in the future.
+    replicas_reopened_at: BTreeMap<u32, u64>,
     changed_at: u64,
 }
 
@@ -453,11 +471,22 @@ impl Reachability {
             (cut_links.clone(), unreachable_nodes.clone(), isolated_clients.clone());
     }
 
+    /// Counts a node as impaired until its failed replica is due to be reopened, however long the back-off is.
+    fn record_replica_failure(&mut self, node: u32, reopen_at: u64) {
+        let reopened_at = self.replicas_reopened_at.entry(node).or_default();
+        *reopened_at = reopen_at.max(*reopened_at);
+    }
+
+    /// Returns when a fault last began or ended, or when the last back-off of a failed replica will end.
+    fn last_fault_at(&self) -> u64 {
+        self.replicas_reopened_at.values().copied().fold(self.changed_at, u64::max)
+    }
+
     /// Returns since when no fault has been active.
     fn fault_free_since(&self) -> Option<u64> {
         let is_connected =
             self.cut_links.is_empty() && self.unreachable_nodes.is_empty() && self.isolated_clients.is_empty();
-        (is_connected && self.healthy_since.len() == self.known_nodes.len()).then_some(self.changed_at)
+        (is_connected && self.healthy_since.len() == self.known_nodes.len()).then(|| self.last_fault_at())
     }
 
     /// Returns since when a client has been able to reach nodes.
@@ -469,7 +498,8 @@ impl Reachability {
     /// Returns since when a node has been healthy and reachable by clients.
     fn node_available_since(&self, node: u32) -> Option<u64> {
         let healthy = self.healthy_since.get(&node).copied().filter(|_| !self.unreachable_nodes.contains(&node))?;
-        Some(healthy.max(self.node_reachable_at.get(&node).copied().unwrap_or(0)))
+        let recoveries = [&self.node_reachable_at, &self.replicas_reopened_at];
+        Some(recoveries.iter().filter_map(|times| times.get(&node).copied()).fold(healthy, u64::max))
     }
 
     /// Returns since when two nodes have been connected both ways.
@@ -547,14 +577,12 @@ impl Membership {
             NodeEvent::Voters { group, index, sets }
                 if self.voters.get(group).is_none_or(|(newest, _)| newest < index) =>
             {
-                let parse_set =
-                    |parse_set: &str| parse_set.split(',').filter_map(|replica| replica.parse().ok()).collect();
-                let previous = self.voters.insert(*group, (*index, sets.split(' ').map(parse_set).collect()));
+                let previous = self.voters.insert(*group, (*index, NodeEvent::parse_voter_sets(sets)));
 
                 // A learner was open earlier, but counts towards a majority only from now on.
                 let previous = previous.map(|(_, sets)| sets).unwrap_or_default();
                 for (_, (location, _)) in self.open_replicas.range_mut((*group, 0)..=(*group, u64::MAX)) {
-                    if previous.iter().any(|parse_set| !parse_set.contains(&location.replica)) {
+                    if previous.iter().any(|set| !set.contains(&location.replica)) {
                         location.since = now;
                     }
                 }

@@ -8,7 +8,7 @@
 //!
 //! | family | anomaly | definition |
 //! |---|---|---|
-//! | `writes` | lost write | a value that was acknowledged, or read despite an unknown outcome, is missing at or below the last offset of the final read |
+//! | `writes` | lost write | a value that was acknowledged, or read despite an unknown outcome, is missing at or below the last offset of the final read; or one that was acknowledged without an offset is missing |
 //! | | unseen | a value was acknowledged above the last offset of the final read |
 //! | | inconsistent offset | one offset holds two values, by acks, reads or the final read |
 //! | | duplicate | one value at two offsets |
@@ -71,6 +71,8 @@
 //! | | failed for nothing | a record failed, and neither a fault nor a change of leader came shortly before it was sent |
 //! | | read late | a reader received nothing for 5 s, a consumer group for 30 s, while an acknowledged record was available to it |
 //! | | leaders restless | a Raft group elected a leader four times within 10 s, with no fault active |
+//! | `health` | problem not reported | a partition has had no quorum, or a voter has lacked a committed entry, for 10 s, and a node's status or metrics omit that twice in a row |
+//! | | false health alarm | the cluster has been healthy for 20 s, and a node has reported a problem throughout the last 10 s |
 //!
 //! Elle's other cycles need transactions; where each operation touches one partition once, an order of offsets that
 //! contradicts real time is the only cycle that can exist, and G0 and G1c are its two kinds.
@@ -79,6 +81,7 @@ mod commits;
 mod credit;
 mod durability;
 mod groups;
+mod health;
 mod index;
 mod liveness;
 mod lower_bounds;
@@ -168,13 +171,14 @@ pub fn check(history: &History) -> Verdict {
     credit::check(events, &mut anomalies);
     queues::check(events, &mut anomalies);
     liveness::check(events, &mut anomalies);
+    health::check(events, &mut anomalies);
 
     anomalies.sort_by(|a: &Anomaly, b| (a.kind, a.evidence.len(), a).cmp(&(b.kind, b.evidence.len(), b)));
     anomalies.dedup();
 
     Verdict {
         sent: index.sent,
-        acked: index.acked.len() as u64,
+        acked: (index.acked.len() + index.acked_without_offset.len()) as u64,
         failed: index.sends_failed,
         late: index.sends_late,
         read: index.final_reads.values().map(|log| log.len() as u64).sum(),

@@ -1,6 +1,7 @@
 //! Tests of the checker on small constructed histories: a clean history (without anomalies), and variants that each
 //! contain an anomaly.
 
+mod health;
 mod liveness;
 mod queues;
 mod scale;
@@ -864,4 +865,21 @@ fn history_checker_accepts_200000_events_with_many_requests_of_unknown_outcome()
 
     assert_eq!(events.len(), 200_000);
     assert_eq!(anomaly_kinds(events), NO_ANOMALIES);
+}
+
+#[test]
+fn history_checker_reports_lost_value_that_was_acknowledged_without_an_offset() {
+    use EventKind::*;
+    let acked = |value| [Send { partition: 0, value }, SendOkWithoutOffset { partition: 0, value }];
+    let kinds = |retention, before: &[EventKind], after: &[EventKind], records| {
+        let first = [Send { partition: 0, value: 10 }, SendOk { partition: 0, value: 10, offset: 5, epoch: 1 }];
+        let final_read = [FinalRead { partition: 0, start: 5, records }];
+        anomaly_kinds([&[TopicCreated { retention }], before, &first, after, &final_read].concat())
+    };
+
+    assert_eq!(kinds(false, &[], &acked(11), vec![(5, 10), (6, 11)]), NO_ANOMALIES);
+    assert_eq!(kinds(false, &[], &acked(11), vec![(5, 10)]), ["lost write"]);
+    assert_eq!(kinds(false, &acked(9), &[], vec![(5, 10)]), ["lost write"]);
+    assert_eq!(kinds(true, &[], &acked(11), vec![(5, 10)]), ["lost write"]);
+    assert_eq!(kinds(true, &acked(9), &[], vec![(5, 10)]), NO_ANOMALIES, "retention may have removed the value");
 }

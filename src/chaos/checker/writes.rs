@@ -3,7 +3,7 @@
 //! read of all partitions at the end.
 
 use super::{Anomaly, anomaly, index::HistoryIndex};
-use crate::chaos::history::{Event, EventKind, Partition, Value};
+use crate::chaos::history::{Event, EventKind, NodeEvent, Partition, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time limit for a request after healing. It allows for an election, the reopening of a replica, and a producer's
@@ -15,6 +15,7 @@ pub(super) fn check(events: &[Event], index: &HistoryIndex, anomalies: &mut Vec<
     check_epochs(index, anomalies);
     check_offsets(index, anomalies);
     check_lost_writes(index, anomalies);
+    check_lost_writes_without_offset(index, anomalies);
     check_all_values_were_sent(index, anomalies);
     check_aborted_reads(index, anomalies);
     check_offset_gaps(index, anomalies);
@@ -79,6 +80,26 @@ fn check_lost_writes(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
     }
 }
 
+/// Checks that the final read has the values that were acknowledged without an offset. Retention may have removed those
+/// that were sent before the first record of the final read was known to be in the log.
+fn check_lost_writes_without_offset(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>) {
+    if index.acked_without_offset.is_empty() {
+        return;
+    }
+
+    let stored: BTreeSet<&Value> = index.final_reads.values().flat_map(BTreeMap::values).collect();
+    for (value, partition) in index.acked_without_offset.iter().filter(|(value, _)| !stored.contains(value)) {
+        let Some(log) = index.final_reads.get(partition) else { continue };
+        let log_start_seen = log.values().next().and_then(|first| index.first_seen.get(first));
+        let follows_log_start =
+            log_start_seen.zip(index.sends.get(value)).is_some_and(|(seen, sent)| seen.at < sent.at);
+        if !index.retention || follows_log_start {
+            let text = format!("value {value} was acknowledged without an offset, but the final read did not find it");
+            anomalies.push(anomaly("lost write", *partition, text));
+        }
+    }
+}
+
 /// Returns the anomaly, if any, when a value known to be at an offset is missing from the final read.
 fn check_value_in_final_read(
     index: &HistoryIndex,
@@ -124,12 +145,22 @@ fn check_all_values_were_sent(index: &HistoryIndex, anomalies: &mut Vec<Anomaly>
 fn check_latency_after_healing(events: &[Event], anomalies: &mut Vec<Anomaly>) {
     let healed_at = events.iter().find(|event| event.kind == EventKind::Healed).map(|event| event.at);
     let Some(healed_at) = healed_at else { return };
+
+    // The restart back-off of a failed replica may outlast the fault that caused it.
+    let mut reopened_at = 0;
     for event in events {
-        let EventKind::Served { description, requested_at } = &event.kind else { continue };
-        if *requested_at >= healed_at && event.at - requested_at > LATENCY_AFTER_HEALING_MAX_US {
-            let text =
-                format!("{description} took {} s after all faults were healed", (event.at - requested_at) / 1_000_000);
-            anomalies.push(anomaly("served late", 0, text));
+        match &event.kind {
+            EventKind::Node { node_event: NodeEvent::Failed { delay_ms, .. }, .. } if event.at <= healed_at => {
+                reopened_at = reopened_at.max(event.at + delay_ms * 1_000);
+            }
+            EventKind::Served { description, requested_at } if *requested_at >= healed_at => {
+                let waited = event.at.saturating_sub(reopened_at.max(*requested_at));
+                if waited > LATENCY_AFTER_HEALING_MAX_US {
+                    let text = format!("{description} took {} s after all faults were healed", waited / 1_000_000);
+                    anomalies.push(anomaly("served late", 0, text));
+                }
+            }
+            _ => {}
         }
     }
 }

@@ -7,10 +7,12 @@
 //! A process is a client or a node, by its numeric id. A fault is a failure that the run injects; healing is the end of
 //! all faults. "At the end" marks events of the last phase of a run, after healing.
 
+mod health;
 mod node_event;
 mod operation;
 mod queue_event;
 
+pub use health::{HealthSample, Outages, UnhealthyPartitions};
 pub use node_event::NodeEvent;
 pub use operation::{FailureReason, Operation};
 pub use queue_event::{JobDetails, QueueEvent};
@@ -25,6 +27,9 @@ pub type Value = u64;
 
 /// The value that stands for a record whose bytes no producer could have written. No producer sends this value.
 pub const CORRUPT_VALUE: Value = 0;
+
+/// The epoch in an acknowledgement whose protocol reports none. No record has a higher one.
+pub const UNKNOWN_EPOCH: u64 = u64::MAX;
 
 /// An event of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,8 +63,15 @@ pub enum EventKind {
         value: Value,
         /// The record's offset.
         offset: u64,
-        /// Epoch of the acknowledging leader.
+        /// Epoch of the acknowledging leader, or [`UNKNOWN_EPOCH`].
         epoch: u64,
+    },
+    /// A send was acknowledged as durable, by a response without an offset.
+    SendOkWithoutOffset {
+        /// The partition.
+        partition: Partition,
+        /// The record's value.
+        value: Value,
     },
     /// A send failed and certainly was not appended.
     SendFail {
@@ -285,6 +297,10 @@ pub enum EventKind {
         #[serde(rename = "deaf")]
         isolated_clients: BTreeSet<u32>,
     },
+    /// The faults that are certainly in effect from here on.
+    Outages(Outages),
+    /// A node reported the cluster's health. `process` is the node.
+    HealthReported(HealthSample),
     /// Declares how long `process` may wait. For a producer: its delivery timeout, counted from when the client library
     /// took a record. For a reader: the time by which a delivery may exceed the checker's usual limit.
     #[serde(rename = "patience")]
@@ -413,7 +429,7 @@ pub enum EventKind {
         /// The reason that the node gave.
         #[serde(rename = "why")]
         reason: String,
-        /// Whether the node's disk had failed or been full before.
+        /// Whether the node's disk had failed before. A full disk is no failure.
         disk_failed: bool,
     },
     /// A fault was injected. Only for reports; the checker ignores it.
@@ -470,6 +486,8 @@ mod tests {
         history.push(6, 2, EventKind::RealTime);
         history.push(7, 71, EventKind::Queue(QueueEvent::Sent { job: 1, digest: u64::MAX, delay_ms: Some(5) }));
         history.push(8, 98, EventKind::Queue(QueueEvent::Audited));
+        history.push(9, 0, EventKind::Outages(Outages { blocked_links: [(1, 2)].into(), ..Outages::default() }));
+        history.push(9, 2, EventKind::HealthReported(HealthSample::default()));
         let mut text = Vec::new();
         history.write(&mut text).unwrap();
         let events = text.split_inclusive(|byte| *byte == b'\n').map(|line| serde_json::from_slice(line).unwrap());

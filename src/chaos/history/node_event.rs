@@ -6,6 +6,7 @@
 //! node's process. A session is a node's state for one client's fetches and subscriptions.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// An internal event of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,6 +123,13 @@ pub enum NodeEvent {
         #[serde(rename = "why")]
         reason: String,
     },
+    /// A node closed a failed replica, and will reopen it.
+    Failed {
+        /// The Raft group.
+        group: u64,
+        /// The back-off before the replica is reopened, in milliseconds.
+        delay_ms: u64,
+    },
     /// A replica applied an entry.
     Applied {
         /// The Raft group.
@@ -236,4 +244,11 @@ pub enum NodeEvent {
         #[serde(rename = "what")]
         name: String,
     },
+}
+
+impl NodeEvent {
+    /// Parses the `sets` of [`NodeEvent::Voters`].
+    pub fn parse_voter_sets(sets: &str) -> Vec<BTreeSet<u64>> {
+        sets.split(' ').map(|set| set.split(',').filter_map(|replica| replica.parse().ok()).collect()).collect()
+    }
 }

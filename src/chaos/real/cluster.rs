@@ -135,16 +135,12 @@ pub(super) struct ManagedCluster {
     pub(super) disks: Option<Disks>,
     pub(super) node_events: Option<NodeEventFiles>,
     libfaketime: Option<PathBuf>,
-    /// Per node, the time until which its exit is expected, because a fault filled its disk.
-    exit_expected_until: RefCell<BTreeMap<u32, Instant>>,
 }
 
 /// The exit of a node that was not killed.
 pub(super) struct NodeExit {
     pub(super) node: u32,
     pub(super) status: ExitStatus,
-    /// Whether an injected disk fault explains the exit: a storage error stops a node by design.
-    pub(super) is_expected: bool,
 }
 
 /// Finds libfaketime, which gives a process another wall clock.
@@ -230,8 +226,7 @@ impl ManagedCluster {
 
         let libfaketime = if fake_clocks { find_libfaketime() } else { None };
         let children = RefCell::new((0..nodes).map(|_| None).collect());
-        let exit_expected_until = RefCell::default();
-        Ok(Self { dir: dir.to_owned(), configs, children, net, disks, node_events, libfaketime, exit_expected_until })
+        Ok(Self { dir: dir.to_owned(), configs, children, net, disks, node_events, libfaketime })
     }
 
     /// Starts all nodes.
@@ -265,7 +260,14 @@ impl ManagedCluster {
             pid: child.as_ref().and_then(Child::id),
         });
         let ca = self.configs[0].tls.ca.clone();
-        ClusterFile { name: "chaos".into(), ca, nodes: nodes.collect(), from_dev: false, debug_build: false }
+        ClusterFile {
+            fallback_addresses: Vec::new(),
+            name: "chaos".into(),
+            ca,
+            nodes: nodes.collect(),
+            from_dev: false,
+            debug_build: false,
+        }
     }
 
     /// Starts a node that is down.
@@ -286,9 +288,6 @@ impl ManagedCluster {
 
         // Own process group, so that Ctrl-C in the terminal reaches only this process, not the nodes.
         command.process_group(0);
-        if !self.disks.as_ref().is_some_and(|disks| disks.is_full(node)) {
-            self.exit_expected_until.borrow_mut().remove(&node);
-        }
 
         self.children.borrow_mut()[node as usize - 1] = Some(self.net.run_in_namespace(node, || command.spawn())??);
         Ok(())
@@ -335,16 +334,6 @@ impl ManagedCluster {
         }
     }
 
-    /// Marks an exit of the node as expected for `duration`, in which its disk is full, and for `EXIT_TIMEOUT` longer.
-    pub(super) fn expect_exit(&self, node: u32, duration: Duration) {
-        self.exit_expected_until.borrow_mut().insert(node, Instant::now() + duration + EXIT_TIMEOUT);
-    }
-
-    fn classify_exit(&self, node: u32, status: ExitStatus) -> NodeExit {
-        let is_expected = self.exit_expected_until.borrow().get(&node).is_some_and(|until| Instant::now() < *until);
-        NodeExit { node, status, is_expected }
-    }
-
     /// Sends SIGSTOP and waits until the process can do nothing more, even when a pending system call returns.
     pub(super) async fn freeze(&self, node: u32) -> anyhow::Result<()> {
         let pid = self.children.borrow()[node as usize - 1].as_ref().and_then(tokio::process::Child::id);
@@ -372,7 +361,7 @@ impl ManagedCluster {
         let _ = child.start_kill();
         let status = child.wait().await?;
         let is_killed = status.signal() == Some(Signal::KILL.as_raw());
-        Ok((!is_killed).then(|| self.classify_exit(node, status)))
+        Ok((!is_killed).then_some(NodeExit { node, status }))
     }
 
     /// Kills all nodes.
@@ -401,7 +390,7 @@ impl ManagedCluster {
         let mut exits = Vec::new();
         for node in self.node_ids() {
             if let Some(status) = self.exit_status(node)? {
-                exits.push(self.classify_exit(node, status));
+                exits.push(NodeExit { node, status });
                 self.spawn(node)?;
             }
         }
@@ -470,7 +459,14 @@ mod tests {
         };
         let check_hosts = |hosts: [&str; 2]| {
             let nodes = hosts.into_iter().zip(1..).map(|(host, id)| node(id, host)).collect();
-            let file = ClusterFile { name: "x".into(), ca: PathBuf::new(), nodes, from_dev: false, debug_build: false };
+            let file = ClusterFile {
+                fallback_addresses: Vec::new(),
+                name: "x".into(),
+                ca: PathBuf::new(),
+                nodes,
+                from_dev: false,
+                debug_build: false,
+            };
             ensure_distinct_processes(&TargetCluster::Supervised(RefCell::new(file)).cluster_file().unwrap().nodes)
                 .map_err(|e| e.to_string())
         };
@@ -489,6 +485,7 @@ mod tests {
     #[test]
     fn chaos_tool_refuses_to_kill_nodes_of_non_dev_cluster_unless_it_is_named_explicitly() {
         let file = |from_dev| ClusterFile {
+            fallback_addresses: Vec::new(),
             name: "shop".into(),
             ca: PathBuf::new(),
             nodes: Vec::new(),
@@ -523,10 +520,10 @@ mod tests {
 
         spawn_and_wait_for_exit().await;
         let exit = managed.restart_exited().unwrap();
-        assert!(exit[0].node == 1 && !exit[0].is_expected && !exit[0].status.success());
+        assert!(exit[0].node == 1 && !exit[0].status.success());
 
         spawn_and_wait_for_exit().await;
-        assert!(managed.kill(1).await.unwrap().is_some_and(|exit| !exit.is_expected));
+        assert!(managed.kill(1).await.unwrap().is_some());
         assert!(!managed.is_up(1).unwrap());
 
         managed.children.borrow_mut()[0] = Some(Command::new("sleep").arg("600").kill_on_drop(true).spawn().unwrap());
@@ -535,11 +532,5 @@ mod tests {
         assert!(managed.is_up(1).unwrap());
         assert!(managed.kill(1).await.unwrap().is_none());
         managed.freeze(1).await.unwrap();
-
-        spawn_and_wait_for_exit().await;
-        managed.expect_exit(1, Duration::ZERO);
-        assert!(managed.restart_exited().unwrap()[0].is_expected);
-        spawn_and_wait_for_exit().await;
-        assert!(!managed.restart_exited().unwrap()[0].is_expected, "an expected exit applies to one incarnation only");
     }
 }

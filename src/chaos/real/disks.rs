@@ -122,10 +122,6 @@ impl Disks {
         Ok(allocated)
     }
 
-    pub(super) fn is_full(&self, node: u32) -> bool {
-        self.fillers.borrow().contains_key(&node)
-    }
-
     /// Removes the filler file.
     pub(super) fn remove_filler(&self, node: u32) -> anyhow::Result<()> {
         match self.fillers.borrow_mut().remove(&node) {

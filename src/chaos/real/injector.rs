@@ -7,6 +7,7 @@ use super::{
     net::{self, CLIENTS_PSEUDO_NODE_ID, LinkRule, LinkRules},
     scenario::{Capability, Fault, FaultTarget, Scenario},
 };
+use crate::chaos::history::Outages;
 use indicatif::{ProgressBar, ProgressStyle};
 use rustix::process::Signal;
 use std::{
@@ -117,16 +118,18 @@ impl<'a> FaultInjector<'a> {
         Ok(())
     }
 
-    fn record_exit(&mut self, NodeExit { node, status, is_expected }: &NodeExit) {
+    fn record_exit(&mut self, NodeExit { node, status }: &NodeExit) {
         if let Ok(nodes) = self.target.node_ids() {
             self.load.record_healthy_nodes([]);
             self.load.record_healthy_nodes(nodes);
         }
+        self.record_stopped_nodes(&[*node]);
+        self.record_stopped_nodes(&[]);
 
         self.record_node_fault(*node, &format!("exited on its own ({status}) and was restarted"));
         let text = format!("node {node} exited unexpectedly ({status}): no injected fault explains it");
         // A node may exit the same way repeatedly; that is reported once.
-        if !is_expected && !self.results.failures.contains(&text) {
+        if !self.results.failures.contains(&text) {
             self.results.failures.push(text);
         }
     }
@@ -151,6 +154,19 @@ impl<'a> FaultInjector<'a> {
 
     fn record_node_fault(&mut self, node: u32, text: &str) {
         self.load.record_fault(format!("node {node} {text}"));
+    }
+
+    /// Records that exactly these nodes are dead or frozen, and that no link is blocked.
+    fn record_stopped_nodes(&self, nodes: &[u32]) {
+        self.load.record_outages(Outages { stopped: nodes.iter().copied().collect(), ..Outages::default() });
+    }
+
+    /// Replaces the network's rules, and records the links that they block.
+    fn set_link_rules(&self, rules: LinkRules) -> anyhow::Result<()> {
+        let blocked_links = rules.iter().filter(|(_, rule)| rule.cut).map(|(link, _)| *link).collect();
+        self.target.managed()?.net.set_rules(rules)?;
+        self.load.record_outages(Outages { blocked_links, ..Outages::default() });
+        Ok(())
     }
 
     /// Records that the node stops serving now, to measure write gaps in the partitions that it leads.
@@ -192,7 +208,9 @@ impl<'a> FaultInjector<'a> {
                     self.count_fault("pause");
                 }
 
+                self.record_stopped_nodes(&stopped);
                 tokio::time::sleep(secs(for_s)).await;
+                self.record_stopped_nodes(&[]);
                 for node in &stopped {
                     self.target.signal(*node, Signal::CONT)?;
                     self.load.record_fault(format!("node {node} was resumed"));
@@ -237,7 +255,7 @@ impl<'a> FaultInjector<'a> {
                 if both_directions {
                     rules.extend(net::cut_links(&all, &victims));
                 }
-                managed.net.set_rules(rules)?;
+                self.set_link_rules(rules)?;
                 let (kind, text) = if both_directions {
                     ("alone", "was isolated from its peers")
                 } else {
@@ -250,9 +268,9 @@ impl<'a> FaultInjector<'a> {
                 let (victims, _) = self.choose_victims(who).await?;
                 let others: Vec<u32> = all.into_iter().filter(|node| !victims.contains(node)).collect();
                 let (left, right) = others.split_at(others.len() / 2);
-                managed
-                    .net
-                    .set_rules(net::cut_links(left, right).into_iter().chain(net::cut_links(right, left)).collect())?;
+                self.set_link_rules(
+                    net::cut_links(left, right).into_iter().chain(net::cut_links(right, left)).collect(),
+                )?;
                 self.count_fault("middle");
                 victims.iter().for_each(|node| {
                     self.record_node_fault(*node, "is the only bridge between two halves of the cluster")
@@ -274,6 +292,9 @@ impl<'a> FaultInjector<'a> {
                     self.record_node_failure(node, &leaders);
                     self.record_node_fault(node, "was unplugged");
                 }
+                let links = [net::cut_links(&unplugged, &all), net::cut_links(&all, &unplugged)];
+                let blocked_links = links.into_iter().flat_map(LinkRules::into_keys).collect();
+                self.load.record_outages(Outages { blocked_links, ..Outages::default() });
                 self.count_fault("unplug");
             }
             Fault::DegradeNetwork { delay_ms, jitter_ms, loss_percent, duplicate_percent, .. } => {
@@ -295,6 +316,8 @@ impl<'a> FaultInjector<'a> {
         }
 
         self.wait(fault_duration(fault)).await?;
+        // Recorded first, because the history must not claim an outage that is over.
+        self.load.record_outages(Outages::default());
         managed.net.set_rules(LinkRules::new())?;
         for node in unplugged {
             managed.net.set_interface_up(node, true)?;
@@ -357,15 +380,13 @@ impl<'a> FaultInjector<'a> {
                         managed.kill(node).await?;
                     }
                     disks.restore(node).await?;
-                    managed.spawn(node)?;
-                    self.load.record_fault(format!("node {node} was restarted"));
+                    self.restart(&[node], 0.0).await?;
                 }
                 Ok(())
             }
             Fault::DiskFull { who, for_s } => {
                 let (victims, _) = self.choose_victims(who).await?;
                 for node in &victims {
-                    managed.expect_exit(*node, secs(for_s));
                     disks.fill(*node)?;
                     self.record_node_fault(*node, "has a full disk");
                 }
@@ -399,7 +420,9 @@ impl<'a> FaultInjector<'a> {
     /// them.
     async fn restart(&self, nodes: &[u32], down_s: f64) -> anyhow::Result<()> {
         let TargetCluster::Managed(managed) = self.target else { return self.target.wait_for_restart(nodes).await };
+        self.record_stopped_nodes(nodes);
         tokio::time::sleep(secs(down_s)).await;
+        self.record_stopped_nodes(&[]);
         for node in nodes {
             managed.spawn(*node)?;
             self.load.record_fault(format!("node {node} was restarted"));

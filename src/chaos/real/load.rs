@@ -2,6 +2,7 @@
 //! list of events that the checker reads). The observers, a standalone reader and a watcher of offsets, are in
 //! `readers`; the final comparison of replicas is in `replicas`. A process is a client, by its id in the history.
 
+mod health;
 mod queue;
 mod readers;
 mod replicas;

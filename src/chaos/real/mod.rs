@@ -370,6 +370,12 @@ async fn inject_under_load(
     }
     readers.spawn_local(load.clone().run_standalone_reader(201));
     readers.spawn_local(load.clone().watch_offsets(202));
+    // The checker derives the true health from the nodes' internal events.
+    if target.managed().is_ok_and(|managed| managed.node_events.is_some()) {
+        for node in target.cluster_file()?.nodes {
+            readers.spawn_local(load.clone().watch_health(node));
+        }
+    }
     if let Some(mode) = scenario.queue {
         readers.spawn_local(load.clone().run_queue_workload(mode, target.cluster_file()?.addresses()));
     }

@@ -234,3 +234,36 @@ fn history_checker_reports_producer_that_stalls_while_another_makes_progress() {
         "a node failed"
     );
 }
+
+#[test]
+fn replica_in_restart_backoff_does_not_count_towards_a_majority_until_it_is_due() {
+    let on_node_1 = |at, incarnation, node_event| (at, 1, EventKind::Node { incarnation, node_event });
+    let stalled = || {
+        let failed = on_node_1(3.0, 1, NodeEvent::Failed { group: 7, delay_ms: 20_000 });
+        vec![
+            send(1.0, 1),
+            ack(1.1, 1),
+            poll(1.2, 1),
+            send(2.0, 2),
+            ack(2.0, 2),
+            (3.0, 0, reachability(&[1, 3], &[])),
+            failed,
+        ]
+    };
+    assert_eq!(anomalies_until(stalled(), 27.9), NO_ANOMALIES);
+    assert_eq!(anomalies_until(stalled(), 28.1), ["read late"]);
+
+    let restarted = on_node_1(6.0, 9, NodeEvent::Opened { group: 7, replica: 10, end: 0, applied_end: 0 });
+    assert_eq!(anomalies_until([stalled(), vec![restarted]].concat(), 11.1), ["read late"]);
+}
+
+#[test]
+fn wait_after_healing_counts_from_the_end_of_a_restart_backoff() {
+    let served = |at| {
+        let failed = EventKind::Node { incarnation: 1, node_event: NodeEvent::Failed { group: 7, delay_ms: 40_000 } };
+        let served = EventKind::Served { description: "a record".into(), requested_at: 5_000_000 };
+        vec![(3.0, 1, failed), (5.0, 0, EventKind::Healed), (at, PRODUCER, served)]
+    };
+    assert_eq!(anomalies_until(served(62.9), 70.0), NO_ANOMALIES);
+    assert_eq!(anomalies_until(served(63.1), 70.0), ["served late"]);
+}

@@ -1,0 +1,231 @@
+//! Simulated Kafka clients. They find the leader through Metadata, and reach the gateway over in-memory byte streams,
+//! also in runs in which the native clients use QUIC.
+
+use super::{Consumer, FetchError, LogEnd, Producer, RETRY_DELAY, SendOutcome};
+use crate::{
+    history::{CORRUPT_VALUE, Value},
+    sim::{clients, world::World},
+    workload,
+};
+use highwater::{
+    batch::{self, Batch, Builder, Compression},
+    node::Node,
+    testing::{KafkaConnection, KafkaError},
+    types::ProducerId,
+};
+use std::{error::Error, rc::Rc, time::Duration};
+use tokio::time::{sleep, timeout};
+
+/// Timeout of a request, after which the client closes the connection and looks for the leader again.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The `timeout_ms` of a produce request. It is below `REQUEST_TIMEOUT`, so that the broker's own timeout is exercised.
+const PRODUCE_TIMEOUT_MS: i32 = 1_200;
+const FETCH_WAIT_MS: i32 = 500;
+/// The time for which an idempotent producer retries a batch.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum latency between a client and a node, each way, in microseconds.
+const LATENCY_US_MAX: u64 = 3_000;
+
+const OFFSET_OUT_OF_RANGE: i16 = 1;
+/// The error code that promises that nothing was appended.
+const NOT_ENOUGH_REPLICAS: i16 = 19;
+
+/// Gives a node a Kafka address, without which Metadata would not list it.
+pub(super) fn advertise(node: &Node) {
+    node.controller().replica_health().set_kafka_addresses(node.id(), vec![format!("node-{}:9092", node.id().0)]);
+}
+
+/// A client's connection to one node.
+struct Link {
+    node: u32,
+    connection: KafkaConnection,
+}
+
+/// A client of one partition, connected to the node that it takes for the leader.
+struct PartitionClient {
+    world: Rc<World>,
+    partition: u32,
+    leader: Option<Link>,
+    /// The highest leader epoch seen; metadata with a lower one is stale.
+    epoch: i32,
+    /// The node that got the last Metadata request.
+    metadata_node: u32,
+}
+
+impl PartitionClient {
+    fn new(world: Rc<World>, partition: u32) -> Self {
+        let metadata_node = clients::random_below(&world, world.options.nodes.into());
+        Self { world, partition, leader: None, epoch: -1, metadata_node }
+    }
+
+    fn dial(&self, node: u32) -> Option<Link> {
+        let stream = self.world.node(node)?.local_kafka();
+        Some(Link { node, connection: KafkaConnection::new(stream, clients::topic(), self.partition) })
+    }
+
+    /// Asks the next node for the leader and connects to that, unless the client is connected already.
+    async fn connect(&mut self) -> Option<()> {
+        if self.leader.is_none() {
+            self.metadata_node = self.metadata_node % self.world.options.nodes + 1;
+            let mut link = self.dial(self.metadata_node)?;
+            let (leader, epoch) = exchange(&self.world, link.node, link.connection.leader()).await.ok()?;
+            if epoch < self.epoch {
+                return None;
+            }
+            self.epoch = epoch;
+            self.leader = Some(self.dial(leader)?);
+        }
+        Some(())
+    }
+
+    /// Sends one request, which is given the leader's epoch, to the leader. After any error the client disconnects.
+    async fn request<T>(
+        &mut self,
+        send: impl AsyncFnOnce(&mut KafkaConnection, i32) -> Result<T, KafkaError>,
+    ) -> Result<T, KafkaError> {
+        self.connect().await;
+        let mut link = self.leader.take().ok_or(std::io::Error::from(std::io::ErrorKind::NotConnected))?;
+        let response = exchange(&self.world, link.node, send(&mut link.connection, self.epoch)).await?;
+        self.leader = Some(link);
+        Ok(response)
+    }
+
+    async fn produce(&mut self, batch: &Batch, acks: i16) -> Result<Option<u64>, KafkaError> {
+        self.request(async |leader, _| leader.produce(batch.bytes().clone(), acks, PRODUCE_TIMEOUT_MS).await).await
+    }
+
+    fn build_batch(&self, values: &[Value], producer: Option<batch::Producer>) -> Batch {
+        let mut builder = Builder::new(Compression::None);
+        builder.producer(producer);
+        for value in values {
+            let pushed =
+                builder.push(self.world.env.now_ms().cast_signed(), None, Some(&workload::encode(*value)), &[]);
+            pushed.expect("a few small records fit into a batch");
+        }
+        builder.build().expect("the batch is not empty")
+    }
+}
+
+/// Carries a request to `node` and its response back. Either is lost while the node is cut off from clients.
+async fn exchange<T>(
+    world: &World,
+    node: u32,
+    request: impl Future<Output = Result<T, KafkaError>>,
+) -> Result<T, KafkaError> {
+    let transmit = async || {
+        sleep(Duration::from_micros(world.env.random_below(LATENCY_US_MAX))).await;
+        let is_lost = world.reachability.borrow().unreachable_nodes().contains(&node);
+        if is_lost {
+            std::future::pending::<()>().await;
+        }
+    };
+    let round_trip = async {
+        transmit().await;
+        let response = request.await;
+        transmit().await;
+        response
+    };
+    timeout(REQUEST_TIMEOUT, round_trip).await.map_err(std::io::Error::from)?
+}
+
+/// A producer with `acks=all` that resends a batch, with the same sequence number, until it is acknowledged.
+pub(super) struct IdempotentProducer {
+    client: PartitionClient,
+    /// The producer's id and epoch, and the sequence number of its next batch.
+    next: batch::Producer,
+}
+
+impl Producer for IdempotentProducer {
+    const DELIVERY_TIMEOUT: Option<Duration> = Some(DELIVERY_TIMEOUT);
+
+    async fn connect(world: Rc<World>, partition: u32) -> Option<Self> {
+        let mut client = PartitionClient::new(world, partition);
+        let (id, epoch) = client.request(async |leader, _| leader.init_producer().await).await.ok()?;
+        Some(Self { client, next: batch::Producer { id: ProducerId(id), epoch: epoch.cast_unsigned(), sequence: 0 } })
+    }
+
+    async fn send(&mut self, values: &[Value]) -> SendOutcome {
+        let batch = self.client.build_batch(values, Some(self.next));
+        self.next.sequence += batch.count();
+
+        let retrying = async {
+            loop {
+                match self.client.produce(&batch, -1).await {
+                    Ok(base_offset) => return SendOutcome::Acked { base_offset },
+                    Err(error) => tracing::debug!(%error, "Kafka produce failed; retrying"),
+                }
+                sleep(RETRY_DELAY).await;
+            }
+        };
+        timeout(DELIVERY_TIMEOUT, retrying).await.unwrap_or(SendOutcome::Unknown)
+    }
+}
+
+/// A producer with `acks=1` and without retries. The gateway acknowledges its records only when a majority has them.
+pub(super) struct PlainProducer(PartitionClient);
+
+impl Producer for PlainProducer {
+    const DELIVERY_TIMEOUT: Option<Duration> = None;
+
+    async fn connect(world: Rc<World>, partition: u32) -> Option<Self> {
+        let mut client = PartitionClient::new(world, partition);
+        client.connect().await?;
+        Some(Self(client))
+    }
+
+    async fn send(&mut self, values: &[Value]) -> SendOutcome {
+        let batch = self.0.build_batch(values, None);
+        match self.0.produce(&batch, 1).await {
+            Ok(base_offset) => SendOutcome::Acked { base_offset },
+            Err(KafkaError::Code(NOT_ENOUGH_REPLICAS)) => SendOutcome::Failed,
+            Err(_) => SendOutcome::Unknown,
+        }
+    }
+}
+
+/// A consumer that fetches from the leader.
+pub(super) struct KafkaConsumer(PartitionClient);
+
+impl Consumer for KafkaConsumer {
+    /// Allows for requests to unresponsive nodes: one fetch, and Metadata requests to two nodes.
+    const DELAY_ALLOWANCE: Duration = REQUEST_TIMEOUT.saturating_mul(3);
+
+    fn new(world: Rc<World>, partition: u32) -> Self {
+        Self(PartitionClient::new(world, partition))
+    }
+
+    async fn list_offset(&mut self, position: LogEnd) -> Option<u64> {
+        let timestamp = match position {
+            LogEnd::LogStart => -2,
+            LogEnd::HighWatermark => -1,
+        };
+        self.0.request(async |leader, epoch| leader.list_offset(timestamp, epoch).await).await.ok()
+    }
+
+    async fn fetch(&mut self, offset: u64) -> Result<Vec<(u64, Value)>, FetchError> {
+        match self.0.request(async |leader, epoch| leader.fetch(offset, epoch, FETCH_WAIT_MS).await).await {
+            Ok(bytes) => decode_records(batch::split_stored(bytes), offset)
+                .map_err(|error| FetchError::Damaged(format!("Kafka fetch from offset {offset}: {error}"))),
+            Err(KafkaError::Code(OFFSET_OUT_OF_RANGE)) => Err(FetchError::OutOfRange),
+            Err(_) => Err(FetchError::Retriable),
+        }
+    }
+}
+
+/// Returns the records from `offset` on. The first batch may begin before it.
+fn decode_records(
+    batches: impl Iterator<Item = Result<Batch, batch::BatchError>>,
+    offset: u64,
+) -> Result<Vec<(u64, Value)>, Box<dyn Error>> {
+    let mut records = Vec::new();
+    for batch in batches {
+        for record in batch?.records() {
+            let record = record?;
+            if record.offset >= offset || !records.is_empty() {
+                let value = record.value.as_deref().and_then(workload::parse_value).unwrap_or(CORRUPT_VALUE);
+                records.push((record.offset, value));
+            }
+        }
+    }
+    Ok(records)
+}

@@ -88,7 +88,8 @@ pub const LARGE_BATCHES_SINCE: u32 = 3;
 
 // ---- topics and consumer groups
 
-/// Prefix of the names of the broker's own topics and consumer groups: clients cannot create such names.
+/// Prefix that the name of a work queue must not have. Topics and consumer groups may have it, except for the prefix
+/// `__highwater` and the names of Kafka's internal topics.
 pub const RESERVED_PREFIX: &str = "__";
 /// Default number of partitions of a new topic: a single one keeps all records in order.
 pub const PARTITIONS_DEFAULT: u32 = 1;
@@ -229,6 +230,9 @@ pub const FETCH_BYTES_MAX: u32 = 8 * MIB;
 /// Maximum bytes that a fetch reads from one partition before it moves on to the next, so that no partition starves the
 /// others.
 pub const FETCH_PARTITION_BYTES_MAX: u32 = MIB;
+/// Maximum byte credit that one delivery of a push subscription uses. A larger batch is delivered alone and counts as
+/// this much, so that it cannot stall its partition.
+pub const DELIVERY_CREDIT_BYTES_MAX: u32 = STORED_BATCH_BYTES_MAX;
 /// Longest time for which a fetch waits at the broker for new records, in milliseconds.
 pub const FETCH_WAIT_MS_MAX: u32 = 120_000;
 /// Maximum number of partitions that one connection fetches from or is subscribed to.

@@ -29,8 +29,8 @@ struct Limits {
     batch_bytes: u32,
     records_bytes: u32,
     headers: u32,
-    /// Whether a compressed batch that exceeds `batch_bytes` is compressed again with more effort.
-    recompress: bool,
+    /// The size above which a batch is compressed again with more effort, if any.
+    recompress_above: Option<u32>,
 }
 
 impl Default for Limits {
@@ -39,7 +39,7 @@ impl Default for Limits {
             batch_bytes: limits::BATCH_BYTES_MAX,
             records_bytes: limits::RECORDS_BYTES_MAX,
             headers: limits::RECORD_HEADERS_MAX,
-            recompress: false,
+            recompress_above: None,
         }
     }
 }
@@ -50,15 +50,15 @@ impl Builder {
         Self { compression, ..Self::default() }
     }
 
-    /// Creates a builder for copies of stored records, with the limits of stored batches. It recompresses as
-    /// [`recompress_to_fit`](Self::recompress_to_fit) describes.
+    /// Creates a builder for copies of stored records, with the limits of stored batches. With `recompress_above`, it
+    /// tries to stay within that size as [`recompress_to_fit`](Self::recompress_to_fit) describes.
     #[cfg(feature = "node-core")]
-    pub(crate) fn for_copies(compression: Compression) -> Self {
+    pub(crate) fn for_copies(compression: Compression, recompress_above: Option<u32>) -> Self {
         let limits = Limits {
-            batch_bytes: limits::STORED_BATCH_BYTES_MAX,
+            batch_bytes: limits::STORED_LARGE_BATCH_BYTES_MAX,
             records_bytes: limits::STORED_RECORDS_BYTES_MAX,
             headers: limits::STORED_RECORD_HEADERS_MAX,
-            recompress: true,
+            recompress_above,
         };
         Self { limits, ..Self::new(compression) }
     }
@@ -67,14 +67,26 @@ impl Builder {
     /// every release can read.
     #[cfg(feature = "node-core")]
     pub(crate) fn for_portable_copies(compression: Compression) -> Self {
-        let limits = Limits { headers: limits::RECORD_HEADERS_READ_MAX, recompress: true, ..Limits::default() };
+        let recompress_above = Some(limits::BATCH_BYTES_MAX);
+        let limits = Limits { headers: limits::RECORD_HEADERS_READ_MAX, recompress_above, ..Limits::default() };
         Self { limits, ..Self::new(compression) }
     }
 
-    /// Sets whether [`build`](Self::build) tries stronger zstd settings on a compressed batch that is too large. They
+    /// Raises the size limit to a topic's `max.batch.bytes`, if that is above the default.
+    #[cfg(feature = "client")]
+    pub(crate) fn allow_batch_bytes(&mut self, bytes_max: u32) {
+        if bytes_max > limits::BATCH_BYTES_MAX {
+            self.limits.batch_bytes = bytes_max.min(limits::LARGE_BATCH_BYTES_MAX);
+            self.limits.records_bytes = limits::LARGE_BATCH_BYTES_MAX;
+        }
+    }
+
+    /// Lets [`build`](Self::build) try stronger zstd settings on a compressed batch that exceeds the current limit. They
     /// can take seconds, but a stored record may need them: its producer may have compressed it that well.
-    pub(crate) fn recompress_to_fit(&mut self, recompress: bool) {
-        self.limits.recompress = recompress;
+    #[cfg(feature = "client")]
+    pub(crate) fn recompress_to_fit(&mut self) {
+        self.limits.recompress_above = Some(self.limits.batch_bytes);
+        self.limits.records_bytes = limits::LARGE_BATCH_BYTES_MAX;
     }
 
     /// Sets the idempotent producer. May be called until the batch is built.
@@ -207,8 +219,7 @@ impl Builder {
     /// Returns the compressed records with their codec; `None` if they stay uncompressed.
     fn compress(&self) -> Option<(Compression, Vec<u8>)> {
         let compressed = compression::compress(self.compression, &self.records);
-        let bytes_max = self.limits.batch_bytes as usize - HEADER_LEN;
-        if self.limits.recompress
+        if let Some(bytes_max) = self.limits.recompress_above.map(|bytes| bytes as usize - HEADER_LEN)
             && compressed.as_ref().unwrap_or(&self.records).len() > bytes_max
             && let Some(smaller) = compression::compress_within(&self.records, bytes_max)
         {

@@ -183,7 +183,7 @@ fn decompress_snappy(records: &[u8]) -> Result<Bytes, RecordsError> {
 
         let start = out.len();
         if start + len > limits::STORED_RECORDS_BYTES_MAX as usize {
-            return Err(RecordsError::TooLarge { bytes_max: limits::RECORDS_BYTES_MAX });
+            return Err(RecordsError::TooLarge { bytes_max: limits::LARGE_BATCH_BYTES_MAX });
         }
 
         out.resize(start + len, 0);
@@ -215,7 +215,7 @@ fn read_bounded(reader: impl Read, map_error: impl FnOnce(io::Error) -> RecordsE
     let mut out = Vec::new();
     reader.take(u64::from(max) + 1).read_to_end(&mut out).map_err(map_error)?;
     if out.len() > max as usize {
-        return Err(RecordsError::TooLarge { bytes_max: limits::RECORDS_BYTES_MAX });
+        return Err(RecordsError::TooLarge { bytes_max: limits::LARGE_BATCH_BYTES_MAX });
     }
     Ok(out.into())
 }

@@ -7,8 +7,8 @@
 //! **Invariants**
 //! - A [`Batch`] is complete and intact: magic 2, its length, CRC-32C, `1 ≤ count == last_offset_delta + 1`, no more
 //!   records than its bytes can hold, a supported codec.
-//! - A produced batch has at most [`limits::BATCH_BYTES_MAX`] bytes. A copy that a broker builds, such as a dead
-//!   letter, may have [`limits::STORED_BATCH_BYTES_MAX`].
+//! - A produced batch has at most [`limits::BATCH_BYTES_MAX`] bytes, or as many as its topic allows. No stored batch,
+//!   not even a dead letter, has more than [`limits::STORED_LARGE_BATCH_BYTES_MAX`].
 //! - Reading records never yields more than [`limits::STORED_RECORDS_BYTES_MAX`] bytes and never panics, whatever a
 //!   producer sent.
 //!
@@ -50,7 +50,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Checks that `bytes` are exactly one batch, of a size that a producer may send.
+    /// Checks that `bytes` are exactly one batch, of a size that a producer may send by default.
     pub fn parse(bytes: Bytes) -> Result<Self, BatchError> {
         peek_header(&bytes, limits::BATCH_BYTES_MAX)?;
         Self::parse_stored(bytes)
@@ -69,7 +69,7 @@ impl Batch {
             compression::Codec::NONE => {
                 batch.bytes_len() - u32::try_from(HEADER_LEN).expect("HEADER_LEN fits in a u32")
             }
-            _ => limits::RECORDS_BYTES_MAX,
+            _ => limits::LARGE_BATCH_BYTES_MAX,
         };
         // Offsets are assigned from the header's count, so it must not exceed what the bytes can hold.
         let count = batch.count();
@@ -88,7 +88,7 @@ impl Batch {
     /// Checks only magic and length, unlike [`parse`](Self::parse). Meant for bytes that were validated at admission
     /// and have been protected by another checksum since (the log's or a frame's).
     pub fn trusted(bytes: Bytes) -> Result<Self, BatchError> {
-        let (header, len) = peek_header(&bytes, limits::STORED_BATCH_BYTES_MAX)?;
+        let (header, len) = peek_header(&bytes, limits::STORED_LARGE_BATCH_BYTES_MAX)?;
         match bytes.len() - len {
             0 => Ok(Self { header, bytes }),
             extra => Err(BatchError::Trailing { extra: extra as u64 }),
@@ -161,6 +161,11 @@ impl Batch {
     /// Validates all records without keeping any, and returns their largest timestamp. Consumers can read a batch that
     /// passes.
     pub fn check_records(&self) -> Result<i64, RecordsError> {
+        self.check_and_measure_records().map(|(max_timestamp, _)| max_timestamp)
+    }
+
+    /// Like [`check_records`](Self::check_records), and also returns the records' size before compression, in bytes.
+    pub(crate) fn check_and_measure_records(&self) -> Result<(i64, usize), RecordsError> {
         records::validate_records(self)
     }
 
@@ -213,18 +218,23 @@ fn peek_header(bytes: &[u8], bytes_max: u32) -> Result<(Header, usize), BatchErr
 
 /// Iterates over the consecutive batches in `bytes`, each checked by [`Batch::parse`]. Ends at the first error.
 pub fn split(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
-    split_into_raw_batches(bytes, limits::BATCH_BYTES_MAX).map(|raw_batch| raw_batch.and_then(Batch::parse))
+    split_within(bytes, limits::BATCH_BYTES_MAX)
+}
+
+/// Iterates like [`split`] over batches of up to `bytes_max` bytes each.
+pub(crate) fn split_within(bytes: Bytes, bytes_max: u32) -> impl Iterator<Item = Result<Batch, BatchError>> {
+    split_into_raw_batches(bytes, bytes_max).map(|raw_batch| raw_batch.and_then(Batch::parse_stored))
 }
 
 /// Iterates like [`split`] over batches from a broker, each checked by [`Batch::parse_stored`].
 pub fn split_stored(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
-    split_into_raw_batches(bytes, limits::STORED_BATCH_BYTES_MAX)
-        .map(|raw_batch| raw_batch.and_then(Batch::parse_stored))
+    split_within(bytes, limits::STORED_LARGE_BATCH_BYTES_MAX)
 }
 
 /// Iterates like [`split`], but checks each batch only by [`Batch::trusted`].
 pub fn split_trusted(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
-    split_into_raw_batches(bytes, limits::STORED_BATCH_BYTES_MAX).map(|raw_batch| raw_batch.and_then(Batch::trusted))
+    split_into_raw_batches(bytes, limits::STORED_LARGE_BATCH_BYTES_MAX)
+        .map(|raw_batch| raw_batch.and_then(Batch::trusted))
 }
 
 fn split_into_raw_batches(mut rest: Bytes, bytes_max: u32) -> impl Iterator<Item = Result<Bytes, BatchError>> {

@@ -74,12 +74,12 @@ impl Records {
     }
 }
 
-/// Validates all records of a produced batch without keeping any, and returns their largest timestamp.
-pub(super) fn validate_records(batch: &Batch) -> Result<i64, RecordsError> {
+/// Validates all records of a produced batch without keeping any, and returns their largest timestamp and their size.
+pub(super) fn validate_records(batch: &Batch) -> Result<(i64, usize), RecordsError> {
     let codec = batch.header().codec().unwrap_or(Codec::NONE);
     let records = codec.decompress(&batch.bytes().slice(HEADER_LEN..))?;
-    if records.len() > limits::RECORDS_BYTES_MAX as usize {
-        return Err(RecordsError::TooLarge { bytes_max: limits::RECORDS_BYTES_MAX });
+    if records.len() > limits::LARGE_BATCH_BYTES_MAX as usize {
+        return Err(RecordsError::TooLarge { bytes_max: limits::LARGE_BATCH_BYTES_MAX });
     }
 
     let mut position = 0;
@@ -91,7 +91,7 @@ pub(super) fn validate_records(batch: &Batch) -> Result<i64, RecordsError> {
     }
 
     match records.len() - position {
-        0 => Ok(max_timestamp),
+        0 => Ok((max_timestamp, records.len())),
         extra => Err(RecordsError::Trailing { extra: extra as u64 }),
     }
 }

@@ -131,7 +131,7 @@ fn record_batch_that_decompresses_beyond_the_size_limit_is_rejected() {
         let records = compression::compress(codec, &zeros).unwrap();
         assert_eq!(
             compression::decompress(codec, &records.into()),
-            Err(RecordsError::TooLarge { bytes_max: limits::RECORDS_BYTES_MAX })
+            Err(RecordsError::TooLarge { bytes_max: limits::LARGE_BATCH_BYTES_MAX })
         );
     }
 }

@@ -5,7 +5,7 @@ use super::Broker;
 use crate::{
     api::{self, Code, Refused},
     batch::{Batch, BatchError},
-    clock,
+    clock, limits,
     metrics::{Metrics, ReasonLabel},
     partition::{Produce, ProduceError, Role, Watermarks, machine},
     runtime::{BytePermit, ReplySlot},
@@ -19,9 +19,11 @@ use tokio::time::{Instant, timeout_at};
 const PRODUCE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// Longest timeout that a produce request may specify.
 const PRODUCE_TIMEOUT_MAX: Duration = Duration::from_secs(300);
-/// Interval at which a produce that waits for its acknowledgement checks whether the partition is offline (most
-/// replicas damaged).
-const OFFLINE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a produce that waits for its acknowledgement checks whether its leader can still commit.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Timeout of raising the cluster's feature level for a batch that needs it.
+const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Start time and size of a produce request, for metrics.
 struct ProduceStats {
@@ -122,7 +124,7 @@ impl Broker {
         let validated =
             set_log_append_time(&mut stamped, log_append_time).and_then(|()| self.validate_batches(produce, &stamped));
         let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
-        if let Ok(handle) = validated.and_then(|()| self.find_partition(partition)) {
+        if let Ok(handle) = validated.and_then(|()| self.find_partition_for_write(partition)) {
             handle.propose(machine::produce_allowing_unknown_producer(stamped[0].bytes().clone()));
         }
 
@@ -130,12 +132,13 @@ impl Broker {
         self.produce_with_append_time(produce, vec![batch], permit, log_append_time)
     }
 
-    /// Whether this node leads the partition but can never commit, because most replicas are damaged. A newly elected
-    /// leader of a healthy partition is not ready either, but soon will be.
-    fn leads_offline_partition(&self, partition: TopicPartition, watermarks: &Watermarks) -> bool {
+    /// Whether this node leads the partition but cannot commit, because it is isolated or most replicas are damaged. A
+    /// newly elected leader of a healthy partition is not ready either, but soon will be.
+    fn leads_without_quorum(&self, partition: TopicPartition, watermarks: &Watermarks) -> bool {
         watermarks.role == Role::Leader
             && !watermarks.ready
-            && self.offline_error(partition, watermarks.leader).is_some()
+            && (self.is_isolated_leader(partition, watermarks)
+                || self.offline_error(partition, watermarks.leader).is_some())
     }
 
     fn record_topic_produce(&self, topic: TopicId, records: u64, bytes: u64) {
@@ -182,18 +185,40 @@ impl Broker {
         }
     }
 
+    /// Checks that all nodes can read a batch whose records have this size before compression, in bytes. Raises the
+    /// cluster's feature level if that is needed.
+    pub async fn allow_records_bytes(&self, bytes: usize) -> Result<(), Refused> {
+        if bytes <= limits::RECORDS_BYTES_MAX as usize {
+            return Ok(());
+        }
+        let raised = self.controller.ensure_feature_level(limits::LARGE_BATCHES_SINCE, FEATURE_LEVEL_TIMEOUT).await;
+        raised.map_err(|error| {
+            let code = if error.code == Code::Unsupported { Code::BatchTooLarge } else { Code::NotReady };
+            let message =
+                format!("batch has {bytes} bytes of records, more than older nodes can read: {}", error.message);
+            Refused::new(code, message)
+        })
+    }
+
     /// Checks batches against the topic's limits.
     fn validate_batches(&self, produce: &api::Produce, batches: &[Batch]) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
-        let Some(topic) = metadata.topic(produce.topic) else { return Ok(()) };
+        let Some(topic) = metadata.topic(produce.topic) else {
+            // The topic's limit is unknown, and its replica may still be running.
+            let is_large = batches.iter().any(|batch| batch.bytes_len() > limits::BATCH_BYTES_MAX);
+            let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
+            return if is_large { Err(self.not_served_error(partition)) } else { Ok(()) };
+        };
 
         let max_timestamp = batches.iter().map(|batch| batch.header().max_timestamp).max();
         self.check_timestamp(produce.topic, max_timestamp.unwrap_or(-1))?;
+        let max_bytes = topic.settings.batch_bytes_max() as usize;
         if topic.settings.has_schedule() {
-            crate::queue::scheduling::validate(batches, self.env.now_ms())?;
+            let is_raised = max_bytes > limits::BATCH_BYTES_MAX as usize;
+            let records_bytes_max = if is_raised { limits::LARGE_BATCH_BYTES_MAX } else { limits::RECORDS_BYTES_MAX };
+            crate::queue::scheduling::validate(batches, self.env.now_ms(), records_bytes_max)?;
         }
 
-        let max_bytes = topic.settings.batch_bytes_max() as usize;
         match batches.iter().map(|batch| batch.bytes().len()).max() {
             Some(len) if len > max_bytes => Err(Refused::new(
                 Code::BatchTooLarge,
@@ -213,7 +238,7 @@ impl Broker {
         permit: BytePermit,
     ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
         let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
-        let handle = match self.find_partition(partition) {
+        let handle = match self.find_partition_for_write(partition) {
             Ok(handle) => handle,
             Err(refused) => return std::future::ready(Err(refused)).boxed(),
         };
@@ -249,10 +274,10 @@ impl Broker {
         async move {
             tokio::pin!(response);
             let result = loop {
-                let next_check = deadline.min(clock::now() + OFFLINE_CHECK_INTERVAL);
+                let next_check = deadline.min(clock::now() + QUORUM_CHECK_INTERVAL);
                 match timeout_at(next_check, &mut response).await {
                     Ok(response) => break Ok(response),
-                    Err(_) if broker.leads_offline_partition(partition, &handle.watermarks()) => {
+                    Err(_) if broker.leads_without_quorum(partition, &handle.watermarks()) => {
                         break Ok(Err(ProduceError::OutcomeUnknown { leader: None, epoch: 0 }));
                     }
                     Err(elapsed) if next_check == deadline => break Err(elapsed),

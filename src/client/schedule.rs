@@ -6,11 +6,14 @@ use crate::{
     api::Code,
     batch::RecordHeader,
     client::Record,
+    limits,
     types::{GroupName, QUEUE_SETTING, QueueMode, QueueSpec, SCHEDULE_HEADER, TopicName},
 };
 
 /// Name of the group whose work queue holds the records that still wait.
 const SCHEDULE_GROUP: &str = "schedule";
+/// Name of the topic setting that limits the size of records.
+const MAX_BATCH_BYTES: &str = "max.batch.bytes";
 
 impl Record {
     /// Schedules the record for the time `at_ms`, in milliseconds since 1970; until then it has no offset in its
@@ -32,7 +35,7 @@ impl Admin {
     }
 
     /// Returns the schedule of `topic`, in which its scheduled records wait. Creates the schedule if it does not exist,
-    /// and adds partitions to it if `topic` has more by now.
+    /// and adds partitions to it, or raises its `max.batch.bytes`, if `topic` has more by now.
     ///
     /// # Errors
     /// - [`Code::BadName`] if the name of `topic` is too long to derive the schedule's name from it.
@@ -52,13 +55,23 @@ impl Admin {
         let spec = QueueSpec { mode: QueueMode::Schedule, dead_letter: Some(topic.clone()), ..QueueSpec::default() };
         // With equal numbers of partitions a key's records wait in the partition that they will have.
         let partitions = u32::try_from(destination.partitions.len()).unwrap_or(u32::MAX);
-        let new_topic = NewTopic::new(schedule.clone())
+        let mut new_topic = NewTopic::new(schedule.clone())
             .partitions(partitions)
             .replication_factor(destination.replication_factor)
             // The queue keeps waiting records from retention; delivered or cancelled ones are removed after an hour.
             .setting("retention.ms", "3600000")
             .setting("retention.hold.bytes", "unlimited")
             .setting(format!("{QUEUE_SETTING}{SCHEDULE_GROUP}"), spec.to_string());
+
+        let size_limit = |settings: &[(String, String)]| {
+            let value =
+                settings.iter().find(|(name, _)| name == MAX_BATCH_BYTES).map(|(_, value)| value.parse::<u32>());
+            value.and_then(Result::ok).unwrap_or(0).max(limits::BATCH_BYTES_MAX)
+        };
+        let bytes_max = size_limit(&destination.settings);
+        if bytes_max > limits::BATCH_BYTES_MAX {
+            new_topic = new_topic.setting(MAX_BATCH_BYTES, bytes_max.to_string());
+        }
 
         // The lookup of a topic that does not exist takes long, and a known one may have been deleted since.
         let existing = match self.client().cluster.cached_topic(&schedule) {
@@ -85,6 +98,9 @@ impl Admin {
 
         if existing.partitions.len() < destination.partitions.len() {
             self.alter_topic(&schedule, Vec::new(), partitions).await?;
+        }
+        if size_limit(&existing.settings) < bytes_max {
+            self.alter_topic(&schedule, vec![(MAX_BATCH_BYTES.into(), Some(bytes_max.to_string()))], 0).await?;
         }
 
         Ok(schedule)

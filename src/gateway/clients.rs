@@ -8,6 +8,7 @@
 //! - The last slots are reserved for clients on this machine, so that an operator can connect.
 //! - Rejections cannot fill a disk: at most one line is logged every ten seconds, and a metric counts them all.
 
+use super::bad_input::{BadInput, BadInputLog};
 use crate::{
     api::{Code, Refused},
     clock, limits,
@@ -30,6 +31,7 @@ struct RegistryState {
     connections_max: u32,
     metrics: Metrics,
     counts: Mutex<ConnectionCounts>,
+    bad_input: BadInputLog,
 }
 
 /// Identity of a client program: its address and client name. The name distinguishes a program that leaks connections
@@ -73,7 +75,8 @@ pub(super) struct ConnectionSlot {
 
 impl ConnectionRegistry {
     pub(super) fn new(max: u32, metrics: Metrics) -> Self {
-        Self(Arc::new(RegistryState { connections_max: max, metrics, counts: Mutex::default() }))
+        let bad_input = BadInputLog::default();
+        Self(Arc::new(RegistryState { connections_max: max, metrics, counts: Mutex::default(), bad_input }))
     }
 
     /// Returns the number of open connections.
@@ -126,6 +129,17 @@ impl ConnectionRegistry {
         tracing::warn!(rejected, connections, last_client = from, error, top_clients, "rejected connections");
     }
 
+    /// Counts a connection that is closed because of its client, and logs it at a limited rate.
+    pub(super) fn record_bad_input(&self, reason: &'static str, input: &BadInput<'_>) {
+        self.0.metrics.connections_rejected.get_or_create(&ReasonLabel { reason }).inc();
+        self.0.bad_input.record(input);
+    }
+
+    #[cfg(test)]
+    pub(super) fn bad_input(&self) -> &BadInputLog {
+        &self.0.bad_input
+    }
+
     /// Describes the three clients that hold the most connections, for the log.
     pub(super) fn describe_top_clients(&self) -> String {
         let mut counts: Vec<_> = self.lock_counts().by_client.clone().into_iter().collect();
@@ -144,6 +158,21 @@ impl ConnectionRegistry {
 }
 
 impl ConnectionSlot {
+    /// Waits until a new connection that has sent nothing is to be closed: after `idle_timeout`, or much earlier while
+    /// half of the slots are taken.
+    #[cfg(feature = "kafka")]
+    pub(super) async fn silence_expired(&self, idle_timeout: Duration) {
+        const SCARCE_TIMEOUT: Duration = Duration::from_secs(10);
+
+        let deadline = clock::now() + idle_timeout;
+        loop {
+            tokio::time::sleep(SCARCE_TIMEOUT).await;
+            if self.registry.is_half_full() || clock::now() >= deadline {
+                return;
+            }
+        }
+    }
+
     /// Records the client's name, and rejects the connection if that client exceeds its share.
     pub(super) fn set_client_name(&mut self, client: &str) -> Result<(), Refused> {
         let state = &self.registry.0;

@@ -3,12 +3,14 @@
 //! **Invariant:** however many connections monitors leave open, they hold at most [`limits::HTTP_CONNECTIONS_MAX`] file
 //! descriptors, and a new connection is always served: at the limit the oldest one is closed.
 
+use super::bad_input::{BadInput, BadInputLog};
 use crate::{clock, limits};
 use std::{
     collections::VecDeque,
     io,
     net::SocketAddr,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -19,21 +21,26 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 
-/// The timeout for a complete request, from the connection's start or the request's first byte.
+/// The timeout for a complete request, from its first byte.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The idle timeout between requests: longer than usual scrape intervals.
+/// The idle timeout before a request: longer than usual scrape intervals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// The number of a request's first bytes that are kept for the log.
+const REQUEST_LINE_BYTES_MAX: usize = 100;
+/// The starts of the responses with which the HTTP library rejects a request that it cannot parse.
+const PARSE_ERROR_RESPONSES: [&[u8]; 3] = [b"HTTP/1.1 400", b"HTTP/1.1 414", b"HTTP/1.1 431"];
 
 /// Accepts connections for axum.
 pub(super) struct BoundedListener {
     socket: TcpListener,
     /// Senders that each close one open connection, oldest connection first.
     close_senders: VecDeque<oneshot::Sender<()>>,
+    log: Arc<BadInputLog>,
 }
 
 impl BoundedListener {
     pub(super) fn new(socket: TcpListener) -> Self {
-        Self { socket, close_senders: VecDeque::new() }
+        Self { socket, close_senders: VecDeque::new(), log: Arc::default() }
     }
 }
 
@@ -53,7 +60,7 @@ impl axum::serve::Listener for BoundedListener {
 
         let (close, closed) = oneshot::channel();
         self.close_senders.push_back(close);
-        (TimeoutStream::new(stream, closed), address)
+        (TimeoutStream::new(stream, closed, address, self.log.clone()), address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -61,19 +68,45 @@ impl axum::serve::Listener for BoundedListener {
     }
 }
 
-/// A stream that fails when its client exceeds a timeout, or when it is evicted for a newer connection.
+/// A stream that fails when its client exceeds a timeout, or when it is evicted for a newer connection. It logs a
+/// connection that the node closes over an invalid or incomplete request.
 pub(super) struct TimeoutStream<S> {
     stream: S,
     closed: Option<oneshot::Receiver<()>>,
     /// Whether a request has started and has no response yet.
     request_in_progress: bool,
     deadline: Pin<Box<Sleep>>,
+    address: SocketAddr,
+    log: Arc<BadInputLog>,
+    /// The first bytes of the latest request.
+    request_start: Vec<u8>,
+    /// What is wrong with the latest request, should the node close the connection now.
+    fault: Option<&'static str>,
+}
+
+impl<S> Drop for TimeoutStream<S> {
+    fn drop(&mut self) {
+        let Some(reason) = self.fault else { return };
+        let start = String::from_utf8_lossy(&self.request_start);
+        let address = self.address.to_string();
+        // The request line ends in the version.
+        let request = start.lines().next();
+        self.log.record(&BadInput { protocol: "http", address: &address, client: "", request, version: None, reason });
+    }
 }
 
 impl<S> TimeoutStream<S> {
-    fn new(stream: S, closed: oneshot::Receiver<()>) -> Self {
-        let deadline = Box::pin(sleep_until(clock::now() + REQUEST_TIMEOUT));
-        Self { stream, closed: Some(closed), request_in_progress: false, deadline }
+    fn new(stream: S, closed: oneshot::Receiver<()>, address: SocketAddr, log: Arc<BadInputLog>) -> Self {
+        Self {
+            stream,
+            closed: Some(closed),
+            request_in_progress: false,
+            deadline: Box::pin(sleep_until(clock::now() + IDLE_TIMEOUT)),
+            address,
+            log,
+            request_start: Vec::new(),
+            fault: None,
+        }
     }
 
     fn reset_deadline(&mut self, timeout: Duration) {
@@ -106,11 +139,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
             return Poll::Ready(Err(error));
         }
         let filled_before = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        if buffer.filled().len() > filled_before && !std::mem::replace(&mut self.request_in_progress, true) {
+        let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        let received = &buffer.filled()[filled_before..];
+        if received.is_empty() {
+            // The client has closed the connection itself.
+            self.fault = None;
+        } else if !std::mem::replace(&mut self.request_in_progress, true) {
             self.reset_deadline(REQUEST_TIMEOUT);
+            self.request_start = received[..received.len().min(REQUEST_LINE_BYTES_MAX)].to_vec();
+            self.fault = Some("request is incomplete or not HTTP/1");
         }
-        Poll::Ready(Ok(()))
+        Poll::Ready(result)
     }
 }
 
@@ -120,7 +159,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
             return Poll::Ready(Err(error));
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes));
-        self.request_in_progress = false;
+        if std::mem::take(&mut self.request_in_progress) {
+            let is_rejection = PARSE_ERROR_RESPONSES.iter().any(|start| bytes.starts_with(start));
+            self.fault = is_rejection.then_some("invalid request");
+        }
         self.reset_deadline(IDLE_TIMEOUT);
         Poll::Ready(written)
     }
@@ -137,13 +179,33 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+
+    fn accept(stream: DuplexStream, closed: oneshot::Receiver<()>) -> TimeoutStream<DuplexStream> {
+        TimeoutStream::new(stream, closed, ([10, 0, 0, 1], 5_000).into(), Arc::default())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn http_connection_is_logged_only_if_it_is_closed_over_a_bad_request() {
+        for (response, is_logged) in [("HTTP/1.1 200 OK", false), ("HTTP/1.1 400 Bad Request", true), ("", true)] {
+            let (mut client, server) = duplex(100);
+            let mut server = accept(server, oneshot::channel().1);
+            client.write_all(b"GET / HTTP/9\r\n").await.unwrap();
+            server.read_exact(&mut [0; 14]).await.unwrap();
+            server.write_all(response.as_bytes()).await.unwrap();
+
+            let log = server.log.clone();
+            drop(server);
+            let line = ("10.0.0.1".to_owned(), String::new(), Some("GET / HTTP/9".to_owned()), None);
+            assert_eq!(log.logged(), Vec::from_iter(is_logged.then_some(line)), "{response}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn http_request_timeout_starts_at_first_byte_and_is_not_extended_by_later_bytes() {
         let (mut client, server) = duplex(100);
         let (_close, closed) = oneshot::channel();
-        let mut server = TimeoutStream::new(server, closed);
+        let mut server = accept(server, closed);
         let started = clock::now();
         let seconds = || started.elapsed().as_secs();
 
@@ -167,15 +229,15 @@ mod tests {
     async fn reading_from_http_connection_fails_when_client_stays_silent_or_is_evicted() {
         let (_client, server) = duplex(100);
         let (close, closed) = oneshot::channel();
-        let mut server = TimeoutStream::new(server, closed);
+        let mut server = accept(server, closed);
         let started = clock::now();
         assert_eq!(server.read(&mut [0; 1]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        assert_eq!(started.elapsed(), REQUEST_TIMEOUT);
+        assert_eq!(started.elapsed(), IDLE_TIMEOUT);
         assert!(!close.is_closed());
 
         let (_client, server) = duplex(100);
         let (close, closed) = oneshot::channel();
-        let mut server = TimeoutStream::new(server, closed);
+        let mut server = accept(server, closed);
         close.send(()).unwrap();
         assert_eq!(server.read(&mut [0; 1]).await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
     }

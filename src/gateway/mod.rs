@@ -13,11 +13,13 @@
 //!   before it.
 //! - A request's bytes are admitted to a pool before they are buffered, and held until its response; long polls release
 //!   them earlier.
-//! - Malformed input gets an error response or a closed connection; it never stops the node.
-//! - A client that does not read its responses is disconnected, so it cannot hold the pools forever.
+//! - Malformed input gets an error response or a closed connection; it never stops the node. A closed connection is
+//!   logged (`bad_input`).
+//! - Slow clients cannot take the pools from the others: every transfer follows the rules of `runtime::fairness`.
 //!
 //! Not here: rules about offsets and consumer groups.
 
+mod bad_input;
 mod certificates;
 mod clients;
 mod health;
@@ -27,6 +29,7 @@ pub mod http;
 mod incoming;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
+mod metering;
 pub mod native;
 #[cfg(test)]
 mod tests;
@@ -39,7 +42,7 @@ pub use crate::released::node::gateway::*;
 
 use crate::{
     advice::{Advice, Reaction},
-    auth::AdmissionError,
+    auth::{AdmissionError, Caller},
     broker::Broker,
     quota::Pools,
     runtime::{Arbiters, Env, PhaseTracker},
@@ -148,6 +151,13 @@ impl Gateway {
     /// Returns the pools that bound the bytes in flight.
     pub fn pools(&self) -> &Pools {
         &self.0.pools
+    }
+
+    /// Creates the broker handle of a connection, whose responses count against its share of the pools.
+    fn broker_for(&self, caller: Caller, pools: &Pools) -> Broker {
+        let mut broker = self.0.broker.for_caller(caller);
+        broker.response_pool = pools.response.clone();
+        broker
     }
 
     /// Runs a connection's task on the next arbiter, or in the current `LocalSet` if the node has no arbiters of its

@@ -148,9 +148,12 @@ impl Builder {
     }
 
     async fn build(self, env: Env, arbiters: Arbiters) -> Result<Node, NodeError> {
-        let Self { config, disk, network, native_address, certificates, boot, accept_older_copies, .. } = self;
+        let Self { mut config, disk, network, native_address, certificates, boot, accept_older_copies, .. } = self;
         for problem in config.problems().into_iter().chain(config.warnings()) {
             tracing::warn!(problem, "configuration problem");
+        }
+        if !env.is_simulated() {
+            quota::fit_to_memory(&mut config);
         }
 
         let certificates = CertificateSource { config: config.tls.clone(), supplied: certificates };
@@ -320,6 +323,11 @@ impl Builder {
             move || super::queue_metrics::run(partitions.clone(), controller.clone(), metrics.clone(), env.clone())
         };
         startup.spawn_restarting("queue monitor", queue_monitor);
+        let storage_monitor = {
+            let (partitions, controller, metrics) = (partitions.clone(), controller.clone(), metrics.clone());
+            move || super::storage_metrics::run(partitions.clone(), controller.clone(), metrics.clone())
+        };
+        startup.spawn_restarting("storage monitor", storage_monitor);
         startup.spawn_restarting("consumer lag monitor", move || {
             lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });
@@ -414,6 +422,7 @@ async fn start_quic_network(
     let identity = certificates.load_peer_identity(config)?;
     let (peer, control) = config.advertised_to_peers();
     let mut options = quic::Options::new(identity, boot, config.node.peer_bind, config.node.control_bind);
+    options.message_max = limits::PEER_MESSAGE_BYTES_MAX as usize;
     options.advertised = Some((peer.to_string(), control.to_string()));
 
     if accept_older_copies {

@@ -1,7 +1,68 @@
-//! The limit on a node's replicas, derived from its memory.
+//! Limits that follow from a node's memory: the default sizes of its caches and pools, and the number of its replicas.
 
 use crate::{config::Config, limits};
 use std::{fs, path::Path};
+
+/// Size in bytes below which no cache or pool is reduced: the config requires room for several batches.
+const SIZE_BYTES_MIN: u64 = 4 * limits::BATCH_BYTES_MAX as u64;
+
+/// Reduces the caches and pools that have their default size, so that they fit into the cgroup's or machine's memory.
+/// Logs a warning if the node still needs more than that.
+pub fn fit_to_memory(config: &mut Config) {
+    let Some(memory) = memory_bytes(Path::new("/")) else { return };
+    let before = total_size(config);
+    let fits = fit(config, memory);
+
+    let memory_mib = memory >> 20;
+    let caches_and_pools_mib = total_size(config) >> 20;
+    if !fits {
+        tracing::warn!(
+            memory_mib,
+            caches_and_pools_mib,
+            other_mib = limits::NODE_BASE_BYTES >> 20,
+            "the node may exceed its memory limit; raise the limit, or lower log.cache_bytes, log.tail_bytes and [pools]"
+        );
+    } else if total_size(config) < before {
+        tracing::info!(
+            memory_mib,
+            caches_and_pools_mib,
+            "reduced the default caches and pools to fit the memory limit"
+        );
+    }
+}
+
+/// Scales the sizes that equal their default by a common factor. Returns whether the node then fits into `memory`.
+fn fit(config: &mut Config, memory: u64) -> bool {
+    let defaults = sizes(&mut Config::default()).map(|size| *size);
+    let (scalable, explicit): (Vec<_>, Vec<_>) =
+        sizes(config).into_iter().zip(defaults).partition(|(size, default)| **size == *default);
+
+    // The other half is for replicas, connections and the allocator's overhead.
+    let budget = memory.saturating_sub(limits::NODE_BASE_BYTES) / 2;
+    let available = explicit.iter().fold(budget, |left, (size, _)| left.saturating_sub(**size));
+    let wanted: u64 = scalable.iter().map(|(_, default)| default).sum();
+    if available < wanted {
+        for (size, default) in scalable {
+            *size = (default * available / wanted).max(SIZE_BYTES_MIN);
+        }
+    }
+
+    total_size(config).saturating_add(limits::NODE_BASE_BYTES) <= memory
+}
+
+fn sizes(Config { log, pools, .. }: &mut Config) -> [&mut u64; 5] {
+    [
+        &mut log.cache_bytes,
+        &mut log.tail_bytes,
+        &mut pools.produce_bytes,
+        &mut pools.response_bytes,
+        &mut pools.control_bytes,
+    ]
+}
+
+fn total_size(config: &Config) -> u64 {
+    sizes(&mut config.clone()).into_iter().fold(0, |total, size| total.saturating_add(*size))
+}
 
 /// Returns the maximum number of replicas that this node may host: the configured number, or else as many as fit into
 /// the cgroup's or machine's memory.
@@ -13,21 +74,27 @@ pub fn replicas_max(config: &Config) -> u32 {
 }
 
 fn replicas_max_for_memory(config: &Config, memory: Option<u64>) -> u32 {
-    let log = &config.log;
-    let pools = &config.pools;
-    let reserved = [log.cache_bytes, log.tail_bytes, pools.produce_bytes, pools.response_bytes, pools.control_bytes];
-    let fitting = memory.map(|memory| memory.saturating_sub(reserved.iter().sum()) / u64::from(limits::REPLICA_BYTES));
+    let fitting = memory.map(|memory| memory.saturating_sub(total_size(config)) / u64::from(limits::REPLICA_BYTES));
     let replicas = fitting.map_or(limits::REPLICAS_PER_NODE_MAX, |fitting| u32::try_from(fitting).unwrap_or(u32::MAX));
     replicas.clamp(limits::REPLICAS_PER_NODE_MIN, limits::REPLICAS_PER_NODE_MAX)
 }
 
-/// Returns the minimum of the machine's memory and the limits of this process's control group (version 2) and its
-/// parents.
+/// Returns the minimum of the machine's memory and the limits of this process's control group and its parents, in
+/// versions 1 and 2 of control groups.
 fn memory_bytes(root: &Path) -> Option<u64> {
     let cgroups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
-    let own_cgroup = Path::new(cgroups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default());
-    let read_limit = |group: &Path| fs::read_to_string(root.join("sys/fs/cgroup").join(group).join("memory.max"));
-    let limits = own_cgroup.ancestors().filter_map(|group| read_limit(group).ok()?.trim().parse().ok());
+    // A line has the form `ID:CONTROLLERS:/PATH`; version 2 lists no controllers.
+    let own_cgroup = |controller: &str| {
+        let mut entries = cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(":/"));
+        let found = entries.find(|(controllers, _)| controllers.split(',').any(|listed| listed == controller));
+        Path::new(found.map_or("", |(_, path)| path))
+    };
+    let limit_files =
+        [("", "memory.max"), ("memory", "memory.limit_in_bytes")].into_iter().flat_map(|(controller, file)| {
+            let mount = root.join("sys/fs/cgroup").join(controller);
+            own_cgroup(controller).ancestors().map(move |group| mount.join(group).join(file))
+        });
+    let limits = limit_files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok());
 
     let machine_bytes = fs::read_to_string(root.join("proc/meminfo")).ok().and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
@@ -72,5 +139,29 @@ mod tests {
         assert_eq!(memory(&[unit, own_limit("500\n")]), Some(500));
         assert_eq!(memory(&[unit, own_limit("500\n"), ("sys/fs/cgroup/system.slice/memory.max", "400\n")]), Some(400));
         assert_eq!(memory(&[("proc/self/cgroup", "0::/\n"), ("sys/fs/cgroup/memory.max", "300\n")]), Some(300));
+
+        // In a container, version 1 mounts the process's own group as the root.
+        let version_1 = ("proc/self/cgroup", "5:cpu,cpuacct:/other\n4:memory:/docker/abc\n0::/\n");
+        let root_limit = |limit| ("sys/fs/cgroup/memory/memory.limit_in_bytes", limit);
+        assert_eq!(memory(&[version_1, root_limit("200\n")]), Some(200));
+        let own_limit = ("sys/fs/cgroup/memory/docker/abc/memory.limit_in_bytes", "100\n");
+        assert_eq!(memory(&[version_1, root_limit("9223372036854771712\n"), own_limit]), Some(100));
+    }
+
+    #[test]
+    fn default_caches_and_pools_shrink_to_the_memory_limit_and_explicit_ones_do_not() {
+        let fitted = |mib: u64, cache_bytes: Option<u64>| {
+            let mut config = Config::default();
+            config.log.cache_bytes = cache_bytes.unwrap_or(config.log.cache_bytes);
+            let fits = fit(&mut config, mib << 20);
+            assert_eq!(config.problems(), Config::default().problems());
+            (sizes(&mut config).map(|size| *size >> 20), fits)
+        };
+
+        assert_eq!(fitted(1_024, None), ([256, 64, 64, 64, 8], true));
+        assert_eq!(fitted(256, None), ([44, 11, 11, 11, 4], true));
+        assert_eq!(fitted(64, None), ([4, 4, 4, 4, 4], false));
+        assert_eq!(fitted(1_024, Some(364 << 20)), ([364, 32, 32, 32, 4], true));
+        assert_eq!(fitted(256, Some(512 << 20)), ([512, 4, 4, 4, 4], false));
     }
 }

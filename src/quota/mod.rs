@@ -3,22 +3,23 @@
 //! **Invariants**
 //! - Overload of produce or of responses never blocks control requests (all requests but produce): they have a pool of
 //!   their own.
-//! - A native request holds only the bytes that have arrived, not all that it declares, so slow connections hold
-//!   little. A request of Kafka's protocol holds at most one batch more.
+//! - A request holds little more than the bytes that have arrived, not all that it declares, unless its client has
+//!   proved fast. [`BytePool::reserve`] and its module have the rules that keep slow clients from the others' memory.
 //! - Once half of a pool is taken no connection has more than its share of it ([`Pools::for_connection`]).
 //!
 //! Not supported: rates per principal and per topic, and throttle times for them in responses.
 
 mod memory;
 
-pub use memory::replicas_max;
+pub use memory::{fit_to_memory, replicas_max};
 
 use crate::{
     advice::Advice,
     api::{Code, Kind, Refused},
-    config, limits,
-    runtime::{BytePermit, BytePool, PoolFull},
+    clock, config, limits,
+    runtime::{BytePermit, BytePool, Claim, Evicted, PoolFull, is_slow_transfer},
 };
+use std::{ops::Range, time::Duration};
 
 /// Factor by which a decoded list of names is larger than its bytes on the wire.
 const DECODED_SIZE_FACTOR: u64 = 4;
@@ -50,7 +51,7 @@ impl Pools {
         }
     }
 
-    /// Returns the pools for one connection, which is limited to its share of the produce and control pools.
+    /// Returns the pools for one connection, which is limited to its share of each.
     pub fn for_connection(&self) -> Self {
         let share = |pool: &BytePool, name, min_bytes: u32| {
             pool.share(name, (pool.limit() / limits::POOL_SHARE).max(min_bytes.into()).min(pool.limit()))
@@ -58,25 +59,46 @@ impl Pools {
         Self {
             // A share holds at least the largest batch with its framing.
             produce: share(&self.produce, "connection's share of the produce", 2 * limits::BATCH_BYTES_MAX),
-            response: self.response.clone(),
+            response: share(&self.response, "connection's share of the response", 2 * limits::BATCH_BYTES_MAX),
             control: share(&self.control, "connection's share of the control", limits::FRAME_MESSAGE_BYTES_MAX),
             connections_max: self.connections_max,
         }
     }
 
-    /// Reserves memory for the next `bytes` bytes of a request whose total size is `total_bytes`, before they are
-    /// buffered. The caller holds the returned permit until the response is sent.
-    pub fn admit(&self, kind: Kind, bytes: usize, total_bytes: usize) -> Result<BytePermit, Refused> {
-        let bytes = bytes as u64;
-        match kind {
-            Kind::Produce => self.produce.try_acquire(bytes),
-            // Names and numbers take more memory once they are decoded.
-            _ if total_bytes <= DECODED_SIZE_FACTOR_CUTOFF_BYTES as usize => {
-                self.control.try_acquire(DECODED_SIZE_FACTOR * bytes)
-            }
-            _ => self.control.try_acquire(bytes),
-        }
-        .map_err(|full| overloaded_error(&full))
+    /// Returns the pool for requests of this kind.
+    pub fn for_request(&self, kind: Kind) -> &BytePool {
+        if kind == Kind::Produce { &self.produce } else { &self.control }
+    }
+
+    /// Reserves memory for the next `bytes` of a request of `total_bytes`, before they are buffered. The bytes before
+    /// them have arrived within `elapsed`. The caller holds the returned permit until the response is sent.
+    pub fn admit(
+        &self,
+        kind: Kind,
+        bytes: Range<usize>,
+        total_bytes: usize,
+        elapsed: Duration,
+    ) -> Result<BytePermit, Refused> {
+        // Names and numbers take more memory once they are decoded.
+        let is_decoded = kind != Kind::Produce && total_bytes <= DECODED_SIZE_FACTOR_CUTOFF_BYTES as usize;
+        let factor = if is_decoded { DECODED_SIZE_FACTOR } else { 1 };
+        let claim = Claim {
+            total: factor * total_bytes as u64,
+            held: factor * bytes.start as u64,
+            is_slow: is_slow_transfer(bytes.start as u64, elapsed),
+        };
+        self.for_request(kind).try_reserve(factor * bytes.len() as u64, claim).map_err(|full| overloaded_error(&full))
+    }
+
+    /// Runs `send`, which writes `bytes` of responses to the client of these pools.
+    ///
+    /// # Errors
+    /// Fails if the client is slow and others need its memory. The caller must then close the connection.
+    pub async fn watch_send<F: Future>(&self, bytes: usize, send: F) -> Result<F::Output, Evicted> {
+        let started = clock::now();
+        let sent = BytePool::watch_send(&[&self.response, &self.produce, &self.control], send).await;
+        self.response.record_pace(bytes as u64, started.elapsed());
+        sent
     }
 }
 
@@ -89,21 +111,25 @@ pub fn overloaded_error(full: &PoolFull) -> Refused {
 mod tests {
     use super::*;
 
+    fn admit(pools: &Pools, kind: Kind, bytes: usize) -> Result<BytePermit, Refused> {
+        pools.admit(kind, 0..bytes, bytes, Duration::ZERO)
+    }
+
     #[test]
     fn offset_commit_is_admitted_when_memory_for_produce_requests_is_exhausted() {
         let pools = Pools::new(&config::Pools { produce_bytes: 10_000, ..config::Pools::default() });
-        let permit = pools.admit(Kind::Produce, 8_100, 8_100).unwrap();
-        let error = pools.admit(Kind::Produce, 8_100, 8_100).unwrap_err();
+        let permit = admit(&pools, Kind::Produce, 8_100).unwrap();
+        let error = admit(&pools, Kind::Produce, 8_100).unwrap_err();
         assert_eq!(error.code, Code::Overloaded);
-        assert!(pools.admit(Kind::Commit, 100, 100).is_ok());
+        assert!(admit(&pools, Kind::Commit, 100).is_ok());
         drop(permit);
-        assert!(pools.admit(Kind::Produce, 8_100, 8_100).is_ok());
+        assert!(admit(&pools, Kind::Produce, 8_100).is_ok());
     }
 
     #[test]
     fn metadata_request_counts_against_memory_limit_with_its_estimated_decoded_size() {
         let pools = Pools::new(&config::Pools::default());
-        let _permits = [Kind::Metadata, Kind::Produce].map(|kind| pools.admit(kind, 10_000, 10_000).unwrap());
+        let _permits = [Kind::Metadata, Kind::Produce].map(|kind| admit(&pools, kind, 10_000).unwrap());
         assert_eq!((pools.control.used(), pools.produce.used()), (40_000, 10_000));
     }
 }

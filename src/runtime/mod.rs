@@ -11,6 +11,7 @@
 //! Out of scope: the work done in a turn (`replica/`), and the listeners (`gateway/`).
 
 mod arbiters;
+mod fairness;
 mod peer_client;
 mod permit;
 mod phase;
@@ -18,6 +19,7 @@ mod slot;
 mod wake;
 
 pub use arbiters::{Arbiters, ArbitersError, start};
+pub use fairness::{Claim, Evicted, is_slow_transfer};
 #[cfg(test)]
 pub use highwater_raft::env::supervisor::testing;
 pub use highwater_raft::env::{

@@ -1,5 +1,6 @@
 //! Back-pressure in bytes: a request takes one permit at admission and holds it until it completes.
 
+use super::fairness::Fairness;
 use crate::{
     advice::{Advice, Reaction},
     limits,
@@ -8,29 +9,53 @@ use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// A budget of bytes from which requests take permits, which bounds their memory. Clones draw on the same budget.
 #[derive(Clone)]
 pub struct BytePool {
-    pool: Arc<Pool>,
+    pub(super) pool: Arc<Pool>,
     /// The separate limit of the single user, such as a connection, that this handle belongs to; `None` for a handle to
     /// the whole pool.
-    share: Option<Arc<Share>>,
+    pub(super) share: Option<Arc<Share>>,
 }
 
-struct Pool {
+pub(super) struct Pool {
     name: &'static str,
     limit: u64,
     /// The free bytes, one semaphore permit each. The semaphore is fair: returned bytes go to the longest waiter, never
     /// to a later arrival.
     free: Semaphore,
+    /// The source of ids for shares and transfers.
+    last_id: AtomicU64,
+    pub(super) fairness: Fairness,
 }
 
-struct Share {
+#[derive(Default)]
+pub(super) struct Share {
+    pub(super) id: u64,
     name: &'static str,
     limit: u64,
-    used: AtomicU64,
+    pub(super) used: AtomicU64,
+    /// The bytes that the user holds outside the pool.
+    pub(super) overdrawn: AtomicU64,
+    /// The bytes that the user is expected to transfer promptly.
+    pub(super) allowance: AtomicU64,
+}
+
+/// Bytes that are held outside a pool.
+struct Overdraft {
+    _turn: OwnedSemaphorePermit,
+    share: Option<Arc<Share>>,
+    bytes: u64,
+}
+
+impl Drop for Overdraft {
+    fn drop(&mut self) {
+        if let Some(share) = &self.share {
+            share.overdrawn.fetch_sub(self.bytes, Relaxed);
+        }
+    }
 }
 
 /// The error for a request that needs more bytes than the pool has left.
@@ -62,35 +87,43 @@ impl BytePool {
     pub fn new(name: &'static str, limit: u64) -> Self {
         let limit = limit.min(Semaphore::MAX_PERMITS as u64);
         let free = Semaphore::new(usize::try_from(limit).expect("the limit is at most MAX_PERMITS"));
-        Self { pool: Arc::new(Pool { name, limit, free }), share: None }
+        let pool = Pool { name, limit, free, last_id: AtomicU64::new(0), fairness: Fairness::default() };
+        Self { pool: Arc::new(pool), share: None }
     }
 
     /// Creates a user's share of this pool. The share's `limit` is enforced only while more than half of the pool is
     /// in use.
     pub fn share(&self, name: &'static str, limit: u64) -> Self {
-        let share = Share { name, limit, used: AtomicU64::new(0) };
+        let share = Share { id: self.next_id(), name, limit, ..Share::default() };
         Self { pool: self.pool.clone(), share: Some(Arc::new(share)) }
     }
 
     /// Acquires `bytes` (at least [`limits::REQUEST_BYTES_MIN`]), or fails without waiting.
     pub fn try_acquire(&self, bytes: u64) -> Result<BytePermit, PoolFull> {
-        let bytes = bytes.max(u64::from(limits::REQUEST_BYTES_MIN));
-        let pool = &*self.pool;
-        let used = pool.limit - pool.free.available_permits() as u64;
+        self.check_share(bytes)?;
+        self.try_acquire_below(bytes, self.pool.limit)
+    }
 
-        let error = match &self.share {
-            Some(share) if used > pool.limit / 2 && share.used.load(Relaxed).saturating_add(bytes) > share.limit => {
-                PoolFull { pool: share.name, requested: bytes, used: share.used.load(Relaxed), limit: share.limit }
-            }
-            _ => match u32::try_from(bytes).ok().and_then(|permits| pool.free.try_acquire_many(permits).ok()) {
-                Some(permits) => {
-                    permits.forget();
-                    return Ok(self.new_permit(bytes));
-                }
-                None => PoolFull { pool: pool.name, requested: bytes, used, limit: pool.limit },
-            },
+    /// Fails if `bytes` more would exceed the user's share while more than half of the pool is in use.
+    pub(super) fn check_share(&self, bytes: u64) -> Result<(), PoolFull> {
+        let requested = bytes.max(limits::REQUEST_BYTES_MIN.into());
+        let Some(share) = self.share.as_ref().filter(|_| self.total_used() > self.pool.limit / 2) else {
+            return Ok(());
         };
-        Err(error)
+        match share.used.load(Relaxed) {
+            used if used.saturating_add(requested) <= share.limit => Ok(()),
+            used => Err(PoolFull { pool: share.name, requested, used, limit: share.limit }),
+        }
+    }
+
+    /// Acquires `bytes` if the pool's use then stays within `ceiling`, whatever the user's share.
+    pub(super) fn try_acquire_below(&self, bytes: u64, ceiling: u64) -> Result<BytePermit, PoolFull> {
+        let requested = bytes.max(limits::REQUEST_BYTES_MIN.into());
+        let used = self.total_used();
+        let permits = u32::try_from(requested).ok().filter(|_| used + requested <= ceiling);
+        let permits = permits.and_then(|permits| self.pool.free.try_acquire_many(permits).ok());
+        permits.ok_or(PoolFull { pool: self.pool.name, requested, used, limit: ceiling })?.forget();
+        Ok(self.new_permit(requested))
     }
 
     /// Waits for `bytes`, after all earlier waiters. A request above the pool's size is reduced to that size. The
@@ -106,14 +139,32 @@ impl BytePool {
         if let Some(share) = &self.share {
             share.used.fetch_add(bytes, Relaxed);
         }
-        BytePermit { pool: Some(self.clone()), bytes }
+        BytePermit { pool: Some(self.clone()), bytes, overdraft: None }
+    }
+
+    /// Creates a permit for `bytes` outside the pool. It and the permits split from it keep `turn`.
+    pub(super) fn overdraw(&self, turn: OwnedSemaphorePermit, bytes: u64) -> BytePermit {
+        if let Some(share) = &self.share {
+            share.overdrawn.fetch_add(bytes, Relaxed);
+        }
+        let overdraft = Overdraft { _turn: turn, share: self.share.clone(), bytes };
+        BytePermit { pool: Some(self.clone()), bytes: 0, overdraft: Some(Arc::new(overdraft)) }
+    }
+
+    pub(super) fn next_id(&self) -> u64 {
+        self.pool.last_id.fetch_add(1, Relaxed) + 1
+    }
+
+    /// Returns the bytes in use in the whole pool.
+    pub(super) fn total_used(&self) -> u64 {
+        self.pool.limit - self.pool.free.available_permits() as u64
     }
 
     /// Returns the bytes currently in use; for a share, only its own.
     pub fn used(&self) -> u64 {
         match &self.share {
             Some(share) => share.used.load(Relaxed),
-            None => self.pool.limit - self.pool.free.available_permits() as u64,
+            None => self.total_used(),
         }
     }
 
@@ -127,18 +178,24 @@ impl BytePool {
 pub struct BytePermit {
     pool: Option<BytePool>,
     bytes: u64,
+    overdraft: Option<Arc<Overdraft>>,
 }
 
 impl BytePermit {
     /// Creates an empty permit for the broker's internal requests, whose memory is bounded by the work that causes
     /// them.
     pub fn for_internal_request() -> Self {
-        Self { pool: None, bytes: 0 }
+        Self { pool: None, bytes: 0, overdraft: None }
     }
 
     /// Returns the number of bytes that this permit holds.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Whether the permit also covers bytes outside the pool, which [`bytes`](Self::bytes) does not count.
+    pub fn is_overdrawn(&self) -> bool {
+        self.overdraft.is_some()
     }
 
     /// Shrinks the permit to at most `bytes`, and returns the rest to the pool.
@@ -152,12 +209,13 @@ impl BytePermit {
     pub fn split(&mut self, bytes: u64) -> BytePermit {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
-        BytePermit { pool: self.pool.clone(), bytes }
+        BytePermit { pool: self.pool.clone(), bytes, overdraft: self.overdraft.clone() }
     }
 
     /// Joins another permit of the same pool to this one.
     pub fn merge(&mut self, mut other: BytePermit) {
         self.bytes += std::mem::take(&mut other.bytes);
+        self.overdraft = self.overdraft.take().or(other.overdraft.take());
         if self.pool.is_none() {
             self.pool = other.pool.take();
         }

@@ -10,7 +10,7 @@ use super::{
     machine::{Effect, FetchId, Input, ReadOutcome, SessionMachine, StreamId, SubscriptionId},
     observe,
     read::{FetchData, PreparedDelivery, partition_removed_notice, read_for_fetch, read_for_subscription},
-    subscription::filtered_backlog_bytes,
+    subscription::{credit_bytes, filtered_backlog_bytes},
 };
 use crate::{
     api::{self, Code, Refused},
@@ -509,7 +509,7 @@ impl ConsumerSession {
                     records,
                     "a delivery should contain as many records as were reserved for it"
                 );
-                let bytes = prepared.delivery.partition.bytes.into();
+                let bytes = credit_bytes(prepared.delivery.partition.bytes.into());
                 observe::delivered(self.session_id, stream_id, records, bytes);
 
                 if let Some(Subscriber { correlation_id, pushes }) = self.subscribers.get(&stream_id) {

@@ -4,15 +4,16 @@
 use super::{
     long_poll::bytes_max,
     machine::{ReadOutcome, ReadSummary, ReaderPosition, classify_position},
+    subscription::credit_bytes,
     view::{PartitionSnapshot, PartitionView, partition_of},
 };
 use crate::{
-    advice::Advice,
-    api::{self, Code, FetchPartition, FetchedPartition, Refused},
+    api::{self, FetchPartition, FetchedPartition, Refused},
     broker::Broker,
     clock, limits,
-    partition::{ReadResult, ServedBatch},
-    runtime::{BytePermit, BytePool},
+    partition::{Handle, ReadResult, ServedBatch},
+    quota,
+    runtime::{BytePermit, BytePool, Claim},
 };
 use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
@@ -44,30 +45,85 @@ impl PoolReservation {
         Self { pool: broker.response_pool.clone(), permit: None }
     }
 
-    /// Reserves more bytes; returns false if they do not fit. Waits for capacity only while nothing is reserved yet,
-    /// since two responses that each hold bytes and wait for more could deadlock.
+    /// Reserves more bytes; returns false if they do not fit.
     pub(super) async fn reserve(&mut self, bytes: u64) -> Result<bool, Refused> {
-        let additional = match (self.pool.try_acquire(bytes), &self.permit) {
-            (Ok(additional), _) => additional,
-            (Err(_), Some(_)) => return Ok(false),
-            (Err(exhausted), None) => match tokio::time::timeout(POOL_WAIT_TIMEOUT, self.pool.acquire(bytes)).await {
-                Ok(additional) => additional,
-                Err(_) => return Err(Refused::new(Code::Overloaded, format!("{exhausted}; {}", exhausted.advice()))),
-            },
-        };
+        Ok(self.acquire(bytes).await?.map(|permit| self.add(permit)).is_some())
+    }
 
+    /// Returns a permit for more bytes, or `None` if they do not fit. Waits for capacity only while nothing is reserved
+    /// yet, since two responses that each hold bytes and wait for more could deadlock.
+    async fn acquire(&self, bytes: u64) -> Result<Option<BytePermit>, Refused> {
+        let claim = Claim::whole(bytes);
+        match (self.pool.try_reserve(bytes, claim), &self.permit) {
+            (Ok(permit), _) => Ok(Some(permit)),
+            (Err(_), Some(_)) => Ok(None),
+            (Err(full), None) => {
+                let reserved = tokio::time::timeout(POOL_WAIT_TIMEOUT, self.pool.reserve(bytes, claim)).await;
+                reserved.map(Some).map_err(|_| quota::overloaded_error(&full))
+            }
+        }
+    }
+
+    fn add(&mut self, additional: BytePermit) {
         match &mut self.permit {
             Some(permit) => permit.merge(additional),
             None => self.permit = Some(additional),
         }
-        Ok(true)
     }
 
-    fn release(&mut self, bytes: u64) {
-        if let Some(permit) = &mut self.permit {
-            permit.shrink(permit.bytes().saturating_sub(bytes));
+    /// Reads batches from `offset` on: at least one, then as many as fit into `bytes_max`. `select` drops those that
+    /// are not to be sent, and the others are added to the reservation.
+    async fn read(
+        &mut self,
+        handle: &Handle,
+        offset: u64,
+        bytes_max: u64,
+        mut select: impl FnMut(&mut Vec<ServedBatch>),
+    ) -> Result<Read, Refused> {
+        // Memory is reserved before a read from disk, and the first batch is returned in full even if it is larger.
+        let mut expected_bytes = bytes_max.max(limits::STORED_BATCH_BYTES_MAX.into());
+        loop {
+            let disk_read = match handle.read(offset, usize::try_from(bytes_max).unwrap_or(usize::MAX)) {
+                ReadResult::FromDisk(disk_read) => disk_read,
+                ReadResult::Cached(mut batches) => {
+                    select(&mut batches);
+                    let is_reserved = batches.is_empty() || self.reserve(total_bytes(&batches)).await?;
+                    return Ok(if is_reserved { Read::Batches(batches) } else { Read::NoMemory });
+                }
+                ReadResult::Empty => return Ok(Read::Batches(Vec::new())),
+                ReadResult::Rejected(error) => return Ok(Read::Rejected(error.to_error_response())),
+            };
+
+            let Some(mut permit) = self.acquire(expected_bytes).await? else { return Ok(Read::NoMemory) };
+            let mut batches = match disk_read.await {
+                Ok(batches) => batches,
+                Err(error) => return Ok(Read::Rejected(error.to_error_response())),
+            };
+            select(&mut batches);
+
+            let bytes = total_bytes(&batches);
+            if bytes > expected_bytes {
+                // A large batch is not kept while it waits for its memory: it is read again.
+                drop(permit);
+                expected_bytes = bytes;
+                let Ok(whole) = self.pool.try_reserve(bytes, Claim::whole(bytes)) else { continue };
+                permit = whole;
+            }
+            if bytes > 0 {
+                permit.shrink(bytes);
+                self.add(permit);
+            }
+            return Ok(Read::Batches(batches));
         }
     }
+}
+
+/// The result of one read from a partition.
+enum Read {
+    Batches(Vec<ServedBatch>),
+    /// The response has bytes already, and the pool has none for more.
+    NoMemory,
+    Rejected(Refused),
 }
 
 /// Progress of the reading of one partition for a fetch.
@@ -192,9 +248,11 @@ async fn read_partition(
     reservation: &mut PoolReservation,
     summary: &mut ReadSummary,
 ) -> Result<u64, Refused> {
+    let bytes_max = bytes_max.min(broker.response_pool.response_bytes_max());
     let remaining = bytes_max.saturating_sub(total).min(progress.bytes_remaining);
-    let read_bytes = remaining.min(limits::FETCH_PARTITION_BYTES_MAX.into());
-    if total > 0 && remaining == 0 {
+    // A batch that does not fit would be read and verified for nothing. The next is assumed to be as large as the last.
+    let is_full = remaining == 0 || progress.batches.last().is_some_and(|last| last.bytes_len() as u64 > remaining);
+    if total > 0 && is_full {
         summary.is_truncated = true;
         return Ok(progress.finish(None));
     }
@@ -204,57 +262,28 @@ async fn read_partition(
         Err(rejection) => return Ok(progress.finish(Some(rejection))),
     };
 
-    let read = handle.read(progress.offset, usize::try_from(read_bytes).unwrap_or(usize::MAX));
-    let (batches, reserved) = match read {
-        ReadResult::Cached(batches) => (batches, None),
-        ReadResult::FromDisk(disk_read) => {
-            // The first batch is always returned in full, even if it is larger.
-            let read_bytes = read_bytes.max(limits::STORED_BATCH_BYTES_MAX.into());
-            // A batch that does not fit would be read and verified for nothing. The next is assumed to be as large as
-            // the last.
-            let is_full = progress.batches.last().is_some_and(|last| last.bytes_len() as u64 > remaining);
-            if is_full || !reservation.reserve(read_bytes).await? {
-                summary.is_truncated = true;
-                return Ok(progress.finish(None));
-            }
-
-            match disk_read.await {
-                Ok(batches) => (batches, Some(read_bytes)),
-                Err(error) => {
-                    reservation.release(read_bytes);
-                    return Ok(progress.finish(Some(error.to_error_response())));
-                }
-            }
+    let high_watermark = progress.snapshot.high_watermark;
+    let mut is_truncated = false;
+    let select = |batches: &mut Vec<ServedBatch>| {
+        batches.retain(|batch| batch.end_offset <= high_watermark);
+        // Only the first batch of a read can exceed its limit, and only that of a response may.
+        is_truncated = total > 0 && total_bytes(batches) > remaining;
+        if is_truncated {
+            batches.clear();
         }
-        ReadResult::Empty => return Ok(progress.finish(None)),
-        ReadResult::Rejected(error) => return Ok(progress.finish(Some(error.to_error_response()))),
     };
-
-    let mut added = Vec::new();
-    let mut bytes = 0;
-    for batch in batches {
-        if batch.end_offset > progress.snapshot.high_watermark {
-            break;
-        }
-        let len = batch.bytes_len() as u64;
-        if bytes + len > remaining && total + bytes > 0 {
-            progress.done = true;
-            summary.is_truncated = true;
-            break;
-        }
-        bytes += len;
-        added.push(batch);
-    }
-
-    match reserved {
-        Some(reserved) => reservation.release(reserved.saturating_sub(bytes)),
-        None if bytes > 0 && !reservation.reserve(bytes).await? => {
+    let read_bytes = remaining.min(limits::FETCH_PARTITION_BYTES_MAX.into());
+    let added = match reservation.read(&handle, progress.offset, read_bytes, select).await? {
+        Read::Batches(batches) => batches,
+        Read::NoMemory => {
             summary.is_truncated = true;
             return Ok(progress.finish(None));
         }
-        None => {}
-    }
+        Read::Rejected(rejection) => return Ok(progress.finish(Some(rejection))),
+    };
+    summary.is_truncated |= is_truncated;
 
+    let bytes = total_bytes(&added);
     match added.last() {
         Some(last) => progress.offset = last.end_offset,
         None => progress.done = true,
@@ -317,55 +346,34 @@ pub(super) async fn read_for_subscription(
         Err(rejection) => return (ReadOutcome::Rejected(rejection), None),
     };
 
-    let mut reservation = PoolReservation::new(&broker);
-    let batches = match handle.read(request.offset, usize::try_from(bytes_max).unwrap_or(usize::MAX)) {
-        ReadResult::Cached(batches) => batches,
-        ReadResult::FromDisk(disk_read) => {
-            if let Err(rejection) = reservation.reserve(bytes_max.max(limits::STORED_BATCH_BYTES_MAX.into())).await {
-                return (ReadOutcome::Rejected(rejection), None);
+    let mut records = 0;
+    let mut oversized = None;
+    let select = |batches: &mut Vec<ServedBatch>| {
+        records = 0;
+        // Only the first batch of a read can exceed its limit.
+        oversized = batches.first().map(|first| first.bytes_len() as u64).filter(|len| credit_bytes(*len) > bytes_max);
+        batches.retain(|batch| {
+            let is_sent = oversized.is_none() && batch.end_offset <= snapshot.high_watermark && records < records_max;
+            if is_sent {
+                records = (records + batch.end_offset - batch.base_offset.max(request.offset)).min(records_max);
             }
-            match disk_read.await {
-                Ok(batches) => batches,
-                Err(error) => return (ReadOutcome::Rejected(error.to_error_response()), None),
-            }
-        }
-        ReadResult::Empty => return (ReadOutcome::Empty, None),
-        ReadResult::Rejected(error) => return (ReadOutcome::Rejected(error.to_error_response()), None),
+            is_sent
+        });
     };
 
-    let mut records = 0;
-    let mut bytes = 0;
-    let mut body = Vec::new();
-    for batch in batches {
-        let len = batch.bytes_len() as u64;
-        if batch.end_offset > snapshot.high_watermark || records == records_max {
-            break;
-        }
-        if bytes + len > bytes_max {
-            if body.is_empty() {
-                return (ReadOutcome::TooLarge { bytes: len }, None);
-            }
-            break;
-        }
-
-        bytes += len;
-        records = (records + batch.end_offset - batch.base_offset.max(request.offset)).min(records_max);
-        body.extend([batch.prefix, batch.rest]);
+    let mut reservation = PoolReservation::new(&broker);
+    let read_bytes = bytes_max.min(broker.response_pool.response_bytes_max());
+    let batches = match reservation.read(&handle, request.offset, read_bytes, select).await {
+        Ok(Read::Batches(batches)) => batches,
+        Ok(Read::NoMemory) => Vec::new(),
+        Ok(Read::Rejected(rejection)) | Err(rejection) => return (ReadOutcome::Rejected(rejection), None),
+    };
+    if batches.is_empty() {
+        return (oversized.map_or(ReadOutcome::Empty, |bytes| ReadOutcome::TooLarge { bytes }), None);
     }
 
-    if records == 0 {
-        return (ReadOutcome::Empty, None);
-    }
-
-    match &mut reservation.permit {
-        Some(permit) => permit.shrink(bytes),
-        None => {
-            if let Err(rejection) = reservation.reserve(bytes).await {
-                return (ReadOutcome::Rejected(rejection), None);
-            }
-        }
-    }
-
+    let bytes = total_bytes(&batches);
+    let body = batches.into_iter().flat_map(|batch| [batch.prefix, batch.rest]).collect();
     let delivery = api::Delivery {
         partition: partition_response(&request, Some(snapshot), None, bytes),
         records: u32::try_from(records).unwrap_or(u32::MAX),

@@ -37,6 +37,11 @@ pub(super) fn filtered_backlog_bytes(bytes: u64) -> u64 {
     bytes.max(limits::KIB.into())
 }
 
+/// Returns the byte credit that a delivery of this size uses.
+pub(super) fn credit_bytes(bytes: u64) -> u64 {
+    bytes.min(limits::DELIVERY_CREDIT_BYTES_MAX.into())
+}
+
 /// State of one push subscription.
 pub(super) struct Subscription {
     stream_id: StreamId,
@@ -273,7 +278,7 @@ impl SessionMachine {
         match outcome {
             ReadOutcome::Batches { records, bytes } => {
                 assert!(records > 0, "successful read should contain at least one record");
-                subscription.credit.complete_reservation(CreditAmount { records, bytes });
+                subscription.credit.complete_reservation(CreditAmount { records, bytes: credit_bytes(bytes) });
                 entry.request.offset += records;
                 subscription.unwritten_bytes += bytes;
                 subscription.ready.push_back(index);
@@ -282,7 +287,7 @@ impl SessionMachine {
             }
             ReadOutcome::Filtered { records, bytes, next_offset } => {
                 assert!(next_offset > entry.request.offset, "filtered read should check at least one record");
-                subscription.credit.complete_reservation(CreditAmount { records, bytes });
+                subscription.credit.complete_reservation(CreditAmount { records, bytes: credit_bytes(bytes) });
                 entry.request.offset = next_offset;
                 subscription.unwritten_bytes += filtered_backlog_bytes(bytes);
                 subscription.ready.push_back(index);
@@ -290,7 +295,7 @@ impl SessionMachine {
                 effects.push(Effect::Deliver { stream_id, subscription: id, index, records });
             }
             ReadOutcome::TooLarge { bytes } => {
-                entry.bytes_needed = bytes;
+                entry.bytes_needed = credit_bytes(bytes);
                 subscription.credit.complete_reservation(CreditAmount::default());
                 subscription.ready.push_back(index);
             }
@@ -327,7 +332,7 @@ impl SessionMachine {
             let (wake_at, epoch) = match classify_position(&entry.request, view.snapshot(&entry.request)) {
                 ReaderPosition::Behind(_) => {
                     let available = subscription.credit.available();
-                    // A dead letter's batch may be larger than the limit of a read.
+                    // A batch may be larger than the limit of a read.
                     let bytes = available.bytes.min(entry.bytes_needed.max(limits::FETCH_PARTITION_BYTES_MAX.into()));
                     let busy = subscription.reading.is_some() || subscription.unwritten_bytes >= UNWRITTEN_BYTES_MAX;
                     let lacks_bytes = bytes < entry.bytes_needed;

@@ -24,6 +24,6 @@ pub(crate) mod tests;
 pub use crate::released::wire::*;
 pub use frame::{BODY_BYTES_MAX, Frame, FrameError, HEADER_LEN, Header, MESSAGE_BYTES_MAX, VERSION};
 pub use stream::{
-    AdmissionCheck, Connection, FrameReceiver, FrameSender, FrameStream, MemoryConnection, StreamClosed,
+    AdmissionCheck, BadFrame, Connection, FrameReceiver, FrameSender, FrameStream, MemoryConnection, StreamClosed,
     memory_connection,
 };

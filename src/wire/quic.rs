@@ -13,8 +13,8 @@
 //! Not here: certificates (`tls`), and the admission of clients (`gateway`).
 
 use super::{
-    AdmissionCheck, Connection, Done, Frame, FrameError, FrameReceiver, FrameSender, FrameStream, HEADER_LEN, Header,
-    StreamClosed,
+    AdmissionCheck, BadFrame, Connection, Done, Frame, FrameError, FrameReceiver, FrameSender, FrameStream, HEADER_LEN,
+    Header, Kind, StreamClosed,
     stream::{WRITE_STALL_TIMEOUT, write_timeout_error},
 };
 use crate::{clock, limits, tls::ALPN_NATIVE};
@@ -216,6 +216,7 @@ impl QuicConnection {
             connection: self.connection.clone(),
             stream,
             is_writing: false,
+            has_timed_out: false,
             stall_timeout: WRITE_STALL_TIMEOUT,
         }
     }
@@ -234,6 +235,7 @@ impl QuicConnection {
             skipped: 0,
             last_received_at: clock::now(),
             stall_timeout: READ_STALL_TIMEOUT,
+            bad_frame: None,
         }
     }
 }
@@ -291,6 +293,7 @@ struct QuicSender {
     stream: quinn::SendStream,
     /// Whether a write is in progress, or was abandoned midway.
     is_writing: bool,
+    has_timed_out: bool,
     /// Longest time for which the peer may read nothing.
     stall_timeout: Duration,
 }
@@ -301,6 +304,7 @@ impl QuicSender {
         let mut remaining = &mut chunks[..];
         while !remaining.is_empty() {
             let Ok(written) = timeout(self.stall_timeout, self.stream.write_chunks(remaining)).await else {
+                self.has_timed_out = true;
                 let StreamClosed(reason) = write_timeout_error(self.stall_timeout);
                 self.connection.close(CLOSE_CODE_NORMAL, reason.as_bytes());
                 return Err(StreamClosed(reason));
@@ -317,6 +321,10 @@ impl QuicSender {
 }
 
 impl FrameSender for QuicSender {
+    fn has_timed_out(&self) -> bool {
+        self.has_timed_out
+    }
+
     fn send(&mut self, frames: Vec<Frame>) -> BoxFuture<'_, Result<(), StreamClosed>> {
         Box::pin(async move {
             self.is_writing = true;
@@ -382,6 +390,7 @@ struct QuicReceiver {
     last_received_at: Instant,
     /// Longest wait for more bytes of a partly received frame.
     stall_timeout: Duration,
+    bad_frame: Option<BadFrame>,
 }
 
 impl QuicReceiver {
@@ -423,12 +432,13 @@ impl QuicReceiver {
             }
         }
 
-        (self.current_frame, self.header_len, self.skipped) = (None, 0, 0);
-        if !admitted {
-            return Ok(Frame::new(header.correlation_id, Done {}));
-        }
         let payload = Bytes::from(std::mem::take(&mut self.buffer));
-        Frame::decode(header, payload).map_err(|e| self.close_malformed(&e))
+        let frame = match admitted {
+            true => Frame::decode(header, payload).map_err(|e| self.close_malformed(&e)),
+            false => Ok(Frame::new(header.correlation_id, Done {})),
+        };
+        (self.current_frame, self.header_len, self.skipped) = (None, 0, 0);
+        frame
     }
 
     /// Moves `count` bytes into a buffer that grows to the frame's length at most, and never far ahead of the bytes
@@ -484,24 +494,26 @@ impl QuicReceiver {
         (self.header_len + self.buffer.len() + self.skipped, HEADER_LEN + payload_len)
     }
 
-    fn handle_eof(&self) -> StreamClosed {
+    fn handle_eof(&mut self) -> StreamClosed {
         match self.progress() {
             (0, _) => StreamClosed("stream closed".into()),
             (found, expected) => self.close_malformed(&FrameError::Truncated { found, expected }),
         }
     }
 
-    fn close_stalled(&self) -> StreamClosed {
+    fn close_stalled(&mut self) -> StreamClosed {
         let (found, expected) = self.progress();
         let seconds = self.stall_timeout.as_secs();
         self.close(format!("read timed out: no data for {seconds} s after {found} of {expected} bytes of a frame"))
     }
 
-    fn close_malformed(&self, error: &FrameError) -> StreamClosed {
+    fn close_malformed(&mut self, error: &FrameError) -> StreamClosed {
         self.close(error.to_string())
     }
 
-    fn close(&self, reason: String) -> StreamClosed {
+    fn close(&mut self, reason: String) -> StreamClosed {
+        let kind = self.header[..self.header_len].get(1).and_then(|kind| Kind::from_u8(*kind));
+        self.bad_frame = Some(BadFrame { kind });
         self.connection.close(CLOSE_CODE_MALFORMED, reason.as_bytes());
         StreamClosed(reason)
     }
@@ -514,6 +526,10 @@ impl FrameReceiver for QuicReceiver {
 
     fn is_arriving(&self) -> bool {
         self.header_len > 0
+    }
+
+    fn bad_frame(&self) -> Option<BadFrame> {
+        self.bad_frame
     }
 
     fn set_gate(&mut self, check: AdmissionCheck) {

@@ -1,7 +1,7 @@
 //! The transport interface between a client and a gateway: a connection opens streams, and a stream carries frames both
 //! ways, in order. It is implemented by QUIC (`wire::quic`) and by in-memory channels (in-process clients, simulation).
 
-use super::{Done, Frame, Header};
+use super::{Done, Frame, Header, Kind};
 use crate::advice::{Advice, Reaction};
 use futures_util::future::BoxFuture;
 use std::{ops::Range, time::Duration};
@@ -45,6 +45,10 @@ pub(super) const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The sending half of a stream.
 pub trait FrameSender: Send + 'static {
+    /// Whether `send` has failed because the peer read nothing.
+    fn has_timed_out(&self) -> bool {
+        false
+    }
     /// Sends all frames in one write. Returns once they are handed to the transport, which bounds what it buffers;
     /// fails if the peer reads nothing for a minute.
     fn send(&mut self, frames: Vec<Frame>) -> BoxFuture<'_, Result<(), StreamClosed>>;
@@ -59,10 +63,21 @@ pub trait FrameReceiver: Send + 'static {
     fn is_arriving(&self) -> bool {
         false
     }
+    /// Returns the frame for which `receive` has closed the connection, if it did.
+    fn bad_frame(&self) -> Option<BadFrame> {
+        None
+    }
     /// Installs an admission check. It is called for each frame, in order, before the frame's first bytes are buffered,
     /// and again each time the buffer must grow. A rejected frame is discarded as it comes in, and `receive` returns
     /// [`Done`] without a body in its place; the caller must track which frames were rejected.
     fn set_gate(&mut self, check: AdmissionCheck);
+}
+
+/// A frame that was malformed, or whose rest did not arrive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BadFrame {
+    /// The kind of its message, if its header names a known one.
+    pub kind: Option<Kind>,
 }
 
 /// Admission check for a range of a frame's bytes that is about to be buffered; a range from 0 starts a new frame.

@@ -12,7 +12,7 @@ use crate::{
         records::{Disposition, LeasedRecordsToSend, RecordRules},
     },
     quota,
-    runtime::BytePermit,
+    runtime::{BytePermit, Claim},
     types::{QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicPartition},
 };
 use bytes::Bytes;
@@ -208,7 +208,8 @@ impl Acquisition {
         };
 
         let bytes = u32::try_from(records.body.iter().map(Bytes::len).sum::<usize>()).unwrap_or(u32::MAX);
-        match (self.broker.response_pool.try_acquire(bytes.into()), &mut self.response.permit) {
+        let reserved = self.broker.response_pool.try_reserve(bytes.into(), Claim::whole(bytes.into()));
+        match (reserved, &mut self.response.permit) {
             (Ok(reserved), Some(permit)) => permit.merge(reserved),
             (Ok(reserved), none) => *none = Some(reserved),
             (Err(pool_full), _) => {
@@ -256,6 +257,8 @@ impl Acquisition {
     /// records gets an empty grant if some are available.
     async fn lease(&mut self, queue: &PartitionQueue) -> Result<Option<(LeaseGrant, LeasedRecordsToSend)>, Refused> {
         let handle = &queue.handle;
+        let fair_bytes = usize::try_from(self.broker.response_pool.response_bytes_max()).unwrap_or(usize::MAX);
+        self.bytes_left = self.bytes_left.min(fair_bytes);
         self.connection.track_partition(handle);
         self.rules.queue_filter = parse_filter(queue.config.filter.as_deref().unwrap_or_default())?;
         let scan_end = handle.watermarks().high_watermark;

@@ -72,8 +72,8 @@ where
 pub struct Credit {
     /// Maximum number of records that are sent to the listener and not handled yet.
     pub records: u32,
-    /// Maximum number of bytes that are sent to the listener and not handled yet. Each subscription gets at least one
-    /// batch's worth ([`crate::limits::STORED_BATCH_BYTES_MAX`]), or a large batch could never be sent.
+    /// Maximum number of bytes that are sent to the listener and not handled yet. Each subscription gets at least
+    /// [`crate::limits::DELIVERY_CREDIT_BYTES_MAX`], and a larger batch counts as that much, so that any batch can be sent.
     pub bytes: u32,
 }
 

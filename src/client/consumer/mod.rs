@@ -158,7 +158,7 @@ impl ConsumerState {
     /// fetched again.
     fn start_listening(&self, credit: Credit) {
         let records = CreditLedger::new(credit.records, 1);
-        let bytes = CreditLedger::new(credit.bytes, limits::STORED_BATCH_BYTES_MAX);
+        let bytes = CreditLedger::new(credit.bytes, limits::DELIVERY_CREDIT_BYTES_MAX);
         *lock(&self.ledgers) = Some(CreditLedgers { records, bytes });
 
         let mut cursors = lock(&self.cursors);

@@ -9,6 +9,7 @@ use crate::{
         cluster::Route,
         pool::{lock, unexpected_response, unreachable_error},
     },
+    limits,
     types::{NodeId, TopicPartition},
     wire::{Frame, FrameStream, StreamClosed},
 };
@@ -153,11 +154,12 @@ fn handle_delivery(
     events: &mpsc::UnboundedSender<SubscriptionEvent>,
 ) {
     let response = delivery.partition;
-    shared.charge_credit_for_received_records(id, delivery.records, response.bytes);
+    let credit_bytes = response.bytes.min(limits::DELIVERY_CREDIT_BYTES_MAX);
+    shared.charge_credit_for_received_records(id, delivery.records, credit_bytes);
 
     let partition = TopicPartition { topic: response.topic, partition: response.partition };
     let Some((target, route)) = targets.get_mut(&partition) else {
-        return shared.free_credit_for_handled_records(id, delivery.records, response.bytes);
+        return shared.free_credit_for_handled_records(id, delivery.records, credit_bytes);
     };
 
     if let Some(rejection) = &response.error {

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     api::{InitProducer, Message},
-    batch::{Compression, partition_of_key},
+    batch::{Compression, HEADER_LEN, partition_of_key},
     clock, limits,
     types::{AckLevel, TopicId, TopicPartition},
 };
@@ -174,13 +174,27 @@ impl Producer {
     /// # Errors
     /// - [`SendError::Lookup`] or [`SendError::UnknownPartition`] if the topic or partition cannot be found.
     /// - [`SendError::TooLarge`] or [`SendError::Record`] if the record does not fit into the buffer or into a batch.
+    ///   A batch holds 1 MiB, unless the topic's `max.batch.bytes` is higher.
     /// - [`SendError::Closed`] if the producer or its client is closed.
     ///
     /// Delivery errors are reported by the [`Receipt`].
     pub async fn send(&self, record: Record) -> Result<Receipt, SendError> {
         self.required_buffer_bytes(&record)?;
         let topic = self.lookup_topic(&record).await?;
-        self.send_to(topic, record).await
+        let bytes = record.estimated_size() + HEADER_LEN;
+        if bytes <= limits::BATCH_BYTES_MAX as usize || bytes <= window::batch_bytes_max(&topic) as usize {
+            return self.send_to(topic, record).await;
+        }
+
+        // The topic's limit may have been raised since its lookup.
+        let cluster = &self.state.client.cluster;
+        cluster.request_refresh();
+        match self.send_to(topic, record.clone()).await {
+            Err(SendError::Record(_)) if cluster.refresh().await.is_ok() => {
+                self.send_to(self.lookup_topic(&record).await?, record).await
+            }
+            result => result,
+        }
     }
 
     /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the entire buffer, or

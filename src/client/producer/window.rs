@@ -23,6 +23,7 @@ use crate::{
     api::{Code, Produced, Refused},
     batch::{Batch, BuildError, Builder, Compression, Producer, Record, RecordHeader},
     client::{ProduceError, SendError, Topic, cluster::Route},
+    limits,
     types::ProducerId,
 };
 use bytes::Bytes;
@@ -141,6 +142,8 @@ pub(super) struct SendWindow {
     /// Settings in effect: `configured`, adjusted to the topic's compression and batch size limit.
     settings: BatchSettings,
     topic: Arc<Topic>,
+    /// The topic's `max.batch.bytes`.
+    batch_bytes_max: u32,
     destination: Arc<Destination>,
     unreported: Arc<UnreportedFailures>,
     closed: bool,
@@ -165,6 +168,7 @@ impl SendWindow {
         Self {
             settings: effective_settings(&configured, &destination.topic),
             configured,
+            batch_bytes_max: batch_bytes_max(&destination.topic),
             topic: destination.topic.clone(),
             destination,
             unreported,
@@ -184,6 +188,7 @@ impl SendWindow {
     pub(super) fn update_topic(&mut self, topic: &Arc<Topic>) {
         if !Arc::ptr_eq(&self.topic, topic) {
             self.settings = effective_settings(&self.configured, topic);
+            self.batch_bytes_max = batch_bytes_max(topic);
             self.topic = topic.clone();
         }
     }
@@ -210,7 +215,10 @@ impl SendWindow {
         });
         if !fits {
             let mut builder = Builder::new(self.settings.compression.unwrap_or_default());
-            builder.recompress_to_fit(self.settings.recompress);
+            builder.allow_batch_bytes(self.batch_bytes_max);
+            if self.settings.recompress {
+                builder.recompress_to_fit();
+            }
             push_record(&mut builder, record)?;
             if let Some(entry) = self.entries.back_mut() {
                 entry.closed = true;
@@ -710,13 +718,19 @@ pub(super) enum ResponseSummary {
 /// Returns the producer's settings adjusted to a topic: the topic's compression if the producer sets none, and a batch
 /// size of at most the topic's `max.batch.bytes`.
 fn effective_settings(configured: &BatchSettings, topic: &Topic) -> BatchSettings {
-    let topic_setting = |name| topic.settings.iter().find(|(key, _)| key == name).map(|(_, value)| value);
     let mut settings = configured.clone();
-    settings.compression = settings.compression.or_else(|| topic_setting("compression")?.parse().ok());
-    if let Some(max_bytes) = topic_setting("max.batch.bytes").and_then(|max_bytes| max_bytes.parse().ok()) {
-        settings.batch_bytes = settings.batch_bytes.min(max_bytes);
-    }
+    settings.compression = settings.compression.or_else(|| topic_setting(topic, "compression")?.parse().ok());
+    settings.batch_bytes = settings.batch_bytes.min(batch_bytes_max(topic) as usize);
     settings
+}
+
+/// Returns the topic's `max.batch.bytes`.
+pub(super) fn batch_bytes_max(topic: &Topic) -> u32 {
+    topic_setting(topic, "max.batch.bytes").and_then(|bytes| bytes.parse().ok()).unwrap_or(limits::BATCH_BYTES_MAX)
+}
+
+fn topic_setting<'a>(topic: &'a Topic, name: &str) -> Option<&'a str> {
+    topic.settings.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
 }
 
 fn build_batch(records: &[Record], compression: Compression, producer: Option<Producer>) -> Result<Batch, BuildError> {

@@ -11,6 +11,8 @@ use std::rc::Rc;
 /// A Kafka API that clients may use, with its range of versions.
 pub(in crate::gateway) struct ApiSpec {
     pub(in crate::gateway) key: i16,
+    /// The name of the request's type, which ends in `Request`.
+    name: &'static str,
     pub(super) min_version: i16,
     pub(super) max_version: i16,
     /// The kind of native request that needs the same access right as this Kafka request.
@@ -21,7 +23,7 @@ macro_rules! apis {
     ($($(#[$doc:meta])* $list:ident { $($key:literal $request:ident $oldest:literal $newest:literal as $kind:ident,)* })*) => {
         $($(#[$doc])*
         pub(in crate::gateway) const $list: &[ApiSpec] =
-            &[$(ApiSpec { key: $key, min_version: $oldest, max_version: $newest, kind: Kind::$kind }),*];)*
+            &[$(ApiSpec { key: $key, name: stringify!($request), min_version: $oldest, max_version: $newest, kind: Kind::$kind }),*];)*
 
         async fn dispatch_by_key(client: &Rc<Client>, call: RawRequest) -> PendingResponse {
             match call.api_key {
@@ -109,6 +111,14 @@ fn find_api(key: i16, version: i16) -> Option<&'static ApiSpec> {
     })
 }
 
+/// Returns the name of an API, for the log.
+pub(super) fn api_name(key: i16) -> String {
+    match SUPPORTED.iter().chain(UNSUPPORTED).find(|spec| spec.key == key) {
+        Some(spec) => spec.name.trim_end_matches("Request").to_owned(),
+        None => format!("API key {key}"),
+    }
+}
+
 /// Returns the size limit of a request's frame, in bytes. The limit does not depend on earlier requests: a client that
 /// knows the versions from another connection may start with any request, and would retry a rejected one forever.
 pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
@@ -124,7 +134,9 @@ pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
 pub(super) async fn dispatch(client: &Rc<Client>, raw: RawRequest) -> PendingResponse {
     let RawRequest { api_key: key, version, .. } = raw;
     let Some(spec) = find_api(key, version) else {
-        return close_connection_with(format!("unsupported request: API key {key}, version {version}"));
+        return close_connection_with(
+            "unsupported request or version; upgrade the client, or let it negotiate versions with ApiVersions",
+        );
     };
     match client.broker.caller().check_permission(spec.kind) {
         // An administrative request is denied item by item, in `Client::call_broker`: its client expects a code for

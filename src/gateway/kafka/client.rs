@@ -4,6 +4,7 @@ use super::{
     error::{ApiError, ErrorCode, ErrorScope},
     group_id,
     produce::sequences::SequenceTracker,
+    redirect::Redirector,
     wire::StrBytes,
 };
 use crate::{
@@ -31,8 +32,9 @@ pub(super) struct Client {
     pub(super) broker: Broker,
     pub(super) env: Env,
     pub(super) sequences: RefCell<SequenceTracker>,
+    pub(super) redirector: Redirector,
     /// The index of the Kafka listener that the client connected to. For other nodes, the client is given the listener
-    /// with the same index.
+    /// with the same name.
     listener_index: usize,
     /// The actor that holds the connection's waiting fetches; started by the first fetch.
     session: OnceCell<Session>,
@@ -47,7 +49,14 @@ pub(super) struct Endpoint {
 
 impl Client {
     pub(super) fn new(broker: Broker, env: Env, listener_index: usize) -> Self {
-        Self { broker, env, sequences: RefCell::default(), listener_index, session: OnceCell::new() }
+        Self {
+            broker,
+            env,
+            sequences: RefCell::default(),
+            redirector: Redirector::default(),
+            listener_index,
+            session: OnceCell::new(),
+        }
     }
 
     /// Returns the connection's consumer session, starting it on first use.

@@ -3,15 +3,16 @@
 use super::{
     apis,
     client::Client,
-    frames::FrameReader,
-    handler::{CloseReason, EncodedResponse, PendingResponse},
+    frames::{ClientFault, Closed, FrameReader, IDLE_TIMEOUT},
+    handler::{EncodedResponse, PendingResponse},
     wire,
 };
 use crate::{
     auth::Caller,
-    gateway::{Gateway, clients::ConnectionSlot},
+    gateway::{Gateway, bad_input::BadInput, clients::ConnectionSlot},
     limits,
-    runtime::Phase,
+    quota::Pools,
+    runtime::{BytePermit, Phase},
 };
 use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
@@ -34,6 +35,9 @@ const METADATA_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum buffers in one vectored write: Linux's `IOV_MAX`. A fetched batch takes two.
 const IO_SLICES_MAX: usize = 1_024;
 
+/// The API key and version of a request, with its response.
+type QueuedResponse = ((i16, i16), PendingResponse);
+
 impl Gateway {
     /// Serves a connection on the current thread until it closes. `slot` counts it against the node's connection limit,
     /// and `listener_index` is the index of its listener among the node's Kafka listeners.
@@ -41,28 +45,51 @@ impl Gateway {
         self,
         stream: S,
         slot: ConnectionSlot,
-        caller: Caller,
+        mut caller: Caller,
         listener_index: usize,
     ) where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let from = caller.address.clone();
-        let CloseReason(reason) = self.run_kafka_connection(stream, slot, caller, listener_index).await;
-        tracing::debug!(from, reason, "Kafka connection closed");
+        let Closed { reason, fault } = self.run_kafka_connection(stream, slot, &mut caller, listener_index).await;
+        // A node that cannot serve sends its clients away through no fault of theirs.
+        let is_serving = || self.0.phases.current() < Phase::Closing && self.0.broker.node_fault().is_none();
+        let Some(ClientFault { request, client }) = fault.filter(|_| is_serving()) else {
+            return tracing::debug!(from = caller.address, reason, "Kafka connection closed");
+        };
+
+        let name = request.map(|(key, _)| apis::api_name(key));
+        let input = BadInput {
+            protocol: "kafka",
+            address: &caller.address,
+            client: client.as_ref().unwrap_or(&caller.client),
+            request: name.as_deref(),
+            version: request.map(|(_, version)| version.into()),
+            reason: &reason,
+        };
+        self.0.clients.record_bad_input("bad_input", &input);
     }
 
     async fn run_kafka_connection<S>(
-        self,
+        &self,
         stream: S,
         mut slot: ConnectionSlot,
-        mut caller: Caller,
+        caller: &mut Caller,
         listener_index: usize,
-    ) -> CloseReason
+    ) -> Closed
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
         let (reader, writer) = tokio::io::split(stream);
-        let mut frames = FrameReader::new(reader, self.0.pools.for_connection());
+        let pools = self.0.pools.for_connection();
+        let mut frames = FrameReader::new(reader, pools.clone());
+        tokio::select! {
+            biased;
+            arrived = frames.wait_for_request() => if let Err(closed) = arrived {
+                return closed;
+            },
+            () = slot.silence_expired(IDLE_TIMEOUT) => return Closed::ordinary("idle timeout: no first request"),
+            () = self.0.phases.wait_for(Phase::Closing) => return Closed::ordinary("this node is shutting down"),
+        }
         let first = match frames.read_request().await {
             Ok(first) => first,
             Err(reason) => return reason,
@@ -70,26 +97,30 @@ impl Gateway {
 
         match wire::client_id(first.frame.clone()) {
             Ok(name) => caller.client = name.unwrap_or_default().to_string(),
-            Err(error) => return format!("failed to decode the header of the first request: {error}").into(),
+            Err(error) => {
+                let reason = format!("failed to decode the header of the first request: {error}");
+                return Closed::rejected(Some((first.api_key, first.version)), reason);
+            }
         }
         if let Err(refused) = slot.set_client_name(&caller.client) {
             self.0.clients.record_rejection("hello", &caller.address, &refused.message);
-            return refused.message.into();
+            return Closed::ordinary(refused.message);
         }
 
         // A client that is told its topics do not exist forgets them and its positions, so wait for metadata first.
         if timeout(METADATA_WAIT_TIMEOUT, self.0.broker.wait_for_metadata()).await.is_err() {
-            return "timed out waiting for cluster metadata".into();
+            return Closed::ordinary("timed out waiting for cluster metadata");
         }
 
-        let client = Rc::new(Client::new(self.0.broker.for_caller(caller), self.0.env.clone(), listener_index));
+        let client = Rc::new(Client::new(self.broker_for(caller.clone(), &pools), self.0.env.clone(), listener_index));
         let (response_sender, responses) = mpsc::channel(IN_FLIGHT_REQUESTS_MAX);
         let reader_client = client.clone();
         let reading = async move {
             let mut request = first;
             loop {
-                if response_sender.send(apis::dispatch(&reader_client, request).await).await.is_err() {
-                    return CloseReason("response writer stopped".into());
+                let api = (request.api_key, request.version);
+                if response_sender.send((api, apis::dispatch(&reader_client, request).await)).await.is_err() {
+                    return Closed::ordinary("response writer stopped");
                 }
                 request = match frames.read_request().await {
                     Ok(request) => request,
@@ -97,25 +128,25 @@ impl Gateway {
                 };
             }
         };
-        let mut writing = std::pin::pin!(write_responses(writer, responses));
+        let mut writing = std::pin::pin!(write_responses(writer, responses, &pools));
 
         let reason = tokio::select! {
             biased;
             () = self.0.phases.wait_for(Phase::Closing) => {
                 client.existing_session().inspect(|session| session.drain());
-                CloseReason("this node is shutting down".into())
+                Closed::ordinary("this node is shutting down")
             }
             reason = &mut writing => return close_session(&client, reason),
             reason = reading => reason,
         };
 
         // Pending requests get their responses even if the client has stopped sending.
-        let _ = timeout(CLOSE_TIMEOUT, writing).await;
-        close_session(&client, reason)
+        let rejected = timeout(CLOSE_TIMEOUT, writing).await.ok().filter(|closed| closed.fault.is_some());
+        close_session(&client, rejected.unwrap_or(reason))
     }
 }
 
-fn close_session(client: &Client, reason: CloseReason) -> CloseReason {
+fn close_session(client: &Client, reason: Closed) -> Closed {
     client.existing_session().inspect(|session| session.close());
     reason
 }
@@ -123,87 +154,102 @@ fn close_session(client: &Client, reason: CloseReason) -> CloseReason {
 /// Responses that are sent together in one write.
 #[derive(Default)]
 struct WriteBatch {
-    responses: Vec<EncodedResponse>,
+    chunks: VecDeque<Bytes>,
     bytes: usize,
+    permit: Option<BytePermit>,
 }
 
 impl WriteBatch {
     fn add(&mut self, response: Option<EncodedResponse>) {
-        self.bytes += response.iter().flat_map(|response| &response.chunks).map(Bytes::len).sum::<usize>();
-        self.responses.extend(response);
+        let Some(EncodedResponse { chunks, permit }) = response else { return };
+        self.bytes += chunks.iter().map(Bytes::len).sum::<usize>();
+        self.chunks.extend(chunks.into_iter().filter(|chunk| !chunk.is_empty()));
+        match (&mut self.permit, permit) {
+            (Some(held), Some(permit)) => held.merge(permit),
+            (held @ None, permit) => *held = permit,
+            (Some(_), None) => {}
+        }
+    }
+
+    /// Writes all chunks, and releases the memory of each as soon as it is written.
+    async fn write(mut self, writer: &mut (impl AsyncWrite + Unpin)) -> Result<(), Closed> {
+        let stalled = |_| Closed::rejected(None, "write timed out: client is not reading responses");
+        let failed = |error| Closed::ordinary(format!("failed to write response: {error}"));
+
+        // A chunk keeps all its memory until its last byte is written.
+        let mut front_written = 0;
+        while !self.chunks.is_empty() {
+            let slices: Vec<_> = self.chunks.iter().take(IO_SLICES_MAX).map(|chunk| IoSlice::new(chunk)).collect();
+            let written = timeout(WRITE_STALL_TIMEOUT, writer.write_vectored(&slices)).await;
+            let mut written = written.map_err(stalled)?.map_err(failed)?;
+            if written == 0 {
+                return Err(Closed::ordinary("connection closed by client"));
+            }
+
+            while let Some(chunk) = self.chunks.front_mut().filter(|_| written > 0) {
+                let consumed = written.min(chunk.len());
+                written -= consumed;
+                front_written += consumed;
+                chunk.advance(consumed);
+                if chunk.is_empty() {
+                    self.chunks.pop_front();
+                    self.bytes -= std::mem::take(&mut front_written);
+                }
+            }
+            if let Some(permit) = &mut self.permit {
+                permit.shrink(self.bytes as u64);
+            }
+        }
+
+        // TLS buffers the last bytes until they are flushed.
+        timeout(WRITE_STALL_TIMEOUT, writer.flush()).await.map_err(stalled)?.map_err(failed)
     }
 }
 
 /// Sends responses in the order of their requests, until there are no more or one of them closes the connection.
 async fn write_responses(
     mut writer: impl AsyncWrite + Unpin,
-    mut responses: mpsc::Receiver<PendingResponse>,
-) -> CloseReason {
-    let mut next: Option<PendingResponse> = None;
+    mut responses: mpsc::Receiver<QueuedResponse>,
+    pools: &Pools,
+) -> Closed {
+    let mut next: Option<QueuedResponse> = None;
     loop {
-        let response = match next.take() {
+        let (api, response) = match next.take() {
             Some(response) => response,
             None => match responses.recv().await {
                 Some(response) => response,
-                None => return CloseReason("request reader stopped".into()),
+                None => return Closed::ordinary("request reader stopped"),
             },
         };
 
         let mut batch = WriteBatch::default();
-        let mut reason = None;
+        let mut closed = None;
         match response.await {
             Ok(reply) => batch.add(reply),
-            Err(error) => reason = Some(error),
+            Err(reason) => closed = Some(Closed::rejected(Some(api), reason)),
         }
 
-        while reason.is_none() && batch.bytes < limits::WRITER_YIELD_BYTES {
-            let Ok(mut pending) = responses.try_recv() else { break };
+        while closed.is_none() && batch.bytes < limits::WRITER_YIELD_BYTES {
+            let Ok((api, mut pending)) = responses.try_recv() else { break };
             match (&mut pending).now_or_never() {
                 Some(Ok(reply)) => batch.add(reply),
-                Some(Err(error)) => reason = Some(error),
+                Some(Err(reason)) => closed = Some(Closed::rejected(Some(api), reason)),
                 None => {
-                    next = Some(pending);
+                    next = Some((api, pending));
                     break;
                 }
             }
         }
 
-        let chunks = batch.responses.iter_mut().flat_map(|reply| std::mem::take(&mut reply.chunks)).collect();
-        if let Err(error) = write_chunks(&mut writer, chunks).await {
-            return error;
+        match pools.watch_send(batch.bytes, batch.write(&mut writer)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(failed)) => return closed.unwrap_or(failed),
+            Err(evicted) => return Closed::rejected(Some(api), evicted.to_string()),
         }
-        if let Some(reason) = reason {
+        if let Some(closed) = closed {
             let _ = timeout(CLOSE_TIMEOUT, writer.shutdown()).await;
-            return reason;
+            return closed;
         }
-    }
-}
-
-async fn write_chunks(writer: &mut (impl AsyncWrite + Unpin), mut chunks: VecDeque<Bytes>) -> Result<(), CloseReason> {
-    chunks.retain(|chunk| !chunk.is_empty());
-    while !chunks.is_empty() {
-        let slices: Vec<_> = chunks.iter().take(IO_SLICES_MAX).map(|chunk| IoSlice::new(chunk)).collect();
-        let mut sent = match timeout(WRITE_STALL_TIMEOUT, writer.write_vectored(&slices)).await {
-            Ok(Ok(0)) => return Err("connection closed by client".into()),
-            Ok(Ok(sent)) => sent,
-            Ok(Err(error)) => return Err(format!("failed to write response: {error}").into()),
-            Err(_) => return Err("write timed out: client is not reading responses".into()),
-        };
-
-        while let Some(chunk) = chunks.front_mut().filter(|_| sent > 0) {
-            let consumed = sent.min(chunk.len());
-            sent -= consumed;
-            chunk.advance(consumed);
-            if chunk.is_empty() {
-                chunks.pop_front();
-            }
-        }
-    }
-
-    // TLS buffers the last bytes until they are flushed.
-    match timeout(WRITE_STALL_TIMEOUT, writer.flush()).await {
-        Ok(flushed) => flushed.map_err(|error| format!("failed to flush responses: {error}").into()),
-        Err(_) => Err("write timed out: client is not reading responses".into()),
     }
 }
 
@@ -233,10 +279,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn kafka_connection_is_closed_when_flushing_its_last_response_times_out() {
-        let (pending, responses) = mpsc::channel::<PendingResponse>(1);
-        let response = EncodedResponse { chunks: vec![Bytes::from_static(b"answer")], _permit: None };
-        pending.try_send(std::future::ready(Ok(Some(response))).boxed_local()).ok().unwrap();
-        let reason = timeout(Duration::from_secs(3_600), write_responses(StalledWriter, responses)).await;
-        assert_eq!(reason.unwrap().0, "write timed out: client is not reading responses");
+        let (pending, responses) = mpsc::channel::<QueuedResponse>(1);
+        let response = EncodedResponse { chunks: vec![Bytes::from_static(b"answer")], permit: None };
+        pending.try_send(((3, 1), std::future::ready(Ok(Some(response))).boxed_local())).ok().unwrap();
+        let pools = Pools::new(&Default::default());
+        let reason = timeout(Duration::from_secs(3_600), write_responses(StalledWriter, responses, &pools)).await;
+        assert_eq!(reason.unwrap().reason, "write timed out: client is not reading responses");
     }
 }

@@ -6,11 +6,13 @@ use super::{
     client::{Client, to_broker_id, to_kafka_epoch, to_kafka_offset},
     error::{ErrorCode, ErrorScope},
     handler::{CloseReason, EncodedResponse, PendingResponse, RawRequest, RequestHandler},
+    metering,
     offset_for_leader_epoch::end_of_epoch,
     wire::{FetchRequest, fetch_request::FetchPartition},
 };
 use crate::{
     api::{self, Code, OffsetQuery, Refused},
+    clock,
     runtime::{BytePermit, ReplySlot},
     types::{NodeId, Position, TopicId, TopicPartition},
 };
@@ -51,11 +53,12 @@ async fn handle_fetch(
     correlation_id: i32,
     request: FetchRequest,
 ) -> Result<Option<EncodedResponse>, CloseReason> {
+    let received = clock::now();
     if request.session_id != 0 && request.session_epoch > 0 {
         // Kafka's fetch sessions are never opened: this error makes the client fall back from an incremental fetch to a
         // full one.
         let chunks = encode::encode_response(correlation_id, version, 0, ErrorCode::FetchSessionIdNotFound, &mut [])?;
-        return Ok(Some(EncodedResponse { chunks, _permit: None }));
+        return Ok(Some(EncodedResponse { chunks, permit: None }));
     }
 
     let unsigned = |n: i32| u32::try_from(n).unwrap_or(0);
@@ -117,8 +120,11 @@ async fn handle_fetch(
     for data in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
         fill_partition_data(client, version, data, &mut results);
     }
+    let mut errors = topics.iter().flat_map(|topic| &topic.partitions).map(|data| i16::from(data.error));
+    metering::record(client, metering::FETCH, received, errors.find(|code| *code != 0));
+
     let chunks = encode::encode_response(correlation_id, version, throttle_ms, ErrorCode::None, &mut topics)?;
-    Ok(Some(EncodedResponse { chunks, _permit: permit }))
+    Ok(Some(EncodedResponse { chunks, permit }))
 }
 
 /// The reason why no records are read for a partition of a fetch.

@@ -1,132 +1,203 @@
-//! Reading length-prefixed frames from the socket, allocating only as bytes arrive. The bytes are first reserved in one
-//! of the node's memory pools, of which each connection may hold only a share.
+//! Reading length-prefixed frames from the socket. A frame's bytes are reserved in one of the node's memory pools before
+//! they are buffered, in steps that follow the pace of the client.
 
 use super::{
     apis::{PRODUCE, frame_bytes_max},
     handler::{CloseReason, RawRequest},
+    wire,
 };
 use crate::{
-    limits,
+    clock, limits,
     quota::Pools,
-    runtime::{BytePermit, BytePool},
+    runtime::{BytePermit, BytePool, Claim, is_slow_transfer},
 };
 use bytes::{BufMut, BytesMut};
-use std::{io, time::Duration};
+use std::{cell::Cell, io, time::Duration};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, BufReader},
+    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader},
     time::timeout,
 };
 
 /// Bytes of a request's first fields: API key, version and correlation id.
 const HEADER_PREFIX_BYTES: usize = 8;
-/// Largest step by which a frame's buffer grows, so that memory follows the bytes received.
-const BUFFER_STEP_BYTES: usize = 256 << 10;
-/// Bytes reserved from a pool at a time, enough for nearly any frame in one step: connections that each hold a part of
-/// what they need would block one another.
-const RESERVE_STEP_BYTES: usize = limits::BATCH_BYTES_MAX as usize + (64 << 10);
 /// Bytes of a frame that must arrive before more pool memory is reserved, so that a length prefix alone holds almost
 /// none.
 const INITIAL_RESERVE_BYTES: usize = 4 << 10;
-/// Interval at which a connection that has used up its share of a pool tries again.
-const MEMORY_QUOTA_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// Longest wait for the first request of a new connection.
-const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest idle time between two requests: the default of Kafka's `connections.max.idle.ms`.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Longest wait for the next bytes of a partly received frame.
+/// Largest part of a frame that is read with one timeout, and after which the client's pace is measured, in bytes.
+const READ_STEP_BYTES: usize = 256 << 10;
+/// Longest idle time before a request: the default of Kafka's `connections.max.idle.ms`.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Longest wait for the next part of a partly received frame.
 const PARTIAL_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest wait for capacity in a frame's pool. Meanwhile the socket's buffers fill up, which slows the client.
-const MEMORY_RESERVATION_TIMEOUT: Duration = Duration::from_secs(10);
+const MEMORY_RESERVATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The end of a connection.
+#[derive(Debug)]
+pub(super) struct Closed {
+    pub(super) reason: String,
+    /// Present if the node closes the connection because of its client.
+    pub(super) fault: Option<ClientFault>,
+}
+
+/// What is known of the request for which a connection is closed.
+#[derive(Debug, Default)]
+pub(super) struct ClientFault {
+    /// The request's API key and version.
+    pub(super) request: Option<(i16, i16)>,
+    /// The client id, if the request could not be read completely.
+    pub(super) client: Option<String>,
+}
+
+impl Closed {
+    /// Describes an end that needs no attention.
+    pub(super) fn ordinary(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), fault: None }
+    }
+
+    /// Describes an end that the client has caused, by the request with this API key and version if one is known.
+    pub(super) fn rejected(request: Option<(i16, i16)>, reason: impl Into<CloseReason>) -> Self {
+        Self { reason: reason.into().0, fault: Some(ClientFault { request, client: None }) }
+    }
+}
 
 /// Reader of a connection's request frames.
 pub(super) struct FrameReader<R> {
     reader: BufReader<R>,
     pools: Pools,
-    is_first: bool,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub(super) fn new(reader: R, pools: Pools) -> Self {
-        Self { reader: BufReader::with_capacity(4 << 10, reader), pools, is_first: true }
+        Self { reader: BufReader::with_capacity(4 << 10, reader), pools }
+    }
+
+    /// Waits for the first byte of the next request, without a timeout.
+    pub(super) async fn wait_for_request(&mut self) -> Result<(), Closed> {
+        match self.reader.fill_buf().await {
+            Ok([]) => Err(Closed::ordinary("connection closed by client")),
+            Ok(_) => Ok(()),
+            Err(error) => Err(read_error(&error)),
+        }
     }
 
     /// Reads the next request.
-    pub(super) async fn read_request(&mut self) -> Result<RawRequest, CloseReason> {
-        let idle_timeout = if self.is_first { FIRST_REQUEST_TIMEOUT } else { IDLE_TIMEOUT };
-        let len = match timeout(idle_timeout, self.reader.read_i32()).await {
-            Ok(Ok(len)) => len,
-            Ok(Err(error)) => return Err(read_error(&error)),
-            Err(_) => return Err(format!("idle timeout: no request for {} s", idle_timeout.as_secs()).into()),
-        };
-        let len = usize::try_from(len)
-            .ok()
-            .filter(|len| (HEADER_PREFIX_BYTES..=limits::FRAME_BODY_BYTES_MAX as usize).contains(len));
-        let len = len.ok_or("invalid frame length")?;
+    pub(super) async fn read_request(&mut self) -> Result<RawRequest, Closed> {
+        let idle = |_| Closed::ordinary(format!("idle timeout: no request for {} s", IDLE_TIMEOUT.as_secs()));
+        timeout(IDLE_TIMEOUT, self.wait_for_request()).await.map_err(idle)??;
 
         let mut bytes = BytesMut::with_capacity(HEADER_PREFIX_BYTES);
-        self.fill(&mut bytes, HEADER_PREFIX_BYTES).await?;
-        let i16_at = |at: usize| i16::from_be_bytes([bytes[at], bytes[at + 1]]);
-        let key = i16_at(0);
-        let version = i16_at(2);
-        let correlation_id = i32::from_be_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
+        match self.read_frame(&mut bytes).await {
+            Ok(permit) => {
+                let (api_key, version) = api_of(&bytes);
+                let correlation_id = i32::from_be_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
+                Ok(RawRequest { api_key, version, correlation_id, frame: bytes.freeze(), permit })
+            }
+            Err(mut closed) => {
+                if let Some(fault) = closed.fault.as_mut().filter(|_| bytes.len() >= HEADER_PREFIX_BYTES) {
+                    fault.request = Some(api_of(&bytes));
+                    bytes.truncate(INITIAL_RESERVE_BYTES);
+                    bytes.extend_from_slice(self.reader.buffer());
+                    fault.client = wire::client_id(bytes.freeze()).ok().flatten().map(|id| id.to_string());
+                }
+                Err(closed)
+            }
+        }
+    }
 
+    /// Reads a frame without its length prefix into `bytes`, and returns the reservation of its memory.
+    async fn read_frame(&mut self, bytes: &mut BytesMut) -> Result<BytePermit, Closed> {
+        self.fill(bytes, size_of::<u32>()).await?;
+        let len = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize;
+        if !(HEADER_PREFIX_BYTES..=limits::FRAME_BODY_BYTES_MAX as usize).contains(&len) {
+            let max = limits::FRAME_BODY_BYTES_MAX;
+            return Err(Closed::rejected(None, format!("invalid frame length {len} (max {max})")));
+        }
+
+        bytes.clear();
+        self.fill(bytes, HEADER_PREFIX_BYTES).await?;
+        let (key, version) = api_of(bytes);
         let max = frame_bytes_max(key, version) as usize;
         if len > max {
-            return Err(format!("request with API key {key} is too large: {len} bytes (max {max})").into());
+            return Err(Closed::rejected(None, format!("request is too large: {len} bytes (max {max})")));
         }
 
         let pool = if key == PRODUCE { self.pools.produce.clone() } else { self.pools.control.clone() };
-        let mut permit = reserve_frame_memory(&pool, len.min(INITIAL_RESERVE_BYTES), 0).await?;
-        self.fill(&mut bytes, len.min(INITIAL_RESERVE_BYTES)).await?;
-        while bytes.len() < len {
-            let step = (len - bytes.len()).min(BUFFER_STEP_BYTES);
-            if bytes.len() + step > usize::try_from(permit.bytes()).unwrap_or(usize::MAX) {
-                let more =
-                    reserve_frame_memory(&pool, (len - bytes.len()).min(RESERVE_STEP_BYTES), permit.bytes()).await?;
-                permit.merge(more);
-            }
-            let end = bytes.len() + step;
-            self.fill(&mut bytes, end).await?;
-        }
+        let reserved = Cell::new(0);
+        let body = self.read_body(bytes, len, &pool, &reserved);
+        let watched = pool.watch_receive(|| reserved.get() as u64, body).await;
+        watched.map_err(|evicted| Closed::rejected(None, evicted.to_string()))?
+    }
 
-        self.is_first = false;
-        Ok(RawRequest { api_key: key, version, correlation_id, frame: bytes.freeze(), permit })
+    /// Reads until `bytes` has `len` bytes. `reserved` is kept at the number of bytes that the returned permit covers.
+    async fn read_body(
+        &mut self,
+        bytes: &mut BytesMut,
+        len: usize,
+        pool: &BytePool,
+        reserved: &Cell<usize>,
+    ) -> Result<BytePermit, Closed> {
+        let initial = len.min(INITIAL_RESERVE_BYTES);
+        let mut permit = reserve(pool, initial, Claim::whole(initial as u64)).await?;
+        reserved.set(initial);
+
+        // Waits for memory do not count against the client's pace.
+        let mut elapsed = Duration::ZERO;
+        loop {
+            bytes.reserve(reserved.get() - bytes.len());
+            let started = clock::now();
+            let end = reserved.get().min(bytes.len() + READ_STEP_BYTES);
+            self.fill(bytes, end).await?;
+            elapsed += started.elapsed();
+            pool.record_pace(end as u64, elapsed);
+
+            if end == len {
+                return Ok(permit);
+            }
+            if end == reserved.get() {
+                let claim =
+                    Claim { total: len as u64, held: end as u64, is_slow: is_slow_transfer(end as u64, elapsed) };
+                let step = usize::try_from(pool.request_step_bytes(claim)).unwrap_or(usize::MAX).min(len - end);
+                if !permit.is_overdrawn() {
+                    permit.merge(reserve(pool, step, claim).await?);
+                }
+                reserved.set(end + step);
+            }
+        }
     }
 
     /// Reads from the socket until `bytes` is `end` bytes long.
-    async fn fill(&mut self, bytes: &mut BytesMut, end: usize) -> Result<(), CloseReason> {
-        bytes.reserve(end - bytes.len());
-        while bytes.len() < end {
-            let remaining = end - bytes.len();
-            match timeout(PARTIAL_FRAME_TIMEOUT, self.reader.read_buf(&mut (&mut *bytes).limit(remaining))).await {
-                Ok(Ok(0)) => return Err("connection closed by client in the middle of a frame".into()),
-                Ok(Ok(_)) => {}
-                Ok(Err(error)) => return Err(read_error(&error)),
-                Err(_) => return Err("timed out reading the rest of a frame".into()),
+    async fn fill(&mut self, bytes: &mut BytesMut, end: usize) -> Result<(), Closed> {
+        let read = async {
+            while bytes.len() < end {
+                let remaining = end - bytes.len();
+                match self.reader.read_buf(&mut (&mut *bytes).limit(remaining)).await {
+                    Ok(0) => return Err(Closed::ordinary("connection closed by client in the middle of a frame")),
+                    Ok(_) => {}
+                    Err(error) => return Err(read_error(&error)),
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        };
+        let result = timeout(PARTIAL_FRAME_TIMEOUT, read).await;
+        result.map_err(|_| Closed::rejected(None, "timed out reading the rest of a frame"))?
     }
 }
 
-fn read_error(error: &io::Error) -> CloseReason {
-    format!("failed to read request: {error}").into()
+/// Returns the API key and version at the start of a frame.
+fn api_of(frame: &[u8]) -> (i16, i16) {
+    (i16::from_be_bytes([frame[0], frame[1]]), i16::from_be_bytes([frame[2], frame[3]]))
 }
 
-/// Reserves `bytes` of the pool for a frame that holds `held` bytes of the pool already.
-async fn reserve_frame_memory(pool: &BytePool, bytes: usize, held: u64) -> Result<BytePermit, CloseReason> {
-    let reservation = async {
-        loop {
-            match pool.try_acquire(bytes as u64) {
-                Ok(permit) => return permit,
-                // The pool's wait queue ignores shares, so only a connection's oldest request may join it.
-                Err(_) if pool.used() <= held => return pool.acquire(bytes as u64).await,
-                Err(_) => tokio::time::sleep(MEMORY_QUOTA_RETRY_INTERVAL).await,
-            }
-        }
-    };
-    let result = timeout(MEMORY_RESERVATION_TIMEOUT, reservation).await;
-    result.map_err(|_| "timed out waiting for memory in the request pool".into())
+fn read_error(error: &io::Error) -> Closed {
+    let reason = format!("failed to read request: {error}");
+    // TLS reports damaged records as invalid data.
+    if error.kind() == io::ErrorKind::InvalidData { Closed::rejected(None, reason) } else { Closed::ordinary(reason) }
+}
+
+async fn reserve(pool: &BytePool, bytes: usize, claim: Claim) -> Result<BytePermit, Closed> {
+    let reserved = timeout(MEMORY_RESERVATION_TIMEOUT, pool.reserve(bytes as u64, claim)).await;
+    reserved.map_err(|_| Closed::rejected(None, "timed out waiting for memory in the request pool"))
 }
 
 #[cfg(test)]
@@ -152,17 +223,15 @@ mod tests {
     async fn kafka_frame_with_oversized_length_prefix_is_rejected_before_its_body_is_read() {
         let (mut client, server) = tokio::io::duplex(64);
         client.write_u32(limits::FRAME_BODY_BYTES_MAX + 1).await.unwrap();
-        let CloseReason(reason) =
+        let Closed { reason, .. } =
             FrameReader::new(server, Pools::new(&config::Pools::default())).read_request().await.err().unwrap();
-        assert_eq!(reason, "invalid frame length");
+        assert_eq!(reason, "invalid frame length 67108865 (max 67108864)");
     }
 
     #[tokio::test(start_paused = true)]
     async fn first_produce_request_on_kafka_connection_reserves_memory_only_as_its_bytes_arrive() {
         let pools = Pools::new(&config::Pools::default());
-        for (sent, max_taken) in
-            [(HEADER_PREFIX_BYTES, INITIAL_RESERVE_BYTES), (3 << 20, (3 << 20) + RESERVE_STEP_BYTES)]
-        {
+        for (sent, max_taken) in [(HEADER_PREFIX_BYTES, INITIAL_RESERVE_BYTES), (3 << 20, 6 << 20)] {
             let (mut client, server) = tokio::io::duplex(4 << 20);
             let mut partial_frame = vec![0; sent];
             partial_frame[3] = 3;

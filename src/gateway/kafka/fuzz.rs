@@ -69,7 +69,8 @@ pub(crate) fn fuzz_request(data: &[u8]) {
         };
         let decoded = produce::decode::decode_request(bytes.clone(), version).ok().map(partition_records);
         assert_eq!(decoded, wire::decode(bytes, version).ok().map(partition_records));
-        for batch in decoded.into_iter().flatten().filter_map(|(_, bytes)| records::validate_batch(bytes, version).ok())
+        for (batch, _) in
+            decoded.into_iter().flatten().filter_map(|(_, bytes)| records::validate_batch(bytes, version).ok())
         {
             assert!(batch.records().all(|record| record.is_ok()));
         }

@@ -3,17 +3,24 @@
 
 use super::{
     client::Client,
+    metering::{self, ResponseErrors},
     wire::{self, KafkaRequest, RequestResponsePair},
 };
-use crate::runtime::BytePermit;
+use crate::{
+    clock,
+    runtime::{BytePermit, Claim},
+};
 use bytes::Bytes;
-use futures_util::{FutureExt, future::LocalBoxFuture};
+use futures_util::{FutureExt, StreamExt as _, future::LocalBoxFuture, stream};
 use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
 /// Size in bytes up to which a response reserves nothing in the response pool.
 const SMALL_RESPONSE_BYTES: usize = 64 << 10;
 /// Longest wait of a response above `SMALL_RESPONSE_BYTES` for capacity in the response pool.
 const RESPONSE_POOL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Number of the topics, partitions or consumer groups of one request that are handled at a time.
+const CONCURRENT_ITEMS_MAX: usize = 256;
 
 /// The reason why a connection is closed, for the log.
 #[derive(Debug)]
@@ -46,7 +53,7 @@ impl RawRequest {
 /// An encoded response, in chunks. Its byte permit is held until it is sent.
 pub(super) struct EncodedResponse {
     pub(super) chunks: Vec<Bytes>,
-    pub(super) _permit: Option<BytePermit>,
+    pub(super) permit: Option<BytePermit>,
 }
 
 /// Future of a request's response, polled once the request is the oldest in-flight request of its connection. Nothing
@@ -61,7 +68,7 @@ pub(super) trait RequestHandler: Sized {
 
 /// A handler that returns one response message. It runs only after all earlier requests of its connection have their
 /// responses.
-pub(super) trait SimpleHandler: RequestResponsePair + 'static {
+pub(super) trait SimpleHandler: RequestResponsePair<Response: ResponseErrors> + 'static {
     /// Whether the request may wait for other clients' requests. If so, it releases its permit first, as those requests
     /// may need the bytes.
     const WAITS_FOR_OTHER_CLIENTS: bool = false;
@@ -72,28 +79,31 @@ pub(super) trait SimpleHandler: RequestResponsePair + 'static {
 impl<R: SimpleHandler> RequestHandler for R {
     async fn start(client: &Rc<Client>, raw: RawRequest) -> PendingResponse {
         let client = client.clone();
+        let received = clock::now();
         async move {
+            client.redirector.check(&client.broker, raw.api_key)?;
+
             // Decoded only when its turn comes: the decoded request takes more memory than its frame.
             let request = raw.decode::<R>()?;
-            let RawRequest { version, correlation_id, permit, frame, .. } = raw;
+            let RawRequest { api_key, version, correlation_id, permit, frame, .. } = raw;
             drop(frame);
 
             let permit = (!R::WAITS_FOR_OTHER_CLIENTS).then_some(permit);
             let response = request.handle(&client, version).await;
             drop(permit);
+            metering::record(&client, api_key, received, response.first_error());
 
             let bytes = wire::encode::<R>(correlation_id, version, &response)?;
             drop(response);
 
             let mut permit = None;
             if bytes.len() > SMALL_RESPONSE_BYTES {
-                let reservation = tokio::time::timeout(
-                    RESPONSE_POOL_TIMEOUT,
-                    client.broker.response_pool.acquire(bytes.len() as u64),
-                );
+                let len = bytes.len() as u64;
+                let reservation = client.broker.response_pool.reserve(len, Claim::whole(len));
+                let reservation = tokio::time::timeout(RESPONSE_POOL_TIMEOUT, reservation);
                 permit = Some(reservation.await.map_err(|_| "timed out waiting for memory in the response pool")?);
             }
-            Ok(Some(EncodedResponse { chunks: vec![bytes], _permit: permit }))
+            Ok(Some(EncodedResponse { chunks: vec![bytes], permit }))
         }
         .boxed_local()
     }
@@ -105,12 +115,19 @@ pub(super) fn encode_response<R: RequestResponsePair>(
     response: &R::Response,
 ) -> Result<Option<EncodedResponse>, CloseReason> {
     let bytes = wire::encode::<R>(correlation_id, version, response)?;
-    Ok(Some(EncodedResponse { chunks: vec![bytes], _permit: None }))
+    Ok(Some(EncodedResponse { chunks: vec![bytes], permit: None }))
 }
 
 /// Returns a pending response that closes the connection after the responses to all earlier requests.
 pub(super) fn close_connection_with(reason: impl Into<CloseReason>) -> PendingResponse {
     std::future::ready(Err(reason.into())).boxed_local()
+}
+
+/// Handles the items of a request concurrently, so that their commands share log entries. Returns the results in the
+/// order of the items.
+pub(super) async fn concurrently<I, T>(items: impl IntoIterator<Item = I>, handle: impl AsyncFn(I) -> T) -> Vec<T> {
+    let handle = &handle;
+    stream::iter(items).map(move |item| handle(item)).buffered(CONCURRENT_ITEMS_MAX).collect().await
 }
 
 /// Drops duplicate entries of a request. Otherwise a small request could cause a response of gigabytes.

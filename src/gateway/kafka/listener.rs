@@ -1,9 +1,10 @@
 //! TCP listener for Kafka's protocol. Plaintext and TLS share a port, and are told apart by the client's first byte: no
 //! valid frame starts like a TLS handshake.
 
+use super::frames::IDLE_TIMEOUT;
 use crate::{
     auth::{AdmissionPolicy, Caller, admission_policy},
-    config::Listener,
+    config::{Listener, TlsMode},
     gateway::{Certificates, Gateway, ListenError, clients::ConnectionSlot},
     runtime::{Phase, run_critical},
     tls,
@@ -19,7 +20,7 @@ use tokio_rustls::TlsAcceptor;
 
 /// The first byte of a TLS handshake. As the first byte of a frame it would announce a length of at least 369 MB.
 const TLS_HANDSHAKE_BYTE: u8 = 22;
-/// Timeout for a client's first byte, and for its TLS handshake.
+/// Timeout for a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -27,7 +28,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// State shared by a listener's connections.
 #[derive(Clone)]
 struct ListenerState {
-    /// The listener's TLS config; absent on a node without certificates.
+    /// The listener's TLS config; absent if TLS is off, or on a node without certificates.
     tls: Arc<ArcSwapOption<ServerConfig>>,
     needs_tls: bool,
     caller: Caller,
@@ -44,32 +45,17 @@ impl Gateway {
         listener_index: usize,
         certificates: &Certificates,
     ) -> Result<SocketAddr, ListenError> {
-        let needs_tls = admission_policy(listener)? == AdmissionPolicy::ClientCertificate;
-        let without_alpn = |mut tls: ServerConfig| {
-            // The config's ALPN name is that of the native protocol, which Kafka clients do not offer.
-            tls.alpn_protocols.clear();
-            Some(Arc::new(tls))
+        let auth = match admission_policy(listener)? {
+            AdmissionPolicy::Anonymous => "none",
+            AdmissionPolicy::ClientCertificate => "client certificate",
         };
-
-        let tls = Arc::new(ArcSwapOption::empty());
-        match certificates.identity().and_then(|own| Ok((certificates.server_config(&own, listener)?, own))) {
-            Ok((config, identity)) => {
-                tls.store(without_alpn(config));
-                self.record_certificate_expiry(listener, &identity);
-                let current_tls = tls.clone();
-                let install = move |config| current_tls.store(without_alpn(config));
-                let reload = self.clone().reload_certificates(certificates.clone(), listener.clone(), install);
-                self.0.env.spawn(run_critical(self.0.env.clone(), "the certificate reload task", reload));
-            }
-            Err(error) if needs_tls => return Err(error.into()),
-            Err(error) => tracing::debug!(%error, "no usable certificate: Kafka listener accepts plaintext only"),
-        }
+        let needs_tls = listener.tls_mode() == TlsMode::Required;
+        let tls = self.load_tcp_tls(listener, certificates)?;
 
         let bind_error = |error: std::io::Error| ListenError::Bind { bind: listener.bind, reason: error.to_string() };
         let socket = TcpListener::bind(listener.bind).await.map_err(bind_error)?;
         let address = socket.local_addr().map_err(bind_error)?;
 
-        let auth = if needs_tls { "client certificate" } else { "none" };
         tracing::info!(listener = %address, auth, manage = listener.manage, "listening for Kafka clients");
         self.0.broker.announce_rack();
 
@@ -126,7 +112,14 @@ impl Gateway {
         let _ = stream.set_nodelay(true);
 
         let mut first_byte = [0];
-        let Ok(Ok(1)) = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await else { return };
+        tokio::select! {
+            biased;
+            peeked = stream.peek(&mut first_byte) => if !matches!(peeked, Ok(1)) {
+                return;
+            },
+            () = slot.silence_expired(IDLE_TIMEOUT) => return,
+            () = self.0.phases.wait_for(Phase::Closing) => return,
+        }
 
         let caller = Caller { address, ..state.caller };
         match (state.tls.load_full(), first_byte[0] == TLS_HANDSHAKE_BYTE) {
@@ -137,11 +130,10 @@ impl Gateway {
                     self.serve_kafka(stream, slot, caller, state.listener_index).await;
                 }
                 Ok(Err(error)) => self.0.clients.record_rejection("handshake", &caller.address, &error.to_string()),
-                Err(_) => tracing::debug!(from = caller.address, "TLS handshake timed out"),
+                Err(_) => self.0.clients.record_rejection("handshake", &caller.address, "TLS handshake timed out"),
             },
             (_, false) if state.needs_tls => {
-                let reason =
-                    "plaintext connection to a listener that requires client certificates; set security.protocol=SSL";
+                let reason = "plaintext connection to a listener that requires TLS; set security.protocol=SSL";
                 self.0.clients.record_rejection("handshake", &caller.address, reason);
             }
             (_, false) => self.serve_kafka(stream, slot, caller, state.listener_index).await,
@@ -149,7 +141,7 @@ impl Gateway {
                 self.0.clients.record_rejection(
                     "handshake",
                     &caller.address,
-                    "client started a TLS handshake, but this node has no certificate",
+                    "client started a TLS handshake, but this listener has tls = \"off\" or no certificate",
                 );
             }
         }

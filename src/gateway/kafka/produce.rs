@@ -5,7 +5,7 @@ use super::{
     configs::TIMESTAMP_BEFORE_MAX_MS,
     error::{ApiError, ErrorCode, ErrorScope},
     handler::{CloseReason, PendingResponse, RawRequest, RequestHandler, close_connection_with, encode_response},
-    records,
+    metering, records,
     wire::{
         ProduceRequest, ProduceResponse, StrBytes, Uuid, message,
         produce_request::{PartitionProduceData, TopicProduceData},
@@ -47,7 +47,8 @@ struct PendingTopic {
 impl RequestHandler for ProduceRequest {
     /// Hands the batches to their partitions before returning, so that pipelined requests keep their order.
     async fn start(client: &Rc<Client>, raw: RawRequest) -> PendingResponse {
-        let RawRequest { version, correlation_id, frame, mut permit, .. } = raw;
+        let received = clock::now();
+        let RawRequest { api_key, version, correlation_id, frame, mut permit, .. } = raw;
         let mut request = match decode::decode_request(frame, version) {
             Ok(request) => request,
             Err(error) => return close_connection_with(format!("failed to decode Produce v{version}: {error}")),
@@ -62,12 +63,12 @@ impl RequestHandler for ProduceRequest {
         let acks = request.acks;
         async move {
             let mut responses = Vec::new();
-            let mut has_errors = false;
+            let mut first_error = None;
             for PendingTopic { name, id, partitions } in topics {
                 let mut partition_responses = Vec::new();
                 for (index, pending) in partitions {
                     let response = partition_response(&client, version, index, pending).await;
-                    has_errors |= response.error_code != 0;
+                    first_error = first_error.or((response.error_code != 0).then_some(response.error_code));
                     partition_responses.push(response);
                 }
                 responses.push(message!(TopicProduceResponse { name, topic_id: id, partition_responses }));
@@ -75,9 +76,12 @@ impl RequestHandler for ProduceRequest {
 
             // Bytes of rejected batches count until here: the topics' names keep the whole frame in memory.
             drop(permit);
+            metering::record(&client, api_key, received, first_error);
             match acks {
                 // With acks=0 there is no response, so closing the connection is the only way to report an error.
-                0 if has_errors => Err(CloseReason("Produce with acks=0 failed".into())),
+                0 if let Some(code) = first_error => {
+                    Err(CloseReason(format!("Produce with acks=0 failed with error code {code}")))
+                }
                 0 => Ok(None),
                 _ => encode_response::<Self>(correlation_id, version, &message!(ProduceResponse { responses })),
             }
@@ -112,10 +116,12 @@ async fn produce_topic(
     let mut partitions = Vec::new();
     for data in topic_data.partition_data {
         let is_compressed = data.records.as_deref().is_some_and(records::is_compressed);
-        partitions.push((
-            data.index,
-            found.clone().and_then(|topic| produce_partition(client, version, request, topic, data, permit)),
-        ));
+        let index = data.index;
+        let pending = match &found {
+            Ok(topic) => produce_partition(client, version, request, *topic, data, permit).await,
+            Err(error) => Err(error.clone()),
+        };
+        partitions.push((index, pending));
         if is_compressed {
             // A small request can decompress to gigabytes, and replicas run on this thread too.
             tokio::task::yield_now().await;
@@ -124,7 +130,7 @@ async fn produce_topic(
     PendingTopic { name: topic_data.name, id: topic_data.topic_id, partitions }
 }
 
-fn produce_partition(
+async fn produce_partition(
     client: &Client,
     version: i16,
     request: &ProduceRequest,
@@ -134,7 +140,9 @@ fn produce_partition(
 ) -> Result<PendingBatch, ApiError> {
     let unknown = |_| ApiError(ErrorCode::UnknownTopicOrPartition, "partition does not exist".into());
     let partition = u32::try_from(data.index).map_err(unknown)?;
-    let batch = records::validate_batch(data.records, version)?;
+    let (batch, records_bytes) = records::validate_batch(data.records, version)?;
+    let allowed = client.broker.allow_records_bytes(records_bytes).await;
+    allowed.map_err(|error| ApiError(ErrorCode::from_broker(&error, ErrorScope::Partition), error.message))?;
 
     let log_append_time = client.broker.log_append_time(topic);
     if log_append_time.is_none() {
@@ -142,7 +150,11 @@ fn produce_partition(
     }
 
     // A response to acks=1 has an offset, which is final only when a majority has the records.
-    let ack = if request.acks == 0 { AckLevel::None } else { AckLevel::Quorum };
+    let ack = match request.acks {
+        0 => AckLevel::None,
+        1 if highwater_util::Bug::KafkaAcksLeaderOnly.is_injected() => AckLevel::Leader,
+        _ => AckLevel::Quorum,
+    };
     let produce = api::Produce { topic, partition, ack, timeout_ms: u32::try_from(request.timeout_ms).unwrap_or(0) };
     let permit = permit.split(batch.bytes_len().into());
 

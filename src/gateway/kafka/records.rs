@@ -14,15 +14,16 @@ const ZSTD_MIN_VERSION: i16 = 7;
 const MAGIC_OFFSET: usize = 16;
 
 /// Validates a partition's batch, and sets its largest timestamp from its records: some clients omit that field, and
-/// lookups by time need it.
-pub(super) fn validate_batch(records: Option<Bytes>, version: i16) -> Result<Batch, ApiError> {
+/// lookups by time need it. Also returns the size of the records before compression. The broker checks the topic's size
+/// limit.
+pub(super) fn validate_batch(records: Option<Bytes>, version: i16) -> Result<(Batch, usize), ApiError> {
     let invalid = |reason: &str| ApiError(ErrorCode::InvalidRecord, reason.to_owned());
     let records = records.unwrap_or_default();
     if records.get(MAGIC_OFFSET).is_some_and(|magic| *magic != 2) {
         return Err(invalid("unsupported message format version; use a client for Kafka 0.11 or later"));
     }
 
-    let mut batches = batch::split(records);
+    let mut batches = batch::split_within(records, limits::LARGE_BATCH_BYTES_MAX);
     let batch =
         batches.next().ok_or_else(|| invalid("missing record batch"))?.map_err(|error| from_batch_error(&error))?;
     if batches.next().is_some() {
@@ -48,8 +49,10 @@ pub(super) fn validate_batch(records: Option<Bytes>, version: i16) -> Result<Bat
         return Err(ApiError(ErrorCode::UnsupportedCompressionType, message.into()));
     }
 
-    let max_timestamp = batch.check_records().map_err(|error| from_records_error(&error))?;
-    Ok(if max_timestamp == header.max_timestamp { batch } else { batch.with_max_timestamp(max_timestamp) })
+    let (max_timestamp, records_bytes) =
+        batch.check_and_measure_records().map_err(|error| from_records_error(&error))?;
+    let batch = if max_timestamp == header.max_timestamp { batch } else { batch.with_max_timestamp(max_timestamp) };
+    Ok((batch, records_bytes))
 }
 
 /// Whether checking these records may decompress them.
@@ -146,7 +149,7 @@ mod tests {
     #[test]
     fn producer_epoch_and_sequence_are_ignored_in_batch_without_producer_id() {
         let sent = batch_with_header(|header| (header.producer_epoch, header.base_sequence) = (0, 0));
-        assert_eq!(validate_batch(Some(sent), 7).unwrap().into_bytes(), sample_batch());
+        assert_eq!(validate_batch(Some(sent), 7).unwrap().0.into_bytes(), sample_batch());
         assert_eq!(error_code(batch_with_header(|header| header.producer_id = 5), 7), ErrorCode::InvalidRecord);
     }
 
@@ -160,14 +163,14 @@ mod tests {
         header.batch_length = i32::try_from(record.len() + batch::HEADER_LEN - 12).unwrap();
         header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.to_bytes()[21..]), &record);
 
-        let accepted = validate_batch(Some([&header.to_bytes()[..], &record].concat().into()), 13).unwrap();
+        let accepted = validate_batch(Some([&header.to_bytes()[..], &record].concat().into()), 13).unwrap().0;
         let read = accepted.records().next().unwrap().unwrap();
         assert_eq!((read.timestamp, read.headers.len(), read.headers[0].name.as_str()), (-1, 4_096, "\u{fffd}"));
     }
 
     #[test]
     fn max_timestamp_of_produced_batch_is_recomputed_from_its_records() {
-        let max_timestamp = |records| validate_batch(Some(records), 13).unwrap().header().max_timestamp;
+        let max_timestamp = |records| validate_batch(Some(records), 13).unwrap().0.header().max_timestamp;
         assert_eq!(max_timestamp(sample_batch()), 1_000);
         assert_eq!(
             max_timestamp(batch_with_header(|header| header.max_timestamp = -1)),
@@ -204,7 +207,7 @@ mod tests {
             header.batch_length = i32::try_from(compressed.len() + batch::HEADER_LEN - 12).unwrap();
             header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.to_bytes()[21..]), &compressed);
             let bytes = Bytes::from([&header.to_bytes()[..], &compressed].concat());
-            let accepted = validate_batch(Some(bytes), 13).unwrap();
+            let accepted = validate_batch(Some(bytes), 13).unwrap().0;
             let keys: Vec<_> = accepted.records().map(|record| record.unwrap().key).collect();
             assert_eq!(keys, [Some(Bytes::from("key")), None], "codec {codec}");
         }

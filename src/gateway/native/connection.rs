@@ -2,20 +2,21 @@
 
 use super::{
     requests::RequestDispatcher,
-    stream::{FrameReservationQueue, Response, read_requests, write_responses},
+    stream::{ClientFault, FrameReservationQueue, Response, read_requests, receive_request, write_responses},
 };
 use crate::{
     api::{Code, Kind, Message, Refused, Welcome},
     auth::Caller,
     broker::{Broker, Leaseholder},
-    gateway::{Gateway, clients::ConnectionSlot},
+    clock,
+    gateway::{Gateway, bad_input::BadInput, clients::ConnectionSlot},
     limits,
     quota::Pools,
-    runtime::Phase,
+    runtime::{BytePermit, Phase},
     session::Session,
     wire::{Connection, Frame, FrameStream, StreamClosed},
 };
-use std::{sync::Arc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::{
     sync::{Semaphore, mpsc, watch},
     time::timeout,
@@ -36,6 +37,20 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum in-flight requests of a connection, over all its streams.
 const REQUESTS_PER_CONNECTION_MAX: u32 = 4096;
 
+/// The state that the streams of one connection share.
+struct ServedConnection {
+    gateway: Gateway,
+    connection: Arc<dyn Connection>,
+    /// The agreed protocol version.
+    version: u16,
+    broker: Broker,
+    pools: Pools,
+    session: Session,
+    holder: Leaseholder,
+    request_permits: Arc<Semaphore>,
+    closed: watch::Sender<bool>,
+}
+
 impl Gateway {
     /// Serves a connection on the current thread until it closes. `slot` counts it against the node's connection limit.
     pub(in crate::gateway) async fn serve_native(
@@ -53,32 +68,25 @@ impl Gateway {
             }
         };
 
-        let broker = self.0.broker.for_caller(caller);
+        let broker = self.broker_for(caller, &pools);
+        let served = Rc::new(ServedConnection {
+            gateway: self.clone(),
+            connection,
+            version,
+            pools,
+            session: Session::start(broker.clone()),
+            holder: broker.new_leaseholder(),
+            request_permits: Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX as usize)),
+            closed: watch::Sender::new(false),
+            broker,
+        });
+        let ServedConnection { connection, broker, pools, session, holder, request_permits, closed, .. } = &*served;
         let caller = broker.caller();
-        let header_bytes_max = match version {
-            ..2 => limits::FRAME_MESSAGE_BYTES_MAX,
-            2.. => limits::RESPONSE_MESSAGE_BYTES_MAX,
-        };
-        let session = Session::start(broker.clone());
-        let holder = broker.new_leaseholder();
-        let closed = watch::Sender::new(false);
-        let request_permits = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX as usize));
 
         let mut stream_count = 0;
         let mut serve_stream = |(stream, admissions)| {
             stream_count += 1;
-            let request_permits = request_permits.clone();
-            let closed = closed.subscribe();
-            self.serve_stream(
-                stream_count,
-                stream,
-                admissions,
-                &connection,
-                (&broker, header_bytes_max),
-                (&session, &holder),
-                request_permits,
-                closed,
-            );
+            served.clone().serve_stream(stream_count, stream, admissions);
         };
         serve_stream(first);
 
@@ -101,7 +109,7 @@ impl Gateway {
                     break;
                 }
                 stream = connection.accept() => match stream {
-                    Ok(stream) => serve_stream(install_admission_check(stream, &self.0.broker, &pools, usize::MAX)),
+                    Ok(stream) => serve_stream(install_admission_check(stream, broker, pools, usize::MAX)),
                     Err(reason) => {
                         tracing::debug!(from = caller.address, %reason, "connection closed");
                         break;
@@ -124,14 +132,22 @@ impl Gateway {
         slot: &mut ConnectionSlot,
         caller: &mut Caller,
     ) -> Result<((FrameStream, FrameReservationQueue), u16), StreamClosed> {
-        let timed_out = |_| StreamClosed(format!("timed out after {} s waiting for Hello", HELLO_TIMEOUT.as_secs()));
         let hello = async {
-            let (mut stream, admissions) =
-                install_admission_check(connection.accept().await?, &self.0.broker, pools, HELLO_BYTES_MAX);
-            let frame = stream.receiver.receive().await?;
-            Ok((stream, frame, admissions))
+            let (mut stream, admissions) = match connection.accept().await {
+                Ok(stream) => install_admission_check(stream, &self.0.broker, pools, HELLO_BYTES_MAX),
+                Err(closed) => return Ok(Err(closed)),
+            };
+            let frame = receive_request(&mut *stream.receiver, &admissions, pools).await?;
+            Ok(frame.map(|frame| (stream, frame, admissions)))
         };
-        let (mut stream, frame, admissions) = timeout(HELLO_TIMEOUT, hello).await.map_err(timed_out)??;
+        let hello = timeout(HELLO_TIMEOUT, hello).await.unwrap_or_else(|_| {
+            let reason = format!("timed out after {} s waiting for Hello", HELLO_TIMEOUT.as_secs());
+            Err(ClientFault { request: None, reason })
+        });
+        let (mut stream, frame, admissions) = hello.map_err(|fault| {
+            self.record_native_fault("hello", caller, None, &fault);
+            StreamClosed(fault.reason)
+        })??;
 
         let response = match (admissions.pop(), &frame.message) {
             (Err(error), _) => Err(error),
@@ -154,7 +170,13 @@ impl Gateway {
             }
             Err(error) => {
                 let closed = StreamClosed(error.message.clone());
-                self.0.clients.record_rejection("hello", &caller.address, &closed.0);
+                let (request, version) = match &frame.message {
+                    Message::Hello(hello) => (Some(Kind::Hello), Some(hello.version_max)),
+                    // The stand-in for a frame that was not admitted.
+                    Message::Done(_) => (None, None),
+                    other => (Some(other.kind()), None),
+                };
+                self.record_native_fault("hello", caller, version, &ClientFault { request, reason: closed.0.clone() });
                 stream.sender.send(vec![Frame::new(frame.correlation_id, error)]).await?;
                 // Closing at once could discard the rejection before the client has read it.
                 let _ = timeout(CLOSE_TIMEOUT, stream.receiver.receive()).await;
@@ -183,66 +205,76 @@ impl Gateway {
             node: state.broker.node(),
             cluster_id: state.broker.cluster_id(),
             batch_bytes_max: limits::BATCH_BYTES_MAX,
+            feature_level: limits::FEATURE_LEVEL,
         })
     }
 
-    #[expect(clippy::too_many_arguments, reason = "per-connection state that only this function needs")]
-    fn serve_stream(
-        &self,
-        stream_id: u64,
-        stream: FrameStream,
-        admissions: FrameReservationQueue,
-        connection: &Arc<dyn Connection>,
-        (broker, header_bytes_max): (&Broker, u32),
-        (session, holder): (&Session, &Leaseholder),
-        request_permits: Arc<Semaphore>,
-        closed: watch::Receiver<bool>,
-    ) {
-        let (request_sender, request_receiver) = mpsc::unbounded_channel();
-        let (pushes, push_receiver) = mpsc::unbounded_channel();
-        let broker = broker.clone();
-        let session = session.clone();
-        let to_close = connection.clone();
+    /// Logs a connection that is closed because of its client, and counts it under `label`.
+    fn record_native_fault(&self, label: &'static str, caller: &Caller, version: Option<u16>, fault: &ClientFault) {
+        let request = fault.request.map(|kind| format!("{kind:?}"));
+        let input = BadInput {
+            protocol: "native",
+            address: &caller.address,
+            client: &caller.client,
+            request: request.as_deref(),
+            version: version.map(i32::from),
+            reason: &fault.reason,
+        };
+        self.0.clients.record_bad_input(label, &input);
+    }
+}
+
+impl ServedConnection {
+    /// Starts the tasks that read a stream's requests and write its responses.
+    fn serve_stream(self: Rc<Self>, stream_id: u64, stream: FrameStream, admissions: FrameReservationQueue) {
+        let FrameStream { sender, receiver } = stream;
+        let (request_sender, requests) = mpsc::unbounded_channel();
+        let (push_sender, pushes) = mpsc::unbounded_channel();
         let mut dispatcher = RequestDispatcher {
-            broker,
-            session: session.clone(),
-            holder: holder.clone(),
-            header_bytes_max,
-            response_pool: self.0.pools.response.clone(),
+            broker: self.broker.clone(),
+            session: self.session.clone(),
+            holder: self.holder.clone(),
+            header_bytes_max: match self.version {
+                ..2 => limits::FRAME_MESSAGE_BYTES_MAX,
+                2.. => limits::RESPONSE_MESSAGE_BYTES_MAX,
+            },
             stream_id,
-            pushes,
-            connection: to_close,
+            pushes: push_sender,
             is_subscribed: false,
         };
 
-        let reader_session = session.clone();
-        let reading = {
-            let closed = closed.clone();
-            async move {
-                let handle = move |frame: Frame, admission| match admission {
-                    Ok(permit) => dispatcher.dispatch(frame, permit),
-                    Err(error) => Some(Response::from(error).into()),
-                };
-                read_requests(stream.receiver, admissions, request_permits, request_sender, closed, handle).await;
-                reader_session.report_stream_closed(stream_id);
-            }
-        };
+        let env = self.gateway.0.env.clone();
+        let served = self.clone();
+        env.spawn_local(async move {
+            let handle = move |frame: Frame, admission| match admission {
+                Ok(permit) => dispatcher.dispatch(frame, permit),
+                Err(error) => Ok(Some(Response::from(error).into())),
+            };
+            let memory = (admissions, served.pools.clone());
+            let request_permits = served.request_permits.clone();
+            let closed = served.closed.subscribe();
+            served
+                .close_on_fault(read_requests(receiver, memory, request_permits, request_sender, closed, handle).await);
+            served.session.report_stream_closed(stream_id);
+        });
 
-        let writer_session = session.clone();
-        let mut closed = closed;
-        let writing = async move {
-            let writing = write_responses(stream.sender, request_receiver, push_receiver, |bytes| {
-                writer_session.report_bytes_written(stream_id, bytes)
-            });
+        env.spawn_local(async move {
+            let accounts = (self.broker.metrics().clone(), self.pools.clone());
+            let on_written = |bytes| self.session.report_bytes_written(stream_id, bytes);
+            let mut closed = self.closed.subscribe();
             tokio::select! {
                 biased;
                 _ = closed.wait_for(|closed| *closed) => {}
-                () = writing => {}
+                result = write_responses(sender, requests, pushes, accounts, on_written) => self.close_on_fault(result),
             }
-        };
+        });
+    }
 
-        self.0.env.spawn_local(reading);
-        self.0.env.spawn_local(writing);
+    fn close_on_fault(&self, result: Result<(), ClientFault>) {
+        if let Err(fault) = result {
+            self.gateway.record_native_fault("bad_input", self.broker.caller(), Some(self.version), &fault);
+            self.connection.close(&fault.reason);
+        }
     }
 }
 
@@ -258,6 +290,7 @@ fn install_admission_check(
     let broker = broker.clone();
     let pools = pools.clone();
     let gate_admissions = admissions.clone();
+    let mut frame_started = clock::now();
 
     stream.receiver.set_gate(Box::new(move |header, bytes| {
         let kind = header.kind;
@@ -269,9 +302,14 @@ fn install_admission_check(
         } else {
             None
         };
+        let now = clock::now();
+        if bytes.start == 0 {
+            frame_started = now;
+        }
         let admitted = match violation {
             Some(reason) => Err(Refused::new(Code::BadRequest, reason)),
-            None => pools.admit(kind, bytes.len(), len),
+            None if bytes.start > 0 && gate_admissions.is_last_overdrawn() => Ok(BytePermit::for_internal_request()),
+            None => pools.admit(kind, bytes.clone(), len, now - frame_started),
         };
 
         // Counted here, since a rejected frame arrives without its message.
@@ -281,9 +319,9 @@ fn install_admission_check(
 
         let is_admitted = admitted.is_ok();
         if bytes.start == 0 {
-            gate_admissions.push(admitted)
+            gate_admissions.push(kind, bytes.end, admitted)
         } else {
-            gate_admissions.extend_last_reservation(admitted)
+            gate_admissions.extend_last_reservation(bytes.end, admitted)
         }
         is_admitted
     }));

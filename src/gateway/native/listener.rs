@@ -5,6 +5,7 @@ use crate::{
     config::Listener,
     gateway::{Certificates, Gateway, ListenError, clients::ConnectionSlot},
     limits,
+    quota::Pools,
     runtime::{Env, Phase, run_critical},
     tls::{self, Identity},
     wire::quic::{self, NetworkPath, QuicConnection, server_config},
@@ -39,7 +40,7 @@ impl Gateway {
         let bind_error =
             |error: &dyn std::fmt::Display| ListenError::Bind { bind: listener.bind, reason: error.to_string() };
 
-        let identity = &certificates.identity()?;
+        let identity = &certificates.identity_of(listener)?;
         let quic_configs = |tls: rustls::ServerConfig| {
             let config = |way| server_config(tls.clone(), way).map(Arc::new);
             Ok::<_, quinn::crypto::rustls::NoInitialCipherSuite>((
@@ -140,7 +141,7 @@ impl Gateway {
         let address = incoming.remote_address().to_string();
         match handshake(incoming, config).await {
             Ok(connection) => {
-                let window = window_bytes(self.connections());
+                let window = window_bytes(&self.0.pools, self.connections());
                 connection.set_send_window(window.into());
                 connection.set_receive_window(VarInt::from_u32(window));
                 let certificate = client_certificate_name(&connection);
@@ -154,9 +155,10 @@ impl Gateway {
 }
 
 /// Computes the flow-control window of a new connection, in bytes for each direction, from the number of open
-/// connections.
-fn window_bytes(connections: u32) -> u32 {
-    let share = limits::CONNECTION_WINDOWS_BYTES / connections.max(1);
+/// connections. A node with small pools has little memory for windows too.
+fn window_bytes(pools: &Pools, connections: u32) -> u32 {
+    let budget = u32::try_from(2 * (pools.produce.limit() + pools.response.limit())).unwrap_or(u32::MAX);
+    let share = budget.min(limits::CONNECTION_WINDOWS_BYTES) / connections.max(1);
     share.clamp(limits::CONNECTION_WINDOW_BYTES_MIN, limits::CONNECTION_WINDOW_BYTES_MAX)
 }
 
@@ -225,6 +227,7 @@ impl NativeListener {
 mod tests {
     #[test]
     fn quic_flow_control_window_shrinks_as_the_number_of_connections_grows() {
-        assert_eq!([0, 16, 64, 256, 10_000].map(|open| super::window_bytes(open) >> 20), [16, 16, 4, 1, 1]);
+        let pools = super::Pools::new(&Default::default());
+        assert_eq!([0, 16, 64, 256, 10_000].map(|open| super::window_bytes(&pools, open) >> 20), [16, 16, 4, 1, 1]);
     }
 }

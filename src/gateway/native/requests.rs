@@ -2,19 +2,19 @@
 //!
 //! The control pool bounds the memory of all requests but produce; the response pool bounds that of responses.
 
-use super::stream::{PendingResponse, Response, deferred_response};
+use super::stream::{ClientFault, PendingResponse, Response, deferred_response};
 use crate::{
     advice::Advice,
-    api::{Code, Message, Refused},
+    api::{Code, Kind, Message, Refused},
     batch::{self, Batch, BatchError},
     broker::{Broker, Leaseholder},
-    quota,
-    runtime::{BytePermit, BytePool, ReplySlot},
+    limits, quota,
+    runtime::{BytePermit, BytePool, Claim, ReplySlot},
     session::{PushedDelivery, Session},
-    wire::{Connection, Frame},
+    wire::Frame,
 };
 use bytes::{Bytes, BytesMut};
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 use tokio::{sync::mpsc, time::timeout};
 
 /// Timeout for a response about metadata, offsets, consumer groups or leases. The wait that a heartbeat asks for is
@@ -31,24 +31,26 @@ pub(super) struct RequestDispatcher {
     pub(super) holder: Leaseholder,
     /// Size limit of a response's encoded message that the client accepts, in bytes.
     pub(super) header_bytes_max: u32,
-    pub(super) response_pool: BytePool,
     pub(super) stream_id: u64,
     pub(super) pushes: mpsc::UnboundedSender<PushedDelivery>,
-    pub(super) connection: Arc<dyn Connection>,
     /// Whether a subscription was started on this stream, with no `Unsubscribe` since.
     pub(super) is_subscribed: bool,
 }
 
 impl RequestDispatcher {
     /// Starts to handle the request in `frame`; returns `None` for requests that get no response.
-    pub(super) fn dispatch(&mut self, frame: Frame, permit: BytePermit) -> Option<PendingResponse> {
+    pub(super) fn dispatch(
+        &mut self,
+        frame: Frame,
+        permit: BytePermit,
+    ) -> Result<Option<PendingResponse>, ClientFault> {
         let correlation = frame.correlation_id;
         let body = frame.body();
         if let Err(error) = self.broker.authorize(&frame.message) {
-            return Some(Response::from(error).into());
+            return Ok(Some(Response::from(error).into()));
         }
 
-        Some(match frame.message {
+        Ok(Some(match frame.message {
             Message::Produce(produce) => match parse_batches(body) {
                 Ok(batches) => {
                     let produced = self.broker.produce(&produce, batches, permit);
@@ -75,16 +77,15 @@ impl RequestDispatcher {
                 // `Subscribe` has no response, so the limit on in-flight requests would not bound how many of them
                 // queue up.
                 if std::mem::replace(&mut self.is_subscribed, true) {
-                    self.connection
-                        .close("stream already has a subscription; unsubscribe first, or open another stream");
-                    return None;
+                    let reason = "stream already has a subscription; unsubscribe first, or open another stream";
+                    return Err(ClientFault { request: Some(Kind::Subscribe), reason: reason.into() });
                 }
                 self.session.subscribe(self.stream_id, correlation, subscribe, self.pushes.clone());
-                return None;
+                return Ok(None);
             }
             Message::Grant(grant) => {
                 self.session.grant_credit(self.stream_id, grant);
-                return None;
+                return Ok(None);
             }
             Message::Unsubscribe(unsubscribe) => {
                 self.is_subscribed = false;
@@ -126,12 +127,12 @@ impl RequestDispatcher {
                     || !heartbeat_wait.is_zero();
 
                 let pending = self.broker.clone().handle_request(request);
-                let response_pool = self.response_pool.clone();
+                let response_pool = self.broker.response_pool.clone();
                 let header_bytes_max = self.header_bytes_max;
                 let response = async move { check_response_size(pending.await?, header_bytes_max, &response_pool) };
                 with_timeout(CONTROL_REQUEST_TIMEOUT + heartbeat_wait, (!is_long_poll).then_some(permit), response)
             }
-        })
+        }))
     }
 }
 
@@ -184,19 +185,18 @@ fn check_response_size(message: Message, header_bytes_max: u32, response_pool: &
         return Err(Refused::new(Code::Unsupported, reason));
     }
 
-    let permit = match bytes > SMALL_RESPONSE_BYTES {
-        true => Some(response_pool.try_acquire(bytes as u64).map_err(|full| quota::overloaded_error(&full))?),
-        false => None,
-    };
+    let reserve = || response_pool.try_reserve(bytes as u64, Claim::whole(bytes as u64));
+    let permit =
+        (bytes > SMALL_RESPONSE_BYTES).then(reserve).transpose().map_err(|full| quota::overloaded_error(&full))?;
     Ok(Response { permit, ..Response::new(message) })
 }
 
-/// Splits the body of a produce into batches, and validates each.
+/// Splits the body of a produce into batches, and validates each. The broker checks the topic's size limit.
 fn parse_batches(body: Bytes) -> Result<Vec<Batch>, Refused> {
     if body.is_empty() {
         return Err(Refused::new(Code::BadRequest, "Produce must contain at least one record batch"));
     }
-    let checked = batch::split(body).map(|batch| {
+    let checked = batch::split_within(body, limits::LARGE_BATCH_BYTES_MAX).map(|batch| {
         let batch = batch?;
         batch.check_produced()?;
         Ok(batch)
@@ -213,7 +213,7 @@ fn parse_batches(body: Bytes) -> Result<Vec<Batch>, Refused> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{api, limits};
+    use crate::api;
 
     #[test]
     fn response_too_large_for_the_client_is_replaced_by_an_error_that_states_the_limit() {

@@ -2,17 +2,24 @@
 //! deliveries in between.
 
 use crate::{
-    api::{Message, Refused},
+    api::{Kind, Message, Refused},
+    clock,
+    gateway::metering,
     limits,
-    runtime::BytePermit,
+    metrics::Metrics,
+    quota::Pools,
+    runtime::{BytePermit, Evicted},
     session::PushedDelivery,
-    wire::{Frame, FrameReceiver, FrameSender},
+    wire::{Frame, FrameReceiver, FrameSender, StreamClosed},
 };
 use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use parking_lot::Mutex;
-use std::{collections::VecDeque, future::Future, sync::Arc};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use std::{collections::VecDeque, future::poll_fn, sync::Arc, task::Poll};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
+    time::Instant,
+};
 
 /// Maximum in-flight requests of a stream; at the limit the stream is not read.
 pub(super) const REQUESTS_PER_STREAM_MAX: usize = 256;
@@ -49,20 +56,53 @@ impl<T: Into<Response>> From<T> for PendingResponse {
     }
 }
 
+/// The reason for closing a connection because of its client.
+pub(super) struct ClientFault {
+    pub(super) request: Option<Kind>,
+    pub(super) reason: String,
+}
+
+impl ClientFault {
+    /// Returns the fault for which a receiver has failed with `error`; `None` if its stream has just ended.
+    fn of_receiver(receiver: &dyn FrameReceiver, error: &StreamClosed) -> Option<Self> {
+        receiver.bad_frame().map(|frame| Self { request: frame.kind, reason: error.0.clone() })
+    }
+}
+
 /// The admission results of received frames, in order: for each frame a reservation of its memory, or an error.
 #[derive(Clone, Default)]
-pub(super) struct FrameReservationQueue(Arc<Mutex<VecDeque<Result<BytePermit, Refused>>>>);
+pub(super) struct FrameReservationQueue(Arc<Mutex<VecDeque<Admission>>>);
+
+struct Admission {
+    kind: Kind,
+    /// The number of the frame's bytes that were checked.
+    bytes: usize,
+    result: Result<BytePermit, Refused>,
+}
 
 impl FrameReservationQueue {
-    pub(super) fn push(&self, admission: Result<BytePermit, Refused>) {
-        self.0.lock().push_back(admission);
+    /// Adds the admission result for the first `bytes` of a frame.
+    pub(super) fn push(&self, kind: Kind, bytes: usize, result: Result<BytePermit, Refused>) {
+        self.0.lock().push_back(Admission { kind, bytes, result });
     }
 
-    /// Adds the admission result for more bytes of the last frame; an error applies to the entire frame.
-    pub(super) fn extend_last_reservation(&self, more: Result<BytePermit, Refused>) {
+    /// Whether the reservation of the last frame covers all its further bytes.
+    pub(super) fn is_last_overdrawn(&self) -> bool {
+        self.0.lock().back().is_some_and(|last| last.result.as_ref().is_ok_and(BytePermit::is_overdrawn))
+    }
+
+    /// Returns the kind of the frame that is arriving, and the bytes that it holds.
+    fn arriving(&self) -> Option<(Kind, u64)> {
+        let held = |last: &Admission| last.result.as_ref().map_or(0, |permit| permit.bytes().max(last.bytes as u64));
+        self.0.lock().back().map(|last| (last.kind, held(last)))
+    }
+
+    /// Adds the admission result for the last frame's bytes up to `end`; an error applies to the entire frame.
+    pub(super) fn extend_last_reservation(&self, end: usize, more: Result<BytePermit, Refused>) {
         let mut queue = self.0.lock();
         let last = queue.back_mut().expect("admission check should have run for the frame's first bytes");
-        match (last, more) {
+        last.bytes = end;
+        match (&mut last.result, more) {
             (Ok(permit), Ok(more)) => permit.merge(more),
             (last, Err(error)) => *last = Err(error),
             (Err(_), Ok(_)) => {}
@@ -71,38 +111,72 @@ impl FrameReservationQueue {
 
     pub(super) fn pop(&self) -> Result<BytePermit, Refused> {
         let admission = self.0.lock().pop_front();
-        admission.expect("admission check should have run for every received frame")
+        admission.expect("admission check should have run for every received frame").result
     }
 }
 
 /// A request whose response has not been sent yet.
 pub(super) struct InFlightRequest {
     correlation: u32,
+    kind: Kind,
+    received: Instant,
     response: PendingResponse,
     /// Permits that count the request against the stream's and the connection's limits.
     _request_permits: [OwnedSemaphorePermit; 2],
 }
 
-/// Reads requests and passes each to `handle`, until the stream or the connection closes. `handle` returns `None` for
-/// frames that need no response.
+/// Receives the next frame, or the ordinary end of the stream.
+pub(super) async fn receive_request(
+    receiver: &mut dyn FrameReceiver,
+    admissions: &FrameReservationQueue,
+    pools: &Pools,
+) -> Result<Result<Frame, StreamClosed>, ClientFault> {
+    let mut receive = receiver.receive();
+    // The wait for a frame's first bytes is idle time, not a transfer.
+    let started = poll_fn(|context| match receive.poll_unpin(context) {
+        Poll::Ready(received) => Poll::Ready(Ok(received)),
+        Poll::Pending => admissions.arriving().map_or(Poll::Pending, |(kind, _)| Poll::Ready(Err(kind))),
+    });
+    let received = match started.await {
+        Ok(received) => received,
+        Err(kind) => {
+            let held = || admissions.arriving().map_or(0, |(_, held)| held);
+            let watched = pools.for_request(kind).watch_receive(held, &mut receive).await;
+            watched.map_err(|evicted| ClientFault { request: Some(kind), reason: evicted.to_string() })?
+        }
+    };
+    drop(receive);
+
+    match received.as_ref().err().and_then(|error| ClientFault::of_receiver(receiver, error)) {
+        Some(fault) => Err(fault),
+        None => Ok(received),
+    }
+}
+
+/// Reads requests and passes each to `handle`, until the stream or the connection closes, or the connection must be
+/// closed. `handle` returns `None` for frames that need no response.
 pub(super) async fn read_requests(
     mut receiver: Box<dyn FrameReceiver>,
-    admissions: FrameReservationQueue,
+    (admissions, pools): (FrameReservationQueue, Pools),
     connection_permits: Arc<Semaphore>,
     pending: mpsc::UnboundedSender<InFlightRequest>,
     mut closed: watch::Receiver<bool>,
-    mut handle: impl FnMut(Frame, Result<BytePermit, Refused>) -> Option<PendingResponse>,
-) {
+    mut handle: impl FnMut(Frame, Result<BytePermit, Refused>) -> Result<Option<PendingResponse>, ClientFault>,
+) -> Result<(), ClientFault> {
     let stream_permits = Arc::new(Semaphore::new(REQUESTS_PER_STREAM_MAX));
     let requests = async {
         loop {
-            let Ok(stream_permit) = stream_permits.clone().acquire_owned().await else { return };
-            let Ok(frame) = receiver.receive().await else { return };
-            let Ok(connection_permit) = connection_permits.clone().acquire_owned().await else { return };
+            let Ok(stream_permit) = stream_permits.clone().acquire_owned().await else { return Ok(()) };
+            let Ok(frame) = receive_request(&mut *receiver, &admissions, &pools).await? else { return Ok(()) };
+            let Ok(connection_permit) = connection_permits.clone().acquire_owned().await else { return Ok(()) };
             let correlation = frame.correlation_id;
-            if let Some(response) = handle(frame, admissions.pop()) {
+            let kind = frame.message.kind();
+            let received = clock::now();
+            if let Some(response) = handle(frame, admissions.pop())? {
                 let _ = pending.send(InFlightRequest {
                     correlation,
+                    kind,
+                    received,
                     response,
                     _request_permits: [stream_permit, connection_permit],
                 });
@@ -112,8 +186,8 @@ pub(super) async fn read_requests(
 
     tokio::select! {
         biased;
-        _ = closed.wait_for(|closed| *closed) => {}
-        () = requests => {}
+        _ = closed.wait_for(|closed| *closed) => Ok(()),
+        result = requests => result,
     }
 }
 
@@ -146,7 +220,7 @@ impl WriteBatch {
 }
 
 /// Waits for the response to the oldest request, and returns both.
-async fn next_response(waiting: &mut VecDeque<InFlightRequest>) -> (InFlightRequest, Response) {
+async fn next_response(waiting: &mut VecDeque<InFlightRequest>, metrics: &Metrics) -> (InFlightRequest, Response) {
     let response = match waiting.front_mut() {
         None => std::future::pending().await,
         Some(InFlightRequest { response: PendingResponse::Deferred(response), .. }) => Some(response.await),
@@ -162,16 +236,19 @@ async fn next_response(waiting: &mut VecDeque<InFlightRequest>) -> (InFlightRequ
             unreachable!("a deferred response must be resolved once it has been awaited")
         }
     };
+    metering::record_native(metrics, pending.kind, pending.received, &response.message);
     (pending, response)
 }
 
-/// Sends responses and push deliveries until the stream has closed and all its responses are sent.
+/// Sends responses and push deliveries until the stream has closed and all its responses are sent, or the
+/// connection must be closed.
 pub(super) async fn write_responses(
     mut sender: Box<dyn FrameSender>,
     mut pending: mpsc::UnboundedReceiver<InFlightRequest>,
     mut pushes: mpsc::UnboundedReceiver<PushedDelivery>,
+    (metrics, pools): (Metrics, Pools),
     on_written: impl Fn(u64),
-) {
+) -> Result<(), ClientFault> {
     let mut waiting = VecDeque::new();
     let mut more_requests = true;
     let mut more_pushes = true;
@@ -185,7 +262,7 @@ pub(super) async fn write_responses(
                 None => more_pushes = false,
             },
             // Cancel-safe: a request stays at the front until its response is ready.
-            (request, response) = next_response(&mut waiting), if !waiting.is_empty() => {
+            (request, response) = next_response(&mut waiting, &metrics), if !waiting.is_empty() => {
                 // Deliveries queued before the response was ready go first.
                 while let Ok(push) = pushes.try_recv() {
                     batch.add_delivery(push);
@@ -196,14 +273,14 @@ pub(super) async fn write_responses(
                 Some(request) => waiting.push_back(request),
                 None => more_requests = false,
             },
-            else => return,
+            else => return Ok(()),
         }
 
         while batch.bytes < limits::WRITER_YIELD_BYTES {
             while let Ok(request) = pending.try_recv() {
                 waiting.push_back(request);
             }
-            let Some((request, response)) = next_response(&mut waiting).now_or_never() else { break };
+            let Some((request, response)) = next_response(&mut waiting, &metrics).now_or_never() else { break };
             while let Ok(push) = pushes.try_recv() {
                 batch.add_delivery(push);
             }
@@ -216,18 +293,23 @@ pub(super) async fn write_responses(
                     batch.add_delivery(push);
                 }
                 if batch.frames.is_empty() {
-                    return;
+                    return Ok(());
                 }
             } else {
                 continue;
             }
         }
 
-        let WriteBatch { frames, permits, request_permits, pushed_bytes, .. } = batch;
+        let WriteBatch { frames, permits, request_permits, bytes, pushed_bytes } = batch;
         // Only this stream closes: a client cancels a request by dropping its stream. `send` itself disconnects a
         // client that reads nothing.
-        if sender.send(frames).await.is_err() {
-            return;
+        let sent = pools.watch_send(bytes, sender.send(frames)).await;
+        let fault = |reason| ClientFault { request: None, reason };
+        match sent {
+            Ok(Ok(())) => {}
+            Ok(Err(StreamClosed(reason))) if sender.has_timed_out() => return Err(fault(reason)),
+            Ok(Err(_)) => return Ok(()),
+            Err(Evicted) => return Err(fault(Evicted.to_string())),
         }
         drop((permits, request_permits));
         if pushed_bytes > 0 {

@@ -129,6 +129,8 @@ pub(super) struct Encoder {
     pub(super) letter_headers: Option<LetterHeaders>,
     /// The target topic's `max.batch.bytes`. Only a batch of one record exceeds it.
     pub(super) batch_bytes_max: usize,
+    /// Whether the source or the target topic allows batches above the default limit.
+    pub(super) has_large_records: bool,
     /// The target topic's `compression`.
     pub(super) compression: Option<Compression>,
     /// Whether all nodes have feature level 3.
@@ -229,7 +231,7 @@ impl BatchWriter<'_> {
         value: Option<&[u8]>,
         headers: &[RecordHeader],
     ) -> Result<(), CopyError> {
-        let bytes_max = self.encoder.batch_bytes_max;
+        let bytes_max = self.encoder.batch_bytes_max.min(limits::BATCH_BYTES_MAX as usize);
         let push_if_fits = |builder: &mut Builder| {
             builder.bytes_with_record(timestamp, key, value, headers) <= bytes_max
                 && builder.push(timestamp, key, value, headers).is_ok()
@@ -242,10 +244,13 @@ impl BatchWriter<'_> {
             return Ok(());
         }
 
-        // Only dead letters may exceed the limits for producers: older clients could not read past such a batch.
-        let mut builder = match self.are_letters && self.encoder.is_upgraded {
-            true => Builder::for_copies(Compression::Zstd),
-            false => Builder::for_portable_copies(Compression::Zstd),
+        // By default only dead letters may exceed the limits for producers: older clients could not read past such a batch.
+        let mut builder = if self.encoder.has_large_records {
+            Builder::for_copies(Compression::Zstd, None)
+        } else if self.are_letters && self.encoder.is_upgraded {
+            Builder::for_copies(Compression::Zstd, Some(limits::STORED_BATCH_BYTES_MAX))
+        } else {
+            Builder::for_portable_copies(Compression::Zstd)
         };
         builder.push(timestamp, key, value, headers)?;
         self.add_batch(builder)

@@ -9,6 +9,7 @@ use super::{
 use crate::{
     api::Code,
     batch::Record,
+    limits,
     partition::{Handle, Unavailable},
     queue::{
         dead_letters::{self, LetterHeaders},
@@ -159,9 +160,9 @@ impl<'a> Source<'a> {
         let TopicPartition { topic, partition } = self.handle.partition();
         let found = metadata.topic(topic).zip(metadata.name_of(topic)).and_then(|(topic, name)| {
             let (group, config) = topic.settings.queue_configs().find(|(_, config)| config.spec.id == self.queue)?;
-            Some((name, topic.replication_factor, group, &config.spec))
+            Some((name, topic, group, &config.spec))
         });
-        let Some((source_name, replication_factor, group, spec)) = found else {
+        let Some((source_name, source, group, spec)) = found else {
             return Err(PassError::Blocked("the queue no longer exists in the topic's settings".into()));
         };
 
@@ -176,7 +177,7 @@ impl<'a> Source<'a> {
             }
 
             let Forwarder { controller, env, topic_creations, .. } = self.node;
-            let create = dead_letters::create_topic(controller, &target_name, replication_factor, env);
+            let create = dead_letters::create_topic(controller, &target_name, source.replication_factor, env);
             let created = topic_creations.attempt(&target_name, create).await;
             return Err(PassError::Blocked(match created {
                 Ok(()) => format!("dead-letter topic {target_name} is being created"),
@@ -195,6 +196,9 @@ impl<'a> Source<'a> {
             producer,
             letter_headers: (!is_schedule).then(|| LetterHeaders::new(source_name, partition, group)),
             batch_bytes_max: target.settings.batch_bytes_max() as usize,
+            has_large_records: [source, target]
+                .iter()
+                .any(|it| it.settings.batch_bytes_max() > limits::BATCH_BYTES_MAX),
             compression: target.settings.compression(),
             is_upgraded: position.is_upgraded,
         };

@@ -34,6 +34,7 @@ fn letter_encoder() -> Encoder {
         },
         letter_headers: Some(LetterHeaders::new(&"jobs".parse().unwrap(), 2, &"workers".parse().unwrap())),
         batch_bytes_max: limits::BATCH_BYTES_MAX as usize,
+        has_large_records: false,
         compression: None,
         is_upgraded: true,
     }

@@ -238,7 +238,7 @@ async fn records_larger_than_an_uncompressed_batch_reach_the_worker() {
 #[tokio::test]
 async fn copy_larger_than_a_produced_batch_reaches_the_worker() {
     let value = vec![b'x'; limits::BATCH_BYTES_MAX as usize];
-    let mut builder = Builder::for_copies(Compression::None);
+    let mut builder = Builder::for_copies(Compression::None, None);
     builder.push(0, None, Some(&value), &[]).unwrap();
     builder.push(0, None, Some(b"small"), &[]).unwrap();
     let log = TestLog::new(0, &[builder.build().unwrap()]);

@@ -106,8 +106,9 @@ pub(crate) fn restore_record(record: &mut Record) {
 }
 
 /// Rejects batches for a schedule if a record would never be delivered: it is unreadable, or has an
-/// invalid due time. Also rejects records that pose as copies. Allocates nothing per record.
-pub(crate) fn validate(batches: &[Batch], now_ms: u64) -> Result<(), Refused> {
+/// invalid due time. Also rejects records that pose as copies. Allocates nothing per record. `bytes_max` limits
+/// the records of each batch before compression.
+pub(crate) fn validate(batches: &[Batch], now_ms: u64, bytes_max: u32) -> Result<(), Refused> {
     let latest_ms = now_ms.saturating_add(limits::SCHEDULE_AHEAD_MS_MAX);
     for batch in batches {
         let mut problem = None;
@@ -135,7 +136,6 @@ pub(crate) fn validate(batches: &[Batch], now_ms: u64) -> Result<(), Refused> {
         });
 
         // Stored batches, such as copies, may be larger than produced ones.
-        let bytes_max = limits::RECORDS_BYTES_MAX;
         let unreadable = read.err().or((bytes > bytes_max as usize).then_some(RecordsError::TooLarge { bytes_max }));
         if let Some(message) = problem.or(unreadable.map(|error| error.to_string())) {
             return Err(Refused::new(Code::BadBatch, message));

@@ -115,7 +115,10 @@ fn build_copies(zones: &[&ScannedSource], cost_max: u32) -> Vec<Batch> {
 
         let mut wanted = scanned.entries.iter().peekable();
         for mut record in scanned.batch.records().map_while(Result::ok) {
-            if let Some(entry) = wanted.next_if(|entry| entry.offset == record.offset) {
+            // A large record stays in place: an attempt to compress it into a copy would take seconds.
+            if let Some(entry) = wanted.next_if(|entry| entry.offset == record.offset)
+                && entry.bytes.min(scanned.batch.bytes_len()) <= limits::BATCH_BYTES_MAX
+            {
                 restore_record(&mut record);
                 record.headers.shrink_to_fit();
                 records.push((entry.key, entry.bytes, record));

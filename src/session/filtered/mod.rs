@@ -149,7 +149,8 @@ pub(super) async fn read_for_fetch(
             Err(rejection) => progress.rejection = (progress.next_offset == request.offset).then_some(rejection),
         }
 
-        if bytes >= bytes_max(&fetch) || work >= limits::FILTER_READ_WORK_MAX || started.elapsed() >= READ_TIME_MAX {
+        let is_full = bytes >= bytes_max(&fetch).min(broker.response_pool.response_bytes_max());
+        if is_full || work >= limits::FILTER_READ_WORK_MAX || started.elapsed() >= READ_TIME_MAX {
             break;
         }
         if work > INLINE_WORK_MAX {
@@ -211,7 +212,7 @@ pub(super) async fn read_for_subscription(
         high_watermark: snapshot.high_watermark,
         records_max,
         bytes_max,
-        allows_oversize: false,
+        allows_oversize: bytes_max >= limits::DELIVERY_CREDIT_BYTES_MAX.into(),
         work_max: limits::FILTER_READ_WORK_MAX,
     };
     let mut reservation = PoolReservation::new(&broker);

@@ -26,7 +26,7 @@ pub fn targets() -> Vec<Target> {
     let own = [
         Target { name: "wire_frame", run: wire_frame, seeds: wire_seeds, allocates_max: 256 * KIB },
         // The limit covers a batch's decompressed records, in a buffer that grows by doubling.
-        Target { name: "record_batch", run: record_batch, seeds: batch_seeds, allocates_max: 80 * MIB },
+        Target { name: "record_batch", run: record_batch, seeds: batch_seeds, allocates_max: 160 * MIB },
         Target { name: "kafka_request", run: kafka::fuzz::fuzz_request, seeds: kafka::fuzz::seeds, allocates_max: MIB },
         Target { name: "config", run: config, seeds: config_seeds, allocates_max: MIB },
         filter::TARGET,

@@ -241,7 +241,7 @@ impl PartitionCursors {
         subscription_id: u64,
         credited_records: Option<u32>,
     ) -> Result<(), ConsumeError> {
-        let credit = (credited_records.unwrap_or(0), response.bytes);
+        let credit = (credited_records.unwrap_or(0), response.bytes.min(crate::limits::DELIVERY_CREDIT_BYTES_MAX));
         let Some(cursor) = self.by_partition.get_mut(&target.partition).filter(|c| c.version == target.version) else {
             add_credit(&mut self.freed_credit, subscription_id, credit);
             return Ok(());

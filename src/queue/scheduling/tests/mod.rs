@@ -266,7 +266,7 @@ fn schedule_rejects_invalid_due_times_and_records_that_pose_as_copies() {
         let mut builder = Builder::new(Compression::Lz4);
         builder.push(0, None, Some(&[0; 500]), &[]).unwrap();
         builder.push(0, None, None, &[RecordHeader { name: name.into(), value: value.map(Into::into) }]).unwrap();
-        validate(&[builder.build().unwrap()], 5).map_err(|refused| refused.message)
+        validate(&[builder.build().unwrap()], 5, limits::RECORDS_BYTES_MAX).map_err(|refused| refused.message)
     };
 
     let latest_ms = limits::SCHEDULE_AHEAD_MS_MAX + 5;

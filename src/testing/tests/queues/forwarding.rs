@@ -208,7 +208,7 @@ fn record_that_cannot_be_copied_stays_in_the_queue_and_later_letters_pass_it() {
         let client = setup(&cluster, 1, "", 2).await;
         let headers =
             vec![RecordHeader { name: String::new(), value: None }; limits::STORED_RECORD_HEADERS_MAX as usize];
-        let mut builder = batch::Builder::for_copies(Compression::Zstd);
+        let mut builder = batch::Builder::for_copies(Compression::Zstd, None);
         builder.push(0, None, Some(b"2"), &headers).unwrap();
         append(&cluster, &jobs_topic(), builder.build().unwrap()).await.unwrap();
         produce(&client, 3..7).await;

@@ -3,6 +3,8 @@
 mod access;
 mod http;
 mod kafka;
+mod listener_tls;
+mod requests;
 mod task_failures;
 
 use super::{Certificates, Gateway};
@@ -420,8 +422,7 @@ async fn invalid_requests_get_error_messages_and_stream_stays_open() {
         let mut too_many = intact.to_vec();
         too_many[57..61].copy_from_slice(&4_i32.to_be_bytes());
         let mut large = intact.to_vec();
-        large[8..12].copy_from_slice(&(2_i32 << 20).to_be_bytes());
-        large.resize((2 << 20) + 12, 0);
+        large[8..12].copy_from_slice(&(33_i32 << 20).to_be_bytes());
         let mut old_magic = intact.to_vec();
         old_magic[16] = 1;
         let unknown_topic = api::Produce { topic: TopicId([9; 16]), ..node.produce_request(0) };
@@ -438,7 +439,7 @@ async fn invalid_requests_get_error_messages_and_stream_stays_open() {
             ),
             (node.produce_request(0).into(), wrong_checksum, Code::BadBatch, "checksum"),
             (node.produce_request(0).into(), too_many, Code::BadBatch, "record count 4"),
-            (node.produce_request(0).into(), large, Code::BatchTooLarge, "the limit is 1048576"),
+            (node.produce_request(0).into(), large, Code::BatchTooLarge, "the limit is 33554432"),
             (node.produce_request(0).into(), old_magic, Code::BadBatch, "magic"),
             (unknown_topic.into(), intact.to_vec(), Code::UnknownTopic, "does not exist"),
             (unknown_partition.into(), intact.to_vec(), Code::UnknownPartition, "2 partitions"),
@@ -843,6 +844,8 @@ async fn malformed_frame_closes_only_the_quic_connection_that_sent_it() {
             let reason = timeout(Duration::from_secs(10), bad.closed()).await.unwrap().0;
             assert!(reason.contains("failed to decode"), "{:?}: {reason}", message.kind());
         }
+        let logged = node.gateway.0.clients.bad_input().logged();
+        assert!(!logged.is_empty() && logged.iter().all(|line| line.1 == "test" && line.2.is_some()), "{logged:?}");
         assert_eq!(client.request(node.produce_request(0), Some(batch(1))).await.message.kind(), Kind::Produced);
 
         node.phases.advance_to(Phase::Closing);
@@ -891,6 +894,8 @@ async fn broker_closes_connection_with_a_reason_when_client_subscribes_twice_on_
         subscriber.send(subscribe(), None).await;
         let reason = subscriber.stream.receiver.receive().await.unwrap_err().0;
         assert!(reason.contains("has a subscription"), "{reason}");
+        let line = ("this process".into(), "test".into(), Some("Subscribe".into()), Some(1));
+        assert_eq!(node.gateway.0.clients.bad_input().logged(), [line]);
         run_pending_tasks().await;
         assert_eq!(node.gateway.connections(), 0);
     })

@@ -1,6 +1,12 @@
 //! Tests of the test kit: the effects of its faults, and that a seed determines a run.
 
+mod acknowledgements;
+mod groups;
+mod large_records;
 mod queues;
+mod retention;
+mod slow_clients;
+mod two_topics;
 
 use super::{HOW_TO_REPLAY, REPLAYS, TestCluster};
 use crate::{

@@ -86,7 +86,7 @@ async fn admin_requests_are_logged_with_their_caller_and_denied_on_non_admin_lis
 
         let mut operator = Dialer::new(&administrators).client(&roots, "ada").await.unwrap();
         assert_eq!(operator.request_error(delete(), None).await.0, Code::UnknownTopic);
-        let name = "__audit".parse().unwrap();
+        let name = "__highwater-audit".parse().unwrap();
         let create = api::CreateTopic { name, id: None, partitions: 1, replication_factor: 1, settings: Vec::new() };
         assert_eq!(operator.request_error(create, None).await.0, Code::BadName);
 

@@ -2,8 +2,21 @@
 
 mod admin;
 mod bad_input;
+mod clocks;
+mod codes;
+mod configs;
+mod fetch;
+mod fixture;
+mod group_client;
 mod groups;
+mod membership;
+mod offsets;
+mod produce;
+mod protocol;
 mod records;
+mod replication;
+mod settings;
+mod topics;
 
 use super::{
     Broker, Builder, Compression, Controller, Event, Gateway, Groups, Instant, Leaders, Metrics, NoPeers, NodeId,
@@ -239,11 +252,47 @@ async fn kafka_clients_that_send_nothing_or_stall_mid_request_are_disconnected()
     run_local(async {
         let node = test_node().await;
         let mut silent = KafkaClient::new(&node);
-        assert_eq!(timeout(Duration::from_secs(11), silent.receive()).await.unwrap(), None);
+        let started = Instant::now();
+        assert_eq!((silent.receive().await, started.elapsed().as_secs()), (None, 600));
         let mut slow = KafkaClient::new(&node);
         slow.stream.write_all(&[0, 0, 0, 20, 0, 18]).await.unwrap();
         assert_eq!(timeout(Duration::from_secs(31), slow.receive()).await.unwrap(), None);
         assert_eq!(node.gateway.connections(), 0);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_kafka_connection_is_closed_early_while_connections_are_scarce() {
+    run_local(async {
+        let node = TestNode::new(simulated_env(), config::Pools { connections: 20, ..Default::default() }).await;
+        let mut silent: Vec<_> = (0..10).map(|_| KafkaClient::new(&node)).collect();
+        tokio::time::sleep(Duration::from_secs(11)).await;
+        assert_eq!((node.gateway.connections(), silent[0].receive().await), (9, None));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn kafka_connection_that_is_closed_for_its_input_is_logged_with_client_request_and_version() {
+    run_local(async {
+        let node = test_node().await;
+        for (api, body) in [((8, 1), &[][..]), ((3, 1), &[0xff]), ((18, 3), &[0; 70_000]), ((200, 0), &[])] {
+            let mut client = KafkaClient::new(&node);
+            client.send(api, false, body).await;
+            assert_eq!(client.receive().await, None);
+        }
+        let mut polite = KafkaClient::new(&node);
+        polite.send((18, 0), false, b"").await;
+        polite.receive().await.unwrap();
+        drop(polite);
+        run_pending_tasks().await;
+
+        let line = |(request, version): (&str, i32)| {
+            ("this process".into(), "test".into(), Some(request.into()), Some(version))
+        };
+        let expected = [("API key 200", 0), ("ApiVersions", 3), ("Metadata", 1), ("OffsetCommit", 1)];
+        assert_eq!(node.gateway.0.clients.bad_input().logged(), expected.map(line));
     })
     .await;
 }

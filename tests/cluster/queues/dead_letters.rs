@@ -53,3 +53,31 @@ fn replay_compresses_large_letters_completes_incomplete_ones_and_keeps_those_it_
     sizes.sort_unstable();
     assert_eq!(sizes, [5, 6, 2_200_000]);
 }
+
+#[test]
+fn dlq_commands_spare_the_letters_of_another_queue_of_the_same_topic() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
+    run(
+        &cluster,
+        "topic create jobs --set queue.workers=dead=bad,mode=exclusive --set queue.audit=dead=bad,mode=exclusive",
+    );
+    super::produce(&cluster, "jobs", "x:one\ny:two\n");
+    let list = |queue: &str| -> Vec<String> {
+        let letters = run_json_lines(&cluster, &format!("dlq list jobs -g {queue}"));
+        letters.iter().map(|letter| format!("{} {}", letter["n"], letter["group"].as_str().unwrap())).collect()
+    };
+    for queue in ["workers", "audit"] {
+        let work = cluster.try_run(&["work", "jobs", "-g", queue, "--drain", "--", "sh", "-c", "exit 65"]);
+        support::wait_until("the letters are listed", || (list(queue).len() >= 2).then_some(()));
+        assert_eq!(run(&cluster, &format!("dlq show jobs -g {queue}")), "one\ntwo\n", "{work:?}");
+    }
+    assert_eq!([list("workers"), list("audit")], [["0 workers", "1 workers"], ["2 audit", "3 audit"]]);
+    assert_prints(&cluster, "dlq list jobs", 1, "select one with -g");
+    assert_prints(&cluster, "dlq purge jobs -g workers 2", 1, "dead letters not found: 2");
+
+    assert_prints(&cluster, "dlq replay jobs -g workers --with-key x", 0, "1 record replayed");
+    assert_eq!([list("workers"), list("audit")], [&["1 workers"][..], &["2 audit", "3 audit"]]);
+    assert_prints(&cluster, "dlq purge jobs -g audit", 0, "2 dead letters purged");
+    assert_eq!([list("workers"), list("audit")], [&["1 workers"][..], &[]]);
+}

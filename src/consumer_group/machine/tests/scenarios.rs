@@ -491,3 +491,18 @@ fn consumer_group_name_always_maps_to_the_same_coordinator() {
     let coordinators = ["orders", "a", "billing-eu"].map(|name| coordinator_index(&name.parse().unwrap(), 16));
     insta::assert_snapshot!(format!("{coordinators:?}"), @"[10, 0, 1]");
 }
+
+#[test]
+fn kafka_group_without_offsets_outlives_its_members_only_while_the_coordinator_has_under_5000_groups() {
+    let mut machine = CoordinatorMachine::default();
+    for n in 0..=5_000 {
+        for roster in [Some(Roster::default()), None] {
+            let store = Command::StoreRoster(StoreRoster { group: format!("g{n}").parse().unwrap(), roster });
+            machine.apply(ENTRY, &store.encode(), &mut Vec::new());
+        }
+    }
+    assert_eq!((machine.groups().len(), machine.rosters().len()), (5_000, 0));
+
+    machine.apply(ENTRY, &parse_command("join late a orders").encode(), &mut Vec::new());
+    assert_eq!(machine.groups().len(), 5_001, "other groups are still created");
+}

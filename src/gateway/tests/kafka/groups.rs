@@ -4,6 +4,7 @@ use super::{KafkaClient, TestNode, run_local, run_pending_tasks, test_node};
 use crate::{
     api,
     auth::Caller,
+    config::{self, Listener, ListenerKind},
     gateway::{
         kafka::wire::{
             self,
@@ -13,15 +14,17 @@ use crate::{
             offset_delete_request::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
             sync_group_request::SyncGroupRequestAssignment,
         },
-        tests::{set_role, start_replica},
+        tests::{certificates, listener, set_role, start_replica},
     },
     limits,
     replica::{Leaders, ReplicaIdentity},
+    runtime::{Arbiters, Env},
+    tls,
     types::{Generation, GroupName, MemberId},
 };
 use bytes::Bytes;
 use highwater_raft::{GroupId, ReplicaId};
-use std::{rc::Rc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 const BILLING: GroupName = GroupName::from_static("billing");
 /// A subscription to the topics `other` and `orders`, encoded in Kafka's consumer protocol.
@@ -29,7 +32,10 @@ const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x02\0\x05other\0\x06orders\xff\xff\xff\
 
 /// Creates the test node with a group coordinator, which is the last of its `replica_handles`.
 async fn node_with_coordinator() -> TestNode {
-    let mut node = test_node().await;
+    add_coordinator(test_node().await).await
+}
+
+async fn add_coordinator(mut node: TestNode) -> TestNode {
     let on_failed = Rc::new(|reason: String| assert!(std::thread::panicking(), "the coordinator failed: {reason}"));
     let identity = ReplicaIdentity { group: GroupId(1), replica: ReplicaId(1), leaders: Leaders::default(), on_failed };
     let coordinator = node.gateway.0.broker.groups().start_replica(&node.gateway.0.env, identity);
@@ -320,6 +326,59 @@ async fn native_protocol_group_member_id_is_usable_only_with_the_certificate_it_
                 broker(owner).handle_request(request.clone()).await.unwrap();
             }
         }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn kafka_listener_applies_its_manage_setting_and_the_name_in_each_clients_certificate() {
+    run_local(async {
+        let node = add_coordinator(TestNode::new(Env::real(), config::Pools::default()).await).await;
+        // A TCP listener serves its connections on arbiter threads.
+        let arbiters = Arbiters::spawn("test", 1).unwrap();
+        let (pools, broker) = (node.gateway.pools().clone(), node.gateway.0.broker.clone());
+        let gateway = super::Gateway::new(Env::real(), arbiters.clone(), node.phases.clone(), pools, broker);
+        let authority = tls::Authority::create("test", 100, Env::real().now_ms()).unwrap();
+        let connect = async |name: &str, manage: bool| {
+            let listener =
+                Listener { client_certificates: true, manage, ..listener(ListenerKind::Kafka, [127, 0, 0, 1]) };
+            let address = gateway.listen_kafka(&listener, 0, &certificates(&authority)).await.unwrap();
+            let identity = authority.issue_client(name, 5).unwrap().identity().unwrap();
+            let config = tls::client_config(&authority.roots().unwrap(), Some(&identity)).unwrap();
+            let socket = tokio::net::TcpStream::connect(address).await.unwrap();
+            let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+            let mut secured = connector.connect("localhost".try_into().unwrap(), socket).await.unwrap();
+
+            let (stream, mut relayed) = tokio::io::duplex(1 << 16);
+            tokio::task::spawn_local(async move { tokio::io::copy_bidirectional(&mut secured, &mut relayed).await });
+            KafkaClient { stream, last_correlation_id: 0 }
+        };
+
+        let member = connect("shop", false).await.become_member().await;
+        for (name, manage, commit_code, alter_code) in [("other", true, 25, 0), ("shop", false, 0, 31)] {
+            let mut client = connect(name, manage).await;
+            assert_eq!(client.commit(&member, [1, 1]).await, [commit_code; 2], "{name}");
+            assert_eq!(client.alter_config("segment.ms", 0, "1000").await, alter_code, "{name}");
+        }
+        arbiters.stop();
+    })
+    .await;
+}
+
+/// An empty list would tell tools that there are no groups.
+#[tokio::test(start_paused = true)]
+async fn kafka_list_groups_fails_while_a_coordinator_has_no_leader() {
+    run_local(async {
+        let node = node_with_coordinator().await;
+        let mut client = KafkaClient::new(&node);
+        assert_eq!(client.commit("", [5, 6]).await, [0, 0]);
+        set_role(node.replica_handles.last().unwrap(), 2, false);
+        run_pending_tasks().await;
+        assert_eq!(client.request(4, wire::ListGroupsRequest::default()).await.error_code, 14);
+
+        let ((), listed) =
+            tokio::join!(reelect_coordinator(&node, 4), client.request(4, wire::ListGroupsRequest::default()));
+        assert_eq!((listed.error_code, listed.groups.len()), (0, 1), "the request should wait for the election");
     })
     .await;
 }

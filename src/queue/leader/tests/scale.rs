@@ -102,3 +102,26 @@ async fn time_to_live_expires_a_fragmented_backlog_in_several_entries() {
     leader.commit();
     assert_eq!(leader.cursor().counts().expired, 5_000);
 }
+
+#[tokio::test(start_paused = true)]
+async fn pending_dead_letters_get_short_reasons_beyond_30_000_and_pause_the_queue_at_200_000() {
+    let mut leader = Leader::new("", vec![PLAIN; 200_010]);
+    // Adjacent records count as one only if they fail together, so each gets a reason of its own.
+    let reject = |leader: &mut Leader, offsets: std::ops::Range<u64>| {
+        let update = |n| RangeUpdate {
+            first: n,
+            end: n + 1,
+            change: RecordChange::Reject { reason: format!("{n:<100}").into() },
+        };
+        leader.apply(&UpdateRecords { queue: QUEUE, updates: offsets.map(update).collect() }.command());
+    };
+    reject(&mut leader, 10..30_010);
+    reject(&mut leader, 30_010..200_009);
+    assert_eq!([30_009, 30_010].map(|offset| leader.describe(Some(offset)).0.record.unwrap().reason.len()), [100, 80]);
+    assert_eq!(offsets(&leader.acquire(worker(1), 1)), [0]);
+
+    reject(&mut leader, 200_009..200_010);
+    assert_eq!(leader.acquire(worker(2), 1), []);
+    leader.purge(10, 11);
+    assert_eq!(offsets(&leader.acquire(worker(2), 1)), [1]);
+}

@@ -136,6 +136,23 @@ fn records_are_not_rewritten_while_the_leader_is_low_on_disk_space() {
 }
 
 #[test]
+fn records_are_not_rewritten_while_their_schedule_has_a_second_queue() {
+    TestCluster::builder().nodes(1).seed(74).run(|cluster| async move {
+        let (client, schedule) = setup(&cluster, 4_000).await;
+        let admin = client.admin();
+        admin.alter_topic(&schedule, vec![("queue.audit".into(), Some(String::new()))], 0).await.unwrap();
+        let now_ms = cluster.now_ms();
+        schedule_records(&client, &schedule, [(0, now_ms + 3_600_000)]).await;
+        schedule_records(&client, &schedule, (1..100).map(|n| (n, now_ms))).await;
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(state(&client, &schedule, None).await.end, 100);
+
+        admin.alter_topic(&schedule, vec![("queue.audit".into(), None)], 0).await.unwrap();
+        wait_for_state(&client, &schedule, |state| state.end == 101).await;
+    });
+}
+
+#[test]
 fn scheduled_records_are_delivered_once_and_in_order_while_leaders_crash_and_records_are_rewritten() {
     TestCluster::builder().seed(73).run(|cluster| async move {
         let (client, schedule) = setup(&cluster, 200).await;

@@ -95,6 +95,9 @@ pub mod consumer_group;
 pub mod controller;
 #[cfg(feature = "node-core")]
 #[doc(hidden)]
+pub mod health;
+#[cfg(feature = "node-core")]
+#[doc(hidden)]
 pub mod partition;
 #[cfg(feature = "node-core")]
 #[doc(hidden)]

@@ -22,6 +22,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("wire", "types clock advice limits batch filter tls api"),
     ("replica", "types clock advice limits batch filter config metrics runtime"),
     ("controller consumer_group", "types clock advice limits batch filter config metrics runtime api replica"),
+    ("health", "types clock limits runtime api controller"),
     // A queue is part of its partition's state machine and actor, and forwards records to other partitions.
     ("partition", "types clock advice limits batch filter config metrics runtime api replica queue"),
     ("queue", "types clock advice limits batch filter config metrics runtime api replica controller partition"),
@@ -38,7 +39,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "broker",
         "types clock advice limits batch filter config metrics runtime api replica controller partition \
-         consumer_group queue peer auth quota",
+         consumer_group queue health peer auth quota",
     ),
     (
         "session",
@@ -50,7 +51,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "node",
         "types clock advice limits batch filter config metrics tls runtime api wire replica controller partition \
-         consumer_group queue peer auth quota broker session gateway",
+         consumer_group queue health peer auth quota broker session gateway",
     ),
     ("client", "types clock advice limits batch filter tls api wire"),
     // In-process clients connect to the nodes that are embedded in the program.

@@ -30,9 +30,17 @@ pub struct Welcome {
     /// Id of the cluster, generated when the cluster was first started.
     #[serde(rename = "c", default)]
     pub cluster_id: u64,
-    /// Largest batch that the node accepts, in bytes.
+    /// Largest batch that the node accepts, in bytes, unless the topic's `max.batch.bytes` is higher.
     #[serde(rename = "b", default)]
     pub batch_bytes_max: u32,
+    /// Feature level of the node's release; 0 below level 3. A node closes the connection on a request of a kind that
+    /// it does not know.
+    #[serde(rename = "l", default, skip_serializing_if = "is_zero")]
+    pub feature_level: u32,
+}
+
+fn is_zero(level: &u32) -> bool {
+    *level == 0
 }
 
 /// Requests nodes, topics and leaders.
@@ -108,7 +116,7 @@ pub struct ClusterStatusAnswer {
     /// Number of partitions of all topics.
     #[serde(rename = "p", default)]
     pub partitions: u32,
-    /// Number of partitions without a known leader.
+    /// Number of partitions that cannot commit: they have no known leader, or no quorum of in-sync replicas.
     #[serde(rename = "u", default)]
     pub leaderless: u32,
     /// Number of partitions that are offline because a majority of their replicas is damaged.

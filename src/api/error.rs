@@ -6,7 +6,7 @@
 //! - The number alone determines a code's class, so every client reacts to a code in the same way, whether or not it
 //!   knows the code.
 
-use crate::{limits::RESERVED_PREFIX, types::NodeId};
+use crate::types::NodeId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -141,7 +141,12 @@ error_codes! {
         OutcomeUnknown = 30, OUTCOME_UNKNOWN, "outcome_unknown";
     }
     // New codes go here, each with a doc comment: `CONSTANT = number, "name";`.
-    specific {}
+    specific {
+        /// The request would exceed a fixed limit, such as the partitions of a topic or the replicas of a node.
+        LIMIT_EXCEEDED = 23_001, "limit_exceeded";
+        /// The consumer group's coordinator has no room for more commit metadata.
+        METADATA_TOO_LARGE = 23_002, "metadata_too_large";
+    }
 }
 
 impl ErrorCode {
@@ -263,13 +268,9 @@ impl Refused {
         specific.filter(|specific| specific.class() == self.code).unwrap_or(self.code.into())
     }
 
-    /// Builds the error for a name that starts with [`RESERVED_PREFIX`]; `what` is the kind of name, `topic` or
-    /// `group`.
+    /// Builds the error for a reserved name; `what` is the kind of name, `topic` or `group`.
     pub fn reserved(what: &str, name: &str) -> Self {
-        let message = format!(
-            "{what} name {name} is reserved (the prefix {RESERVED_PREFIX} is for the broker's use): choose another name"
-        );
-        Self::new(Code::BadName, message)
+        Self::new(Code::BadName, format!("{what} name {name} is reserved for internal use: choose another name"))
     }
 
     /// Builds the error for an offline partition that has this many `replicas`, of which those on the `damaged` nodes

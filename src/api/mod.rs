@@ -8,6 +8,7 @@ mod cluster;
 mod data;
 mod error;
 mod groups;
+mod health;
 mod queues;
 mod topics;
 
@@ -15,6 +16,7 @@ pub use cluster::*;
 pub use data::*;
 pub use error::*;
 pub use groups::*;
+pub use health::*;
 pub use queues::*;
 pub use topics::*;
 
@@ -186,4 +188,12 @@ messages! {
     DeleteRecords = 60,
     /// Deletes committed offsets of a consumer group.
     DeleteOffsets = 61,
+    /// Requests the health of nodes and Raft groups.
+    DescribeHealth = 70,
+    /// Response to `DescribeHealth`.
+    HealthReport = 71,
+    /// Asks whether a node may stop now.
+    SafeToStop = 72,
+    /// Response to `SafeToStop`.
+    StopVerdict = 73,
 }

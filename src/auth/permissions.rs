@@ -2,7 +2,6 @@
 
 use crate::{
     api::{Code, Kind, Message, Refused},
-    limits::RESERVED_PREFIX,
     types::{QUEUE_SETTING, QueueSpec},
 };
 use std::net::SocketAddr;
@@ -27,6 +26,7 @@ impl Permission {
         use Kind as K;
         match kind {
             K::Metadata | K::ClusterStatus | K::ListOffsets => Some(Self::Describe),
+            K::DescribeHealth | K::SafeToStop => Some(Self::Describe),
             K::FindGroup | K::ListGroups | K::DescribeGroup | K::DescribeQueue => Some(Self::Describe),
             K::Fetch | K::Subscribe | K::Grant | K::Unsubscribe | K::Acquire | K::Settle | K::Renew => Some(Self::Read),
             K::Join | K::Heartbeat | K::Leave | K::Commit | K::Start => Some(Self::Read),
@@ -37,6 +37,7 @@ impl Permission {
             K::Produced | K::ProducerReady | K::Fetched | K::Delivery | K::ListedOffsets | K::TopicCreated => None,
             K::GroupFound | K::Joined | K::HeartbeatAnswer | K::Committed | K::Started | K::GroupList => None,
             K::GroupDescription | K::Acquired | K::Settled | K::QueueDescription | K::Purged => None,
+            K::HealthReport | K::StopVerdict => None,
         }
     }
 }
@@ -137,7 +138,7 @@ pub fn authorize(caller: &Caller, request: &Message) -> Result<(), Refused> {
         _ => return Ok(()),
     };
 
-    let reserved = created_topics.iter().find(|topic| topic.as_str().starts_with(RESERVED_PREFIX));
+    let reserved = created_topics.iter().find(|topic| topic.is_reserved());
     reserved.map_or(Ok(()), |topic| Err(Refused::reserved("topic", topic.as_str())))
 }
 
@@ -184,7 +185,7 @@ mod tests {
     #[test]
     fn work_queue_cannot_use_a_reserved_name_for_its_dead_letter_topic() {
         let name: crate::types::TopicName = "orders".parse().unwrap();
-        for (queue, is_allowed) in [("dead=audit", true), ("dead=__audit", false)] {
+        for (queue, is_allowed) in [("dead=__audit", true), ("dead=__highwater-audit", false)] {
             let settings = vec![("queue.billing".into(), Some(queue.into()))];
             let alter = api::AlterTopic { name: name.clone(), settings, partitions: 0 };
             let settings = vec![("queue.billing".into(), queue.into())];

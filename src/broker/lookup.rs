@@ -3,14 +3,8 @@
 
 use super::Broker;
 use crate::{
-    advice::Advice,
     api::{Code, Refused},
     batch::Producer,
-    controller::{
-        check_partition_increase,
-        machine::{ReplicaState, Settings},
-        rejection_to_api_error,
-    },
     partition::{Role, Watermarks},
     types::{NodeId, TopicId, TopicName, TopicPartition},
 };
@@ -46,36 +40,36 @@ impl Broker {
         }
     }
 
-    /// Returns a partition's watermarks, if this node is its leader, or a follower that can reach the leader. A
-    /// follower that is cut off would leave its readers waiting for records that other replicas have.
+    /// Returns a partition's watermarks, if this node is its leader, or a follower that keeps up with the leader. A
+    /// follower that is cut off or lags would leave its readers waiting for records that other replicas have.
     pub fn replica_watermarks(&self, partition: TopicPartition) -> Result<Watermarks, Refused> {
         let watermarks = self.find_partition(partition)?.watermarks();
         let is_connected_follower = watermarks.role == Role::Follower
             && watermarks.ready
-            && watermarks.leader.is_some_and(|node| self.is_alive(node));
+            && watermarks.leader.is_some_and(|node| self.is_alive(node))
+            && self.node_fault().is_none()
+            && !self.controller.replica_health().is_disk_full(self.node())
+            && !self.is_lagging(partition);
         if is_connected_follower { Ok(watermarks) } else { self.leader_watermarks(partition) }
     }
 
-    /// Finds a node in `rack` with a healthy voter of a partition. Returns `None` if this node is in that rack itself.
+    /// Whether the partition's leader reports this node's replica as out of sync.
+    fn is_lagging(&self, partition: TopicPartition) -> bool {
+        let group = self.controller.metadata().group_of(partition);
+        let lagging = group.map(|group| self.controller.replica_health().lagging_followers(group));
+        lagging.is_some_and(|lagging| lagging.iter().any(|follower| follower.node == self.node()))
+    }
+
+    /// Finds a node in `rack` with an in-sync replica of a partition. Returns `None` if this node is in that rack itself.
     pub fn replica_in_rack(&self, partition: TopicPartition, rack: &str) -> Option<NodeId> {
         let is_in_rack = |node| self.rack_of(node).as_deref() == Some(rack);
         if is_in_rack(self.node()) {
             return None;
         }
 
-        let metadata = self.controller.metadata();
-        let health = self.controller.replica_health();
-        let group = metadata.group_of(partition)?;
-        let is_healthy = |node| {
-            self.is_alive(node)
-                && !health.is_shutting_down(node)
-                && !health.is_disk_full(node)
-                && !health.problems_of(node).contains_key(&group)
-        };
-
-        let voters =
-            metadata.placement_of(partition)?.replicas.iter().filter(|replica| replica.state == ReplicaState::Voter);
-        voters.map(|replica| replica.node).find(|node| is_in_rack(*node) && is_healthy(*node))
+        let is_staying = |node| !self.controller.replica_health().is_shutting_down(node);
+        let in_sync = self.health().partition(partition)?.in_sync;
+        in_sync.into_iter().find(|node| is_in_rack(*node) && is_staying(*node))
     }
 
     /// Returns the rack that a node has announced; only nodes with a Kafka listener announce one.
@@ -126,14 +120,17 @@ impl Broker {
         self.controller.metadata().nodes.keys().copied().collect()
     }
 
-    /// Returns the addresses at which Kafka clients reach the live nodes. `listener` is an index into the Kafka
-    /// listeners of each node's config.
+    /// Returns the addresses at which the clients of this node's Kafka listener number `listener` reach the live nodes.
+    /// An isolated node cannot tell which nodes are alive, and returns all: clients forget those that it leaves out.
     pub fn kafka_addresses(&self, listener: usize) -> BTreeMap<NodeId, String> {
-        let address = |node| {
-            let addresses = self.controller.replica_health().kafka_addresses_of(node);
-            Some((node, addresses.into_iter().nth(listener)?))
-        };
-        self.alive_nodes().into_iter().filter_map(address).collect()
+        let mut nodes = self.alive_nodes();
+        if self.node_fault().is_some() || 2 * nodes.len() <= self.nodes().len() {
+            nodes.extend(self.nodes());
+        }
+
+        let reports = self.controller.replica_health();
+        let address = |node| Some((node, reports.kafka_address_for(node, self.node(), listener)?));
+        nodes.into_iter().filter_map(address).collect()
     }
 
     /// Returns the default retention of topics: age in milliseconds, and bytes per partition; −1 is no limit.
@@ -144,18 +141,6 @@ impl Broker {
     /// Returns the default number of partitions and the default replication factor of new topics.
     pub fn topic_defaults(&self) -> (u32, u32) {
         (self.config.topics.partitions, self.config.topics.replication_factor)
-    }
-
-    /// Validates a value for a topic setting; the error says what is wrong with the value.
-    pub fn check_setting(&self, name: &str, value: Option<&str>) -> Result<(), String> {
-        let result = Settings::default().set(name, value);
-        result.map_err(|error| format!("{error}; {}", error.advice()))
-    }
-
-    /// Checks that the topic's work queues allow it to grow to this number of partitions.
-    pub fn check_partition_increase(&self, topic: &TopicName, partitions: u32) -> Result<(), Refused> {
-        let result = check_partition_increase(&self.controller.metadata(), topic, partitions as usize);
-        result.map_err(|rejection| rejection_to_api_error(&rejection))
     }
 
     /// Whether a topic that a Kafka client asks for is created when it does not exist.

@@ -13,6 +13,7 @@ mod status;
 mod topics;
 
 pub use crate::consumer_group::{CommittedOffset, classic};
+pub use crate::health::{ClusterHealth, LeaderHint};
 pub use queues::{AcquireResponse, Leaseholder};
 
 pub use crate::released::node::broker::*;
@@ -27,7 +28,7 @@ use crate::{
         machine::{Command, DeleteTopic},
     },
     metrics::Metrics,
-    partition::{Handle, Partitions, Role},
+    partition::{Handle, Partitions, ProduceError, Role, Watermarks},
     runtime::{BytePool, Env, PeerClient},
     types::{NodeId, TopicPartition},
 };
@@ -195,6 +196,27 @@ impl Broker {
         Some(Refused::offline(&placement.faulty_nodes(), placement.initial_voters.len()))
     }
 
+    /// Whether this node leads a partition, but is cut off from its other replicas or has a stalled disk. Another
+    /// replica has probably taken over.
+    pub(super) fn is_isolated_leader(&self, partition: TopicPartition, watermarks: &Watermarks) -> bool {
+        // The table of leaders hides a leader while it is isolated.
+        let is_hidden_or_replaced = || {
+            let known =
+                self.controller.metadata().group_of(partition).and_then(|group| self.controller.leaders().get(group));
+            known.is_some_and(|known| known.node != Some(self.node()))
+        };
+        watermarks.role == Role::Leader && !watermarks.ready && is_hidden_or_replaced()
+    }
+
+    /// Like [`find_partition`](Self::find_partition), but fails on an isolated leader, which could only hold up writes.
+    pub(super) fn find_partition_for_write(&self, partition: TopicPartition) -> Result<Handle, Refused> {
+        let handle = self.find_partition(partition)?;
+        match self.is_isolated_leader(partition, &handle.watermarks()) {
+            true => Err(ProduceError::NoQuorum.to_error_response()),
+            false => Ok(handle),
+        }
+    }
+
     /// Replaces a `NotLeader` or `NoQuorum` error by `Offline` if most of the partition's replicas are damaged.
     pub(super) fn map_offline_error(&self, partition: TopicPartition, error: Refused) -> Refused {
         match error.code {
@@ -260,6 +282,8 @@ impl Broker {
             Message::PurgeQueue(purge) => self.purge_queue(purge).await?.into(),
             Message::DescribeQueue(describe) => self.describe_queue(describe).await?.into(),
             Message::ClusterStatus(_) => self.cluster_status().into(),
+            Message::DescribeHealth(describe) => self.health().report(describe.topic.as_ref()).into(),
+            Message::SafeToStop(request) => self.safe_to_stop(request.node)?.into(),
             Message::TransferLeader(transfer) => self.transfer_leadership(&transfer).await?.into(),
             other => return Err(unexpected_message_error(&other)),
         })

@@ -1,12 +1,13 @@
-//! Cluster status, and leadership transfers at an operator's request.
+//! Cluster status and health, and leadership transfers at an operator's request.
 
 use super::Broker;
 use crate::{
-    api::{self, Code, Done, Refused},
+    api::{self, Code, Done, NodeState, Refused},
     controller::{
         ReplicaProblem,
         machine::{GroupPurpose, Metadata, ReplicaState},
     },
+    health::ClusterHealth,
     limits,
     partition::Role,
     types::{NodeId, TopicPartition},
@@ -19,21 +20,47 @@ impl Broker {
         self.peer_client.live_peers().into_iter().chain([self.node()]).collect()
     }
 
+    /// Returns the cluster's health as this node sees it.
+    pub fn health(&self) -> ClusterHealth {
+        ClusterHealth::new(&self.controller, &*self.peer_client)
+    }
+
+    /// Returns why this node cannot serve: it is isolated, or its disk is stalled.
+    pub fn node_fault(&self) -> Option<NodeState> {
+        self.controller.replica_health().fault_of(self.node())
+    }
+
+    /// Whether any other node has reported to this one since it started; `true` if there is no other node.
+    pub fn has_heard_from_a_peer(&self) -> bool {
+        let mut peers = self.nodes();
+        peers.retain(|node| *node != self.node());
+        peers.is_empty() || peers.into_iter().any(|node| self.has_heard_from(node))
+    }
+
+    /// Whether a node has reported its listeners and its state to this one.
+    pub fn has_heard_from(&self, node: NodeId) -> bool {
+        self.controller.replica_health().feature_level_of(node).is_some()
+    }
+
+    pub(super) fn safe_to_stop(&self, node: NodeId) -> Result<api::StopVerdict, Refused> {
+        let verdict = self.health().safe_to_stop(node);
+        if !verdict.may_be_stale && !self.nodes().contains(&node) {
+            let message = format!("the cluster has no node {node}; list the nodes with `highwater cluster status`");
+            return Err(Refused::new(Code::BadRequest, message));
+        }
+        Ok(verdict)
+    }
+
     pub(super) fn cluster_status(&self) -> api::ClusterStatusAnswer {
         let metadata = self.controller.metadata();
         let alive = self.alive_nodes();
 
+        let health = self.health();
+        let counts = health.partition_counts();
+
         let mut leader_counts: BTreeMap<NodeId, u32> = BTreeMap::new();
-        let mut partitions = 0;
-        let mut leaderless = 0;
-        let mut offline = 0;
-        for group in metadata.topics.values().flat_map(|topic| &topic.partitions) {
-            partitions += 1;
-            match self.controller.leaders().get(*group).and_then(|leader| leader.node) {
-                Some(node) if alive.contains(&node) => *leader_counts.entry(node).or_default() += 1,
-                _ => leaderless += 1,
-            }
-            offline += u32::from(metadata.groups.get(group).is_some_and(|placement| placement.is_offline()));
+        for leader in health.groups().filter(|group| group.topic.is_some()).filter_map(|partition| partition.leader) {
+            *leader_counts.entry(leader).or_default() += 1;
         }
 
         let to_u32 = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
@@ -56,9 +83,9 @@ impl Broker {
             controller: self.controller.leader().filter(|node| alive.contains(node)),
             nodes: nodes.collect(),
             topics: to_u32(metadata.topics.len()),
-            partitions,
-            leaderless,
-            offline,
+            partitions: counts.total,
+            leaderless: counts.leaderless,
+            offline: counts.offline,
             replicas: self.unhealthy_replicas(&metadata),
         }
     }

@@ -22,6 +22,9 @@ pub struct ClusterFile {
     /// The cluster's nodes.
     #[serde(rename = "node")]
     pub nodes: Vec<ClusterNode>,
+    /// Further addresses at which native listeners of the cluster are expected; tried after those of `nodes`.
+    #[serde(skip)]
+    pub fallback_addresses: Vec<String>,
     /// Whether this was read from a file that `dev` wrote.
     #[serde(skip)]
     pub from_dev: bool,
@@ -77,7 +80,7 @@ impl ClusterFile {
 
     /// Returns the addresses of the nodes' listeners for the native protocol.
     pub fn addresses(&self) -> Vec<String> {
-        self.nodes.iter().map(|node| node.native.clone()).collect()
+        self.nodes.iter().map(|node| node.native.clone()).chain(self.fallback_addresses.clone()).collect()
     }
 }
 
@@ -149,9 +152,16 @@ mod tests {
             config: "node-1.toml".into(),
             pid: Some(17),
         };
-        ClusterFile { name: "dev".into(), ca: "ca.pem".into(), nodes: vec![node], from_dev: false, debug_build: false }
-            .write(&path)
-            .unwrap();
+        ClusterFile {
+            name: "dev".into(),
+            ca: "ca.pem".into(),
+            nodes: vec![node],
+            fallback_addresses: Vec::new(),
+            from_dev: false,
+            debug_build: false,
+        }
+        .write(&path)
+        .unwrap();
 
         let file = find_cluster_file(Some(&path)).unwrap();
         assert_eq!(file.ca, dir.path().join("ca.pem"));
@@ -173,6 +183,17 @@ mod tests {
         std::fs::create_dir(dir.path().join("certs")).unwrap();
         std::fs::write(&next_to_config, "a certificate").unwrap();
         assert_eq!(find_cluster_file(Some(&path)).unwrap().ca, next_to_config);
+    }
+
+    #[test]
+    fn cli_falls_back_on_the_other_seeds_of_a_node_config_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node-2.toml");
+        let configs = [1, 2, 3].map(|node| super::super::config::build_dev_config(17420, 3, node).unwrap());
+        std::fs::write(&path, super::super::config::render_dev_config(&configs[1])).unwrap();
+
+        let expected = [1, 0, 2].map(|index| super::super::config::dev_node(&configs[index]).native);
+        assert_eq!(super::super::config::cluster_file_from_config(&path).unwrap().addresses(), expected);
     }
 
     #[test]

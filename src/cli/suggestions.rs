@@ -20,6 +20,16 @@ const COMMAND_SUGGESTIONS: [(&[&str], &str); 11] = [
     (&["reset", "lag", "offsets"], "highwater group reset GROUP or highwater group describe GROUP"),
 ];
 
+/// Subcommands of `highwater cluster` in other tools. They take precedence over `COMMAND_SUGGESTIONS` there.
+const CLUSTER_SUGGESTIONS: [(&[&str], &str); 3] = [
+    (&["list", "ls", "describe", "show", "nodes"], "highwater cluster status"),
+    (&["stop", "restart", "drain"], "check with `highwater cluster safe-to-stop NODE`, then send SIGTERM to the node"),
+    (
+        &["delete", "rm", "remove", "forget", "decommission"],
+        "nodes cannot be removed; start a new machine with the same node id",
+    ),
+];
+
 /// Options of other tools, with their equivalents here.
 const OPTION_SUGGESTIONS: [(&[&str], &str); 8] = [
     (&["--topic", "-t"], "the topic is a positional argument, as in `highwater consume orders`"),
@@ -52,7 +62,14 @@ pub(super) fn add_suggestion(mut error: clap::Error) -> clap::Error {
 
     let Some(ContextValue::String(typed)) = error.get(kind) else { return error };
     let typed = typed.split(['=', ' ']).next().unwrap_or_default();
-    if let Some((_, suggestion)) = suggestions.iter().find(|(aliases, _)| aliases.contains(&typed)) {
+    let parent = parent_command(&error).filter(|_| kind == ContextKind::InvalidSubcommand);
+    let specific = if parent.as_deref() == Some("cluster") { &CLUSTER_SUGGESTIONS[..] } else { &[] };
+    // `group remove` must not lead to `topic delete`.
+    let fits_parent =
+        |suggestion: &str| parent.as_ref().is_none_or(|it| suggestion.starts_with(&format!("highwater {it} ")));
+
+    let mut candidates = specific.iter().chain(suggestions.iter().filter(|(_, suggestion)| fits_parent(suggestion)));
+    if let Some((_, suggestion)) = candidates.find(|(aliases, _)| aliases.contains(&typed)) {
         // clap's own suggestion is to pass the word as a value.
         for kind in [ContextKind::SuggestedSubcommand, ContextKind::SuggestedArg, ContextKind::SuggestedCommand] {
             error.remove(kind);
@@ -60,6 +77,12 @@ pub(super) fn add_suggestion(mut error: clap::Error) -> clap::Error {
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*suggestion).into()]));
     }
     error
+}
+
+/// Returns the subcommand within which an error occurred, from its line `Usage: highwater SUBCOMMAND ...`.
+fn parent_command(error: &clap::Error) -> Option<String> {
+    let usage = error.get(ContextKind::Usage)?.to_string();
+    usage.split_whitespace().nth(2).filter(|word| word.starts_with(char::is_lowercase)).map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -97,6 +120,18 @@ mod tests {
         error: unexpected argument '-b' found
           tip: select the cluster with --cluster FILE
         ");
+    }
+
+    #[test]
+    fn cli_never_suggests_a_command_for_another_kind_of_resource() {
+        for parent in ["cluster", "group", "dlq", "schedule", "cert", "config"] {
+            for typed in ["remove 5", "new x"] {
+                let error = usage_error(&format!("highwater {parent} {typed}"));
+                assert!(!error.contains("highwater topic"), "{error}");
+            }
+        }
+        assert!(usage_error("highwater cluster remove 5").contains("nodes cannot be removed"));
+        assert!(usage_error("highwater topic remove orders").contains("tip: highwater topic delete NAME"));
     }
 
     #[test]

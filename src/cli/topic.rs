@@ -4,12 +4,16 @@ mod queue_options;
 
 use super::{
     CommandContext,
+    cluster::health::{self, OutOfSyncRow},
     group::topics_of_group_named_like_queue,
     output::{self, Row, escape, or_dash},
     time,
 };
 use crate::{
-    client::{Admin, AdminError, Code, NewTopic, Refused, TopicMetadata},
+    client::{
+        Admin, AdminError, Code, HealthReport, NewTopic, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata,
+        RaftGroupHealth, RaftGroupState, Refused, TopicMetadata,
+    },
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName},
 };
 use futures_util::StreamExt as _;
@@ -100,18 +104,22 @@ struct TopicRow {
     topic: String,
     partitions: usize,
     replication_factor: u32,
+    /// The number of partitions that cannot commit.
     leaderless: usize,
+    under_replicated: Option<usize>,
     settings: Vec<(String, String)>,
 }
 
 impl Row for TopicRow {
-    const COLUMNS: &'static [&'static str] = &["TOPIC", "PARTITIONS", "REPLICAS", "LEADERLESS", "SETTINGS"];
+    const COLUMNS: &'static [&'static str] =
+        &["TOPIC", "PARTITIONS", "REPLICAS", "LEADERLESS", "UNDER-REPLICATED", "SETTINGS"];
     fn cells(&self) -> Vec<String> {
         vec![
             self.topic.clone(),
             self.partitions.to_string(),
             self.replication_factor.to_string(),
             self.leaderless.to_string(),
+            or_dash(self.under_replicated),
             format_settings(&self.settings),
         ]
     }
@@ -125,16 +133,35 @@ fn format_settings(settings: &[(String, String)]) -> String {
     shown.map(|(name, value)| format!("{name}={value}")).chain(summary.clone()).collect::<Vec<_>>().join(" ")
 }
 
-impl From<TopicMetadata> for TopicRow {
-    fn from(topic: TopicMetadata) -> Self {
-        Self {
-            topic: topic.name.to_string(),
-            partitions: topic.partitions.len(),
-            replication_factor: topic.replication_factor,
-            leaderless: topic.partitions.iter().filter(|p| p.leader.is_none()).count(),
-            settings: topic.settings,
+impl TopicRow {
+    fn all(topics: Vec<TopicMetadata>, report: Option<&HealthReport>) -> Vec<Self> {
+        let mut unhealthy = BTreeMap::<_, Vec<&RaftGroupHealth>>::new();
+        for group in report.into_iter().flat_map(|report| &report.groups) {
+            unhealthy.entry(group.topic.clone()).or_default().push(group);
         }
+
+        let row = |topic: TopicMetadata| {
+            let unhealthy = unhealthy.get(&Some(topic.name.clone())).map_or(&[][..], Vec::as_slice);
+            Self {
+                topic: topic.name.to_string(),
+                partitions: topic.partitions.len(),
+                replication_factor: topic.replication_factor,
+                leaderless: match report {
+                    Some(_) => unhealthy.iter().filter(|partition| !partition.state.can_commit()).count(),
+                    None => topic.partitions.iter().filter(|partition| partition.leader.is_none()).count(),
+                },
+                under_replicated: report.map(|_| unhealthy.iter().filter(|it| !it.out_of_sync.is_empty()).count()),
+                settings: topic.settings,
+            }
+        };
+        topics.into_iter().map(row).collect()
     }
+}
+
+/// Builds the row of a topic that was just changed. The change stands even if its health is unknown.
+async fn topic_row(admin: &Admin, topic: TopicMetadata) -> TopicRow {
+    let report = admin.topic_health(&topic.name).await.ok();
+    TopicRow::all(vec![topic], report.as_ref()).remove(0)
 }
 
 #[derive(Serialize)]
@@ -146,10 +173,11 @@ struct PartitionRow {
     log_start: Option<u64>,
     high_watermark: Option<u64>,
     state: &'static str,
+    out_of_sync: Vec<OutOfSyncRow>,
 }
 
 impl Row for PartitionRow {
-    const COLUMNS: &'static [&'static str] = &["PARTITION", "LEADER", "EPOCH", "REPLICAS", "START", "END", "STATE"];
+    const COLUMNS: &'static [&'static str] = &["PARTITION", "LEADER", "EPOCH", "REPLICAS", "START", "END", "STATE", ""];
     fn cells(&self) -> Vec<String> {
         vec![
             self.partition.to_string(),
@@ -159,6 +187,7 @@ impl Row for PartitionRow {
             or_dash(self.log_start),
             or_dash(self.high_watermark),
             self.state.into(),
+            OutOfSyncRow::cell(&self.out_of_sync),
         ]
     }
 }
@@ -169,6 +198,46 @@ struct TopicDescription {
     id: String,
     settings: Vec<(String, String)>,
     partitions: Vec<PartitionRow>,
+}
+
+/// Describes a topic's partitions, with the offsets of those whose leaders respond.
+async fn partition_rows(admin: &Admin, topic: &TopicMetadata, report: Option<&HealthReport>) -> Vec<PartitionRow> {
+    let mut unhealthy = BTreeMap::new();
+    unhealthy.extend(report.into_iter().flat_map(|report| &report.groups).map(|group| (group.partition, group)));
+
+    // A lookup needs a quorum, and would wait for one until it times out.
+    let lacks_quorum = |partition: &u32| {
+        unhealthy.get(partition).is_some_and(|health| {
+            let is_full = |replica: &&OutOfSyncReplica| replica.reason == OutOfSyncReason::DiskFull;
+            health.in_sync.len() + health.out_of_sync.iter().filter(is_full).count() < health.quorum as usize
+        })
+    };
+    let queried: Vec<u32> = (0..).take(topic.partitions.len()).filter(|partition| !lacks_quorum(partition)).collect();
+    let (start_offsets, end_offsets) = tokio::join!(
+        admin.known_offsets(topic, &queried, Position::Earliest),
+        admin.known_offsets(topic, &queried, Position::Latest),
+    );
+
+    let row = |(partition, metadata): (u32, &PartitionMetadata)| {
+        let health = unhealthy.get(&partition);
+        let state = match health {
+            Some(health) => health.state,
+            None if metadata.offline => RaftGroupState::Offline,
+            None if report.is_none() && metadata.leader.is_none() => RaftGroupState::Leaderless,
+            None => RaftGroupState::Ok,
+        };
+        PartitionRow {
+            partition,
+            leader: metadata.leader.map(|node| node.0),
+            leader_epoch: metadata.leader_epoch,
+            replicas: metadata.replicas.iter().map(|node| node.0).collect(),
+            log_start: start_offsets.get(&partition).copied(),
+            high_watermark: end_offsets.get(&partition).copied(),
+            state: state.name(),
+            out_of_sync: health.map(|health| OutOfSyncRow::all_of(health)).unwrap_or_default(),
+        }
+    };
+    (0..).zip(&topic.partitions).map(row).collect()
 }
 
 /// Describes each offline partition's fault and its remedy.
@@ -199,7 +268,8 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             let new_topic =
                 settings.iter().cloned().fold(new_topic, |new_topic, (name, value)| new_topic.setting(name, value));
             let created = admin.create_topic(new_topic).await.map_err(super::error_with_advice)?;
-            let row = TopicRow::from(admin.describe_topic(&created.name).await.map_err(super::error_with_advice)?);
+            let described = admin.describe_topic(&created.name).await.map_err(super::error_with_advice)?;
+            let row = topic_row(&admin, described).await;
 
             context.output.print_value(&row, || {
                 let partitions = output::pluralize(created.partitions.into(), "partition");
@@ -208,6 +278,9 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             })?;
             print_duration_hints(context, &settings);
             print_filter_warnings(&settings);
+            if created.replication_factor == 2 {
+                output::eprint_line("warning: writes need both of 2 replicas, so no node may fail; use 3 replicas");
+            }
 
             let next_command = match queues.first() {
                 Some(group) => {
@@ -219,33 +292,19 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
         }
         Command::List => {
             let topics = admin.topics().await.map_err(super::error_with_advice)?;
-            let rows: Vec<_> = topics.into_iter().map(TopicRow::from).collect();
+            let report = health::if_supported(admin.cluster_health().await)?;
+            let rows = TopicRow::all(topics, report.as_ref());
+            health::warn_if_stale(report.as_ref());
             context.output.print_rows(&rows, "no topics; create one with `highwater topic create NAME`")?;
         }
         Command::Describe { topic } => {
-            let described = admin.describe_topic(&topic).await.map_err(super::error_with_advice)?;
-            let (start_offsets, end_offsets) = tokio::try_join!(
-                admin.list_known_offsets(&topic, Position::Earliest),
-                admin.list_known_offsets(&topic, Position::Latest),
-            )
-            .map_err(super::error_with_advice)?;
-
-            let rows: Vec<_> = (0u32..)
-                .zip(&described.partitions)
-                .map(|(partition, metadata)| PartitionRow {
-                    partition,
-                    leader: metadata.leader.map(|node| node.0),
-                    leader_epoch: metadata.leader_epoch,
-                    replicas: metadata.replicas.iter().map(|node| node.0).collect(),
-                    log_start: start_offsets.get(&partition).copied(),
-                    high_watermark: end_offsets.get(&partition).copied(),
-                    state: match (metadata.offline, metadata.leader) {
-                        (true, _) => "offline",
-                        (false, None) => "electing",
-                        (false, Some(_)) => "ok",
-                    },
-                })
-                .collect();
+            let report = health::if_supported(admin.topic_health(&topic).await)?;
+            let described = match &report {
+                Some(report) => admin.describe_topic_at(report.reporter, &topic).await,
+                None => admin.describe_topic(&topic).await,
+            };
+            let described = described.map_err(super::error_with_advice)?;
+            let rows = partition_rows(&admin, &described, report.as_ref()).await;
             let description = TopicDescription {
                 topic: topic.to_string(),
                 id: described.id.to_string(),
@@ -259,6 +318,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 let table = output::format_table(PartitionRow::COLUMNS, description.partitions.iter().map(Row::cells));
                 format!("topic {topic}, id {}\n{}{table}", description.id, settings.collect::<String>())
             })?;
+            health::warn_if_stale(report.as_ref());
             describe_offline_partitions(&described).for_each(|text| context.print_hint(|| text));
         }
         Command::Alter { topic, settings, unset, partitions } => {
@@ -281,7 +341,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             admin.alter_topic(&topic, changes, partitions).await.map_err(super::error_with_advice)?;
             let altered = admin.describe_topic(&topic).await.map_err(super::error_with_advice)?;
             let abandoned = abandoned_dead_letter_topics(&queues, &altered);
-            context.output.print_rows(&[TopicRow::from(altered)], "")?;
+            context.output.print_rows(&[topic_row(&admin, altered).await], "")?;
             print_duration_hints(context, &settings);
             print_filter_warnings(&settings);
             warn_about_earlier_dead_letters(&admin, abandoned).await;

@@ -120,7 +120,8 @@ pub struct GroupLag {
     /// High watermark of the partition; absent when its leader did not respond.
     pub high_watermark: Option<u64>,
     /// Number of retained records between the committed offset and the high watermark; without a committed offset,
-    /// counted from the group's start position. Absent when the offsets for it could not be looked up.
+    /// counted from the group's start position, or for a group of Kafka clients from the earliest record. Absent when
+    /// the offsets for it could not be looked up.
     pub lag: Option<u64>,
     /// Member that the partition is assigned to.
     pub member: Option<MemberId>,
@@ -382,6 +383,35 @@ impl Admin {
         Ok(lookup(Position::Earliest).await?..lookup(Position::Latest).await?)
     }
 
+    /// Returns the offsets at a position in those of `partitions` whose leaders respond.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn known_offsets(
+        &self,
+        topic: &TopicMetadata,
+        partitions: &[u32],
+        at: Position,
+    ) -> BTreeMap<u32, u64> {
+        let query =
+            |partition: &u32| (TopicPartition { topic: topic.id, partition: *partition }, topic.name.to_string(), at);
+        let (found, _) = self.query_offsets(partitions.iter().map(query).collect()).await;
+        found.into_iter().map(|(at, offset)| (at.partition, offset)).collect()
+    }
+
+    /// Like [`describe_topic`](Self::describe_topic), but with the leaders that `node` knows, if it knows the topic.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn describe_topic_at(&self, node: NodeId, name: &TopicName) -> Result<TopicMetadata, AdminError> {
+        self.client.cluster.topic(name).await?;
+        let request = Metadata { topics: Some(vec![name.clone()]), ..Metadata::default() };
+        if let Ok(frame) = self.client.cluster.call(node, request, self.client.request_timeout).await
+            && let Message::MetadataAnswer(mut response) = frame.message
+            && response.version >= self.client.cluster.version()
+            && let Some(topic) = response.topics.pop()
+        {
+            return Ok(topic);
+        }
+        self.describe_topic(name).await
+    }
+
     async fn topic_offsets(
         &self,
         name: &TopicName,
@@ -532,13 +562,18 @@ impl Admin {
     /// The same as for [`committed`](Self::committed). An unreachable partition leader is not an error: the lag of that
     /// partition is `None`.
     pub async fn describe_group(&self, group: &GroupName) -> Result<GroupDetails, AdminError> {
-        let mut description = self.group_description(group).await?;
+        Ok(self.group_details(group, self.group_description(group).await?).await)
+    }
+
+    /// Adds the high watermarks and the lag to a group's description.
+    pub(crate) async fn group_details(&self, group: &GroupName, mut description: GroupDescription) -> GroupDetails {
         self.add_uncommitted_partitions(&mut description).await;
+        let uncommitted_start = description.uncommitted_start.unwrap_or(description.start);
 
         let existing = || description.partitions.iter().filter(|p| !p.name.is_empty());
         let query =
             |p: &GroupPartition, at| (TopicPartition { topic: p.topic, partition: p.partition }, p.name.clone(), at);
-        let start = |p: &GroupPartition| if p.committed.is_some() { Position::Earliest } else { description.start };
+        let start = |p: &GroupPartition| if p.committed.is_some() { Position::Earliest } else { uncommitted_start };
         let starts = existing().map(|p| query(p, start(p))).collect();
         let ends = existing().map(|p| query(p, Position::Latest)).collect();
         // A partition whose leader does not respond has an unknown lag, and does not fail the others.
@@ -560,18 +595,18 @@ impl Admin {
             }
         });
 
-        Ok(GroupDetails {
+        GroupDetails {
             group: group.clone(),
             kind: description.kind,
             start: description.start,
             generation: description.generation,
             members: description.members,
             partitions: partitions.collect(),
-        })
+        }
     }
 
     /// Adds to `description` those partitions of the group's topics that have no committed offset: their records count
-    /// as lag too.
+    /// as lag too. Only nodes of earlier releases leave them out.
     async fn add_uncommitted_partitions(&self, description: &mut GroupDescription) {
         let listed: BTreeSet<_> = description.partitions.iter().map(|p| (p.topic, p.partition)).collect();
         let names: BTreeSet<_> =
@@ -587,6 +622,7 @@ impl Admin {
                 partition,
                 committed: None,
                 member: None,
+                lag_ms: None,
             }));
         }
 

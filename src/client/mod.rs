@@ -85,6 +85,7 @@ mod cluster;
 pub mod consumer;
 mod dial;
 mod error;
+mod health;
 mod host;
 mod pipeline;
 mod pool;
@@ -116,11 +117,14 @@ pub use worker::{DetachedJob, Failure, Job, Jobs, WorkError, Worker};
 
 // Types that appear in responses, re-exported so that applications need not know the protocol.
 pub use crate::api::{
-    Blocked, ClusterStatusAnswer as ClusterStatus, Code, ErrorCode, GroupKind, GroupSummary, NodeStatus,
-    PartitionMetadata, QueueDetails, QueuePartition, RecordDetails, RecordState, Refused, ReplicaState, ReplicaStatus,
-    Stage, TopicMetadata, WorkerLeases,
+    Blocked, ClusterStatusAnswer as ClusterStatus, Code, ErrorCode, GroupKind, GroupSummary, HealthReport, NodeState,
+    NodeStatus, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, QueueDetails, QueuePartition, RaftGroupHealth,
+    RaftGroupState, RecordDetails, RecordState, Refused, ReplicaState, ReplicaStatus, Stage, StopVerdict,
+    TopicMetadata, WorkerLeases,
 };
 
+#[cfg(feature = "cli")]
+pub(crate) use crate::api::raft_group_name;
 use crate::{
     limits,
     types::{GroupName, NodeId, TopicName},

@@ -1,8 +1,13 @@
 //! Replica health as reported by each node, this one included; lost replicas are in the metadata instead. Nodes also
 //! report whether they are shutting down or out of disk space, how many replicas they have memory for, their feature
-//! level (which commands and settings their release knows), their rack, and their addresses for Kafka clients.
+//! level (which commands and settings their release knows), their rack, and their addresses for Kafka clients. Leaders report
+//! their lagging followers. The module `health` draws the conclusions.
 
-use crate::types::NodeId;
+use crate::{
+    api::{NodeState, OutOfSyncReplica},
+    limits,
+    types::NodeId,
+};
 use highwater_raft::GroupId;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
@@ -41,6 +46,13 @@ struct NodeReports {
     disk_full: BTreeSet<NodeId>,
     feature_levels: BTreeMap<NodeId, u32>,
     kafka_addresses: BTreeMap<NodeId, Vec<String>>,
+    kafka_listener_names: BTreeMap<NodeId, Vec<String>>,
+    faults: BTreeMap<NodeId, NodeState>,
+    started: BTreeSet<NodeId>,
+    /// Whether this node has caught up with its leaders once since it started.
+    caught_up: bool,
+    /// The followers that are out of sync according to the last known leader of each Raft group; no list is empty.
+    lagging: BTreeMap<GroupId, Vec<OutOfSyncReplica>>,
     racks: BTreeMap<NodeId, Option<String>>,
 }
 
@@ -59,6 +71,11 @@ impl ReplicaHealth {
     /// Returns the replica faults that a node reported.
     pub fn problems_of(&self, node: NodeId) -> BTreeMap<GroupId, ReplicaProblem> {
         self.lock().problems.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Returns the fault that a node reported of one replica.
+    pub fn problem_of(&self, node: NodeId, group: GroupId) -> Option<ReplicaProblem> {
+        self.lock().problems.get(&node)?.get(&group).copied()
     }
 
     /// Returns the reported replica faults of all nodes.
@@ -94,6 +111,91 @@ impl ReplicaHealth {
     /// Returns a node's addresses for Kafka clients.
     pub fn kafka_addresses_of(&self, node: NodeId) -> Vec<String> {
         self.lock().kafka_addresses.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Records the names of a node's Kafka listeners, in the order of their addresses. Older releases report none.
+    pub fn set_kafka_listener_names(&self, node: NodeId, names: Vec<String>) {
+        self.lock().kafka_listener_names.insert(node, names);
+    }
+
+    /// Returns the names of a node's Kafka listeners.
+    pub fn kafka_listener_names_of(&self, node: NodeId) -> Vec<String> {
+        self.lock().kafka_listener_names.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Returns the address of `node` for the clients of the Kafka listener at `index` of `entry_node`: that of its
+    /// listener with the same name, or at the same index if either node reports no names.
+    pub fn kafka_address_for(&self, node: NodeId, entry_node: NodeId, index: usize) -> Option<String> {
+        let reports = self.lock();
+        let names_of = |node| reports.kafka_listener_names.get(&node).filter(|names| !names.is_empty());
+        let index = match (names_of(entry_node).and_then(|names| names.get(index)), names_of(node)) {
+            (Some(wanted), Some(names)) => names.iter().position(|name| name == wanted)?,
+            _ => index,
+        };
+        reports.kafka_addresses.get(&node)?.get(index).cloned()
+    }
+
+    /// Records that a node is isolated or has a stalled disk, or neither. Returns the previous fault.
+    pub fn set_fault(&self, node: NodeId, fault: Option<NodeState>) -> Option<NodeState> {
+        let faults = &mut self.lock().faults;
+        match fault {
+            Some(fault) => faults.insert(node, fault),
+            None => faults.remove(&node),
+        }
+    }
+
+    /// Returns the fault that keeps a running node from serving.
+    pub fn fault_of(&self, node: NodeId) -> Option<NodeState> {
+        self.lock().faults.get(&node).copied()
+    }
+
+    /// Records whether a node's process has joined the cluster and opened its replicas.
+    pub fn set_started(&self, node: NodeId, started: bool) {
+        let all = &mut self.lock().started;
+        let _ = if started { all.insert(node) } else { all.remove(&node) };
+    }
+
+    /// Whether a node has reported that its process has joined the cluster and opened its replicas.
+    pub fn has_started(&self, node: NodeId) -> bool {
+        self.lock().started.contains(&node)
+    }
+
+    /// Records that this node has caught up on what it missed while it was down.
+    pub fn set_caught_up(&self) {
+        self.lock().caught_up = true;
+    }
+
+    /// Whether this node has caught up on what it missed while it was down.
+    pub fn has_caught_up(&self) -> bool {
+        self.lock().caught_up
+    }
+
+    /// Records a leader's verdict on its followers. Returns whether it names other nodes than the previous one.
+    pub fn set_lagging_followers(&self, group: GroupId, followers: Vec<OutOfSyncReplica>) -> bool {
+        let all = &mut self.lock().lagging;
+        let before = all.remove(&group).unwrap_or_default();
+        let changed = !before.iter().map(|it| it.node).eq(followers.iter().map(|it| it.node));
+        if !followers.is_empty() {
+            all.insert(group, followers);
+        }
+        changed
+    }
+
+    /// Returns the followers of a Raft group that its leader reported as out of sync.
+    pub fn lagging_followers(&self, group: GroupId) -> Vec<OutOfSyncReplica> {
+        self.lock().lagging.get(&group).cloned().unwrap_or_default()
+    }
+
+    /// Counts the partitions whose leader reported the replica on `node` as out of sync.
+    pub fn lagging_partitions_on(&self, node: NodeId) -> usize {
+        let reports = self.lock();
+        let partitions = reports.lagging.range(GroupId(limits::PARTITION_GROUP_MIN)..);
+        partitions.filter(|(_, followers)| followers.iter().any(|follower| follower.node == node)).count()
+    }
+
+    /// Forgets the verdicts on Raft groups that no longer exist.
+    pub fn retain_lagging_followers(&self, exists: impl Fn(GroupId) -> bool) {
+        self.lock().lagging.retain(|group, _| exists(*group));
     }
 
     /// Records the rack that a node's config names.

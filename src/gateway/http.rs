@@ -1,12 +1,13 @@
-//! HTTP endpoints for monitoring. Any path not in this table is 404, and none may be added: existing configs leave
-//! these listeners open to any client that can reach them.
+//! HTTP endpoints for monitoring. Any path not in this table is 404, and none may be added that reads records or
+//! changes anything: existing configs leave these listeners open to any client that can reach them.
 //!
 //! | path | response |
 //! |---|---|
 //! | `/` | an index of the pages |
-//! | `/health` | a line for each of the two checks below; 200 when both pass, else 503 |
+//! | `/health` | a line for each of the two checks below, and for each warning; 200 when both pass, else 503 |
 //! | `/health/live` | 503 with the reason when the process cannot continue and must be restarted |
 //! | `/health/ready` | 503 with the reason when the node does not serve clients now |
+//! | `/health/safe-to-stop` | 503 with the reason when a Raft group would lose its quorum if the node stopped now |
 //! | `/metrics` | for Prometheus: OpenMetrics if the client accepts it, else the classic text format, which browsers show |
 
 pub use super::Health;
@@ -67,6 +68,7 @@ const INDEX_PAGE_HTML: &str = "<!doctype html><title>Highwater</title><h1>Highwa
 <li><a href=\"/health\">/health</a>: liveness and readiness of this node\
 <li><a href=\"/health/live\">/health/live</a>: 503 when the process must be restarted\
 <li><a href=\"/health/ready\">/health/ready</a>: 503 when the node is not serving clients\
+<li><a href=\"/health/safe-to-stop\">/health/safe-to-stop</a>: 503 when stopping the node would cost a quorum\
 <li><a href=\"/metrics\">/metrics</a>: for Prometheus</ul>\n";
 
 /// A path with its handler.
@@ -85,6 +87,10 @@ fn route_table() -> Vec<Route> {
         (
             "/health/ready",
             get(|State(node): State<Arc<dyn Health>>| async move { health_check_response(node.readiness()) }),
+        ),
+        (
+            "/health/safe-to-stop",
+            get(|State(node): State<Arc<dyn Health>>| async move { health_check_response(node.safe_to_stop()) }),
         ),
         ("/metrics", get(metrics)),
     ]
@@ -110,7 +116,8 @@ fn overall_health(node: &dyn Health) -> Response {
     let ready = node.readiness();
     let status = if live.is_ok() && ready.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let describe = |state: Result<(), String>| state.err().unwrap_or_else(|| "ok".to_owned());
-    (status, format!("live: {}\nready: {}\n", describe(live), describe(ready))).into_response()
+    let warnings: String = node.warnings().iter().map(|warning| format!("warning: {warning}\n")).collect();
+    (status, format!("live: {}\nready: {}\n{warnings}", describe(live), describe(ready))).into_response()
 }
 
 async fn metrics(State(node): State<Arc<dyn Health>>, headers: HeaderMap) -> Response {
@@ -200,7 +207,7 @@ mod tests {
     async fn http_index_page_links_to_every_health_and_metrics_endpoint() {
         let (status, body) = get_page(HEALTHY, "/").await;
         assert_eq!(status, "200");
-        for path in ["/health", "/health/live", "/health/ready", "/metrics"] {
+        for path in ["/health", "/health/live", "/health/ready", "/health/safe-to-stop", "/metrics"] {
             assert!(body.contains(&format!("href=\"{path}\"")));
             assert_eq!(get_page(HEALTHY, path).await.0, "200");
         }
@@ -234,7 +241,7 @@ mod tests {
     #[test]
     fn http_listener_exposes_only_index_health_and_metrics_endpoints() {
         let paths: Vec<_> = route_table().into_iter().map(|(path, _)| path).collect();
-        let allowed = ["/", "/health", "/health/live", "/health/ready", "/metrics"];
+        let allowed = ["/", "/health", "/health/live", "/health/ready", "/health/safe-to-stop", "/metrics"];
         assert_eq!(paths, allowed, "HTTP listeners are often anonymous; a console needs its own listener");
     }
 

@@ -6,6 +6,7 @@ use super::{
     replicas::{HostedReplica, ReplicaManager},
 };
 use crate::{
+    api::NodeState,
     clock,
     controller::{
         Controller,
@@ -42,7 +43,8 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
 }
 
 /// Notifies this node's leaders whether they can reach a majority of their voters. An isolated leader may have been
-/// replaced, so its readers must find the new one.
+/// replaced, so its clients must find the new one. So must those of a leader whose disk is stalled, if the other voters
+/// can elect one.
 async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
     let false = Bug::CutLeaderKept.is_injected() else { return };
 
@@ -56,14 +58,8 @@ async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
             return;
         }
 
-        let suspected: BTreeSet<_> = {
-            let liveness = liveness.borrow_and_update();
-            liveness
-                .iter()
-                .filter(|(_, peer)| peer.state == State::Suspected(Suspicion::Silent))
-                .map(|(node, _)| *node)
-                .collect()
-        };
+        let peers = liveness.borrow_and_update().clone();
+        let has_stalled_disk = controller.replica_health().fault_of(controller.node()) == Some(NodeState::DiskStalled);
 
         let hosted = manager.hosted_replicas();
         let isolated_term = |(group, hosted): (&GroupId, &HostedReplica)| {
@@ -71,11 +67,15 @@ async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
             let role = role.borrow();
             let mut voters = 0;
             let mut silent = 0;
+            let mut healthy_peers = 0;
             for member in role.members.values().filter(|member| member.voter) {
                 voters += 1;
-                silent += usize::from(suspected.contains(&member.node));
+                let state = peers.get(&member.node).map(|peer| peer.state);
+                silent += usize::from(state == Some(State::Suspected(Suspicion::Silent)));
+                healthy_peers += usize::from(state == Some(State::Alive));
             }
-            (role.leading && 2 * silent >= voters).then_some((*group, role.term))
+            let is_replaceable = has_stalled_disk && 2 * healthy_peers > voters;
+            (role.leading && (2 * silent >= voters || is_replaceable)).then_some((*group, role.term))
         };
         let now_isolated: BTreeMap<GroupId, u64> = hosted.iter().filter_map(isolated_term).collect();
 
@@ -84,9 +84,9 @@ async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
         }
         for (group, term) in now_isolated.iter().filter(|(group, term)| isolated.get(group) != Some(term)) {
             tracing::info!(
-                group = group.0,
+                raft_group = %manager.name_of(*group),
                 term,
-                "Raft leader cannot reach a majority; readers are told to find another leader"
+                "Raft leader cannot reach a majority; clients are told to find another leader"
             );
             hosted[group].replica_handle.set_isolated(*term, true);
         }
@@ -110,7 +110,7 @@ async fn maintain_led_groups(manager: &ReplicaManager, controller: &Controller, 
                 && role.ready
                 && let Err(error) = reconcile_members(controller, *group, hosted, placement, &role).await
             {
-                tracing::debug!(group = group.0, %error, "failed to change Raft membership; retrying");
+                tracing::debug!(raft_group = %manager.name_of(*group), %error, "failed to change Raft membership; retrying");
             }
         }
 

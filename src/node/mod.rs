@@ -17,7 +17,10 @@
 mod bootstrap;
 mod builder;
 mod cluster_view;
+mod disk_monitor;
 mod error;
+mod health_metrics;
+mod health_monitor;
 mod lag;
 mod leader_balancer;
 mod membership;
@@ -31,6 +34,7 @@ mod rollback_detection;
 mod segment_repair;
 mod startup;
 mod status;
+mod storage_metrics;
 #[cfg(test)]
 mod tests;
 
@@ -179,6 +183,19 @@ impl Node {
         self.0.gateway.connect()
     }
 
+    /// Opens an in-memory Kafka connection, for simulations.
+    #[cfg(any(test, feature = "testing"))]
+    #[doc(hidden)]
+    pub fn local_kafka(&self) -> tokio::io::DuplexStream {
+        self.0.gateway.connect_kafka()
+    }
+
+    /// Returns the state that the node's listeners share.
+    #[cfg(test)]
+    pub(crate) fn gateway(&self) -> &crate::gateway::Gateway {
+        &self.0.gateway
+    }
+
     /// The node's view of the controller.
     #[doc(hidden)]
     pub fn controller(&self) -> &Controller {
@@ -264,9 +281,8 @@ impl Node {
         if state.phases.current() < Phase::Stopped {
             state.phases.advance_to(Phase::Closing);
             let closing = tokio::time::timeout(CLOSE_TIMEOUT, async {
-                for group in state.manager.hosted_replicas().into_keys() {
-                    state.manager.close(group).await;
-                }
+                let groups = state.manager.hosted_replicas().into_keys();
+                futures_util::future::join_all(groups.map(|group| state.manager.close(group))).await;
                 state.host.shutdown().await;
                 state.directory.close().await
             });

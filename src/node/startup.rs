@@ -4,12 +4,13 @@
 use super::{
     FirstFailure, NodeError,
     bootstrap::{ClusterDiscovery, FoundingRecord},
+    health_monitor::HealthMonitor,
     membership, queues,
     replicas::{FailedReplica, ReplicaManager},
     retention, rollback_detection, segment_repair,
 };
 use crate::{
-    config::Config,
+    config::{Config, Protocol},
     controller::{
         self, CommandOutput, Controller, ExecuteError,
         machine::{Addresses, Bootstrap, Command, GroupPurpose, Metadata, RegisterNode, Seed},
@@ -34,7 +35,6 @@ use tokio::sync::mpsc;
 
 /// The timeout of one attempt at a start-up command, which is retried until it succeeds.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(super) struct Startup {
@@ -57,6 +57,17 @@ impl Startup {
     /// Starts the node's background tasks on the current arbiter (actor thread).
     pub(super) fn spawn_tasks(self, mut failures: mpsc::UnboundedReceiver<FailedReplica>) {
         self.set_peers(&Metadata::default());
+        self.announce_kafka_listener_names();
+
+        let monitor = HealthMonitor {
+            manager: self.manager.clone(),
+            controller: self.controller.clone(),
+            directory: self.directory.clone(),
+            peer_client: self.peer_client.clone(),
+            phases: self.phases.clone(),
+            flush_age_max: super::disk_monitor::hung_after(&self.config),
+        };
+        self.spawn_restarting("health monitor", move || monitor.clone().run());
 
         let directory = self.directory.clone();
         let failure = self.failure.clone();
@@ -236,7 +247,7 @@ impl Startup {
             retention::run(parts().0, parts().1, parts().2, startup.env.clone(), startup.config.retention.clone())
         });
         let startup = self.clone();
-        self.spawn_restarting("free space monitor", move || startup.clone().watch_free_space());
+        self.spawn_restarting("disk monitor", move || super::disk_monitor::run(startup.clone()));
         let startup = self.clone();
         self.spawn_restarting("peer address updater", move || startup.clone().watch_peer_addresses());
 
@@ -250,6 +261,12 @@ impl Startup {
         self.manager.close(controller::CONTROLLER_GROUP).await;
         let replica = self.discovery.replace_controller_replica(damaged, reason, self.registration()).await?;
         self.manager.replace(controller::CONTROLLER_GROUP, replica, GroupPurpose::Controller).await
+    }
+
+    fn announce_kafka_listener_names(&self) {
+        let listeners = self.config.listeners.0.iter().zip(self.config.listeners.names());
+        let names = listeners.filter(|(listener, _)| listener.protocol() == Protocol::Kafka).map(|(_, name)| name);
+        self.controller.replica_health().set_kafka_listener_names(self.config.node.id, names.collect());
     }
 
     fn registration(&self) -> RegisterNode {
@@ -351,27 +368,6 @@ impl Startup {
     fn set_cluster_id(&self, cluster_id: u64) {
         if let Some(quic) = &self.quic {
             quic.set_cluster_id(u128::from(cluster_id).to_be_bytes());
-        }
-    }
-
-    /// Measures free space even while nothing is written, so that produce requests are accepted again once there is
-    /// space.
-    async fn watch_free_space(self) {
-        let mut is_low = self.controller.replica_health().is_disk_full(self.controller.node());
-        loop {
-            self.directory.refresh_free_space();
-            if is_low != self.directory.is_low_on_space() {
-                is_low = !is_low;
-                self.controller.replica_health().set_disk_full(self.controller.node(), is_low);
-                self.controller.leaders().notify_subscribers();
-                let free_bytes = self.directory.stats().free_bytes;
-                let free_bytes_min = self.config.log.free_bytes_min;
-                match is_low {
-                    true => tracing::warn!(free_bytes, free_bytes_min, "low disk space; rejecting produce requests"),
-                    false => tracing::info!(free_bytes, free_bytes_min, "disk space freed; accepting produce requests"),
-                }
-            }
-            tokio::time::sleep(FREE_SPACE_INTERVAL).await;
         }
     }
 }

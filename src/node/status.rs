@@ -3,11 +3,14 @@
 use super::{NodeError, replicas::ReplicaManager};
 use crate::{
     advice::Advice as _,
+    api::{NodeState, RaftGroupHealth},
     controller::Controller,
     gateway::{Gateway, Health},
+    health::ClusterHealth,
     metrics::{Metrics, PeerStateLabel, PoolLabel, ReasonLabel},
     partition::{Role, TailBudget},
-    runtime::{Phase, PhaseTracker},
+    peer::Peers,
+    runtime::{PeerClient as _, Phase, PhaseTracker},
     types::TopicName,
 };
 use futures_util::FutureExt as _;
@@ -39,11 +42,43 @@ pub(super) struct NodeHealth {
 }
 
 impl NodeHealth {
+    pub(super) fn cluster_health(&self) -> ClusterHealth {
+        ClusterHealth::new(&self.controller, &Peers::new(self.host.clone()))
+    }
+
+    /// Checks that this node follows its cluster, and has caught up on what it missed while it was down. Later lag does
+    /// not count, since load can cause it on all nodes at once.
+    fn check_follows_cluster(&self) -> Result<(), String> {
+        let reports = self.controller.replica_health();
+        let this_node = self.controller.node();
+        match reports.fault_of(this_node) {
+            Some(NodeState::DiskStalled) => {
+                Err("the disk is stalled: a write to the data directory does not finish".into())
+            }
+            Some(_) => Err("the node cannot reach a majority of the cluster's nodes".into()),
+            // A node with a full disk cannot catch up, and its clients may be the ones that free space.
+            None if reports.has_caught_up() || reports.is_disk_full(this_node) => Ok(()),
+            None if Peers::new(self.host.clone())
+                .live_peers()
+                .iter()
+                .any(|peer| reports.feature_level_of(*peer).is_none()) =>
+            {
+                Err("the node is waiting for the reports of its peers".into())
+            }
+            None => match reports.lagging_partitions_on(this_node) {
+                0 => Ok(()),
+                lagging => Err(format!("the node is catching up after its start (partitions behind: {lagging})")),
+            },
+        }
+    }
+
     /// Samples the gauges that are not updated as events happen.
     fn sample_gauges(&self) {
         let metrics = &self.metrics;
         let metadata = self.controller.metadata();
         metrics.retain_topics(|topic| topic.parse().is_ok_and(|name| metadata.topics.contains_key::<TopicName>(&name)));
+
+        super::health_metrics::sample(&self.cluster_health(), &self.controller, &metrics.health);
 
         let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         let partitions: Vec<_> =
@@ -116,15 +151,52 @@ impl Health for NodeHealth {
         // every node, even for clients that read or free space. Clients learn of such faults from error codes.
         match self.phases.current() {
             // An expired certificate is the exception: such a node has no clients to lose.
-            Phase::Serving => self.gateway.certificate_expiry_error().map_or(Ok(()), Err),
+            Phase::Serving => self.gateway.certificate_expiry_error().map_or_else(|| self.check_follows_cluster(), Err),
             other => Err(format!("the node is not serving (phase: {other:?})")),
         }
+    }
+
+    // These pages need no authentication, so they count partitions and name no topic.
+    fn warnings(&self) -> Vec<String> {
+        let report = self.cluster_health().report(None);
+        let unhealthy_nodes = report.nodes.iter().filter(|(_, state)| *state != NodeState::Alive);
+        let mut warnings: Vec<_> =
+            unhealthy_nodes.map(|(node, state)| format!("node {node}: {}", state.name())).collect();
+
+        let (degraded, unavailable): (Vec<_>, Vec<_>) = report.groups.into_iter().partition(|it| it.state.can_commit());
+        for (condition, groups) in [("without a leader or a quorum", unavailable), ("under-replicated", degraded)] {
+            warnings.extend((!groups.is_empty()).then(|| format!("{condition}: {}", count_by_purpose(&groups))));
+        }
+        warnings
+    }
+
+    fn safe_to_stop(&self) -> Result<(), String> {
+        let node = self.controller.node();
+        let verdict = self.cluster_health().safe_to_stop(node);
+        let problem = match verdict.may_be_stale {
+            _ if verdict.is_safe() => return Ok(()),
+            true => "cannot tell: the node is starting, isolated or has a stalled disk".into(),
+            false => format!("no quorum without this node: {}", count_by_purpose(&verdict.blockers)),
+        };
+        Err(format!("{problem}; for details, run `highwater cluster safe-to-stop {node}`"))
     }
 
     fn metrics(&self) -> String {
         self.sample_gauges();
         self.metrics.encode()
     }
+}
+
+/// Summarizes Raft groups, as in `the controller, 16 of the group coordinators, 3 of the partitions`.
+fn count_by_purpose(groups: &[RaftGroupHealth]) -> String {
+    let partitions = groups.iter().filter(|group| group.topic.is_some()).count();
+    let has_controller = groups.iter().any(|group| group.group == crate::limits::CONTROLLER_GROUP);
+    let coordinators = groups.len() - partitions - usize::from(has_controller);
+
+    let counts = [(coordinators, "group coordinators"), (partitions, "partitions")];
+    let counts =
+        counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, name)| format!("{count} of the {name}"));
+    has_controller.then(|| "the controller".to_owned()).into_iter().chain(counts).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

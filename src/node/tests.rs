@@ -24,6 +24,7 @@ mod clocks;
 mod controller;
 mod fetching;
 mod groups;
+mod health;
 mod lagging_replica;
 mod leaders;
 mod metrics;

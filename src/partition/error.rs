@@ -29,8 +29,8 @@ pub enum ProduceError {
     /// No quorum responds; the batches were certainly not appended.
     #[error("no quorum of replicas is reachable")]
     NoQuorum,
-    /// The leader's data directory has too little free space.
-    #[error("free space in the data directory is below the minimum")]
+    /// The leader, or a replica that a majority needs, has too little free space.
+    #[error("free space is below the minimum on the leader, or on a node that a majority needs")]
     DiskFull,
     /// The leader lost its role with the batches in flight: they may or may not be appended.
     #[error("the leader changed while the batches were in flight (new leader: {})", describe_leader(leader))]
@@ -109,7 +109,7 @@ impl Advice for ProduceError {
             }
             Self::NoQuorum => "retry; if the error persists, start the nodes that are down".into(),
             Self::Rejected(rejection) => rejection.advice(),
-            Self::DiskFull => "free up disk space on the leader, or shorten the retention of its topics".into(),
+            Self::DiskFull => "free up disk space on the full nodes, or shorten the retention of their topics".into(),
         }
     }
 }

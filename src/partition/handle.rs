@@ -246,6 +246,11 @@ impl Handle {
         self.0.group
     }
 
+    /// Returns `TOPIC/PARTITION`, for log messages.
+    pub fn name(&self) -> String {
+        self.0.raft.get().map_or_else(|| self.partition().to_string(), |raft| raft.log().name())
+    }
+
     /// The id of the local replica.
     pub fn replica(&self) -> ReplicaId {
         self.0.replica

@@ -1,16 +1,18 @@
-//! Gossip of leaderships, replica health and shutdowns. When its own state changes, a node sends that state to all
+//! Gossip of leaderships, replica health, lag and shutdowns. When its own state changes, a node sends that state to all
 //! others, and each responds with its own.
 
 use crate::{
+    api::OutOfSyncReplica,
     controller::{Controller, ReplicaProblem, machine::Placement},
     limits,
+    replica::Leader,
     runtime::{Env, PeerClient, Service},
     types::{NodeId, decode, encode},
 };
 use bytes::Bytes;
 use highwater_raft::GroupId;
 use serde::{Deserialize, Serialize};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// The delay during which changes of this node's state are batched into one message.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
@@ -45,10 +47,19 @@ pub(crate) struct GossipMessage {
     /// Rack of the sender.
     #[serde(rename = "r", default, skip_serializing_if = "Option::is_none")]
     pub(crate) rack: Option<String>,
+    /// The names of the listeners that `kafka_addresses` belong to; older releases send none.
+    #[serde(rename = "n", default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) kafka_listener_names: Vec<String>,
+    /// The followers that are out of sync, for each of `led_groups` that has any.
+    #[serde(rename = "o", default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) lagging_followers: Vec<(u64, Vec<OutOfSyncReplica>)>,
+    /// Whether the sender has yet to join the cluster or to open its replicas.
+    #[serde(rename = "s", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) starting: bool,
 }
 
 fn encode_local_state(controller: &Controller) -> Bytes {
-    let led_groups =
+    let led_groups: Vec<_> =
         controller.leaders().led_by(controller.node()).into_iter().map(|(group, epoch)| (group.0, epoch)).collect();
     let replica_health = controller
         .replica_health()
@@ -63,6 +74,13 @@ fn encode_local_state(controller: &Controller) -> Bytes {
     let kafka_addresses = controller.replica_health().kafka_addresses_of(controller.node());
     let feature_level = limits::FEATURE_LEVEL;
     let rack = controller.replica_health().rack_of(controller.node());
+    let kafka_listener_names = controller.replica_health().kafka_listener_names_of(controller.node());
+    let starting = !controller.replica_health().has_started(controller.node());
+    let lagging_followers = led_groups
+        .iter()
+        .map(|(group, _)| (*group, controller.replica_health().lagging_followers(GroupId(*group))))
+        .filter(|(_, followers)| !followers.is_empty())
+        .collect();
 
     encode(&GossipMessage {
         led_groups,
@@ -73,6 +91,9 @@ fn encode_local_state(controller: &Controller) -> Bytes {
         feature_level,
         kafka_addresses,
         rack,
+        kafka_listener_names,
+        lagging_followers,
+        starting,
     })
 }
 
@@ -86,6 +107,9 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
         feature_level,
         kafka_addresses,
         rack,
+        kafka_listener_names,
+        lagging_followers,
+        starting,
     }) = decode(message)
     else {
         return;
@@ -99,11 +123,20 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
     controller.replica_health().set_feature_level(from, feature_level);
     controller.replica_health().set_kafka_addresses(from, kafka_addresses);
     controller.replica_health().set_rack(from, rack);
+    controller.replica_health().set_kafka_listener_names(from, kafka_listener_names);
+    controller.replica_health().set_started(from, !starting);
 
     let metadata = controller.metadata();
+    let mut lagging = BTreeMap::new();
+    lagging.extend(lagging_followers);
     for (group, epoch) in led_groups {
         if can_lead(from, epoch, metadata.groups.get(&GroupId(group))) {
             controller.leaders().record(GroupId(group), Some(from), epoch);
+        }
+        // A leader that has been replaced does not know how far the followers are.
+        if controller.leaders().get(GroupId(group)) == Some(Leader { node: Some(from), epoch }) {
+            let followers = lagging.remove(&group).unwrap_or_default();
+            controller.replica_health().set_lagging_followers(GroupId(group), followers);
         }
     }
 }

@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use highwater_raft::{
     Payload,
     group::{RaftHost, RequestError, Server},
-    transport::detector::State,
+    transport::{Lane, detector::State},
 };
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -51,7 +51,13 @@ impl PeerClient for Peers {
             let mut header = BytesMut::with_capacity(1);
             header.put_u8(service as u8);
             let body = Payload::new([header.freeze(), request]);
-            let response = host.request(to.into(), body, timeout).await.map_err(|error| match error {
+            let mut response = host.request(to.into(), body.clone(), timeout).await;
+            // A node whose data connection is down must still learn that it lags, and who leads.
+            if service == Service::Gossip && response.is_err() {
+                response = host.request_on(Lane::Control, to.into(), body, timeout).await;
+            }
+
+            let response = response.map_err(|error| match error {
                 RequestError::Unreachable { .. } => PeerClientError::Unreachable { node: to },
                 other => PeerClientError::NoResponse { node: to, reason: other.to_string() },
             })?;

@@ -33,8 +33,8 @@ pub fn handle_request(partitions: &Partitions, request: &[u8]) -> Bytes {
     encode(&requested.into_iter().map(|partition| local_offset_range(partitions, partition)).collect::<Vec<_>>())
 }
 
-/// Returns the `OffsetRange` of each requested partition, from its replica on this node or else from its leader, with
-/// one request per node. Partitions without a response are left out.
+/// Returns the `OffsetRange` of each requested partition, from its leader, with one request per node; from the replica
+/// on this node if no other leader is known. Partitions without a response are left out.
 pub async fn fetch_offset_ranges(
     requested: impl IntoIterator<Item = TopicPartition>,
     partitions: &Partitions,
@@ -49,23 +49,28 @@ pub async fn fetch_offset_ranges(
     let mut found = BTreeMap::new();
     let mut by_leader = BTreeMap::<NodeId, Vec<_>>::new();
     for partition in requested {
-        if let Some(range) = local_offset_range(partitions, partition) {
-            found.insert(partition, range);
-        } else if let Some(node) = leader(partition) {
-            by_leader.entry(node).or_default().push(partition);
+        match leader(partition) {
+            Some(node) => by_leader.entry(node).or_default().push(partition),
+            None => found.extend(local_offset_range(partitions, partition).map(|range| (partition, range))),
         }
     }
 
-    let requests = by_leader
-        .iter()
-        .map(|(node, list)| peer_client.send_request(*node, Service::Watermarks, encode(list), REQUEST_TIMEOUT));
-    for (response, list) in join_all(requests).await.into_iter().zip(by_leader.values()) {
-        // A node whose release lacks this service sends an empty response.
-        let ranges: Vec<Option<OffsetRange>> =
-            response.ok().and_then(|response| decode(&response).ok()).unwrap_or_default();
-        found.extend(list.iter().zip(ranges).filter_map(|(partition, range)| Some((*partition, range?))));
-    }
+    let requests = by_leader.iter().map(|(node, list)| fetch_from_node(*node, list, peer_client));
+    found.extend(join_all(requests).await.into_iter().flatten());
     found
+}
+
+/// Returns the `OffsetRange` of each of `partitions` that `node` serves.
+pub async fn fetch_from_node(
+    node: NodeId,
+    partitions: &[TopicPartition],
+    peer_client: &dyn PeerClient,
+) -> Vec<(TopicPartition, OffsetRange)> {
+    let response = peer_client.send_request(node, Service::Watermarks, encode(partitions), REQUEST_TIMEOUT).await;
+    // A node whose release lacks this service sends an empty response.
+    let ranges: Vec<Option<OffsetRange>> =
+        response.ok().and_then(|response| decode(&response).ok()).unwrap_or_default();
+    partitions.iter().zip(ranges).filter_map(|(partition, range)| Some((*partition, range?))).collect()
 }
 
 fn local_offset_range(partitions: &Partitions, partition: TopicPartition) -> Option<OffsetRange> {

@@ -73,7 +73,7 @@ pub(crate) fn samples() -> Vec<Message> {
     vec![
         not_leader_error().into(),
         Hello { version_min: 1, version_max: 2, client_name: "test".into() }.into(),
-        Welcome { version: 1, node: NodeId(2), cluster_id: 1 << 60, batch_bytes_max: 1 << 20 }.into(),
+        Welcome { version: 1, node: NodeId(2), cluster_id: 1 << 60, batch_bytes_max: 1 << 20, feature_level: 0 }.into(),
         Metadata { topics: Some(vec![name()]), wait_ms: 750, last_change_count: 12 }.into(),
         MetadataAnswer {
             version: 12,
@@ -180,7 +180,10 @@ pub(crate) fn samples() -> Vec<Message> {
                 partition: 1,
                 committed: Some(77),
                 member: Some(member()),
+                lag_ms: None,
             }],
+            uncommitted_start: None,
+            kafka_members: Vec::new(),
         }
         .into(),
         ResetGroup { group: group(), offsets: vec![commit_offset()] }.into(),
@@ -310,7 +313,30 @@ pub(crate) fn samples() -> Vec<Message> {
         Purged { records: 3 }.into(),
         DeleteRecords { topic: TOPIC, partition: 1, offset: 70 }.into(),
         DeleteOffsets { group: group(), partitions: vec![(TOPIC, 1)] }.into(),
+        DescribeHealth { topic: "orders".parse().ok() }.into(),
+        HealthReport {
+            reporter: NodeId(1),
+            nodes: vec![(NodeId(1), NodeState::Alive), (NodeId(2), NodeState::DiskStalled)],
+            groups: vec![under_replicated_partition()],
+        }
+        .into(),
+        SafeToStop { node: NodeId(3) }.into(),
+        StopVerdict { reporter: NodeId(1), may_be_stale: false, blockers: vec![under_replicated_partition()] }.into(),
     ]
+}
+
+fn under_replicated_partition() -> RaftGroupHealth {
+    let reason = OutOfSyncReason::Lagging;
+    RaftGroupHealth {
+        group: 1_024,
+        topic: "orders".parse().ok(),
+        partition: 2,
+        state: RaftGroupState::UnderReplicated,
+        leader: Some(NodeId(1)),
+        quorum: 2,
+        in_sync: vec![NodeId(1), NodeId(3)],
+        out_of_sync: vec![OutOfSyncReplica { node: NodeId(2), reason, lag_ms: 9_000, lag_entries: 70 }],
+    }
 }
 
 fn encode(message: Message) -> Vec<u8> {

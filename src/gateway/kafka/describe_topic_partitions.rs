@@ -1,10 +1,10 @@
 //! DescribeTopicPartitions: paginated descriptions of topics.
 
 use super::{
-    client::{Client, to_kafka_epoch},
+    client::Client,
     error::ErrorCode,
     handler::SimpleHandler,
-    metadata::{BrokerEndpoints, PartitionReplicas},
+    metadata::{ClusterView, PartitionView},
     operations,
     wire::{
         DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, StrBytes,
@@ -14,10 +14,7 @@ use super::{
         message, topic_uuid,
     },
 };
-use crate::{
-    api::{PartitionMetadata, TopicMetadata},
-    limits::RESERVED_PREFIX,
-};
+use crate::api::TopicMetadata;
 use std::collections::BTreeMap;
 
 /// Maximum partitions in one response, as in Kafka.
@@ -25,7 +22,7 @@ const PARTITIONS_MAX: usize = 2_000;
 
 impl SimpleHandler for DescribeTopicPartitionsRequest {
     async fn handle(self, client: &Client, _: i16) -> DescribeTopicPartitionsResponse {
-        let nodes = client.live_brokers();
+        let view = ClusterView::new(client, ErrorCode::ListenerNotFound);
         let found = client.topic_metadata(None).await.unwrap_or_default();
         let found: BTreeMap<&str, &TopicMetadata> = found.iter().map(|topic| (topic.name.as_str(), topic)).collect();
 
@@ -64,14 +61,14 @@ impl SimpleHandler for DescribeTopicPartitionsRequest {
             let indexed = (0..).zip(&topic.partitions).skip(first_partition);
             let partitions: Vec<_> = indexed
                 .take(remaining)
-                .map(|(index, partition)| describe_partition(index, partition, &nodes))
+                .map(|(index, partition)| describe_partition(index, view.partition(topic.id, index, partition)))
                 .collect();
             remaining -= partitions.len();
             let end = first_partition + partitions.len();
             topics.push(message!(DescribeTopicPartitionsResponseTopic {
                 name: Some(name.clone()),
                 topic_id: topic_uuid(topic.id),
-                is_internal: name.starts_with(RESERVED_PREFIX),
+                is_internal: topic.name.is_reserved(),
                 partitions,
                 topic_authorized_operations: operations::authorized(client, operations::TOPIC, true),
             }));
@@ -86,18 +83,13 @@ impl SimpleHandler for DescribeTopicPartitionsRequest {
     }
 }
 
-fn describe_partition(
-    partition_index: i32,
-    partition: &PartitionMetadata,
-    nodes: &BrokerEndpoints,
-) -> DescribeTopicPartitionsResponsePartition {
-    let PartitionReplicas { leader, all, isr, offline } = PartitionReplicas::new(partition, nodes);
-    let code = if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable };
+fn describe_partition(partition_index: i32, partition: PartitionView) -> DescribeTopicPartitionsResponsePartition {
+    let PartitionView { code, leader, epoch, all, isr, offline } = partition;
     message!(DescribeTopicPartitionsResponsePartition {
         error_code: code.into(),
         partition_index,
-        leader_id: leader.unwrap_or(-1),
-        leader_epoch: to_kafka_epoch(partition.leader_epoch),
+        leader_id: leader,
+        leader_epoch: epoch,
         replica_nodes: all,
         isr_nodes: isr,
         offline_replicas: offline,

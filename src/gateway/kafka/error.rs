@@ -1,7 +1,7 @@
 //! Kafka's error codes, and the mapping of the broker's errors to them.
 
 use crate::{
-    api::{Code, Refused},
+    api::{self, Code, Refused},
     broker::classic::GroupError,
 };
 
@@ -45,6 +45,7 @@ pub(super) enum ErrorCode {
     InvalidConfig = 40,
     NotController = 41,
     InvalidRequest = 42,
+    PolicyViolation = 44,
     OutOfOrderSequenceNumber = 45,
     InvalidProducerEpoch = 47,
     TransactionalIdAuthorizationFailed = 53,
@@ -54,6 +55,7 @@ pub(super) enum ErrorCode {
     NonEmptyGroup = 68,
     GroupIdNotFound = 69,
     FetchSessionIdNotFound = 70,
+    ListenerNotFound = 72,
     FencedLeaderEpoch = 74,
     UnknownLeaderEpoch = 75,
     UnsupportedCompressionType = 76,
@@ -154,9 +156,9 @@ impl ErrorCode {
             Code::OutOfOrderSequence => Self::OutOfOrderSequenceNumber,
             Code::ProducerFenced => Self::InvalidProducerEpoch,
             Code::UnknownProducer => Self::UnknownProducerId,
-            Code::Overloaded | Code::NoQuorum => {
-                by_scope(Self::NotEnoughReplicas, Self::CoordinatorNotAvailable, Self::RequestTimedOut)
-            }
+            Code::Overloaded => by_scope(Self::NotEnoughReplicas, Self::CoordinatorNotAvailable, Self::RequestTimedOut),
+            // The other replicas may have elected a new leader. On `NotEnoughReplicas`, clients would not look for it.
+            Code::NoQuorum => by_scope(Self::NotLeaderOrFollower, Self::CoordinatorNotAvailable, Self::RequestTimedOut),
             // The write may be in the log: `RequestTimedOut` is the code that producers read as an unknown outcome.
             Code::TimedOut | Code::OutcomeUnknown => {
                 by_scope(Self::RequestTimedOut, Self::CoordinatorNotAvailable, Self::RequestTimedOut)
@@ -166,6 +168,10 @@ impl ErrorCode {
             Code::StaleGeneration => Self::IllegalGeneration,
             Code::GroupNotEmpty => Self::NonEmptyGroup,
             Code::Unsupported => Self::UnsupportedVersion,
+            Code::BadSetting if error.error_code() == api::ErrorCode::LIMIT_EXCEEDED => Self::PolicyViolation,
+            Code::BadSetting if error.error_code() == api::ErrorCode::METADATA_TOO_LARGE => {
+                Self::OffsetMetadataTooLarge
+            }
             Code::BadSetting => by_scope(Self::InvalidRequest, Self::GroupMaxSizeReached, Self::InvalidConfig),
             // The client refreshes its metadata, finds no leader there, and waits.
             Code::Offline => Self::NotLeaderOrFollower,

@@ -3,7 +3,7 @@
 use super::{
     client::{Client, Endpoint, to_broker_id, to_kafka_epoch},
     error::{ErrorCode, ErrorScope},
-    handler::{SimpleHandler, dedup_by_key},
+    handler::{SimpleHandler, concurrently, dedup_by_key},
     operations,
     wire::{
         MetadataRequest, MetadataResponse, StrBytes, message,
@@ -12,21 +12,28 @@ use super::{
     },
 };
 use crate::{
-    api::{self, Code, PartitionMetadata, Refused, TopicMetadata},
-    limits::RESERVED_PREFIX,
-    types::{NodeId, TopicId, TopicName},
+    api::{self, Code, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, Refused, TopicMetadata},
+    broker::{Broker, ClusterHealth},
+    types::{NodeId, TopicId, TopicName, TopicPartition},
 };
 use std::collections::BTreeMap;
 
 /// The first version that finds topics by their ids.
 const TOPIC_ID_MIN_VERSION: i16 = 12;
+/// The first version whose clients know `LISTENER_NOT_FOUND`.
+const LISTENER_NOT_FOUND_MIN_VERSION: i16 = 6;
 
 /// The endpoints at which Kafka clients reach the live nodes.
 pub(super) type BrokerEndpoints = BTreeMap<NodeId, Endpoint>;
 
 impl SimpleHandler for MetadataRequest {
     async fn handle(self, client: &Client, version: i16) -> MetadataResponse {
-        let nodes = client.live_brokers();
+        let missing_listener_code = if version >= LISTENER_NOT_FOUND_MIN_VERSION {
+            ErrorCode::ListenerNotFound
+        } else {
+            ErrorCode::LeaderNotAvailable
+        };
+        let view = ClusterView::new(client, missing_listener_code);
         let mut topics = match self.topics {
             // In version 0 an empty list asks for all topics.
             Some(entries) if version > 0 || !entries.is_empty() => {
@@ -42,7 +49,7 @@ impl SimpleHandler for MetadataRequest {
                 }
                 describe_requested_topics(
                     client,
-                    &nodes,
+                    &view,
                     dedup_by_key(requested, RequestedTopic::clone),
                     self.allow_auto_topic_creation,
                 )
@@ -53,7 +60,7 @@ impl SimpleHandler for MetadataRequest {
                 .await
                 .unwrap_or_default()
                 .iter()
-                .map(|topic| describe_topic(topic, &nodes))
+                .map(|topic| describe_topic(topic, &view))
                 .collect(),
         };
 
@@ -68,9 +75,9 @@ impl SimpleHandler for MetadataRequest {
             message!(MetadataResponseBroker { node_id: to_broker_id(*node), host, port, rack })
         };
         message!(MetadataResponse {
-            brokers: nodes.iter().map(broker).collect(),
+            brokers: view.nodes.iter().map(broker).collect(),
             cluster_id: Some(cluster_id(client)),
-            controller_id: advertised_controller(client, &nodes),
+            controller_id: advertised_controller(client, &view.nodes),
             topics,
             cluster_authorized_operations,
         })
@@ -86,7 +93,7 @@ enum RequestedTopic {
 /// Describes the requested topics in the order of the request, each with its error, if any.
 async fn describe_requested_topics(
     client: &Client,
-    nodes: &BrokerEndpoints,
+    view: &ClusterView<'_>,
     requested: Vec<RequestedTopic>,
     allow_auto_create: bool,
 ) -> Vec<MetadataResponseTopic> {
@@ -98,11 +105,9 @@ async fn describe_requested_topics(
 
     let mut create_errors = BTreeMap::new();
     if allow_auto_create && client.broker.auto_creates_topics() {
-        for name in names.iter().filter(|name| client.broker.topic_id(name.as_str()).is_none()) {
-            if let Err(error) = auto_create_topic(client, name.clone()).await {
-                create_errors.insert(name.clone(), error);
-            }
-        }
+        let missing = names.iter().filter(|name| client.broker.topic_id(name.as_str()).is_none());
+        let results = concurrently(missing, async |name| (name.clone(), auto_create_topic(client, name.clone()).await));
+        create_errors.extend(results.await.into_iter().filter_map(|(name, result)| Some((name, result.err()?))));
     }
 
     let found = client.topic_metadata(Some(names)).await.unwrap_or_default();
@@ -110,7 +115,7 @@ async fn describe_requested_topics(
     let describe = |requested: RequestedTopic| {
         let name = name_of(&requested);
         if let Some(topic) = name.as_ref().and_then(|name| found.get(name.as_str())) {
-            return describe_topic(topic, nodes);
+            return describe_topic(topic, view);
         }
         match requested {
             RequestedTopic::Name(name) => {
@@ -137,7 +142,9 @@ fn auto_create_error_code(error: &Refused) -> ErrorCode {
         true => ErrorCode::LeaderNotAvailable,
         false => match error.code {
             Code::Denied => ErrorCode::TopicAuthorizationFailed,
-            Code::BadSetting => ErrorCode::InvalidReplicationFactor,
+            Code::BadSetting if error.error_code() != api::ErrorCode::LIMIT_EXCEEDED => {
+                ErrorCode::InvalidReplicationFactor
+            }
             _ => ErrorCode::from_broker(error, ErrorScope::Cluster),
         },
     }
@@ -152,52 +159,78 @@ async fn auto_create_topic(client: &Client, name: TopicName) -> Result<(), Refus
     }
 }
 
-fn describe_topic(topic: &TopicMetadata, nodes: &BrokerEndpoints) -> MetadataResponseTopic {
-    let partitions = (0..).zip(&topic.partitions).map(|(index, partition)| describe_partition(index, partition, nodes));
+fn describe_topic(topic: &TopicMetadata, view: &ClusterView<'_>) -> MetadataResponseTopic {
+    let describe = |(partition_index, partition): (i32, &PartitionMetadata)| {
+        let PartitionView { code, leader, epoch, all, isr, offline } =
+            view.partition(topic.id, partition_index, partition);
+        message!(MetadataResponsePartition {
+            error_code: code.into(),
+            partition_index,
+            leader_id: leader,
+            leader_epoch: epoch,
+            replica_nodes: all,
+            isr_nodes: isr,
+            offline_replicas: offline,
+        })
+    };
     message!(MetadataResponseTopic {
         name: Some(topic.name.as_str().into()),
         topic_id: topic_uuid(topic.id),
-        is_internal: topic.name.as_str().starts_with(RESERVED_PREFIX),
-        partitions: partitions.collect(),
+        is_internal: topic.name.is_reserved(),
+        partitions: (0..).zip(&topic.partitions).map(describe).collect(),
     })
 }
 
-fn describe_partition(
-    partition_index: i32,
-    partition: &PartitionMetadata,
-    nodes: &BrokerEndpoints,
-) -> MetadataResponsePartition {
-    let PartitionReplicas { leader, all, isr, offline } = PartitionReplicas::new(partition, nodes);
-    let code = if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable };
-    message!(MetadataResponsePartition {
-        error_code: code.into(),
-        partition_index,
-        leader_id: leader.unwrap_or(-1),
-        leader_epoch: to_kafka_epoch(partition.leader_epoch),
-        replica_nodes: all,
-        isr_nodes: isr,
-        offline_replicas: offline,
-    })
+/// The cluster as it is described to one client.
+pub(super) struct ClusterView<'a> {
+    broker: &'a Broker,
+    nodes: BrokerEndpoints,
+    health: ClusterHealth,
+    /// The code for a partition whose leader has no counterpart to the client's listener.
+    missing_listener_code: ErrorCode,
 }
 
-/// A partition's leader and its lists of all, healthy and offline replicas, as Kafka node ids.
-pub(super) struct PartitionReplicas {
-    pub(super) leader: Option<i32>,
+/// A partition's leader and its lists of all, in-sync and offline replicas, as Kafka node ids.
+pub(super) struct PartitionView {
+    pub(super) code: ErrorCode,
+    pub(super) leader: i32,
+    pub(super) epoch: i32,
     pub(super) all: Vec<i32>,
     pub(super) isr: Vec<i32>,
     pub(super) offline: Vec<i32>,
 }
 
-impl PartitionReplicas {
-    pub(super) fn new(partition: &PartitionMetadata, nodes: &BrokerEndpoints) -> Self {
-        let is_healthy = |node: &&NodeId| nodes.contains_key(node) && !partition.damaged.contains(node);
-        let ids = |nodes: Vec<&NodeId>| nodes.into_iter().map(|node| to_broker_id(*node)).collect();
-        let (isr, offline) = partition.replicas.iter().partition(is_healthy);
-        Self {
-            leader: partition.leader.filter(|leader| nodes.contains_key(leader)).map(to_broker_id),
-            all: ids(partition.replicas.iter().collect()),
-            isr: ids(isr),
-            offline: ids(offline),
+impl<'a> ClusterView<'a> {
+    pub(super) fn new(client: &'a Client, missing_listener_code: ErrorCode) -> Self {
+        let broker = &client.broker;
+        Self { broker, nodes: client.live_brokers(), health: broker.health(), missing_listener_code }
+    }
+
+    pub(super) fn partition(&self, topic: TopicId, index: i32, metadata: &PartitionMetadata) -> PartitionView {
+        let partition = TopicPartition { topic, partition: index.cast_unsigned() };
+        let health = self.health.partition(partition).unwrap_or_default();
+        let hint = self.health.leader_hint(partition);
+        let (code, leader) = match hint.node {
+            Some(leader) if self.nodes.contains_key(&leader) => (ErrorCode::None, to_broker_id(leader)),
+            Some(leader) if self.broker.has_heard_from(leader) => (self.missing_listener_code, -1),
+            _ => (ErrorCode::LeaderNotAvailable, -1),
+        };
+
+        // In Kafka, a leader is always in sync, and a replica that is only behind is not offline.
+        let is_in_sync = |node: NodeId| hint.node == Some(node) || health.in_sync.contains(&node);
+        let is_behind =
+            |replica: &OutOfSyncReplica| matches!(replica.reason, OutOfSyncReason::Lagging | OutOfSyncReason::DiskFull);
+        let is_offline = |node: NodeId| {
+            !is_in_sync(node) && !health.out_of_sync.iter().any(|replica| replica.node == node && is_behind(replica))
+        };
+        let replicas = || metadata.replicas.iter().copied();
+        PartitionView {
+            code,
+            leader,
+            epoch: to_kafka_epoch(hint.epoch),
+            all: replicas().map(to_broker_id).collect(),
+            isr: replicas().filter(|node| is_in_sync(*node)).map(to_broker_id).collect(),
+            offline: replicas().filter(|node| is_offline(*node)).map(to_broker_id).collect(),
         }
     }
 }
@@ -207,9 +240,14 @@ pub(super) fn cluster_id(client: &Client) -> StrBytes {
     format!("highwater-{:012x}", client.broker.cluster_id() & 0xffff_ffff_ffff).into()
 }
 
-/// Picks the node to advertise as controller. Any node takes administrative requests, so this node is
-/// preferred.
+/// Picks the node to advertise as controller. Any node takes administrative requests, so this node is preferred if it
+/// can serve.
 pub(super) fn advertised_controller(client: &Client, nodes: &BrokerEndpoints) -> i32 {
     let this_node = client.broker.node();
-    nodes.keys().find(|node| **node == this_node).or_else(|| nodes.keys().next()).map_or(-1, |node| to_broker_id(*node))
+    let can_serve = client.broker.node_fault().is_none();
+    nodes
+        .keys()
+        .find(|node| (**node == this_node) == can_serve)
+        .or_else(|| nodes.keys().next())
+        .map_or(-1, |node| to_broker_id(*node))
 }

@@ -281,7 +281,7 @@ fn seeds() -> Vec<Vec<u8>> {
         replica_capacity: 0,
         feature_level: 0,
         kafka_addresses: vec!["127.0.0.1:9092".into()],
-        rack: None,
+        ..GossipMessage::default()
     };
 
     let register = RegisterNode { node: PEER, directory: DirectoryId(0x22), addresses: Addresses::default() };

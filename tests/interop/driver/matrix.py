@@ -11,6 +11,7 @@ from pathlib import Path
 
 import features
 import history
+import outages
 import protocol
 from clients import NAMES, UNSUPPORTED, Client, NotRun
 from cluster import Cluster, wait_until
@@ -81,6 +82,8 @@ def run(work, cluster, names):
     kills(cluster, clients)
     for step in protocol.WITH_RESTARTS:
         attempt(("broker", step.__name__), step, cluster)
+    stage("outages")
+    attempt(("broker", "outages"), outages.outages, cluster, clients)
     stage("done")
 
 

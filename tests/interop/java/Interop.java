@@ -13,6 +13,7 @@ import org.apache.kafka.common.header.internals.RecordHeader;
 import org.apache.kafka.common.serialization.*;
 
 public class Interop {
+    static final String REQUEST_TIMEOUT_MS = System.getenv().getOrDefault("REQUEST_TIMEOUT_MS", "30000");
     static volatile boolean terminated;
 
     public static void main(String[] args) throws Exception {
@@ -24,7 +25,8 @@ public class Interop {
     }
 
     static void produce(String servers, String topic, String codec, boolean idempotent) throws Exception {
-        Map<String, Object> config = Map.of("bootstrap.servers", servers, "compression.type", codec, "enable.idempotence", idempotent);
+        Map<String, Object> config = Map.of("bootstrap.servers", servers, "compression.type", codec, "enable.idempotence", idempotent,
+            "request.timeout.ms", REQUEST_TIMEOUT_MS);
         List<Header> headers = List.of(new RecordHeader("h", "1".getBytes()), new RecordHeader("h", "2".getBytes()));
         try (var producer = new KafkaProducer<>(config, new StringSerializer(), new StringSerializer())) {
             var pairs = new BufferedReader(new InputStreamReader(System.in)).lines().map(line -> line.split("\\|"));
@@ -34,7 +36,7 @@ public class Interop {
     }
 
     static void consume(String servers, String topics, String group) {
-        Map<String, Object> config = Map.of("bootstrap.servers", servers, "group.id", group,
+        Map<String, Object> config = Map.of("bootstrap.servers", servers, "group.id", group, "request.timeout.ms", REQUEST_TIMEOUT_MS,
             "auto.offset.reset", "earliest", "heartbeat.interval.ms", 500, "auto.commit.interval.ms", 500);
         var closed = new CompletableFuture<Void>();
         Runtime.getRuntime().addShutdownHook(new Thread(() -> {

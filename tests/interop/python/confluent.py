@@ -1,13 +1,16 @@
 """confluent-kafka, which is librdkafka. ../driver/clients.py describes the subcommands."""
+import os
 import signal
 import sys
 
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic
 
+TIMEOUTS = {"socket.timeout.ms": ms} if (ms := os.environ.get("REQUEST_TIMEOUT_MS")) else {}
+
 
 def produce(servers, topic, codec, mode):
-    producer = Producer({"bootstrap.servers": servers, "compression.type": codec, "enable.idempotence": mode == "idempotent"})
+    producer = Producer({"bootstrap.servers": servers, "compression.type": codec, "enable.idempotence": mode == "idempotent", **TIMEOUTS})
     errors = []
     for line in sys.stdin:
         key, value = line.strip().split("|")
@@ -18,7 +21,7 @@ def produce(servers, topic, codec, mode):
 
 def consume(servers, topics, group):
     config = {"auto.offset.reset": "earliest", "heartbeat.interval.ms": 500, "auto.commit.interval.ms": 500}
-    consumer, signals = Consumer({"bootstrap.servers": servers, "group.id": group, **config}), []
+    consumer, signals = Consumer({"bootstrap.servers": servers, "group.id": group, **config, **TIMEOUTS}), []
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
     consumer.subscribe(topics.split(","))
     while not signals:

@@ -1,0 +1,153 @@
+//! Health in the output of commands, and `highwater cluster safe-to-stop`.
+
+use crate::{
+    cli::{
+        CommandContext, error_with_advice,
+        output::{self, Row, or_dash},
+    },
+    client::{AdminError, Code, HealthReport, RaftGroupHealth},
+    types::NodeId,
+};
+use serde::Serialize;
+use std::process::ExitCode;
+
+/// Maximum number of Raft groups in a table. JSON output has all.
+const TABLE_ROWS_MAX: usize = 20;
+
+/// Row for a partition, a coordinator or the controller.
+#[derive(Serialize)]
+pub(super) struct RaftGroupRow {
+    #[serde(rename = "of")]
+    name: String,
+    group: u64,
+    state: &'static str,
+    leader: Option<u32>,
+    quorum: u32,
+    in_sync: Vec<u32>,
+    out_of_sync: Vec<OutOfSyncRow>,
+}
+
+/// A replica that is out of sync.
+#[derive(Serialize)]
+pub(in crate::cli) struct OutOfSyncRow {
+    node: u32,
+    reason: &'static str,
+    lag_ms: u64,
+    lag_entries: u64,
+    #[serde(skip)]
+    text: String,
+}
+
+impl OutOfSyncRow {
+    pub(in crate::cli) fn all_of(group: &RaftGroupHealth) -> Vec<Self> {
+        let rows = group.out_of_sync.iter().map(|replica| Self {
+            node: replica.node.0,
+            reason: replica.reason.name(),
+            lag_ms: replica.lag_ms,
+            lag_entries: replica.lag_entries,
+            text: replica.to_string(),
+        });
+        rows.collect()
+    }
+
+    pub(in crate::cli) fn cell(rows: &[Self]) -> String {
+        rows.iter().map(|row| row.text.as_str()).collect::<Vec<_>>().join("; ")
+    }
+}
+
+impl Row for RaftGroupRow {
+    const COLUMNS: &'static [&'static str] = &["RAFT GROUP", "STATE", "LEADER", "IN SYNC", "OUT OF SYNC"];
+    fn cells(&self) -> Vec<String> {
+        let in_sync = self.in_sync.iter().map(u32::to_string).collect::<Vec<_>>().join(" ");
+        vec![self.name.clone(), self.state.into(), or_dash(self.leader), in_sync, OutOfSyncRow::cell(&self.out_of_sync)]
+    }
+}
+
+impl RaftGroupRow {
+    /// Converts Raft groups to rows: first those that cannot commit, and partitions before the cluster's own groups.
+    pub(super) fn sorted(groups: &[RaftGroupHealth]) -> Vec<Self> {
+        let mut groups: Vec<_> = groups.iter().collect();
+        groups.sort_by_key(|group| (group.state.can_commit(), group.topic.is_none()));
+
+        let rows = groups.into_iter().map(|group| Self {
+            name: group.name(),
+            group: group.group,
+            state: group.state.name(),
+            leader: group.leader.map(|node| node.0),
+            quorum: group.quorum,
+            in_sync: group.in_sync.iter().map(|node| node.0).collect(),
+            out_of_sync: OutOfSyncRow::all_of(group),
+        });
+        rows.collect()
+    }
+
+    /// Formats the first rows as a table that follows other output; empty if there are none.
+    pub(super) fn table(rows: &[Self]) -> String {
+        let table = output::format_table(Self::COLUMNS, rows.iter().take(TABLE_ROWS_MAX).map(Row::cells));
+        match rows.len() {
+            0 => String::new(),
+            1..=TABLE_ROWS_MAX => format!("\n\n{table}"),
+            count => format!("\n\n{table}\nand {} more; -o json lists all", count - TABLE_ROWS_MAX),
+        }
+    }
+}
+
+/// Returns the report, or `None` if the cluster runs a release that gives none.
+pub(in crate::cli) fn if_supported(report: Result<HealthReport, AdminError>) -> anyhow::Result<Option<HealthReport>> {
+    match report {
+        Ok(report) => Ok(Some(report)),
+        Err(error) if error.code() == Some(Code::Unsupported) => Ok(None),
+        Err(error) => Err(error_with_advice(error)),
+    }
+}
+
+/// Warns if the output is the view of a node that cannot follow the cluster.
+pub(in crate::cli) fn warn_if_stale(report: Option<&HealthReport>) {
+    if let Some(report) = report.filter(|report| report.may_be_stale()) {
+        let node = report.reporter;
+        let state = report.node_state(node).name();
+        output::eprint_line(format!("warning: this is the view of node {node} ({state}), which may be out of date"));
+    }
+}
+
+#[derive(Serialize)]
+struct Verdict {
+    node: u32,
+    safe: bool,
+    reporter: u32,
+    may_be_stale: bool,
+    blockers: Vec<RaftGroupRow>,
+}
+
+pub(super) async fn safe_to_stop(context: CommandContext, node: NodeId) -> anyhow::Result<ExitCode> {
+    let verdict =
+        context.with_client(async |client| client.admin().safe_to_stop(node).await.map_err(error_with_advice)).await?;
+
+    let result = Verdict {
+        node: node.0,
+        safe: verdict.is_safe(),
+        reporter: verdict.reporter.0,
+        may_be_stale: verdict.may_be_stale,
+        blockers: RaftGroupRow::sorted(&verdict.blockers),
+    };
+    context.output.print_value(&result, || match (result.safe, result.may_be_stale) {
+        (true, _) => format!("node {node} is safe to stop"),
+        (false, true) => format!(
+            "node {node} is not known to be safe to stop: only node {} responded, and it is starting, isolated or has \
+             a stalled disk",
+            verdict.reporter
+        ),
+        (false, false) => format!(
+            "node {node} is not safe to stop: {} would have no quorum{}",
+            output::pluralize(result.blockers.len() as u64, "Raft group"),
+            RaftGroupRow::table(&result.blockers)
+        ),
+    })?;
+
+    if let Some(group) = verdict.blockers.iter().find(|group| group.needs_every_replica()) {
+        context.print_hint(|| {
+            format!("waiting does not help {}: with fewer than 3 replicas, it needs all of them", group.name())
+        });
+    }
+    Ok(if result.safe { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,112 @@
+//! Administration: the health of the cluster.
+
+use super::{
+    Admin, AdminError, RequestError,
+    pool::{unexpected_response, unreachable_error},
+};
+use crate::{
+    api::{Code, DescribeHealth, HEALTH_REPORTS_SINCE, HealthReport, Message, Refused, SafeToStop, StopVerdict},
+    types::{NodeId, TopicName},
+};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use std::time::Duration;
+
+/// Longest wait for a better response, once a node that cannot follow the cluster has responded.
+const SECOND_OPINION_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Admin {
+    /// Returns the state of each node, and the Raft groups that lack a leader, a quorum or a replica. The report is
+    /// that of an isolated node only if no other node responds; see [`HealthReport::may_be_stale`].
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if no node responds, with [`Code::Unsupported`] if all that do run an older
+    /// release.
+    pub async fn cluster_health(&self) -> Result<HealthReport, AdminError> {
+        self.health(None).await
+    }
+
+    /// Like [`cluster_health`](Self::cluster_health), but reports only the partitions of one topic.
+    ///
+    /// # Errors
+    /// The same as for [`cluster_health`](Self::cluster_health).
+    pub async fn topic_health(&self, topic: &TopicName) -> Result<HealthReport, AdminError> {
+        self.health(Some(topic.clone())).await
+    }
+
+    async fn health(&self, topic: Option<TopicName>) -> Result<HealthReport, AdminError> {
+        match self.call_informed_node(DescribeHealth { topic }.into()).await? {
+            Message::HealthReport(report) => Ok(report),
+            other => Err(unexpected_response("the node", "DescribeHealth", &other).into()),
+        }
+    }
+
+    /// Asks whether all partitions, the controller and the coordinators keep a quorum of in-sync replicas if `node`
+    /// stops now. The verdict reserves nothing: stop one node at a time.
+    ///
+    /// # Errors
+    /// The same as for [`cluster_health`](Self::cluster_health); also [`Code::BadRequest`] if the cluster has no such
+    /// node.
+    pub async fn safe_to_stop(&self, node: NodeId) -> Result<StopVerdict, AdminError> {
+        match self.call_informed_node(SafeToStop { node }.into()).await? {
+            Message::StopVerdict(verdict) => Ok(verdict),
+            other => Err(unexpected_response("the node", "SafeToStop", &other).into()),
+        }
+    }
+
+    /// Returns the state of the cluster as `node` sees it.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn cluster_status_at(&self, node: NodeId) -> Result<super::ClusterStatus, AdminError> {
+        let client = self.client();
+        match client.cluster.call(node, crate::api::ClusterStatus {}, client.request_timeout).await?.message {
+            Message::ClusterStatusAnswer(response) => Ok(response),
+            other => Err(unexpected_response("the node", "ClusterStatus", &other).into()),
+        }
+    }
+
+    /// Sends a request to all nodes, and returns the first response that is not stale, or else a stale one.
+    async fn call_informed_node(&self, request: Message) -> Result<Message, RequestError> {
+        let client = self.client();
+        // A node that has not joined its cluster has no metadata, but still reports on itself.
+        if client.cluster.nodes().is_empty()
+            && let Err(error @ (RequestError::TimedOut { .. } | RequestError::Closed)) = client.cluster.refresh().await
+        {
+            return Err(error);
+        }
+
+        let call = |node| {
+            let request = request.clone();
+            async move {
+                let connection = client.cluster.connection(node).await?;
+                // An older release closes the connection on a request that it does not know.
+                if connection.welcome.feature_level < HEALTH_REPORTS_SINCE {
+                    let message =
+                        format!("node {node} runs a release that does not report health; upgrade a node first");
+                    return Err(RequestError::Refused { refused: Refused::new(Code::Unsupported, message) });
+                }
+                Ok(connection.call(request, client.request_timeout).await?.message)
+            }
+        };
+        let mut calls: FuturesUnordered<_> = client.cluster.pool.nodes().into_iter().map(call).collect();
+
+        let mut best = Err(unreachable_error(&NodeId(0), "no known nodes"));
+        loop {
+            let has_response = matches!(best, Ok(_) | Err(RequestError::Refused { .. }));
+            let timeout = if has_response { SECOND_OPINION_TIMEOUT } else { super::TIMEOUT_MAX };
+            match tokio::time::timeout(timeout, calls.next()).await {
+                Ok(Some(Ok(response))) if !may_be_stale(&response) => return Ok(response),
+                Ok(Some(Err(error))) if error.code() == Some(Code::BadRequest) => return Err(error),
+                Ok(Some(result)) if result.is_ok() || !has_response => best = result,
+                Ok(Some(_)) => {}
+                Ok(None) | Err(_) => return best,
+            }
+        }
+    }
+}
+
+fn may_be_stale(response: &Message) -> bool {
+    match response {
+        Message::HealthReport(report) => report.may_be_stale(),
+        Message::StopVerdict(verdict) => verdict.may_be_stale,
+        _ => false,
+    }
+}

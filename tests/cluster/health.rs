@@ -1,0 +1,51 @@
+//! The command line and the health routes, with a frozen node and with a lost majority.
+
+use crate::support::{self, Cluster};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+/// Runs a command, and returns whether it succeeded and its JSON output.
+fn run_json(cluster: &Cluster, command: &str) -> (bool, Value) {
+    let args: Vec<_> = ["-o", "json"].into_iter().chain(command.split(' ')).collect();
+    let output = cluster.try_run(&args);
+    (output.status.success(), serde_json::from_slice(&output.stdout).unwrap_or_default())
+}
+
+fn http_status(cluster: &Cluster, node: u32, path: &str) -> Option<u16> {
+    support::http_get(cluster.node(node).http, path).map(|(status, _)| status)
+}
+
+fn wait_for_partition_state(cluster: &Cluster, state: &str) {
+    support::wait_until(&format!("the partition is {state}"), || {
+        (run_json(cluster, "topic describe orders").1["partitions"][0]["state"] == state).then_some(())
+    });
+}
+
+#[test]
+fn commands_and_health_routes_agree_while_nodes_freeze_one_after_the_other() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_three_nodes("");
+    cluster.run(&["topic", "create", "orders", "--partitions", "1"]);
+    support::wait_until("node 2 is safe to stop", || run_json(&cluster, "cluster safe-to-stop 2").0.then_some(()));
+    support::wait_until("node 2 agrees", || http_status(&cluster, 2, "/health/safe-to-stop").filter(|it| *it == 200));
+
+    cluster.node(3).signal(Signal::STOP);
+    wait_for_partition_state(&cluster, "under-replicated");
+    let (is_healthy, status) = run_json(&cluster, "cluster status");
+    assert_eq!((is_healthy, &status["under_replicated"]), (false, &json!(1)), "{status}");
+    let (is_safe, verdict) = run_json(&cluster, "cluster safe-to-stop 2");
+    assert_eq!((is_safe, &verdict["blockers"][0]["of"]), (false, &json!("orders/0")), "{verdict}");
+    assert_eq!(verdict["blockers"][0]["out_of_sync"][0]["reason"], "unreachable");
+    support::wait_until("node 2 agrees", || http_status(&cluster, 2, "/health/safe-to-stop").filter(|it| *it == 503));
+
+    cluster.node(2).signal(Signal::STOP);
+    support::wait_until("node 1 is not ready", || http_status(&cluster, 1, "/health/ready").filter(|it| *it == 503));
+    wait_for_partition_state(&cluster, "no quorum");
+    assert_eq!(run_json(&cluster, "topic list").1[0]["leaderless"], 1);
+    let (_, status) = run_json(&cluster, "cluster status");
+    assert_eq!((&status["nodes"][0]["state"], &status["may_be_stale"]), (&json!("isolated"), &json!(true)), "{status}");
+
+    cluster.node(2).signal(Signal::CONT);
+    cluster.node(3).signal(Signal::CONT);
+    support::wait_until("the cluster is healthy", || run_json(&cluster, "cluster status").0.then_some(()));
+}

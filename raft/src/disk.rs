@@ -51,6 +51,10 @@ pub trait File: Send + Sync + 'static {
     fn len<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>>;
     /// Truncates the file to `len` bytes, or extends it with zeros.
     fn set_len<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>>;
+    /// Like `set_len`, but also takes the file's space from the file system at once.
+    fn allocate<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>> {
+        self.set_len(len)
+    }
     /// Evicts the file from the page cache where possible, so that the next read comes from the medium.
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))

@@ -69,6 +69,13 @@ pub(crate) fn replica_faulty(group: GroupId, replica: ReplicaId, why: &str) {
     tracing::trace!(target: TARGET, fact = "faulty", group = group.0, replica = replica.0, why);
 }
 
+/// Reports that a node closes a failed replica, and reopens it after `delay`.
+#[inline]
+pub fn replica_failed(group: GroupId, delay: std::time::Duration) {
+    let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+    tracing::trace!(target: TARGET, fact = "failed", group = group.0, delay_ms);
+}
+
 /// A digest of bytes (FNV-1a), for comparing replicas.
 pub fn digest<'b>(parts: impl IntoIterator<Item = &'b [u8]>) -> u64 {
     parts

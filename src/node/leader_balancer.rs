@@ -1,5 +1,5 @@
 //! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node
-//! shuts down.
+//! shuts down and while its disk is full.
 
 use super::replicas::{HostedReplica, ReplicaManager};
 use crate::{
@@ -11,6 +11,7 @@ use crate::{
     limits,
     types::NodeId,
 };
+use futures_util::stream::{self, StreamExt as _};
 use highwater_raft::{GroupId, ReplicaId, group::TransferError};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
@@ -27,9 +28,7 @@ pub(super) async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, 
     let metadata = controller.metadata();
 
     let moves = placement::plan_leader_moves(&metadata, &leaders, &alive, usize::MAX);
-    let is_allowed = |leader_move: &LeaderMove| {
-        leader_move.from == this_node && !controller.replica_health().is_shutting_down(leader_move.to)
-    };
+    let is_allowed = |leader_move: &LeaderMove| leader_move.from == this_node && may_lead(controller, leader_move.to);
     let own_moves = moves.into_iter().filter(is_allowed).take(limits::TRANSFERS_AT_ONCE);
 
     for leader_move in own_moves {
@@ -40,13 +39,7 @@ pub(super) async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, 
         let is_voter = |replica: &&Replica| replica.node == leader_move.to && replica.state == ReplicaState::Voter;
         let target = placement.replicas.iter().find(is_voter);
 
-        // A lagging replica could not take over, and the group would be without a leader until the transfer timed out.
-        let last = hosted.raft.log().last().map_or(0, |last| last.index);
-        let progress = hosted.raft.progress().unwrap_or_default();
-        let is_caught_up = |target: ReplicaId| {
-            progress.get(&target).copied().flatten().is_some_and(|matched| matched.index + LAG_ENTRIES_MAX >= last)
-        };
-        if let Some(target) = target.filter(|target| is_caught_up(target.id))
+        if let Some(target) = target.filter(|target| is_caught_up(hosted, target.id))
             && let Err(error) = transfer(hosted, target.id).await
         {
             tracing::debug!(group = leader_move.group.0, %error, "failed to transfer leadership");
@@ -68,13 +61,8 @@ pub(super) async fn transfer_all(
         manager.hosted_replicas().into_values().filter(|hosted| hosted.raft.role().borrow().leading).collect();
     for chunk in led.chunks(limits::TRANSFERS_AT_ONCE) {
         let transfers = chunk.iter().map(|hosted| {
-            let role = hosted.raft.role().borrow().clone();
-            let is_eligible = |(id, member): &(&ReplicaId, &highwater_raft::group::Member)| {
-                let node = member.node.into();
-                let is_staying = peers.contains(&node) && !controller.replica_health().is_shutting_down(node);
-                member.voter && **id != hosted.replica && is_staying
-            };
-            let target = role.members.iter().find(is_eligible).map(|(id, _)| *id);
+            let candidates = successors(hosted, controller, peers);
+            let target = candidates.iter().find(|id| is_caught_up(hosted, **id)).or(candidates.first()).copied();
             async move {
                 // The leases are logged even without a successor: they then outlive a restart of this node.
                 if let Some(handle) = &hosted.handle {
@@ -89,6 +77,48 @@ pub(super) async fn transfer_all(
             return;
         }
     }
+}
+
+/// Transfers each leadership of this node for which a voter with disk space has caught up. The others stay, and keep
+/// serving reads and deletions.
+pub(super) async fn transfer_from_full_node(manager: &ReplicaManager, controller: &Controller, peers: &[NodeId]) {
+    let led = manager.hosted_replicas().into_values().filter(|hosted| hosted.raft.role().borrow().ready);
+    let transfer_one = |hosted: HostedReplica| async move {
+        let target = successors(&hosted, controller, peers).into_iter().find(|id| is_caught_up(&hosted, *id));
+        if let Some(target) = target
+            && let Err(error) = transfer(&hosted, target).await
+        {
+            tracing::debug!(group = %hosted.raft.log().name(), %error, "failed to transfer leadership");
+        }
+    };
+    stream::iter(led).for_each_concurrent(limits::TRANSFERS_AT_ONCE, transfer_one).await;
+}
+
+fn may_lead(controller: &Controller, node: NodeId) -> bool {
+    let health = controller.replica_health();
+    !health.is_shutting_down(node) && !health.is_disk_full(node)
+}
+
+/// Returns the other voters that may take over leadership. Their order differs between Raft groups, which spreads the
+/// leaderships of one node over the others.
+fn successors(hosted: &HostedReplica, controller: &Controller, peers: &[NodeId]) -> Vec<ReplicaId> {
+    let members = hosted.raft.role().borrow().members.clone();
+    let eligible = members.into_iter().filter(|(id, member)| {
+        let node = member.node.into();
+        member.voter && *id != hosted.replica && peers.contains(&node) && may_lead(controller, node)
+    });
+
+    let mut successors: Vec<_> = eligible.map(|(id, _)| id).collect();
+    let first = hosted.raft.id().0.checked_rem(successors.len() as u64).unwrap_or(0);
+    successors.rotate_left(usize::try_from(first).unwrap_or(0));
+    successors
+}
+
+/// Whether a replica is close enough to take over. Otherwise the group would have no leader until the transfer timed out.
+fn is_caught_up(hosted: &HostedReplica, replica: ReplicaId) -> bool {
+    let last = hosted.raft.log().last().map_or(0, |last| last.index);
+    let matched = hosted.raft.progress().and_then(|progress| *progress.get(&replica)?);
+    matched.is_some_and(|matched| matched.index + LAG_ENTRIES_MAX >= last)
 }
 
 async fn transfer(hosted: &HostedReplica, target: ReplicaId) -> Result<(), TransferError> {

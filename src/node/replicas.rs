@@ -7,9 +7,12 @@
 //! are lost.
 //! **Invariant:** the task that removes the controller's replica also creates its successor, which is opened whatever
 //! the snapshot says.
+//! **Invariant:** a replica is opened again only after its previous actor has stopped. A late turn of that actor would
+//! publish older state than the new one.
 
 use super::{error::NodeError, restart_backoff::RestartTracker};
 use crate::{
+    api::raft_group_name,
     clock,
     consumer_group::Groups,
     controller::{
@@ -17,7 +20,8 @@ use crate::{
         machine::{Command, GroupPurpose, ReplicaFaulty},
         reconcile::{self, InitialMembership, ReconcileStep},
     },
-    partition::{Handle, PartitionContext, Partitions},
+    partition::{Handle, PartitionContext, Partitions, machine as partition_machine},
+    queue::machine::REWRITE_SCHEDULED,
     replica::{ReplicaHandle, ReplicaIdentity},
     runtime::{Arbiters, Env},
     types::NodeId,
@@ -25,7 +29,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use highwater_raft::{
-    GroupId, ReplicaId,
+    GroupId, Payload, ReplicaId,
     group::{Group, RaftHost},
     log::{self, Directory, Health},
     transport::detector::PeerLiveness,
@@ -59,6 +63,19 @@ pub(super) struct HostedReplica {
     pub(super) handle: Option<Handle>,
     pub(super) replica_handle: ReplicaHandle,
     purpose: GroupPurpose,
+}
+
+impl HostedReplica {
+    /// Gives up leadership at once, without a successor and without using the disk: the replica's clients are told to find
+    /// another leader, and the other voters elect one. Does nothing unless the replica leads and there are other voters.
+    pub(super) fn resign(&self) {
+        let role = self.raft.role();
+        let role = role.borrow();
+        if role.leading && role.members.iter().any(|(id, member)| member.voter && *id != self.replica) {
+            self.replica_handle.resign(role.term);
+            self.raft.resign(role.term);
+        }
+    }
 }
 
 /// The report that a replica has failed, with the reason.
@@ -185,6 +202,20 @@ impl ReplicaManager {
         self.0.reconcile_needed.notify_one();
     }
 
+    /// Returns the name of a group for log messages, such as `orders/2`.
+    pub(super) fn name_of(&self, group: GroupId) -> String {
+        let metadata = self.0.controller.metadata();
+        let name = match metadata.groups.get(&group).map(|placement| placement.purpose) {
+            Some(GroupPurpose::Partition(partition)) => metadata
+                .name_of(partition.topic)
+                .map(|topic| raft_group_name(group.0, Some(topic), partition.partition)),
+            None if group != controller::CONTROLLER_GROUP => None,
+            _ => Some(raft_group_name(group.0, None, 0)),
+        };
+        // The log remembers the name of a deleted topic.
+        name.or_else(|| Some(self.0.directory.group(group)?.name())).unwrap_or_else(|| group.to_string())
+    }
+
     fn has_damaged_segments(&self, group: GroupId) -> bool {
         self.0.directory.group(group).is_some_and(|log| !log.damaged().is_empty())
     }
@@ -213,6 +244,7 @@ impl ReplicaManager {
         purpose: GroupPurpose,
     ) -> Result<Group, NodeError> {
         let state = self.0.clone();
+        let name = self.name_of(group);
         let open = move || async move {
             let failures = state.failures.clone();
             let on_failed = Rc::new(move |reason| drop(failures.send(FailedReplica { group, replica, reason })));
@@ -229,7 +261,9 @@ impl ReplicaManager {
 
             match state.host.open(group, replica, replica_handle.event_queue()).await {
                 Ok(raft) => {
+                    raft.log().set_name(name);
                     if let Some(handle) = &handle {
+                        raft.reject_records_when_full(holds_records);
                         handle.set_raft_group(raft.clone());
                         state.partitions.insert(handle.clone());
                     }
@@ -238,6 +272,7 @@ impl ReplicaManager {
                 }
                 Err(error) => {
                     replica_handle.close();
+                    replica_handle.stopped().await;
                     Err(error)
                 }
             }
@@ -275,6 +310,7 @@ impl ReplicaManager {
         let (done, closed) = oneshot::channel::<()>();
         self.0.env.spawn(async move {
             hosted.raft.close().await;
+            hosted.replica_handle.stopped().await;
             this.lock_restart_tracker().closing.remove(&group);
             this.0.reconcile_needed.notify_one();
             drop(done);
@@ -310,13 +346,14 @@ impl ReplicaManager {
                 if self.has_damaged_segments(group) {
                     restarts.awaiting_repair.insert(group);
                     tracing::warn!(
-                        group = group.0,
+                        raft_group = %self.name_of(group),
                         reason = reason,
                         "replica cannot reopen because a log segment is damaged; waiting for repair"
                     );
                 } else {
                     let delay = restarts.record_failure(group, clock::now());
-                    tracing::error!(group = group.0, reason = reason, delay = ?delay, "replica failed; reopening it");
+                    highwater_raft::observe::replica_failed(group, delay);
+                    tracing::error!(raft_group = %self.name_of(group), reason = reason, delay = ?delay, "replica failed; reopening it");
                 }
             }
         }
@@ -352,7 +389,8 @@ impl ReplicaManager {
     /// work.
     fn record_open_failure(&self, group: GroupId, error: NodeError) -> NodeError {
         let delay = self.lock_restart_tracker().record_failure(group, clock::now());
-        tracing::error!(group = group.0, %error, delay = ?delay, "failed to open replica; retrying");
+        highwater_raft::observe::replica_failed(group, delay);
+        tracing::error!(raft_group = %self.name_of(group), %error, delay = ?delay, "failed to open replica; retrying");
         error
     }
 
@@ -503,7 +541,7 @@ impl ReplicaManager {
                 match self.fault_reason(group) {
                     Some(reason) => self.report_damage(group, replica, &reason),
                     None if self.has_damaged_segments(group) => {
-                        tracing::warn!(group = group.0, %error, "replica is waiting for a segment from a peer");
+                        tracing::warn!(raft_group = %self.name_of(group), %error, "replica is waiting for a segment from a peer");
                         return Ok(Some(group));
                     }
                     None => return Err(self.record_open_failure(group, error)),
@@ -565,7 +603,7 @@ impl ReplicaManager {
         let remove_one = |group: &GroupId| {
             let group = *group;
             async move {
-                tracing::info!(group = group.0, "removing replica");
+                tracing::info!(raft_group = %self.name_of(group), "removing replica");
                 self.close(group).await;
                 self.0.controller.leaders().remove(group);
                 self.0.host.remove(group).await.map_err(NodeError::Storage)?;
@@ -580,17 +618,27 @@ impl ReplicaManager {
     fn report_damage(&self, group: GroupId, replica: ReplicaId, reason: &str) {
         self.lock_restart_tracker().mark_replica_damaged(group, replica, reason.to_owned());
         tracing::error!(
-            group = group.0,
+            raft_group = %self.name_of(group),
             replica = replica.0,
             reason = reason,
             "replica is damaged; requesting a replacement"
         );
         let controller = self.0.controller.clone();
+        let name = self.name_of(group);
         self.0.env.spawn(async move {
             let faulty = Command::ReplicaFaulty(ReplicaFaulty { group, replica });
             if let Err(error) = controller.execute(faulty, COMMAND_TIMEOUT).await {
-                tracing::warn!(%error, group = group.0, "failed to report damaged replica to the controller");
+                tracing::warn!(%error, raft_group = %name, "failed to report damaged replica to the controller");
             }
         });
     }
+}
+
+/// Whether an entry of a partition's log appends records.
+fn holds_records(entry: &Payload) -> bool {
+    use partition_machine::{PRODUCE, PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER};
+    let appends =
+        |kind| matches!(kind, PRODUCE | PRODUCE_AFTER_GAP | PRODUCE_ALLOWING_UNKNOWN_PRODUCER | REWRITE_SCHEDULED);
+    highwater_raft::machine::decode(entry)
+        .is_ok_and(|(_, commands)| commands.iter().any(|command| appends(command.kind)))
 }

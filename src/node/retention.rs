@@ -6,6 +6,8 @@
 //! - Records that a work queue of the topic has not settled (finished with) stay, up to `retention.hold.bytes`, unless
 //!   `retention.hold` is `none`. A schedule moves its few old records to the end of the log (`queue::scheduling`).
 //! - Each replica removes whole files independently: a segment is removed when all of it lies below the log start.
+//!   The open segment is sealed early once it holds removed records, or more than `retention.bytes`.
+//! - A follower with a full disk does not receive the entries that advance the log start, so it asks the leader.
 //! - The logs of the controller and of group coordinators are cut at their newest checkpoint that lies on a boundary
 //!   between segments.
 //!
@@ -20,17 +22,17 @@ use crate::{
     controller::{Controller, machine::Metadata},
     limits,
     partition::{
-        Handle, Role,
+        Handle, Partitions, Role,
         machine::{ExpireProducers, Trim},
     },
-    peer::clocks,
+    peer::{clocks, watermarks},
     queue::machine::Queues,
     runtime::{Env, PeerClient},
     types::TopicPartition,
 };
 use clock_check::ClockMonitor;
-use highwater_raft::machine::stamp_ms;
-use std::{io, sync::Arc, time::Duration};
+use highwater_raft::{GroupId, machine::stamp_ms};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 /// Applies retention to every hosted replica, for as long as the node runs.
 pub(super) async fn run(
@@ -48,18 +50,24 @@ pub(super) async fn run(
         let now_ms = clock_monitor.trusted_time(clock::now(), env.now_ms(), &peer_clocks);
 
         let metadata = controller.metadata();
-        for (group, hosted) in manager.hosted_replicas() {
-            if let Err(error) = apply_retention(&hosted, &metadata, &retention, now_ms).await {
-                tracing::warn!(group = group.0, %error, "failed to apply retention; old records are kept for now");
+        let leader_starts = match controller.replica_health().is_disk_full(controller.node()) {
+            true => fetch_leaders_log_starts(&manager, &controller, &*peer_client).await,
+            false => BTreeMap::new(),
+        };
+        for hosted in manager.hosted_replicas().into_values() {
+            let advanced = advance_log_start(&hosted, &metadata, &retention, now_ms).await;
+            if let Err(error) = advanced.and(delete_segments(&hosted, &leader_starts).await) {
+                let raft_group = hosted.raft.log().name();
+                tracing::warn!(%raft_group, %error, "failed to apply retention; old records are kept for now");
             }
         }
 
         if let Some(now_ms) = now_ms {
             manager.groups().delete_idle_groups(now_ms);
             let previous = std::mem::replace(&mut future_stamp, find_future_timestamp(&manager, now_ms));
-            if let Some((partition, until_ms)) = future_stamp.filter(|_| future_stamp != previous) {
+            if let Some((group, until_ms)) = future_stamp.filter(|_| future_stamp != previous) {
                 tracing::warn!(
-                    %partition,
+                    raft_group = %manager.name_of(group),
                     until_ms,
                     "a leader's clock was ahead and gave records a future timestamp; time-based retention does not \
                      start counting their age before until_ms"
@@ -69,40 +77,75 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the partition whose last entry has the latest stamp, and that stamp in milliseconds since 1970, if the stamp
+/// Returns the Raft group of the partition whose last entry has the latest stamp, and that stamp in milliseconds since 1970, if the stamp
 /// is ahead of `now_ms` by more than the allowed clock skew.
-fn find_future_timestamp(manager: &ReplicaManager, now_ms: u64) -> Option<(TopicPartition, u64)> {
+fn find_future_timestamp(manager: &ReplicaManager, now_ms: u64) -> Option<(GroupId, u64)> {
     let handles = manager.hosted_replicas().into_values().filter_map(|hosted| hosted.handle);
     let latest = handles
-        .map(|handle| (handle.partition(), handle.last_applied_timestamp_ms()))
+        .map(|handle| (handle.group(), handle.last_applied_timestamp_ms()))
         .max_by_key(|(_, stamp_ms)| *stamp_ms);
     latest.filter(|(_, stamp_ms)| stamp_ms.saturating_sub(now_ms) > limits::CLOCK_SKEW_MS_MAX)
 }
 
-/// Applies retention to one replica. Without `now_ms` nothing expires by time.
-async fn apply_retention(
+/// Returns the log start of each local partition whose leader is on another node and responds.
+async fn fetch_leaders_log_starts(
+    manager: &ReplicaManager,
+    controller: &Controller,
+    peer_client: &dyn PeerClient,
+) -> BTreeMap<TopicPartition, u64> {
+    let hosted = manager.partitions().all();
+    // Without local replicas to respond, each partition's leader is asked.
+    let no_replicas = Partitions::default();
+    let ranges = watermarks::fetch_offset_ranges(hosted.keys().copied(), &no_replicas, controller, peer_client).await;
+    let mut starts = BTreeMap::new();
+    starts.extend(ranges.into_iter().map(|(partition, range)| (partition, range.log_start)));
+    starts
+}
+
+/// Proposes a new log start if the replica leads a partition. Without `now_ms` nothing expires by time.
+async fn advance_log_start(
     hosted: &HostedReplica,
     metadata: &Metadata,
     retention: &config::Retention,
     now_ms: Option<u64>,
 ) -> io::Result<()> {
+    let Some(handle) = &hosted.handle else { return Ok(()) };
+    let watermarks = handle.watermarks();
+    if watermarks.role != Role::Leader || !watermarks.ready {
+        return Ok(());
+    }
+
+    if let Some(now_ms) = now_ms {
+        handle.expire_producers(ExpireProducers { before_ms: now_ms.saturating_sub(limits::PRODUCER_EXPIRY_MS) });
+    }
+    expire_queue_records(hosted, handle, metadata, now_ms).await?;
+    let offset = retention_offset(hosted, handle, metadata, retention, now_ms).await?;
+    if offset > watermarks.log_start {
+        tracing::debug!(raft_group = %hosted.raft.log().name(), offset, "advancing log start offset for retention");
+        handle.propose(Trim { offset }.command());
+    }
+    Ok(())
+}
+
+/// Deletes a replica's segments below its log start, or below its leader's if `leader_starts` has that.
+async fn delete_segments(hosted: &HostedReplica, leader_starts: &BTreeMap<TopicPartition, u64>) -> io::Result<()> {
     let Some(handle) = &hosted.handle else { return hosted.raft.compact(0).await };
     let watermarks = handle.watermarks();
-    if watermarks.role == Role::Leader && watermarks.ready {
-        if let Some(now_ms) = now_ms {
-            handle.expire_producers(ExpireProducers { before_ms: now_ms.saturating_sub(limits::PRODUCER_EXPIRY_MS) });
-        }
-        expire_queue_records(hosted, handle, metadata, now_ms).await?;
-        let offset = retention_offset(hosted, handle, metadata, retention, now_ms).await?;
-        if offset > watermarks.log_start {
-            tracing::debug!(partition = %handle.partition(), offset, "advancing log start offset for retention");
-            handle.propose(Trim { offset }.command());
-        }
+    let leader_start = leader_starts.get(&handle.partition()).copied().unwrap_or(0);
+    let start = watermarks.log_start.max(leader_start.min(watermarks.high_watermark));
+    if start == 0 {
+        return Ok(());
     }
 
     // Compacts even if the log start did not move: entries that were still in the write-ahead log may be in a segment
     // by now.
-    if watermarks.log_start > 0 { hosted.raft.compact(watermarks.log_start).await } else { Ok(()) }
+    hosted.raft.compact(start).await?;
+    let log = hosted.raft.log();
+    if log.has_trimmed_open_segment() {
+        log.roll().await;
+        hosted.raft.compact(start).await?;
+    }
+    Ok(())
 }
 
 /// Expires records that have exceeded their queue's time to live.
@@ -166,6 +209,10 @@ async fn retention_offset(
     }
 
     if let Some(bytes) = topic.settings.retention_bytes(retention.bytes.0) {
+        // The log start advances by whole segments, so a larger one would keep far more than the limit.
+        if log.open_segment_bytes() > bytes {
+            log.roll().await;
+        }
         offset = offset.max(log.offset_within(bytes).await?);
     }
 

@@ -7,7 +7,8 @@
 //!                           └─ anything else: replica is faulty ─▶ ReplicaManager::handle_failure ─▶ new replica id
 //! ```
 //! A replica that cannot be opened without such a segment stays closed until the repair. The replica becomes faulty if
-//! all other nodes of the Raft group report that they no longer retain those entries.
+//! all other nodes of the Raft group report that they no longer retain those entries, or if a peer retains
+//! only a part of them: replicas may end their segments at different entries.
 //!
 //! **Invariant:** a peer's entries replace a segment only as a whole, and the log itself checks their index range,
 //! offsets and checksums.
@@ -178,6 +179,12 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
                             range.0, range.1
                         ));
                     }
+                    RepairOutcome::PartlyRetained => {
+                        log.mark_faulty(format!(
+                            "entries {}..{} are damaged, and no other node has all of them",
+                            range.0, range.1
+                        ));
+                    }
                     // The peers no longer retain these entries, and retention will remove them here too.
                     RepairOutcome::NotRetained => continue,
                 }
@@ -204,6 +211,8 @@ enum RepairOutcome {
     RetryLater,
     /// No other node retains the segment's entries.
     NotRetained,
+    /// No other node retains all of the segment's entries, but some retain its later ones.
+    PartlyRetained,
 }
 
 async fn repair_segment(
@@ -220,28 +229,34 @@ async fn repair_segment(
 
     let alive = peer_client.live_peers();
     let mut not_retained = 0;
+    let mut is_partly_retained = false;
     for peer in peers.iter().filter(|node| alive.contains(node)) {
         let entries = match fetch_entries(peer_client, *peer, group, (first, end)).await {
             FetchOutcome::Complete(entries) => entries,
             FetchOutcome::Unavailable => continue,
-            FetchOutcome::NotRetained => {
+            outcome @ (FetchOutcome::NotRetained | FetchOutcome::PartlyRetained) => {
                 not_retained += 1;
+                is_partly_retained |= matches!(outcome, FetchOutcome::PartlyRetained);
                 continue;
             }
         };
 
         match log.replace_segment(entries).await {
             Ok(()) => {
-                tracing::info!(group = group.0, first, end, peer = peer.0, "a damaged segment was replaced");
+                tracing::info!(raft_group = %log.name(), first, end, peer = peer.0, "a damaged segment was replaced");
                 return RepairOutcome::Repaired;
             }
             Err(error) => {
-                tracing::warn!(group = group.0, first, end, peer = peer.0, %error, "failed to replace segment");
+                tracing::warn!(raft_group = %log.name(), first, end, peer = peer.0, %error, "failed to replace segment");
             }
         }
     }
 
-    if not_retained == peers.len() { RepairOutcome::NotRetained } else { RepairOutcome::RetryLater }
+    match (not_retained == peers.len(), is_partly_retained) {
+        (false, _) => RepairOutcome::RetryLater,
+        (true, false) => RepairOutcome::NotRetained,
+        (true, true) => RepairOutcome::PartlyRetained,
+    }
 }
 
 /// The result of fetching a range of entries from a peer.
@@ -249,6 +264,7 @@ enum FetchOutcome {
     Complete(Vec<Applied>),
     Unavailable,
     NotRetained,
+    PartlyRetained,
 }
 
 async fn fetch_entries(
@@ -270,10 +286,10 @@ async fn fetch_entries(
             Err(_) => return FetchOutcome::Unavailable,
         };
         if !page.matches_range(from, end) {
-            return if page.first_retained_index.is_some_and(|first_retained| first_retained > first) {
-                FetchOutcome::NotRetained
-            } else {
-                FetchOutcome::Unavailable
+            return match page.first_retained_index {
+                Some(first_retained) if first_retained >= end => FetchOutcome::NotRetained,
+                Some(first_retained) if first_retained > first => FetchOutcome::PartlyRetained,
+                _ => FetchOutcome::Unavailable,
             };
         }
         entries.extend(page.entries.into_iter().map(Applied::from));
@@ -331,7 +347,9 @@ mod tests {
             {
                 FetchOutcome::Complete(entries) => Some(entries.len()),
                 FetchOutcome::Unavailable => None,
-                FetchOutcome::NotRetained => unreachable!("the peer retains entries from index 3"),
+                FetchOutcome::NotRetained | FetchOutcome::PartlyRetained => {
+                    unreachable!("the peer retains entries from index 3")
+                }
             }
         };
 
@@ -354,5 +372,17 @@ mod tests {
             &rmp_serde::to_vec_named(&EntriesPage { entries: vec![page_entry], first_retained_index: Some(3) })
                 .unwrap(),
         );
+    }
+
+    #[test]
+    fn peer_that_has_deleted_the_start_of_a_segment_is_told_from_one_that_has_deleted_all_of_it() {
+        let fetch = |first_retained| {
+            let page = EntriesPage { entries: Vec::new(), first_retained_index: Some(first_retained) };
+            let peer_client = FixedPagePeer(rmp_serde::to_vec_named(&page).unwrap().into());
+            fetch_entries(&peer_client, NodeId(2), GroupId(1_024), (5, 8)).now_or_never().expect("mock peer is ready")
+        };
+        assert!(matches!(fetch(5), FetchOutcome::Unavailable));
+        assert!(matches!(fetch(7), FetchOutcome::PartlyRetained));
+        assert!(matches!(fetch(8), FetchOutcome::NotRetained));
     }
 }

@@ -21,7 +21,7 @@ use crate::{
     runtime::{Env, ReplySlot},
     types::AckLevel,
 };
-use highwater_raft::log::Directory;
+use highwater_raft::{group::Group, log::Directory};
 use highwater_util::Bug;
 use std::{
     cell::RefCell,
@@ -151,6 +151,10 @@ impl PartitionLogic {
         })
     }
 
+    fn lacks_space_for_records(&self) -> bool {
+        self.shared.raft.get().map_or_else(|| self.directory.is_low_on_space(), Group::lacks_space_for_records)
+    }
+
     fn produce(
         &mut self,
         machine: &PartitionMachine,
@@ -167,7 +171,7 @@ impl PartitionLogic {
                 reason: "the request has no batches".into(),
             })),
             None if self.quorum_lost => Some(ProduceError::NoQuorum),
-            None if self.directory.is_low_on_space() => Some(ProduceError::DiskFull),
+            None if self.lacks_space_for_records() => Some(ProduceError::DiskFull),
             None => None,
         };
         if let Some(rejection) = rejection {
@@ -286,7 +290,7 @@ impl ReplicaLogic for PartitionLogic {
             // rejected.
             Request::Propose(command)
                 if matches!(command.kind, machine::PRODUCE_ALLOWING_UNKNOWN_PRODUCER | machine::PRODUCE_AFTER_GAP)
-                    && (self.quorum_lost || self.directory.is_low_on_space()) => {}
+                    && (self.quorum_lost || self.lacks_space_for_records()) => {}
             Request::Propose(command) => outbox.propose(command, PendingRequest::Internal),
             Request::ExpireProducers(expire) => {
                 if machine.producer_count() > limits::PRODUCERS_KEPT as usize

@@ -31,6 +31,7 @@ pub(super) enum ReplicaEvent {
     Barrier { round: u64, result: Result<u64, BarrierError> },
     Opened,
     Isolated { term: u64, isolated: bool },
+    Resign { term: u64 },
     Close,
 }
 

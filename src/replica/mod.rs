@@ -20,6 +20,7 @@
 //!   others are known.
 //! - At most one proposal per Raft group is not yet handed to the log.
 //! - Raft's events survive a change of actor: their queue belongs to the replica.
+//! - A replica that has resigned does not lead again in the same term: its proposal numbers would repeat.
 //! - The node is notified of every failure of the actor: a replica without an actor would silently stall Raft.
 
 mod address;
@@ -55,6 +56,7 @@ use std::{
     rc::Rc,
     sync::{Arc, OnceLock},
 };
+use tokio::sync::watch;
 
 /// The operations of a Raft group that the proposal queue needs.
 pub trait Consensus: Send + Sync + 'static {
@@ -89,6 +91,8 @@ pub struct Replica<D: ReplicaLogic> {
     raft_ready: bool,
     /// The term in which this replica, as leader, cannot reach a majority of the voters; `None` while it can.
     isolated_in_term: Option<u64>,
+    /// The term in which this replica acts as a follower although Raft may still consider it the leader.
+    resigned_term: Option<u64>,
     next_proposal_id: u64,
     /// The number of barrier rounds started, over all terms.
     barrier_rounds: u64,
@@ -99,6 +103,8 @@ pub struct Replica<D: ReplicaLogic> {
     consensus: Arc<OnceLock<Arc<dyn Consensus>>>,
     env: Env,
     identity: ReplicaIdentity,
+    /// Dropped with the replica, which ends [`ReplicaHandle::stopped`].
+    _running: watch::Sender<()>,
 }
 
 /// The start-up parameters of a replica.
@@ -119,6 +125,7 @@ pub struct ReplicaIdentity {
 pub struct ReplicaHandle {
     events: Arc<EventQueue>,
     consensus: Arc<OnceLock<Arc<dyn Consensus>>>,
+    running: watch::Receiver<()>,
 }
 
 impl ReplicaHandle {
@@ -139,9 +146,22 @@ impl ReplicaHandle {
         self.events.push(events::ReplicaEvent::Isolated { term, isolated });
     }
 
-    /// Stops the replica's actor after its current turn; pending requests get a response.
+    /// Makes the leader of `term` act as a follower for the rest of that term: waiting and new requests are told to find
+    /// another leader. The caller must also have Raft end the term ([`Group::resign`]).
+    pub fn resign(&self, term: u64) {
+        self.events.push(events::ReplicaEvent::Resign { term });
+    }
+
+    /// Stops the replica's actor once it has handled the events that are queued; pending requests get a response.
     pub fn close(&self) {
         self.events.request_close();
+    }
+
+    /// Waits until the replica's actor has stopped. Until then it may publish state, so a replica that succeeds it must
+    /// not start earlier.
+    pub async fn stopped(&self) {
+        // Nothing is ever sent, so this returns when the sender is dropped.
+        let _ = self.running.clone().changed().await;
     }
 }
 
@@ -156,7 +176,8 @@ pub fn start<D: ReplicaLogic>(
     let wake = Wake::default();
     let events = Arc::new(EventQueue::new(wake.clone()));
     let consensus = Arc::default();
-    let replica_handle = ReplicaHandle { events: events.clone(), consensus: Arc::clone(&consensus) };
+    let (running_sender, running) = watch::channel(());
+    let replica_handle = ReplicaHandle { events: events.clone(), consensus: Arc::clone(&consensus), running };
 
     let replica = Replica {
         logic,
@@ -165,6 +186,7 @@ pub fn start<D: ReplicaLogic>(
         status: RaftStatus::default(),
         raft_ready: false,
         isolated_in_term: None,
+        resigned_term: None,
         next_proposal_id: 0,
         barrier_rounds: 0,
         stopped: false,
@@ -174,6 +196,7 @@ pub fn start<D: ReplicaLogic>(
         consensus,
         env: env.clone(),
         identity,
+        _running: running_sender,
     };
 
     FollowerActor::start(replica);

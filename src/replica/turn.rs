@@ -238,7 +238,11 @@ impl<D: ReplicaLogic> Replica<D> {
             ReplicaEvent::Opened => self.status.open = true,
             ReplicaEvent::Isolated { term, isolated } => {
                 self.isolated_in_term = isolated.then_some(term);
-                self.status.ready = self.is_ready();
+                self.restrict_leadership();
+            }
+            ReplicaEvent::Resign { term } => {
+                self.resigned_term = self.resigned_term.max(Some(term));
+                self.restrict_leadership();
             }
             ReplicaEvent::Close => output.transition = Transition::Close,
             ReplicaEvent::Barrier { round, result } => {
@@ -284,17 +288,22 @@ impl<D: ReplicaLogic> Replica<D> {
             ReplicaEvent::Raft(Event::Role(role)) => {
                 self.raft_ready = role.ready;
                 self.status.update(role);
-                self.status.ready = self.is_ready();
+                self.restrict_leadership();
                 self.identity.leaders.record(self.identity.group, self.status.leader, self.status.term);
             }
             ReplicaEvent::Raft(Event::Failed { why: reason }) => output.transition = Transition::Failed(reason),
         }
     }
 
-    /// Whether this leader may serve: its term's first entry is applied, and it can reach a majority. Otherwise it may
-    /// have been replaced.
-    fn is_ready(&self) -> bool {
-        self.raft_ready && self.isolated_in_term != Some(self.status.term)
+    /// Narrows the role that Raft reported. A leader may serve once its term's first entry is applied, and while it can
+    /// reach a majority; otherwise it may have been replaced. A leader that has resigned counts as a follower.
+    fn restrict_leadership(&mut self) {
+        let status = &mut self.status;
+        if status.leading && self.resigned_term == Some(status.term) {
+            status.leading = false;
+            status.leader = None;
+        }
+        status.ready = status.leading && self.raft_ready && self.isolated_in_term != Some(status.term);
     }
 
     fn notify_flushed(&mut self, leader: &mut LeaderState<D>) {

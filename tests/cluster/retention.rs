@@ -101,7 +101,7 @@ fn retention_by_size_and_age_deletes_segments_on_every_node() {
     cluster.run(&["topic", "delete", "many"]);
     support::wait_until("a deleted topic leaves no segment", || bytes().iter().all(|bytes| *bytes == 0).then_some(()));
 
-    // By age: everything is deleted except the open segment.
+    // By age: everything is deleted, the open segment included.
     cluster.run(&["topic", "create", "old", "--set", "retention.ms=-1"]);
     let name = topic("old");
     runtime.block_on(produce_records(&client, &name));
@@ -114,9 +114,7 @@ fn retention_by_size_and_age_deletes_segments_on_every_node() {
     runtime.block_on(support::wait_until_async("all records have expired", || async {
         (log_start(&client, &name).await == Some(RECORDS)).then_some(())
     }));
-    support::wait_until("their segments are deleted", || {
-        bytes().iter().all(|bytes| *bytes <= SEGMENT_BYTES).then_some(())
-    });
+    support::wait_until("their segments are deleted", || bytes().iter().all(|bytes| *bytes == 0).then_some(()));
     eprintln!("bytes of segments: {before:?} before, {:?} after", bytes());
 
     // Offsets continue after the removed records.

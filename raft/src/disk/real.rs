@@ -272,6 +272,19 @@ impl RealFile {
         GATHER_BUFFER.with_borrow_mut(|gather| write_gathered(file, gather, position, parts))
     }
 
+    fn allocate_blocking(&self, len: u64) -> io::Result<()> {
+        match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
+            // The file system has no such call, so the space is taken by writing.
+            Err(error) if error != rustix::io::Errno::NOSPC && error != rustix::io::Errno::DQUOT => {
+                let zeros = [Bytes::from(vec![0; GATHER_BUFFER_BYTES])];
+                let mut positions = (self.file.metadata()?.len()..len).step_by(GATHER_BUFFER_BYTES);
+                positions.try_for_each(|position| self.write_blocking(position, &zeros))?;
+            }
+            other => other?,
+        }
+        self.file.set_len(len)
+    }
+
     fn read_blocking(&self, mut position: u64, len: usize) -> io::Result<Bytes> {
         let mut buffer = Vec::with_capacity(len);
         while buffer.len() < len {
@@ -369,6 +382,9 @@ impl File for RealFile {
     }
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         ready_future(self.file.sync_data().map_err(|e| with_path(e, "sync", &self.path)))
+    }
+    fn allocate<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>> {
+        ready_future(self.allocate_blocking(len).map_err(|e| with_path(e, "allocate", &self.path)))
     }
     fn len<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>> {
         ready_future(self.file.metadata().map(|m| m.len()).map_err(|e| with_path(e, "get length of", &self.path)))

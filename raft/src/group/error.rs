@@ -106,7 +106,7 @@ pub enum TransferError {
         /// The target of the transfer.
         to: ReplicaId,
     },
-    /// The failure detector suspects the target's node, or the target's log is too far behind the leader's.
+    /// The target's node is suspected or full, or the target's log is too far behind the leader's.
     #[error("replica {to} is not ready to become leader: {why}")]
     NotReady {
         /// The target of the transfer.

@@ -72,6 +72,24 @@ impl Group {
         self.replica.transfer(to).await
     }
 
+    /// Gives up the leadership of `term` without a successor and without using the disk: this replica stops sending
+    /// heartbeats, and asks the other voters to elect a leader until the term ends.
+    pub fn resign(&self, term: u64) {
+        self.replica.resign(term);
+    }
+
+    /// Makes this replica reject the entries for which `holds_records` is true while its disk is low on space, except
+    /// those that the group needs it for. Only the first call has an effect.
+    pub fn reject_records_when_full(&self, holds_records: fn(&Payload) -> bool) {
+        let _ = self.replica.holds_records.set(holds_records);
+    }
+
+    /// Whether a leader must not propose records, because its own disk is low on space, or no majority is left without
+    /// the [full nodes](super::RaftHost::set_full_nodes). Takes no lock while no node is full.
+    pub fn lacks_space_for_records(&self) -> bool {
+        self.replica.lacks_space_for_records()
+    }
+
     /// Returns, for each replica, the last log entry known to match the leader's; `None` if this replica does not lead.
     pub fn progress(&self) -> Option<BTreeMap<ReplicaId, Option<LogId>>> {
         self.replica.progress()

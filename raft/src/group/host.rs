@@ -18,7 +18,14 @@ use crate::{
 };
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, future::Future, io, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::Future,
+    io,
+    pin::Pin,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::sync::watch;
 
 /// A callback that returns, for each arbiter, the time since it last made progress. Runs on the failure detector's
@@ -194,6 +201,12 @@ impl RaftHost {
         self.node.set_peers(peers);
     }
 
+    /// Sets the nodes, this one included, that are low on disk space. Their replicas campaign last, and leadership is not
+    /// transferred to them.
+    pub fn set_full_nodes(&self, nodes: BTreeSet<NodeId>) {
+        self.node.net.full_nodes.set(nodes);
+    }
+
     /// Returns the bytes sent so far to followers that were far behind.
     #[cfg(test)]
     pub(super) fn catch_up_bytes_sent(&self) -> u64 {
@@ -204,6 +217,12 @@ impl RaftHost {
     #[cfg(test)]
     pub(super) fn heartbeat_epoch(&self) -> tokio::time::Instant {
         self.node.net.heartbeat_epoch
+    }
+
+    /// Takes the permits of all warm leaders, as many other active groups would.
+    #[cfg(test)]
+    pub(super) fn take_warm_leader_permits(&self) {
+        self.node.net.warm_leaders.forget_permits(usize::MAX);
     }
 
     /// Subscribes to this node's view of which nodes are alive.
@@ -226,6 +245,17 @@ impl RaftHost {
 
     /// Sends a request to a node's [`Server`] and waits for the response; a request to this node bypasses the network.
     pub async fn request(&self, to: NodeId, body: Payload, timeout: Duration) -> Result<Payload, RequestError> {
+        self.request_on(Lane::Data, to, body, timeout).await
+    }
+
+    /// Like [`request`](Self::request), on another lane. Only small, rare requests belong on [`Lane::Control`].
+    pub async fn request_on(
+        &self,
+        lane: Lane,
+        to: NodeId,
+        body: Payload,
+        timeout: Duration,
+    ) -> Result<Payload, RequestError> {
         if to == self.node.net.node {
             let server = self.server.lock().clone();
             let Some(server) = server else {
@@ -235,7 +265,7 @@ impl RaftHost {
             return response.await.map_err(|_| RequestError::TimedOut { node: to, after: timeout });
         }
 
-        let response = self.node.net.rpc.call(to, Lane::Data, BROKER_STREAM_KEY, BROKER, body, timeout);
+        let response = self.node.net.rpc.call(to, lane, BROKER_STREAM_KEY, BROKER, body, timeout);
         response.await.map_err(|error| match error {
             CallError::NotSent(_) => RequestError::Unreachable { node: to },
             CallError::TimedOut { after, .. } => RequestError::TimedOut { node: to, after },

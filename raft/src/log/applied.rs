@@ -138,10 +138,10 @@ impl Group {
                 self.mark_faulty(format!("open segment starting at entry {first}: {error}"));
                 return Err(ReadError::Damaged { first, end });
             }
-            (self.id(), path)
+            (self.name(), path)
         };
 
-        tracing::error!(%group, first, end, %error, "quarantining damaged segment for repair from a peer");
+        tracing::error!(raft_group = %group, first, end, %error, "quarantining damaged segment for repair from a peer");
         let context = self.core.context.clone();
         let quarantine_path = format!("{path}{DAMAGED_SUFFIX}");
         self.core

@@ -5,6 +5,7 @@
 
 use super::{
     io::{clone_error, closed_error},
+    space::SpaceState,
     state::SharedGroupState,
     wal_files::{LiveWalFiles, SpareFiles},
 };
@@ -60,7 +61,8 @@ pub struct Stats {
     pub wal_bytes: u64,
     /// Number of flushes since the directory was created.
     pub sync_seq: u64,
-    /// Age of the flush in progress in milliseconds; 0 when there is none.
+    /// Age of the flush in progress in milliseconds; 0 when there is none. A write to a segment counts too once it has
+    /// taken 5 s.
     pub flush_age_ms: u64,
     /// 99th percentile of the durations of the last 1,024 flushes, in microseconds.
     pub flush_p99_us: u64,
@@ -82,6 +84,7 @@ pub(super) struct DirectoryContext {
     pub(super) files: LiveWalFiles,
     pub(super) spares: SpareFiles,
     pub(super) gauges: Gauges,
+    pub(super) space: SpaceState,
     groups: Mutex<BTreeMap<GroupId, Arc<SharedGroupState>>>,
     failure: watch::Sender<Option<Arc<io::Error>>>,
 }
@@ -96,6 +99,7 @@ impl DirectoryContext {
             files: LiveWalFiles::default(),
             spares: SpareFiles::default(),
             gauges: Gauges::new(),
+            space: SpaceState::default(),
             groups: Mutex::default(),
             failure: watch::Sender::new(None),
         }
@@ -130,6 +134,10 @@ impl DirectoryContext {
         }
     }
 
+    pub(super) fn is_low_on_space(&self) -> bool {
+        self.gauges.free_bytes.load(Relaxed) < self.options.free_bytes_min
+    }
+
     /// Updates the gauge of free bytes.
     pub(super) fn update_free_bytes(&self) {
         if let Ok(free) = self.disk.free_bytes() {
@@ -156,6 +164,8 @@ pub(super) struct Gauges {
     pub(super) sync_seq: AtomicU64,
     /// Time at which the flush in progress started, in microseconds since `created_at` plus one; 0 when there is none.
     flush_started_us: AtomicU64,
+    /// The same for the recycler's write in progress.
+    background_write_started_us: AtomicU64,
     pub(super) free_bytes: AtomicU64,
     pub(super) stalls: AtomicU64,
     pub(super) cached_bytes: AtomicU64,
@@ -172,6 +182,9 @@ struct FlushDurations {
 }
 
 const FLUSH_SAMPLES_MAX: usize = 1024;
+/// Age from which a write of the recycler counts like an unfinished flush. No request waits for such a write, so it
+/// may be slow, but the WAL cannot be emptied while it hangs.
+const BACKGROUND_WRITE_AGE_MAX: Duration = Duration::from_secs(5);
 
 impl Gauges {
     fn new() -> Self {
@@ -179,6 +192,7 @@ impl Gauges {
             created_at: clock::now(),
             sync_seq: AtomicU64::new(0),
             flush_started_us: AtomicU64::new(0),
+            background_write_started_us: AtomicU64::new(0),
             free_bytes: AtomicU64::new(u64::MAX),
             stalls: AtomicU64::new(0),
             cached_bytes: AtomicU64::new(0),
@@ -213,8 +227,22 @@ impl Gauges {
         durations.next = (durations.next + 1) % FLUSH_SAMPLES_MAX;
     }
 
-    pub(super) fn is_low_on_space(&self, free_bytes_min: u64) -> bool {
-        self.free_bytes.load(Relaxed) < free_bytes_min
+    /// Runs a write of the recycler, which counts for [`Gauges::write_age`] if it hangs.
+    pub(super) async fn time_background_write<T>(&self, write: impl Future<Output = T>) -> T {
+        self.background_write_started_us.store(self.elapsed_us() + 1, Relaxed);
+        let result = write.await;
+        self.background_write_started_us.store(0, Relaxed);
+        result
+    }
+
+    /// Returns how long the oldest unfinished write or sync has been running; zero when there is none.
+    pub(super) fn write_age(&self) -> Duration {
+        let age = |started: &AtomicU64| match started.load(Relaxed) {
+            0 => Duration::ZERO,
+            started_us => Duration::from_micros((self.elapsed_us() + 1).saturating_sub(started_us)),
+        };
+        let background = Some(age(&self.background_write_started_us)).filter(|age| *age >= BACKGROUND_WRITE_AGE_MAX);
+        age(&self.flush_started_us).max(background.unwrap_or_default())
     }
 
     fn flush_p99_us(&self) -> u64 {
@@ -225,12 +253,11 @@ impl Gauges {
 
     pub(super) fn stats(&self, files: &LiveWalFiles) -> Stats {
         let (wal_files, wal_bytes) = files.totals();
-        let started_us = self.flush_started_us.load(Relaxed);
         Stats {
             wal_files,
             wal_bytes,
             sync_seq: self.sync_seq.load(Relaxed),
-            flush_age_ms: if started_us == 0 { 0 } else { (self.elapsed_us() + 1).saturating_sub(started_us) / 1000 },
+            flush_age_ms: u64::try_from(self.write_age().as_millis()).unwrap_or(u64::MAX),
             flush_p99_us: self.flush_p99_us(),
             free_bytes: self.free_bytes.load(Relaxed),
             stalls: self.stalls.load(Relaxed),

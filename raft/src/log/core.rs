@@ -69,6 +69,10 @@ pub(super) enum RecyclerJob {
     DeleteReplicaFiles(ReplicaKey),
     /// Creates a zero-filled spare file for the WAL to continue in, unless a spare is ready.
     CreateSpare,
+    /// Restores the reserve, or retires WAL files to make room; see [`space`](super::space).
+    ManageSpace,
+    /// Ends a group's open segment at its last applied entry.
+    Roll(Arc<SharedGroupState>),
     /// Signals when all earlier jobs are done.
     Barrier(oneshot::Sender<()>),
 }

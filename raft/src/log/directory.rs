@@ -14,7 +14,12 @@ use crate::{DirectoryId, GroupId, ReplicaId, disk::Disk, env::Env};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 use tokio::sync::oneshot;
 
 /// Health of a group's data in this directory; only a healthy group can be opened.
@@ -174,9 +179,20 @@ impl Directory {
         self.inner.core.context.gauges.stats(&self.inner.core.context.files)
     }
 
-    /// Measures the free space now; the WAL thread does so from time to time.
+    /// Returns how long the oldest unfinished write or sync has been running; zero when there is none. A write to a
+    /// segment counts only once it has taken 5 s. Takes no lock.
+    pub fn write_age(&self) -> Duration {
+        self.inner.core.context.gauges.write_age()
+    }
+
+    /// Measures the free space now. Call it periodically: it also has the reserve for deletions created, and work that
+    /// found no space repeated, both in the background.
     pub fn refresh_free_space(&self) {
-        self.inner.core.context.update_free_bytes();
+        let context = &self.inner.core.context;
+        context.update_free_bytes();
+        if context.needs_space_management() && !context.space.is_check_queued.swap(true, Relaxed) {
+            self.submit_job(RecyclerJob::ManageSpace);
+        }
     }
 
     /// Sets the callback that is given the duration of each flush, `fdatasync` included. It runs on the WAL thread. A
@@ -191,7 +207,7 @@ impl Directory {
     /// Whether free space is below [`Options::free_bytes_min`]. Reads one atomic, so it is cheap enough for every
     /// produce request.
     pub fn is_low_on_space(&self) -> bool {
-        self.inner.core.context.gauges.is_low_on_space(self.inner.core.context.options.free_bytes_min)
+        self.inner.core.context.is_low_on_space()
     }
 
     /// Flushes, stops the WAL thread and waits for the background jobs of the recycler thread. Returns the storage

@@ -16,7 +16,10 @@ use super::{
 };
 use crate::{GroupId, ReplicaId};
 use bytes::Bytes;
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 /// Handle of one group's log; clones share it. Methods that are not async return at once and never touch the disk.
 #[derive(Clone)]
@@ -41,6 +44,27 @@ impl Group {
     /// Id of this replica of the group.
     pub fn replica(&self) -> ReplicaId {
         self.shared.owner.replica
+    }
+
+    /// Returns the group's name for log messages; its id until [`Group::set_name`] is called.
+    pub fn name(&self) -> String {
+        self.shared.name()
+    }
+
+    /// Sets the name by which log messages refer to the group. Only the first call has an effect.
+    pub fn set_name(&self, name: String) {
+        let _ = self.shared.name.set(name);
+    }
+
+    /// Whether the directory's free space is below [`Options::free_bytes_min`](super::Options::free_bytes_min).
+    pub(crate) fn is_low_on_space(&self) -> bool {
+        self.core.context.is_low_on_space()
+    }
+
+    /// Whether the directory's free space is below half of that minimum.
+    pub(crate) fn is_very_low_on_space(&self) -> bool {
+        let context = &self.core.context;
+        context.gauges.free_bytes.load(Relaxed) < context.options.free_bytes_min / 2
     }
 
     /// Returns the Raft vote that was saved last, in the owner's encoding.
@@ -294,14 +318,7 @@ impl Group {
 
     /// Sets a segment boundary after the entry `base.last`; `base` becomes the base checkpoint of the next segment.
     pub fn seal(&self, base: Checkpoint) {
-        let mut state = self.shared.state();
-        let open_first = state.segments.last().map_or(0, |segment| segment.first);
-        // After a restart the apply loop reports boundaries again that are already set.
-        let is_passed = base.last.index < open_first || state.moved.is_some_and(|moved| base.last.index < moved.index);
-        let is_known = state.pending_boundaries.back().is_some_and(|last| base.last.index <= last.last.index);
-        if !is_passed && !is_known {
-            state.pending_boundaries.push_back(base);
-        }
+        self.shared.state().add_boundary(base);
     }
 
     /// Payload bytes after which the apply loop sets a segment boundary.

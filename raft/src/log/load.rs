@@ -10,6 +10,7 @@ use super::{
     record::SegmentProgress,
     replay::ReplayedGroup,
     segment::{self, Segment},
+    space::is_out_of_space,
     state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
     wal_recycler,
 };
@@ -47,7 +48,10 @@ pub(super) async fn load_group(
     let pending_install = state.installed.as_ref().map(|checkpoint| checkpoint.last);
     let shared = SharedGroupState::new(owner, state);
     if let Some(last) = pending_install {
-        wal_recycler::persist_installed_checkpoint(context, &shared, last).await?;
+        match wal_recycler::persist_installed_checkpoint(context, &shared, last).await {
+            Err(error) if is_out_of_space(&error) => {}
+            other => other?,
+        }
     }
     Ok(Ok(shared))
 }

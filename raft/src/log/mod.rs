@@ -47,6 +47,7 @@ mod retention;
 mod scan;
 mod segment;
 mod segment_writer;
+mod space;
 mod state;
 mod wal;
 mod wal_files;

@@ -16,7 +16,7 @@ use super::{
     recovery::{RecoveredWal, recover},
     replay::ReplayedGroup,
     segment,
-    wal::WalWriter,
+    wal::{WalWriter, create_file},
     wal_files,
     wal_recycler::WalRecycler,
 };
@@ -166,10 +166,10 @@ async fn create_first_wal_file(
         context.files.insert(sequence, file, end);
     }
     let sequence = recovered.next_sequence;
-    if context.spares.count() == 0 {
+    if context.spares.count() == 0 && !context.is_short_of_space() {
         wal_files::create_spare(&*context.disk, &context.spares, sequence, context.options.wal_file_bytes).await?;
     }
-    let file = wal_files::create(&*context.disk, context.id, &context.spares, sequence).await?;
+    let file = create_file(context, sequence).await?;
     context.files.insert(sequence, file.clone(), 0);
 
     let (jobs, jobs_rx) = mpsc::unbounded_channel();
@@ -207,7 +207,7 @@ async fn remove_orphaned_replicas(disk: &dyn Disk, replayed: &BTreeMap<GroupId, 
         let path = format!("{GROUPS_DIR}/{name}");
         let Some(ReplicaKey { group, replica }) = segment::parse_replica_dir(&path) else { continue };
         if replayed.get(&group).is_none_or(|current| current.hard_state.replica != replica) {
-            tracing::info!(%group, %replica, "deleting files of removed replica");
+            tracing::info!(raft_group = %group, %replica, "deleting files of removed replica");
             disk.remove(&path).await?;
         }
     }
@@ -234,7 +234,7 @@ async fn load_groups(
         match loaded {
             Ok(shared) => drop(context.groups().insert(group, shared)),
             Err(reason) => {
-                tracing::error!(%group, replica = %owner.replica, reason, "Raft group is faulty");
+                tracing::error!(raft_group = %group, replica = %owner.replica, reason, "Raft group is faulty");
                 observe::replica_faulty(group, owner.replica, &reason);
                 if let Some(hard_state) = wal.groups.get_mut(&group) {
                     hard_state.faulty = Some(reason.clone());

@@ -174,7 +174,7 @@ impl Replay {
         if self.known_damage.contains(&location) {
             return;
         }
-        tracing::error!(%group, reason, "Raft group is faulty");
+        tracing::error!(raft_group = %group, reason, "Raft group is faulty");
         self.new_damage.push(location);
         let replayed = self.groups.entry(group).or_default();
         replayed.hard_state.faulty.get_or_insert(reason);

@@ -1,12 +1,35 @@
-//! Queries on the size and age of a log's data, from which retention decides. Only whole files are deleted: see
-//! [`Group::trim`].
+//! Queries on the size and age of a log's data, from which retention decides. Only whole sealed segments are deleted:
+//! see [`Group::trim`] and [`Group::roll`].
 
 use super::{
-    Applied, Entry, Group, ReadError, io::corruption_error, reader::ReadPurpose, segment::Segment, state::EntryLocation,
+    Applied, Entry, Group, ReadError, core::RecyclerJob, io::corruption_error, reader::ReadPurpose, segment::Segment,
+    state::EntryLocation,
 };
 use std::io;
+use tokio::sync::oneshot;
 
 impl Group {
+    /// Returns the size in bytes of the open segment's file.
+    pub fn open_segment_bytes(&self) -> u64 {
+        self.shared.state().segments.last().map_or(0, |open| open.len)
+    }
+
+    /// Whether the open segment's file holds records below the log start.
+    pub fn has_trimmed_open_segment(&self) -> bool {
+        let state = self.shared.state();
+        state.segments.last().is_some_and(|open| open.len > 0 && open.offset < state.start_offset)
+    }
+
+    /// Seals the open segment after the last applied entry, so that it can be deleted once the log start has passed
+    /// that entry. The segment stays open if the owner supplies no checkpoint or the disk has no space.
+    pub async fn roll(&self) {
+        let (done, rolled) = oneshot::channel();
+        for job in [RecyclerJob::Roll(self.shared.clone()), RecyclerJob::Barrier(done)] {
+            let _ = self.core.recycler_jobs.send(job);
+        }
+        let _ = rolled.await;
+    }
+
     /// Returns the offset of the first entry at or above the log start that `keeps` accepts; entries without records
     /// are skipped. `keeps` must accept all entries after an accepted one, because the search reads only a few entries:
     /// in steps that double, then by bisection.

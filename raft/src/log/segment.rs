@@ -15,7 +15,8 @@
 //!
 //! * **Invariant:** no block of a segment is written again once it was synced: the entries in it may be the only copy.
 //! * **Invariant:** a segment is never truncated below its recorded length; bytes past that length are ignored.
-//! * **Invariant:** boundaries come from the apply loop, so they are equal on all replicas.
+//! * **Invariant:** boundaries by size come from the apply loop, so they are equal on all replicas. Each replica may add
+//!   its own for retention ([`Group::roll`](super::Group::roll)).
 
 use super::{
     Applied, Entry, LogId, Stamp,

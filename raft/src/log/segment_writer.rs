@@ -20,6 +20,7 @@ use super::{
     reader::{self, WalEntryRef},
     record::{Record, SegmentProgress},
     segment::{self, Segment},
+    space::is_out_of_space,
     state::{EntryLocation, GroupState, SharedGroupState},
 };
 use crate::clock;
@@ -54,24 +55,54 @@ pub(super) async fn move_applied_to_segments(
     core: &DirectoryCore,
     shared: &SharedGroupState,
 ) -> io::Result<()> {
-    if write_applied_to_segments(context, shared).await? { record_progress(core, shared).await } else { Ok(()) }
+    move_applied_below(context, core, shared, u64::MAX).await
 }
 
-/// Writes applied entries to segments, without recording that in the WAL. Returns whether there were any.
-pub(super) async fn write_applied_to_segments(
+/// Moves the applied entries below the index `end` into segments. If space runs out, the entries that were moved until
+/// then are durable, and the call can be repeated.
+pub(super) async fn move_applied_below(
+    context: &DirectoryContext,
+    core: &DirectoryCore,
+    shared: &SharedGroupState,
+    end: u64,
+) -> io::Result<()> {
+    let written = write_applied_below(context, shared, end).await;
+    let needs_record = match &written {
+        Ok(wrote_any) => *wrote_any,
+        // Moved entries no longer keep their WAL file from being recycled, so the next start must find them.
+        Err(error) => {
+            let state = shared.state();
+            is_out_of_space(error) && state.moved > state.recorded
+        }
+    };
+    if needs_record {
+        record_progress(core, shared).await?;
+    }
+    written.map(drop)
+}
+
+/// Writes the applied entries below the index `end` to segments, without recording that in the WAL. Returns whether
+/// there were any.
+pub(super) async fn write_applied_below(
     context: &DirectoryContext,
     shared: &SharedGroupState,
+    end: u64,
 ) -> io::Result<bool> {
     let mut wrote_any = false;
     loop {
-        let batch = next_batch(&shared.state());
+        let batch = next_batch(&shared.state(), end);
         let Some(mut batch) = batch else { break };
         match load_payloads(context, shared, &mut batch).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             other => other?,
         }
+        if !batch.items.is_empty() {
+            context
+                .check_room_for_segment(batch.items.iter().map(|item| item.applied.entry.payload.len() as u64).sum())?;
+        }
+
         let started = clock::now();
-        write_batch(context, shared, batch).await?;
+        context.gauges.time_background_write(write_batch(context, shared, batch)).await?;
         // Leaves the disk to the WAL for as long as the write took, unless WAL files are about to run out.
         if context.files.totals().0 < context.options.wal_files_max {
             tokio::time::sleep(started.elapsed()).await;
@@ -81,13 +112,13 @@ pub(super) async fn write_applied_to_segments(
     Ok(wrote_any)
 }
 
-fn next_batch(state: &GroupState) -> Option<WriteBatch> {
+fn next_batch(state: &GroupState, end: u64) -> Option<WriteBatch> {
     if state.removed {
         return None;
     }
 
     let from = state.moved.map_or(0, |m| m.index + 1);
-    let applied = state.applied.map_or(0, |a| a.index + 1);
+    let applied = state.applied.map_or(0, |a| a.index + 1).min(end);
     let boundary = state.pending_boundaries.front();
     let end = boundary.map_or(applied, |b| applied.min(b.last.index + 1));
 
@@ -256,6 +287,10 @@ async fn seal_open_segment(
         state.pending_boundaries.pop_front();
         if let Some(sealed) = state.segments.last_mut() {
             sealed.index = None;
+        }
+        // The WAL still names the sealed segment as the open one, so it must not be purged before the next record.
+        if state.recorded >= next.base {
+            state.recorded = sealed.base;
         }
         state.segments.push(next);
     }

@@ -24,20 +24,29 @@ use super::{
 use crate::{Payload, observe};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, OnceLock},
+};
 use tokio::{sync::Notify, time::Instant};
 
 /// State of a group that is shared by its handle, the WAL thread, the recycler and the readers.
 pub(super) struct SharedGroupState {
     pub(super) owner: ReplicaKey,
     state: Mutex<GroupState>,
+    /// The name that the owner gave the group for log messages.
+    pub(super) name: OnceLock<String>,
     /// Notified when `GroupState::applied`, the last applied entry, advances.
     pub(super) applied_advanced: Notify,
 }
 
 impl SharedGroupState {
     pub(super) fn new(owner: ReplicaKey, state: GroupState) -> Arc<Self> {
-        Arc::new(Self { owner, state: Mutex::new(state), applied_advanced: Notify::new() })
+        Arc::new(Self { owner, state: Mutex::new(state), name: OnceLock::new(), applied_advanced: Notify::new() })
+    }
+    /// Returns the group's name for log messages; its id if it has none.
+    pub(super) fn name(&self) -> String {
+        self.name.get().cloned().unwrap_or_else(|| self.owner.group.to_string())
     }
     /// Locks the state. The lock must be held only briefly, and never across an await.
     pub(super) fn state(&self) -> MutexGuard<'_, GroupState> {
@@ -49,7 +58,7 @@ impl SharedGroupState {
         let mut state = self.state();
         if state.fault.is_none() {
             let ReplicaKey { group, replica } = self.owner;
-            tracing::error!(%group, %replica, reason, "replica is faulty");
+            tracing::error!(raft_group = %self.name(), %replica, reason, "replica is faulty");
             observe::replica_faulty(group, replica, &reason);
             state.fault = Some(reason);
         }
@@ -112,6 +121,8 @@ pub(super) struct GroupState {
     pub(super) restart_checkpoint: Option<Checkpoint>,
     /// Installed checkpoint that is not yet written to a checkpoint file.
     pub(super) installed: Option<Checkpoint>,
+    /// Last entry of a durably installed checkpoint whose files could not be written for lack of space.
+    pub(super) postponed_install: Option<LogId>,
     pub(super) start_offset: u64,
     /// Count of truncations and installs, which distinguishes entries that had the same index.
     pub(super) epoch: u32,
@@ -152,6 +163,24 @@ impl GroupState {
     pub(super) fn first_retained_segment(&self) -> Option<&Segment> {
         let is_candidate = |segment: &&Segment| segment.offset <= self.start_offset && segment.base <= self.recorded;
         self.segments.iter().rev().find(is_candidate).or(self.segments.first())
+    }
+
+    /// Sets a segment boundary after the entry `base.last`; `base` becomes the base checkpoint of the next segment.
+    pub(super) fn add_boundary(&mut self, base: Checkpoint) {
+        let open_first = self.segments.last().map_or(0, |segment| segment.first);
+        // After a restart the apply loop reports boundaries again that are already set.
+        let is_passed = base.last.index < open_first || self.moved.is_some_and(|moved| base.last.index < moved.index);
+        let is_known = self.pending_boundaries.back().is_some_and(|last| base.last.index <= last.last.index);
+        if !is_passed && !is_known {
+            self.pending_boundaries.push_back(base);
+        }
+    }
+
+    /// Iterates over the entries that are stored in the WAL file `file` and still needed.
+    pub(super) fn slots_in_wal_file(&self, file: u64) -> impl Iterator<Item = &EntrySlot> {
+        let is_in_file =
+            move |slot: &&EntrySlot| matches!(slot.location, EntryLocation::Wal { file: f, .. } if f == file);
+        self.slots.iter().take_while(|_| !self.removed).filter(is_in_file)
     }
 
     /// Term of an entry, from its slot or else from the list of terms.

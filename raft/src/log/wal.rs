@@ -238,8 +238,12 @@ impl WalWriter {
         self.context.gauges.start_flush_timer();
         let seed = CrcSeed::new(self.context.id, self.sequence);
         let frame = frame::encode(seed, self.sync_seq + 1, self.digest, frame_records);
-        self.file.write_blocks(self.position, &frame.parts).await?;
-        self.file.sync().await?;
+        let (file, position, parts) = (&*self.file, self.position, &frame.parts[..]);
+        let write = move || async move {
+            file.write_blocks(position, parts).await?;
+            file.sync().await
+        };
+        self.context.retry_while_full(write).await?;
 
         self.sync_seq += 1;
         self.digest = frame.digest;
@@ -322,7 +326,7 @@ impl WalWriter {
     /// the new file.
     async fn rotate(&mut self) -> io::Result<Vec<EncodedRecord>> {
         let next = self.sequence + 1;
-        let file = wal_files::create(&*self.context.disk, self.context.id, &self.context.spares, next).await?;
+        let file = create_file(&self.context, next).await?;
         let preamble = self.file_preamble();
         self.context.files.insert(next, file.clone(), 0);
         self.sequence = next;
@@ -430,6 +434,11 @@ impl WalWriter {
             (None, _) => {}
         }
     }
+}
+
+/// Creates the WAL file with the number `sequence`, waiting for space if necessary.
+pub(super) async fn create_file(context: &DirectoryContext, sequence: u64) -> io::Result<Arc<dyn File>> {
+    context.retry_while_full(|| wal_files::create(&*context.disk, context.id, &context.spares, sequence)).await
 }
 
 fn to_frame_record<'a>(body: &'a WalOpBody, encoded: Option<&'a Bytes>) -> Option<FrameRecord<'a>> {

@@ -11,7 +11,7 @@
 //!  magic u32 | version u16 | 0 ×2 | directory id u64 | sequence u64 | crc u32
 //! ```
 
-use super::io::write_atomically;
+use super::{io::write_atomically, space::is_out_of_space};
 use crate::{
     DirectoryId,
     disk::{BLOCK, Disk, File},
@@ -38,6 +38,10 @@ pub(super) const VERSION: u16 = 1;
 
 pub(super) fn path(sequence: u64) -> String {
     format!("{WAL_DIR}/{sequence:016x}.wal")
+}
+
+pub(super) fn spare_path(number: u64) -> String {
+    format!("{WAL_DIR}/spare-{number:016x}")
 }
 
 /// Parses the sequence in the name of a WAL file.
@@ -161,14 +165,35 @@ pub(super) async fn create(
     }
     let file = disk.open(&path, true).await?;
     disk.sync_directory(WAL_DIR).await?;
-    write_atomically(disk, WAL_DIR, NEWEST_FILE_MARKER_PATH, encode_newest_file_marker(id, sequence)).await?;
+    write_newest_file_marker(disk, encode_newest_file_marker(id, sequence)).await?;
     Ok(file)
 }
 
-/// Creates a zero-filled spare of `bytes` bytes, rounded up to whole blocks, and adds it to `spares`.
+/// Replaces `wal/newest`. Without space for a second file it is overwritten in place: it fits into one sector, and a
+/// damaged one is ignored.
+async fn write_newest_file_marker(disk: &dyn Disk, marker: Bytes) -> io::Result<()> {
+    match write_atomically(disk, WAL_DIR, NEWEST_FILE_MARKER_PATH, marker.clone()).await {
+        Err(error) if is_out_of_space(&error) => {
+            let Ok(file) = disk.open(NEWEST_FILE_MARKER_PATH, false).await else { return Err(error) };
+            file.write_at(0, &[marker]).await?;
+            file.sync().await
+        }
+        other => other,
+    }
+}
+
+/// Creates a zero-filled spare of `bytes` bytes, rounded up to whole blocks, and adds it to `spares`. Creates none if
+/// there is no space: the next WAL file then grows as it is written.
 pub(super) async fn create_spare(disk: &dyn Disk, spares: &SpareFiles, name: u64, bytes: u64) -> io::Result<()> {
-    let path = format!("{WAL_DIR}/spare-{name:016x}");
-    let file = disk.open(&path, true).await?;
+    let path = spare_path(name);
+    match write_zeros(disk, &path, bytes).await {
+        Err(error) if is_out_of_space(&error) => disk.remove(&path).await,
+        other => other.map(|()| spares.add(path)),
+    }
+}
+
+async fn write_zeros(disk: &dyn Disk, path: &str, bytes: u64) -> io::Result<()> {
+    let file = disk.open(path, true).await?;
     let bytes = bytes.next_multiple_of(BLOCK);
     let chunk_len =
         |remaining: u64| usize::try_from(remaining).unwrap_or(ZERO_FILL_CHUNK_BYTES).min(ZERO_FILL_CHUNK_BYTES);
@@ -180,19 +205,16 @@ pub(super) async fn create_spare(disk: &dyn Disk, spares: &SpareFiles, name: u64
         file.write_blocks(position, &[part]).await?;
         position += len;
     }
-    file.sync().await?;
-    spares.add(path);
-    Ok(())
+    file.sync().await
 }
 
-/// Turns a WAL file that is no longer needed into a spare, or deletes it if there are enough spares. A file that a
-/// large record made `oversized` is deleted too: it would never shrink, and each start reads WAL files whole.
-pub(super) async fn recycle(disk: &dyn Disk, spares: &SpareFiles, sequence: u64, oversized: bool) -> io::Result<()> {
+/// Turns a WAL file that is no longer needed into a spare, or deletes it if there are `spares_max` spares.
+pub(super) async fn recycle(disk: &dyn Disk, spares: &SpareFiles, sequence: u64, spares_max: usize) -> io::Result<()> {
     let from = path(sequence);
-    if oversized || spares.count() >= SPARES_MAX {
+    if spares.count() >= spares_max {
         return disk.remove(&from).await;
     }
-    let to = format!("{WAL_DIR}/spare-{sequence:016x}");
+    let to = spare_path(sequence);
     disk.rename(&from, &to).await?;
     spares.add(to);
     Ok(())

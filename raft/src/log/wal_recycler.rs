@@ -2,7 +2,7 @@
 //!
 //! A WAL file is retired in these steps: move applied entries to segments (synced) → write restart checkpoints → copy
 //! the other entries to the newest file ("carry forward") → sync a `Retired` record → recycle. A crash in between
-//! repeats work but loses none.
+//! repeats work but loses none. So does a lack of disk space; see [`space`](super::space).
 //!
 //! A *checkpoint* is a snapshot of a group's state machine; the next start resumes applying from the *restart*
 //! checkpoint, which the group's *owner* (the replica code that uses its log) supplies. The *purge point* is the last
@@ -17,7 +17,8 @@ use super::{
     reader::{self, WalEntryRef},
     record::Record,
     segment::{self, Segment},
-    segment_writer::move_applied_to_segments,
+    segment_writer::{move_applied_below, move_applied_to_segments},
+    space::is_out_of_space,
     state::{EntryLocation, SharedGroupState},
     wal_files,
 };
@@ -25,7 +26,7 @@ use crate::{clock, disk::BLOCK, observe};
 use highwater_util::Bug;
 use std::{
     io,
-    sync::{Arc, Weak},
+    sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -60,10 +61,29 @@ impl WalRecycler {
             if self.context.failure().is_some() {
                 continue;
             }
-            match self.run_job(job).await {
+            if let RecyclerJob::Barrier(done) = job {
+                let _ = done.send(());
+                continue;
+            }
+            match self.run_or_postpone(&job).await {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
                 Err(error) => self.stop(error),
                 Ok(()) => {}
+            }
+        }
+    }
+
+    /// Runs a job. Without space it is given the reserve, and otherwise abandoned: waiting would hold up the deletions
+    /// that are queued after it.
+    async fn run_or_postpone(&mut self, job: &RecyclerJob) -> io::Result<()> {
+        loop {
+            match self.run_job(job).await {
+                Err(error) if is_out_of_space(&error) => {}
+                other => return other,
+            }
+            if !self.context.release_reserve().await? {
+                self.context.space.has_postponed_job.store(true, Relaxed);
+                return Ok(());
             }
         }
     }
@@ -76,31 +96,67 @@ impl WalRecycler {
         }
     }
 
-    async fn run_job(&mut self, job: RecyclerJob) -> io::Result<()> {
+    async fn run_job(&mut self, job: &RecyclerJob) -> io::Result<()> {
         match job {
-            RecyclerJob::Retire(upto) => self.retire(upto).await,
+            RecyclerJob::Retire(upto) => self.retire(*upto).await,
             RecyclerJob::CreateSpare => self.ensure_spare().await,
             RecyclerJob::PersistInstall(shared, last) => {
-                persist_installed_checkpoint(&self.context, &shared, last).await
+                persist_installed_checkpoint(&self.context, shared, *last).await
             }
-            RecyclerJob::DeletePurgedSegments(shared, upto) => self.delete_purged_segments(&shared, upto).await,
-            RecyclerJob::DeleteReplicaFiles(owner) => self.context.disk.remove(&segment::replica_dir(owner)).await,
-            RecyclerJob::Barrier(tx) => {
-                let _ = tx.send(());
-                Ok(())
-            }
+            RecyclerJob::DeletePurgedSegments(shared, upto) => self.delete_purged_segments(shared, *upto).await,
+            RecyclerJob::DeleteReplicaFiles(owner) => self.context.disk.remove(&segment::replica_dir(*owner)).await,
+            RecyclerJob::ManageSpace => self.manage_space().await,
+            RecyclerJob::Roll(shared) => self.roll(shared).await,
+            RecyclerJob::Barrier(_) => Ok(()),
         }
     }
 
-    async fn ensure_spare(&mut self) -> io::Result<()> {
-        if self.context.spares.count() > 0 {
+    /// Restores the reserve and a spare, which a start needs if the disk is full by then. If a job was postponed or there
+    /// is no room for a spare, retires all full WAL files: that yields a spare, and frees the space of the other files.
+    async fn manage_space(&mut self) -> io::Result<()> {
+        self.context.space.is_check_queued.store(false, Relaxed);
+        self.context.restore_reserve().await?;
+        if let Some(number) = self.next_spare_number() {
+            self.context.allocate_spare(number).await?;
+        }
+
+        let needs_files = self.context.space.has_postponed_job.swap(false, Relaxed) || self.context.spares.count() == 0;
+        if let (true, [.., (newest_full, _), _]) = (needs_files, &self.context.files.end_positions()[..]) {
+            // Queued, so that it runs after the `PersistInstall` jobs of the records in these files.
+            let core = self.core.upgrade().ok_or_else(closed_error)?;
+            let _ = core.recycler_jobs.send(RecyclerJob::Retire(*newest_full));
+        }
+        Ok(())
+    }
+
+    /// Ends a group's open segment at its last applied entry.
+    async fn roll(&self, shared: &SharedGroupState) -> io::Result<()> {
+        if !is_usable(shared) {
             return Ok(());
+        }
+        persist_postponed_install(&self.context, shared).await?;
+
+        let core = self.core.upgrade().ok_or_else(closed_error)?;
+        let Some(base) = request_checkpoint(shared).await else { return Ok(()) };
+        let end = base.last.index + 1;
+        shared.state().add_boundary(base);
+        confine_damage(shared, move_applied_below(&self.context, &core, shared, end).await)
+    }
+
+    async fn ensure_spare(&mut self) -> io::Result<()> {
+        let Some(number) = self.next_spare_number() else { return Ok(()) };
+        wal_files::create_spare(&*self.context.disk, &self.context.spares, number, self.context.options.wal_file_bytes)
+            .await
+    }
+
+    /// Returns an unused number for a new spare; `None` if a spare is ready or space is short.
+    fn next_spare_number(&mut self) -> Option<u64> {
+        if self.context.spares.count() > 0 || self.context.is_short_of_space() {
+            return None;
         }
         self.spares_created += 1;
         let newest = self.context.files.end_positions().last().map_or(0, |(sequence, _)| *sequence);
-        let name = (newest << 8) | (self.spares_created & 0xff) | (1 << 63);
-        wal_files::create_spare(&*self.context.disk, &self.context.spares, name, self.context.options.wal_file_bytes)
-            .await
+        Some((newest << 8) | (self.spares_created & 0xff) | (1 << 63))
     }
 
     /// Retires the WAL files with numbers up to `upto`, oldest first. Stops early after a file of which more than a
@@ -117,7 +173,18 @@ impl WalRecycler {
 
             core.write_record(None, Record::Retired { next: file + 1 }).await?;
             self.context.files.remove(*file);
-            wal_files::recycle(&*self.context.disk, &self.context.spares, *file, *end > normal_len).await?;
+            let is_short = self.context.is_short_of_space();
+            let spares_max = match () {
+                // A file that a large record made longer would never shrink, and each start reads WAL files whole.
+                () if *end > normal_len => 0,
+                () if is_short => 1,
+                () => wal_files::SPARES_MAX,
+            };
+            wal_files::recycle(&*self.context.disk, &self.context.spares, *file, spares_max).await?;
+            if is_short {
+                // A start after a power loss could not create another spare.
+                self.context.disk.sync_directory(wal_files::WAL_DIR).await?;
+            }
             observe::reached("write-ahead log file recycled");
             if carried > self.context.options.wal_file_bytes / 4 {
                 return Ok(());
@@ -130,9 +197,17 @@ impl WalRecycler {
     /// is still needed.
     async fn drain_file(&self, core: &DirectoryCore, file: u64) -> io::Result<Option<u64>> {
         let groups: Vec<_> = self.context.groups().values().cloned().collect();
+        for shared in &groups {
+            persist_postponed_install(&self.context, shared).await?;
+        }
+        let is_short = self.context.is_short_of_space();
+        if is_short {
+            self.move_file_to_segments(core, &groups, file).await?;
+        }
+
         let mut carried = 0;
         for shared in groups {
-            match self.drain_group(core, &shared, file).await {
+            match self.drain_group(core, &shared, file, !is_short).await {
                 Ok(Some(bytes)) => carried += bytes,
                 Ok(None) => return Ok(None),
                 // Only this replica is damaged. The WAL's files do not wait for its replacement, which may never come.
@@ -146,13 +221,44 @@ impl WalRecycler {
         Ok(Some(carried))
     }
 
-    /// Moves one group's live entries out of a WAL file. Returns the bytes carried forward; `None` when the group still
-    /// needs the file.
+    /// Uses scarce space to empty one WAL file: moves the applied entries up to those in `file` to segments, as far as
+    /// they fit. Fails like a full disk unless the rest can be carried forward in half of the room that is left in the
+    /// WAL; deletions need the other half for their records.
+    async fn move_file_to_segments(
+        &self,
+        core: &DirectoryCore,
+        groups: &[Arc<SharedGroupState>],
+        file: u64,
+    ) -> io::Result<()> {
+        let groups: Vec<_> = groups.iter().filter(|shared| is_usable(shared)).collect();
+        for shared in &groups {
+            let end = shared.state().slots_in_wal_file(file).last().map(|slot| slot.header.id.index + 1);
+            let Some(end) = end else { continue };
+            match confine_damage(shared, move_applied_below(&self.context, core, shared, end).await) {
+                Err(error) if is_out_of_space(&error) => break,
+                other => other?,
+            }
+        }
+
+        let mut remaining = 0;
+        for shared in groups.into_iter().filter(|shared| is_usable(shared)) {
+            let bytes: u64 = shared.state().slots_in_wal_file(file).map(|slot| slot.header.size()).sum();
+            remaining += bytes.next_multiple_of(BLOCK);
+        }
+        let file_bytes = self.context.options.wal_file_bytes;
+        let written = self.context.files.end_positions().last().map_or(0, |(_, end)| *end);
+        let room = file_bytes.saturating_sub(written) + file_bytes * self.context.spares.count() as u64;
+        if remaining <= room / 2 { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+    }
+
+    /// Moves one group's live entries out of a WAL file: with `use_segments` the applied ones to segments, and the rest
+    /// to the newest file. Returns the bytes carried forward; `None` when the group still needs the file.
     async fn drain_group(
         &self,
         core: &DirectoryCore,
         shared: &Arc<SharedGroupState>,
         file: u64,
+        use_segments: bool,
     ) -> io::Result<Option<u64>> {
         if record_fault(core, shared).await? {
             return Ok(Some(0));
@@ -165,7 +271,7 @@ impl WalRecycler {
             if rounds > FILE_DRAIN_ATTEMPTS_MAX {
                 return Ok(None);
             }
-            if rounds == 1 {
+            if rounds == 1 && use_segments {
                 self.move_to_segments_and_checkpoint(core, shared).await?;
             }
             if Bug::RecycledEarly.is_injected() {
@@ -191,13 +297,9 @@ impl WalRecycler {
         };
 
         if should_save {
-            checkpoint::write(
-                &*self.context.disk,
-                shared.owner,
-                &checkpoint::restart_checkpoint_path(shared.owner),
-                &candidate,
-            )
-            .await?;
+            let path = checkpoint::restart_checkpoint_path(shared.owner);
+            let write = checkpoint::write(&*self.context.disk, shared.owner, &path, &candidate);
+            self.context.gauges.time_background_write(write).await?;
             let mut state = shared.state();
             if state.restart_checkpoint.as_ref().is_none_or(|saved| saved.last < candidate.last) {
                 state.restart_checkpoint = Some(candidate);
@@ -293,9 +395,24 @@ pub(super) async fn remove_segments(
 
 /// Whether a group still needs a WAL file.
 fn group_needs_wal_file(shared: &SharedGroupState, file: u64) -> bool {
+    shared.state().slots_in_wal_file(file).next().is_some()
+}
+
+/// Whether a replica is neither removed nor faulty.
+fn is_usable(shared: &SharedGroupState) -> bool {
     let state = shared.state();
-    !state.removed
-        && state.slots.iter().any(|slot| matches!(slot.location, EntryLocation::Wal { file: f, .. } if f == file))
+    !state.removed && state.fault.is_none()
+}
+
+/// Turns an error about damaged data into a fault of this replica alone.
+fn confine_damage(shared: &SharedGroupState, result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            shared.mark_faulty(error.to_string());
+            Ok(())
+        }
+        other => other,
+    }
 }
 
 /// Asks the owner for a restart checkpoint, and waits until the log knows that the entries covered by it are applied.
@@ -400,6 +517,22 @@ pub(super) async fn persist_installed_checkpoint(
     shared: &SharedGroupState,
     last: LogId,
 ) -> io::Result<()> {
+    let result = write_installed_checkpoint(context, shared, last).await;
+    shared.state().postponed_install = result.is_err().then_some(last);
+    result
+}
+
+/// Repeats [`persist_installed_checkpoint`] if it found no space.
+async fn persist_postponed_install(context: &DirectoryContext, shared: &SharedGroupState) -> io::Result<()> {
+    let Some(last) = shared.state().postponed_install else { return Ok(()) };
+    persist_installed_checkpoint(context, shared, last).await
+}
+
+async fn write_installed_checkpoint(
+    context: &DirectoryContext,
+    shared: &SharedGroupState,
+    last: LogId,
+) -> io::Result<()> {
     let (checkpoint, has_newer_restart) = {
         let state = shared.state();
         let Some(checkpoint) = state.installed.clone().filter(|checkpoint| checkpoint.last == last) else {
@@ -413,13 +546,14 @@ pub(super) async fn persist_installed_checkpoint(
     context.disk.create_directory(&directory).await?;
     context.disk.sync_directory(super::io::GROUPS_DIR).await?;
 
+    // Deleting comes first, to make room. Until the files are written, the checkpoint is in the WAL.
     let first = Segment::starting_after(Some(checkpoint.last), checkpoint.offset);
+    remove_segments_below(context, owner, first.first).await?;
     checkpoint::write(&*context.disk, owner, &first.base_path(owner), &checkpoint).await?;
     if !has_newer_restart {
         checkpoint::write(&*context.disk, owner, &checkpoint::restart_checkpoint_path(owner), &checkpoint).await?;
     }
 
-    remove_segments_below(context, owner, first.first).await?;
     let mut state = shared.state();
     if state.installed.as_ref() == Some(&checkpoint) {
         state.installed = None;

@@ -2,7 +2,9 @@
 //! follower's elections.
 //!
 //! A leader sends heartbeats while it has recent proposals or uncommitted entries; otherwise the group is idle and its
-//! lease expires. A follower starts elections when its leader's node is suspected or has restarted, when its leader has
+//! lease expires. Beyond [`WARM_LEADERS_MAX`], a leader is idle as soon as a quorum has responded.
+//!
+//! A follower starts elections when its leader's node is suspected or has restarted, when its leader has
 //! left the group, when no leader is known, or when it is asked to. Live voters campaign by rank: rank k waits k times
 //! `rank_step` after the lease that it granted ends, and retries until a leader is known. In a newly bootstrapped group
 //! one replica campaigns first; the others wait out a lease.
@@ -40,7 +42,10 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{sync::mpsc, time::Instant};
+use tokio::{
+    sync::{OwnedSemaphorePermit, mpsc},
+    time::Instant,
+};
 
 /// A command to the driver.
 pub(super) enum Command {
@@ -54,14 +59,21 @@ pub(super) enum Command {
         /// The replica that asks.
         from: ReplicaId,
     },
-    /// This replica cannot continue as leader of `term`, because a leadership transfer failed.
-    TransferFailed {
-        /// The term in which the transfer failed.
+    /// This replica cannot continue as leader of `term`: a leadership transfer failed, or its owner has resigned.
+    Resign {
+        /// The term that this replica gives up.
         term: u64,
     },
     /// The group has never had a leader, and this replica should campaign first.
     CampaignFirst,
 }
+
+/// Number of a node's leaders that send heartbeats for `Timing::idle` after a proposal, which saves their next proposal
+/// a round trip. Without a limit, one record to each of thousands of groups causes 50 times as many heartbeats, whose
+/// late responses then cost the leaders their quorums.
+pub(super) const WARM_LEADERS_MAX: usize = 64;
+/// Number of leases for which a leader waits for a live quorum while its node has that many active leaders.
+const CROWDED_QUORUM_TIMEOUT_LEASES: u32 = 8;
 
 /// Number of election attempts after which the delays between attempts get random jitter.
 const ATTEMPTS_WITHOUT_JITTER: u32 = 4;
@@ -80,7 +92,7 @@ struct ElectionDriver {
     opened_at: Instant,
     /// The highest term whose leader is treated as dead, because an election was requested.
     deposed_term: Option<u64>,
-    /// The term that this replica leads but has given up, after a failed transfer.
+    /// The term that this replica leads but has given up.
     abandoned_term: Option<u64>,
     /// Whether this replica campaigns first, in a group that never had a leader.
     campaigns_first: bool,
@@ -94,6 +106,8 @@ struct ElectionDriver {
     /// The time at which the leader last started to send heartbeats, after being idle or paused; `None` while it is
     /// idle or does not lead.
     active_since: Option<Instant>,
+    /// This leader's place among the node's [`WARM_LEADERS_MAX`].
+    warm_permit: Option<OwnedSemaphorePermit>,
     /// Number of the heartbeat interval, counted from the node's `NodeNetwork::heartbeat_epoch`, in which the last
     /// heartbeat was sent.
     last_heartbeat_period: Option<u32>,
@@ -138,6 +152,7 @@ pub(super) async fn run(replica: Arc<Replica>, mut commands: mpsc::UnboundedRece
         fallback_timer_enabled: false,
         leader_term: None,
         active_since: None,
+        warm_permit: None,
         last_heartbeat_period: None,
         heartbeat_times: VecDeque::new(),
         previous_liveness: LivenessMap::new(),
@@ -175,7 +190,7 @@ impl ElectionDriver {
     fn handle_command(&mut self, command: &Command) {
         match command {
             Command::Elect { term } => self.deposed_term = self.deposed_term.max(Some(*term)),
-            Command::TransferFailed { term } => self.abandoned_term = Some(*term),
+            Command::Resign { term } => self.abandoned_term = Some(*term),
             Command::FindLeader { from } => self.restarted_replicas.push(*from),
             Command::CampaignFirst => (self.campaigns_first, self.election) = (true, None),
         }
@@ -193,6 +208,7 @@ impl ElectionDriver {
         } else {
             self.leader_term = None;
             self.abandoned_term = None;
+            self.warm_permit = None;
             self.active_since = None;
             self.replica.resume_heartbeats();
             self.step_follower(now, role, &liveness).await
@@ -234,7 +250,7 @@ impl ElectionDriver {
             return Some(now + self.timing().transfer);
         }
 
-        let active = now - *self.replica.last_activity.borrow() < self.timing().idle || self.has_uncommitted();
+        let active = self.is_active(now);
         if active && self.active_since.is_none() {
             // The first heartbeat waits for the next period, to leave with those of all other groups.
             self.active_since = Some(now);
@@ -243,7 +259,7 @@ impl ElectionDriver {
         } else if !active {
             self.active_since = None;
         }
-        if let Some(until) = self.pause_heartbeats_if_quorum_lost(now, role) {
+        if let Some(until) = self.pause_heartbeats_if_quorum_lost(now, role, liveness) {
             return Some(until);
         }
 
@@ -265,9 +281,17 @@ impl ElectionDriver {
     /// Pauses the heartbeats of a leader that gets no responses from a quorum, and returns when the pause ends.
     /// Followers that still received them would reject other candidates forever. The pause lasts two leases; the leader
     /// then sends heartbeats for one lease to probe for a quorum.
-    fn pause_heartbeats_if_quorum_lost(&mut self, now: Instant, role: &Role) -> Option<Instant> {
+    fn pause_heartbeats_if_quorum_lost(
+        &mut self,
+        now: Instant,
+        role: &Role,
+        liveness: &LivenessMap,
+    ) -> Option<Instant> {
         let lease = self.timing().election_max;
-        let quorum_timeout = self.backoff.scale(lease);
+        let quorum_timeout = match self.is_crowded_with_live_quorum(role, liveness) {
+            true => lease * CROWDED_QUORUM_TIMEOUT_LEASES,
+            false => self.backoff.scale(lease),
+        };
 
         let mut paused_until = self.replica.heartbeats_paused_until.lock();
         if let Some(until) = paused_until.filter(|until| now < *until) {
@@ -308,12 +332,20 @@ impl ElectionDriver {
         drop(paused_until);
         self.backoff.record_quorum_loss(now);
         tracing::warn!(
-            group = %self.replica.shared.group,
+            raft_group = %self.replica.shared.log.name(),
             term = role.term,
             "leader lost its quorum; pausing heartbeats so that other replicas can elect a leader"
         );
         request_election(&self.replica);
         Some(until)
+    }
+
+    /// Whether this node has many active leaders, and the failure detector suspects only a minority of the voters. Late
+    /// responses then mean overload, to which elections would add.
+    fn is_crowded_with_live_quorum(&self, role: &Role, liveness: &LivenessMap) -> bool {
+        let voters = || role.members.values().filter(|member| member.voter);
+        self.replica.shared.net.warm_leaders.available_permits() == 0
+            && 2 * voters().filter(|member| is_suspected(liveness, member.node)).count() < voters().count()
     }
 
     /// Returns the replicas whose node has restarted or recovered from a suspicion since the previous step.
@@ -322,6 +354,25 @@ impl ElectionDriver {
             has_restarted_or_recovered(self.previous_liveness.get(&member.node), liveness.get(&member.node))
         });
         returned.map(|(replica, _)| *replica).collect()
+    }
+
+    /// Whether this leader sends heartbeats. One that has no response to its last proposal always does, so that it
+    /// notices the loss of its quorum.
+    fn is_active(&mut self, now: Instant) -> bool {
+        let quiet_time = now - *self.replica.last_activity.borrow();
+        if quiet_time >= self.timing().idle {
+            self.warm_permit = None;
+            return self.has_uncommitted();
+        }
+
+        if self.warm_permit.is_none() {
+            self.warm_permit = self.replica.shared.net.warm_leaders.clone().try_acquire_owned().ok();
+        }
+        let is_confirmed = || {
+            let acked = self.replica.raft.data_metrics().borrow_watched().last_quorum_acked;
+            acked.is_some_and(|acked| acked.elapsed() <= quiet_time)
+        };
+        self.warm_permit.is_some() || self.has_uncommitted() || !is_confirmed()
     }
 
     fn has_uncommitted(&self) -> bool {
@@ -431,7 +482,7 @@ impl ElectionDriver {
 
         if now >= fallback && !self.fallback_timer_enabled {
             tracing::warn!(
-                group = %self.replica.shared.group,
+                raft_group = %self.replica.shared.log.name(),
                 term = role.term,
                 "Raft group has no leader; enabling the fallback election timer"
             );
@@ -495,7 +546,15 @@ impl ElectionDriver {
         let is_live = |node: NodeId| {
             node == shared.net.node || liveness.get(&node).is_some_and(|peer| peer.state == State::Alive)
         };
-        campaign_rank(shared.group, shared.replica, &role.members, is_live)
+        let is_full = |node: NodeId| shared.net.full_nodes.contains(node);
+
+        // Voters with a full disk come after all others.
+        let is_peer_of_same_kind = |node: NodeId| is_live(node) && is_full(node) == is_full(shared.net.node);
+        let rank = campaign_rank(shared.group, shared.replica, &role.members, is_peer_of_same_kind);
+        let with_space =
+            role.members.values().filter(|member| member.voter && is_live(member.node) && !is_full(member.node));
+        let preferred = if is_full(shared.net.node) { with_space.count() } else { 0 };
+        rank.saturating_add(u32::try_from(preferred).unwrap_or(u32::MAX))
     }
 
     fn clear_election(&mut self) {

@@ -18,6 +18,7 @@ mod codec;
 mod completions;
 mod driver;
 mod election_backoff;
+mod full_nodes;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod network;

@@ -42,6 +42,9 @@ const OVERSIZED_CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(30);
 const REPLICATION_BACKOFF: highwater_util::Backoff =
     highwater_util::Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
+/// Delay before replication to a follower with a full disk is retried; each attempt reads and sends records.
+const FULL_FOLLOWER_RETRY_DELAY: Duration = Duration::from_secs(2);
+
 /// The factory of one replica's RPC clients.
 pub(super) struct ClientFactory(pub(super) Arc<SharedReplicaState>);
 
@@ -147,7 +150,7 @@ impl ReplicaClient {
             return Ok(response);
         }
         tracing::error!(
-            group = %self.shared.group,
+            raft_group = %self.shared.log.name(),
             replica = %self.target,
             node = %self.node,
             "follower lost acknowledged entries; it must not continue under this replica id"
@@ -252,7 +255,7 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
             let reply = transfer.await;
             if let Err(ReplicaCallError::Call(CallError::NotSent(error @ SendError::TooLarge { .. }))) = &reply {
                 tracing::error!(
-                    group = %self.shared.group,
+                    raft_group = %self.shared.log.name(),
                     replica = %self.target,
                     node = %self.node,
                     %error,
@@ -297,7 +300,8 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
         let mut backoff = REPLICATION_BACKOFF;
         // The election driver resets this backoff when the node is back.
         Some(Backoff::new(std::iter::from_fn(move || {
-            let delay = backoff.next_delay();
+            let delay =
+                if shared.net.full_nodes.contains(node) { FULL_FOLLOWER_RETRY_DELAY } else { backoff.next_delay() };
             Some(if shared.net.is_suspected(node) { Duration::from_secs(30) } else { delay })
         })))
     }

@@ -5,6 +5,7 @@
 use super::{
     codec::to_log_entry,
     completions::IoCompletionChannels,
+    full_nodes::FullNodes,
     rate_limiter::RateLimiter,
     replica::Replica,
     serve::Demux,
@@ -32,7 +33,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{Notify, oneshot, watch},
+    sync::{Notify, Semaphore, oneshot, watch},
     time::Instant,
 };
 
@@ -41,11 +42,14 @@ pub(crate) struct NodeNetwork {
     pub(crate) node: NodeId,
     pub(crate) rpc: Arc<Rpc>,
     pub(super) liveness: watch::Receiver<BTreeMap<NodeId, PeerLiveness>>,
+    pub(crate) full_nodes: FullNodes,
     next_stream_id: AtomicU64,
     /// Rate limiter of the catch-up traffic (old entries and snapshots) that this node sends to followers.
     pub(crate) catch_up_limiter: RateLimiter,
     /// The instant from which all groups count their heartbeat intervals, so that their heartbeats leave together.
     pub(crate) heartbeat_epoch: Instant,
+    /// One permit for each leader that may keep its lease alive between proposals.
+    pub(crate) warm_leaders: Arc<Semaphore>,
 }
 
 impl NodeNetwork {
@@ -116,10 +120,10 @@ impl RaftNode {
             let directory = directory.clone();
             let arbiters = options.arbiters.clone();
             Arc::new(move || {
-                let flush_age_ms = directory.stats().flush_age_ms;
+                let write_age = directory.write_age();
                 HealthReport {
                     arbiters: arbiters.as_ref().map(|ages| ages()).unwrap_or_default(),
-                    flush: (flush_age_ms > 0).then(|| Duration::from_millis(flush_age_ms)),
+                    flush: (write_age >= Duration::from_millis(1)).then_some(write_age),
                 }
             })
         };
@@ -135,9 +139,11 @@ impl RaftNode {
             node: options.node,
             rpc,
             liveness: detector.liveness(),
+            full_nodes: FullNodes::default(),
             next_stream_id: AtomicU64::new(env.random_u64()),
             catch_up_limiter: RateLimiter::new(options.catch_up_bytes_per_s),
             heartbeat_epoch: clock::now(),
+            warm_leaders: Arc::new(Semaphore::new(super::driver::WARM_LEADERS_MAX)),
         });
         let options = Arc::new(options);
         Ok(Arc::new(RaftNode {

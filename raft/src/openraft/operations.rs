@@ -65,6 +65,10 @@ impl Replica {
         let _ = self.commands.send(Command::CampaignFirst);
     }
 
+    pub(crate) fn resign(&self, term: u64) {
+        let _ = self.commands.send(Command::Resign { term });
+    }
+
     pub(crate) async fn add_learner(&self, replica: ReplicaId, node: NodeId) -> Result<(), ChangeError> {
         self.run_membership_change(self.raft.add_learner(replica, node, false)).await
     }
@@ -107,6 +111,9 @@ impl Replica {
         };
         if self.shared.net.is_suspected(member.node) {
             return Err(TransferError::NotReady { to, why: format!("node {} is suspected to be down", member.node) });
+        }
+        if self.shared.net.full_nodes.contains(member.node) {
+            return Err(TransferError::NotReady { to, why: format!("the disk of node {} is full", member.node) });
         }
 
         let matching = self.progress().and_then(|progress| progress.get(&to).copied().flatten());
@@ -200,7 +207,7 @@ impl Drop for TransferGuard<'_> {
     fn drop(&mut self) {
         if !self.finished && self.replica.role.borrow().term == self.term {
             driver::request_election(self.replica);
-            let _ = self.replica.commands.send(Command::TransferFailed { term: self.term });
+            self.replica.resign(self.term);
         }
     }
 }

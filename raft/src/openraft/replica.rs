@@ -17,7 +17,7 @@ use super::{
     types::{Raft, TypeConfig},
 };
 use crate::{
-    BootId, GroupId, NodeId, ReplicaId, clock,
+    BootId, GroupId, NodeId, Payload, ReplicaId, clock,
     env::{Env, supervisor},
     group::{Event, HostOptions, Member, Owner, Role, Timing},
     log, observe,
@@ -36,7 +36,7 @@ use std::{
     future::Future,
     io,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -120,6 +120,8 @@ pub(crate) struct Replica {
     /// The time until which this replica, a leader without a quorum, sends no heartbeats, so that its followers' leases
     /// expire.
     pub(super) heartbeats_paused_until: Mutex<Option<Instant>>,
+    /// The test for entries that this replica rejects while its disk is full; without one it accepts all.
+    pub(crate) holds_records: OnceLock<fn(&Payload) -> bool>,
     stop: watch::Sender<bool>,
     /// Whether the owner was notified that this replica failed.
     failed: AtomicBool,
@@ -175,6 +177,7 @@ impl Replica {
             proposals,
             last_activity: watch::Sender::new(clock::now()),
             heartbeats_paused_until: Mutex::default(),
+            holds_records: OnceLock::new(),
             stop: watch::Sender::new(false),
             failed: AtomicBool::new(false),
             env,
@@ -206,7 +209,7 @@ impl Replica {
             return;
         }
 
-        tracing::error!(group = %self.shared.group, replica = %self.shared.replica, %reason, "replica failed");
+        tracing::error!(raft_group = %self.shared.log.name(), replica = %self.shared.replica, %reason, "replica failed");
         if self.role.borrow().leading {
             driver::request_election_with_retries(self);
         }

@@ -97,7 +97,8 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
         let (route, request) = match Request::decode(&message) {
             Ok(decoded) => decoded,
             Err(error) => {
-                tracing::warn!(node = %from, group = %replica.shared.group, %error, "failed to decode Raft message");
+                let raft_group = replica.shared.log.name();
+                tracing::warn!(node = %from, %raft_group, %error, "failed to decode Raft message");
                 continue;
             }
         };
@@ -133,6 +134,10 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
         }
 
         match request {
+            Request::Append { append, .. } if replica.lacks_space_for(&append) => {
+                incoming = None;
+                reply_sender.send(Reply::Stopped.encode());
+            }
             Request::Append { stream_id: stream, append } => {
                 let current = incoming
                     .take()

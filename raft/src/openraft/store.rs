@@ -185,7 +185,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
             if error.kind() == io::ErrorKind::InvalidData || attempts == READ_ATTEMPTS_MAX {
                 return Err(error);
             }
-            tracing::warn!(group = %self.0.group, %error, "failed to read entries for a follower; retrying");
+            tracing::warn!(raft_group = %self.0.log.name(), %error, "failed to read entries for a follower; retrying");
             tokio::time::sleep(READ_RETRY_DELAY).await;
         };
 

@@ -101,6 +101,8 @@ impl<'c, S> AppendPipeline<'c, S> {
             && self.awaiting_capacity.is_none()
             && self.in_flight.len() < options.append_window
             && self.in_flight_bytes < options.append_window_bytes
+            // A full follower probably rejects the append, and with it all that were sent after it.
+            && (self.in_flight.is_empty() || !self.client.shared.net.full_nodes.contains(self.client.node))
     }
 
     /// Chooses the lane for an append: data if its first entry is in memory, else bulk. An append without entries stays

@@ -188,6 +188,12 @@ pub(crate) fn write_into(content: &mut Vec<u8>, position: u64, bytes: &[u8]) {
     content[start..start + bytes.len()].copy_from_slice(bytes);
 }
 
+/// Truncates a file's content or extends it with zeros. A new file gets zeroed pages, which take no memory until they are
+/// written.
+fn set_length(content: &mut Vec<u8>, len: usize) {
+    if content.is_empty() { *content = vec![0; len] } else { content.resize(len, 0) }
+}
+
 fn not_found(path: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("simulated disk: {path} not found"))
 }
@@ -460,7 +466,7 @@ fn apply_power_loss(inode: &mut Inode, env: &Env) -> (u64, u64) {
     let mut torn = 0;
     for change in inode.pending.drain(..) {
         match change {
-            FileChange::Length(len) if env.random_below(2) == 0 => inode.synced.resize(len, 0),
+            FileChange::Length(len) if env.random_below(2) == 0 => set_length(&mut inode.synced, len),
             FileChange::Length(_) => {}
             FileChange::Write(position, bytes) => {
                 let kept = write_surviving_sectors(&mut inode.synced, position, &bytes, env);
@@ -647,7 +653,7 @@ impl File for SimFile {
             for change in &inode.pending {
                 match change {
                     FileChange::Write(position, bytes) => write_into(&mut inode.current, *position, bytes),
-                    FileChange::Length(len) => inode.current.resize(*len, 0),
+                    FileChange::Length(len) => set_length(&mut inode.current, *len),
                 }
             }
             Ok(())
@@ -724,7 +730,7 @@ impl File for SimFile {
             for change in inode.pending.drain(..change_count) {
                 match change {
                     FileChange::Write(position, bytes) => write_into(&mut inode.synced, position, &bytes),
-                    FileChange::Length(len) => inode.synced.resize(len, 0),
+                    FileChange::Length(len) => set_length(&mut inode.synced, len),
                 }
             }
             Ok(())
@@ -746,7 +752,7 @@ impl File for SimFile {
             state.append_to_journal(|| Step::Length { inode: self.inode, len });
             let inode = state.inode(self.inode);
             let len = usize::try_from(len).expect("simulated files are small");
-            inode.current.resize(len, 0);
+            set_length(&mut inode.current, len);
             inode.pending.push(FileChange::Length(len));
             Ok(())
         })

@@ -120,6 +120,10 @@ bugs! {
     CancelledCopyDelivered = "cancelled-copy-delivered",
     /// A new leader forwards records again that its predecessor had appended in batches with other boundaries.
     ForwardingRestarts = "forwarding-restarts",
+    /// A Kafka produce request with `acks=1` is acknowledged when its records are on the leader's disk only.
+    KafkaAcksLeaderOnly = "kafka-acks-leader-only",
+    /// A follower counts as in sync however far it lags.
+    LagUnreported = "lag-unreported",
 }
 
 /// One bit per [`Bug`].

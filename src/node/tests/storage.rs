@@ -1,5 +1,7 @@
 //! Tests of nodes whose disk is full, hangs, or fails.
 
+mod full_disk;
+
 use super::{
     metrics::{connect_raw, send},
     *,
@@ -170,6 +172,111 @@ async fn leader_with_stalled_disk_is_replaced_and_catches_up_after_recovery() {
             ["before".into(), "under way".into()].into_iter().chain((0..50).map(|n| format!("after {n}"))).collect();
         assert_eq!(values(&read(&old_leader, 0).await), expected);
         within_secs(20, world.node(stuck).serving()).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_with_stalled_disk_fails_waiting_requests_and_rejects_new_ones() {
+    run_local(async {
+        let world = World::new(3, 61).await;
+        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 3).await, partition: 0 };
+        produce_with_retry(&world, partition, "before").await;
+        let (stuck, handle) = world.wait_for_leader(partition).await;
+
+        world.servers[stuck].disk.stall(secs(30));
+        let stalled_at = Instant::now();
+        let error = produce(&handle, AckLevel::Leader, "waiting").await.err();
+        let error = match error {
+            // The followers committed the record, which completes the request at any level.
+            None => {
+                tokio::time::sleep(Duration::from_millis(700)).await;
+                produce(&handle, AckLevel::Quorum, "waiting too").await.unwrap_err()
+            }
+            Some(error) => error,
+        };
+        assert!(stalled_at.elapsed() < secs(3), "{error} after {:?}", stalled_at.elapsed());
+
+        tokio::time::sleep_until(stalled_at + secs(3)).await;
+        assert_eq!(handle.watermarks().role, Role::Follower);
+        let rejected = produce(&handle, AckLevel::Quorum, "new").await;
+        assert!(matches!(rejected, Err(ProduceError::NotLeader { .. })), "{rejected:?}");
+
+        let offset = produce_with_retry(&world, partition, "after").await.base_offset.unwrap();
+        tokio::time::sleep_until(stalled_at + secs(35)).await;
+        assert_eq!(values(&read(&handle, offset).await), ["after"]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn partition_gets_a_leader_again_after_all_disks_stalled_together() {
+    run_local(async {
+        let world = World::new(3, 67).await;
+        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 3).await, partition: 0 };
+        produce_with_retry(&world, partition, "before").await;
+        let (_, handle) = world.wait_for_leader(partition).await;
+
+        world.servers.iter().for_each(|server| server.disk.stall(secs(8)));
+        let error = within_secs(3, produce(&handle, AckLevel::Quorum, "in flight")).await.unwrap_err();
+        assert!(matches!(error, ProduceError::OutcomeUnknown { .. }), "{error:?}");
+
+        let offset = within_secs(15, produce_with_retry(&world, partition, "after")).await.base_offset.unwrap();
+        assert_eq!(values(&read(&world.wait_for_leader(partition).await.1, offset).await), ["after"]);
+    })
+    .await;
+}
+
+/// A busy thread can run the failed replica's actor late, with committed entries still in its queue.
+#[tokio::test(start_paused = true)]
+async fn failed_follower_publishes_no_watermark_after_its_successor() {
+    run_local(async {
+        let world = World::new(3, 79).await;
+        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 3).await, partition: 0 };
+        produce_with_retry(&world, partition, "0").await;
+        tokio::time::sleep(secs(1)).await;
+        let follower = (world.wait_for_leader(partition).await.0 + 1) % 3;
+        let current = || world.node(follower).partitions().find(partition);
+        let failed = current().unwrap();
+
+        // Only the actor is woken, so only its next poll is delayed.
+        let tasks = &world.servers[follower].tasks;
+        tasks.set_poll_delays(1, 1, secs(10));
+        failed.unpark(0);
+        for _ in 0..3 {
+            tokio::task::yield_now().await;
+        }
+        tasks.set_poll_delays(0, 0, Duration::ZERO);
+
+        produce_with_retry(&world, partition, "1").await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert_eq!(failed.watermarks().high_watermark, 1, "the actor must be late");
+        assert!(world.node(follower).fail_replica(failed.group()));
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        produce_with_retry(&world, partition, "2").await;
+
+        let successor_is_ahead = async {
+            while current().is_none_or(|successor| successor.watermarks().high_watermark < 3) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        within_secs(20, successor_is_ahead).await;
+        let last = failed.watermarks();
+        tokio::time::sleep(secs(10)).await;
+        assert_eq!(failed.watermarks(), last, "the failed replica published after its successor had reached 3");
+        assert_eq!(last.role, Role::Gone);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn raft_groups_are_named_for_log_messages() {
+    run_local(async {
+        let world = World::with_config(1, 83, |config| config.cluster.home_groups = 1).await;
+        world.wait_for_leader(TopicPartition { topic: world.create_topic("alpha", 1, 1).await, partition: 0 }).await;
+        let hosted = world.node(0).0.manager.hosted_replicas();
+        let names: Vec<_> = hosted.values().map(|hosted| hosted.raft.log().name()).collect();
+        assert_eq!(names, ["controller", "group coordinator 1", "alpha/0"]);
     })
     .await;
 }

@@ -231,6 +231,29 @@ fn leader_that_stalls_briefly_whenever_a_heartbeat_is_due_keeps_leadership() {
     });
 }
 
+#[test]
+fn leader_beside_many_active_groups_outlasts_seconds_of_late_responses() {
+    simulate(64, async {
+        let world = World::start(64, 3).await;
+        let leader = world.wait_for_leader().await;
+        let term = world.node(leader).owner.role().term;
+        world.sleep_ms(10_000).await;
+        world.node(leader).host.as_ref().unwrap().take_warm_leader_permits();
+
+        // The delay rises in steps, so that the failure detector sees no gap.
+        for delay_ms in [150, 300, 450] {
+            world.hub.set_timing(Timing { delay: Duration::from_millis(delay_ms), ..Timing::default() });
+            world.sleep_ms(1_000).await;
+        }
+        world.propose(leader, 0..1);
+        world.sleep_ms(4_000).await;
+
+        world.hub.set_timing(Timing::default());
+        world.sleep_ms(5_000).await;
+        assert_eq!((world.leaders(), world.node(leader).owner.role().term), (vec![leader], term));
+    });
+}
+
 /// A long network delay simulates nodes that are short of CPU: responses and the failure detector's heartbeats come
 /// late, but they come.
 #[test]

@@ -64,6 +64,31 @@ fn raft_simulation_with_same_seed_produces_same_message_history() {
 }
 
 #[test]
+fn leader_beside_many_active_groups_is_idle_once_a_quorum_responds_but_still_notices_its_loss() {
+    simulate(5, async {
+        let world = World::start(5, 3).await;
+        let leader = world.wait_for_leader().await;
+        world.sleep_ms(10_000).await;
+        world.node(leader).host.as_ref().unwrap().take_warm_leader_permits();
+
+        let before = world.request_counts.total_messages(APPEND);
+        world.propose(leader, 0..1);
+        world.wait_all_applied(1).await;
+        world.sleep_ms(10_000).await;
+        let sent = world.request_counts.total_messages(APPEND) - before;
+        assert!(sent <= 10, "one proposal took {sent} appends and heartbeats");
+
+        // The followers still hear the leader, so only the leader can notice the failure.
+        for follower in (1..=3).filter(|node| *node != leader) {
+            world.hub.block(crate::NodeId(follower), crate::NodeId(leader));
+        }
+        world.propose(leader, 1..2);
+        world.sleep_ms(5_000).await;
+        assert!(world.leaders().iter().any(|node| *node != leader));
+    });
+}
+
+#[test]
 fn idle_raft_group_sends_no_messages_until_next_proposal() {
     simulate(5, async {
         let world = World::start(5, 3).await;

@@ -6,6 +6,7 @@ mod conformance;
 mod crash;
 mod damage;
 mod fault_tolerance;
+mod full_disk;
 mod golden;
 mod model;
 mod recycling;

@@ -49,7 +49,7 @@ async fn crash_during_move(node: &mut TestNode, batch_sizes: &[u64]) {
         }
         match batch {
             0 => segment_writer::move_applied_to_segments(common, core, shared).await.unwrap(),
-            _ => assert!(segment_writer::write_applied_to_segments(common, shared).await.unwrap()),
+            _ => assert!(segment_writer::write_applied_below(common, shared, u64::MAX).await.unwrap()),
         }
     }
 

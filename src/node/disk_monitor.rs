@@ -1,0 +1,98 @@
+//! The node's response to a disk that is full or hangs. The node keeps running in both cases.
+//!
+//! | disk | leaderships | as a follower |
+//! |---|---|---|
+//! | full | transferred to voters with space, if there are any | rejects records; see `highwater_raft`'s `full_nodes` |
+//! | hung | given up at once, unless the replica is the only voter | acknowledges nothing, and is suspected by its peers |
+
+use super::{leader_balancer, replicas::HostedReplica, startup::Startup};
+use crate::config::Config;
+use std::{collections::BTreeSet, time::Duration};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The age of a write from which the disk counts as hung, in multiples of `raft.suspicion_ms`. The peers start their
+/// elections earlier; a disk that is only slow for a moment should not also fail the requests in flight.
+const HUNG_AFTER_SUSPICIONS: u64 = 4;
+
+/// Returns the age of a write from which the disk counts as hung.
+pub(super) fn hung_after(config: &Config) -> Duration {
+    Duration::from_millis(config.raft.suspicion_ms.saturating_mul(HUNG_AFTER_SUSPICIONS))
+}
+
+/// Watches the disk for as long as the node runs.
+pub(super) async fn run(node: Startup) {
+    tokio::join!(watch_free_space(&node), transfer_while_full(&node), watch_write_age(&node));
+}
+
+/// Measures free space even while nothing is written, so that records are accepted again once there is space. Tells the
+/// other nodes, and tells Raft which nodes are full.
+async fn watch_free_space(node: &Startup) {
+    let health = node.controller.replica_health();
+    let this_node = node.controller.node();
+    let mut was_full = health.is_disk_full(this_node);
+    loop {
+        node.directory.refresh_free_space();
+        let is_full = node.directory.is_low_on_space();
+        if std::mem::replace(&mut was_full, is_full) != is_full {
+            health.set_disk_full(this_node, is_full);
+            node.controller.leaders().notify_subscribers();
+            log_free_space(node, is_full);
+        }
+
+        let mut full_nodes = BTreeSet::new();
+        for id in node.controller.metadata().nodes.keys().filter(|id| health.is_disk_full(**id)) {
+            full_nodes.insert((*id).into());
+        }
+        node.host.set_full_nodes(full_nodes);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn log_free_space(node: &Startup, is_full: bool) {
+    let data_dir = node.config.node.data_dir.display();
+    let free_bytes = node.directory.stats().free_bytes;
+    let free_bytes_min = node.config.log.free_bytes_min;
+    match is_full {
+        true => tracing::warn!(
+            %data_dir,
+            free_bytes,
+            free_bytes_min,
+            "low disk space; rejecting records and handing over leaderships"
+        ),
+        false => tracing::info!(%data_dir, free_bytes, free_bytes_min, "disk space freed; accepting records"),
+    }
+}
+
+async fn transfer_while_full(node: &Startup) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if node.directory.is_low_on_space() {
+            let peers = node.peer_client.live_peers();
+            leader_balancer::transfer_from_full_node(&node.manager, &node.controller, &peers).await;
+        }
+    }
+}
+
+/// Gives up this node's leaderships while its disk hangs. Raft cannot report a new leader then, since it first has to
+/// store the new term.
+async fn watch_write_age(node: &Startup) {
+    let data_dir = node.config.node.data_dir.display();
+    let age_max = hung_after(&node.config);
+    let mut was_hung = false;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let age = node.directory.write_age();
+        let is_hung = age > age_max;
+        match (std::mem::replace(&mut was_hung, is_hung), is_hung) {
+            (false, true) => {
+                tracing::warn!(%data_dir, ?age, "disk is stalled: a write has not finished; giving up leaderships")
+            }
+            (true, false) => tracing::info!(%data_dir, "disk is no longer stalled"),
+            _ => {}
+        }
+
+        if is_hung {
+            node.manager.hosted_replicas().values().for_each(HostedReplica::resign);
+        }
+    }
+}

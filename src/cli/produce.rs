@@ -1,7 +1,10 @@
-//! `highwater produce`: sends each input line as a record. The summary claims only as much as `--ack` guarantees: by
-//! default, that a majority of replicas has the records on disk. An invalid line is reported and does not stop the
-//! others.
+//! `highwater produce`: sends each input line, or each row of CSV, as a record.
+//!
+//! The summary claims only as much as `--ack` guarantees: by default, that a majority of replicas has the records on
+//! disk. An invalid line is reported and does not stop the others.
 
+mod csv;
+mod input;
 mod lines;
 mod scheduled;
 
@@ -20,9 +23,8 @@ use crate::{
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use highwater_raft::env::Env;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use lines::{InputItem, LINE_BYTES_MAX, LineReader};
+use lines::{InputItem, LINE_BYTES_MAX};
 use scheduled::ScheduledRecords;
 use serde::Serialize;
 use std::{
@@ -32,10 +34,9 @@ use std::{
     process::ExitCode,
     time::Duration,
 };
-use tokio::sync::mpsc;
 
 /// Arguments of `produce`: the input, and how it is sent.
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub(super) struct Args {
     /// Topic to produce to
     topic: TopicName,
@@ -48,12 +49,14 @@ pub(super) struct Args {
     /// Add this header to each record; can be repeated
     #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = super::parse_name_value)]
     headers: Vec<(String, String)>,
-    /// Send values that equal this text as null
+    /// Send values, or fields of CSV input, that equal this text as null
     #[arg(long, value_name = "TEXT")]
     null_marker: Option<String>,
     /// Parse each line as JSON in the format of `consume -o json`; uses its key, value, headers and timestamp
     #[arg(long, conflicts_with_all = ["key_separator", "null_marker"])]
     json: bool,
+    #[command(flatten)]
+    csv: csv::CsvArgs,
     /// Send lines unmodified: keep byte order marks, carriage returns and UTF-16
     #[arg(long)]
     raw: bool,
@@ -140,6 +143,8 @@ const PENDING_RECEIPTS_MAX: usize = 100_000;
 const STALL_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// Longest wait for the next acknowledgement after a signal: long enough for a failed leader to be replaced.
 const SHUTDOWN_ACK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The years 2001 to 2286 in seconds, which as milliseconds are in the first months of 1970.
+const TIMESTAMPS_IN_SECONDS: std::ops::Range<i64> = 1_000_000_000..10_000_000_000;
 
 pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Result<ExitCode> {
     args.file = args.file.filter(|file| file.as_os_str() != "-");
@@ -188,8 +193,7 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
         None => Box::new(std::io::stdin()),
     };
     let mut signals = ShutdownSignals::install()?;
-    let name = args.file.as_ref().map_or_else(|| "stdin".to_owned(), |path| path.display().to_string());
-    let mut lines = spawn_line_reader(input, name, args.raw)?;
+    let mut lines = input::spawn_reader(input, args.clone())?;
 
     let start = clock::now();
     // Drawn only on a terminal, and not between the lines that the user types there.
@@ -236,7 +240,7 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
             format!("scheduled for delivery to {target_topic} at {at}; {}", scheduled.cancel_hint(state.acked))
         });
     }
-    if let Some(warning) = state.missing_key_warning() {
+    if let Some(warning) = state.missing_key_warning(&args) {
         output::eprint_line(warning);
     }
 
@@ -306,7 +310,7 @@ struct ProduceSummary<'a> {
     failed: u64,
     /// Number of records whose acknowledgement was not awaited: they may or may not be in the log.
     unknown: usize,
-    /// Number of lines that lacked the key separator.
+    /// Number of lines that lacked the key separator, or of rows whose key column was empty.
     without_key: u64,
     seconds: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -321,6 +325,7 @@ struct ProduceState {
     acked: u64,
     failed: u64,
     without_key: u64,
+    has_warned_of_timestamps: bool,
     first_failure: Option<String>,
     scheduled: Option<ScheduledRecords>,
 }
@@ -328,38 +333,46 @@ struct ProduceState {
 impl ProduceState {
     fn new(progress: ProgressBar, scheduled: Option<ScheduledRecords>) -> Self {
         let pending = VecDeque::new();
-        Self { progress, pending, lines: 0, acked: 0, failed: 0, without_key: 0, first_failure: None, scheduled }
+        Self {
+            progress,
+            pending,
+            lines: 0,
+            acked: 0,
+            failed: 0,
+            without_key: 0,
+            has_warned_of_timestamps: false,
+            first_failure: None,
+            scheduled,
+        }
     }
 
     /// Sends all input lines. The future may be dropped while it waits: lines read until then are accounted for.
-    async fn send_lines(
-        &mut self,
-        producer: &Producer,
-        args: &Args,
-        lines: &mut mpsc::Receiver<anyhow::Result<Vec<InputItem>>>,
-    ) -> anyhow::Result<()> {
+    async fn send_lines(&mut self, producer: &Producer, args: &Args, lines: &mut input::Chunks) -> anyhow::Result<()> {
         while let Some(chunk) = lines.recv().await {
             for input in chunk? {
-                let line = match input {
+                let next_line = self.lines + 1;
+                let (line, bytes, record) = match input {
                     InputItem::Notice(notice) => {
                         self.progress.suspend(|| output::eprint_line(notice));
                         continue;
                     }
-                    InputItem::Line(line) => Some(line),
-                    InputItem::TooLong => None,
+                    InputItem::Line(text) => (next_line, text.len() as u64 + 1, self.parse_line(args, text)),
+                    InputItem::TooLong => {
+                        (next_line, 0, Err(format!("line too long for a record: more than {LINE_BYTES_MAX} bytes")))
+                    }
+                    InputItem::Row { line, bytes, record } => {
+                        (line, bytes, record.map(|row| Some(self.convert_row(args, row))))
+                    }
                 };
-
                 self.lines += 1;
-                self.progress.inc(line.as_ref().map_or(0, |line| line.len() as u64 + 1));
-                let record =
-                    line.ok_or_else(|| format!("line too long for a record: more than {LINE_BYTES_MAX} bytes"));
+                self.progress.inc(bytes);
 
-                match record.and_then(|line| self.build_record(args, line)) {
-                    Ok(Some(record)) => match producer.send(record).await {
-                        Ok(receipt) => self.pending.push_back((self.lines, receipt)),
+                match record {
+                    Ok(Some(record)) => match producer.send(apply_options(args, record)).await {
+                        Ok(receipt) => self.pending.push_back((line, receipt)),
                         // These errors concern only this record; the next one may succeed.
                         Err(error @ (SendError::Record(_) | SendError::TooLarge { .. })) => {
-                            self.record_failure(self.lines, &super::error_with_advice(error).to_string());
+                            self.record_failure(line, &super::error_with_advice(error).to_string());
                         }
                         // Records accepted before this error are in flight, and are still awaited.
                         Err(mut error) => {
@@ -370,7 +383,7 @@ impl ProduceState {
                         }
                     },
                     Ok(None) => {}
-                    Err(why) => self.record_failure(self.lines, &why),
+                    Err(why) => self.record_failure(line, &why),
                 }
 
                 if self.pending.len() >= PENDING_RECEIPTS_MAX {
@@ -382,32 +395,40 @@ impl ProduceState {
     }
 
     /// Builds a line's record; `None` for an empty line in JSON input.
-    fn build_record(&mut self, args: &Args, line: Bytes) -> Result<Option<Record>, String> {
-        let mut record = match args.json {
-            true if line.trim_ascii().is_empty() => return Ok(None),
-            true => record::parse_json(&args.topic, &line)?,
-            false => {
-                let parts = args.key_separator.as_ref().map(|separator| separator.split(&line));
-                self.without_key += u64::from(parts == Some(None));
-                let (key, value) = parts.flatten().map_or((None, line), |(key, value)| (Some(key), value));
-                let mut record = Record::new(args.topic.clone(), value);
-                record.key = key;
-                record.value =
-                    record.value.filter(|value| args.null_marker.as_ref().is_none_or(|null| value != null.as_bytes()));
-                record
-            }
-        };
+    fn parse_line(&mut self, args: &Args, line: Bytes) -> Result<Option<Record>, String> {
+        if args.json {
+            let record = (!line.trim_ascii().is_empty()).then(|| record::parse_json(&args.topic, &line)).transpose()?;
+            record.iter().filter_map(|record| record.timestamp).for_each(|timestamp| self.check_timestamp(timestamp));
+            return Ok(record);
+        }
 
-        record.partition = args.partition;
-        record.headers.extend(args.headers.iter().map(|(name, value)| RecordHeader::new(name, value.clone())));
-        if let Some(priority) = args.priority {
-            record = record.priority(priority);
-        }
-        if let Some(ttl) = args.ttl {
-            let deliver_at = super::time::now_ms().cast_unsigned().max(args.at.unwrap_or(0));
-            record = record.expires_at(deliver_at.saturating_add(ttl));
-        }
+        let parts = args.key_separator.as_ref().map(|separator| separator.split(&line));
+        self.without_key += u64::from(parts == Some(None));
+        let (key, value) = parts.flatten().map_or((None, line), |(key, value)| (Some(key), value));
+        let mut record = Record::new(args.topic.clone(), value);
+        record.key = key;
+        record.value =
+            record.value.filter(|value| args.null_marker.as_ref().is_none_or(|null| value != null.as_bytes()));
         Ok(Some(record))
+    }
+
+    fn convert_row(&mut self, args: &Args, row: csv::CsvRecord) -> Record {
+        self.without_key += u64::from(row.lacks_key);
+        let mut record = Record::new(args.topic.clone(), row.value);
+        record.key = row.key;
+        record
+    }
+
+    /// Warns of the first timestamp that seems to be in seconds.
+    fn check_timestamp(&mut self, timestamp: i64) {
+        if TIMESTAMPS_IN_SECONDS.contains(&timestamp) && !std::mem::replace(&mut self.has_warned_of_timestamps, true) {
+            let warning = format!(
+                "line {}: timestamp {timestamp} is sent as a time in 1970, so retention may delete the record at once; \
+                 if it is in seconds, convert it to milliseconds",
+                self.lines + 1
+            );
+            self.progress.suspend(|| output::eprint_line(warning));
+        }
     }
 
     /// Counts a failure. The first is printed at once, since the input may never end.
@@ -466,46 +487,31 @@ impl ProduceState {
         }
     }
 
-    /// Returns a warning if some lines lacked the key separator.
-    fn missing_key_warning(&self) -> Option<String> {
-        let lines = output::pluralize(self.lines, "line");
+    /// Returns a warning if some lines or rows lacked their key.
+    fn missing_key_warning(&self, args: &Args) -> Option<String> {
+        let (unit, problem) = if args.csv.csv { ("row", "an empty key column") } else { ("line", "no key separator") };
         (self.without_key > 0).then(|| {
             format!(
-                "{} of {lines} had no key separator: sent without a key, so per-key ordering does not apply",
-                output::format_count(self.without_key)
+                "{} of {} had {problem}: sent without a key, so per-key ordering does not apply",
+                output::format_count(self.without_key),
+                output::pluralize(self.lines, unit)
             )
         })
     }
 }
 
-/// Reads the lines of a file or stdin on a separate thread, because stdin blocks.
-fn spawn_line_reader(
-    input: Box<dyn Read + Send>,
-    name: String,
-    raw: bool,
-) -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<InputItem>>>> {
-    let (sender, receiver) = mpsc::channel(4);
-    Env::real().spawn_thread("input", move || {
-        Box::pin(async move {
-            let mut lines = LineReader::open(input, raw);
-            loop {
-                let chunk = match &mut lines {
-                    Ok(lines) => lines.read_chunk(),
-                    Err(error) => Err(std::io::Error::new(error.kind(), error.to_string())),
-                };
-
-                let is_last = !matches!(&chunk, Ok(lines) if !lines.is_empty());
-                let chunk = chunk.with_context(|| format!("failed to read {name}"));
-                if (!is_last || chunk.is_err()) && sender.send(chunk).await.is_err() {
-                    return;
-                }
-                if is_last {
-                    return;
-                }
-            }
-        })
-    })?;
-    Ok(receiver)
+/// Applies the options that are the same for all records.
+fn apply_options(args: &Args, mut record: Record) -> Record {
+    record.partition = args.partition;
+    record.headers.extend(args.headers.iter().map(|(name, value)| RecordHeader::new(name, value.clone())));
+    if let Some(priority) = args.priority {
+        record = record.priority(priority);
+    }
+    if let Some(ttl) = args.ttl {
+        let deliver_at = super::time::now_ms().cast_unsigned().max(args.at.unwrap_or(0));
+        record = record.expires_at(deliver_at.saturating_add(ttl));
+    }
+    record
 }
 
 pub(super) fn new_progress_bar(total: Option<u64>, target: ProgressDrawTarget) -> ProgressBar {

@@ -126,7 +126,14 @@ struct JsonInputRecord {
 pub(super) fn parse_json(topic: &TopicName, line: &[u8]) -> Result<Record, String> {
     let invalid =
         |error: &dyn std::fmt::Display| format!("invalid record, expected the format of `consume -o json`: {error}");
-    let input: JsonInputRecord = serde_json::from_slice(line).map_err(|error| invalid(&error))?;
+    if line.trim_ascii_start().starts_with(b"[") {
+        return Err(invalid(&"found a JSON array instead of one record per line; convert it with `jq -c '.[]'`"));
+    }
+
+    let input: JsonInputRecord = serde_json::from_slice(line).map_err(|error| match error.is_eof() {
+        true => invalid(&format!("{error}; each record must be on one line, as `jq -c .` prints it")),
+        false => invalid(&error),
+    })?;
     let decode = |text: Option<String>, base64: Option<String>| match base64 {
         Some(base64) => STANDARD.decode(base64).map(|decoded| Some(decoded.into())).map_err(|error| invalid(&error)),
         None => Ok(text.map(Bytes::from)),
@@ -216,6 +223,8 @@ mod tests {
     fn cli_produce_explains_why_a_json_input_line_is_invalid() {
         let parse_error = |line: &str| parse_json(&"orders".parse().unwrap(), line.as_bytes()).unwrap_err();
         assert!(parse_error("anna:1").contains("`consume -o json`"), "{}", parse_error("anna:1"));
+        assert!(parse_error(r#"["key",null,"value"]"#).contains("found a JSON array"));
+        assert!(parse_error("{").contains("each record must be on one line"));
         assert!(parse_error(r#"{"key":"anna"}"#).contains("missing field `value`"));
         assert!(parse_error(r#"{"value":{"id":1}}"#).contains("expected a string"));
         assert!(parse_error(r#"{"value":null,"value_base64":"?"}"#).contains("`consume -o json`"));

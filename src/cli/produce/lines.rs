@@ -1,11 +1,15 @@
 //! Line reading from a file or stdin. Input with a byte order mark, Windows line ends or in UTF-16 gives the same lines
 //! as plain UTF-8 with Unix line ends. Data that only resembles these passes unchanged, and `--raw` keeps every byte.
 
+use super::csv::CsvRecord;
 use bytes::Bytes;
-use std::io::{self, BufRead as _, BufReader, Cursor, Read};
+use std::{
+    borrow::Cow,
+    io::{self, BufRead as _, BufReader, Cursor, Read},
+};
 
-/// Maximum number of lines that the reading thread passes to the producing task at once.
-const LINES_PER_CHUNK_MAX: usize = 1_000;
+/// Maximum number of items that the reading thread passes to the producing task at once.
+pub(super) const ITEMS_PER_CHUNK_MAX: usize = 1_000;
 /// Maximum size of one read of the input, in bytes.
 const READ_BUFFER_BYTES: usize = 1 << 20;
 /// Longest line that is read, in bytes: far longer than any record may be, and a bound on the memory for input without
@@ -22,8 +26,10 @@ pub(super) enum InputItem {
     Line(Bytes),
     /// A line that is longer than [`LINE_BYTES_MAX`]; its content is skipped.
     TooLong,
-    /// A notice for the user about a conversion that applies from here on.
-    Notice(&'static str),
+    /// A row of CSV input, with the number of its first line and its length in the input.
+    Row { line: u64, bytes: u64, record: Result<CsvRecord, String> },
+    /// A notice for the user about how the input is read.
+    Notice(Cow<'static, str>),
 }
 
 /// The style of line ends, as detected from the first line.
@@ -45,31 +51,24 @@ pub(super) struct LineReader<R> {
 
 impl LineReader<Box<dyn Read + Send>> {
     /// Opens the input as lines of text, detecting its encoding; with `raw`, as bytes split at line feeds.
-    pub(super) fn open(mut input: Box<dyn Read + Send>, raw: bool) -> io::Result<Self> {
+    pub(super) fn open(input: Box<dyn Read + Send>, raw: bool) -> io::Result<Self> {
         if raw {
             return Ok(Self::new(input, LineEnding::Unix, None));
         }
 
-        let (bom, prefix) = detect_bom(&mut input)?;
-        let little_endian = match bom {
-            Some(Bom::Utf8) | None => {
-                return Ok(Self::new(Box::new(Cursor::new(prefix).chain(input)), LineEnding::Unknown, None));
-            }
-            Some(Bom::Utf16 { little_endian }) => little_endian,
-        };
-
-        let input = Utf16Decoder {
-            input: Cursor::new(prefix).chain(input),
-            little_endian,
-            undecoded: Vec::new(),
-            decoded: Cursor::default(),
-        };
-        Ok(Self::new(
-            Box::new(input),
-            LineEnding::Unknown,
-            Some("converting UTF-16 input to UTF-8 (use --raw to keep the original bytes)"),
-        ))
+        let (input, notice) = decode(input)?;
+        Ok(Self::new(input, LineEnding::Unknown, notice))
     }
+}
+
+/// Strips a byte order mark from the input, and converts UTF-16 to UTF-8. Also returns a notice of that conversion.
+pub(super) fn decode(mut input: Box<dyn Read + Send>) -> io::Result<(Box<dyn Read + Send>, Option<&'static str>)> {
+    let (bom, prefix) = detect_bom(&mut input)?;
+    let input = Cursor::new(prefix).chain(input);
+    let Some(Bom::Utf16 { little_endian }) = bom else { return Ok((Box::new(input), None)) };
+
+    let input = Utf16Decoder { input, little_endian, undecoded: Vec::new(), decoded: Cursor::default() };
+    Ok((Box::new(input), Some("converting UTF-16 input to UTF-8 (use --raw to keep the original bytes)")))
 }
 
 impl<R: Read> LineReader<R> {
@@ -80,13 +79,13 @@ impl<R: Read> LineReader<R> {
     /// Waits for one line, and returns it with the further lines that are already buffered. The result is empty at the
     /// end of input.
     pub(super) fn read_chunk(&mut self) -> io::Result<Vec<InputItem>> {
-        let mut lines: Vec<_> = self.pending_notice.take().map(InputItem::Notice).into_iter().collect();
+        let mut lines: Vec<_> = self.pending_notice.take().map(|it| InputItem::Notice(it.into())).into_iter().collect();
         if std::mem::take(&mut self.skipping) {
             self.input.skip_until(b'\n')?;
         }
 
         let mut line = Vec::new();
-        while lines.len() < LINES_PER_CHUNK_MAX {
+        while lines.len() < ITEMS_PER_CHUNK_MAX {
             if (&mut self.input).take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? == 0 {
                 break;
             }
@@ -98,7 +97,8 @@ impl<R: Read> LineReader<R> {
             {
                 lines.push(InputItem::Notice(
                     "the input has carriage returns but no line feed, so it is sent as one line; \
-                     convert it with `tr '\\r' '\\n'`",
+                     convert it with `tr '\\r' '\\n'`"
+                        .into(),
                 ));
             }
 
@@ -130,16 +130,17 @@ impl<R: Read> LineReader<R> {
             self.line_ending = if is_windows { LineEnding::Windows } else { LineEnding::Unix };
             if is_windows {
                 lines.push(InputItem::Notice(
-                    "Windows line endings detected: removing carriage returns (use --raw to keep them)",
+                    "Windows line endings detected: removing carriage returns (use --raw to keep them)".into(),
                 ));
             } else if line.starts_with(b"\xff\xfe\0\0") || line.starts_with(b"\0\0\xfe\xff") {
                 lines.push(InputItem::Notice(
-                    "the input looks like UTF-32 and is sent unchanged; convert it with `iconv -f UTF-32`",
+                    "the input looks like UTF-32 and is sent unchanged; convert it with `iconv -f UTF-32`".into(),
                 ));
             } else if is_utf16_without_bom(line) {
                 lines.push(InputItem::Notice(
                     "the input looks like UTF-16 without a byte order mark and is sent unchanged; \
-                     convert it with `iconv -f UTF-16`",
+                     convert it with `iconv -f UTF-16`"
+                        .into(),
                 ));
             }
         }
@@ -285,7 +286,7 @@ mod tests {
             all.extend(chunk.into_iter().filter_map(|input| match input {
                 InputItem::Line(line) => Some(String::from_utf8_lossy(&line).into_owned()),
                 InputItem::TooLong => Some("(too long)".into()),
-                InputItem::Notice(_) => None,
+                InputItem::Notice(_) | InputItem::Row { .. } => None,
             }));
         }
     }
@@ -348,7 +349,7 @@ mod tests {
         ] {
             let first = LineReader::open(Box::new(bytes), false).unwrap().read_chunk().unwrap();
             assert!(
-                matches!(first[..], [InputItem::Notice(note), InputItem::Line(_), ..] if note.contains(expected)),
+                matches!(&first[..], [InputItem::Notice(note), InputItem::Line(_), ..] if note.contains(expected)),
                 "{expected}"
             );
         }
@@ -412,9 +413,9 @@ mod tests {
 
     #[test]
     fn line_reader_returns_long_input_in_chunks_of_limited_line_count() {
-        let text = "x\n".repeat(LINES_PER_CHUNK_MAX + 1);
+        let text = "x\n".repeat(ITEMS_PER_CHUNK_MAX + 1);
         let mut lines = LineReader::new(text.as_bytes(), LineEnding::Unix, None);
         let counts: Vec<_> = (0..3).map(|_| lines.read_chunk().unwrap().len()).collect();
-        assert_eq!(counts, [LINES_PER_CHUNK_MAX, 1, 0]);
+        assert_eq!(counts, [ITEMS_PER_CHUNK_MAX, 1, 0]);
     }
 }

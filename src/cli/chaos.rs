@@ -18,7 +18,7 @@ pub(super) fn run(context: CommandContext, mut args: real::Args) -> anyhow::Resu
     }
 
     // Client warnings are expected while nodes fail, and would hide the progress.
-    super::logs::init("error,openraft=off,highwater=off,highwater_raft=off");
+    super::logs::init("error,openraft=off,highwater=off,highwater_raft=off", OutputFormat::Table);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let report = match tokio::task::LocalSet::new().block_on(&runtime, real::run(args))? {
         Ok(report) => report,

@@ -2,13 +2,23 @@
 //! number is reported once stderr is writable again. The reader of stderr may be gone (`| tee`, a closed session) or
 //! stalled (`less`), or a disk may be full.
 
+use super::output::OutputFormat;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
     io::{self, IsTerminal as _, Write},
     os::fd::AsFd,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{
+    EnvFilter, Layer, Registry,
+    fmt::{
+        MakeWriter,
+        format::Writer,
+        time::{FormatTime as _, SystemTime},
+    },
+    layer::SubscriberExt as _,
+    util::SubscriberInitExt as _,
+};
 
 /// The bytes that a writable pipe takes without blocking: at least 512 by POSIX, a page on Linux.
 const NONBLOCKING_WRITE_BYTES_MAX: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
@@ -16,15 +26,32 @@ const NONBLOCKING_WRITE_BYTES_MAX: usize = if cfg!(target_os = "linux") { 4_096 
 /// Number of log lines that were dropped and whose loss is not reported yet.
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
-/// Starts logging to stderr, filtered by `RUST_LOG`.
-pub(super) fn init(default_filter: &str) {
+/// Starts logging to stderr, filtered by `RUST_LOG`: as text, or as one JSON object per line.
+pub(super) fn init(default_filter: &str, format: OutputFormat) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
     let colour = should_use_colour(io::stderr().is_terminal(), std::env::var_os("NO_COLOR"));
-    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colour);
+    let writer = move || NonBlockingWriter { out: io::stderr().lock(), dropped: &DROPPED_LINES, format };
+    let _ = tracing_subscriber::registry().with(formatter(format, colour, writer)).with(filter).try_init();
+}
+
+fn formatter<W>(format: OutputFormat, colour: bool, writer: W) -> Box<dyn Layer<Registry> + Send + Sync>
+where
+    W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
+{
     // A failed log write cannot be reported on the same stream: that would panic.
-    let subscriber = subscriber.log_internal_errors(false);
-    let _ =
-        subscriber.with_writer(|| NonBlockingWriter { out: io::stderr().lock(), dropped: &DROPPED_LINES }).try_init();
+    let layer = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
+    match format {
+        OutputFormat::Table => layer.with_ansi(colour).boxed(),
+        OutputFormat::Json => layer.json().flatten_event(true).with_current_span(false).boxed(),
+    }
+}
+
+/// Formats a message as a line of the JSON log, for those that cannot go through `tracing`.
+pub(super) fn json_line(level: tracing::Level, message: &str) -> String {
+    let mut timestamp = String::new();
+    let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
+    serde_json::json!({ "timestamp": timestamp, "level": level.as_str(), "message": message, "target": "highwater" })
+        .to_string()
 }
 
 /// Whether the log is coloured: only on a terminal, and only if `NO_COLOR` is unset or empty.
@@ -36,9 +63,20 @@ fn should_use_colour(is_terminal: bool, no_color: Option<std::ffi::OsString>) ->
 struct NonBlockingWriter<'a, W> {
     out: W,
     dropped: &'a AtomicU64,
+    format: OutputFormat,
 }
 
 impl<W: Write + AsFd> NonBlockingWriter<'_, W> {
+    fn report_dropped(&mut self, count: u64) -> io::Result<()> {
+        let message = format!("{count} log lines dropped: stderr was not writable");
+        let line = match self.format {
+            OutputFormat::Table => message,
+            OutputFormat::Json => json_line(tracing::Level::WARN, &message),
+        };
+        // The notice begins with a line feed, because the previous line may have been written only in part.
+        self.try_write(format!("\n{line}\n").as_bytes())
+    }
+
     /// Writes a line as far as that is possible without blocking.
     fn try_write(&mut self, line: &[u8]) -> io::Result<()> {
         for chunk in line.chunks(NONBLOCKING_WRITE_BYTES_MAX) {
@@ -56,9 +94,7 @@ impl<W: Write + AsFd> NonBlockingWriter<'_, W> {
 impl<W: Write + AsFd> Write for NonBlockingWriter<'_, W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let dropped = self.dropped.swap(0, Relaxed);
-        // The notice begins with a line feed, because the previous line may have been written only in part.
-        let notice = format!("\n{dropped} log lines dropped: stderr was not writable\n");
-        let written = if dropped == 0 { Ok(()) } else { self.try_write(notice.as_bytes()) };
+        let written = if dropped == 0 { Ok(()) } else { self.report_dropped(dropped) };
         if written.and_then(|()| self.try_write(line)).is_err() {
             self.dropped.fetch_add(dropped + 1, Relaxed);
         }
@@ -79,7 +115,7 @@ mod tests {
     fn logger_drops_and_counts_lines_instead_of_blocking_when_stderr_pipe_is_full() {
         let (reader, writer) = io::pipe().unwrap();
         let dropped = AtomicU64::new(0);
-        let mut log = NonBlockingWriter { out: writer, dropped: &dropped };
+        let mut log = NonBlockingWriter { out: writer, dropped: &dropped, format: OutputFormat::Table };
 
         let mut written = 0;
         while dropped.load(Relaxed) < 3 {
@@ -105,7 +141,28 @@ mod tests {
     fn logger_ignores_error_when_writing_to_a_closed_pipe() {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
-        NonBlockingWriter { out: writer, dropped: &AtomicU64::new(0) }.write_all(b"a node is suspected\n").unwrap();
+        let dropped = AtomicU64::new(0);
+        NonBlockingWriter { out: writer, dropped: &dropped, format: OutputFormat::Table }
+            .write_all(b"a node is suspected\n")
+            .unwrap();
+    }
+
+    #[test]
+    fn json_log_has_one_object_per_line_with_the_fields_at_the_top_level() {
+        static DROPPED: AtomicU64 = AtomicU64::new(2);
+        let (reader, pipe) = io::pipe().unwrap();
+        let format = OutputFormat::Json;
+        let writer = move || NonBlockingWriter { out: pipe.try_clone().unwrap(), dropped: &DROPPED, format };
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(formatter(format, true, writer)), || {
+            tracing::warn!(topic = "orders", partition = 3, "two\n\"lines\"");
+        });
+
+        let lines = BufReader::new(reader).lines().map(Result::unwrap).filter(|line| !line.is_empty());
+        let lines: Vec<serde_json::Value> = lines.take(2).map(|line| serde_json::from_str(&line).unwrap()).collect();
+        assert!(lines.iter().all(|line| line["level"] == "WARN" && line["timestamp"].is_string()), "{lines:?}");
+        assert_eq!(lines[0]["message"], "2 log lines dropped: stderr was not writable");
+        assert_eq!(lines[1]["message"], "two\n\"lines\"");
+        assert_eq!((&lines[1]["topic"], &lines[1]["partition"]), (&"orders".into(), &3.into()));
     }
 
     #[test]

@@ -82,7 +82,7 @@ struct Args {
 enum Command {
     /// Start a local development cluster; Ctrl-C stops it
     Dev(dev::Args),
-    /// Run one node from its config file
+    /// Run one node from its config file; with `-o json` it logs JSON
     Serve(serve::Args),
     /// Validate config files, or print a template
     #[command(subcommand)]
@@ -201,7 +201,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
     let result = match args.command {
         Command::Dev(args) => block_on(dev::run(args)),
-        Command::Serve(args) => serve::run(&args),
+        Command::Serve(args) => serve::run(&args, context.output),
         Command::Config(command) => config::run(context.output, command),
         Command::Cert(command) => cert::run(context.output, command),
         Command::Topic(command) => block_on(topic::run(context, command)),
@@ -260,7 +260,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 }
 
 fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
-    logs::init("warn");
+    logs::init("warn", OutputFormat::Table);
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
 }
 

@@ -56,6 +56,11 @@ pub(crate) fn eprint_line(line: impl Display) {
     let _ = writeln!(std::io::stderr(), "{}", escape_for_terminal(line.to_string().as_bytes()));
 }
 
+/// Like [`eprint_line`], for a line of JSON.
+pub(super) fn eprint_json(line: String) {
+    let _ = std::io::stderr().write_all((escape_as_in_json(line) + "\n").as_bytes());
+}
+
 /// Prints text or JSON to stdout. Characters that control a terminal are escaped as in JSON, which keeps its meaning.
 pub(crate) fn print_line(line: impl Display) -> anyhow::Result<()> {
     Ok(writeln!(std::io::stdout(), "{}", escape_as_in_json(line.to_string()))?)

@@ -2,6 +2,10 @@
 //! in flight complete), SIGINT stops it at once; both close the log cleanly and give exit code 0. A failure of the
 //! node, even during shutdown, gives exit code 1.
 
+use super::{
+    logs,
+    output::{self, OutputFormat},
+};
 use crate::{
     config::Config,
     node::{Node, NodeError},
@@ -45,14 +49,35 @@ pub(super) struct Args {
 /// # Errors
 /// When the config file is invalid, the node cannot start, or the node fails while running.
 pub fn serve(config: &Path) -> anyhow::Result<ExitCode> {
-    run(&Args { config: config.into(), accept_older_copies: false, supervised: false, facts: None })
+    let args = Args { config: config.into(), accept_older_copies: false, supervised: false, facts: None };
+    run_node(&args, OutputFormat::Table)
 }
 
-pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+pub(super) fn run(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
+    if format == OutputFormat::Table {
+        return run_node(args, format);
+    }
+
+    // Panics and the error that ends the node belong to the log too, whatever its filter.
+    let log_error = |message: String| output::eprint_json(logs::json_line(tracing::Level::ERROR, &message));
+    std::panic::set_hook(Box::new(move |panic| {
+        let backtrace = std::backtrace::Backtrace::capture();
+        match backtrace.status() {
+            std::backtrace::BacktraceStatus::Captured => log_error(format!("{panic}\n{backtrace}")),
+            _ => log_error(panic.to_string()),
+        }
+    }));
+    Ok(run_node(args, format).unwrap_or_else(|error| {
+        log_error(format!("{error:#}"));
+        ExitCode::FAILURE
+    }))
+}
+
+fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let config = super::config::load(&args.config)?;
     match &args.facts {
         Some(path) => crate::chaos::recorder::install(path, LOG_FILTER_DEFAULT)?,
-        None => super::logs::init(LOG_FILTER_DEFAULT),
+        None => logs::init(LOG_FILTER_DEFAULT, format),
     }
 
     // Supervised nodes get no warning: those of `dev` share one machine and one certificate directory.

@@ -195,7 +195,7 @@ impl<'a> Pipeline<'a> {
         let Source { handle, queue, .. } = self.source;
         if let Some(reason) = &reason {
             tracing::warn!(
-                partition = %handle.partition(),
+                partition = %handle.name(),
                 reason,
                 "forwarding of dead letters or scheduled records is blocked"
             );

@@ -103,7 +103,7 @@ impl Scheduler {
 
             let is_damaged = matches!(error, PassError::Read(FetchError::Io { .. } | FetchError::Corrupt { .. }));
             if is_damaged && !is_read_failing {
-                tracing::warn!(partition = %self.handle.partition(), %error, "failed to read scheduled records");
+                tracing::warn!(partition = %self.handle.name(), %error, "failed to read scheduled records");
             }
             is_read_failing = is_damaged;
             tokio::time::sleep(RETRY_DELAY).await;
@@ -227,7 +227,7 @@ impl Scheduler {
     async fn write(&mut self, plan: Plan, is_upgraded: bool) -> Result<(), Unavailable> {
         let Plan { unreadable, updates, copies, .. } = plan;
         if let Some((offset, _)) = unreadable.first() {
-            tracing::warn!(partition = %self.handle.partition(), offset, "dropping unreadable scheduled records");
+            tracing::warn!(partition = %self.handle.name(), offset, "dropping unreadable scheduled records");
             let purge = |(first, end)| RangeUpdate { first, end, change: RecordChange::Purge };
             let purge = UpdateRecords { queue: self.queue, updates: unreadable.into_iter().map(purge).collect() };
             self.handle.propose_and_wait(purge.command()).await?;

@@ -321,6 +321,28 @@ pub struct GroupDescription {
     /// Committed offset and assigned member of each of the group's partitions.
     #[serde(rename = "p", default)]
     pub partitions: Vec<GroupPartition>,
+    /// Position from which lag counts in partitions without a committed offset; absent when that is `start`. Kafka
+    /// clients choose their start themselves, so the lag of their groups counts from the earliest record.
+    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
+    pub uncommitted_start: Option<Position>,
+    /// Clients of those members that speak Kafka's protocol.
+    #[serde(rename = "c", default, skip_serializing_if = "Vec::is_empty")]
+    pub kafka_members: Vec<KafkaMember>,
+}
+
+/// Client of a consumer group's member that speaks Kafka's protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KafkaMember {
+    /// Id of the member, with `_` for each character that a native member id cannot have.
+    #[serde(rename = "m")]
+    pub member: MemberId,
+    /// Name that the client gives itself (`client.id`).
+    #[serde(rename = "c", default)]
+    pub client_id: String,
+    /// Address from which the client joined, without the port.
+    #[serde(rename = "h", default)]
+    pub host: String,
 }
 
 /// Offset and member of a consumer group in one partition. Clients compute the lag with the high watermark from
@@ -342,6 +364,10 @@ pub struct GroupPartition {
     /// Member that the partition is assigned to.
     #[serde(rename = "m", default)]
     pub member: Option<MemberId>,
+    /// Age of the oldest record that the group has not committed, in milliseconds, as of the coordinator's last sample
+    /// of the high watermark; absent when it has none yet.
+    #[serde(rename = "a", default, skip_serializing_if = "Option::is_none")]
+    pub lag_ms: Option<u64>,
 }
 
 /// Moves the committed offsets of a consumer group without members. The client resolves positions to offsets first.

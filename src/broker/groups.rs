@@ -98,6 +98,19 @@ impl Broker {
         self.controller.ensure_feature_level(limits::KAFKA_COMMANDS_SINCE, FEATURE_LEVEL_UPGRADE_TIMEOUT).await
     }
 
+    /// Stores what a Kafka client has requested for its consumer group, unless the group behaves so anyway. Fails until
+    /// all nodes are upgraded.
+    pub async fn set_kafka_options(&self, group: GroupName, options: classic::KafkaOptions) -> Result<(), Refused> {
+        let is_kept_long_enough = self.config.groups.retention_ms.0.is_none_or(|ms| ms >= options.retention_ms);
+        if options.id.is_none() && is_kept_long_enough {
+            return Ok(());
+        }
+        self.controller
+            .ensure_feature_level(classic::KafkaOptions::FEATURE_LEVEL, FEATURE_LEVEL_UPGRADE_TIMEOUT)
+            .await?;
+        self.groups.set_kafka_options(group, options).await
+    }
+
     /// Whether a partition exists.
     pub fn has_partition(&self, partition: TopicPartition) -> bool {
         self.controller.metadata().group_of(partition).is_some()

@@ -1,7 +1,9 @@
 //! `highwater group`: lists and describes consumer groups and work queues; resets and deletes consumer groups.
 
+mod describe;
 mod queue;
 
+pub(super) use describe::{format_retention_notice, subtract_removed_records_from_lag};
 pub(super) use queue::{WorkerSummary, age_ms};
 
 use super::{
@@ -12,7 +14,7 @@ use super::{
     topic::queues_of_topic,
 };
 use crate::{
-    client::{Admin, AdminError, Code, GroupDetails, GroupKind, GroupSummary, TopicMetadata},
+    client::{Admin, AdminError, Code, GroupKind, GroupSummary, TopicMetadata},
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, TopicName},
 };
 use serde::Serialize;
@@ -171,44 +173,6 @@ pub(super) async fn list_consumer_groups(admin: &Admin) -> anyhow::Result<Vec<Gr
 }
 
 #[derive(Serialize)]
-struct LagRow {
-    topic: String,
-    partition: u32,
-    committed: Option<u64>,
-    high_watermark: Option<u64>,
-    lag: Option<u64>,
-    /// Number of records that retention removed before the group read them.
-    removed: u64,
-    member: Option<String>,
-}
-
-impl Row for LagRow {
-    const COLUMNS: &'static [&'static str] = &["TOPIC", "PARTITION", "COMMITTED", "END", "LAG", "MEMBER"];
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.topic.clone(),
-            self.partition.to_string(),
-            or_dash(self.committed),
-            or_dash(self.high_watermark),
-            or_dash(self.lag),
-            or_dash(self.member.as_ref()),
-        ]
-    }
-}
-
-#[derive(Serialize)]
-struct GroupDescription {
-    group: String,
-    kind: &'static str,
-    generation: u64,
-    start: String,
-    /// The total lag; absent if any partition's is unknown.
-    lag: Option<u64>,
-    members: Vec<String>,
-    partitions: Vec<LagRow>,
-}
-
-#[derive(Serialize)]
 struct ResetOffsetRow {
     topic: String,
     partition: u32,
@@ -220,41 +184,6 @@ impl Row for ResetOffsetRow {
     fn cells(&self) -> Vec<String> {
         vec![self.topic.clone(), self.partition.to_string(), self.offset.to_string()]
     }
-}
-
-/// Subtracts from a group's lag the records that retention removed unread, and returns their number by topic and
-/// partition.
-pub(super) async fn subtract_removed_records_from_lag(
-    admin: &Admin,
-    details: &mut GroupDetails,
-) -> BTreeMap<(String, u32), u64> {
-    let topics: BTreeSet<_> = details.partitions.iter().filter_map(|p| p.topic.parse::<TopicName>().ok()).collect();
-    let mut starts = BTreeMap::new();
-    for topic in topics {
-        // Log starts that are not known now are left out.
-        let known = admin.list_known_offsets(&topic, Position::Earliest).await.unwrap_or_default();
-        starts.extend(known.into_iter().map(|(partition, start)| ((topic.to_string(), partition), start)));
-    }
-
-    let mut removed = BTreeMap::new();
-    for p in &mut details.partitions {
-        let key = (p.topic.clone(), p.partition);
-        let Some((start, committed)) = starts.get(&key).copied().zip(p.committed) else { continue };
-        if start > committed {
-            removed.insert(key, start - committed);
-            p.lag = p.lag.zip(p.high_watermark).map(|(lag, end)| lag.min(end.saturating_sub(start)));
-        }
-    }
-
-    removed
-}
-
-/// Formats the notice about records that retention removed before the group read them.
-pub(super) fn format_retention_notice(removed: &BTreeMap<(String, u32), u64>) -> Option<String> {
-    let count = removed.values().sum();
-    let were = if count == 1 { "was" } else { "were" };
-    let records = output::pluralize(count, "record");
-    (count > 0).then(|| format!("{records} {were} removed by retention before the consumer group read them"))
 }
 
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
@@ -303,43 +232,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
                 }
             }
 
-            let mut details = admin.describe_group(&group).await.map_err(super::error_with_advice)?;
-            let removed = subtract_removed_records_from_lag(&admin, &mut details).await;
-            let lag = details.lag();
-
-            let rows = details.partitions.into_iter().map(|p| LagRow {
-                topic: if p.topic.is_empty() { format!("({} was deleted)", p.topic_id) } else { p.topic.clone() },
-                partition: p.partition,
-                committed: p.committed,
-                high_watermark: p.high_watermark,
-                lag: p.lag,
-                removed: removed.get(&(p.topic, p.partition)).copied().unwrap_or(0),
-                member: p.member.map(|member| member.to_string()),
-            });
-            let description = GroupDescription {
-                group: group.to_string(),
-                kind: kind_name(details.kind),
-                generation: details.generation.0,
-                start: details.start.to_string(),
-                lag,
-                members: details.members.iter().map(|(member, _)| member.to_string()).collect(),
-                partitions: rows.collect(),
-            };
-
-            match context.output {
-                OutputFormat::Json => context.output.print_value(&description, String::new)?,
-                OutputFormat::Table => {
-                    output::print_line(format!(
-                        "consumer group {group}: {}, generation {}, starts at {}, lag {}",
-                        output::pluralize(description.members.len() as u64, "member"),
-                        description.generation,
-                        description.start,
-                        lag.map_or_else(|| "unknown".into(), output::format_count)
-                    ))?;
-                    context.output.print_rows(&description.partitions, "no records consumed yet")?;
-                    format_retention_notice(&removed).into_iter().for_each(output::eprint_line);
-                }
-            }
+            describe::print(context, &admin, &group).await?;
         }
         Command::Reset { group, to, topics, partitions } => {
             let targets =

@@ -16,13 +16,14 @@
 use super::{
     classic::{self, ClassicGroups},
     convert,
-    handle::{ClusterView, CommittedOffset, GroupOffset, ResponseSlot},
+    handle::{ClusterView, CommittedOffset, ResponseSlot},
     machine::{self, Command, CoordinatorMachine, Effect, Reply},
     observe,
+    progress::{self, TopicProgress},
 };
 use crate::{
     api::{self, Code, Refused},
-    clock, limits,
+    clock,
     metrics::Metrics,
     replica::{AppliedEntry, EntryAnnotation, Outbox, Outcome, RaftStatus, ReplicaLogic},
     types::{Generation, GroupName, MemberId, TopicPartition},
@@ -57,8 +58,8 @@ pub(super) enum Request {
     Commit(api::Commit, ResponseSlot<api::Committed>),
     Describe(GroupName, ResponseSlot<api::GroupDescription>),
     List(ResponseSlot<Vec<api::GroupSummary>>),
-    /// Requests all committed offsets, for metrics. The leader responds at once from its state, without a barrier.
-    AllOffsets(ResponseSlot<Vec<GroupOffset>>),
+    /// Requests the progress of all groups, for metrics. The leader responds at once from its state, without a barrier.
+    Progress(ResponseSlot<Vec<TopicProgress>>),
     Reset(api::ResetGroup, ResponseSlot<api::Done>),
     Delete(GroupName, ResponseSlot<api::Done>),
     DeleteOffsets(api::DeleteOffsets, ResponseSlot<api::Done>),
@@ -69,6 +70,7 @@ pub(super) enum Request {
     TopicsChanged,
     /// Removes groups that have been unused since `before_ms`, in milliseconds since 1970.
     DeleteIdleGroups {
+        now_ms: u64,
         before_ms: u64,
         /// The time, in milliseconds since 1970, before which a recorded use needs renewing. Kafka members may write no
         /// entries for long, so their group gets an entry that records its use if the last such entry is older.
@@ -273,6 +275,7 @@ impl CoordinatorLogic {
     fn delete_idle_groups(
         term: &mut LeaderState,
         machine: &CoordinatorMachine,
+        now_ms: u64,
         before_ms: u64,
         renew_before_ms: u64,
         outbox: &mut Outbox<Self>,
@@ -282,6 +285,7 @@ impl CoordinatorLogic {
             // Kafka members may have no stored roster; the next leader then judges the group by its last time of use in
             // the log.
             let has_kafka_members = term.classic.member_count(group) > 0;
+            let before_ms = before_ms.min(now_ms.saturating_sub(state.kafka_options().retention_ms));
             let command = match state.idle_since_ms() {
                 Some(idle_since_ms) if idle_since_ms == 0 || (has_kafka_members && idle_since_ms < renew_before_ms) => {
                     Command::Reset(machine::Reset { group: group.clone(), offsets: Vec::new() })
@@ -373,8 +377,7 @@ impl CoordinatorLogic {
                 Err(error) => reply.respond(Ok(Err(error))),
                 Ok(()) => {
                     term.recently_updated_groups.insert(identity.group.clone());
-                    let mut offsets: Vec<_> = offsets.into_iter().map(convert::to_commit_offset).collect();
-                    strip_offset_metadata_if_at_limit(machine, &mut offsets);
+                    let offsets: Vec<_> = offsets.into_iter().map(convert::to_commit_offset).collect();
                     let generation = Generation::default();
                     let commit =
                         machine::Commit { group: identity.group, member: None, generation, sequence: 0, offsets };
@@ -386,6 +389,13 @@ impl CoordinatorLogic {
                 Ok(()) => {
                     let delete = machine::DeleteOffsets { group: identity.group, partitions };
                     outbox.propose(Command::DeleteOffsets(delete).encode(), PendingRequest::CommitClassic(reply));
+                }
+            },
+            R::SetOptions(group, options, reply) => match machine.group(&group) {
+                Some(state) if *state.kafka_options() == options => reply.respond(Ok(api::Done {})),
+                _ => {
+                    let command = Command::SetKafkaOptions(machine::SetKafkaOptions { group, options });
+                    outbox.propose(command.encode(), PendingRequest::Done(reply));
                 }
             },
             R::FetchOffsets(group, reply) => outbox.barrier(PendingRequest::Offsets(group, reply)),
@@ -520,14 +530,6 @@ impl CoordinatorLogic {
     }
 }
 
-/// Strips client metadata from offsets about to be committed, once the coordinator stores
-/// `limits::COORDINATOR_METADATA_BYTES_MAX` of it.
-fn strip_offset_metadata_if_at_limit(machine: &CoordinatorMachine, offsets: &mut [machine::CommitOffset]) {
-    if machine.metadata_bytes() >= limits::COORDINATOR_METADATA_BYTES_MAX {
-        offsets.iter_mut().for_each(|offset| offset.metadata.clear());
-    }
-}
-
 impl ReplicaLogic for CoordinatorLogic {
     type Machine = CoordinatorMachine;
     type Request = Request;
@@ -575,6 +577,7 @@ impl ReplicaLogic for CoordinatorLogic {
         if let Some(error) = term
             .impersonation_error(&request, certificate)
             .or_else(|| Self::protocol_conflict_error(term, machine, &request))
+            .or_else(|| convert::metadata_limit_error(machine, &request))
         {
             return convert::reject(request, &error);
         }
@@ -585,8 +588,8 @@ impl ReplicaLogic for CoordinatorLogic {
             }
             Request::Classic(request) => Self::handle_classic(term, machine, request, outbox),
             Request::TopicsChanged => self.propose_topic_changes(term, machine, outbox),
-            Request::DeleteIdleGroups { before_ms, renew_before_ms } => {
-                Self::delete_idle_groups(term, machine, before_ms, renew_before_ms, outbox)
+            Request::DeleteIdleGroups { now_ms, before_ms, renew_before_ms } => {
+                Self::delete_idle_groups(term, machine, now_ms, before_ms, renew_before_ms, outbox)
             }
             Request::Join(join, slot) => {
                 outbox.propose(Command::Join(convert::to_join_command(join)).encode(), PendingRequest::Join(slot))
@@ -599,8 +602,7 @@ impl ReplicaLogic for CoordinatorLogic {
                     Some(member) => term.restart_session_timer(&(commit.group.clone(), member.clone()), clock::now()),
                     None => drop(term.recently_updated_groups.insert(commit.group.clone())),
                 }
-                let mut commit = convert::to_commit_command(commit);
-                strip_offset_metadata_if_at_limit(machine, &mut commit.offsets);
+                let commit = convert::to_commit_command(commit);
                 outbox.propose(Command::Commit(commit).encode(), PendingRequest::Commit(slot));
             }
             Request::Heartbeat(heartbeat, slot) => Self::handle_heartbeat(term, machine, heartbeat, slot, outbox),
@@ -615,11 +617,10 @@ impl ReplicaLogic for CoordinatorLogic {
                 outbox.barrier(PendingRequest::Describe(group, classic, slot));
             }
             Request::List(slot) => outbox.barrier(PendingRequest::List(term.classic.overview().collect(), slot)),
-            Request::AllOffsets(slot) => slot.respond(Ok(convert::all_committed_offsets(machine))),
+            Request::Progress(slot) => slot.respond(Ok(progress::of_all_groups(machine, &term.classic))),
             Request::Reset(api::ResetGroup { group, offsets }, slot) => {
                 term.recently_updated_groups.insert(group.clone());
-                let mut offsets: Vec<_> = offsets.into_iter().map(convert::to_commit_offset).collect();
-                strip_offset_metadata_if_at_limit(machine, &mut offsets);
+                let offsets: Vec<_> = offsets.into_iter().map(convert::to_commit_offset).collect();
                 outbox.propose(Command::Reset(machine::Reset { group, offsets }).encode(), PendingRequest::Done(slot));
             }
             Request::DeleteOffsets(api::DeleteOffsets { group, partitions }, slot) => {

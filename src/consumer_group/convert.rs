@@ -3,14 +3,15 @@
 use super::{
     actor::Request,
     classic,
-    handle::{CommittedOffset, GroupOffset},
+    handle::CommittedOffset,
     machine::{self, CommitOffset, CoordinatorMachine, Group, Rejection, Reply},
+    progress,
 };
 use crate::{
     advice::Advice,
     api::{self, Code, Refused},
     limits,
-    types::{GroupName, MemberId, TopicPartition},
+    types::{GroupName, MemberId, Position, TopicPartition},
 };
 
 pub(super) fn not_coordinator_error() -> Refused {
@@ -38,7 +39,28 @@ pub(super) fn reserved_name_of_new_group(machine: &CoordinatorMachine, request: 
         _ => return None,
     };
     let is_new = || machine.group(group).is_none();
-    (group.as_str().starts_with(limits::RESERVED_PREFIX) && is_new()).then(|| group.to_string())
+    (group.is_reserved() && is_new()).then(|| group.to_string())
+}
+
+/// Returns an error if the request would add commit metadata to a coordinator that has no room for it.
+pub(super) fn metadata_limit_error(machine: &CoordinatorMachine, request: &Request) -> Option<Refused> {
+    let (Request::Commit(api::Commit { group, offsets, .. }, _)
+    | Request::Reset(api::ResetGroup { group, offsets }, _)
+    | Request::Classic(classic::Request::Commit(classic::MemberIdentity { group, .. }, offsets, _))) = request
+    else {
+        return None;
+    };
+
+    let lengths =
+        offsets.iter().map(|it| (TopicPartition { topic: it.topic, partition: it.partition }, it.metadata.len()));
+    (!machine.has_room_for_metadata(group, lengths)).then(|| {
+        let message = format!(
+            "the coordinator of consumer group {group} has reached its limit of {} bytes of commit metadata; \
+             commit without metadata, or delete unused groups",
+            limits::COORDINATOR_METADATA_BYTES_MAX
+        );
+        Refused::with_error_code(api::ErrorCode::METADATA_TOO_LARGE, message)
+    })
 }
 
 /// Fails a request with `error`, without carrying it out.
@@ -51,7 +73,7 @@ pub(super) fn reject(request: Request, error: &Refused) {
         Request::Commit(_, slot) => slot.respond(Err(error.clone())),
         Request::Describe(_, slot) => slot.respond(Err(error.clone())),
         Request::List(slot) => slot.respond(Err(error.clone())),
-        Request::AllOffsets(slot) => slot.respond(Err(error.clone())),
+        Request::Progress(slot) => slot.respond(Err(error.clone())),
         Request::Reset(_, slot) => slot.respond(Err(error.clone())),
         Request::Delete(_, slot) => slot.respond(Err(error.clone())),
         Request::DeleteOffsets(_, slot) => slot.respond(Err(error.clone())),
@@ -158,35 +180,43 @@ pub(super) fn describe_group(
     name: &GroupName,
     classic: Option<&classic::GroupDescription>,
 ) -> Result<api::GroupDescription, Refused> {
-    let members = classic.map(to_native_members).unwrap_or_default();
-    let Some(group) = machine.group(name) else {
-        // A group of Kafka members may be missing from the machine until its first commit.
-        let kind = api::GroupKind::Offset;
-        let start = crate::types::Position::Latest;
-        let generation = crate::types::Generation::default();
-        let description = api::GroupDescription { kind, start, generation, members, partitions: Vec::new() };
-        let unknown = || to_api_error(&Rejection::UnknownGroup { group: name.clone() });
-        return classic.map(|_| description).ok_or_else(unknown);
-    };
+    // A group of Kafka members may be missing from the machine until its first commit.
+    let group = machine.group(name);
+    if group.is_none() && classic.is_none() {
+        return Err(to_api_error(&Rejection::UnknownGroup { group: name.clone() }));
+    }
 
-    let partition = |partition: TopicPartition| api::GroupPartition {
-        topic: partition.topic,
-        name: machine.topics().get(&partition.topic).map(|info| info.name.to_string()).unwrap_or_default(),
-        partition: partition.partition,
-        committed: group.committed(partition).map(|committed| committed.offset),
-        member: group.owner(partition).cloned(),
-    };
+    let kafka_owners = progress::kafka_owners(machine, classic);
+    let mut partitions = Vec::new();
+    for topic in progress::of_group(machine, name, classic) {
+        partitions.extend(topic.positions().map(|(at, _)| api::GroupPartition {
+            topic: at.topic,
+            name: topic.name.to_string(),
+            partition: at.partition,
+            committed: topic.committed.get(&at.partition).copied(),
+            member: group.and_then(|group| group.owner(at)).or(kafka_owners.get(&at)).cloned(),
+            lag_ms: None,
+        }));
+    }
+
+    let native_members = group.into_iter().flat_map(Group::members);
+    let mut members: Vec<_> =
+        native_members.map(|(id, it)| (id.clone(), it.topics.iter().cloned().collect())).collect();
+    let mut kafka_members = Vec::new();
+    for (member, topics) in classic.map(progress::kafka_members).unwrap_or_default() {
+        members.push((member.member.clone(), topics));
+        kafka_members.push(member);
+    }
+
+    let start = group.map_or(Position::Latest, |group| group.spec().start);
     Ok(api::GroupDescription {
-        kind: group_kind(group),
-        start: group.spec().start,
-        generation: group.generation(),
-        members: group
-            .members()
-            .iter()
-            .map(|(id, member)| (id.clone(), member.topics.iter().cloned().collect()))
-            .chain(members)
-            .collect(),
-        partitions: group.partitions().into_iter().map(partition).collect(),
+        kind: group.map_or(api::GroupKind::Offset, group_kind),
+        start,
+        generation: group.map(Group::generation).unwrap_or_default(),
+        members,
+        partitions,
+        uncommitted_start: Some(progress::uncommitted_start(machine, group, classic)).filter(|from| *from != start),
+        kafka_members,
     })
 }
 
@@ -210,16 +240,6 @@ pub(super) fn describe_as_classic(machine: &CoordinatorMachine, name: &GroupName
     Some(classic::GroupDescription { state, protocol_type: "consumer".into(), protocol: String::new(), members })
 }
 
-/// Lists a group's Kafka members for native clients: characters not allowed in a member id become `_`, and no topics
-/// are given.
-pub(super) fn to_native_members(
-    description: &classic::GroupDescription,
-) -> Vec<(MemberId, Vec<crate::types::TopicName>)> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    let id = |member: &classic::MemberDescription| member.id.replace(|c| !is_allowed(c), "_").parse().ok();
-    description.members.iter().filter_map(|member| Some((id(member)?, Vec::new()))).collect()
-}
-
 /// Lists all groups for Kafka clients; `overviews` holds those that have Kafka members.
 pub(super) fn group_overviews(
     machine: &CoordinatorMachine,
@@ -230,8 +250,12 @@ pub(super) fn group_overviews(
     overviews.extend(others.map(|(name, group)| {
         let members = group.members().len();
         let state = if members == 0 { "Empty" } else { "Stable" };
-        classic::GroupOverview { group: name.clone(), state, protocol_type: "consumer".into(), member_count: members }
+        let protocol_type = "consumer".into();
+        classic::GroupOverview { id: None, group: name.clone(), state, protocol_type, member_count: members }
     }));
+    for overview in &mut overviews {
+        overview.id = machine.group(&overview.group).and_then(|group| group.kafka_options().id.clone());
+    }
     overviews
 }
 
@@ -259,16 +283,6 @@ pub(super) fn group_summaries(
         generation: Default::default(),
     }));
     summaries
-}
-
-pub(super) fn all_committed_offsets(machine: &CoordinatorMachine) -> Vec<GroupOffset> {
-    let offsets_of_group = |(name, group): (&GroupName, &Group)| {
-        let committed = |partition: TopicPartition| {
-            Some(GroupOffset { group: name.clone(), partition, offset: group.committed(partition)?.offset })
-        };
-        group.partitions().into_iter().filter_map(committed).collect::<Vec<_>>()
-    };
-    machine.groups().iter().flat_map(offsets_of_group).collect()
 }
 
 fn group_kind(group: &Group) -> api::GroupKind {

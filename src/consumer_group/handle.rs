@@ -5,18 +5,22 @@
 
 use super::{
     actor::{CoordinatorLogic, Request},
-    classic, machine,
+    classic,
+    lag::ConsumerLagTracker,
+    machine,
+    progress::TopicProgress,
 };
 use crate::{
     api::{self, Code, Refused},
     metrics::Metrics,
     replica::{self, ActorAddress, Leaders, ReplicaHandle, ReplicaIdentity},
     runtime::{Env, LostResponse, ReplySlot},
-    types::{GroupName, NodeId, TopicId, TopicPartition},
+    types::{GroupName, NodeId, Position, TopicId, TopicPartition},
 };
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
 use highwater_raft::GroupId;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
     sync::{Arc, OnceLock},
@@ -73,6 +77,7 @@ struct CoordinatorRegistry {
     metrics: Metrics,
     retention_ms: OnceLock<Option<u64>>,
     coordinators: ArcSwap<BTreeMap<GroupId, ActorAddress<Request>>>,
+    lag_tracker: Mutex<ConsumerLagTracker>,
 }
 
 /// A coordinator's response, wrapped so that a request that is dropped unanswered yields `NotCoordinator`.
@@ -85,17 +90,6 @@ impl<T> LostResponse for CoordinatorResponse<T> {
             "the consumer group coordinator has moved; look up the coordinator again",
         )))
     }
-}
-
-/// A group's committed position in a partition.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupOffset {
-    /// The consumer group.
-    pub group: GroupName,
-    /// The topic and partition.
-    pub partition: TopicPartition,
-    /// The next offset to consume.
-    pub offset: u64,
 }
 
 /// A group's committed offset for a partition, with its epoch and metadata.
@@ -133,8 +127,13 @@ impl<T: std::fmt::Debug + Send + 'static> ResponseSlot<T> {
 impl Groups {
     /// Creates a handle that hosts no coordinator yet.
     pub fn new(view: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
-        let registry =
-            CoordinatorRegistry { view, metrics, retention_ms: OnceLock::new(), coordinators: ArcSwap::default() };
+        let registry = CoordinatorRegistry {
+            view,
+            metrics,
+            retention_ms: OnceLock::new(),
+            coordinators: ArcSwap::default(),
+            lag_tracker: Mutex::default(),
+        };
         Self { registry: Arc::new(registry), certificate: None }
     }
 
@@ -160,7 +159,7 @@ impl Groups {
             let coordinators = self.registry.coordinators.load();
             coordinators
                 .values()
-                .for_each(|address| address.send(Request::DeleteIdleGroups { before_ms, renew_before_ms }));
+                .for_each(|address| address.send(Request::DeleteIdleGroups { now_ms, before_ms, renew_before_ms }));
         }
     }
 
@@ -280,7 +279,16 @@ impl Groups {
     /// stale.
     pub async fn describe(&self, describe: api::DescribeGroup) -> Result<api::GroupDescription, Refused> {
         let group = describe.group;
-        self.call(&group.clone(), Duration::ZERO, |slot| Request::Describe(group, slot)).await
+        let mut description = self.call(&group.clone(), Duration::ZERO, |slot| Request::Describe(group, slot)).await?;
+
+        let uncommitted_start = description.uncommitted_start.unwrap_or(description.start);
+        let tracker = self.lag_tracker();
+        for it in &mut description.partitions {
+            let partition = TopicPartition { topic: it.topic, partition: it.partition };
+            let lag = tracker.lag(partition, it.committed.map_or(uncommitted_start, Position::Offset));
+            it.lag_ms = lag.and_then(|lag| u64::try_from(lag.age.as_millis()).ok());
+        }
+        Ok(description)
     }
 
     /// Sets the committed offsets of a group without members.
@@ -350,6 +358,12 @@ impl Groups {
             .await
     }
 
+    /// Stores the options of an existing group of Kafka clients. The cluster must have their feature level.
+    pub async fn set_kafka_options(&self, group: GroupName, options: machine::KafkaOptions) -> Result<(), Refused> {
+        let request = |slot| Request::Classic(classic::Request::SetOptions(group.clone(), options, slot));
+        self.call(&group, Duration::ZERO, request).await.map(drop)
+    }
+
     /// Deletes committed offsets of an existing group, for a client that may commit by Kafka's protocol.
     pub async fn delete_offsets_classic(
         &self,
@@ -381,10 +395,15 @@ impl Groups {
         responses.into_values().flatten().flatten().collect()
     }
 
-    /// Returns the committed offsets of the groups that this node coordinates. Leadership is not confirmed first, so
-    /// they may be stale.
-    pub async fn all_committed_offsets(&self) -> Vec<GroupOffset> {
-        self.call_all(Request::AllOffsets).await.into_values().flatten().flatten().collect()
+    /// Returns the progress of the groups that this node coordinates. Leadership is not confirmed first, so it may be
+    /// stale.
+    pub async fn progress(&self) -> Vec<TopicProgress> {
+        self.call_all(Request::Progress).await.into_values().flatten().flatten().collect()
+    }
+
+    /// Locks the watermark samples from which the lag of this node's groups is computed.
+    pub fn lag_tracker(&self) -> MutexGuard<'_, ConsumerLagTracker> {
+        self.registry.lag_tracker.lock()
     }
 
     /// Lists the groups that this node currently coordinates.

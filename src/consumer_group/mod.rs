@@ -7,9 +7,13 @@ mod actor;
 pub mod classic;
 mod convert;
 mod handle;
+mod lag;
 pub mod machine;
 mod observe;
+mod progress;
 
-pub use handle::{ClusterView, CommittedOffset, GroupListing, GroupOffset, Groups};
+pub use handle::{ClusterView, CommittedOffset, GroupListing, Groups};
+pub use lag::{ConsumerLagTracker, Lag, WatermarkSamples};
+pub use progress::TopicProgress;
 
 pub use crate::released::node::consumer_group::*;

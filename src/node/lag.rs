@@ -1,52 +1,32 @@
-//! Lag of consumer groups, for metrics: the coordinator of a group compares its committed offsets with the partitions'
-//! high watermarks. Records that retention has removed do not count as lag.
+//! Samples the watermarks from which the lag of consumer groups is computed, and publishes the lag of the groups that
+//! this node coordinates.
+//!
+//! Partitions with a replica here are sampled even if no such group reads them. So the ages of their records are known
+//! when a group starts to read, or its coordinator moves here.
 
 use crate::{
     clock,
-    consumer_group::{GroupOffset, Groups},
+    consumer_group::{Groups, Lag, TopicProgress, WatermarkSamples},
     controller::Controller,
     limits,
     metrics::{ConsumerGroupLabels, Metrics},
     partition::Partitions,
-    peer::watermarks::{self, OffsetRange},
+    peer::watermarks,
     runtime::PeerClient,
-    types::TopicPartition,
+    types::{Position, TopicPartition},
 };
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
 };
-use tokio::time::Instant;
+use tokio::time::timeout;
 
 /// The interval at which high watermarks are sampled, which is also the precision of the lag in seconds.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of high-watermark samples kept per partition; older ones are thinned out.
-const SAMPLES_MAX: usize = 120;
-
-/// Samples of a partition's high watermark, oldest first.
-#[derive(Default)]
-struct WatermarkHistory(VecDeque<(Instant, u64)>);
-
-impl WatermarkHistory {
-    fn record(&mut self, now: Instant, high_watermark: u64) {
-        self.0.push_back((now, high_watermark));
-        if self.0.len() > SAMPLES_MAX {
-            // Removes the sample whose two neighbours are closest together, relative to their age.
-            let age = |index: usize| (now - self.0[index].0).as_secs_f64();
-            let gap = |index: &usize| age(index - 1) / age(index + 1);
-            let densest = (1..self.0.len() - 2).min_by(|a, b| gap(a).total_cmp(&gap(b)));
-            densest.map(|index| self.0.remove(index));
-        }
-    }
-
-    /// Returns an upper bound on the age of the record at `offset`, or the first sample's age if the record is older.
-    fn age(&self, now: Instant, offset: u64) -> Duration {
-        let before = self.0.iter().rev().find(|(_, high_watermark)| *high_watermark <= offset).or(self.0.front());
-        before.map_or(Duration::ZERO, |(sampled_at, _)| now.saturating_duration_since(*sampled_at))
-    }
-}
+/// Longest time that a round spends on searching logs for the times at which groups start.
+const TIME_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Measures the lag of consumer groups for as long as the node runs.
 pub(super) async fn run(
@@ -56,71 +36,68 @@ pub(super) async fn run(
     peer_client: Arc<dyn PeerClient>,
     metrics: Metrics,
 ) {
-    let mut histories = BTreeMap::<TopicPartition, WatermarkHistory>::new();
     loop {
-        let committed = groups.all_committed_offsets().await;
-        let consumed: BTreeSet<_> = committed.iter().map(|commit| commit.partition).collect();
-        histories.retain(|partition, _| consumed.contains(partition));
-        let spans = watermarks::fetch_offset_ranges(consumed, &partitions, &controller, &*peer_client).await;
-        update_lag_metrics(&committed, &mut histories, &spans, &controller, &metrics);
+        let progress = groups.progress().await;
+        let mut topics = BTreeMap::new();
+        topics.extend(progress.iter().map(|it| (it.topic, it.partitions)));
+        let mut consumed = BTreeSet::new();
+        for (topic, count) in topics {
+            consumed.extend((0..count).map(|partition| TopicPartition { topic, partition }));
+        }
+
+        let mut samples = WatermarkSamples::default();
+        let _ = timeout(TIME_SEARCH_TIMEOUT, find_start_times(&progress, &partitions, &mut samples)).await;
+        // A local follower may be far behind, so its range counts only if the leader does not respond.
+        let remote = consumed.iter().copied();
+        let remote = watermarks::fetch_offset_ranges(remote, &partitions, &controller, &*peer_client).await;
+        let hosted = partitions.all();
+        for (partition, handle) in hosted.iter() {
+            let local = handle.watermarks();
+            samples.ranges.extend(local.ready.then_some((*partition, local.log_start..local.high_watermark)));
+        }
+        samples.ranges.extend(remote.into_iter().map(|(partition, it)| (partition, it.log_start..it.high_watermark)));
+
+        let is_needed = |partition| consumed.contains(&partition) || hosted.contains_key(&partition);
+        groups.lag_tracker().record(clock::now(), samples, is_needed);
+        drop(hosted);
+
+        publish(&progress, &groups, &metrics).await;
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }
 
-fn update_lag_metrics(
-    committed: &[GroupOffset],
-    histories: &mut BTreeMap<TopicPartition, WatermarkHistory>,
-    spans: &BTreeMap<TopicPartition, OffsetRange>,
-    controller: &Controller,
-    metrics: &Metrics,
-) {
-    let now = clock::now();
-    let metadata = controller.metadata();
-    for (partition, span) in spans {
-        histories.entry(*partition).or_default().record(now, span.high_watermark);
-    }
-
-    let mut lags = BTreeMap::<_, (u64, Duration)>::new();
-    for GroupOffset { group, partition, offset } in committed {
-        let Some(history) = histories.get(partition) else { continue };
-        let Some(topic) = metadata.name_of(partition.topic) else { continue };
-        let offset = spans.get(partition).map_or(*offset, |span| span.log_start.max(*offset));
-        let lag_records = history.0.back().map_or(0, |(_, high_watermark)| high_watermark.saturating_sub(offset));
-        let age = if lag_records > 0 { history.age(now, offset) } else { Duration::ZERO };
-        let lag = lags.entry((group, topic)).or_default();
-        *lag = (lag.0 + lag_records, lag.1.max(age));
-    }
-
-    let mut lags: Vec<_> = lags.into_iter().collect();
-    lags.sort_by_key(|(_, lag)| Reverse(*lag));
-    metrics.group_lag_records.clear();
-    metrics.group_lag_seconds.clear();
-    for ((group, topic), (records, age)) in lags.into_iter().take(limits::METRIC_LABEL_VALUES_MAX) {
-        let labels = ConsumerGroupLabels { group: group.to_string(), topic: topic.to_string() };
-        metrics.group_lag_records.get_or_create(&labels).set(i64::try_from(records).unwrap_or(i64::MAX));
-        metrics.group_lag_seconds.get_or_create(&labels).set(i64::try_from(age.as_secs()).unwrap_or(i64::MAX));
+/// Finds the offsets of the times at which groups start, in the local replicas of their uncommitted partitions.
+async fn find_start_times(progress: &[TopicProgress], partitions: &Partitions, samples: &mut WatermarkSamples) {
+    for topic in progress.iter().filter(|it| matches!(it.uncommitted_start, Position::Time(_))) {
+        for (partition, position) in topic.positions() {
+            if let Position::Time(time) = position
+                && let Some(handle) = partitions.find(partition)
+                && let Ok(found) = handle.resolve_position(position).await
+            {
+                samples.time_offsets.insert((partition, time), found.offset);
+            }
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn age_of_a_record_is_estimated_from_sampled_history_of_the_high_watermark() {
-        let started = clock::now();
-        let mut history = WatermarkHistory::default();
-        let at = |seconds: u32| started + Duration::from_secs(1) * seconds;
-        for n in 0..1_000_u32 {
-            history.record(at(5 * n), u64::from(10 * n));
-        }
-        assert!(history.0.len() <= SAMPLES_MAX);
-
-        let now = at(5_000);
-        assert_eq!(history.age(now, 9_990), Duration::from_secs(5));
-        assert_eq!(history.age(now, 9_985), Duration::from_secs(10));
-        let age_secs = history.age(now, 5_000).as_secs();
-        assert!((2_500..3_500).contains(&age_secs), "{age_secs}");
-        assert_eq!(history.age(now, 0), Duration::from_secs(5_000), "age is capped at that of the first sample");
+/// Publishes the lag of the pairs of group and topic that are furthest behind.
+async fn publish(progress: &[TopicProgress], groups: &Groups, metrics: &Metrics) {
+    let mut lags = Vec::new();
+    for topic in progress {
+        lags.extend(total_lag(topic, groups).map(|lag| (topic, lag)));
+        tokio::task::coop::consume_budget().await;
     }
+
+    lags.sort_by_key(|(_, lag)| Reverse(*lag));
+    lags.truncate(limits::METRIC_LABEL_VALUES_MAX);
+    let labels = |it: &TopicProgress| ConsumerGroupLabels { group: it.group.to_string(), topic: it.name.to_string() };
+    metrics.group_lag_records.replace(lags.iter().map(|(topic, lag)| (labels(topic), lag.records)));
+    metrics.group_lag_seconds.replace(lags.iter().map(|(topic, lag)| (labels(topic), lag.age.as_secs())));
+}
+
+/// Adds up the lag in a topic's partitions; `None` if none of them was ever sampled.
+fn total_lag(topic: &TopicProgress, groups: &Groups) -> Option<Lag> {
+    let tracker = groups.lag_tracker();
+    let lags = topic.positions().filter_map(|(partition, position)| tracker.lag(partition, position));
+    lags.reduce(|a, b| Lag { records: a.records.saturating_add(b.records), age: a.age.max(b.age) })
 }

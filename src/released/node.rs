@@ -24,7 +24,7 @@ pub(crate) mod clocks {
 }
 
 pub(crate) mod consumer_group {
-    pub use crate::consumer_group::{GroupListing as Listed, GroupOffset as Committed};
+    pub use crate::consumer_group::{GroupListing as Listed, TopicProgress as Committed};
 
     pub(crate) mod released_machine {
         pub use crate::consumer_group::machine::{

@@ -597,6 +597,7 @@ impl ClassicGroup {
 
     pub(super) fn overview(&self, name: &GroupName) -> GroupOverview {
         GroupOverview {
+            id: None,
             group: name.clone(),
             state: self.state_name(),
             protocol_type: self.protocol_type.clone(),

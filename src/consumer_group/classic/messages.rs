@@ -22,6 +22,8 @@ pub(in crate::consumer_group) enum Request {
     Commit(MemberIdentity, Vec<api::CommitOffset>, Responder<api::Committed>),
     /// Deletes committed offsets; allowed whenever the sender may commit.
     DeleteOffsets(MemberIdentity, Vec<TopicPartition>, Responder<api::Committed>),
+    /// Stores the options of an existing group.
+    SetOptions(GroupName, super::KafkaOptions, ResponseSlot<api::Done>),
     /// Requests all committed offsets of a group.
     FetchOffsets(GroupName, ResponseSlot<Vec<CommittedOffset>>),
     Describe(GroupName, ResponseSlot<Option<GroupDescription>>),
@@ -39,6 +41,7 @@ impl Request {
             Self::Commit(_, _, responder) | Self::DeleteOffsets(_, _, responder) => {
                 responder.respond(Err(error.clone()))
             }
+            Self::SetOptions(_, _, responder) => responder.respond(Err(error.clone())),
             Self::FetchOffsets(_, responder) => responder.respond(Err(error.clone())),
             Self::Describe(_, responder) => responder.respond(Err(error.clone())),
             Self::ListGroups(responder) => responder.respond(Err(error.clone())),
@@ -196,6 +199,8 @@ pub struct MemberDescription {
 /// An entry in a listing of groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupOverview {
+    /// The group's Kafka id, if it cannot be derived from the group's name.
+    pub id: Option<String>,
     /// The consumer group.
     pub group: GroupName,
     /// The group's state, by Kafka's name for it.
@@ -209,14 +214,35 @@ pub struct GroupOverview {
 /// Parses the subscribed topics from a consumer's protocol metadata, where every version has them first. Returns `None`
 /// for metadata of another shape, which is not an error: only the members need to understand their metadata.
 pub fn parse_subscription(metadata: &[u8]) -> Option<Vec<&str>> {
-    let (_version, rest) = metadata.split_first_chunk::<2>()?;
-    let (count, mut rest) = rest.split_first_chunk::<4>()?;
+    let mut rest = metadata.get(VERSION_BYTES..)?;
+    (0..take_i32(&mut rest)?).map(|_| take_string(&mut rest)).collect()
+}
+
+/// Parses the partitions by topic from a consumer's assignment, where every version has them first. Returns `None` for
+/// an assignment of another shape.
+pub fn parse_assignment(assignment: &[u8]) -> Option<Vec<(&str, Vec<u32>)>> {
+    let mut rest = assignment.get(VERSION_BYTES..)?;
     let mut topics = Vec::new();
-    for _ in 0..i32::from_be_bytes(*count) {
-        let (len, after) = rest.split_first_chunk::<2>()?;
-        let (name, after) = after.split_at_checked(usize::from(u16::from_be_bytes(*len)))?;
-        topics.push(std::str::from_utf8(name).ok()?);
-        rest = after;
+    for _ in 0..take_i32(&mut rest)? {
+        let name = take_string(&mut rest)?;
+        let partitions = (0..take_i32(&mut rest)?).map(|_| u32::try_from(take_i32(&mut rest)?).ok());
+        topics.push((name, partitions.collect::<Option<_>>()?));
     }
     Some(topics)
+}
+
+/// Length of the version number that subscriptions and assignments start with.
+const VERSION_BYTES: usize = 2;
+
+fn take_i32(input: &mut &[u8]) -> Option<i32> {
+    let (number, rest) = input.split_first_chunk()?;
+    *input = rest;
+    Some(i32::from_be_bytes(*number))
+}
+
+fn take_string<'a>(input: &mut &'a [u8]) -> Option<&'a str> {
+    let (len, rest) = input.split_first_chunk()?;
+    let (text, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*len)))?;
+    *input = rest;
+    std::str::from_utf8(text).ok()
 }

@@ -25,9 +25,10 @@ mod store;
 #[cfg(test)]
 mod tests;
 
+pub use super::machine::KafkaOptions;
 pub use messages::{
     GroupDescription, GroupError, GroupOverview, JoinRequest, JoinResponse, MemberDescription, MemberIdentity,
-    SyncRequest, SyncResponse, parse_subscription,
+    SyncRequest, SyncResponse, parse_assignment, parse_subscription,
 };
 
 pub use crate::released::node::classic::*;

@@ -4,7 +4,7 @@
 use super::{CoordinatorMachine, Effect, Group, OffsetAndMetadata, Reply, TopicInfo, TopicsChanged};
 use crate::{
     limits,
-    types::{GroupName, TopicId, TopicPartition},
+    types::{GroupName, TopicId, TopicName, TopicPartition},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +16,17 @@ struct TopicGrowth {
 }
 
 impl CoordinatorMachine {
+    /// Finds a topic's id by its name.
+    pub fn topic_id(&self, name: &str) -> Option<TopicId> {
+        self.topic_ids.get(&name.parse::<TopicName>().ok()?).copied()
+    }
+
+    /// Whether a group is known to have had native members: only they raise its generation above the one at which
+    /// groups are created. Deleting another group may raise that floor, and so hide former members.
+    pub fn has_had_native_members(&self, group: &Group) -> bool {
+        !group.members.is_empty() || group.generation > self.generation_floor
+    }
+
     pub(super) fn topics_changed(&mut self, command: TopicsChanged, effects: &mut Vec<Effect>) -> Reply {
         let TopicsChanged { version, updated, deleted } = command;
         if version <= self.topics_version {

@@ -1,0 +1,152 @@
+//! Which partitions a consumer group reads, and from where its lag counts. `group describe` and the metrics both use
+//! these rules.
+//!
+//! **Invariant:** a group reads every partition of each topic in which it has an offset, an assignment or a
+//! subscription, whether or not it has committed there.
+
+use super::{
+    classic::{self, ClassicGroups},
+    machine::{CoordinatorMachine, Group},
+};
+use crate::{
+    api,
+    types::{GroupName, MemberId, NAME_BYTES_MAX, Position, TopicId, TopicName, TopicPartition},
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Kafka's protocol type of the members whose subscriptions and assignments name partitions.
+const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
+
+/// A consumer group's offsets in one topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicProgress {
+    /// The consumer group.
+    pub group: GroupName,
+    /// The topic's id.
+    pub topic: TopicId,
+    /// The topic's name.
+    pub name: TopicName,
+    /// The topic's number of partitions.
+    pub partitions: u32,
+    /// The committed offsets by partition.
+    pub committed: BTreeMap<u32, u64>,
+    /// The position from which lag counts in the partitions without a committed offset.
+    pub uncommitted_start: Position,
+}
+
+impl TopicProgress {
+    /// Lists the topic's partitions, each with the position from which its lag counts.
+    pub fn positions(&self) -> impl Iterator<Item = (TopicPartition, Position)> {
+        (0..self.partitions).map(|partition| {
+            let position = self.committed.get(&partition).copied().map_or(self.uncommitted_start, Position::Offset);
+            (TopicPartition { topic: self.topic, partition }, position)
+        })
+    }
+}
+
+/// Returns the progress of all groups of a coordinator.
+pub(super) fn of_all_groups(machine: &CoordinatorMachine, classic: &ClassicGroups) -> Vec<TopicProgress> {
+    let unstored = classic.overview().map(|overview| overview.group).filter(|name| machine.group(name).is_none());
+    let names = machine.groups().keys().cloned().chain(unstored);
+    names.flat_map(|name| of_group(machine, &name, classic.describe(&name).as_ref())).collect()
+}
+
+/// Returns a group's progress in each topic that it reads.
+pub(super) fn of_group(
+    machine: &CoordinatorMachine,
+    name: &GroupName,
+    classic: Option<&classic::GroupDescription>,
+) -> Vec<TopicProgress> {
+    let mut topics = BTreeMap::<TopicId, BTreeMap<u32, u64>>::new();
+    if let Some(group) = machine.group(name) {
+        for partition in group.partitions() {
+            let committed = group.committed(partition).map(|committed| (partition.partition, committed.offset));
+            topics.entry(partition.topic).or_default().extend(committed);
+        }
+    }
+
+    let mut subscribed = BTreeSet::new();
+    for member in consumers(classic) {
+        subscribed.extend(classic::parse_subscription(&member.metadata).unwrap_or_default());
+        subscribed.extend(classic::parse_assignment(&member.assignment).into_iter().flatten().map(|(topic, _)| topic));
+    }
+    for topic in subscribed.into_iter().filter_map(|topic| machine.topic_id(topic)) {
+        topics.entry(topic).or_default();
+    }
+
+    let uncommitted_start = uncommitted_start(machine, machine.group(name), classic);
+    let progress = |(topic, committed)| {
+        let info = machine.topics().get(&topic)?;
+        let partitions = info.partitions;
+        Some(TopicProgress {
+            group: name.clone(),
+            topic,
+            name: info.name.clone(),
+            partitions,
+            committed,
+            uncommitted_start,
+        })
+    };
+    topics.into_iter().filter_map(progress).collect()
+}
+
+/// Returns the position from which a group's lag counts in partitions without a committed offset.
+///
+/// Native members start at the group's start position. Kafka members choose their own (`auto.offset.reset`) and do not
+/// tell the coordinator, so any retained record may be unread. That stays so when they have left.
+pub(super) fn uncommitted_start(
+    machine: &CoordinatorMachine,
+    group: Option<&Group>,
+    classic: Option<&classic::GroupDescription>,
+) -> Position {
+    match group.filter(|_| classic.is_none()) {
+        // Every group that no native member has created has the start position `Latest`.
+        Some(group) if group.spec().start != Position::Latest || machine.has_had_native_members(group) => {
+            group.spec().start
+        }
+        _ => Position::Earliest,
+    }
+}
+
+/// Returns the Kafka member to which each partition is assigned; none during a rebalance.
+pub(super) fn kafka_owners(
+    machine: &CoordinatorMachine,
+    classic: Option<&classic::GroupDescription>,
+) -> BTreeMap<TopicPartition, MemberId> {
+    let mut owners = BTreeMap::new();
+    for member in consumers(classic) {
+        let Some(id) = to_native_id(&member.id) else { continue };
+        for (topic, partitions) in classic::parse_assignment(&member.assignment).unwrap_or_default() {
+            let Some(topic) = machine.topic_id(topic) else { continue };
+            owners.extend(partitions.into_iter().map(|partition| (TopicPartition { topic, partition }, id.clone())));
+        }
+    }
+    owners
+}
+
+/// Describes a group's Kafka members for native clients, each with the topics that it subscribes to.
+pub(super) fn kafka_members(classic: &classic::GroupDescription) -> Vec<(api::KafkaMember, Vec<TopicName>)> {
+    let describe = |member: &classic::MemberDescription| {
+        let subscription = classic::parse_subscription(&member.metadata);
+        let topics = subscription.filter(|_| classic.protocol_type == CONSUMER_PROTOCOL_TYPE).unwrap_or_default();
+        let described = api::KafkaMember {
+            member: to_native_id(&member.id)?,
+            client_id: member.client_id.clone(),
+            // Kafka's form of a host starts with a slash.
+            host: member.client_host.trim_start_matches('/').to_owned(),
+        };
+        Some((described, topics.into_iter().filter_map(|topic| topic.parse().ok()).collect()))
+    };
+    classic.members.iter().filter_map(describe).collect()
+}
+
+fn consumers(classic: Option<&classic::GroupDescription>) -> impl Iterator<Item = &classic::MemberDescription> {
+    classic.filter(|group| group.protocol_type == CONSUMER_PROTOCOL_TYPE).into_iter().flat_map(|group| &group.members)
+}
+
+/// Converts a Kafka member's id to a native one: characters that are not allowed become `_`, and an id that is too
+/// long keeps its end, which is the unique part.
+fn to_native_id(id: &str) -> Option<MemberId> {
+    let id = id.replace(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '_' | '-'), "_");
+    id[id.len().saturating_sub(NAME_BYTES_MAX)..].parse().ok()
+}

@@ -4,39 +4,39 @@
 //! *broker* (the request handlers), *sessions* (the fetches and subscriptions of a connection) and *gateways* (the
 //! listeners).
 //!
-//! Counters and gauges without labels are single atomics, so hot paths take no lock, except a read lock for per-topic
-//! counters. Labels have few values, so that a scrape stays small whatever users do: no label names a client, and at
+//! Counters, gauges and histograms are atomics, so hot paths take no lock, except a read lock for counters by topic or
+//! error. Labels have few values, so that a scrape stays small whatever users do: no label names a client, and at
 //! most [`limits::METRIC_LABEL_VALUES_MAX`] topics, work queues, or pairs of consumer group and topic, are named
 //! ([`Metrics::topic_label`]).
 
+mod formats;
+mod health;
+mod histogram;
+mod labels;
+mod process;
 mod queues;
+mod requests;
+mod sampled;
 
 use crate::{limits, types::NodeId};
 use parking_lot::RwLock;
 use prometheus_client::{
-    encoding::{EncodeLabelSet, text},
-    metrics::{
-        counter::Counter,
-        family::Family,
-        gauge::Gauge,
-        histogram::{Histogram, exponential_buckets},
-        info::Info,
-    },
+    encoding::text,
+    metrics::{counter::Counter, family::Family, gauge::Gauge, info::Info},
     registry::{Metric, Registry, Unit},
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 pub use crate::released::node::metrics::*;
+pub use formats::{CONTENT_TYPE, CONTENT_TYPE_TEXT, to_prometheus_text};
+pub use health::{HealthMetrics, ReplicaNodeLabel};
+pub use histogram::LatencyHistogram;
+pub use labels::{
+    ConsumerGroupLabels, ListenerLabel, OTHER_TOPICS_LABEL, PeerStateLabel, PoolLabel, ReasonLabel, TopicLabel,
+};
 pub use queues::{QueueLabels, QueueMetrics, QueueSample};
-
-/// The media type of [`Metrics::encode`].
-pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-
-/// The media type of [`to_prometheus_text`].
-pub const CONTENT_TYPE_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub use requests::{RequestClass, RequestMetrics, RequestProtocol};
+pub use sampled::SampledGauges;
 
 /// Renamed metrics, as current name and released name. Both are exported with the same value, so that existing
 /// dashboards and alerts keep working.
@@ -45,32 +45,6 @@ const DEPRECATED_ALIASES: [(&str, &str); 3] = [
     ("produce_rejected", "produce_refused"),
     ("replicas_unhealthy", "replicas_unwell"),
 ];
-
-/// Converts the text of [`Metrics::encode`] to Prometheus' older format: the same samples, with families named like
-/// their samples.
-pub fn to_prometheus_text(open_metrics: &str) -> String {
-    let mut types = BTreeMap::new();
-    let declarations = open_metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
-    types.extend(declarations);
-
-    let sample_name = |family: &str| match types.get(family) {
-        Some(&"counter") => format!("{family}_total"),
-        Some(&"info") => format!("{family}_info"),
-        _ => family.to_owned(),
-    };
-
-    let line = |line: &str| match line.strip_prefix("# ").and_then(|rest| rest.split_once(' ')) {
-        Some((keyword @ ("HELP" | "TYPE"), rest)) => {
-            let (family, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-            let rest = if keyword == "TYPE" && rest == "info" { "gauge" } else { rest };
-            Some(format!("# {keyword} {} {rest}\n", sample_name(family)))
-        }
-        _ if line.starts_with('#') => None,
-        _ => Some(format!("{line}\n")),
-    };
-
-    open_metrics.lines().filter_map(line).collect()
-}
 
 /// All metrics of a node. Clones share the same values.
 #[derive(Clone, Debug)]
@@ -85,7 +59,7 @@ struct MetricsInner {
 }
 
 /// The metrics by name, without their prefix `highwater_`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct MetricFamilies {
     /// Batches that were acknowledged. Written by the broker.
     pub produce_batches: Counter,
@@ -96,7 +70,7 @@ pub struct MetricFamilies {
     /// Produce requests that were rejected, by reason. Written by the broker.
     pub produce_rejected: Family<ReasonLabel, Counter>,
     /// Time from admission of a produce request to its response. Written by the broker.
-    pub produce_seconds: Histogram,
+    pub produce_seconds: LatencyHistogram,
     /// Fetches that were completed. Written by sessions.
     pub fetch_requests: Counter,
     /// Bytes of batches that were sent to consumers. Written by the broker.
@@ -107,12 +81,16 @@ pub struct MetricFamilies {
     pub topic_produce_bytes: Family<TopicLabel, Counter>,
     /// Bytes of batches that were sent to consumers, by topic. Written by the broker.
     pub topic_fetch_bytes: Family<TopicLabel, Counter>,
+    /// Bytes of this node's replicas, by topic. Written periodically by the node.
+    pub topic_stored_bytes: SampledGauges<TopicLabel>,
+    /// Latency and errors of client requests. Written by gateways.
+    pub request: RequestMetrics,
     /// Records that a consumer group has not committed yet. Written periodically by the node that leads its
     /// coordinator.
-    pub group_lag_records: Family<ConsumerGroupLabels, Gauge>,
+    pub group_lag_records: SampledGauges<ConsumerGroupLabels>,
     /// Approximate age of a consumer group's oldest uncommitted record. Written periodically by the node that leads the
     /// group's coordinator.
-    pub group_lag_seconds: Family<ConsumerGroupLabels, Gauge>,
+    pub group_lag_seconds: SampledGauges<ConsumerGroupLabels>,
     /// Records of work queues by state. Written periodically by the node, for the partitions that it leads.
     pub queue: QueueMetrics,
     /// Fetches that wait for records. Written by sessions.
@@ -131,6 +109,8 @@ pub struct MetricFamilies {
     pub partitions_hosted: Gauge,
     /// Replicas of this node that are damaged, under repair, or failed. Written by the node at each scrape.
     pub replicas_unhealthy: Gauge,
+    /// The health of the cluster and of this node. Written by the node at each scrape.
+    pub health: HealthMetrics,
     /// Number of times that this node became the leader of a partition. Written by the partitions' leaders.
     pub leaderships_won: Counter,
     /// Consumer groups whose coordinator this node leads. Written by coordinators.
@@ -144,7 +124,7 @@ pub struct MetricFamilies {
     /// Number of peers by liveness, as this node sees them. Written by the node at each scrape.
     pub peers: Family<PeerStateLabel, Gauge>,
     /// How long a flush of the write-ahead log took, `fdatasync` included. Written by the log.
-    pub wal_flush_seconds: Histogram,
+    pub wal_flush_seconds: LatencyHistogram,
     /// Bytes in the write-ahead log. Written by the node at each scrape.
     pub wal_bytes: Gauge,
     /// Files of the write-ahead log. Written by the node at each scrape.
@@ -153,63 +133,18 @@ pub struct MetricFamilies {
     pub disk_free_bytes: Gauge,
 }
 
-/// Metric label that says why a request or a connection was rejected.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct ReasonLabel {
-    /// An error code ([`Code::name`](crate::api::Code::name)); for a rejected connection `too_many`, `handshake` or
-    /// `hello`.
-    pub reason: &'static str,
-}
-
-/// Metric label that names a listener by its bind address.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct ListenerLabel {
-    /// The bind address, as in the config.
-    pub listener: String,
-}
-
-/// Metric label that names a topic, or is [`OTHER_TOPICS_LABEL`].
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct TopicLabel {
-    /// The topic's name.
-    pub topic: String,
-}
-
-/// Metric labels that name a consumer group and a topic that it reads.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct ConsumerGroupLabels {
-    /// The group's name.
-    pub group: String,
-    /// The topic's name.
-    pub topic: String,
-}
-
-/// Label value shared by all topics without a label of their own; it is not a valid topic name.
-pub const OTHER_TOPICS_LABEL: &str = "(others)";
-
-/// Metric label that names a memory pool: a budget of bytes for requests in flight, or a cache.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct PoolLabel {
-    /// The pool's name. `produce`, `response` and `control` reject requests when they are full; `tail` and `cache`
-    /// evict their oldest entries.
-    pub pool: &'static str,
-}
-
-/// The label for a peer's liveness.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct PeerStateLabel {
-    /// `alive`, `suspected` or `unknown`.
-    pub state: &'static str,
-}
-
 impl Metrics {
     /// Creates the metrics of a node, all zero.
     pub fn new(node: NodeId) -> Self {
-        let mut registry = Registry::with_prefix("highwater");
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(process::ProcessCollector));
+
+        let prefixed = registry.sub_registry_with_prefix("highwater");
         let labels = vec![("version", env!("CARGO_PKG_VERSION").to_owned()), ("node", node.to_string())];
-        registry.register("build", "Version and id of the node", Info::new(labels));
+        prefixed.register("build", "Version and id of the node", Info::new(labels));
         let families = MetricFamilies::default();
-        families.register(&mut registry);
+        families.register(prefixed);
+
         Self(Arc::new(MetricsInner { registry, families, topics: RwLock::default() }))
     }
 
@@ -253,46 +188,6 @@ impl std::ops::Deref for Metrics {
     }
 }
 
-impl Default for MetricFamilies {
-    fn default() -> Self {
-        // 0.1 ms to 6.5 s: a flush of a fast disk is at the lower end, an election at the upper.
-        let latency_histogram = || Histogram::new(exponential_buckets(0.000_1, 2.0, 17));
-        Self {
-            produce_batches: Counter::default(),
-            produce_records: Counter::default(),
-            produce_bytes: Counter::default(),
-            produce_rejected: Family::default(),
-            produce_seconds: latency_histogram(),
-            fetch_requests: Counter::default(),
-            fetch_bytes: Counter::default(),
-            topic_produce_records: Family::default(),
-            topic_produce_bytes: Family::default(),
-            topic_fetch_bytes: Family::default(),
-            group_lag_records: Family::default(),
-            group_lag_seconds: Family::default(),
-            queue: QueueMetrics::default(),
-            fetches_parked: Gauge::default(),
-            subscriptions: Gauge::default(),
-            connections: Gauge::default(),
-            connections_rejected: Family::default(),
-            certificate_expiration_timestamp_seconds: Family::default(),
-            partitions_led: Gauge::default(),
-            partitions_hosted: Gauge::default(),
-            replicas_unhealthy: Gauge::default(),
-            leaderships_won: Counter::default(),
-            groups: Gauge::default(),
-            group_members: Gauge::default(),
-            pool_used_bytes: Family::default(),
-            pool_size_bytes: Family::default(),
-            peers: Family::default(),
-            wal_flush_seconds: latency_histogram(),
-            wal_bytes: Gauge::default(),
-            wal_files: Gauge::default(),
-            disk_free_bytes: Gauge::default(),
-        }
-    }
-}
-
 impl MetricFamilies {
     fn register(&self, registry: &mut Registry) {
         registry.register("produce_batches", "Batches acknowledged", self.produce_batches.clone());
@@ -328,6 +223,9 @@ impl MetricFamilies {
         registry.register_with_unit("topic_produce", help, Unit::Bytes, self.topic_produce_bytes.clone());
         let help = "Bytes of batches sent to consumers, by topic";
         registry.register_with_unit("topic_fetch", help, Unit::Bytes, self.topic_fetch_bytes.clone());
+        let help = "Bytes that the replicas on this node store, by topic";
+        registry.register_with_unit("topic_stored", help, Unit::Bytes, self.topic_stored_bytes.clone());
+        self.request.register(registry);
 
         let help = "Records that a consumer group has not committed yet";
         registry.register("group_lag_records", help, self.group_lag_records.clone());
@@ -359,6 +257,7 @@ impl MetricFamilies {
         );
         let help = "Replicas on this node that are damaged, under repair or failed";
         register_with_alias(registry, "replicas_unhealthy", help, &self.replicas_unhealthy);
+        self.health.register(registry);
         registry.register(
             "leaderships_won",
             "Times that this node became a partition leader",
@@ -461,11 +360,11 @@ mod tests {
     #[test]
     fn metric_family_names_are_unique() {
         let text = Metrics::new(NodeId(1)).encode();
-        let mut names: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")).collect();
+        let mut names: Vec<_> =
+            text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
         let registered = names.len();
         names.sort_unstable();
         names.dedup();
-        // Families with labels are not shown until they have a value, so they are not counted here.
-        assert_eq!((names.len(), registered), (21, 21), "{names:#?}");
+        assert_eq!(names.len(), registered, "{names:#?}");
     }
 }

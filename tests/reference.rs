@@ -10,6 +10,10 @@
 mod command_line;
 #[path = "reference/links.rs"]
 mod links;
+// Some of the process metrics exist only on Linux.
+#[cfg(target_os = "linux")]
+#[path = "reference/monitoring.rs"]
+mod monitoring;
 #[path = "reference/page.rs"]
 mod page;
 #[path = "reference/protocol.rs"]
@@ -89,11 +93,15 @@ fn reference_page_for_topic_settings_lists_every_setting() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "some of the process metrics exist only on Linux")]
 fn metrics_reference_page_lists_every_exported_metric() {
     let scrape = scrape_every_metric();
-    for field in between(&read("src/metrics.rs"), "pub struct MetricFamilies {", "\n}").lines() {
-        if let Some((name, _)) = field.trim().strip_prefix("pub ").and_then(|field| field.split_once(':')) {
-            assert!(scrape.contains(&format!("highwater_{name}")), "give {name} a sample in scrape_every_metric");
+    for (path, families) in [("src/metrics.rs", "MetricFamilies"), ("src/metrics/health.rs", "HealthMetrics")] {
+        for field in between(&read(path), &format!("pub struct {families} {{"), "\n}").lines() {
+            let name = field.trim().strip_prefix("pub ").and_then(|field| Some(field.split_once(':')?.0));
+            if let Some(name) = name.filter(|name| *name != "health") {
+                assert!(scrape.contains(&format!("highwater_{name}")), "give {name} a sample in scrape_every_metric");
+            }
         }
     }
 
@@ -125,10 +133,20 @@ fn scrape_every_metric() -> String {
     let any = String::new;
     add_sample!(metrics::ReasonLabel { reason: "" } => produce_rejected, connections_rejected);
     add_sample!(metrics::TopicLabel { topic: any() } => topic_produce_records, topic_produce_bytes, topic_fetch_bytes);
-    add_sample!(metrics::ConsumerGroupLabels { group: any(), topic: any() } => group_lag_records, group_lag_seconds);
     add_sample!(metrics::ListenerLabel { listener: any() } => certificate_expiration_timestamp_seconds);
     add_sample!(metrics::PoolLabel { pool: "" } => pool_used_bytes, pool_size_bytes);
     add_sample!(metrics::PeerStateLabel { state: "" } => peers);
+
+    registry.topic_stored_bytes.replace([(metrics::TopicLabel { topic: any() }, 0)]);
+    for gauges in [&registry.group_lag_records, &registry.group_lag_seconds] {
+        gauges.replace([(metrics::ConsumerGroupLabels { group: any(), topic: any() }, 0)]);
+    }
+    let health = &registry.health;
+    for gauges in [&health.replicas_out_of_sync, &health.replica_lag_seconds, &health.replica_lag_entries] {
+        gauges.replace([(metrics::ReplicaNodeLabel { replica_node: 1 }, 0)]);
+    }
+    let now = highwater_raft::clock::now();
+    registry.request.record(metrics::RequestProtocol::Native, metrics::RequestClass::Other, now, Some(""));
     registry.queue.publish(vec![(metrics::QueueLabels { topic: any(), queue: any() }, Default::default())]);
     metrics::to_prometheus_text(&registry.encode())
 }

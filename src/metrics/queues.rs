@@ -1,15 +1,10 @@
 //! Metrics of work queues. A node reports the partitions that it leads, so a queue's figures are the sums, or for
 //! times the maxima, over all nodes.
 
-use super::OTHER_TOPICS_LABEL;
+use super::{OTHER_TOPICS_LABEL, SampledGauges};
 use crate::limits;
-use parking_lot::Mutex;
-use prometheus_client::{
-    encoding::EncodeLabelSet,
-    metrics::{family::Family, gauge::Gauge},
-    registry::Registry,
-};
-use std::{cmp::Reverse, collections::HashSet};
+use prometheus_client::{encoding::EncodeLabelSet, registry::Registry};
+use std::cmp::Reverse;
 
 /// Metric labels that name a work queue and its topic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, EncodeLabelSet)]
@@ -85,8 +80,7 @@ const DEFINITIONS: [Definition; 9] = [
 /// The metric families of work queues, one for each figure of a [`QueueSample`].
 #[derive(Debug, Default)]
 pub struct QueueMetrics {
-    families: [Family<QueueLabels, Gauge>; DEFINITIONS.len()],
-    published: Mutex<HashSet<QueueLabels>>,
+    families: [SampledGauges<QueueLabels>; DEFINITIONS.len()],
 }
 
 impl QueueMetrics {
@@ -108,18 +102,9 @@ impl QueueMetrics {
             samples.push((QueueLabels { topic: OTHER_TOPICS_LABEL.into(), queue: OTHER_TOPICS_LABEL.into() }, others));
         }
 
-        // The families are not cleared, or a scrape in between would miss series that stay.
-        let current: HashSet<_> = samples.iter().map(|(labels, _)| labels.clone()).collect();
-        let mut published = self.published.lock();
         for ((_, _, value), family) in DEFINITIONS.into_iter().zip(&self.families) {
-            for stale in published.difference(&current) {
-                family.remove(stale);
-            }
-            for (labels, sample) in &samples {
-                family.get_or_create(labels).set(i64::try_from(value(sample)).unwrap_or(i64::MAX));
-            }
+            family.replace(samples.iter().map(|(labels, sample)| (labels.clone(), value(sample))));
         }
-        *published = current;
     }
 }
 

@@ -1,8 +1,16 @@
 //! Tests of `/metrics`: a little load changes every metric family.
 
+mod health;
+mod lag;
+#[cfg(feature = "testing")]
+mod requests;
+
 use super::*;
 use crate::{
     api::{self, Message},
+    client::{Client, NewTopic, Record},
+    testing::TestCluster,
+    types::{NodeId, TopicName},
     wire::{Connection as _, Frame, FrameStream},
 };
 use bytes::Bytes;
@@ -33,10 +41,36 @@ async fn request(client: &mut RawClient, message: impl Into<Message>, body: Opti
     within_secs(20, client.stream.receiver.receive()).await.unwrap().message
 }
 
-/// Returns the names of all metric families on a page, and of those with a sample above zero.
+const ALPHA: TopicName = TopicName::from_static("alpha");
+const BETA: TopicName = TopicName::from_static("beta");
+
+/// Returns the value of a series, given without its prefix `highwater_`, on each running node that has it.
+fn series_values(cluster: &TestCluster, series: &str) -> Vec<u64> {
+    let prefix = format!("highwater_{series} ");
+    let pages: String = cluster.nodes().filter_map(|node| cluster.node(node)).map(|node| node.metrics()).collect();
+    pages.lines().filter_map(|line| line.strip_prefix(&prefix)?.parse().ok()).collect()
+}
+
+/// Creates a topic, and sends `counts[n]` records of 100 bytes to its partition `n`.
+async fn create_filled_topic(client: &Client, topic: TopicName, counts: &[u32]) {
+    let partitions = u32::try_from(counts.len()).unwrap();
+    client.admin().create_topic(NewTopic::new(topic.clone()).partitions(partitions)).await.unwrap();
+    send_records(client, topic, counts).await;
+}
+
+async fn send_records(client: &Client, topic: TopicName, counts: &[u32]) {
+    let producer = client.producer().build();
+    for (partition, count) in (0..).zip(counts) {
+        for _ in 0..*count {
+            producer.send(Record::new(topic.clone(), vec![7; 100]).partition(partition)).await.unwrap().await.unwrap();
+        }
+    }
+}
+
+/// Returns the names of Highwater's metric families on a page, and of those with a sample above zero.
 fn parse_families(text: &str) -> (Vec<String>, Vec<String>) {
     let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
-    let names: Vec<String> = names.map(str::to_owned).collect();
+    let names: Vec<String> = names.filter(|name| name.starts_with("highwater_")).map(str::to_owned).collect();
     let is_nonzero = |name: &String| {
         let sample = |line: &&str| {
             let rest = line.strip_prefix(name.as_str())?;
@@ -51,7 +85,7 @@ fn parse_families(text: &str) -> (Vec<String>, Vec<String>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_metric_except_unhealthy_replica_count_is_nonzero_under_load() {
+async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
     run_local(async {
         let world = World::new(3, 31).await;
         let topic = world.create_topic("alpha", 1, 3).await;
@@ -94,56 +128,52 @@ async fn every_metric_except_unhealthy_replica_count_is_nonzero_under_load() {
         };
         super::groups::join_group(within_secs(20, coordinator).await).await;
 
-        tokio::time::sleep(secs(1)).await;
+        // One round of periodic samples, within the member's session.
+        tokio::time::sleep(Duration::from_millis(5_500)).await;
         let pages: Vec<_> = world.running_nodes().map(|node| parse_families(&node.metrics())).collect();
         let declared: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.0.clone()).collect();
         let nonzero: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.1.clone()).collect();
 
-        // This gauge and its deprecated alias stay at 0 while all replicas are healthy.
-        let unhealthy_gauges = ["highwater_replicas_unhealthy", "highwater_replicas_unwell"].map(str::to_owned);
-        assert!(unhealthy_gauges.iter().all(|gauge| declared.contains(gauge)), "{declared:?}");
-        let zero: Vec<_> = declared.difference(&nonzero).filter(|family| !unhealthy_gauges.contains(family)).collect();
-        assert!(zero.is_empty(), "metric families declared but never updated: {zero:?}");
-        assert_eq!(declared.len(), 29, "{declared:?}");
+        // The age of the group's first record depends on when the samples are taken.
+        let zero: Vec<_> = declared.difference(&nonzero).map(|name| &name["highwater_".len()..]).collect();
+        let zero: Vec<_> = zero.into_iter().filter(|name| *name != "group_lag_seconds").collect();
+        let faults = [
+            "controller_leaderless",
+            "coordinators_leaderless",
+            "disk_full",
+            "disk_stalled",
+            "isolated",
+            "partitions_leaderless",
+            "partitions_offline",
+            "partitions_under_replicated",
+            "replica_lag_entries",
+            "replica_lag_seconds",
+            "replicas_out_of_sync",
+            "replicas_unhealthy",
+            "replicas_unwell",
+        ];
+        assert_eq!(zero, faults);
+        assert_eq!(declared.len(), 45, "{declared:?}");
     })
     .await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn consumer_lag_metric_covers_all_partitions_and_excludes_deleted_records() {
-    use super::groups::{Dialer, alpha_topic, connect, readers_group, register_nodes};
-    run_local(async {
-        let world = World::new(3, 32).await;
-        // With one replica per partition, the coordinator's node hosts only one of the three partitions.
-        world.create_topic_with_settings("alpha", 3, 1, &[("retention.ms", "40000")]).await;
-        register_nodes(&world);
-        let client = connect(&Dialer::default(), 1).await;
+#[test]
+fn stored_bytes_are_reported_by_topic_until_the_topic_is_deleted() {
+    TestCluster::builder().seed(33).run(async |cluster| {
+        let client = cluster.client().await;
+        create_filled_topic(&client, ALPHA, &[20, 20]).await;
+        create_filled_topic(&client, BETA, &[2]).await;
+        let stored = |topic| series_values(&cluster, &format!("topic_stored_bytes{{topic=\"{topic}\"}}"));
 
-        client.consumer().subscribe(readers_group(), [alpha_topic()]).await.unwrap().close().await.unwrap();
-        client.admin().reset_group(&readers_group(), &[alpha_topic()], Position::Earliest).await.unwrap();
-        let producer = client.producer().build();
-        for n in 0..12 {
-            producer
-                .send(crate::client::Record::new(alpha_topic(), "x").partition(n % 3))
-                .await
-                .unwrap()
-                .await
-                .unwrap();
+        tokio::time::sleep(secs(6)).await;
+        for (topic, bytes) in [(ALPHA, 4_000..40_000), (BETA, 200..4_000)] {
+            let found = stored(topic);
+            assert!(found.len() == 3 && found.iter().all(|it| bytes.contains(it)), "{found:?}");
         }
 
-        let sum = |sample: &str| -> Option<u64> {
-            let pages: String = world.running_nodes().map(Node::metrics).collect();
-            pages.lines().filter_map(|line| line.strip_prefix(sample)?.parse().ok()).reduce(|a, b| a + b)
-        };
-        let lag = |unit| sum(&format!("highwater_group_lag_{unit}{{group=\"readers\",topic=\"alpha\"}} "));
-
-        tokio::time::sleep(secs(20)).await;
-        assert_eq!(sum("highwater_topic_produce_records_total{topic=\"alpha\"} "), Some(12));
-        let records = lag("records");
-        let seconds = lag("seconds");
-        tokio::time::sleep(secs(90)).await;
-        assert_eq!((records, lag("records"), lag("seconds")), (Some(12), Some(0), Some(0)));
-        assert!(matches!(seconds, Some(10..=25)), "{seconds:?}");
-    })
-    .await;
+        client.admin().delete_topic(&ALPHA).await.unwrap();
+        tokio::time::sleep(secs(6)).await;
+        assert_eq!((stored(ALPHA).len(), stored(BETA).len()), (0, 3));
+    });
 }

@@ -1,0 +1,129 @@
+//! Kafka requests in the request metrics. Requests and error codes are mapped to the native classes, so that one alert
+//! covers all protocols.
+
+use super::{apis, client::Client, error::ErrorCode, wire};
+use crate::{
+    api::Code,
+    gateway::metering::request_class,
+    metrics::{RequestClass, RequestProtocol},
+};
+use tokio::time::Instant;
+
+/// The API key of Fetch.
+pub(super) const FETCH: i16 = 1;
+
+/// Records a request whose response is ready now, with the first error code in that response.
+pub(super) fn record(client: &Client, api_key: i16, received: Instant, error: Option<i16>) {
+    let spec = apis::SUPPORTED.iter().find(|spec| spec.key == api_key);
+    let class = spec.map_or(RequestClass::Other, |spec| request_class(spec.kind));
+    let error = error.and_then(error_class).map(Code::name);
+    client.broker.metrics().request.record(RequestProtocol::Kafka, class, received, error);
+}
+
+/// Returns the class of an error code; `None` for the codes that are regular steps of the protocol.
+fn error_class(code: i16) -> Option<Code> {
+    use ErrorCode as E;
+    const CLASSES: &[(Option<Code>, &[ErrorCode])] = &[
+        (None, &[E::None, E::MemberIdRequired, E::RebalanceInProgress, E::ElectionNotNeeded]),
+        (Some(Code::Internal), &[E::UnknownServerError]),
+        (Some(Code::NotLeader), &[E::NotLeaderOrFollower, E::FencedLeaderEpoch, E::NotController]),
+        (Some(Code::NotReady), &[E::LeaderNotAvailable, E::UnknownLeaderEpoch, E::CoordinatorLoadInProgress]),
+        (Some(Code::NotReady), &[E::PreferredLeaderNotAvailable, E::EligibleLeadersNotAvailable]),
+        (Some(Code::NotCoordinator), &[E::NotCoordinator]),
+        (Some(Code::NoQuorum), &[E::CoordinatorNotAvailable]),
+        (Some(Code::Overloaded), &[E::NotEnoughReplicas]),
+        (Some(Code::TimedOut), &[E::RequestTimedOut]),
+        (Some(Code::DiskFull), &[E::KafkaStorageError]),
+        (Some(Code::UnknownTopic), &[E::UnknownTopicOrPartition, E::UnknownTopicId]),
+        (Some(Code::TopicExists), &[E::TopicAlreadyExists]),
+        (Some(Code::BadName), &[E::InvalidTopicException, E::InvalidGroupId]),
+        (Some(Code::BadSetting), &[E::InvalidConfig, E::InvalidPartitions, E::InvalidReplicationFactor]),
+        (Some(Code::OffsetOutOfRange), &[E::OffsetOutOfRange]),
+        (Some(Code::BatchTooLarge), &[E::MessageTooLarge]),
+        (Some(Code::BadBatch), &[E::CorruptMessage, E::InvalidRecord, E::InvalidTimestamp]),
+        (Some(Code::OutOfOrderSequence), &[E::OutOfOrderSequenceNumber]),
+        (Some(Code::ProducerFenced), &[E::InvalidProducerEpoch]),
+        (Some(Code::UnknownProducer), &[E::UnknownProducerId]),
+        (Some(Code::UnknownGroup), &[E::GroupIdNotFound]),
+        (Some(Code::UnknownMember), &[E::UnknownMemberId, E::FencedInstanceId]),
+        (Some(Code::StaleGeneration), &[E::IllegalGeneration]),
+        (Some(Code::GroupNotEmpty), &[E::NonEmptyGroup, E::GroupSubscribedToTopic]),
+        (Some(Code::Denied), &[E::TopicAuthorizationFailed, E::GroupAuthorizationFailed]),
+        (Some(Code::Denied), &[E::ClusterAuthorizationFailed]),
+        (Some(Code::Unsupported), &[E::UnsupportedVersion, E::UnsupportedSaslMechanism, E::SecurityDisabled]),
+        (Some(Code::Unsupported), &[E::UnsupportedCompressionType, E::TransactionalIdAuthorizationFailed]),
+    ];
+
+    let found = CLASSES.iter().find(|(_, codes)| codes.iter().any(|listed| i16::from(*listed) == code));
+    found.map_or(Some(Code::BadRequest), |(class, _)| *class)
+}
+
+/// A response that can report errors, for the whole request or for its items.
+pub(super) trait ResponseErrors {
+    /// Returns the first error code that is not 0.
+    fn first_error(&self) -> Option<i16>;
+}
+
+/// Finds the first error code in a message (`[]`), or in the items of its nested lists (`[topics partitions]`).
+macro_rules! find_error {
+    ($item:ident []) => {
+        Some($item.error_code).filter(|code| *code != 0)
+    };
+    ($item:ident [$list:ident $($nested:ident)*]) => {
+        $item.$list.iter().find_map(|item| find_error!(item [$($nested)*]))
+    };
+}
+
+macro_rules! response_errors {
+    ($($response:ident $($place:tt)|+,)*) => {$(
+        impl ResponseErrors for wire::$response {
+            fn first_error(&self) -> Option<i16> {
+                let response = self;
+                None$(.or_else(|| find_error!(response $place)))+
+            }
+        }
+    )*};
+}
+
+response_errors! {
+    ListOffsetsResponse [topics partitions],
+    MetadataResponse [] | [topics] | [topics partitions],
+    OffsetCommitResponse [topics partitions],
+    OffsetFetchResponse [] | [topics partitions] | [groups] | [groups topics partitions],
+    FindCoordinatorResponse [] | [coordinators],
+    JoinGroupResponse [],
+    HeartbeatResponse [],
+    LeaveGroupResponse [] | [members],
+    SyncGroupResponse [],
+    DescribeGroupsResponse [groups],
+    ListGroupsResponse [],
+    CreateTopicsResponse [topics],
+    DeleteTopicsResponse [responses],
+    DeleteRecordsResponse [topics partitions],
+    InitProducerIdResponse [],
+    OffsetForLeaderEpochResponse [topics partitions],
+    DescribeConfigsResponse [results],
+    AlterConfigsResponse [responses],
+    DescribeLogDirsResponse [] | [results],
+    CreatePartitionsResponse [results],
+    DeleteGroupsResponse [results],
+    ElectLeadersResponse [] | [replica_election_results partition_result],
+    IncrementalAlterConfigsResponse [responses],
+    ListPartitionReassignmentsResponse [],
+    OffsetDeleteResponse [] | [topics partitions],
+    DescribeClusterResponse [],
+    DescribeProducersResponse [topics partitions],
+    ListConfigResourcesResponse [],
+    DescribeTopicPartitionsResponse [topics] | [topics partitions],
+    SaslHandshakeResponse [],
+    SaslAuthenticateResponse [],
+    AddOffsetsToTxnResponse [],
+    EndTxnResponse [],
+    DescribeAclsResponse [],
+    CreateAclsResponse [results],
+    DeleteAclsResponse [filter_results],
+    DescribeClientQuotasResponse [],
+    AlterClientQuotasResponse [entries],
+    ConsumerGroupHeartbeatResponse [],
+    ShareGroupHeartbeatResponse [],
+}

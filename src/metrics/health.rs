@@ -1,0 +1,65 @@
+//! Metrics of the cluster's health. Every node exports its view of the whole cluster, so that no figure disappears with
+//! a node: take the maximum over the nodes, not the sum.
+
+use super::SampledGauges;
+use prometheus_client::{encoding::EncodeLabelSet, metrics::gauge::Gauge, registry::Registry};
+
+/// Metric label that names the node on which replicas are.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct ReplicaNodeLabel {
+    /// The node's id.
+    pub replica_node: u32,
+}
+
+/// The metric families of the health model.
+#[derive(Debug, Default)]
+pub struct HealthMetrics {
+    /// Partitions of the cluster that have a replica out of sync.
+    pub partitions_under_replicated: Gauge,
+    /// Partitions of the cluster that cannot commit.
+    pub partitions_leaderless: Gauge,
+    /// Partitions of the cluster with a damaged or lost majority.
+    pub partitions_offline: Gauge,
+    /// Consumer group coordinators that cannot commit.
+    pub coordinators_leaderless: Gauge,
+    /// 1 while the controller cannot commit.
+    pub controller_leaderless: Gauge,
+    /// Replicas that are out of sync, by their node.
+    pub replicas_out_of_sync: SampledGauges<ReplicaNodeLabel>,
+    /// The longest time by which a replica is behind its leader, by its node.
+    pub replica_lag_seconds: SampledGauges<ReplicaNodeLabel>,
+    /// Log entries that replicas lack, by their node.
+    pub replica_lag_entries: SampledGauges<ReplicaNodeLabel>,
+    /// 1 while this node does not reach a majority of the nodes.
+    pub isolated: Gauge,
+    /// 1 while a write to this node's disk does not finish.
+    pub disk_stalled: Gauge,
+    /// 1 while this node has too little free space to accept records.
+    pub disk_full: Gauge,
+}
+
+impl HealthMetrics {
+    pub(super) fn register(&self, registry: &mut Registry) {
+        let mut gauge = |name: &str, help: &str, gauge: &Gauge| registry.register(name, help, gauge.clone());
+        let help = "Partitions of the cluster that have a replica out of sync";
+        gauge("partitions_under_replicated", help, &self.partitions_under_replicated);
+        let help = "Partitions of the cluster that cannot commit: without a leader, without a quorum, or offline";
+        gauge("partitions_leaderless", help, &self.partitions_leaderless);
+        let help = "Partitions of the cluster in which a majority of the replicas is damaged or lost";
+        gauge("partitions_offline", help, &self.partitions_offline);
+        let help = "Consumer group coordinators of the cluster that cannot commit";
+        gauge("coordinators_leaderless", help, &self.coordinators_leaderless);
+        gauge("controller_leaderless", "1 while the controller cannot commit", &self.controller_leaderless);
+
+        gauge("isolated", "1 while this node does not reach a majority of the nodes", &self.isolated);
+        gauge("disk_stalled", "1 while a write to this node's disk does not finish", &self.disk_stalled);
+        gauge("disk_full", "1 while this node has too little free space to accept records", &self.disk_full);
+
+        let help = "Replicas that are out of sync, by their node";
+        registry.register("replicas_out_of_sync", help, self.replicas_out_of_sync.clone());
+        let help = "Longest time by which an out-of-sync replica is behind its leader, by its node";
+        registry.register("replica_lag_seconds", help, self.replica_lag_seconds.clone());
+        let help = "Log entries that out-of-sync replicas lack, by their node";
+        registry.register("replica_lag_entries", help, self.replica_lag_entries.clone());
+    }
+}

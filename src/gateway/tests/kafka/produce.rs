@@ -315,3 +315,15 @@ fn metrics_count_each_topics_records_and_bytes_without_retries_and_rejected_batc
         }
     });
 }
+
+#[test]
+fn small_kafka_batch_that_decompresses_beyond_the_limit_is_too_large() {
+    on_one_node(async |fixture| {
+        let compressed = zstd::bulk::compress(&vec![0; 33 << 20], 1).unwrap();
+        let mut header = *Batch::parse(one_record(Compression::Zstd, &[b'x'; 500])).unwrap().header();
+        header.batch_length = i32::try_from(compressed.len() + batch::HEADER_LEN - 12).unwrap();
+        header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.to_bytes()[21..]), &compressed);
+        let batches = [(ORDERS_0, [&header.to_bytes()[..], &compressed].concat().into()), (ORDERS_1, records("a"))];
+        assert_eq!(fixture.connect().produce(&batches).await, [(MESSAGE_TOO_LARGE, -1), (0, 0)]);
+    });
+}

@@ -131,3 +131,40 @@ fn only_failures_count_against_the_attempts_of_a_queue() {
         assert_eq!(counts(&client, &AUDIT).await[..2], [[2, 0, 0, 0], [2, 0, 1, 0]]);
     });
 }
+
+#[test]
+fn change_of_mode_spares_running_jobs_and_applies_to_later_deliveries_of_that_topic() {
+    TestCluster::builder().nodes(1).run(|cluster| async move {
+        let client = setup(&cluster, TWO_QUEUES).await;
+        let (mut worker, running) = take_all(&client, BILLING).await;
+        set(&client, &ORDERS, "queue.billing", "mode=exclusive").await;
+        sleep_secs(1).await;
+        Job::done_all(running).await.unwrap();
+
+        produce(&client, [3, 0, 3, 0]).await;
+        let jobs = drain_jobs(&mut worker).await;
+        let offsets = [ORDERS, REFUNDS].map(|topic| {
+            jobs.iter().filter(|job| job.record.topic == topic).map(|job| job.record.offset).collect::<Vec<_>>()
+        });
+        assert_eq!(offsets, [&[2][..], &[4, 5, 6]]);
+    });
+}
+
+#[test]
+fn unresponsive_leader_delays_the_jobs_of_other_leaders_for_at_most_five_seconds() {
+    TestCluster::builder().run(|cluster| async move {
+        let client = setup(&cluster, TWO_QUEUES).await;
+        let leaders = [cluster.leader(&ORDERS, 0).await, cluster.leader(&ORDERS, 1).await];
+        assert_ne!(leaders[0], leaders[1]);
+        let mut worker = client.worker(BILLING).topics([ORDERS]).concurrency(1).jobs().await.unwrap();
+        let first = super::next_job(&mut worker).await;
+
+        // It is the other partition's turn next.
+        let (served, other) = (first.record.partition, 1 - first.record.partition);
+        cluster.delay_frames_to_clients(leaders[other as usize], std::time::Duration::from_secs(60));
+        first.done().await.unwrap();
+        let started = crate::clock::now();
+        assert_eq!(super::next_job(&mut worker).await.record.partition, served);
+        assert!(started.elapsed().as_secs() <= 5, "{:?}", started.elapsed());
+    });
+}

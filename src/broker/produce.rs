@@ -21,6 +21,8 @@ const PRODUCE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 const PRODUCE_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Interval at which a produce that waits for its acknowledgement checks whether its leader can still commit.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which a produce that cannot be retried without duplicates waits for an isolated leader to regain its quorum.
+const ISOLATED_LEADER_WAIT: Duration = Duration::from_secs(5);
 
 /// Timeout of raising the cluster's feature level for a batch that needs it.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -132,13 +134,12 @@ impl Broker {
         self.produce_with_append_time(produce, vec![batch], permit, log_append_time)
     }
 
-    /// Whether this node leads the partition but cannot commit, because it is isolated or most replicas are damaged. A
-    /// newly elected leader of a healthy partition is not ready either, but soon will be.
-    fn leads_without_quorum(&self, partition: TopicPartition, watermarks: &Watermarks) -> bool {
+    /// Whether this node leads the partition but can never commit, because most replicas are damaged. A newly elected
+    /// leader of a healthy partition is not ready either, but soon will be.
+    fn leads_offline_partition(&self, partition: TopicPartition, watermarks: &Watermarks) -> bool {
         watermarks.role == Role::Leader
             && !watermarks.ready
-            && (self.is_isolated_leader(partition, watermarks)
-                || self.offline_error(partition, watermarks.leader).is_some())
+            && self.offline_error(partition, watermarks.leader).is_some()
     }
 
     fn record_topic_produce(&self, topic: TopicId, records: u64, bytes: u64) {
@@ -262,6 +263,9 @@ impl Broker {
             return std::future::ready(response).boxed();
         }
 
+        let is_idempotent = batches.iter().all(|batch| batch.producer().is_some());
+        let wait_until = clock::now() + if is_idempotent { Duration::ZERO } else { ISOLATED_LEADER_WAIT };
+
         let (slot, response) = ReplySlot::channel();
         handle.produce(Produce { ack, batches, permit, slot });
 
@@ -272,12 +276,17 @@ impl Broker {
         let deadline = clock::now() + timeout;
         let broker = self.clone();
         async move {
+            let cannot_commit = |watermarks: &Watermarks| {
+                broker.leads_offline_partition(partition, watermarks)
+                    || (clock::now() >= wait_until && broker.is_isolated_leader(partition, watermarks))
+            };
+
             tokio::pin!(response);
             let result = loop {
                 let next_check = deadline.min(clock::now() + QUORUM_CHECK_INTERVAL);
                 match timeout_at(next_check, &mut response).await {
                     Ok(response) => break Ok(response),
-                    Err(_) if broker.leads_without_quorum(partition, &handle.watermarks()) => {
+                    Err(_) if cannot_commit(&handle.watermarks()) => {
                         break Ok(Err(ProduceError::OutcomeUnknown { leader: None, epoch: 0 }));
                     }
                     Err(elapsed) if next_check == deadline => break Err(elapsed),

@@ -127,6 +127,18 @@ mod tests {
     }
 
     #[test]
+    fn slow_native_requests_leave_memory_for_prompt_ones() {
+        const LEN: usize = 1 << 20;
+        let pools = Pools::new(&config::Pools::default());
+        for kind in [Kind::Produce, Kind::Commit] {
+            let grow = |_| pools.for_connection().admit(kind, 16 << 10..LEN, LEN, Duration::from_secs(1)).ok();
+            let slow: Vec<_> = (0..100).filter_map(grow).collect();
+            assert!((2..50).contains(&slow.len()), "{kind:?}: {}", slow.len());
+            assert!(admit(&pools.for_connection(), kind, LEN).is_ok_and(|permit| !permit.is_overdrawn()));
+        }
+    }
+
+    #[test]
     fn metadata_request_counts_against_memory_limit_with_its_estimated_decoded_size() {
         let pools = Pools::new(&config::Pools::default());
         let _permits = [Kind::Metadata, Kind::Produce].map(|kind| admit(&pools, kind, 10_000).unwrap());

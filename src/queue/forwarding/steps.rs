@@ -26,7 +26,8 @@ use std::time::Duration;
 pub(super) const CHUNK_MAX: ChunkSize = ChunkSize { records: 16_384, bytes: 1 << 20 };
 /// The size of a queue's first chunk, and of a retry: many blocked queues must cost little.
 pub(super) const CHUNK_FIRST: ChunkSize = ChunkSize { records: 64, bytes: 16 << 10 };
-/// The memory that a chunk reserves until its size is known: its records, their added headers, and one large record.
+/// The memory that a chunk reserves until its size is known: its records, their added headers, and one batch of
+/// the default limit.
 const CHUNK_RESERVED_BYTES: u64 = 4 << 20;
 /// Upper bound of the number of records that are stored and not settled. Two chunks can be.
 const UNSETTLED_RECORDS_MAX: u32 = 1 << 20;
@@ -117,6 +118,8 @@ pub(super) struct Route {
     pub(super) target_name: TopicName,
     /// The length of the names of the source topic and the queue together.
     names_len: usize,
+    /// The memory that a chunk reserves until its size is known, in bytes.
+    reserved_bytes: u64,
     pub(super) encoder: Encoder,
 }
 
@@ -203,7 +206,9 @@ impl<'a> Source<'a> {
             is_upgraded: position.is_upgraded,
         };
         let names_len = source_name.as_str().len() + group.as_str().len();
-        Ok(Some(Route { metadata_version: metadata.version, target_name, names_len, encoder }))
+        let raised_by = source.settings.batch_bytes_max().saturating_sub(limits::BATCH_BYTES_MAX);
+        let reserved_bytes = CHUNK_RESERVED_BYTES + u64::from(raised_by);
+        Ok(Some(Route { metadata_version: metadata.version, target_name, names_len, reserved_bytes, encoder }))
     }
 
     /// Allocates a producer id, and records in the log that its sequence numbers start at `first_ordinal`.
@@ -242,7 +247,7 @@ impl<'a> Source<'a> {
     ) -> Result<Option<(Chunk, BytePermit)>, PassError> {
         let Forwarder { partitions, env, .. } = self.node;
         // Every holder of the pool's bytes has a deadline, so this wait ends.
-        let mut permit = pool.acquire(CHUNK_RESERVED_BYTES).await;
+        let mut permit = pool.acquire(route.reserved_bytes).await;
         loop {
             // Older nodes recognize only an identical batch as a duplicate.
             let records_max = if route.encoder.is_upgraded { size.records } else { 1 };

@@ -2,10 +2,12 @@
 
 use super::{
     Admin, AdminError, RequestError,
+    cluster::RETRY_BACKOFF,
     pool::{unexpected_response, unreachable_error},
 };
 use crate::{
     api::{Code, DescribeHealth, HEALTH_REPORTS_SINCE, HealthReport, Message, Refused, SafeToStop, StopVerdict},
+    clock,
     types::{NodeId, TopicName},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -63,8 +65,26 @@ impl Admin {
         }
     }
 
-    /// Sends a request to all nodes, and returns the first response that is not stale, or else a stale one.
+    /// Like [`call_all_nodes`](Self::call_all_nodes), but retries transient failures until the request timeout.
     async fn call_informed_node(&self, request: Message) -> Result<Message, RequestError> {
+        let started = clock::now();
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            let result = self.call_all_nodes(&request).await;
+            let is_transient = match &result {
+                Err(RequestError::Refused { refused }) => refused.code.is_retriable(),
+                Err(RequestError::Unreachable { .. } | RequestError::TimedOut { .. }) => true,
+                Ok(_) | Err(RequestError::Unexpected { .. } | RequestError::Closed) => false,
+            };
+            if !is_transient || started.elapsed() >= self.client().request_timeout {
+                return result;
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Sends a request to all nodes, and returns the first response that is not stale, or else a stale one.
+    async fn call_all_nodes(&self, request: &Message) -> Result<Message, RequestError> {
         let client = self.client();
         // A node that has not joined its cluster has no metadata, but still reports on itself.
         if client.cluster.nodes().is_empty()

@@ -103,6 +103,11 @@ impl ReplicaHealth {
         self.lock().feature_levels.get(&node).copied()
     }
 
+    /// Whether each of `nodes` other than `this_node` has reported.
+    pub fn have_all_reported(&self, this_node: NodeId, mut nodes: impl Iterator<Item = NodeId>) -> bool {
+        nodes.all(|node| node == this_node || self.feature_level_of(node).is_some())
+    }
+
     /// Records a node's addresses for Kafka clients: one per listener, in the order of its config.
     pub fn set_kafka_addresses(&self, node: NodeId, addresses: Vec<String>) {
         self.lock().kafka_addresses.insert(node, addresses);

@@ -31,6 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for which a peer must be unreachable, or this node without a majority, before that has consequences here. A busy
 /// node is often suspected for less.
 const OUTAGE_MIN: Duration = Duration::from_secs(1);
+/// Time after which a starting node stops waiting to hear from a peer whether it lags. A peer that is alive has dialled
+/// it again by then.
+const PEER_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Lag behind the leaders of an older release at which a starting node counts as caught up.
 const CATCH_UP_LAG_MAX: Duration = Duration::from_millis(500);
 
@@ -253,6 +256,7 @@ impl HealthMonitor {
         let reports = self.controller.replica_health();
         let this_node = self.controller.node();
         self.phases.wait_for(Phase::Serving).await;
+        let reports_due = clock::now() + PEER_REPORT_TIMEOUT;
 
         while !reports.has_started(this_node) {
             if self.has_opened_replicas() && self.keeps_up_with_older_leaders().await {
@@ -263,12 +267,12 @@ impl HealthMonitor {
             }
         }
 
-        // The pause lets the leaders' gossip arrive.
         while !reports.has_caught_up() {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if reports.lagging_partitions_on(this_node) == 0 {
+            let all_reported = reports.have_all_reported(this_node, self.controller.metadata().nodes.keys().copied());
+            if (all_reported || clock::now() >= reports_due) && reports.lagging_partitions_on(this_node) == 0 {
                 reports.set_caught_up();
             }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -10,7 +10,7 @@ use crate::{
     metrics::{Metrics, PeerStateLabel, PoolLabel, ReasonLabel},
     partition::{Role, TailBudget},
     peer::Peers,
-    runtime::{PeerClient as _, Phase, PhaseTracker},
+    runtime::{Phase, PhaseTracker},
     types::TopicName,
 };
 use futures_util::FutureExt as _;
@@ -58,11 +58,7 @@ impl NodeHealth {
             Some(_) => Err("the node cannot reach a majority of the cluster's nodes".into()),
             // A node with a full disk cannot catch up, and its clients may be the ones that free space.
             None if reports.has_caught_up() || reports.is_disk_full(this_node) => Ok(()),
-            None if Peers::new(self.host.clone())
-                .live_peers()
-                .iter()
-                .any(|peer| reports.feature_level_of(*peer).is_none()) =>
-            {
+            None if !reports.have_all_reported(this_node, self.controller.metadata().nodes.keys().copied()) => {
                 Err("the node is waiting for the reports of its peers".into())
             }
             None => match reports.lagging_partitions_on(this_node) {

@@ -6,13 +6,16 @@ use crate::{
         output::{self, Row, or_dash},
     },
     client::{AdminError, Code, HealthReport, RaftGroupHealth},
+    limits,
     types::NodeId,
 };
 use serde::Serialize;
 use std::process::ExitCode;
 
-/// Maximum number of Raft groups in a table. JSON output has all.
+/// Maximum number of Raft groups in a table, and of coordinators among them, which mostly share their faults. JSON output
+/// has all.
 const TABLE_ROWS_MAX: usize = 20;
+const COORDINATOR_ROWS_MAX: usize = 1;
 
 /// Row for a partition, a coordinator or the controller.
 #[derive(Serialize)]
@@ -83,11 +86,19 @@ impl RaftGroupRow {
 
     /// Formats the first rows as a table that follows other output; empty if there are none.
     pub(super) fn table(rows: &[Self]) -> String {
-        let table = output::format_table(Self::COLUMNS, rows.iter().take(TABLE_ROWS_MAX).map(Row::cells));
-        match rows.len() {
-            0 => String::new(),
-            1..=TABLE_ROWS_MAX => format!("\n\n{table}"),
-            count => format!("\n\n{table}\nand {} more; -o json lists all", count - TABLE_ROWS_MAX),
+        let mut coordinators = 0;
+        let is_shown = |row: &&Self| {
+            let is_coordinator = row.group != limits::CONTROLLER_GROUP && row.group < limits::PARTITION_GROUP_MIN;
+            coordinators += usize::from(is_coordinator);
+            !is_coordinator || coordinators <= COORDINATOR_ROWS_MAX
+        };
+        let shown: Vec<_> = rows.iter().filter(is_shown).take(TABLE_ROWS_MAX).collect();
+
+        let table = output::format_table(Self::COLUMNS, shown.iter().map(|row| row.cells()));
+        match rows.len() - shown.len() {
+            _ if rows.is_empty() => String::new(),
+            0 => format!("\n\n{table}"),
+            hidden => format!("\n\n{table}\nand {hidden} more; -o json lists all"),
         }
     }
 }

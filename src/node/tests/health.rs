@@ -87,7 +87,8 @@ async fn restarted_node_is_not_ready_and_no_other_is_safe_to_stop_until_it_has_c
         let mut checks = 0;
         while !caught_up() && !is_stored() {
             assert!(Instant::now() < deadline, "the node did not catch up");
-            assert!(world.node(restarted).0.health.readiness().is_err());
+            let health = &world.node(restarted).0.health;
+            assert!(health.readiness().is_err(), "{:?}", health.cluster_health().report(None));
             for node in world.running_nodes() {
                 assert!(!node.0.health.cluster_health().safe_to_stop(world.node(other).id()).is_safe());
             }

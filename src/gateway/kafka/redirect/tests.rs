@@ -110,7 +110,7 @@ fn node_that_cannot_serve_sends_kafka_clients_to_the_other_nodes() {
 
             inject(&cluster, node);
             let sent_away = async { while producer.produce().await != ErrorCode::NotLeaderOrFollower as i16 {} };
-            timeout(RESUME_TIME_MAX / 2, sent_away).await.expect("the producer should be told to find the leader");
+            timeout(RESUME_TIME_MAX, sent_away).await.expect("the producer should be told to find the leader");
             sleep(Duration::from_secs(2)).await;
             assert_eq!(producer.produce().await, ErrorCode::NotLeaderOrFollower as i16);
 

@@ -81,8 +81,8 @@ impl Builder {
         }
     }
 
-    /// Lets [`build`](Self::build) try stronger zstd settings on a compressed batch that exceeds the current limit. They
-    /// can take seconds, but a stored record may need them: its producer may have compressed it that well.
+    /// Lets [`build`](Self::build) try stronger zstd settings on a compressed batch that exceeds the current limit.
+    /// They can take seconds, but a stored record may need them: its producer may have compressed it that well.
     #[cfg(feature = "client")]
     pub(crate) fn recompress_to_fit(&mut self) {
         self.limits.recompress_above = Some(self.limits.batch_bytes);

@@ -21,7 +21,7 @@ const PRODUCE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 const PRODUCE_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Interval at which a produce that waits for its acknowledgement checks whether its leader can still commit.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which a produce that cannot be retried without duplicates waits for an isolated leader to regain its quorum.
+/// Time for which a produce that cannot be retried without duplicates waits for an isolated leader to recover.
 const ISOLATED_LEADER_WAIT: Duration = Duration::from_secs(5);
 
 /// Timeout of raising the cluster's feature level for a batch that needs it.

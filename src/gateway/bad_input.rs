@@ -1,7 +1,7 @@
 //! The log of connections that are closed for what their client sent or failed to do, for all protocols.
 //!
-//! **Invariant:** at most [`LINES_PER_INTERVAL_MAX`] lines are logged per [`INTERVAL`], and one for each kind of request
-//! of a client. A client that keeps reconnecting thus neither fills a disk nor hides other clients.
+//! **Invariant:** at most [`LINES_PER_INTERVAL_MAX`] lines are logged per [`INTERVAL`], and one for each kind of
+//! request of a client. A client that keeps reconnecting thus neither fills a disk nor hides other clients.
 
 use crate::clock;
 use parking_lot::Mutex;

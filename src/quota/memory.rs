@@ -20,7 +20,7 @@ pub fn fit_to_memory(config: &mut Config) {
             memory_mib,
             caches_and_pools_mib,
             other_mib = limits::NODE_BASE_BYTES >> 20,
-            "the node may exceed its memory limit; raise the limit, or lower log.cache_bytes, log.tail_bytes and [pools]"
+            "the node may exceed its memory limit; raise it, or lower log.cache_bytes, log.tail_bytes and [pools]"
         );
     } else if total_size(config) < before {
         tracing::info!(

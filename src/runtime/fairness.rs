@@ -3,8 +3,8 @@
 //! A *transfer* is a request that is being received, or responses that are being sent. It is *slow* once it has taken
 //! longer than [`limits::PROMPT_TRANSFER_MS`] plus the time of its bytes at [`limits::PROMPT_BYTES_PER_S`].
 //!
-//! 1. A connection has an *allowance* of twice its largest prompt transfer. It limits what a prompt request reserves ahead
-//!    of its bytes, and the size of responses while memory is scarce.
+//! 1. A connection has an *allowance* of twice its largest prompt transfer. It limits what a prompt request reserves
+//!    ahead of its bytes, and the size of responses while memory is scarce.
 //! 2. Slow requests grow only into five eighths of a pool, and large requests or responses into three quarters. The
 //!    rest is kept for small, prompt ones.
 //! 3. One slow and one other claim that cannot get their bytes may complete outside the pool. Such an *overdraft*

@@ -73,7 +73,7 @@ pub struct Credit {
     /// Maximum number of records that are sent to the listener and not handled yet.
     pub records: u32,
     /// Maximum number of bytes that are sent to the listener and not handled yet. Each subscription gets at least
-    /// [`crate::limits::DELIVERY_CREDIT_BYTES_MAX`], and a larger batch counts as that much, so that any batch can be sent.
+    /// [`crate::limits::DELIVERY_CREDIT_BYTES_MAX`], and a larger batch counts as that much.
     pub bytes: u32,
 }
 

@@ -23,7 +23,13 @@ macro_rules! apis {
     ($($(#[$doc:meta])* $list:ident { $($key:literal $request:ident $oldest:literal $newest:literal as $kind:ident,)* })*) => {
         $($(#[$doc])*
         pub(in crate::gateway) const $list: &[ApiSpec] =
-            &[$(ApiSpec { key: $key, name: stringify!($request), min_version: $oldest, max_version: $newest, kind: Kind::$kind }),*];)*
+            &[$(ApiSpec {
+                key: $key,
+                name: stringify!($request),
+                min_version: $oldest,
+                max_version: $newest,
+                kind: Kind::$kind,
+            }),*];)*
 
         async fn dispatch_by_key(client: &Rc<Client>, call: RawRequest) -> PendingResponse {
             match call.api_key {

@@ -1,5 +1,5 @@
-//! Reading length-prefixed frames from the socket. A frame's bytes are reserved in one of the node's memory pools before
-//! they are buffered, in steps that follow the pace of the client.
+//! Reading length-prefixed frames from the socket. A frame's bytes are reserved in one of the node's memory pools
+//! before they are buffered, in steps that follow the pace of the client.
 
 use super::{
     apis::{PRODUCE, frame_bytes_max},

@@ -244,7 +244,7 @@ impl BatchWriter<'_> {
             return Ok(());
         }
 
-        // By default only dead letters may exceed the limits for producers: older clients could not read past such a batch.
+        // By default only dead letters may exceed the limits for producers: older clients could not read past them.
         let mut builder = if self.encoder.has_large_records {
             Builder::for_copies(Compression::Zstd, None)
         } else if self.are_letters && self.encoder.is_upgraded {

@@ -1,5 +1,5 @@
-//! A healthy client beside 100 clients that stall or trickle. Kafka's protocol is spoken in raw frames, so that the tests
-//! control the pace of every byte.
+//! A healthy client beside 100 clients that stall or trickle. Kafka's protocol is spoken in raw frames, so that the
+//! tests control the pace of every byte.
 
 use super::{TestCluster, orders};
 use crate::{

@@ -48,6 +48,51 @@ impl ControllerLogic {
         Self { state, retired_ids: VecDeque::new(), in_flight: 0, projected: None }
     }
 
+    /// Proposes a command, or rejects it if it fails the leader's checks.
+    fn execute(&mut self, machine: &ControllerMachine, status: &RaftStatus, request: Request, out: &mut Outbox<Self>) {
+        let Request::Execute(command, slot) = request;
+        if !status.ready && [CREATE_TOPIC, ALTER_TOPIC].contains(&command.kind) {
+            // Commands of the previous leader may not be applied yet, and the precheck would miss them.
+            return slot.respond(Err(ExecuteError::NotLeader { leader: status.leader }));
+        }
+
+        let latest = self.projected.as_ref().unwrap_or(machine);
+        let replica_health = &self.state.replica_health;
+        let level_of = |node| {
+            if node == self.state.node {
+                limits::FEATURE_LEVEL
+            } else {
+                replica_health.feature_level_of(node).unwrap_or(0)
+            }
+        };
+        let precheck = || latest.precheck(&command, |node| replica_health.replica_capacity_of(node), level_of);
+
+        match self.reject_stale_creation(machine, &command).or_else(precheck) {
+            // A node that has just started has not reported its feature level (the commands that its release knows)
+            // yet, so the rejection is retriable.
+            Some(rejection @ Rejection::UnsupportedByNode { node, .. })
+                if replica_health.feature_level_of(node).is_none() =>
+            {
+                slot.respond(Err(ExecuteError::Rejected(Refused {
+                    code: Code::NotReady,
+                    ..rejection_to_api_error(&rejection)
+                })));
+            }
+            Some(rejection) => slot.respond(Err(ExecuteError::Rejected(rejection_to_api_error(&rejection)))),
+            None => {
+                let raise = latest.feature_level_command_for(&command, level_of);
+                self.record_deletion(machine, &command);
+                if status.ready {
+                    self.projected.get_or_insert_with(|| machine.clone());
+                }
+                if let Some(raise) = raise {
+                    self.propose(raise, ReplySlot::ignored(), out);
+                }
+                self.propose(command, slot, out);
+            }
+        }
+    }
+
     fn propose(&mut self, command: RawCommand, slot: ExecuteReplySlot, out: &mut Outbox<Self>) {
         if let Some(projected) = &mut self.projected {
             // The controller's machine does not depend on an entry's context.
@@ -92,66 +137,29 @@ impl ReplicaLogic for ControllerLogic {
     type Machine = ControllerMachine;
     type Request = Request;
     type Slot = ExecuteReplySlot;
-    type TermState = ();
+    /// The requests of the current turn. They are checked at its end, outside its time budget, so that a burst becomes
+    /// one entry: each entry makes all nodes reconcile their replicas, and all coordinators commit an entry of their own.
+    type TermState = Vec<Request>;
 
     fn next_offset(_: &ControllerMachine) -> u64 {
         0
     }
 
-    fn start_term(&mut self, _: &ControllerMachine, status: &RaftStatus, _: &mut Outbox<Self>) {
+    fn start_term(&mut self, _: &ControllerMachine, status: &RaftStatus, _: &mut Outbox<Self>) -> Vec<Request> {
         tracing::info!(term = status.term, "became controller leader");
         self.projected = None;
+        Vec::new()
     }
 
     fn handle_as_leader(
         &mut self,
-        (): &mut (),
-        machine: &ControllerMachine,
-        status: &RaftStatus,
+        received: &mut Vec<Request>,
+        _: &ControllerMachine,
+        _: &RaftStatus,
         request: Request,
-        out: &mut Outbox<Self>,
+        _: &mut Outbox<Self>,
     ) {
-        let Request::Execute(command, slot) = request;
-        if !status.ready && [CREATE_TOPIC, ALTER_TOPIC].contains(&command.kind) {
-            // Commands of the previous leader may not be applied yet, and the precheck would miss them.
-            return slot.respond(Err(ExecuteError::NotLeader { leader: status.leader }));
-        }
-
-        let latest = self.projected.as_ref().unwrap_or(machine);
-        let replica_health = &self.state.replica_health;
-        let level_of = |node| {
-            if node == self.state.node {
-                limits::FEATURE_LEVEL
-            } else {
-                replica_health.feature_level_of(node).unwrap_or(0)
-            }
-        };
-        let precheck = || latest.precheck(&command, |node| replica_health.replica_capacity_of(node), level_of);
-
-        match self.reject_stale_creation(machine, &command).or_else(precheck) {
-            // A node that has just started has not reported its feature level (the commands that its release knows)
-            // yet, so the rejection is retriable.
-            Some(rejection @ Rejection::UnsupportedByNode { node, .. })
-                if replica_health.feature_level_of(node).is_none() =>
-            {
-                slot.respond(Err(ExecuteError::Rejected(Refused {
-                    code: Code::NotReady,
-                    ..rejection_to_api_error(&rejection)
-                })));
-            }
-            Some(rejection) => slot.respond(Err(ExecuteError::Rejected(rejection_to_api_error(&rejection)))),
-            None => {
-                let raise = latest.feature_level_command_for(&command, level_of);
-                self.record_deletion(machine, &command);
-                if status.ready {
-                    self.projected.get_or_insert_with(|| machine.clone());
-                }
-                if let Some(raise) = raise {
-                    self.propose(raise, ReplySlot::ignored(), out);
-                }
-                self.propose(command, slot, out);
-            }
-        }
+        received.push(request);
     }
 
     fn handle_as_follower(&mut self, _: &ControllerMachine, status: &RaftStatus, request: Request) {
@@ -210,12 +218,15 @@ impl ReplicaLogic for ControllerLogic {
 
     fn finish_turn(
         &mut self,
-        _: Option<&mut ()>,
-        _: &ControllerMachine,
-        _: &RaftStatus,
+        received: Option<&mut Vec<Request>>,
+        machine: &ControllerMachine,
+        status: &RaftStatus,
         _: Instant,
-        _: &mut Outbox<Self>,
+        out: &mut Outbox<Self>,
     ) -> Option<Instant> {
+        for request in received.map(std::mem::take).unwrap_or_default() {
+            self.execute(machine, status, request, out);
+        }
         None
     }
 

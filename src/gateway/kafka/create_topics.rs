@@ -13,7 +13,13 @@ use super::{
         message, topic_uuid,
     },
 };
-use crate::api::{self, Message};
+use crate::{
+    api::{self, Code, Message, Refused},
+    clock,
+    types::TopicId,
+};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum topics in one request, since the response lists all configs of each.
 const TOPICS_MAX: usize = 2_000;
@@ -23,6 +29,7 @@ type TopicSettings = Vec<(String, String)>;
 
 impl SimpleHandler for CreateTopicsRequest {
     async fn handle(self, client: &Client, version: i16) -> CreateTopicsResponse {
+        let deadline = deadline_after(self.timeout_ms);
         let duplicates = duplicate_keys(self.topics.iter().map(|topic| &topic.name));
         let topics = concurrently(&self.topics, async |topic| {
             let created = match duplicates.contains(&topic.name) {
@@ -30,7 +37,7 @@ impl SimpleHandler for CreateTopicsRequest {
                     Err(ApiError(ErrorCode::InvalidRequest, format!("too many topics in request (max {TOPICS_MAX})")))
                 }
                 true => Err(ApiError(ErrorCode::InvalidRequest, "duplicate topic name in request".into())),
-                false => create_topic(client, topic, self.validate_only).await,
+                false => create_topic(client, topic, self.validate_only, deadline).await,
             };
 
             match created {
@@ -84,6 +91,7 @@ async fn create_topic(
     client: &Client,
     topic: &CreatableTopic,
     validate_only: bool,
+    deadline: Instant,
 ) -> Result<(api::TopicCreated, TopicSettings), ApiError> {
     let name = topic.name.parse().map_err(|error| ApiError(ErrorCode::InvalidTopicException, format!("{error}")))?;
     // Clients that create their topics at every start expect this error even while a node is down.
@@ -112,15 +120,33 @@ async fn create_topic(
     })?;
 
     let settings = translate_configs(topic).map_err(|message| ApiError(ErrorCode::InvalidConfig, message))?;
-    let create = api::CreateTopic { name, id: None, partitions, replication_factor, settings: settings.clone() };
+    let id = Some(TopicId::from_random(client.env.random_bytes()));
+    let create = api::CreateTopic { name, id, partitions, replication_factor, settings: settings.clone() };
     if validate_only {
         client.authorize(create.clone())?;
         return Ok((client.broker.validate_topic_creation(create).map_err(configs::to_api_error)?, settings));
     }
 
-    match client.call_broker(create).await.map_err(configs::to_api_error)? {
+    match call_until(client, create.into(), deadline).await.map_err(configs::to_api_error)? {
         Message::TopicCreated(created) => Ok((created, settings)),
         _ => Err(ApiError(ErrorCode::UnknownServerError, "unexpected response to CreateTopic".into())),
+    }
+}
+
+/// Returns the end of the time that a client has allowed for its request.
+pub(super) fn deadline_after(timeout_ms: i32) -> Instant {
+    clock::now() + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0))
+}
+
+/// Sends a request that is safe to repeat. If it times out, it is repeated as long as another attempt fits before
+/// `deadline`: Kafka clients allow more time than the broker's commands take, and do not retry a timeout.
+pub(super) async fn call_until(client: &Client, request: Message, deadline: Instant) -> Result<Message, Refused> {
+    loop {
+        let started = clock::now();
+        match client.call_broker(request.clone()).await {
+            Err(error) if error.code == Code::TimedOut && clock::now() + started.elapsed() < deadline => {}
+            result => return result,
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::{
     client::Client,
+    create_topics::{call_until, deadline_after},
     error::{ErrorCode, ErrorScope},
     handler::{SimpleHandler, concurrently},
     wire::{
@@ -13,6 +14,7 @@ use crate::{
     api,
     types::{TopicId, TopicName},
 };
+use tokio::time::Instant;
 
 /// The first version that names topics by their ids, too.
 const TOPIC_ID_MIN_VERSION: i16 = 6;
@@ -21,15 +23,22 @@ impl SimpleHandler for DeleteTopicsRequest {
     async fn handle(self, client: &Client, version: i16) -> DeleteTopicsResponse {
         let by_id = self.topics.into_iter().map(|topic| (topic.name, topic.topic_id));
         let by_name = self.topic_names.into_iter().map(|name| (Some(name), Uuid::ZERO));
+        let deadline = deadline_after(self.timeout_ms);
         let responses = concurrently(by_id.chain(by_name), async |(name, id)| {
-            delete_topic(client, version, name, TopicId(id.to_bytes())).await
+            delete_topic(client, version, name, TopicId(id.to_bytes()), deadline).await
         })
         .await;
         message!(DeleteTopicsResponse { responses })
     }
 }
 
-async fn delete_topic(client: &Client, version: i16, name: Option<StrBytes>, id: TopicId) -> DeletableTopicResult {
+async fn delete_topic(
+    client: &Client,
+    version: i16,
+    name: Option<StrBytes>,
+    id: TopicId,
+    deadline: Instant,
+) -> DeletableTopicResult {
     let (found, not_found_code) = match &name {
         Some(name) => (name.parse::<TopicName>().ok(), ErrorCode::UnknownTopicOrPartition),
         None => (client.broker.topic_name(id), ErrorCode::UnknownTopicId),
@@ -39,9 +48,12 @@ async fn delete_topic(client: &Client, version: i16, name: Option<StrBytes>, id:
     let (code, message) = match found.clone().zip(id) {
         None => (not_found_code, Some("topic does not exist".to_owned())),
         // Delete by id, so that a repeated request spares a topic that was created under the same name meanwhile.
-        Some((name, id)) => match client.call_broker(api::DeleteTopic { name, id: Some(id) }).await {
-            Ok(_) => (ErrorCode::None, None),
-            Err(error) => (ErrorCode::from_broker(&error, ErrorScope::Cluster), Some(error.message)),
+        Some((name, id)) => match call_until(client, api::DeleteTopic { name, id: Some(id) }.into(), deadline).await {
+            // The topic existed a moment ago, so `UnknownTopic` means that an earlier attempt has deleted it.
+            Err(error) if error.code != api::Code::UnknownTopic => {
+                (ErrorCode::from_broker(&error, ErrorScope::Cluster), Some(error.message))
+            }
+            _ => (ErrorCode::None, None),
         },
     };
 

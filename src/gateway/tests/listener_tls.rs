@@ -36,6 +36,16 @@ async fn responds_over_tls(
     }
 }
 
+/// Returns a node and a gateway to it that has an arbiter thread, which TCP listeners need for their connections.
+async fn gateway_with_thread() -> (TestNode, Gateway, Arbiters) {
+    let node = TestNode::new(Env::real(), config::Pools::default()).await;
+    let arbiters = Arbiters::spawn("test", 1).unwrap();
+    let pools = Pools::new(&config::Pools::default());
+    let gateway =
+        Gateway::new(Env::real(), arbiters.clone(), node.phases.clone(), pools, node.gateway.0.broker.clone());
+    (node, gateway, arbiters)
+}
+
 fn new_authority(cluster: &str) -> tls::Authority {
     tls::Authority::create(cluster, 100, Env::real().now_ms()).unwrap()
 }
@@ -43,7 +53,7 @@ fn new_authority(cluster: &str) -> tls::Authority {
 #[tokio::test]
 async fn kafka_listener_accepts_plaintext_and_tls_1_2_and_1_3_as_its_mode_says() {
     run_local(async {
-        let node = TestNode::new(Env::real(), config::Pools::default()).await;
+        let (_node, gateway, arbiters) = gateway_with_thread().await;
         let authority = new_authority("test");
 
         for (tls, client_certificates, expected) in [
@@ -53,7 +63,7 @@ async fn kafka_listener_accepts_plaintext_and_tls_1_2_and_1_3_as_its_mode_says()
             (Some(TlsMode::Off), true, [false, false, false]),
         ] {
             let listener = Listener { tls, client_certificates, ..listener(ListenerKind::Kafka, [127, 0, 0, 1]) };
-            let address = node.gateway.listen_kafka(&listener, 0, &certificates(&authority)).await.unwrap();
+            let address = gateway.listen_kafka(&listener, 0, &certificates(&authority)).await.unwrap();
             let served = [
                 responds(TcpStream::connect(address).await.unwrap()).await,
                 responds_over_tls(address, &authority, &TLS12).await,
@@ -61,6 +71,7 @@ async fn kafka_listener_accepts_plaintext_and_tls_1_2_and_1_3_as_its_mode_says()
             ];
             assert_eq!(served, expected, "{tls:?} {client_certificates}");
         }
+        arbiters.stop();
     })
     .await;
 }
@@ -68,7 +79,7 @@ async fn kafka_listener_accepts_plaintext_and_tls_1_2_and_1_3_as_its_mode_says()
 #[tokio::test]
 async fn listeners_present_their_own_certificate_and_do_not_open_without_it() {
     run_local(async {
-        let node = TestNode::new(Env::real(), config::Pools::default()).await;
+        let (_node, gateway, arbiters) = gateway_with_thread().await;
         let [cluster_ca, public_ca] = ["test", "public"].map(new_authority);
         let certificates = certificates(&cluster_ca);
         let directory = tempfile::tempdir().unwrap();
@@ -77,18 +88,19 @@ async fn listeners_present_their_own_certificate_and_do_not_open_without_it() {
             key: Some(directory.path().join("own.key")),
             ..listener(kind, [127, 0, 0, 1])
         });
-        assert!(node.gateway.listen_kafka(&kafka, 0, &certificates).await.is_err());
+        assert!(gateway.listen_kafka(&kafka, 0, &certificates).await.is_err());
 
         public_ca.issue_node(NodeId(1), &[], 50).unwrap().write(directory.path(), "own").unwrap();
-        let address = node.gateway.listen_kafka(&kafka, 0, &certificates).await.unwrap();
+        let address = gateway.listen_kafka(&kafka, 0, &certificates).await.unwrap();
         assert!(responds_over_tls(address, &public_ca, &TLS13).await);
         assert!(!responds_over_tls(address, &cluster_ca, &TLS13).await);
 
-        let native = node.gateway.listen_native(&native, &certificates).unwrap();
+        let native = gateway.listen_native(&native, &certificates).unwrap();
         let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
         let trusting = tls::client_config(&public_ca.roots().unwrap(), None).unwrap();
         let config = quic::client_config(trusting, quic::NetworkPath::Loopback).unwrap();
         assert!(quic::connect(&endpoint, config, native.local_addr().unwrap(), "localhost").await.is_ok());
+        arbiters.stop();
     })
     .await;
 }

@@ -240,3 +240,32 @@ async fn topics_of_one_request_wait_for_their_leaders_concurrently() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn topic_requests_wait_for_the_controller_as_long_as_their_timeout_allows() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = KafkaClient::new(&node);
+        let mut epoch = 1;
+        let mut lose_controller_for_20_s = || {
+            epoch += 1;
+            let leaders = node.controller.leaders().clone();
+            leaders.record(GroupId(limits::CONTROLLER_GROUP), None, epoch);
+            tokio::task::spawn_local(async move {
+                tokio::time::sleep(Duration::from_secs(20)).await;
+                leaders.record(GroupId(limits::CONTROLLER_GROUP), Some(NodeId(1)), epoch);
+            });
+        };
+
+        for (timeout_ms, code) in [(10_000, 7), (30_000, 0)] {
+            lose_controller_for_20_s();
+            let request = message!(wire::CreateTopicsRequest { topics: vec![new_topic("new", 1)], timeout_ms });
+            assert_eq!(client.request(7, request).await.topics[0].error_code, code);
+        }
+
+        lose_controller_for_20_s();
+        let request = message!(wire::DeleteTopicsRequest { topic_names: vec!["new".into()], timeout_ms: 30_000 });
+        assert_eq!(client.request(5, request).await.responses[0].error_code, 0);
+    })
+    .await;
+}

@@ -245,9 +245,13 @@ impl Node {
     pub async fn shutdown(&self) -> Result<(), NodeError> {
         let state = &self.0;
         state.phases.advance_to(Phase::Draining);
-        let deadline = clock::now() + Duration::from_millis(state.config.node.drain_ms);
-        leader_balancer::transfer_all(&state.manager, &state.controller, &state.peer_client.live_peers(), deadline)
-            .await;
+        let drain_time = Duration::from_millis(state.config.node.drain_ms);
+        let deadline = clock::now() + drain_time;
+
+        // The other half is for requests in flight and for closing the replicas, whose remaining leaders ask for
+        // elections.
+        let peers = state.peer_client.live_peers();
+        leader_balancer::transfer_all(&state.manager, &state.controller, &peers, deadline - drain_time / 2).await;
         while state.gateway.pools().produce.used() > 0 && clock::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

@@ -30,13 +30,19 @@ fn commands_and_health_routes_agree_while_nodes_freeze_one_after_the_other() {
     support::wait_until("node 2 agrees", || http_status(&cluster, 2, "/health/safe-to-stop").filter(|it| *it == 200));
 
     cluster.node(3).signal(Signal::STOP);
+    for node in [1, 2] {
+        support::wait_until("the node reports that node 3 is unreachable", || {
+            support::http_get(cluster.node(node).http, "/health")
+                .filter(|(_, body)| body.contains("node 3: unreachable"))
+        });
+        assert_eq!(http_status(&cluster, node, "/health/safe-to-stop"), Some(503));
+    }
     wait_for_partition_state(&cluster, "under-replicated");
     let (is_healthy, status) = run_json(&cluster, "cluster status");
     assert_eq!((is_healthy, &status["under_replicated"]), (false, &json!(1)), "{status}");
     let (is_safe, verdict) = run_json(&cluster, "cluster safe-to-stop 2");
     assert_eq!((is_safe, &verdict["blockers"][0]["of"]), (false, &json!("orders/0")), "{verdict}");
     assert_eq!(verdict["blockers"][0]["out_of_sync"][0]["reason"], "unreachable");
-    support::wait_until("node 2 agrees", || http_status(&cluster, 2, "/health/safe-to-stop").filter(|it| *it == 503));
 
     cluster.node(2).signal(Signal::STOP);
     support::wait_until("node 1 is not ready", || http_status(&cluster, 1, "/health/ready").filter(|it| *it == 503));

@@ -5,18 +5,21 @@
 
 use super::{
     io::{clone_error, closed_error},
-    space::SpaceState,
     state::SharedGroupState,
     wal_files::{LiveWalFiles, SpareFiles},
 };
-use crate::{DirectoryId, GroupId, clock, disk::Disk, env::Env};
+use crate::{
+    DirectoryId, GroupId, clock,
+    disk::Disk,
+    env::{Env, LogLimiter},
+};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
     io,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -144,6 +147,17 @@ impl DirectoryContext {
             self.gauges.free_bytes.store(free, Relaxed);
         }
     }
+}
+
+/// What the threads of a directory know about its space.
+#[derive(Default)]
+pub(super) struct SpaceState {
+    pub(super) has_reserve: AtomicBool,
+    /// Whether the recycler has abandoned a job for lack of space, and has not tried again yet.
+    pub(super) has_postponed_job: AtomicBool,
+    /// Whether a `RecyclerJob::ManageSpace` is queued.
+    pub(super) is_check_queued: AtomicBool,
+    pub(super) wait_warnings: LogLimiter,
 }
 
 /// Guard that each thread of the log holds. If the thread panics, the guard fails the directory, since no other thread

@@ -38,3 +38,8 @@ pub(super) fn closed_error() -> io::Error {
 pub(super) fn corruption_error(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
+
+/// Whether a write failed because the file system or the user's quota is full.
+pub(super) fn is_out_of_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}

@@ -7,10 +7,10 @@ use super::{
     LogId, checkpoint,
     context::DirectoryContext,
     entry::ReplicaKey,
+    io::is_out_of_space,
     record::SegmentProgress,
     replay::ReplayedGroup,
     segment::{self, Segment},
-    space::is_out_of_space,
     state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
     wal_recycler,
 };

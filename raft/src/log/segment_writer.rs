@@ -16,11 +16,10 @@ use super::{
     context::DirectoryContext,
     core::{DirectoryCore, WalOpBody},
     index::{SEGMENT_HEADER_LEN, SparseIndex},
-    io::{GROUPS_DIR, completion_channel, write_atomically},
+    io::{GROUPS_DIR, completion_channel, is_out_of_space, write_atomically},
     reader::{self, WalEntryRef},
     record::{Record, SegmentProgress},
     segment::{self, Segment},
-    space::is_out_of_space,
     state::{EntryLocation, GroupState, SharedGroupState},
 };
 use crate::clock;

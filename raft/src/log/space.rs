@@ -9,13 +9,8 @@
 //! enough. The *headroom* is the part of that space which segments may not use: deleting records needs it for
 //! checkpoints.
 
-use super::{context::DirectoryContext, wal_files};
-use crate::env::LogLimiter;
-use std::{
-    io,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
-};
+use super::{context::DirectoryContext, io::is_out_of_space, wal_files};
+use std::{io, sync::atomic::Ordering::Relaxed, time::Duration};
 
 const RESERVE_PATH: &str = "reserve";
 /// Size of the reserve in WAL files. Emptying one file into segments frees it for the next, so this is enough to empty
@@ -23,22 +18,6 @@ const RESERVE_PATH: &str = "reserve";
 const RESERVE_WAL_FILES: u64 = 2;
 /// Delay before the WAL thread repeats a write that found no space.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// What the threads of a directory know about its space.
-#[derive(Default)]
-pub(super) struct SpaceState {
-    has_reserve: AtomicBool,
-    /// Whether the recycler has abandoned a job for lack of space, and has not tried again yet.
-    pub(super) has_postponed_job: AtomicBool,
-    /// Whether a `RecyclerJob::ManageSpace` is queued.
-    pub(super) is_check_queued: AtomicBool,
-    wait_warnings: LogLimiter,
-}
-
-/// Whether a write failed because the file system or the user's quota is full.
-pub(super) fn is_out_of_space(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
 
 impl DirectoryContext {
     /// Size of the reserve in bytes. It is below `free_bytes_min`, so that releasing it does not end a shortage.

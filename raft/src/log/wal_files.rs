@@ -11,7 +11,7 @@
 //!  magic u32 | version u16 | 0 ×2 | directory id u64 | sequence u64 | crc u32
 //! ```
 
-use super::{io::write_atomically, space::is_out_of_space};
+use super::io::{is_out_of_space, write_atomically};
 use crate::{
     DirectoryId,
     disk::{BLOCK, Disk, File},

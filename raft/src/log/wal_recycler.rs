@@ -13,12 +13,11 @@ use super::{
     context::{DirectoryContext, PanicGuard},
     core::{AppendOp, DirectoryCore, RecyclerJob, WalOpBody},
     entry::{self, ReplicaKey},
-    io::{closed_error, completion_channel},
+    io::{closed_error, completion_channel, is_out_of_space},
     reader::{self, WalEntryRef},
     record::Record,
     segment::{self, Segment},
     segment_writer::{move_applied_below, move_applied_to_segments},
-    space::is_out_of_space,
     state::{EntryLocation, SharedGroupState},
     wal_files,
 };

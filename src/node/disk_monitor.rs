@@ -6,7 +6,7 @@
 //! | hung | given up at once, unless the replica is the only voter | acknowledges nothing, and is suspected by its peers |
 
 use super::{leader_balancer, replicas::HostedReplica, startup::Startup};
-use crate::config::Config;
+use crate::{config::Config, controller::machine::ReplicaState};
 use std::{collections::BTreeSet, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -43,8 +43,21 @@ async fn watch_free_space(node: &Startup) {
         for id in node.controller.metadata().nodes.keys().filter(|id| health.is_disk_full(**id)) {
             full_nodes.insert((*id).into());
         }
+        if !full_nodes.is_empty() {
+            publish_faulty_members(node);
+        }
         node.host.set_full_nodes(full_nodes);
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Tells Raft which replicas cannot store records although their node has space.
+fn publish_faulty_members(node: &Startup) {
+    let metadata = node.controller.metadata();
+    for (group, hosted) in node.manager.hosted_replicas() {
+        let replicas = metadata.groups.get(&group).into_iter().flat_map(|placement| &placement.replicas);
+        let faulty = replicas.filter(|replica| replica.state == ReplicaState::Faulty);
+        hosted.raft.set_faulty_members(faulty.map(|replica| replica.id).collect());
     }
 }
 

@@ -179,19 +179,26 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
                             range.0, range.1
                         ));
                     }
-                    RepairOutcome::PartlyRetained => {
+                    RepairOutcome::PartlyRetained
+                        if manager.awaits_repair(group) || has_spare_voter(&controller, group) =>
+                    {
                         log.mark_faulty(format!(
                             "entries {}..{} are damaged, and no other node has all of them",
                             range.0, range.1
                         ));
                     }
                     // The peers no longer retain these entries, and retention will remove them here too.
-                    RepairOutcome::NotRetained => continue,
+                    RepairOutcome::NotRetained | RepairOutcome::PartlyRetained => continue,
                 }
                 manager.request_reconcile();
             }
         }
     }
+}
+
+/// Whether a Raft group keeps its majority if one more replica becomes faulty.
+fn has_spare_voter(controller: &Controller, group: GroupId) -> bool {
+    controller.metadata().groups.get(&group).is_some_and(|placement| placement.voter_count() > placement.quorum())
 }
 
 fn publish_replica_health(manager: &ReplicaManager, controller: &Controller, repairing: impl Iterator<Item = GroupId>) {

@@ -84,6 +84,11 @@ impl Group {
         let _ = self.replica.holds_records.set(holds_records);
     }
 
+    /// Sets the members whose data are lost or damaged, so that a full replica does not leave the records to them.
+    pub fn set_faulty_members(&self, replicas: Vec<ReplicaId>) {
+        *self.replica.faulty_members.lock() = replicas;
+    }
+
     /// Whether a leader must not propose records, because its own disk is low on space, or no majority is left without
     /// the [full nodes](super::RaftHost::set_full_nodes). Takes no lock while no node is full.
     pub fn lacks_space_for_records(&self) -> bool {

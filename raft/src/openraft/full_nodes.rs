@@ -48,7 +48,7 @@ impl Replica {
             || (full_nodes.any.load(Relaxed) && has_full_voter() && !self.has_majority_with_space())
     }
 
-    /// Whether a majority of the voters is alive and has disk space.
+    /// Whether a majority of the voters is alive and intact, and has disk space.
     fn has_majority_with_space(&self) -> bool {
         let net = &self.shared.net;
         let has_space = |node: &NodeId| match *node == net.node {
@@ -56,8 +56,9 @@ impl Replica {
             false => !net.full_nodes.contains(*node) && !net.is_suspected(*node),
         };
         let role = self.role.borrow();
-        let voters = || role.members.values().filter(|member| member.voter).map(|member| member.node);
-        2 * voters().filter(has_space).count() > voters().count()
+        let faulty = self.faulty_members.lock();
+        let voters = || role.members.iter().filter(|(_, member)| member.voter);
+        2 * voters().filter(|(id, member)| !faulty.contains(id) && has_space(&member.node)).count() > voters().count()
     }
 
     /// Whether this follower rejects an append for lack of disk space.

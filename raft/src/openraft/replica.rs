@@ -122,6 +122,8 @@ pub(crate) struct Replica {
     pub(super) heartbeats_paused_until: Mutex<Option<Instant>>,
     /// The test for entries that this replica rejects while its disk is full; without one it accepts all.
     pub(crate) holds_records: OnceLock<fn(&Payload) -> bool>,
+    /// Members whose data are lost or damaged, although their node may be alive.
+    pub(crate) faulty_members: Mutex<Vec<ReplicaId>>,
     stop: watch::Sender<bool>,
     /// Whether the owner was notified that this replica failed.
     failed: AtomicBool,
@@ -178,6 +180,7 @@ impl Replica {
             last_activity: watch::Sender::new(clock::now()),
             heartbeats_paused_until: Mutex::default(),
             holds_records: OnceLock::new(),
+            faulty_members: Mutex::default(),
             stop: watch::Sender::new(false),
             failed: AtomicBool::new(false),
             env,

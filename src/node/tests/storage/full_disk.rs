@@ -1,7 +1,10 @@
 //! Tests of clusters in which some or all disks are full.
 
 use super::*;
-use crate::controller::machine::{AlterTopic, DeleteTopic};
+use crate::{
+    controller::machine::{AlterTopic, DeleteTopic},
+    node::tests::repair,
+};
 use futures_util::FutureExt as _;
 use highwater_raft::disk::Disk as _;
 
@@ -184,6 +187,38 @@ async fn partition_without_a_majority_of_disks_with_space_rejects_records_but_se
         })
         .await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_replica_is_replaced_while_another_follower_is_full() {
+    run_local(async {
+        let mut world = start_world(3, 109, 64 << 20).await;
+        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 3).await, partition: 0 };
+        produce_range(&world, partition, 0..5).await;
+        let (leader, handle) = world.wait_for_leader(partition).await;
+        let (full, wiped) = ((leader + 1) % 3, (leader + 2) % 3);
+        fill(&world, full, FREE_BYTES_MIN - (64 << 10)).await;
+        wait_until("the follower is full", || is_full(&world, full)).await;
+        tokio::time::sleep(secs(3)).await;
+
+        // A record that nobody can store must not block the membership changes after it.
+        repair::restart_with_empty_disk(&mut world, wiped).await;
+        let producing = async {
+            loop {
+                let _ = tokio::time::timeout(secs(1), produce(&handle, AckLevel::Quorum, "record")).await;
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::select! {
+            () = producing => {}
+            () = async {
+                within_secs(60, world.node(wiped).serving()).await;
+                repair::wait_until_healthy(&world).await;
+            } => {}
+        }
+        within_secs(20, produce_with_retry(&world, partition, "accepted")).await;
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]

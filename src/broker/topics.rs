@@ -247,9 +247,9 @@ fn check_kafka_setting(
     replication_factor: impl Fn() -> Result<u32, Refused>,
 ) -> Result<(), Refused> {
     let Some(name) = name.strip_prefix(KAFKA_PREFIX) else { return Ok(()) };
-    let replicas = replication_factor()?;
-    let checked = find_config(name).and_then(|config| config.check_stored_value(value, replicas));
-    checked.map_err(|message| Refused::new(Code::BadSetting, message))
+    // A name that Kafka does not know promises nothing.
+    let Ok(config) = find_config(name) else { return Ok(()) };
+    config.check_stored_value(value, replication_factor()?).map_err(|message| Refused::new(Code::BadSetting, message))
 }
 
 fn to_topic_created(output: CommandOutput) -> Result<api::TopicCreated, Refused> {

@@ -201,7 +201,9 @@ fn check_listener(path: &str, listener: &Listener, report: &mut ProblemReport<'_
             let message = format!("{bind} listens on all interfaces: set `advertised` to the address that clients use");
             report.add_for_key(&key("bind"), &message);
         }
-        Some(address) if address.is_wildcard() => check_advertised(&key("advertised"), address, report),
+        Some(address) if address.is_wildcard() && listener.protocol() != Protocol::Http => {
+            check_advertised(&key("advertised"), address, report);
+        }
         // A proxy exposes a loopback listener to the network, so it needs an authentication setting like any other.
         Some(address)
             if !is_exposed && !address.is_loopback() && !listener.anonymous && !listener.client_certificates =>

@@ -102,7 +102,7 @@ pub(crate) const TOPIC_CONFIGS: &[ConfigDef] = &[
     define_config("segment.index.bytes", ConfigType::Int, "10485760", ConfigMapping::StoredOnly),
     define_config("segment.jitter.ms", ConfigType::Long, "0", ConfigMapping::StoredOnly),
     define_config("segment.ms", ConfigType::Long, "604800000", ConfigMapping::StoredOnly),
-    define_config("unclean.leader.election.enable", ConfigType::Boolean, "false", ConfigMapping::DefaultOnly),
+    define_config("unclean.leader.election.enable", ConfigType::Boolean, "false", ConfigMapping::StoredOnly),
 ];
 
 /// Kafka's default for `max.message.bytes`, which tools send unchanged: 1 MiB plus 12 bytes for Kafka's log overhead.

@@ -2,7 +2,7 @@
 
 use crate::support::{self, Cluster};
 use rustix::process::Signal;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// Runs a command, and returns whether it succeeded and its JSON output.
 fn run_json(cluster: &Cluster, command: &str) -> (bool, Value) {
@@ -38,18 +38,24 @@ fn commands_and_health_routes_agree_while_nodes_freeze_one_after_the_other() {
         assert_eq!(http_status(&cluster, node, "/health/safe-to-stop"), Some(503));
     }
     wait_for_partition_state(&cluster, "under-replicated");
-    let (is_healthy, status) = run_json(&cluster, "cluster status");
-    assert_eq!((is_healthy, &status["under_replicated"]), (false, &json!(1)), "{status}");
-    let (is_safe, verdict) = run_json(&cluster, "cluster safe-to-stop 2");
-    assert_eq!((is_safe, &verdict["blockers"][0]["of"]), (false, &json!("orders/0")), "{verdict}");
-    assert_eq!(verdict["blockers"][0]["out_of_sync"][0]["reason"], "unreachable");
+    support::wait_until("the status counts the partition", || {
+        let (is_healthy, status) = run_json(&cluster, "cluster status");
+        (!is_healthy && status["under_replicated"] == 1).then_some(())
+    });
+    support::wait_until("node 3's replica keeps node 2 from stopping", || {
+        let (is_safe, verdict) = run_json(&cluster, "cluster safe-to-stop 2");
+        let blocker = verdict["blockers"].as_array()?.iter().find(|it| it["of"] == "orders/0")?;
+        (!is_safe && blocker["out_of_sync"][0]["reason"] == "unreachable").then_some(())
+    });
 
     cluster.node(2).signal(Signal::STOP);
     support::wait_until("node 1 is not ready", || http_status(&cluster, 1, "/health/ready").filter(|it| *it == 503));
     wait_for_partition_state(&cluster, "no quorum");
     assert_eq!(run_json(&cluster, "topic list").1[0]["leaderless"], 1);
-    let (_, status) = run_json(&cluster, "cluster status");
-    assert_eq!((&status["nodes"][0]["state"], &status["may_be_stale"]), (&json!("isolated"), &json!(true)), "{status}");
+    support::wait_until("node 1 reports that it is isolated", || {
+        let (_, status) = run_json(&cluster, "cluster status");
+        (status["nodes"][0]["state"] == "isolated" && status["may_be_stale"] == true).then_some(())
+    });
 
     cluster.node(2).signal(Signal::CONT);
     cluster.node(3).signal(Signal::CONT);

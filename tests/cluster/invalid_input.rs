@@ -386,12 +386,9 @@ fn node_rejects_malformed_frames_without_crashing_or_leaking_memory() {
         let twice = support::rss_kib(node.pid());
         eprintln!("{sent} malformed frames; RSS {before} -> {once} KiB, the same again -> {twice} KiB");
 
-        assert_eq!(
-            support::http_get(node.http, "/health/ready").map(|response| response.0),
-            Some(200),
-            "{}",
-            cluster.read_log(1)
-        );
+        support::wait_until("the node is ready", || {
+            support::http_get(node.http, "/health/ready").filter(|it| it.0 == 200)
+        });
         assert!(once < before + RSS_GROWTH_MAX_KIB, "RSS grew from {before} to {once} KiB");
         assert!(
             twice < once + RSS_SECOND_GROWTH_MAX_KIB,

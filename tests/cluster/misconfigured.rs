@@ -92,7 +92,9 @@ fn misconfigured_node_fails_to_start_and_reports_the_cause() {
     assert!(stderr.contains("/proc/other-data"), "{stderr}");
 
     // The running node, whose directory was contended, is unaffected.
-    assert_eq!(support::http_get(cluster.node(1).http, "/health/ready").map(|response| response.0), Some(200));
+    support::wait_until("node 1 is ready", || {
+        support::http_get(cluster.node(1).http, "/health/ready").filter(|it| it.0 == 200)
+    });
     assert!(good.contains("127.0.0.1"));
 }
 
@@ -173,6 +175,8 @@ fn peer_whose_id_differs_from_its_certificate_is_rejected() {
         client.producer().build().send(record).await.unwrap().await.unwrap();
     });
 
-    assert_eq!(support::http_get(cluster.node(1).http, "/health/ready").map(|response| response.0), Some(200));
+    support::wait_until("node 1 is ready", || {
+        support::http_get(cluster.node(1).http, "/health/ready").filter(|it| it.0 == 200)
+    });
     assert!(!cluster.read_log(1).contains("panicked"), "{}", cluster.read_log(1));
 }

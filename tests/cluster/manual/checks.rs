@@ -133,7 +133,11 @@ fn check_json_output(terminal: &Terminal) {
     assert_eq!(topics.as_array().unwrap().len(), 2, "{topics}");
 
     // The JSON has everything that the table shows.
-    let described = terminal.run_json("topic describe orders");
+    let described = support::wait_until("all offsets are known", || {
+        let described = terminal.run_json("topic describe orders");
+        let is_known = described["partitions"].as_array()?.iter().all(|p| p["high_watermark"].is_u64());
+        is_known.then_some(described)
+    });
     let ends = described["partitions"].as_array().unwrap().iter().map(|p| p["high_watermark"].as_u64().unwrap());
     assert_eq!(ends.sum::<u64>(), 1000, "{described}");
     let (table, _) = terminal.run("highwater topic describe orders");

@@ -29,6 +29,7 @@ impl Terminal {
 
     /// Builds a shell that stops at the first command of `script` that fails, even within a pipeline.
     pub(super) fn shell(&self, script: &str) -> Command {
+        let script = &script.lines().map(retry_cluster_status).collect::<Vec<_>>().join("\n");
         let path = format!("{}:{}", self.path("bin").display(), std::env::var("PATH").unwrap());
         let mut command = Command::new("bash");
         command.args(["-e", "-o", "pipefail", "-c", script]).current_dir(self.dir.path()).stdin(Stdio::null());
@@ -60,6 +61,15 @@ impl Terminal {
         let share_output = || output.as_file().try_clone().unwrap();
         let process = self.shell(script).stdout(share_output()).stderr(share_output()).spawn().unwrap();
         Running { process: ChildGuard(process), output }
+    }
+}
+
+/// Repeats a line that runs `cluster status`, which fails during an election or a slow disk sync on a busy host.
+fn retry_cluster_status(line: &str) -> String {
+    if line.starts_with("highwater ") && line.ends_with(" cluster status") {
+        format!("for n in $(seq 60); do out=$({line}) && break; [ $n -lt 60 ]; sleep 0.5; done; echo \"$out\"")
+    } else {
+        line.to_owned()
     }
 }
 

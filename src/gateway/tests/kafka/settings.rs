@@ -62,7 +62,6 @@ async fn config_that_would_be_ignored_with_harm_is_rejected_through_both_protoco
         for (name, value) in [
             ("cleanup.policy", "compact"),
             ("cleanup.policy", "compact,delete"),
-            ("cleanup.polcy", "compact"),
             ("remote.storage.enable", "true"),
             ("min.insync.replicas", "2"),
             ("message.timestamp.before.max.ms", "1h"),

@@ -242,28 +242,29 @@ fn replica_that_caught_up_from_a_snapshot_still_deduplicates_producer_retries() 
     let node_log = cluster.read_log(3).split_off(log_offset);
     assert!(node_log.contains("checkpoint installed"), "{node_log}");
 
-    // All replicas have a segment boundary at the same index, and their checkpoints there must be identical.
+    // Retention ends segments at different entries. Without it, all replicas get a boundary at the same index, and their
+    // checkpoints there must be identical.
+    cluster.run(&["topic", "alter", "orders", "--set", "retention.bytes=-1"]);
     let (index, bases) = support::wait_until("all nodes have the same checkpoint", || {
+        runtime.block_on(partition.produce(&cluster, 1, &large));
         let all = [1, 2, 3].map(|node| partition_files(&cluster.data_dir(node), ".base"));
         let index = all[2].keys().copied().find(|index| all.iter().all(|bases| bases.contains_key(index)))?;
         let read = |bases: &BTreeMap<u64, PathBuf>| fs::read(&bases[&index]).ok();
         Some((index, all.iter().map(read).collect::<Option<Vec<_>>>()?))
     });
     let state = |file: &[u8]| file[FILE_HEADER_BYTES..file.len() - FILE_TRAILER_BYTES].to_vec();
-    eprintln!("a checkpoint file of {} bytes; the log of node 3 begins at entry {index}", bases[0].len());
+    eprintln!("a checkpoint file of {} bytes at entry {index}", bases[0].len());
     let first = || partition_files(&cluster.data_dir(3), ".seg").keys().next().copied();
     assert!(
         index > INITIAL_RECORDS && first().is_none_or(|first| first > INITIAL_RECORDS),
         "node 3's first segment starts at {:?}",
         first()
     );
-    // The log start may have moved again, and each node removes files independently.
-    support::wait_until("node 3's log starts at the checkpoint", || {
-        first().is_none_or(|first| first >= index).then_some(())
-    });
     assert!(bases.iter().all(|base| state(base) == state(&bases[0])), "checkpoints differ");
 
     // A replica that installed the checkpoint knows the earlier producers and deduplicates their batches.
+    let ends = || runtime.block_on(partition.client.admin().list_offsets(&partition.name, Position::Latest)).unwrap();
+    let ends_before = ends();
     let started = Instant::now();
     let resent = runtime.block_on(partition.produce(&cluster, 3, &batches));
     for (n, (produced, original)) in resent.iter().zip(&originals).enumerate() {
@@ -271,7 +272,6 @@ fn replica_that_caught_up_from_a_snapshot_still_deduplicates_producer_retries() 
     }
     eprintln!("{} batches resent to node 3: {}", resent.len(), format_seconds(started.elapsed()));
 
-    let ends = runtime.block_on(partition.client.admin().list_offsets(&partition.name, Position::Latest)).unwrap();
-    assert_eq!(ends, BTreeMap::from([(0, *end)]), "no duplicate was appended");
+    assert_eq!(ends(), ends_before, "no duplicate was appended");
     assert_eq!(resent.len(), PRODUCERS as usize);
 }

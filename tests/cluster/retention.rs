@@ -21,6 +21,8 @@ check_ms = 1_000
 const SEGMENT_BYTES: u64 = 2 << 20;
 const RETENTION_BYTES: u64 = 6 << 20;
 const RECORD_BYTES: usize = 16 << 10;
+/// Headers and alignment, which count towards the retention size.
+const RECORD_OVERHEAD_BYTES_MAX: u64 = 1 << 10;
 const RECORDS: u64 = 2_048;
 
 /// Bytes in the segments of a node's partitions.
@@ -95,7 +97,8 @@ fn retention_by_size_and_age_deletes_segments_on_every_node() {
     cluster.wait_until_ready();
     let first = runtime.block_on(verify_remaining(&client, &name));
     eprintln!("{} of {RECORDS} records remain, {:?} bytes of segments", RECORDS - first, bytes());
-    assert!(first > 0 && (RECORDS - first) * RECORD_BYTES as u64 >= RETENTION_BYTES, "the log starts at {first}");
+    let stored_bytes_max = (RECORDS - first) * (RECORD_BYTES as u64 + RECORD_OVERHEAD_BYTES_MAX);
+    assert!(first > 0 && stored_bytes_max >= RETENTION_BYTES, "the log starts at {first}");
     support::wait_until("the segments stay deleted", || is_within_limit().then_some(()));
 
     cluster.run(&["topic", "delete", "many"]);

@@ -77,8 +77,8 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the Raft group of the partition whose last entry has the latest stamp, and that stamp in milliseconds since 1970, if the stamp
-/// is ahead of `now_ms` by more than the allowed clock skew.
+/// Returns the Raft group of the partition whose last entry has the latest stamp, and that stamp in milliseconds since
+/// 1970, if the stamp is ahead of `now_ms` by more than the allowed clock skew.
 fn find_future_timestamp(manager: &ReplicaManager, now_ms: u64) -> Option<(GroupId, u64)> {
     let handles = manager.hosted_replicas().into_values().filter_map(|hosted| hosted.handle);
     let latest = handles

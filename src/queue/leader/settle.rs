@@ -63,7 +63,7 @@ impl Queue {
                     self.unlogged.push_back((turn.now, offset, offset + 1));
                 }
             }
-            // Whoever holds an earlier leader's lease is the active connection of mode `failover`.
+            // In mode `failover`, the connection that holds an earlier leader's lease is the active one.
             self.activate(cursor, owner);
         }
         Ok((claimed.first..claimed.end).collect())

@@ -26,7 +26,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use highwater_util::{Backoff, Bug};
 use parking_lot::Mutex;
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     sync::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
@@ -363,10 +363,14 @@ impl Cluster {
             return Ok(topic);
         }
 
+        // A lone lookup asks for its topic only, so that its cost does not grow with the number of known topics.
+        // Concurrent lookups and retries share the refresher's requests.
+        let mut is_alone = lock(&self.cache).pending_lookups.is_empty();
         let _guard = LookupGuard::new(self, name);
         let started = clock::now();
         loop {
-            let refreshed = self.refresh().await;
+            let refreshed =
+                if std::mem::take(&mut is_alone) { self.fetch_topic(name).await } else { self.refresh().await };
             if let Some(topic) = self.cached_topic(name) {
                 return Ok(topic);
             }
@@ -587,18 +591,24 @@ impl Cluster {
 
     /// Merges a node's metadata into the cached view; returns whether any of it was new.
     pub(super) fn merge_metadata(&self, from: NodeId, response: MetadataAnswer, requested: &[TopicName]) -> bool {
+        lock(&self.cache).change_counts.insert(from, response.change_count);
+        self.merge_topics(response, requested)
+    }
+
+    /// Like [`merge_metadata`](Self::merge_metadata), for a response that may lack changes of other known topics.
+    pub(super) fn merge_topics(&self, response: MetadataAnswer, requested: &[TopicName]) -> bool {
         Counters::increment(&self.counters.metadata_answers);
         let mut leader_changes = 0;
 
         let (changed, nodes) = {
             let mut cache = lock(&self.cache);
-            cache.change_counts.insert(from, response.change_count);
             let is_current = response.version >= cache.version;
             let mut changed = response.version > cache.version;
             if is_current {
                 cache.version = response.version;
                 cache.nodes = response.nodes.into_iter().map(|n| (n.node, n.address)).collect();
-                for deleted in requested.iter().filter(|name| !response.topics.iter().any(|t| t.name == **name)) {
+                let existing: HashSet<_> = response.topics.iter().map(|topic| &topic.name).collect();
+                for deleted in requested.iter().filter(|name| !existing.contains(name)) {
                     changed |= cache.remove_topic(deleted);
                 }
             }
@@ -648,6 +658,7 @@ impl Cluster {
         };
 
         self.pool.set_addresses(&nodes);
+        self.pool.retain_nodes(&nodes);
         Counters::add(&self.counters.leader_changes, leader_changes);
         if changed {
             self.changed.send_modify(|n| *n += 1);

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     api::{Message, Metadata},
     clock,
-    types::NodeId,
+    types::{NodeId, TopicName},
 };
 use futures_util::future::FutureExt as _;
 use highwater_util::Backoff;
@@ -87,6 +87,17 @@ impl Cluster {
             return Err(unexpected_response(&format!("node {node}"), "Metadata", &response.message));
         };
         Ok((node, self.merge_metadata(node, response, &topics)))
+    }
+
+    /// Fetches the metadata of one topic, without waiting for the refresher.
+    pub(super) async fn fetch_topic(&self, name: &TopicName) -> Result<(), RequestError> {
+        let request = |_: &RequestTarget| Metadata { topics: Some(vec![name.clone()]), ..Metadata::default() }.into();
+        let (connection, response) = self.call_hedged(self.targets(), HEDGE_DELAY, request).await?;
+        let Message::MetadataAnswer(response) = response.message else {
+            return Err(unexpected_response(&format!("node {}", connection.node()), "Metadata", &response.message));
+        };
+        self.merge_topics(response, &[]);
+        Ok(())
     }
 }
 

@@ -292,3 +292,16 @@ async fn listing_consumer_groups_waits_for_unresponsive_nodes_concurrently() {
     client.admin().groups().await.unwrap_err();
     assert!(started.elapsed() < Duration::from_secs(11), "{:?}", started.elapsed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn client_looks_up_one_topic_after_another_without_waiting_between_them() {
+    let cluster = FakeCluster::new(3);
+    let client = cluster.client().await;
+    let topics: Vec<_> = (0..200).map(|n| cluster.create_topic(&format!("topic-{n}"), 1)).collect();
+
+    let started = Instant::now();
+    for topic in &topics {
+        client.inner.cluster.topic(topic).await.unwrap();
+    }
+    assert!(started.elapsed() < SHORT_WAIT, "{:?}", started.elapsed());
+}

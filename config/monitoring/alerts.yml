@@ -56,7 +56,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The controller cannot commit"
-          description: "Topics cannot be changed and producers cannot start until a majority of the seed nodes is back."
+          description: "Topics cannot be changed and producers cannot start until a majority of the voters is back."
 
       - alert: HighwaterCoordinatorsLeaderless
         expr: |
@@ -66,7 +66,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $value }} consumer group coordinators cannot commit"
-          description: "Their consumer groups cannot join or commit offsets until a majority of the seed nodes is back."
+          description: "Their consumer groups cannot join or commit offsets until a majority of the voters is back."
 
       - alert: HighwaterPartitionsUnderReplicated
         expr: |
@@ -95,6 +95,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} damaged or failed replicas"
           description: "`highwater cluster status` shows the progress of the repair."
+
+      - alert: HighwaterMovesStalled
+        expr: |
+          max by (job) (highwater_moves_stalled
+            unless on (job, instance) (highwater_isolated + highwater_disk_stalled > 0)) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} moves of replicas make no progress"
+          description: "`highwater cluster moves` names what each move waits for."
 
       - alert: HighwaterLeadersUnstable
         expr: increase(highwater_leaderships_won_total[10m]) > 3 * (highwater_partitions_hosted + 1)

@@ -81,6 +81,10 @@ fn check_cluster(config: &Config, report: &mut ProblemReport<'_>) {
         );
     }
 
+    if !matches!(cluster.voters, 3 | 5) {
+        report.add_for_key("cluster.voters", "voters must be 3 (tolerates one failure) or 5 (tolerates two)");
+    }
+
     let mut ids = BTreeMap::new();
     let mut addresses: BTreeMap<&Address, usize> = BTreeMap::new();
     for (i, seed) in cluster.seeds.iter().enumerate() {

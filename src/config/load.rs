@@ -1,6 +1,6 @@
-//! Reads a [`Config`] from text, and reports every problem with its line.
+//! Reads a [`Config`] from text and variables, and reports every problem with its line or variable.
 
-use super::{Config, Listener, Listeners, Protocol, Seed, TlsMode, check};
+use super::{Config, Listener, Listeners, Protocol, Seed, TlsMode, Variables, check};
 use crate::advice::Advice;
 use serde::de::IntoDeserializer;
 use std::{collections::BTreeMap, fmt, ops::Range, path::Path};
@@ -9,9 +9,9 @@ use toml::{Spanned, de::DeTable, de::DeValue};
 /// An error found in a config file, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Path of the file.
+    /// Path of the file, or name of the environment variable.
     pub file: String,
-    /// Line, from 1; `None` when the file could not be read.
+    /// Line, from 1; `None` for a variable, and when the file could not be read.
     pub line: Option<usize>,
     /// Description of the problem, with what to do.
     pub message: String,
@@ -48,8 +48,15 @@ impl Advice for Problems {
 }
 
 impl Config {
-    /// Reads and checks a file.
+    /// Reads and checks a file. The environment has no effect on the result.
     pub fn load(path: &Path) -> Result<Self, Problems> {
+        Self::load_with_variables(Some(path), &Variables::default())
+    }
+
+    /// Reads a file, overrides its keys with `variables`, and checks the result. Without a file, the variables override
+    /// the defaults.
+    pub fn load_with_variables(path: Option<&Path>, variables: &Variables) -> Result<Self, Problems> {
+        let Some(path) = path else { return ProblemReport::new(None).read("environment", variables) };
         let name = path.display().to_string();
         let problem = |line, message| Problems(vec![Problem { file: name.clone(), line, message }]);
         let bytes = std::fs::read(path).map_err(|error| {
@@ -62,13 +69,13 @@ impl Config {
             )
         })?;
         let text = decode_text(&bytes).map_err(|(line, message)| problem(line, message))?;
-        Self::parse(text, &name)
+        Self::parse_with_variables(text, &name, variables)
     }
 
     /// Validates a config that was built in code: returns the problems for which [`parse`](Self::parse) would reject
     /// it.
     pub fn problems(&self) -> Vec<String> {
-        let mut report = ProblemReport { text: "", problems: Vec::new(), key_spans: BTreeMap::new() };
+        let mut report = ProblemReport::new(None);
         check::check(self, &mut report);
         report.problems.into_iter().map(|(_, message)| message).collect()
     }
@@ -86,30 +93,12 @@ impl Config {
 
     /// Parses and validates the text of a config file; `name` is the file name that problems are reported under.
     pub fn parse(text: &str, name: &str) -> Result<Self, Problems> {
-        let mut report = ProblemReport { text, problems: Vec::new(), key_spans: BTreeMap::new() };
-        let (table, errors) = DeTable::parse_recoverable(text);
-        for error in &errors {
-            let hint = error.span().and_then(|span| describe_lookalike(text, span.start)).unwrap_or_default();
-            report.add_at_span(error.span(), &format!("{}{hint}", error.message().trim_end()));
-        }
-        collect_table_spans(&mut report.key_spans, "", table.get_ref());
+        Self::parse_with_variables(text, name, &Variables::default())
+    }
 
-        let mut config = None;
-        if errors.is_empty() {
-            let mut unknown_keys = Vec::new();
-            let spanned = Spanned::new(table.span(), DeValue::Table(table.into_inner()));
-            match serde_ignored::deserialize(spanned.into_deserializer(), |path| unknown_keys.push(path.to_string())) {
-                Ok(parsed) => config = Some(parsed),
-                Err(error) => report.add_at_span(error.span(), &describe_error(&error)),
-            }
-            let known = KnownKeys::new();
-            unknown_keys.iter().for_each(|path| report.add_for_key(path, &known.describe_unknown(path)));
-        }
-
-        if let Some(config) = &config {
-            check::check(config, &mut report);
-        }
-        report.finish(name, config)
+    /// Like [`parse`](Self::parse), with `variables` overriding the keys of the text.
+    pub fn parse_with_variables(text: &str, name: &str, variables: &Variables) -> Result<Self, Problems> {
+        ProblemReport::new(Some(text)).read(name, variables)
     }
 
     /// Creates a config in which every key has a value, even the optional ones. Serialized, it lists all keys that a
@@ -140,7 +129,7 @@ impl Config {
 }
 
 /// Decodes a file's bytes as UTF-8 text. The error has the offending line, if known, and a message.
-fn decode_text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
+pub(crate) fn decode_text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
     let error = match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => return Ok(text),
         Ok(_) => None,
@@ -160,7 +149,7 @@ fn decode_text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
 
 /// Returns a hint if the line at byte `position` has a character that looks like a space or a quote but is none in
 /// TOML. Text that was copied from a web page or a word processor often has them.
-fn describe_lookalike(text: &str, position: usize) -> Option<String> {
+pub(crate) fn describe_lookalike(text: &str, position: usize) -> Option<String> {
     let line_start = text.get(..position)?.rfind('\n').map_or(0, |end| end + 1);
     text[line_start..].lines().next()?.chars().find_map(|c| {
         let what = match c {
@@ -203,43 +192,110 @@ fn describe_unknown_variant(what: &str, value: &str, known: &str) -> String {
     format!("unknown {what} {value:?}, expected {} or {last}{suggestion}", expected.join(", "))
 }
 
+/// The source of a problem.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Location {
+    Line(usize),
+    Variable(String),
+}
+
 /// Problems found so far, and the text that they are in.
 pub(super) struct ProblemReport<'a> {
-    text: &'a str,
-    problems: Vec<(usize, String)>,
+    /// The text of the file, if there is one.
+    text: Option<&'a str>,
+    /// Names of the variables that were applied. Each has a position after the end of the text.
+    variables: Vec<String>,
+    problems: Vec<(Location, String)>,
     /// Byte range of each key in the text, by the key's path (`cluster.seeds.0.id`).
     key_spans: BTreeMap<String, Range<usize>>,
 }
 
-impl ProblemReport<'_> {
-    /// Reports a problem at the line of the key `path`; if the file lacks that key, at the line of the nearest
-    /// enclosing table.
+impl<'a> ProblemReport<'a> {
+    pub(super) fn new(text: Option<&'a str>) -> Self {
+        Self { text, variables: Vec::new(), problems: Vec::new(), key_spans: BTreeMap::new() }
+    }
+
+    /// Returns the checked config, or all problems; `name` is that of the file.
+    fn read(mut self, name: &str, variables: &Variables) -> Result<Config, Problems> {
+        let config = self.deserialize(variables);
+        if let Some(config) = &config {
+            check::check(config, &mut self);
+        }
+        if let Some(config) = config.filter(|_| self.problems.is_empty()) {
+            return Ok(config);
+        }
+
+        self.problems.sort();
+        let problem = |(location, message)| match location {
+            Location::Line(line) => Problem { file: name.into(), line: self.text.and(Some(line)), message },
+            Location::Variable(variable) => Problem { file: variable, line: None, message },
+        };
+        Err(Problems(self.problems.into_iter().map(problem).collect()))
+    }
+
+    /// Builds a config from the text and the variables, and reports syntax errors, wrong types and unknown keys.
+    pub(super) fn deserialize(&mut self, variables: &Variables) -> Option<Config> {
+        let text = self.text.unwrap_or_default();
+        let (table, errors) = DeTable::parse_recoverable(text);
+        for error in &errors {
+            let hint = error.span().and_then(|span| describe_lookalike(text, span.start)).unwrap_or_default();
+            self.add_at_span(error.span(), &format!("{}{hint}", error.message().trim_end()));
+        }
+        if !errors.is_empty() {
+            return None;
+        }
+
+        let mut root = Spanned::new(table.span(), DeValue::Table(table.into_inner()));
+        variables.apply(root.get_mut(), self);
+        collect_table_spans(&mut self.key_spans, "", root.get_ref().as_table()?);
+
+        let mut unknown_keys = Vec::new();
+        let config = serde_ignored::deserialize(root.into_deserializer(), |path| unknown_keys.push(path.to_string()));
+        let known = KnownKeys::new();
+        unknown_keys.iter().for_each(|path| self.add_for_key(path, &known.describe_unknown(path)));
+        config.inspect_err(|error| self.add_at_span(error.span(), &describe_error(error))).ok()
+    }
+
+    /// Returns a span that stands for this variable: problems within it are reported under the variable's name.
+    pub(super) fn span_for_variable(&mut self, name: &str) -> Range<usize> {
+        self.variables.push(name.to_owned());
+        let position = self.text.map_or(0, str::len) + self.variables.len();
+        position..position
+    }
+
+    /// Reports a problem at the line or variable that sets the key `path`; if none does, at that of the nearest
+    /// enclosing table. Without a file, it is reported for the variable that would set the key.
     pub(super) fn add_for_key(&mut self, path: &str, message: &str) {
-        let mut path = path;
+        let mut enclosing = path;
         let span = loop {
-            match (self.key_spans.get(path), path.rsplit_once('.')) {
+            match (self.key_spans.get(enclosing), enclosing.rsplit_once('.')) {
                 (Some(span), _) => break Some(span.clone()),
-                (None, Some((parent, _))) => path = parent,
+                (None, Some((parent, _))) => enclosing = parent,
                 (None, None) => break None,
             }
         };
-        self.add_at_span(span, message);
+
+        let location = match self.locate(span) {
+            Location::Line(_) if self.text.is_none() => Location::Variable(Variables::name_for(path)),
+            location => location,
+        };
+        self.add(location, message);
     }
 
-    fn add_at_span(&mut self, span: Option<Range<usize>>, message: &str) {
-        let start = span.map_or(0, |span| span.start).min(self.text.len());
-        let line = 1 + self.text.as_bytes()[..start].iter().filter(|byte| **byte == b'\n').count();
-        self.problems.push((line, message.trim_end().replace('\n', ", ")));
+    pub(super) fn add_at_span(&mut self, span: Option<Range<usize>>, message: &str) {
+        self.add(self.locate(span), message);
     }
 
-    fn finish(mut self, name: &str, config: Option<Config>) -> Result<Config, Problems> {
-        match config {
-            Some(config) if self.problems.is_empty() => Ok(config),
-            _ => {
-                self.problems.sort();
-                let problem = |(line, message)| Problem { file: name.into(), line: Some(line), message };
-                Err(Problems(self.problems.into_iter().map(problem).collect()))
-            }
+    fn add(&mut self, location: Location, message: &str) {
+        self.problems.push((location, message.trim_end().replace('\n', ", ")));
+    }
+
+    fn locate(&self, span: Option<Range<usize>>) -> Location {
+        let text = self.text.unwrap_or_default();
+        let start = span.map_or(0, |span| span.start);
+        match start.checked_sub(text.len() + 1).and_then(|index| self.variables.get(index)) {
+            Some(variable) => Location::Variable(variable.clone()),
+            None => Location::Line(1 + text.bytes().take(start).filter(|byte| *byte == b'\n').count()),
         }
     }
 }

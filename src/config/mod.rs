@@ -16,7 +16,7 @@
 //! - Once syntax and types are right, all problems of a file are found at once, each with its line;
 //!   an unknown key is a problem, never ignored.
 //!
-//! Relative paths are relative to the directory in which the node is started.
+//! [`Variables`] override the keys of a file. Relative paths are relative to the directory in which the node is started.
 
 mod address;
 mod check;
@@ -24,10 +24,14 @@ mod listener;
 mod load;
 #[cfg(test)]
 mod tests;
+mod variables;
 
 pub use address::Address;
 pub use listener::{Listener, ListenerKind, Protocol, TlsMode};
 pub use load::{Problem, Problems};
+#[cfg(feature = "cli")]
+pub(crate) use load::{decode_text, describe_lookalike};
+pub use variables::Variables;
 
 #[doc(hidden)]
 pub use crate::released::config::*;
@@ -66,17 +70,20 @@ pub struct Config {
     pub groups: Groups,
 }
 
-/// `[cluster]`: identical on all nodes, which compare it by [`digest`](Self::digest) before they bootstrap the cluster.
+/// `[cluster]`: identical on the seeds, which compare it by [`digest`](Self::digest) before they bootstrap the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Cluster {
     /// Name of the cluster; certificates carry it.
     pub name: String,
-    /// Nodes that bootstrap the cluster and are the first voters of its controller. Other nodes join later and list the
-    /// same seeds.
+    /// Nodes that bootstrap the cluster and are the first voters of its controller; they must all have the same list. A
+    /// node that joins later may list any running nodes.
     pub seeds: Vec<Seed>,
     /// Number of coordinators (Raft groups) that share the consumer groups between them.
     pub home_groups: u64,
+    /// Number of voters that the controller and each coordinator grow to when there are enough nodes: 3 or 5. Lowering
+    /// it does not shrink them.
+    pub voters: u32,
 }
 
 /// Node that bootstraps the cluster together with the other seeds.
@@ -112,8 +119,8 @@ pub struct Node {
     pub control_advertised: Option<Address>,
     /// Time that a stopping node waits for its clients, in milliseconds.
     pub drain_ms: u64,
-    /// Rack or zone of the node; empty for none. Kafka consumers with the same `client.rack` read from this node's
-    /// replicas.
+    /// Rack or zone of the node; empty for none. A partition's replicas are spread over racks, and Kafka consumers with
+    /// the same `client.rack` read from this node's replicas.
     pub rack: String,
 }
 
@@ -262,7 +269,7 @@ impl Default for Cluster {
             peer: loopback(limits::PORT_PEER).into(),
             control: loopback(limits::PORT_CONTROL).into(),
         };
-        Self { name: "highwater".into(), seeds: vec![seed], home_groups: limits::COORDINATORS_MAX }
+        Self { name: "highwater".into(), seeds: vec![seed], home_groups: limits::COORDINATORS_MAX, voters: 3 }
     }
 }
 
@@ -451,8 +458,8 @@ impl Cluster {
         self.seeds.len() == 1 && self.seeds[0].id == node
     }
 
-    /// Returns a hash of the section that ignores the order of the seeds; nodes with equal hashes are configured for
-    /// the same cluster. It detects mistakes, not attacks: nodes authenticate by certificate.
+    /// Returns a hash of the section that ignores `voters` and the order of the seeds; nodes with equal hashes are
+    /// configured for the same cluster. It detects mistakes, not attacks: nodes authenticate by certificate.
     pub fn digest(&self) -> u64 {
         let mut seeds: Vec<_> = self.seeds.iter().collect();
         seeds.sort_by_key(|seed| seed.id);

@@ -62,7 +62,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("chaos", "types clock advice limits batch filter config tls api wire client cli"),
 ];
 /// Subcommands that start nodes or create their files.
-const CLI_MODULES_USING_NODE: &[&str] = &["serve", "dev", "cert", "config"];
+const CLI_MODULES_USING_NODE: &[&str] = &["serve", "dev", "cert", "config", "doctor"];
 /// Modules that may use highwater-raft.
 const MODULES_USING_RAFT: &[&str] =
     &["advice", "replica", "controller", "partition", "queue", "consumer_group", "peer", "node", "testing"];
@@ -115,6 +115,8 @@ fn check_layering(file: &str, path: &[&str]) -> Option<&'static str> {
     let starts_nodes = own_module == "cli" && CLI_MODULES_USING_NODE.contains(&submodule);
     let is_allowed = match *path {
         ["crate", "node" | "config", ..] if starts_nodes => true,
+        // `doctor` compares a machine with what a node requests of it.
+        ["crate", "quota" | "wire", ..] if starts_nodes && submodule == "doctor" => true,
         ["crate", used, ..] => {
             used == own_module || contains_word(allowed, used) || (layer(used).is_none() && used != "testing")
         }

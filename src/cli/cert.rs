@@ -33,7 +33,7 @@ pub(super) enum Command {
         )]
         nodes: Vec<u32>,
         /// Host name or IP address that clients use to reach the node (localhost and 127.0.0.1 are always included);
-        /// can be repeated, and applies to every --node
+        /// can be repeated, and applies to every --node, with {id} replaced by its id
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
     },
@@ -54,6 +54,9 @@ pub(super) enum Command {
         certificates: Vec<PathBuf>,
     },
 }
+
+/// Stands for the node's id in `--host`.
+const ID_PLACEHOLDER: &str = "{id}";
 
 /// The cluster name in the config files that come with the program.
 const CLUSTER_NAME_DEFAULT: &str = "highwater";
@@ -114,6 +117,7 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
             let authority = Authority::read(&place.out, &place.cluster_name, now_ms)?;
             shared_hosts_warning(&nodes, &hosts).into_iter().for_each(output::eprint_line);
             for node in nodes {
+                let hosts: Vec<_> = hosts.iter().map(|host| host.replace(ID_PLACEHOLDER, &node.to_string())).collect();
                 let issued = authority.issue_node(NodeId(node), &hosts, place.validity_days_or(FOR_DAYS_DEFAULT))?;
                 created.push(CertFiles::from(issued.write(&place.out, &format!("node-{node}"))?));
                 super::output::eprint_line(format!(
@@ -137,10 +141,12 @@ fn execute(command: Command) -> Result<Vec<CertFiles>, TlsError> {
 
 /// Returns a warning if there are fewer hosts than nodes, which is right only for nodes that share a machine.
 fn shared_hosts_warning(nodes: &[u32], hosts: &[String]) -> Option<String> {
-    (1..nodes.len()).contains(&hosts.len()).then(|| {
+    let is_shared = !hosts.iter().any(|host| host.contains(ID_PLACEHOLDER));
+    (is_shared && (1..nodes.len()).contains(&hosts.len())).then(|| {
         format!(
             "warning: all {} certificates are valid only for {}; clients reject a node that advertises another host. \
-             For nodes on different machines, run this command once per node, with its own --host",
+             For nodes on different machines, run this command once per node with its \
+             own --host, or put {ID_PLACEHOLDER} in the name",
             nodes.len(),
             hosts.join(" and ")
         )
@@ -245,6 +251,7 @@ mod tests {
         assert_eq!(shared_hosts_warning(&[1], &hosts[..1]), None);
         assert_eq!(shared_hosts_warning(&[1, 2], &hosts), None);
         assert_eq!(shared_hosts_warning(&[1, 2, 3], &[]), None);
+        assert_eq!(shared_hosts_warning(&[1, 2, 3], &["broker-{id}".to_owned()]), None);
     }
 
     #[test]

@@ -34,6 +34,9 @@ pub(super) fn run(context: CommandContext, mut args: real::Args) -> anyhow::Resu
 }
 
 fn usage_error(context: &CommandContext, args: &real::Args) -> Option<&'static str> {
+    if context.target != Default::default() {
+        return Some("--server and --ca do not apply, because the nodes must run on this machine; use --cluster FILE");
+    }
     if args.scenario.is_some() {
         return context.cluster.is_some().then_some("a scenario starts its own nodes; omit the scenario or --cluster");
     }

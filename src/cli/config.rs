@@ -1,11 +1,15 @@
 //! `highwater config`: checks a config file, and reads config files for the other commands.
 
+mod node;
+
+pub(super) use crate::config::{decode_text, describe_lookalike};
+
 use super::{
     find::{ClusterFile, ClusterNode},
     output::OutputFormat,
 };
 use crate::{
-    config::{Address, Config, Listener, Problems, Protocol, TlsMode},
+    config::{Address, Cluster, Config, Listener, Protocol, TlsMode, Variables},
     limits,
     tls::Certificate,
     types::NodeId,
@@ -13,7 +17,7 @@ use crate::{
 use anyhow::{Context as _, bail};
 use std::{
     collections::BTreeSet,
-    net::SocketAddr,
+    net::{Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -21,12 +25,16 @@ use std::{
 /// Subcommands of `highwater config`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Validate config files and report problems by line; exits with 1 if there are any
+    /// Validate config files and HIGHWATER__SECTION__KEY variables; exits with 1 if there are problems
     Check {
-        /// Config files to check
-        #[arg(required = true)]
+        /// Config files to check; without any, the variables alone are checked
         files: Vec<PathBuf>,
+        /// Print the config that a node would run with: the defaults, overridden by the file and the variables
+        #[arg(long)]
+        effective: bool,
     },
+    /// Print the config file for another node of a cluster, derived from an existing one
+    Node(node::Args),
     /// Print a config file that documents every key and its default
     Template,
 }
@@ -35,7 +43,7 @@ pub(super) enum Command {
 const DEV_FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// The result of checking a file.
-#[derive(serde::Serialize)]
+#[derive(Default, serde::Serialize)]
 struct CheckResult {
     file: PathBuf,
     node: Option<u32>,
@@ -45,13 +53,18 @@ struct CheckResult {
     /// Warnings about settings that are allowed but seldom intended.
     #[serde(rename = "remarks")]
     warnings: Vec<String>,
+    /// The names of the environment variables that override the file.
+    variables: Vec<String>,
+    /// The valid config, with `--effective`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    effective: Option<Config>,
 }
 
 /// Returns the warnings for a valid file, given the valid files checked before it.
 fn collect_warnings(file: &Path, config: &Config, earlier: &[(PathBuf, Config)]) -> Vec<String> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
-    let missing_id =
-        (!Config::sets_node_id(&text)).then(|| "node id is not set and defaults to 1; set `id` in [node]".to_owned());
+    let has_id = Config::sets_node_id(&text) || std::env::var_os("HIGHWATER__NODE__ID").is_some();
+    let missing_id = (!has_id).then(|| "node id is not set and defaults to 1; set `id` in [node]".to_owned());
     let mismatches = certificate_mismatches(config, TlsMode::Optional);
     missing_id.into_iter().chain(config.warnings()).chain(mismatches).chain(find_conflicts(config, earlier)).collect()
 }
@@ -81,7 +94,11 @@ fn find_conflicts(config: &Config, earlier: &[(PathBuf, Config)]) -> Vec<String>
             conflicts.push(format!("node id {} is also used by {file}; give each node a unique id", config.node.id));
         }
 
-        let sections = [("cluster", other.cluster != config.cluster), ("raft", other.raft != config.raft)];
+        // A node that joins later may list other seeds.
+        let is_seed = |config: &Config| config.cluster.seeds.iter().any(|seed| seed.id == config.node.id);
+        let seeds = if is_seed(config) && is_seed(other) { &other.cluster.seeds } else { &config.cluster.seeds };
+        let other_cluster = Cluster { seeds: seeds.clone(), ..other.cluster.clone() };
+        let sections = [("cluster", other_cluster != config.cluster), ("raft", other.raft != config.raft)];
         let differing = sections.iter().filter(|(_, differs)| *differs);
         conflicts.extend(
             differing.map(|(name, _)| format!("[{name}] differs from {file}; it must be the same on all nodes")),
@@ -98,64 +115,109 @@ fn find_conflicts(config: &Config, earlier: &[(PathBuf, Config)]) -> Vec<String>
 
 pub(super) fn run(output: OutputFormat, command: Command) -> anyhow::Result<ExitCode> {
     match command {
-        Command::Check { files } => check(output, files),
+        Command::Check { files, effective } => check(output, &files, effective),
+        Command::Node(args) => {
+            let config = node::derive(&load(&args.from)?, &args)?;
+            output.print_value(&config, || config.to_toml().trim_end().to_owned()).map(|()| ExitCode::SUCCESS)
+        }
         Command::Template => super::output::print_line(include_str!("../../config/highwater.toml").trim_end())
             .map(|()| ExitCode::SUCCESS),
     }
 }
 
-fn check(output: OutputFormat, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> {
+fn check(output: OutputFormat, files: &[PathBuf], shows_effective: bool) -> anyhow::Result<ExitCode> {
+    let variables = Variables::from_environment();
+    if files.is_empty() && variables.is_empty() {
+        bail!("nothing to check; specify a config file, or set HIGHWATER__SECTION__KEY variables");
+    }
+
     let mut valid = Vec::new();
     let mut results = Vec::new();
-    for file in files {
-        results.push(match Config::load(&file) {
+    for path in files.iter().map(|file| Some(file.as_path())).chain(files.is_empty().then_some(None)) {
+        let file = path.unwrap_or(Path::new("environment"));
+        let mut result = CheckResult { file: file.to_owned(), ..CheckResult::default() };
+        result.variables.extend(variables.names().map(str::to_owned));
+        match Config::load_with_variables(path, &variables) {
             Ok(config) => {
                 let mismatches = certificate_mismatches(&config, TlsMode::Required);
-                let problems = mismatches.iter().map(|problem| format!("{}: {problem}", file.display())).collect();
-                let warnings = collect_warnings(&file, &config, &valid);
-                let node = Some(config.node.id.0);
-                let cluster = Some(config.cluster.name.clone());
-                valid.push((file.clone(), config));
-                CheckResult { file, node, cluster, problems, warnings }
+                result.problems = mismatches.iter().map(|problem| format!("{}: {problem}", file.display())).collect();
+                result.warnings = collect_warnings(file, &config, &valid);
+                result.node = Some(config.node.id.0);
+                result.cluster = Some(config.cluster.name.clone());
+                result.effective = shows_effective.then(|| config.clone());
+                valid.push((file.to_owned(), config));
             }
-            Err(problems) => {
-                let problems = problems.to_string().lines().map(str::to_owned).collect();
-                CheckResult { file, node: None, cluster: None, problems, warnings: Vec::new() }
-            }
-        });
-    }
-
-    if output == OutputFormat::Json {
-        output.print_value(&results, String::new)?;
-    } else {
-        for CheckResult { file, node, cluster, problems, warnings } in &results {
-            if let (Some(node), Some(cluster), true) = (node, cluster, problems.is_empty()) {
-                let verdict = match warnings.len() {
-                    0 => "no problems".into(),
-                    count => super::output::pluralize(count as u64, "warning"),
-                };
-                super::output::print_line(format!(
-                    "{}: node {node} of cluster {cluster:?}, {verdict}",
-                    file.display()
-                ))?;
-            }
-            problems.iter().for_each(super::output::eprint_line);
-            warnings.iter().for_each(|warning| super::output::eprint_line(format!("{}: {warning}", file.display())));
+            Err(problems) => result.problems = problems.to_string().lines().map(str::to_owned).collect(),
         }
+        results.push(result);
     }
 
+    match output {
+        OutputFormat::Json => output.print_value(&results, String::new)?,
+        OutputFormat::Table => results.iter().try_for_each(print_result)?,
+    }
     Ok(if results.iter().all(|result| result.problems.is_empty()) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Reads and checks a config file.
+fn print_result(result: &CheckResult) -> anyhow::Result<()> {
+    let CheckResult { file, node, cluster, problems, warnings, variables, effective } = result;
+    let file = file.display();
+    if let (Some(node), Some(cluster), true) = (node, cluster, problems.is_empty()) {
+        let verdict = match warnings.len() {
+            0 => "no problems".into(),
+            count => super::output::pluralize(count as u64, "warning"),
+        };
+        let summary = format!("{file}: node {node} of cluster {cluster:?}, {verdict}");
+        let mut lines = std::iter::once(summary).chain(variables.iter().map(|name| format!("  with {name}")));
+
+        // With the summary as a comment, the output is itself a config file.
+        let prefix = if effective.is_some() { "# " } else { "" };
+        lines.try_for_each(|line| super::output::print_line(format!("{prefix}{line}")))?;
+        effective.iter().try_for_each(|config| super::output::print_line(config.to_toml().trim_end()))?;
+    }
+
+    problems.iter().for_each(super::output::eprint_line);
+    warnings.iter().for_each(|warning| super::output::eprint_line(format!("{file}: {warning}")));
+    Ok(())
+}
+
+/// Reads and checks a config file, as it is written.
 pub(super) fn load(path: &Path) -> anyhow::Result<Config> {
-    Config::load(path).map_err(|problems: Problems| anyhow::anyhow!("{problems}"))
+    Ok(Config::load(path)?)
+}
+
+/// Reads and checks the config of a node in this environment: the file, overridden by the variables.
+pub(super) fn load_with_environment(path: Option<&Path>) -> anyhow::Result<Config> {
+    let variables = Variables::from_environment();
+    if path.is_none() && variables.is_empty() {
+        bail!("no config; specify --config FILE, or set HIGHWATER__SECTION__KEY variables");
+    }
+    Ok(Config::load_with_variables(path, &variables)?)
+}
+
+/// Parses a node's address for clients, `HOST` or `HOST:PORT`, into `host:port`.
+pub(super) fn parse_server_address(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    let has_port = text.contains(':') && !text.ends_with(']') && text.parse::<Ipv6Addr>().is_err();
+    let address: Address = if has_port { text.parse()? } else { join_host_and_port(text, limits::PORT_NATIVE)? };
+    if address.is_wildcard() {
+        return Err(format!("{text} is a wildcard address; use the node's host name or IP address"));
+    }
+    Ok(address.to_string())
+}
+
+/// Builds an address from a host name or an IP address. An IPv6 address needs no brackets.
+pub(super) fn join_host_and_port(host: &str, port: u16) -> Result<Address, String> {
+    match host.parse::<Ipv6Addr>() {
+        Ok(ip) => Ok(SocketAddr::from((ip, port)).into()),
+        Err(_) => format!("{host}:{port}").parse(),
+    }
 }
 
 /// Derives a `ClusterFile` (addresses and CA for a client) from one node's config; the client discovers the other nodes
 /// from that node.
 pub(super) fn cluster_file_from_config(path: &Path) -> anyhow::Result<ClusterFile> {
-    let config = load(path)?;
+    let config = load_with_environment(Some(path))?;
     let node = cluster_node(&config, path.to_owned());
     if node.native.is_empty() {
         bail!("{} has no native listener; use the config file of a node that has one", path.display());
@@ -319,7 +381,7 @@ mod tests {
                 pem(1)
             );
             std::fs::write(&file, text).unwrap();
-            let passes = check(OutputFormat::Json, vec![file.clone()]).unwrap() == ExitCode::SUCCESS;
+            let passes = check(OutputFormat::Json, std::slice::from_ref(&file), false).unwrap() == ExitCode::SUCCESS;
             let warnings = collect_warnings(&file, &load(&file).unwrap(), &[]);
             assert_eq!((passes, warnings.len()), expected, "{kind} {host} {keys}");
         }

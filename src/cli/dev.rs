@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     clock,
-    config::{Config, Listener, Protocol},
+    config::{Config, Listener, Protocol, Variables},
     limits,
 };
 use anyhow::{Context as _, bail};
@@ -75,6 +75,11 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
+    if let Some(variable) = Variables::from_environment().names().next() {
+        output::eprint_line(format!(
+            "warning: `dev` ignores variables such as {variable}; edit its config files instead"
+        ));
+    }
     let cluster = prepare_cluster(&args)?;
     let path = args.data_dir.join("dev.toml");
 
@@ -309,9 +314,12 @@ fn spawn_node(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
     let log = log.with_context(|| format!("failed to open {}", path.display()))?;
     let config = node.config.file_name().context("the config path has no file name")?;
 
+    let mut command = Command::new(std::env::current_exe()?);
+    Variables::from_environment().names().for_each(|name| _ = command.env_remove(name));
+
     // The node gets its own process group, so that Ctrl-C in the terminal reaches only the supervisor. Its stdin pipe
     // closes when the supervisor exits, even by SIGKILL, and the node then stops.
-    Command::new(std::env::current_exe()?)
+    command
         .arg("serve")
         .arg("--config")
         .arg(config)

@@ -22,7 +22,7 @@ pub struct ClusterFile {
     /// The cluster's nodes.
     #[serde(rename = "node")]
     pub nodes: Vec<ClusterNode>,
-    /// Further addresses at which native listeners of the cluster are expected; tried after those of `nodes`.
+    /// Further addresses of native listeners of the cluster; tried after those of `nodes`.
     #[serde(skip)]
     pub fallback_addresses: Vec<String>,
     /// Whether this was read from a file that `dev` wrote.
@@ -86,6 +86,14 @@ impl ClusterFile {
 
 /// Finds the cluster file: the given path, else `$HIGHWATER_CLUSTER`, else the file that `dev` wrote.
 pub fn find_cluster_file(explicit_path: Option<&Path>) -> anyhow::Result<ClusterFile> {
+    find_cluster_file_with_ca(explicit_path, None)
+}
+
+/// Like [`find_cluster_file`]; `ca` replaces the CA certificate that the file names.
+pub(super) fn find_cluster_file_with_ca(
+    explicit_path: Option<&Path>,
+    ca: Option<&Path>,
+) -> anyhow::Result<ClusterFile> {
     let (path, source) = match explicit_path {
         Some(path) => (path.to_owned(), "--cluster"),
         None => match std::env::var_os("HIGHWATER_CLUSTER") {
@@ -98,7 +106,7 @@ pub fn find_cluster_file(explicit_path: Option<&Path>) -> anyhow::Result<Cluster
         if source == "default" {
             bail!(
                 "no cluster found: {DEV_CLUSTER_FILE} does not exist; start one with `highwater dev`, or select one with \
-                 --cluster FILE or $HIGHWATER_CLUSTER"
+                 --cluster FILE or $HIGHWATER_CLUSTER, or name its nodes with --server"
             );
         }
         bail!(
@@ -109,12 +117,16 @@ pub fn find_cluster_file(explicit_path: Option<&Path>) -> anyhow::Result<Cluster
 
     let text = std::fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
     let table: toml::Table = text.parse().with_context(|| format!("invalid TOML in {}", path.display()))?;
-    if !table.contains_key("cluster") {
-        return ClusterFile::read(&path);
-    }
+    // Environment variables may supply a config's `[cluster]`. In a `dev.toml`, `node` is a list.
+    let is_config = ["cluster", "node", "tls"].iter().any(|key| table.get(*key).is_some_and(toml::Value::is_table));
+    let mut cluster =
+        if is_config { super::config::cluster_file_from_config(&path)? } else { ClusterFile::read(&path)? };
 
-    let mut cluster = super::config::cluster_file_from_config(&path)?;
-    cluster.ca = locate_ca(&cluster.ca, &path)?;
+    match ca {
+        Some(ca) => cluster.ca = ca.to_owned(),
+        None if is_config => cluster.ca = locate_ca(&cluster.ca, &path)?,
+        None => {}
+    }
     Ok(cluster)
 }
 

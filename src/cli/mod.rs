@@ -1,11 +1,12 @@
-//! The `highwater` command line. Its commands use the public client, as any program could; only `serve`, `dev`, `cert`
-//! and `config` work directly with nodes, certificates and config files.
+//! The `highwater` command line. Its commands use the public client, as any program could; only `serve`, `dev`, `cert`,
+//! `config` and `doctor` work directly with nodes, certificates and config files.
 //!
 //! Output is a table or lines for people, or JSON (`-o json`) for machines; hints about the next step go to stderr.
 
 #![allow(clippy::print_stdout, reason = "the CLI prints its results to stdout")]
 #![deny(clippy::print_stderr, reason = "eprintln! panics if stderr is closed; use output::eprint_line")]
 
+mod backup;
 mod bench;
 mod cert;
 mod chaos;
@@ -14,18 +15,22 @@ mod config;
 mod consume;
 mod dev;
 mod dlq;
+mod doctor;
 mod filter;
 mod find;
 mod generate;
 mod group;
+mod known_nodes;
 mod logs;
 mod output;
 mod produce;
 mod record;
+mod repair;
 mod schedule;
 mod serve;
 mod signals;
 mod suggestions;
+mod target;
 mod time;
 mod topic;
 mod waiting;
@@ -43,8 +48,10 @@ use crate::{
     tls::{self, Identity, Roots},
 };
 use clap::{Parser, Subcommand};
+use known_nodes::KnownNodes;
 use output::OutputFormat;
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
+use target::ServerOptions;
 
 /// Help heading that separates the global options from a command's own.
 const GLOBAL_OPTIONS: &str = "Global options";
@@ -65,6 +72,8 @@ struct Args {
     /// ./highwater-dev/dev.toml]
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "FILE")]
     cluster: Option<PathBuf>,
+    #[command(flatten)]
+    target: ServerOptions,
     /// Client certificate, for clusters that require one
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "FILE", env = "HIGHWATER_CERTIFICATE")]
     certificate: Option<PathBuf>,
@@ -84,7 +93,10 @@ enum Command {
     Dev(dev::Args),
     /// Run one node from its config file; with `-o json` it logs JSON
     Serve(serve::Args),
-    /// Validate config files, or print a template
+    /// Check this machine's limits, disk, certificates, network and clock against a node's config; exits with 1 if a
+    /// check fails
+    Doctor(doctor::Args),
+    /// Validate config files, derive one for another node, or print a template
     #[command(subcommand)]
     Config(config::Command),
     /// Create a certificate authority, and certificates for nodes and clients
@@ -110,9 +122,11 @@ enum Command {
     /// List, describe, reset and delete consumer groups; list and describe work queues
     #[command(subcommand)]
     Group(group::Command),
-    /// Show the cluster's state
+    /// Show the cluster's state; drain and remove nodes, and rebalance replicas
     #[command(subcommand)]
     Cluster(cluster::Command),
+    /// Show Raft groups that have lost their majority, and on confirmation continue from the surviving replicas
+    Repair(repair::Args),
     /// Benchmark a cluster: produce, consume, latency, work
     #[command(subcommand)]
     Bench(bench::Command),
@@ -126,6 +140,7 @@ enum Command {
 /// The options common to all client commands.
 pub(crate) struct CommandContext {
     cluster: Option<PathBuf>,
+    target: ServerOptions,
     /// Path of the client's certificate; `key` is the path of its private key.
     certificate: Option<PathBuf>,
     key: Option<PathBuf>,
@@ -133,9 +148,9 @@ pub(crate) struct CommandContext {
 }
 
 impl CommandContext {
-    /// Finds the cluster file that the options select.
+    /// Finds the cluster that the options and the environment select.
     fn find_cluster(&self) -> anyhow::Result<ClusterFile> {
-        find_cluster_file(self.cluster.as_deref())
+        self.target.or_environment(self.cluster.as_deref())?.find_cluster(self.cluster.as_deref())
     }
 
     /// Connects a client for the duration of `requests`, and prints a notice if they take long.
@@ -153,8 +168,14 @@ impl CommandContext {
         let identity = self.load_identity()?;
         let tls = tls::client_config(&roots, identity.as_ref()).map_err(error_with_advice)?;
 
-        let notice = || Some(format!("connecting to {}", cluster.addresses().join(" or ")));
-        let client = waiting::with_wait_notice(notice, Client::connect(cluster.addresses(), tls)).await;
+        let known_nodes = KnownNodes::read(&cluster);
+        let addresses = known_nodes.as_ref().map_or_else(|| cluster.addresses(), KnownNodes::addresses);
+
+        let notice = || Some(format!("connecting to {}", addresses.join(" or ")));
+        let client = waiting::with_wait_notice(notice, Client::connect(addresses.clone(), tls)).await;
+        if let (Ok(client), Some(known_nodes)) = (&client, known_nodes) {
+            known_nodes.update(client).await;
+        }
         client.map_err(|error| match cluster.is_stopped() {
             true => anyhow::anyhow!("{error} (this `highwater dev` cluster is stopped; restart it, its data is kept)"),
             false => anyhow::anyhow!("{error} ({})", error.advice()),
@@ -196,12 +217,13 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 
     let args = Args::try_parse_from(args).unwrap_or_else(|error| suggestions::add_suggestion(error).exit());
-    let context =
-        CommandContext { cluster: args.cluster, certificate: args.certificate, key: args.key, output: args.output };
+    let Args { cluster, target, certificate, key, output, command } = args;
+    let context = CommandContext { cluster, target, certificate, key, output };
 
-    let result = match args.command {
+    let result = match command {
         Command::Dev(args) => block_on(dev::run(args)),
         Command::Serve(args) => serve::run(&args, context.output),
+        Command::Doctor(args) => block_on(doctor::run(context, args)),
         Command::Config(command) => config::run(context.output, command),
         Command::Cert(command) => cert::run(context.output, command),
         Command::Topic(command) => block_on(topic::run(context, command)),
@@ -213,6 +235,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Why(args) => block_on(why::run(context, args)),
         Command::Group(command) => block_on(group::run(context, command)),
         Command::Cluster(command) => block_on(cluster::run(context, command)),
+        Command::Repair(args) => block_on(repair::run(context, args)),
         Command::Bench(command) => block_on(bench::run(context, command)),
         Command::Chaos(args) => chaos::run(context, *args),
         Command::Generate(command) => generate::run(command),

@@ -7,7 +7,7 @@ use super::{
     output::{self, OutputFormat},
 };
 use crate::{
-    config::Config,
+    config::{Config, Variables},
     node::{Node, NodeError},
 };
 use anyhow::Context as _;
@@ -29,9 +29,9 @@ pub const LOG_FILTER_DEFAULT: &str = "info,openraft=error";
 /// Arguments of `serve`.
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Path of the node's config file
+    /// The node's config file; HIGHWATER__SECTION__KEY variables override its keys, and may replace it
     #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    config: Option<PathBuf>,
     /// Accept nodes whose data directory was rolled back to an older copy; use for a single start after restoring the
     /// cluster from backups
     #[arg(long)]
@@ -44,12 +44,13 @@ pub(super) struct Args {
     facts: Option<PathBuf>,
 }
 
-/// Runs a node from its config file until a signal or a failure stops it.
+/// Runs a node from its config file and the `HIGHWATER__*` environment variables, until a signal or a failure stops
+/// it.
 ///
 /// # Errors
 /// When the config file is invalid, the node cannot start, or the node fails while running.
 pub fn serve(config: &Path) -> anyhow::Result<ExitCode> {
-    let args = Args { config: config.into(), accept_older_copies: false, supervised: false, facts: None };
+    let args = Args { config: Some(config.into()), accept_older_copies: false, supervised: false, facts: None };
     run_node(&args, OutputFormat::Table)
 }
 
@@ -74,10 +75,16 @@ pub(super) fn run(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode>
 }
 
 fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
-    let config = super::config::load(&args.config)?;
+    let config = super::config::load_with_environment(args.config.as_deref())?;
     match &args.facts {
         Some(path) => crate::chaos::recorder::install(path, LOG_FILTER_DEFAULT)?,
         None => logs::init(LOG_FILTER_DEFAULT, format),
+    }
+
+    let variables = Variables::from_environment();
+    if !variables.is_empty() {
+        let variables = variables.names().collect::<Vec<_>>().join(",");
+        tracing::info!(variables, "config keys set by the environment");
     }
 
     // Supervised nodes get no warning: those of `dev` share one machine and one certificate directory.

@@ -80,12 +80,14 @@
 #![deny(missing_debug_implementations)]
 
 mod admin;
+mod backup;
 mod browse;
 mod cluster;
 pub mod consumer;
+#[cfg(feature = "cli")]
+mod diagnostics;
 mod dial;
 mod error;
-mod health;
 mod host;
 mod pipeline;
 mod pool;
@@ -99,7 +101,13 @@ mod schedule;
 mod stats;
 pub mod worker;
 
-pub use admin::{Admin, AdminError, GroupDetails, GroupLag, GroupListing, NewTopic};
+pub use admin::{
+    Admin, AdminError, ChangeOutcome, ChangeProgress, GroupDetails, GroupLag, GroupListing, NewTopic, OffsetBeyondEnd,
+    RepairOutcome, WithoutSurvivor,
+};
+pub use backup::{
+    BackupError, BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup,
+};
 pub use browse::Browse;
 pub use cluster::Topic;
 pub use consumer::Consumer;
@@ -117,10 +125,11 @@ pub use worker::{DetachedJob, Failure, Job, Jobs, WorkError, Worker};
 
 // Types that appear in responses, re-exported so that applications need not know the protocol.
 pub use crate::api::{
-    Blocked, ClusterStatusAnswer as ClusterStatus, Code, ErrorCode, GroupKind, GroupSummary, HealthReport, NodeState,
-    NodeStatus, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, QueueDetails, QueuePartition, RaftGroupHealth,
-    RaftGroupState, RecordDetails, RecordState, Refused, ReplicaState, ReplicaStatus, Stage, StopVerdict,
-    TopicMetadata, WorkerLeases,
+    Blocked, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember, ClusterStatusAnswer as ClusterStatus, Code,
+    ErrorCode, GroupKind, GroupRepair, GroupSummary, HealthReport, Membership, MoveList, NodeState, NodeStatus,
+    OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, PartitionTarget, QueueDetails, QueuePartition,
+    RaftGroupHealth, RaftGroupState, RecordDetails, RecordState, Refused, RepairPlan, ReplicaMove, ReplicaState,
+    ReplicaStatus, Risk, RiskCause, Stage, StopVerdict, Survivor, TopicMetadata, WorkerLeases,
 };
 
 #[cfg(feature = "cli")]

@@ -87,10 +87,16 @@ pub(crate) struct Certificate(CertificateDer<'static>);
 
 impl Certificate {
     /// Reads the first certificate of a PEM file.
-    #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only `config check` reads a certificate alone"))]
+    #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only the command line reads a certificate alone"))]
     pub(crate) fn read(file: &Path) -> Result<Self, TlsError> {
         let mut chain = parse_certificates(&read_file(file)?, &file.display().to_string())?;
         Ok(Self(chain.swap_remove(0)))
+    }
+
+    /// Returns the certificate's expiry, in seconds since 1970.
+    #[cfg(feature = "cli")]
+    pub(crate) fn expires_at_s(&self) -> Option<u64> {
+        certificate_expiry_s(&self.0)
     }
 
     /// Whether a client that connects to `host`, a name or an IP address, finds it in this certificate.

@@ -2,7 +2,7 @@
 //! the listeners for clients: the nodes always reach each other on loopback.
 
 use crate::{
-    cli::output,
+    cli::{config::join_host_and_port, output},
     config::{Address, Config, Listener, Protocol},
 };
 use anyhow::{anyhow, bail};
@@ -52,12 +52,8 @@ impl Exposure {
 }
 
 fn parse_advertised(host: &str, port: u16) -> anyhow::Result<Address> {
-    let address: Address = match host.parse() {
-        Ok(ip) => SocketAddr::new(ip, port).into(),
-        Err(_) => format!("{host}:{port}")
-            .parse()
-            .map_err(|_| anyhow!("invalid --advertise {host:?}; use a host name or an IP address, without a port"))?,
-    };
+    let address = join_host_and_port(host, port)
+        .map_err(|_| anyhow!("invalid --advertise {host:?}; use a host name or an IP address, without a port"))?;
     if address.is_wildcard() {
         bail!("--advertise {host} is a wildcard address, which nobody can connect to; pass it to --bind instead");
     }

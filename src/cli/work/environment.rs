@@ -27,6 +27,8 @@ pub(super) struct JobEnvironment {
     group: GroupName,
     /// Variables with the paths of cluster file, certificate and key, so that the command can itself run `highwater`.
     path_variables: Vec<(&'static str, PathBuf)>,
+    /// Variables with the worker's nodes and CA; `None` removes one.
+    server_variables: [(&'static str, Option<OsString>); 2],
     /// Variables of the worker that a command would take for its record's.
     hidden_variables: Vec<OsString>,
     console: Console,
@@ -51,6 +53,7 @@ impl JobEnvironment {
         Self {
             group,
             path_variables: paths.collect(),
+            server_variables: context.target.child_variables(context.cluster.as_deref()),
             hidden_variables: std::env::vars_os().map(|(name, _)| name).filter(is_hidden).collect(),
             console,
             has_reported_nul: Cell::new(false),
@@ -65,6 +68,12 @@ impl JobEnvironment {
 
         for name in &self.hidden_variables {
             command.env_remove(name);
+        }
+        for (name, value) in &self.server_variables {
+            match value {
+                Some(value) => command.env(name, value),
+                None => command.env_remove(name),
+            };
         }
         command.envs(self.path_variables.iter().map(|(name, file)| (name, file)));
         command.envs([

@@ -1,0 +1,25 @@
+//! Requests that only the command line makes. They leave the client's view of the cluster unchanged.
+
+use super::{Client, RequestError, pool::unexpected_response};
+use crate::api::{Clocks, Message, Metadata, ReadClocks};
+
+impl Client {
+    /// Returns the addresses of the nodes' native listeners.
+    pub(crate) async fn node_addresses(&self) -> Result<Vec<String>, RequestError> {
+        let request = Metadata { topics: Some(Vec::new()), ..Metadata::default() };
+        match self.inner.cluster.call_any_node(request).await?.1.message {
+            Message::MetadataAnswer(metadata) => {
+                Ok(metadata.nodes.into_iter().map(|node| node.address).filter(|it| !it.is_empty()).collect())
+            }
+            other => Err(unexpected_response("the node", "Metadata", &other)),
+        }
+    }
+
+    /// Returns the nodes' wall clocks, as one node reads them.
+    pub(crate) async fn read_clocks(&self) -> Result<Clocks, RequestError> {
+        match self.inner.cluster.call_any_node(ReadClocks {}).await?.1.message {
+            Message::Clocks(clocks) => Ok(clocks),
+            other => Err(unexpected_response("the node", "ReadClocks", &other)),
+        }
+    }
+}

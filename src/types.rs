@@ -30,6 +30,9 @@ pub(crate) use schedule::{SCHEDULE_COPY_HEADER, parse_schedule_copy};
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
+/// Name of the setting that marks a topic whose restore from a backup has not finished. Its value is the backup's id.
+pub const RESTORE_SETTING: &str = "restore.incomplete";
+
 /// Encodes a value as MessagePack with the names of its fields, so that a reader can skip those that it does not know.
 #[cfg(feature = "node-core")]
 pub(crate) fn encode(value: &(impl Serialize + ?Sized)) -> bytes::Bytes {

@@ -238,7 +238,8 @@ fn schedule_commands() -> Vec<Command> {
 }
 
 /// Command kinds of feature level 3 that a partition knows before its queues are upgraded.
-const LEVEL_3_COMMAND_KINDS: [u8; 2] = [queue::UPGRADE_QUEUES, partition::PRODUCE_AFTER_GAP];
+const LEVEL_3_COMMAND_KINDS: [u8; 4] =
+    [queue::UPGRADE_QUEUES, partition::PRODUCE_AFTER_GAP, partition::RESTORE_BATCH, partition::START_AT];
 
 /// Command kinds of work queues.
 const QUEUE_COMMAND_KINDS: [u8; 4] =
@@ -339,7 +340,45 @@ fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fi
     };
     let raise = C::RaiseFeatureLevel(controller::RaiseFeatureLevel { level: 3 });
     let commands = [&commands[..3], &[raise.encode(), C::AlterTopic(alter).encode()]].concat();
-    assert_golden_format::<controller::ControllerMachine>("controller-queues", 2, "", &other_kinds, &commands);
+    let other_kinds: Vec<_> = other_kinds.into_iter().chain([controller::RAISE_FEATURE_LEVEL]).collect();
+    let level_3_kinds: Vec<_> = other_kinds.iter().copied().chain(controller::CLUSTER_COMMANDS).collect();
+    assert_golden_format::<controller::ControllerMachine>("controller-queues", 2, "", &level_3_kinds, &commands);
+
+    let commands = [&commands[..4], &cluster_commands()].concat();
+    assert_golden_format::<controller::ControllerMachine>("controller-moves", 2, "", &other_kinds, &commands);
+}
+
+/// Commands that remove a fourth node, drain another, and leave a partition moving.
+fn cluster_commands() -> Vec<Command> {
+    use controller::{AdminState, Command as C};
+
+    let plan = |group, from: &[u32], to: &[u32]| {
+        let nodes = |ids: &[u32]| ids.iter().copied().map(NodeId).collect();
+        let moves = vec![controller::GroupMove { group: GroupId(group), from: nodes(from), to: nodes(to) }];
+        controller::Reassign { moves, throttle: Some(1_000) }
+    };
+    let set_state = |node, state, plan| C::SetAdminState(controller::SetAdminState { node: NodeId(node), state, plan });
+    let report = controller::MembersReport {
+        group: GroupId(1_024),
+        epoch: 1,
+        voters: [ReplicaId(65_542)].into(),
+        caught_up: vec![ReplicaId(65_547)],
+    };
+
+    let node = NodeId(4);
+    let commands = [
+        C::RegisterNode(controller::RegisterNode { node, directory: DirectoryId(4), addresses: Default::default() }),
+        set_state(4, AdminState::Removing, Default::default()),
+        C::FinishRemoval(controller::FinishRemoval { node }),
+        C::SetNodeRack(controller::SetNodeRack { node: NodeId(1), rack: Some("a".into()) }),
+        C::SetNodeRates(controller::SetNodeRates { node: NodeId(1), send: Some(5), receive: Some(6) }),
+        set_state(1, AdminState::Draining, plan(1_024, &[], &[3])),
+        C::Reassign(plan(1_024, &[3], &[3, 2])),
+        C::Reassign(plan(1_025, &[], &[3])),
+        C::CancelReassignments(controller::CancelReassignments { groups: vec![GroupId(1_025)] }),
+        C::ReportMembers(controller::ReportMembers { reports: vec![report] }),
+    ];
+    commands.iter().map(C::encode).collect()
 }
 
 #[test]
@@ -423,7 +462,12 @@ fn group_coordinator_encodes_commands_and_checkpoints_as_in_the_golden_files() {
         "home",
         coordinator::CHECKPOINT_VERSION,
         "-idle",
-        &[coordinator::DELETE_OFFSETS, coordinator::STORE_ROSTER, coordinator::SET_KAFKA_OPTIONS],
+        &[
+            coordinator::DELETE_OFFSETS,
+            coordinator::STORE_ROSTER,
+            coordinator::SET_KAFKA_OPTIONS,
+            coordinator::RESTORE_OFFSETS,
+        ],
         &commands,
     );
 

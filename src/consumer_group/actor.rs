@@ -61,6 +61,7 @@ pub(super) enum Request {
     /// Requests the progress of all groups, for metrics. The leader responds at once from its state, without a barrier.
     Progress(ResponseSlot<Vec<TopicProgress>>),
     Reset(api::ResetGroup, ResponseSlot<api::Done>),
+    RestoreOffsets(api::RestoreOffsets, ResponseSlot<api::Done>),
     Delete(GroupName, ResponseSlot<api::Done>),
     DeleteOffsets(api::DeleteOffsets, ResponseSlot<api::Done>),
     /// A request of a member that speaks Kafka's protocol.
@@ -622,6 +623,12 @@ impl ReplicaLogic for CoordinatorLogic {
                 term.recently_updated_groups.insert(group.clone());
                 let offsets: Vec<_> = offsets.into_iter().map(convert::to_commit_offset).collect();
                 outbox.propose(Command::Reset(machine::Reset { group, offsets }).encode(), PendingRequest::Done(slot));
+            }
+            Request::RestoreOffsets(api::RestoreOffsets { group, start, offsets }, slot) => {
+                term.recently_updated_groups.insert(group.clone());
+                let offsets = offsets.into_iter().map(convert::to_commit_offset).collect();
+                let command = Command::RestoreOffsets(machine::RestoreOffsets { group, start, offsets });
+                outbox.propose(command.encode(), PendingRequest::Done(slot));
             }
             Request::DeleteOffsets(api::DeleteOffsets { group, partitions }, slot) => {
                 let partition = |(topic, partition)| TopicPartition { topic, partition };

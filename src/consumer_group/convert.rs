@@ -74,7 +74,7 @@ pub(super) fn reject(request: Request, error: &Refused) {
         Request::Describe(_, slot) => slot.respond(Err(error.clone())),
         Request::List(slot) => slot.respond(Err(error.clone())),
         Request::Progress(slot) => slot.respond(Err(error.clone())),
-        Request::Reset(_, slot) => slot.respond(Err(error.clone())),
+        Request::Reset(_, slot) | Request::RestoreOffsets(_, slot) => slot.respond(Err(error.clone())),
         Request::Delete(_, slot) => slot.respond(Err(error.clone())),
         Request::DeleteOffsets(_, slot) => slot.respond(Err(error.clone())),
         Request::Classic(request) => request.reject(error),
@@ -196,6 +196,7 @@ pub(super) fn describe_group(
             committed: topic.committed.get(&at.partition).copied(),
             member: group.and_then(|group| group.owner(at)).or(kafka_owners.get(&at)).cloned(),
             lag_ms: None,
+            metadata: group.and_then(|group| group.committed(at)).map(|it| it.metadata.clone()).unwrap_or_default(),
         }));
     }
 

@@ -297,6 +297,12 @@ impl Groups {
         self.call(&group, Duration::ZERO, |slot| Request::Reset(reset, slot)).await
     }
 
+    /// Sets a group's offsets in topics that are being restored. The cluster must have feature level 3.
+    pub async fn restore_offsets(&self, restore: api::RestoreOffsets) -> Result<api::Done, Refused> {
+        let group = restore.group.clone();
+        self.call(&group, Duration::ZERO, |slot| Request::RestoreOffsets(restore, slot)).await
+    }
+
     /// Deletes committed offsets, unless the group has native members or a Kafka member reads one of the topics.
     pub async fn delete_offsets(&self, delete: api::DeleteOffsets) -> Result<api::Done, Refused> {
         let group = delete.group.clone();

@@ -9,6 +9,7 @@ use super::{
     handle::{self, ParkRequest, PartitionContext, Produce, Produced, Request, SharedPartitionState},
     machine::{self, CommandRejection, PartitionMachine, Reply},
     observe,
+    restore::{self, PendingRestore},
     serve::{self, BatchIndexItem},
     watermarks::{Role, Watermarks},
 };
@@ -37,6 +38,11 @@ pub(crate) enum PendingRequest {
     Barrier(ReplySlot<Result<(), Unavailable>>),
     /// A command about records of a work queue.
     Queue(PendingProposal),
+    /// The last command of a step in a restore.
+    Restore {
+        pending: PendingRestore,
+        sets_log_start: bool,
+    },
     /// A command for which no request waits, such as a trim by retention. Its effect shows only in the watermarks or in
     /// the machine.
     Internal,
@@ -116,7 +122,9 @@ pub(crate) struct PartitionLogic {
     previous_watermarks: Option<Watermarks>,
     /// Whether this replica leads while most replicas are damaged and no majority responds. It stays leader, because no
     /// other replica could be elected, but rejects produce requests and barriers.
-    quorum_lost: bool,
+    pub(super) quorum_lost: bool,
+    /// Whether a restore has proposed a log start, and that has no outcome yet.
+    pub(super) is_setting_log_start: bool,
     env: Env,
     /// This turn's outcomes of proposals about work queues, which the leader's queues have yet to follow up on.
     completed: Vec<CompletedProposal>,
@@ -138,6 +146,7 @@ impl PartitionLogic {
             bytes_at_hw: 0,
             previous_watermarks,
             quorum_lost: false,
+            is_setting_log_start: false,
             env: context.env.clone(),
             completed: Vec::new(),
             pending_total: 0,
@@ -151,7 +160,7 @@ impl PartitionLogic {
         })
     }
 
-    fn lacks_space_for_records(&self) -> bool {
+    pub(super) fn lacks_space_for_records(&self) -> bool {
         self.shared.raft.get().map_or_else(|| self.directory.is_low_on_space(), Group::lacks_space_for_records)
     }
 
@@ -237,6 +246,9 @@ impl PartitionLogic {
             Request::Produce(produce) => {
                 produce.slot.respond(Err(ProduceError::NotLeader { leader: status.leader, epoch: status.term }));
             }
+            Request::Restore(_, pending) => {
+                pending.respond(Err(ProduceError::NotLeader { leader: status.leader, epoch: status.term }));
+            }
             Request::Barrier(slot) => {
                 slot.respond(Err(Unavailable::NotLeader { leader: status.leader, epoch: status.term }))
             }
@@ -263,6 +275,7 @@ impl ReplicaLogic for PartitionLogic {
     fn start_term(&mut self, _: &PartitionMachine, status: &RaftStatus, _: &mut Outbox<Self>) -> LeaderQueues {
         self.metrics.leaderships_won.inc();
         self.quorum_lost = false;
+        self.is_setting_log_start = false;
         self.completed.clear();
         tracing::debug!(partition = %self.shared.partition, epoch = status.term, "became partition leader");
         LeaderQueues::new(status.term)
@@ -278,6 +291,7 @@ impl ReplicaLogic for PartitionLogic {
     ) {
         match request {
             Request::Produce(request) => self.produce(machine, status, request, outbox),
+            Request::Restore(step, pending) => self.restore(step, pending, outbox),
             Request::Barrier(slot) if Bug::StaleLeader.is_injected() => slot.respond(Ok(())),
             Request::Barrier(slot) if self.quorum_lost => slot.respond(Err(Unavailable::NoQuorum)),
             Request::Barrier(slot) => outbox.barrier(PendingRequest::Barrier(slot)),
@@ -378,11 +392,21 @@ impl ReplicaLogic for PartitionLogic {
         }
     }
 
-    fn on_outcome(&mut self, slot: PendingRequest, outcome: Outcome<Self>, _: &PartitionMachine, status: &RaftStatus) {
+    fn on_outcome(
+        &mut self,
+        slot: PendingRequest,
+        outcome: Outcome<Self>,
+        machine: &PartitionMachine,
+        status: &RaftStatus,
+    ) {
         let leader = status.leader;
         let epoch = status.term;
         match slot {
             PendingRequest::Internal => {}
+            PendingRequest::Restore { pending, sets_log_start } => {
+                self.is_setting_log_start &= !sets_log_start;
+                pending.respond(restore::step_result(outcome, machine, status));
+            }
             PendingRequest::Queue(pending) => self.completed.push(pending.complete(outcome, status)),
             PendingRequest::Barrier(slot) => slot.respond(match outcome {
                 Outcome::BarrierPassed => Ok(()),

@@ -9,7 +9,9 @@
 use super::{
     actor::PartitionLogic,
     error::{FetchError, ProduceError, Unavailable},
-    machine, serve,
+    machine,
+    restore::{PendingRestore, RestoreStep},
+    serve,
     tail::{TailBudget, TailCache},
     watermarks::{AtomicWatermarks, Role, Watermarks},
 };
@@ -34,7 +36,7 @@ use std::{
     ops::Range,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 use tokio::sync::Notify;
@@ -73,6 +75,8 @@ pub(super) struct SharedPartitionState {
     pub(super) forwarding_signal: Arc<Notify>,
     /// The leader's timestamp on the last applied entry, in milliseconds since 1970.
     pub(super) timestamp_ms: AtomicU64,
+    /// Whether the topic is known not to be in the middle of a restore.
+    is_open_to_clients: AtomicBool,
 }
 
 /// The value of `first_unsettled` for a partition without queues.
@@ -174,6 +178,7 @@ pub struct ResolvedOffset {
 #[derive(Debug)]
 pub(crate) enum Request {
     Produce(Produce),
+    Restore(RestoreStep, PendingRestore),
     Park(ParkRequest),
     Unpark {
         token: u64,
@@ -234,6 +239,16 @@ impl Handle {
     /// The time with which a leader stamped the last applied entry, in milliseconds since 1970. It never goes back.
     pub(crate) fn last_applied_timestamp_ms(&self) -> u64 {
         self.0.timestamp_ms.load(Relaxed)
+    }
+
+    /// Whether [`open_to_clients`](Self::open_to_clients) was called.
+    pub(crate) fn is_open_to_clients(&self) -> bool {
+        self.0.is_open_to_clients.load(Relaxed)
+    }
+
+    /// Records that the topic is not being restored, so that later requests need not check its settings.
+    pub(crate) fn open_to_clients(&self) {
+        self.0.is_open_to_clients.store(true, Relaxed);
     }
 
     /// Returns the topic and partition.
@@ -311,9 +326,20 @@ impl Handle {
         match (self.0.tail.read(offset, end, bytes_max), self.0.raft.get()) {
             (Some(batches), _) => ReadResult::Cached(batches),
             (None, Some(raft)) => {
-                ReadResult::FromDisk(Box::pin(read_from_disk(raft.log(), watermarks.epoch, offset..end, bytes_max)))
+                let read = read_from_disk(raft.log(), watermarks.epoch, offset..end, bytes_max);
+                let handle = self.clone();
+                ReadResult::FromDisk(Box::pin(async move { read.await.map_err(|error| handle.unless_gone(error)) }))
             }
             (None, None) => ReadResult::Rejected(FetchError::NotReady { epoch: watermarks.epoch }),
+        }
+    }
+
+    /// Replaces the error of a read by `NotLeader` if the replica has stopped meanwhile: the files of a replica that has
+    /// moved to another node are deleted under its readers.
+    fn unless_gone(&self, error: FetchError) -> FetchError {
+        match self.watermarks() {
+            Watermarks { role: Role::Gone, leader, epoch, .. } => FetchError::NotLeader { leader, epoch },
+            _ => error,
         }
     }
 
@@ -369,7 +395,7 @@ impl Handle {
     pub async fn record_with_max_timestamp(&self) -> Result<Option<(u64, i64)>, FetchError> {
         let epoch = self.watermarks().epoch;
         let log = self.0.raft.get().ok_or(FetchError::NotReady { epoch })?.log();
-        let io_error = |error: std::io::Error| FetchError::Io { reason: error.to_string() };
+        let io_error = |error: std::io::Error| self.unless_gone(FetchError::Io { reason: error.to_string() });
 
         // The log can only find an entry at or after a given time, so bisect for the latest time at which it finds one.
         let mut low = 0;
@@ -389,7 +415,7 @@ impl Handle {
     pub async fn first_record_at(&self, timestamp: i64) -> Result<Option<(u64, i64)>, FetchError> {
         let watermarks = self.watermarks();
         let raft = self.0.raft.get().ok_or(FetchError::NotReady { epoch: watermarks.epoch })?;
-        let io_error = |error: std::io::Error| FetchError::Io { reason: error.to_string() };
+        let io_error = |error: std::io::Error| self.unless_gone(FetchError::Io { reason: error.to_string() });
         let Some(entry) = raft.log().find_time(timestamp).await.map_err(io_error)? else { return Ok(None) };
 
         let mut offset = entry.max(watermarks.log_start);
@@ -432,6 +458,7 @@ impl Handle {
             raft: OnceLock::new(),
             first_unsettled: AtomicU64::new(NO_QUEUE),
             timestamp_ms: AtomicU64::new(0),
+            is_open_to_clients: AtomicBool::new(false),
             pending_forwards: AtomicU64::new(0),
             forwarding_signal: Arc::default(),
         });

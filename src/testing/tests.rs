@@ -1,6 +1,8 @@
 //! Tests of the test kit: the effects of its faults, and that a seed determines a run.
 
 mod acknowledgements;
+mod backup;
+mod changes;
 mod groups;
 mod large_records;
 mod queues;
@@ -319,7 +321,7 @@ fn assert_offline_partition_is_reported(seed: u64, leader_survives: bool) {
             text.contains("offline") && damaged.iter().all(|node| text.contains(&format!("node {node}"))),
             "{text}"
         );
-        assert!(error.advice().contains("delete and recreate the topic"), "{}", error.advice());
+        assert!(error.advice().contains("highwater repair"), "{}", error.advice());
 
         let is_offline = |error: &ConsumeError| match error {
             ConsumeError::Refused { refused, .. } => refused.code == Code::Offline,

@@ -16,8 +16,11 @@
 #![allow(clippy::disallowed_methods, reason = "tests of real processes use wall-clock time and threads")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod backup;
 mod certificates;
+mod changes;
 mod commands;
+mod deployment;
 mod disk_failure;
 mod embedded;
 mod end_to_end;
@@ -37,8 +40,10 @@ mod operator_errors;
 mod overload;
 mod parked;
 mod queues;
+mod recovery;
 mod repair;
 mod restore;
 mod retention;
+mod scaling;
 mod shutdown;
 mod support;

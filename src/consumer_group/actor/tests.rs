@@ -425,3 +425,17 @@ fn encoding_of_kafka_group_options_matches_golden_files() {
     highwater_raft::testing::golden("machines/home-kafka-options.hex", &[&[command.kind], &command.body[..]].concat());
     highwater_raft::testing::golden("machines/home-checkpoint-v2-kafka-options.hex", &machine.checkpoint());
 }
+
+#[test]
+fn encoding_of_restored_offsets_matches_golden_file() {
+    let partition = TopicPartition { topic: crate::types::TopicId([7; 16]), partition: 2 };
+    let offsets = vec![machine::CommitOffset { partition, offset: 77, leader_epoch: 0, metadata: "note".into() }];
+    let start = crate::types::Position::Earliest;
+    let restore = machine::RestoreOffsets { group: "billing".parse().unwrap(), start, offsets };
+    let command = Command::RestoreOffsets(restore).encode();
+
+    highwater_raft::testing::golden(
+        "machines/home-restore-offsets.hex",
+        &[&[command.kind], &command.body[..]].concat(),
+    );
+}

@@ -31,6 +31,8 @@ pub const DELETE_OFFSETS: u8 = 10;
 pub const STORE_ROSTER: u8 = 11;
 /// Number that identifies the [`SetKafkaOptions`] command in the log.
 pub const SET_KAFKA_OPTIONS: u8 = 12;
+/// Number that identifies the [`RestoreOffsets`] command in the log.
+pub const RESTORE_OFFSETS: u8 = 13;
 
 /// Adds a member or changes its subscription. Creates the group if it does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -212,6 +214,21 @@ pub struct SetKafkaOptions {
     pub options: KafkaOptions,
 }
 
+/// Sets a group's offsets in topics that are being restored from a backup. Nothing can be read from those, so the group
+/// may have members. Needs feature level 3.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreOffsets {
+    /// The consumer group; created if it does not exist.
+    #[serde(rename = "g")]
+    pub group: GroupName,
+    /// The start position for partitions without a committed offset. Used only if this command creates the group.
+    #[serde(rename = "s")]
+    pub start: Position,
+    /// The offsets to commit.
+    #[serde(rename = "o", default)]
+    pub offsets: Vec<CommitOffset>,
+}
+
 /// A topic as a coordinator knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicInfo {
@@ -265,6 +282,8 @@ pub enum Command {
     StoreRoster(StoreRoster),
     /// Stores what Kafka clients have requested for a group; see [`SetKafkaOptions`].
     SetKafkaOptions(SetKafkaOptions),
+    /// Sets offsets from a backup; see [`RestoreOffsets`].
+    RestoreOffsets(RestoreOffsets),
 }
 
 impl Command {
@@ -283,6 +302,7 @@ impl Command {
             Self::DeleteOffsets(command) => (DELETE_OFFSETS, encode(command)),
             Self::StoreRoster(command) => (STORE_ROSTER, encode(command)),
             Self::SetKafkaOptions(command) => (SET_KAFKA_OPTIONS, encode(command)),
+            Self::RestoreOffsets(command) => (RESTORE_OFFSETS, encode(command)),
         };
         Raw { kind, body }
     }
@@ -302,6 +322,7 @@ impl Command {
             DELETE_OFFSETS => decode(&raw.body).map(Self::DeleteOffsets),
             STORE_ROSTER => decode(&raw.body).map(Self::StoreRoster),
             SET_KAFKA_OPTIONS => decode(&raw.body).map(Self::SetKafkaOptions),
+            RESTORE_OFFSETS => decode(&raw.body).map(Self::RestoreOffsets),
             _ => return None,
         };
         Some(decoded.map_err(|error| error.to_string()))

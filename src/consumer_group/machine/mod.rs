@@ -35,8 +35,8 @@ pub use assign::assign;
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use command::{
     COMMIT, Command, Commit, CommitOffset, DELETE, DELETE_OFFSETS, Delete, DeleteOffsets, EXPIRE, Expire, JOIN, Join,
-    LEAVE, Leave, RECONCILE, RESET, Reconcile, Reset, SET_KAFKA_OPTIONS, SET_START_OFFSETS, STORE_ROSTER,
-    SetKafkaOptions, Start, StoreRoster, TOPICS_CHANGED, TopicInfo, TopicsChanged,
+    LEAVE, Leave, RECONCILE, RESET, RESTORE_OFFSETS, Reconcile, Reset, RestoreOffsets, SET_KAFKA_OPTIONS,
+    SET_START_OFFSETS, STORE_ROSTER, SetKafkaOptions, Start, StoreRoster, TOPICS_CHANGED, TopicInfo, TopicsChanged,
 };
 pub use reply::{Effect, Rejection, Reply};
 pub use roster::{OpaqueBytes, Roster, RosterMember};
@@ -118,6 +118,7 @@ impl CoordinatorMachine {
             | Command::Expire(Expire { group, .. })
             | Command::Commit(Commit { group, member: None, .. })
             | Command::StoreRoster(StoreRoster { group, .. })
+            | Command::RestoreOffsets(RestoreOffsets { group, .. })
             | Command::Reset(Reset { group, .. }) => Some(group.clone()),
             _ => None,
         };
@@ -135,6 +136,7 @@ impl CoordinatorMachine {
             Command::DeleteOffsets(command) => self.delete_offsets(&command),
             Command::StoreRoster(command) => self.store_roster(command),
             Command::SetKafkaOptions(command) => self.set_kafka_options(command),
+            Command::RestoreOffsets(command) => self.restore_offsets(command),
         }?;
 
         if let Some(group) = used_group.and_then(|name| self.groups.get_mut(&name)) {

@@ -2,7 +2,7 @@
 
 use super::{
     Commit, CommitOffset, CoordinatorMachine, Delete, DeleteOffsets, Group, OffsetAndMetadata, Rejection, Reply, Reset,
-    SetKafkaOptions, Start, TopicInfo, state::PartitionProgress,
+    RestoreOffsets, SetKafkaOptions, Start, TopicInfo, state::PartitionProgress,
 };
 use crate::{
     limits,
@@ -69,8 +69,19 @@ impl CoordinatorMachine {
         self.ensure_empty(&command.group)?;
         command.offsets.iter().try_for_each(|offset| self.validate_offset(offset))?;
 
-        if let Some(group) = self.groups.get_mut(&command.group) {
-            for offset in command.offsets {
+        Ok(self.replace_offsets(&command.group, command.offsets))
+    }
+
+    pub(super) fn restore_offsets(&mut self, command: RestoreOffsets) -> Result<Reply, Rejection> {
+        command.offsets.iter().try_for_each(|offset| self.validate_offset(offset))?;
+        self.ensure_group(&command.group, Some(command.start))?;
+
+        Ok(self.replace_offsets(&command.group, command.offsets))
+    }
+
+    fn replace_offsets(&mut self, group: &GroupName, offsets: Vec<CommitOffset>) -> Reply {
+        if let Some(group) = self.groups.get_mut(group) {
+            for offset in offsets {
                 let progress = group.progress.entry(offset.partition).or_default();
                 self.metadata_bytes -= progress.metadata_bytes();
                 *progress = PartitionProgress::default();
@@ -78,7 +89,7 @@ impl CoordinatorMachine {
                 self.metadata_bytes += progress.metadata_bytes();
             }
         }
-        Ok(Reply::Reset)
+        Reply::Reset
     }
 
     pub(super) fn delete(&mut self, command: &Delete) -> Result<Reply, Rejection> {

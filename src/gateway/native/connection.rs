@@ -297,7 +297,7 @@ fn install_admission_check(
         let len = header.payload_len();
         let violation = if len > frame_bytes_max {
             Some(format!("first frame is too large: expected a Hello of at most {frame_bytes_max} bytes, got {len}"))
-        } else if header.body_len > 0 && kind != Kind::Produce {
+        } else if header.body_len > 0 && !kind.carries_batches() {
             Some(format!("unexpected body in {kind:?} request; only Produce carries batches"))
         } else {
             None

@@ -8,7 +8,7 @@
 //! ```
 //! **Invariants**
 //! * Offsets are dense: a batch takes `next_offset .. next_offset + records`; rejected batches, duplicates and other
-//!   commands take none.
+//!   commands take none. Only a restored partition begins at an offset above 0.
 //! * `log_start ≤ next_offset`; neither ever goes back.
 //! * Each batch of an idempotent producer is appended once, and in order (`producers`).
 //! * The states of a work queue's records are decided by `queue::machine`, which is part of this machine.
@@ -23,6 +23,7 @@ mod epochs;
 mod injected_bugs;
 mod producers;
 mod reply;
+mod restore;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +33,7 @@ pub use producers::{
     PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER, produce_after_gap, produce_allowing_unknown_producer,
 };
 pub use reply::{CommandRejection, Reply};
+pub use restore::{RESTORE_BATCH, START_AT, StartAt, restore_batch};
 
 pub use crate::partition::released_machine::*;
 
@@ -155,15 +157,21 @@ impl PartitionMachine {
             return Ok(Reply::Produced { base_offset, records, max_timestamp, duplicate: true });
         }
 
-        let base_offset = self.next_offset;
-        let next_offset = base_offset.checked_add(u64::from(records)).filter(|next| i64::try_from(*next).is_ok());
-        self.next_offset = next_offset.ok_or(CommandRejection::OffsetOverflow { next_offset: base_offset, records })?;
-
-        self.epochs.record_append(at.term, base_offset);
+        let base_offset = self.assign_offsets(at.term, records)?;
         if let Some(producer) = batch.producer() {
             self.producers.record_append(producer, records, base_offset, self.timestamp_ms);
         }
         Ok(Reply::Produced { base_offset, records, max_timestamp, duplicate: false })
+    }
+
+    /// Takes the next offsets for a batch, and returns the first.
+    fn assign_offsets(&mut self, epoch: u64, records: u32) -> Result<u64, CommandRejection> {
+        let base_offset = self.next_offset;
+        let next_offset = base_offset.checked_add(u64::from(records)).filter(|next| i64::try_from(*next).is_ok());
+        self.next_offset = next_offset.ok_or(CommandRejection::OffsetOverflow { next_offset: base_offset, records })?;
+
+        self.epochs.record_append(epoch, base_offset);
+        Ok(base_offset)
     }
 
     fn trim(&mut self, Trim { offset }: Trim, effects: &mut Vec<QueueEffect>) -> Result<Reply, CommandRejection> {
@@ -207,6 +215,8 @@ impl PartitionMachine {
         match command.kind {
             PRODUCE | PRODUCE_ALLOWING_UNKNOWN_PRODUCER | PRODUCE_AFTER_GAP => self.append(at, command),
             TRIM => self.trim(decode(&command.body).map_err(malformed)?, effects),
+            RESTORE_BATCH => self.append_restored(at, &command.body),
+            START_AT => Ok(self.start_at(decode(&command.body).map_err(malformed)?, effects)),
             EXPIRE_PRODUCERS => {
                 let ExpireProducers { before_ms } = decode(&command.body).map_err(malformed)?;
                 Ok(Reply::Expired { producers: self.producers.expire(before_ms) })

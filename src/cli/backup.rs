@@ -1,0 +1,141 @@
+//! `highwater topic backup` and `highwater topic restore`: show the progress and the result of the client's calls.
+
+use super::{
+    CommandContext, error_with_advice,
+    output::{self, format_count, pluralize},
+    time,
+};
+use crate::{
+    client::{BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup},
+    types::{Position, TopicName},
+};
+use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use parking_lot::Mutex;
+use std::{path::PathBuf, process::ExitCode};
+
+// Doc comments on these structs would replace the descriptions of their commands.
+#[derive(clap::Args)]
+pub(super) struct BackupArgs {
+    /// Topic name
+    topic: TopicName,
+    /// Directory for the backup; must be new or empty
+    #[arg(value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
+    directory: PathBuf,
+}
+
+#[derive(clap::Args)]
+pub(super) struct RestoreArgs {
+    /// Directory of the backup
+    #[arg(value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
+    directory: PathBuf,
+    /// Name of the new topic [default: the name in the backup]
+    #[arg(long = "as", value_name = "NAME")]
+    name: Option<TopicName>,
+    /// Number of replicas of each partition [default: as in the backup]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    replication_factor: Option<u32>,
+    /// Leave out the offsets of consumer groups
+    #[arg(long)]
+    no_groups: bool,
+    /// Only verify the backup; needs no cluster
+    #[arg(long)]
+    dry_run: bool,
+}
+
+pub(super) async fn backup(context: &CommandContext, args: BackupArgs) -> anyhow::Result<ExitCode> {
+    let client = context.connect().await?;
+    let display = ProgressDisplay::new();
+    let result = client.admin().backup_topic(&args.topic, &args.directory, |progress| display.show(progress)).await;
+    display.bar.finish_and_clear();
+    client.disconnect().await;
+    let summary = result.map_err(error_with_advice)?;
+
+    print_summary(context, &summary, &format!("backed up {} to {}", args.topic, args.directory.display()))?;
+    for topic in &summary.skipped_topics {
+        output::eprint_line(format!("note: dead-letter topic {topic} may be shared, and needs a backup of its own"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn restore(context: &CommandContext, args: RestoreArgs) -> anyhow::Result<ExitCode> {
+    let RestoreArgs { directory, name, replication_factor, no_groups, dry_run } = args;
+    let display = ProgressDisplay::new();
+    if dry_run {
+        let result = verify_backup(&directory, |progress| display.show(progress)).await;
+        display.bar.finish_and_clear();
+        print_summary(context, &result.map_err(error_with_advice)?, &format!("{} is intact", directory.display()))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let mut options = name.into_iter().fold(RestoreOptions::default(), RestoreOptions::name);
+    options = replication_factor.into_iter().fold(options, RestoreOptions::replication_factor);
+    if no_groups {
+        options = options.without_groups();
+    }
+
+    let client = context.connect().await?;
+    let result = client.admin().restore_topic(&directory, &options, |progress| display.show(progress)).await;
+    display.bar.finish_and_clear();
+    client.disconnect().await;
+    if result.is_err() && *display.stage.lock() == Some(BackupStage::Restoring) {
+        output::eprint_line("note: the topic stays closed to clients; run this command again to continue the restore");
+    }
+    let summary = result.map_err(error_with_advice)?;
+
+    print_summary(context, &summary, &format!("restored {}", directory.display()))?;
+    for topic in &summary.skipped_topics {
+        output::eprint_line(format!("note: dead-letter topic {topic} already exists, and was left unchanged"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print_summary(context: &CommandContext, summary: &BackupSummary, outcome: &str) -> anyhow::Result<()> {
+    context.output.print_value(summary, || {
+        let row = |topic: &TopicSummary| {
+            let TopicSummary { topic, partitions, records, bytes, groups, queues } = topic;
+            let sizes = [partitions.to_string(), format_count(*records), HumanBytes(*bytes).to_string()];
+            [topic.to_string()].into_iter().chain(sizes).chain([groups.to_string(), queues.to_string()]).collect()
+        };
+        let columns = ["TOPIC", "PARTITIONS", "RECORDS", "SIZE", "GROUPS", "QUEUES"];
+        let table = output::format_table(&columns, summary.topics.iter().map(row));
+        let taken = time::format_position(Position::Time(summary.created_ms));
+        format!("{outcome} (backup {}, taken {taken})\n{table}", summary.id)
+    })?;
+
+    if summary.deleted_records > 0 {
+        let records = pluralize(summary.deleted_records, "record");
+        output::eprint_line(format!(
+            "warning: the backup lacks the oldest {records}, deleted while it was being taken"
+        ));
+    }
+    Ok(())
+}
+
+/// A progress bar on stderr, if that is a terminal.
+struct ProgressDisplay {
+    bar: ProgressBar,
+    stage: Mutex<Option<BackupStage>>,
+}
+
+impl ProgressDisplay {
+    fn new() -> Self {
+        let template = "{prefix} {bar:30} {human_pos}/{human_len} records, {msg}, {eta} left";
+        let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+        let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()).with_style(style);
+        Self { bar, stage: Mutex::default() }
+    }
+
+    fn show(&self, progress: BackupProgress) {
+        if self.stage.lock().replace(progress.stage) != Some(progress.stage) {
+            self.bar.reset();
+            self.bar.set_length(progress.records_total);
+            self.bar.set_prefix(match progress.stage {
+                BackupStage::Saving => "saving",
+                BackupStage::Verifying => "verifying",
+                BackupStage::Restoring => "restoring",
+            });
+        }
+        self.bar.set_message(HumanBytes(progress.bytes).to_string());
+        self.bar.set_position(progress.records);
+    }
+}

@@ -1,0 +1,154 @@
+//! The manifest of a backup, and the names and checksums of its files. Readers ignore fields that they do not know; a
+//! change that they must not ignore raises [`FORMAT_VERSION`].
+
+use super::{BackupSummary, TopicSummary};
+use crate::types::{GroupName, Position, QUEUE_SETTING, QueueConfig, QueueMode, TopicName};
+use ring::digest::{Digest, SHA256};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+pub(super) const FORMAT_VERSION: u64 = 1;
+pub(super) const MANIFEST_FILE: &str = "manifest.json";
+/// The file with the checksums of all others, in the format of `sha256sum`.
+pub(super) const CHECKSUMS_FILE: &str = "SHA256SUMS";
+/// Number of hex digits of the manifest's checksum that identify a backup.
+const ID_DIGITS: usize = 16;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) version: u64,
+    pub(super) created_ms: i64,
+    /// The topic, followed by its schedule and dead-letter topics, whose names begin with its name.
+    pub(super) topics: Vec<SavedTopic>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SavedTopic {
+    pub(super) name: TopicName,
+    pub(super) replication_factor: u32,
+    pub(super) settings: BTreeMap<String, String>,
+    pub(super) partitions: Vec<SavedPartition>,
+    pub(super) groups: Vec<SavedGroup>,
+    pub(super) queues: Vec<SavedQueue>,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct SavedPartition {
+    /// Base offset of the file's first batch. The log start may lie within that batch.
+    pub(super) first_offset: u64,
+    pub(super) log_start: u64,
+    pub(super) end: u64,
+    /// Size of the file.
+    pub(super) bytes: u64,
+    /// Number of records below the log start that the partition still had when the backup began.
+    pub(super) deleted_records: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SavedGroup {
+    pub(super) name: GroupName,
+    /// The group's start position, as on the command line.
+    pub(super) start: String,
+    pub(super) offsets: Vec<SavedOffset>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SavedOffset {
+    pub(super) partition: u32,
+    pub(super) offset: u64,
+    pub(super) metadata: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SavedQueue {
+    pub(super) name: GroupName,
+    /// For each partition, the ranges `first .. end` of the records that have left the queue.
+    pub(super) settled: Vec<Vec<(u64, u64)>>,
+}
+
+impl Manifest {
+    /// Checks the rules that a restore relies on. The error describes the first violation.
+    pub(super) fn validate(&self) -> Result<(), String> {
+        let main = self.topics.first().ok_or("lists no topic")?;
+        for topic in &self.topics {
+            let count = topic.partitions.len();
+            let is_valid_partition = |it: &SavedPartition| {
+                it.first_offset <= it.log_start && it.log_start <= it.end && i64::try_from(it.end).is_ok()
+            };
+            let is_valid_offset =
+                |it: &SavedOffset| topic.partitions.get(it.partition as usize).is_some_and(|at| it.offset <= at.end);
+            let is_valid_group =
+                |it: &SavedGroup| it.start.parse::<Position>().is_ok() && it.offsets.iter().all(is_valid_offset);
+            let is_valid_queue = |it: &SavedQueue| {
+                it.settled.len() == count && topic.settings.contains_key(&format!("{QUEUE_SETTING}{}", it.name))
+            };
+
+            let checks = [
+                ("name", topic.name.as_str().starts_with(main.name.as_str())),
+                ("partitions", count > 0 && topic.partitions.iter().all(is_valid_partition)),
+                ("groups", topic.groups.iter().all(is_valid_group)),
+                ("queues", topic.queues.iter().all(is_valid_queue)),
+            ];
+            if let Some((field, _)) = checks.iter().find(|(_, is_valid)| !is_valid) {
+                return Err(format!("has an invalid field {field:?} for topic {}", topic.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Summarizes the backup, given the checksum of this manifest's file.
+    pub(super) fn summary(&self, checksum: &str) -> BackupSummary {
+        let partitions = self.topics.iter().flat_map(|topic| &topic.partitions);
+        BackupSummary {
+            id: checksum.chars().take(ID_DIGITS).collect(),
+            created_ms: self.created_ms,
+            topics: self.topics.iter().map(SavedTopic::summary).collect(),
+            skipped_topics: Vec::new(),
+            deleted_records: partitions.map(|partition| partition.deleted_records).fold(0, u64::saturating_add),
+        }
+    }
+}
+
+impl SavedTopic {
+    pub(super) fn summary(&self) -> TopicSummary {
+        TopicSummary {
+            topic: self.name.clone(),
+            partitions: self.partitions.len(),
+            records: self.records(),
+            bytes: self.partitions.iter().map(|partition| partition.bytes).sum(),
+            groups: self.groups.len(),
+            queues: self.queues.len(),
+        }
+    }
+
+    pub(super) fn records(&self) -> u64 {
+        self.partitions.iter().map(|partition| partition.end - partition.log_start).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the definitions of the topic's work queues.
+    pub(super) fn queue_configs(&self) -> Vec<(GroupName, QueueConfig)> {
+        let parse = |(name, value): (&String, &String)| {
+            Some((name.strip_prefix(QUEUE_SETTING)?.parse().ok()?, value.parse().ok()?))
+        };
+        self.settings.iter().filter_map(parse).collect()
+    }
+
+    /// Returns the topic to which this topic delivers, if it is a schedule.
+    pub(super) fn schedule_destination(&self) -> Option<TopicName> {
+        let schedule = self.queue_configs().into_iter().find(|(_, config)| config.spec.mode == QueueMode::Schedule);
+        schedule?.1.spec.dead_letter
+    }
+}
+
+/// Returns the name of a partition's file. Topics are numbered, since a topic's name can be as long as a file's.
+pub(super) fn partition_file(topic: usize, partition: u32) -> String {
+    format!("topic{topic}-partition{partition}.batches")
+}
+
+pub(super) fn checksum_of(bytes: &[u8]) -> String {
+    to_hex(ring::digest::digest(&SHA256, bytes))
+}
+
+pub(super) fn to_hex(digest: Digest) -> String {
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}

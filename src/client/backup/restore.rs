@@ -1,0 +1,345 @@
+//! Restores a backup as new topics.
+//!
+//! ```text
+//!  check ─▶ create, marked as incomplete ─▶ group offsets ─▶ records ─▶ queues ─▶ final settings, without the mark
+//! ```
+//! Every step can be repeated. The main topic is created last and finished last, so while it has the mark, a schedule
+//! without the mark is one that this restore has finished.
+
+use super::{
+    BackupError, BackupProgress, BackupStage, BackupSummary, OnProgress, PARTITIONS_AT_ONCE, ProgressCounter,
+    REQUESTS_AT_ONCE, TopicSummary, leader::Leader, manifest::SavedTopic, reader::Backup, run_all, upload::upload,
+};
+use crate::{
+    api::{CommitOffset, CreateTopic, RestoreOffsets, RestoreQueue, TopicMetadata, ValidateTopic},
+    client::{Admin, AdminError, NewTopic, RequestError, consumer::coordinator::Coordinator},
+    limits,
+    types::{GroupName, Position, QUEUE_SETTING, QueueConfig, RESTORE_SETTING, TopicId, TopicName, TopicPartition},
+};
+use futures_util::FutureExt as _;
+use std::path::Path;
+
+/// The settings that are `unlimited` during a restore, so that no record is deleted before the queues hold it.
+const RETENTION_SETTINGS: [&str; 2] = ["retention.ms", "retention.bytes"];
+/// The offsets in one request: with the longest metadata, they stay below the size limit of a message.
+const OFFSETS_PER_REQUEST: usize = 128;
+
+/// The options of [`Admin::restore_topic`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoreOptions {
+    name: Option<TopicName>,
+    replication_factor: Option<u32>,
+    skips_groups: bool,
+}
+
+impl RestoreOptions {
+    /// Restores the topic under this name. Its schedule and its dead-letter topics are named after it.
+    pub fn name(mut self, name: TopicName) -> Self {
+        self.name = Some(name);
+        self
+    }
+
+    /// Sets the number of replicas of each partition. Default: as in the backup.
+    pub fn replication_factor(mut self, replication_factor: u32) -> Self {
+        self.replication_factor = Some(replication_factor);
+        self
+    }
+
+    /// Leaves out the offsets of consumer groups.
+    pub fn without_groups(mut self) -> Self {
+        self.skips_groups = true;
+        self
+    }
+
+    /// Returns the name under which a topic of the backup is restored.
+    fn rename(&self, backup: &Backup, name: &TopicName) -> Result<TopicName, BackupError> {
+        let topics = &backup.manifest.topics;
+        match (&self.name, name.as_str().strip_prefix(topics[0].name.as_str())) {
+            (Some(new), Some(suffix)) if topics.iter().any(|topic| topic.name == *name) => {
+                Ok(format!("{new}{suffix}").parse()?)
+            }
+            _ => Ok(name.clone()),
+        }
+    }
+}
+
+/// A topic to restore.
+struct Target<'a> {
+    /// The index of `saved` in the manifest.
+    index: usize,
+    saved: &'a SavedTopic,
+    name: TopicName,
+    replication_factor: u32,
+    /// The definitions of the queues, with their dead-letter topics renamed.
+    queues: Vec<(GroupName, QueueConfig)>,
+    /// The topic's id, if an earlier attempt has created it.
+    existing: Option<TopicId>,
+}
+
+impl Target<'_> {
+    fn partitions(&self) -> u32 {
+        u32::try_from(self.saved.partitions.len()).unwrap_or(u32::MAX)
+    }
+
+    fn settings_without_queues(&self) -> Vec<(String, String)> {
+        let settings = self.saved.settings.iter().filter(|(name, _)| !name.starts_with(QUEUE_SETTING));
+        settings.map(|(name, value)| (name.clone(), value.clone())).collect()
+    }
+
+    /// Returns the settings that define the queues; with `start`, all queues start there.
+    fn queue_settings(&self, start: Option<Position>) -> Vec<(String, String)> {
+        let setting = |(group, mut config): (GroupName, QueueConfig)| {
+            config.spec.start = start.unwrap_or(config.spec.start);
+            (format!("{QUEUE_SETTING}{group}"), config.to_string())
+        };
+        self.queues.iter().cloned().map(setting).collect()
+    }
+}
+
+impl Admin {
+    /// Restores the backup in `directory` as a new topic, with the same records at the same offsets. The whole backup
+    /// is verified before anything is changed.
+    ///
+    /// The topic serves no other client until the restore has finished. If the restore fails, or its future is dropped,
+    /// the topic stays in that state, and another call continues where this one stopped.
+    ///
+    /// # Errors
+    /// - The errors of [`verify_backup`](super::verify_backup).
+    /// - [`BackupError::TopicExists`], [`BackupError::Restoring`] or [`BackupError::TooFewNodes`] if the topic cannot
+    ///   be created.
+    /// - [`BackupError::Cluster`] if the cluster rejects a request or stays unavailable.
+    pub async fn restore_topic(
+        &self,
+        directory: &Path,
+        options: &RestoreOptions,
+        on_progress: impl Fn(BackupProgress) + Sync,
+    ) -> Result<BackupSummary, BackupError> {
+        self.restore_from_directory(directory, options, &on_progress).await
+    }
+
+    async fn restore_from_directory(
+        &self,
+        directory: &Path,
+        options: &RestoreOptions,
+        on_progress: OnProgress<'_>,
+    ) -> Result<BackupSummary, BackupError> {
+        let backup = Backup::open(directory).await?;
+        let (targets, skipped_topics) = self.plan_restore(&backup, options).await?;
+        backup.verify(on_progress).await?;
+
+        let mut ids = Vec::new();
+        for target in targets.iter().rev() {
+            let id = self.create_target(target, &backup.summary.id).await?;
+            // Kafka consumers that wait for the topic read their offsets only once, when they get their partitions.
+            if !options.skips_groups {
+                self.restore_groups(target, id).await?;
+            }
+            ids.push(id);
+        }
+
+        let records = targets.iter().map(|target| target.saved.records()).fold(0, u64::saturating_add);
+        let progress = ProgressCounter::new(BackupStage::Restoring, records, on_progress);
+        for (target, id) in targets.iter().rev().zip(ids) {
+            self.restore_partitions(&backup, target, id, &progress).await?;
+            self.restore_queues(target, id).await?;
+        }
+        for target in targets.iter().rev() {
+            self.finish_target(target).await?;
+        }
+
+        let summary = |target: &Target<'_>| TopicSummary {
+            topic: target.name.clone(),
+            groups: if options.skips_groups { 0 } else { target.saved.groups.len() },
+            ..target.saved.summary()
+        };
+        Ok(BackupSummary { topics: targets.iter().map(summary).collect(), skipped_topics, ..backup.summary.clone() })
+    }
+
+    /// Decides which topics to restore, and checks that they can be created. Also returns the dead-letter topics that
+    /// exist: those outlive the topic whose letters they hold.
+    async fn plan_restore<'a>(
+        &self,
+        backup: &'a Backup,
+        options: &RestoreOptions,
+    ) -> Result<(Vec<Target<'a>>, Vec<TopicName>), BackupError> {
+        self.client().cluster.refresh().await?;
+        let existing = self.topics().await?;
+
+        let mut targets: Vec<Target<'a>> = Vec::new();
+        let mut skipped = Vec::new();
+        for (index, saved) in backup.manifest.topics.iter().enumerate() {
+            let name = options.rename(backup, &saved.name)?;
+            let mut queues = saved.queue_configs();
+            for dead_letter in queues.iter_mut().filter_map(|(_, config)| config.spec.dead_letter.as_mut()) {
+                *dead_letter = options.rename(backup, dead_letter)?;
+            }
+            let replication_factor = options.replication_factor.unwrap_or(saved.replication_factor);
+            let mut target = Target { index, saved, name, replication_factor, queues, existing: None };
+
+            let is_repeated = targets.first().is_some_and(|main| main.existing.is_some());
+            match existing.iter().find(|topic| topic.name == target.name).map(|topic| (topic, restored_backup(topic))) {
+                None => self.validate_target(&target).await?,
+                Some((topic, Some(id))) if id == backup.summary.id => target.existing = Some(topic.id),
+                Some((_, Some(id))) => return Err(BackupError::Restoring { topic: target.name, backup: id.into() }),
+                Some((_, None)) if index > 0 && saved.schedule_destination().is_none() => {
+                    skipped.push(target.name);
+                    continue;
+                }
+                Some((_, None)) if is_repeated => continue,
+                Some((_, None)) => return Err(BackupError::TopicExists { topic: target.name }),
+            }
+            targets.push(target);
+        }
+        Ok((targets, skipped))
+    }
+
+    async fn validate_target(&self, target: &Target<'_>) -> Result<(), BackupError> {
+        let replication_factor = target.replication_factor;
+        let nodes = self.client().cluster.nodes().len();
+        if replication_factor as usize > nodes {
+            return Err(BackupError::TooFewNodes { topic: target.name.clone(), replication_factor, nodes });
+        }
+
+        let settings = [target.settings_without_queues(), target.queue_settings(None)].concat();
+        Ok(self.validate_creation(&target.name, target.partitions(), replication_factor, settings).await?)
+    }
+
+    /// Returns the error that the creation of a topic would get, without creating it.
+    pub(crate) async fn validate_creation(
+        &self,
+        name: &TopicName,
+        partitions: u32,
+        replication_factor: u32,
+        settings: Vec<(String, String)>,
+    ) -> Result<(), AdminError> {
+        let create = CreateTopic { name: name.clone(), id: None, partitions, replication_factor, settings };
+        self.client().cluster.call_any_node(ValidateTopic { create: Some(create), alter: None }).await?;
+        Ok(())
+    }
+
+    /// Returns the error that [`alter_topic`](Self::alter_topic) would get, without changing the topic.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn validate_change(
+        &self,
+        name: &TopicName,
+        settings: Vec<(String, String)>,
+        partitions: u32,
+    ) -> Result<(), AdminError> {
+        let settings = settings.into_iter().map(|(name, value)| (name, Some(value))).collect();
+        let alter = crate::api::AlterTopic { name: name.clone(), settings, partitions };
+        self.client().cluster.call_any_node(ValidateTopic { create: None, alter: Some(alter) }).await?;
+        Ok(())
+    }
+
+    async fn create_target(&self, target: &Target<'_>, backup_id: &str) -> Result<TopicId, AdminError> {
+        let id = match target.existing {
+            Some(id) => self.client().cluster.topic(&target.name).await.map(|_| id)?,
+            None => {
+                let mut topic = NewTopic::new(target.name.clone())
+                    .partitions(target.partitions())
+                    .replication_factor(target.replication_factor)
+                    .setting(RESTORE_SETTING, backup_id);
+                let unlimited = RETENTION_SETTINGS.map(|name| (name.to_owned(), "unlimited".to_owned()));
+                // A later value of a setting replaces an earlier one.
+                for (name, value) in target.settings_without_queues().into_iter().chain(unlimited) {
+                    topic = topic.setting(name, value);
+                }
+                self.create_topic(topic).await?;
+                self.describe_topic(&target.name).await?.id
+            }
+        };
+
+        if !self.client().cluster.has_topic(id) {
+            // This client knows an earlier topic of the same name.
+            self.client().cluster.refresh().await?;
+        }
+        Ok(id)
+    }
+
+    async fn restore_groups(&self, target: &Target<'_>, id: TopicId) -> Result<(), RequestError> {
+        let mut requests = Vec::new();
+        for group in &target.saved.groups {
+            let start = group.start.parse().unwrap_or(Position::Earliest);
+            for offsets in group.offsets.chunks(OFFSETS_PER_REQUEST) {
+                // The epochs of the backup's leaders mean nothing in the new topic.
+                let offsets = offsets.iter().map(|it| CommitOffset {
+                    topic: id,
+                    partition: it.partition,
+                    offset: it.offset,
+                    leader_epoch: 0,
+                    metadata: it.metadata.clone(),
+                });
+                let request = RestoreOffsets { group: group.name.clone(), start, offsets: offsets.collect() };
+                let coordinator = Coordinator::new(group.name.clone());
+                requests.push(async move { coordinator.request(self.client(), request).await.map(drop) }.boxed());
+            }
+        }
+        run_all(requests, REQUESTS_AT_ONCE).await.map(drop)
+    }
+
+    async fn restore_partitions(
+        &self,
+        backup: &Backup,
+        target: &Target<'_>,
+        id: TopicId,
+        progress: &ProgressCounter<'_>,
+    ) -> Result<(), BackupError> {
+        let mut uploads = Vec::new();
+        for (partition, saved) in (0..).zip(&target.saved.partitions) {
+            let leader = Leader::new(self, &target.name, TopicPartition { topic: id, partition });
+            let restore = async move {
+                upload(leader, *saved, backup.read_partition(target.index, partition).await?, progress).await
+            };
+            uploads.push(restore.boxed());
+        }
+        run_all(uploads, PARTITIONS_AT_ONCE).await.map(drop)
+    }
+
+    /// Adds the queues with all records in them, and then removes those that were settled.
+    async fn restore_queues(&self, target: &Target<'_>, id: TopicId) -> Result<(), AdminError> {
+        if target.queues.is_empty() {
+            return Ok(());
+        }
+        let queues = target.queue_settings(Some(Position::Earliest));
+        self.alter_topic(&target.name, queues.into_iter().map(|(name, value)| (name, Some(value))).collect(), 0)
+            .await?;
+
+        let mut requests = Vec::new();
+        for queue in &target.saved.queues {
+            for (partition, settled) in (0..).zip(&queue.settled) {
+                let mut leader = Leader::new(self, &target.name, TopicPartition { topic: id, partition });
+                let restore = async move {
+                    // Even without ranges: the partition must have the queue before that gets its own start back.
+                    let mut rest = settled.as_slice();
+                    loop {
+                        let ranges;
+                        (ranges, rest) = rest.split_at(rest.len().min(limits::QUEUE_SETTLED_MAX));
+                        let group = queue.name.clone();
+                        leader
+                            .call(RestoreQueue { group, topic: id, partition, settled: ranges.to_vec() }.into())
+                            .await?;
+                        if rest.is_empty() {
+                            return Ok::<_, AdminError>(());
+                        }
+                    }
+                };
+                requests.push(restore.boxed());
+            }
+        }
+        run_all(requests, REQUESTS_AT_ONCE).await.map(drop)
+    }
+
+    /// Gives the topic its own settings, and opens it to clients, in one change.
+    async fn finish_target(&self, target: &Target<'_>) -> Result<(), AdminError> {
+        let mut settings = vec![(RESTORE_SETTING.to_owned(), None)];
+        settings.extend(RETENTION_SETTINGS.map(|name| (name.to_owned(), target.saved.settings.get(name).cloned())));
+        settings.extend(target.queue_settings(None).into_iter().map(|(name, value)| (name, Some(value))));
+        self.alter_topic(&target.name, settings, 0).await
+    }
+}
+
+/// Returns the id of the backup from which the topic is being restored.
+fn restored_backup(topic: &TopicMetadata) -> Option<&str> {
+    topic.settings.iter().find(|(name, _)| name == RESTORE_SETTING).map(|(_, id)| id.as_str())
+}

@@ -85,6 +85,8 @@ pub const KAFKA_COMMANDS_SINCE: u32 = 2;
 pub const QUEUE_UPGRADE_SINCE: u32 = 3;
 /// Feature level from which batches may exceed [`BATCH_BYTES_MAX`], or [`RECORDS_BYTES_MAX`] before compression.
 pub const LARGE_BATCHES_SINCE: u32 = 3;
+/// Feature level from which Raft groups can move to other nodes, and nodes can be drained and removed.
+pub const REASSIGNMENTS_SINCE: u32 = 3;
 
 // ---- topics and consumer groups
 
@@ -110,6 +112,9 @@ pub const REPLICAS_PER_NODE_MIN: u32 = 250;
 pub const REPLICATION_FACTOR_DEFAULT: u32 = 3;
 /// Maximum replication factor. Five replicas already survive two failures, and more add latency.
 pub const REPLICATION_FACTOR_MAX: u32 = 7;
+/// Default throttle of moves, in bytes per second that each node sends and receives: about a quarter of a gigabit link,
+/// which leaves the network and the disks to producers and consumers.
+pub const MOVE_BYTES_PER_S_DEFAULT: u64 = 32 * MIB as u64;
 /// Retention by age, in milliseconds: 7 days, as Kafka's users expect.
 pub const RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
 /// Interval at which a leader checks for records to remove, in milliseconds.
@@ -198,7 +203,7 @@ pub const QUEUE_KEYS_MAX: usize = 4_000_000;
 /// Maximum number of a partition's records that are blocked by an earlier record with the same key, at most 16 bytes of
 /// memory each. At the limit a queue that keeps the order of keys reads the keys of no further records.
 pub const QUEUE_PARKED_MAX: usize = 2_000_000;
-/// Size of a node's cache of records for queues, in bytes. It is shared equally by the partitions and queues that are
+/// Largest size of a node's cache of records for queues, in bytes. It is shared equally by the partitions and queues
 /// being read; each caches the part of a batch that it will deliver next.
 pub const QUEUE_CACHE_BYTES_MAX: usize = 32 << 20;
 /// Longest delay with which a record can be scheduled, in milliseconds: ten years. A later time is taken for a mistake
@@ -207,8 +212,8 @@ pub const SCHEDULE_AHEAD_MS_MAX: u64 = 3_653 * 86_400_000;
 /// Retention of a dead-letter topic that a queue creates, in milliseconds: 30 days, so that dead letters outlast a
 /// holiday.
 pub const DEAD_LETTER_RETENTION_MS_DEFAULT: u64 = 30 * 24 * 3_600_000;
-/// Size of a node's pool for dead letters and due records on their way to their target, in bytes. It is below the size
-/// of the send queue to a peer, which replication shares.
+/// Largest size of a node's pool for dead letters and due records on their way to their target, in bytes. It is below
+/// the size of the send queue to a peer, which replication shares.
 pub const FORWARDING_BYTES_MAX: u64 = 48 * MIB as u64;
 /// Maximum bytes that are kept of the reason why a record failed.
 pub const QUEUE_REASON_BYTES_MAX: usize = 500;

@@ -6,7 +6,9 @@
 mod actor;
 mod handle;
 pub mod machine;
+pub mod member_steps;
 pub mod placement;
+pub mod planner;
 mod queue_checks;
 pub mod reconcile;
 mod replica_health;

@@ -32,6 +32,9 @@ async fn watch_free_space(node: &Startup) {
     let mut was_full = health.is_disk_full(this_node);
     loop {
         node.directory.refresh_free_space();
+        let free_bytes = node.directory.stats().free_bytes.saturating_sub(node.config.log.free_bytes_min);
+        health.set_free_bytes(this_node, Some(free_bytes));
+
         let is_full = node.directory.is_low_on_space();
         if std::mem::replace(&mut was_full, is_full) != is_full {
             health.set_disk_full(this_node, is_full);
@@ -81,7 +84,7 @@ async fn transfer_while_full(node: &Startup) {
         tokio::time::sleep(POLL_INTERVAL).await;
         if node.directory.is_low_on_space() {
             let peers = node.peer_client.live_peers();
-            leader_balancer::transfer_from_full_node(&node.manager, &node.controller, &peers).await;
+            leader_balancer::transfer_where_possible(&node.manager, &node.controller, &peers).await;
         }
     }
 }

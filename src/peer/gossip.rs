@@ -1,5 +1,5 @@
-//! Gossip of leaderships, replica health, lag and shutdowns. When its own state changes, a node sends that state to all
-//! others, and each responds with its own.
+//! Gossip of leaderships, replica health, lag, free space and shutdowns. When its own state changes, a node sends that
+//! state to all others, and each responds with its own.
 
 use crate::{
     api::OutOfSyncReplica,
@@ -56,6 +56,9 @@ pub(crate) struct GossipMessage {
     /// Whether the sender has yet to join the cluster or to open its replicas.
     #[serde(rename = "s", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) starting: bool,
+    /// The bytes that the sender can store before it is full, rounded down; older releases send none.
+    #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) free_bytes: Option<u64>,
 }
 
 fn encode_local_state(controller: &Controller) -> Bytes {
@@ -94,7 +97,14 @@ fn encode_local_state(controller: &Controller) -> Bytes {
         kafka_listener_names,
         lagging_followers,
         starting,
+        free_bytes: controller.replica_health().free_bytes_of(controller.node()).map(round_down),
     })
+}
+
+/// Keeps the seven highest bits of a size, so that not every write changes this node's state.
+fn round_down(bytes: u64) -> u64 {
+    let dropped_bits = bytes.checked_ilog2().unwrap_or(0).saturating_sub(6);
+    bytes >> dropped_bits << dropped_bits
 }
 
 fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
@@ -110,6 +120,7 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
         kafka_listener_names,
         lagging_followers,
         starting,
+        free_bytes,
     }) = decode(message)
     else {
         return;
@@ -119,6 +130,7 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
     controller.replica_health().set_problems(from, replica_health.into_iter().filter_map(decode_problem).collect());
     controller.replica_health().set_shutting_down(from, shutting_down);
     controller.replica_health().set_disk_full(from, disk_full);
+    controller.replica_health().set_free_bytes(from, free_bytes);
     controller.replica_health().set_replica_capacity(from, replica_capacity);
     controller.replica_health().set_feature_level(from, feature_level);
     controller.replica_health().set_kafka_addresses(from, kafka_addresses);
@@ -227,7 +239,7 @@ mod tests {
     #[test]
     fn gossip_claiming_leadership_of_raft_group_is_ignored_if_sender_hosts_no_replica_of_it() {
         let purpose = crate::controller::machine::GroupPurpose::Controller;
-        let placement = Placement { purpose, initial_voters: [].into(), replicas: Vec::new() };
+        let placement = Placement::new(purpose, &[]);
         assert!(!can_lead(NodeId(2), 7, Some(&placement)));
         assert!(can_lead(NodeId(2), 7, None), "the Raft group may be newer than this node's metadata");
     }

@@ -27,12 +27,32 @@ pub enum Service {
     Append = 6,
     /// Read the log starts and high watermarks of partitions that the peer hosts.
     Watermarks = 7,
+    /// Hand over the leadership of partitions that the peer leads.
+    Transfer = 8,
+    /// Describe the controller's Raft group, which the peer leads.
+    Quorum = 9,
+    /// Read the peer's free space and the sizes of its replicas.
+    Usage = 10,
+    /// Plan or carry out a repair after a lost majority, or ask which data directories one has declared lost.
+    Recovery = 11,
 }
 
 impl Service {
     /// Returns the service that has the number `n` on the wire, if there is one.
     pub fn from_u8(n: u8) -> Option<Self> {
-        let all = [Self::Execute, Self::Gossip, Self::Seed, Self::Entries, Self::Clock, Self::Append, Self::Watermarks];
+        let all = [
+            Self::Execute,
+            Self::Gossip,
+            Self::Seed,
+            Self::Entries,
+            Self::Clock,
+            Self::Append,
+            Self::Watermarks,
+            Self::Transfer,
+            Self::Quorum,
+            Self::Usage,
+            Self::Recovery,
+        ];
         all.into_iter().find(|service| *service as u8 == n)
     }
 }
@@ -103,6 +123,10 @@ mod tests {
             Service::Clock => (n, "clock"),
             Service::Append => (n, "append"),
             Service::Watermarks => (n, "marks"),
+            Service::Recovery => (n, "recovery"),
+            Service::Usage => (n, "usage"),
+            Service::Transfer => (n, "transfer"),
+            Service::Quorum => (n, "quorum"),
         });
         let files: Vec<_> = files.collect();
 
@@ -114,6 +138,10 @@ mod tests {
             (5, "clock"),
             (6, "append"),
             (7, "marks"),
+            (8, "transfer"),
+            (9, "quorum"),
+            (10, "usage"),
+            (11, "recovery"),
         ];
         assert_eq!(files, expected);
 

@@ -1,13 +1,16 @@
 //! Rate limiting of catch-up traffic to followers, which leaves bandwidth for normal appends and heartbeats.
+//!
+//! Followers that lag and replacements of faulty replicas share one [`RateLimiter`] per node. The learners that moves
+//! add are limited by the [`MoveThrottle`] instead, so neither kind of traffic uses up the other's budget.
 
-use crate::clock;
+use crate::{GroupId, NodeId, ReplicaId, clock};
 use parking_lot::Mutex;
 #[cfg(test)]
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
-use tokio::time::Instant;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::{sync::watch, time::Instant};
 
-/// The rate limiter shared by all of a node's bulk connections, which carry the catch-up traffic.
+/// A schedule of sends that together keep to a rate.
 pub(crate) struct RateLimiter {
     bytes_per_s: u64,
     available_at: Mutex<Instant>,
@@ -43,5 +46,118 @@ impl RateLimiter {
     #[cfg(test)]
     pub(crate) fn reserved_bytes(&self) -> u64 {
         self.reserved_bytes.load(Relaxed)
+    }
+}
+
+/// The throttle of a learner that a move adds to a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MoveLimit {
+    /// The learner's node.
+    pub node: NodeId,
+    /// The rate at which this node sends, and the learner's node receives, for all moves that have this rate; 0 means
+    /// no limit.
+    pub bytes_per_s: u64,
+    /// The number of nodes that send to the learner's node at this rate. Each gets an equal share of it.
+    pub senders: u32,
+}
+
+/// A group and one of its learners.
+type Learner = (GroupId, ReplicaId);
+
+/// The limits of this node's moves.
+#[derive(Default)]
+pub(crate) struct MoveThrottle(watch::Sender<MoveLimits>);
+
+#[derive(Default)]
+struct MoveLimits {
+    learners: BTreeMap<Learner, MoveLimit>,
+    /// For each rate in use, a limiter for each receiving node, and one (`None`) for all that this node sends.
+    limiters: BTreeMap<(u64, Option<NodeId>), Arc<RateLimiter>>,
+}
+
+impl MoveThrottle {
+    /// Replaces all limits. Learners that are not listed are treated like any other follower.
+    pub(crate) fn set(&self, learners: BTreeMap<Learner, MoveLimit>) {
+        self.0.send_if_modified(|limits| {
+            if limits.learners == learners {
+                return false;
+            }
+
+            let previous = std::mem::take(&mut limits.limiters);
+            for limit in learners.values().filter(|limit| limit.bytes_per_s > 0) {
+                for key in [(limit.bytes_per_s, None), (limit.bytes_per_s, Some(limit.node))] {
+                    let create = || Arc::new(RateLimiter::new(limit.bytes_per_s));
+                    limits.limiters.entry(key).or_insert_with(|| previous.get(&key).map_or_else(create, Arc::clone));
+                }
+            }
+            limits.learners = learners;
+            true
+        });
+    }
+
+    /// Returns the view that one stream of appends has of the throttle. `appended_bytes` is the current value of the
+    /// leader's count of appended bytes.
+    pub(super) fn pacer(&self, learner: Learner, appended_bytes: u64) -> MovePacer {
+        let limits = self.0.subscribe();
+        let is_move = limits.borrow().learners.contains_key(&learner);
+        MovePacer { limits, learner, is_move, credit_used: appended_bytes }
+    }
+}
+
+impl MoveLimits {
+    fn rate_of(&self, learner: Learner) -> u64 {
+        self.learners.get(&learner).map_or(0, |limit| limit.bytes_per_s)
+    }
+
+    /// Reserves `bytes` at the sender and at the receiver. Returns the rate and the delay; `None` without a limit.
+    fn reserve(&self, learner: Learner, bytes: usize) -> Option<(u64, Duration)> {
+        let MoveLimit { node, bytes_per_s, senders } = *self.learners.get(&learner)?;
+        let sending = self.limiters.get(&(bytes_per_s, None))?;
+        let receiving = self.limiters.get(&(bytes_per_s, Some(node)))?;
+        let share = bytes.saturating_mul(senders.max(1) as usize);
+        Some((bytes_per_s, sending.reserve(bytes).max(receiving.reserve(share))))
+    }
+}
+
+/// The throttle as seen by one stream of appends to one follower.
+///
+/// **Invariant:** each byte that the leader appends lets the stream send one byte without charge. The throttle thus
+/// limits how fast a learner's lag shrinks, and a move finishes however fast its group is written.
+pub(super) struct MovePacer {
+    limits: watch::Receiver<MoveLimits>,
+    learner: Learner,
+    is_move: bool,
+    /// The value of the leader's count of appended bytes up to which this stream has used its credit.
+    credit_used: u64,
+}
+
+impl MovePacer {
+    /// Whether the follower is a learner that a move adds. Takes no lock unless the limits have changed.
+    pub(super) fn is_move(&mut self) -> bool {
+        if self.limits.has_changed().unwrap_or(false) {
+            self.is_move = self.limits.borrow_and_update().learners.contains_key(&self.learner);
+        }
+        self.is_move
+    }
+
+    /// Returns a future that ends when `bytes` may be sent. A change of the rate takes effect at once.
+    pub(super) fn admit(&mut self, bytes: usize, appended_bytes: u64) -> impl Future<Output = ()> + Send + use<> {
+        let credit = usize::try_from(appended_bytes.saturating_sub(self.credit_used)).unwrap_or(usize::MAX).min(bytes);
+        self.credit_used += credit as u64;
+        let charged = bytes - credit;
+
+        let mut limits = self.limits.clone();
+        let learner = self.learner;
+        async move {
+            loop {
+                let reservation = (charged > 0).then(|| limits.borrow().reserve(learner, charged)).flatten();
+                let Some((rate, delay)) = reservation.filter(|(_, delay)| !delay.is_zero()) else { return };
+
+                let rate_changed = async { limits.wait_for(|limits| limits.rate_of(learner) != rate).await.is_ok() };
+                if tokio::time::timeout(delay, rate_changed).await != Ok(true) {
+                    return;
+                }
+            }
+        }
     }
 }

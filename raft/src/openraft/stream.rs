@@ -7,7 +7,8 @@
 //! append, which carries the same commit index or a later one, replaces it. Otherwise each lone entry would cost two
 //! round trips.
 //! **Invariant:** entries that are no longer in memory go over the rate-limited bulk connection, so that they block no
-//! other traffic. The stream switches connections only with nothing in flight, which preserves order.
+//! other traffic. So do all entries for a learner that a move adds, at the pace of the move's throttle. The stream
+//! switches connections only with nothing in flight, which preserves order.
 //!
 //! The timeout of an append is very long, because openraft reacts to an error by resending from an earlier entry.
 //! Instead, the failure detector ends the calls to a node that it suspects.
@@ -15,7 +16,8 @@
 use super::{
     codec::{Reply, Request},
     network::{ReplicaCallError, ReplicaClient},
-    types::TypeConfig,
+    rate_limiter::MovePacer,
+    types::{Entry, TypeConfig},
 };
 use crate::{
     Payload, clock,
@@ -29,11 +31,12 @@ use ::openraft::{
     errors::RPCError,
     raft::{AppendEntriesRequest, StreamAppendResult},
 };
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, future::BoxFuture};
 use std::{
     collections::VecDeque,
     future::Future,
     pin::Pin,
+    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll},
     time::Duration,
 };
@@ -59,13 +62,17 @@ pub(super) struct AppendPipeline<'c, S> {
     hold_timer: Pin<Box<Sleep>>,
     started: bool,
     lane: Lane,
-    /// The next append, if it needs the other lane (data or bulk): it is sent once all earlier appends are
-    /// acknowledged.
+    /// The next append, if it needs the other lane (data or bulk) or follows a probe: it is sent once all earlier
+    /// appends are acknowledged.
     awaiting_lane_switch: Option<AppendEntriesRequest<TypeConfig>>,
     /// Delay before the next send: for the bulk rate limit, or while the connection is full.
     send_delay: Option<Pin<Box<Sleep>>>,
-    /// The next append, if the connection's send queue was full; it is retried after `QUEUE_FULL_RETRY_DELAY`.
+    /// The next append, if it waits for `throttle_delay`, or for `send_delay` because the send queue was full.
     awaiting_capacity: Option<AppendEntriesRequest<TypeConfig>>,
+    pacer: MovePacer,
+    throttle_delay: Option<BoxFuture<'static, ()>>,
+    /// Whether the next response is to a probe that this stream added, and that openraft does not know of.
+    is_probing: bool,
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Payload, CallError>> + Send>>;
@@ -77,7 +84,9 @@ struct InFlightAppend {
 
 impl<'c, S> AppendPipeline<'c, S> {
     pub(super) fn new(client: &'c ReplicaClient, input: S) -> Self {
-        let stream_id = client.shared.net.allocate_stream_id();
+        let shared = &client.shared;
+        let stream_id = shared.net.allocate_stream_id();
+        let pacer = shared.net.move_throttle.pacer((shared.group, client.target), shared.appended_bytes.load(Relaxed));
         AppendPipeline {
             client,
             stream_id,
@@ -92,6 +101,9 @@ impl<'c, S> AppendPipeline<'c, S> {
             awaiting_lane_switch: None,
             send_delay: None,
             awaiting_capacity: None,
+            pacer,
+            throttle_delay: None,
+            is_probing: false,
         }
     }
 
@@ -105,18 +117,18 @@ impl<'c, S> AppendPipeline<'c, S> {
             && (self.in_flight.is_empty() || !self.client.shared.net.full_nodes.contains(self.client.node))
     }
 
-    /// Chooses the lane for an append: data if its first entry is in memory, else bulk. An append without entries stays
-    /// on the current lane.
-    fn select_lane(&self, append: &AppendEntriesRequest<TypeConfig>) -> Lane {
+    /// Chooses the lane for an append: data if its first entry is in memory and it is not part of a move, else bulk. An
+    /// append without entries stays on the current lane.
+    fn select_lane(&self, append: &AppendEntriesRequest<TypeConfig>, is_move: bool) -> Lane {
         match append.entries.first() {
             None => self.lane,
-            Some(first) if self.client.shared.log.is_cached(first.log_id.index) => Lane::Data,
+            Some(first) if !is_move && self.client.shared.log.is_cached(first.log_id.index) => Lane::Data,
             Some(_) => Lane::Bulk,
         }
     }
 
     fn send(&mut self, append: AppendEntriesRequest<TypeConfig>) {
-        let bytes = append.entries.iter().map(|entry| 64 + content_len(&entry.payload)).sum::<usize>();
+        let bytes = append.entries.iter().map(entry_bytes).sum::<usize>();
         self.term = append.vote.leader_id.term;
 
         let request = Request::Append { stream_id: self.stream_id, append };
@@ -132,7 +144,7 @@ impl<'c, S> AppendPipeline<'c, S> {
             Err(error) => Box::pin(std::future::ready(Err(error.into()))),
         };
 
-        if self.lane == Lane::Bulk {
+        if self.lane == Lane::Bulk && !self.pacer.is_move() {
             let delay = self.client.shared.net.catch_up_limiter.reserve(bytes);
             self.send_delay = Some(Box::pin(tokio::time::sleep(delay)));
         }
@@ -153,16 +165,36 @@ impl<'c, S> AppendPipeline<'c, S> {
             }
             self.held_commit = Some(append);
         } else {
-            self.started = true;
-            let lane = self.select_lane(&append);
+            let is_first = !std::mem::replace(&mut self.started, true);
+            let is_move = self.pacer.is_move() && !append.entries.is_empty();
+            let lane = self.select_lane(&append, is_move);
             if lane != self.lane && !self.in_flight.is_empty() {
                 self.awaiting_lane_switch = Some(append);
             } else {
                 self.lane = lane;
                 self.send_delay = self.send_delay.take().filter(|_| lane == Lane::Bulk);
-                self.send(append);
+                match (is_move, is_first) {
+                    (false, _) => self.send(append),
+                    (true, true) => self.send_after_probe(append),
+                    (true, false) => self.send_after_throttle(append),
+                }
             }
         }
+    }
+
+    /// Sends an append without its entries first. openraft looks for the end of a new learner's log by bisection, with
+    /// full appends that the learner rejects; for a small log, they would add up to several times its size.
+    fn send_after_probe(&mut self, append: AppendEntriesRequest<TypeConfig>) {
+        let AppendEntriesRequest { vote, prev_log_id, leader_commit, .. } = append;
+        self.is_probing = true;
+        self.send(AppendEntriesRequest { vote, prev_log_id, leader_commit, entries: Vec::new() });
+        self.awaiting_lane_switch = Some(append);
+    }
+
+    fn send_after_throttle(&mut self, append: AppendEntriesRequest<TypeConfig>) {
+        let bytes = append.entries.iter().map(entry_bytes).sum();
+        self.throttle_delay = Some(Box::pin(self.pacer.admit(bytes, self.client.shared.appended_bytes.load(Relaxed))));
+        self.awaiting_capacity = Some(append);
     }
 
     fn close(&mut self) {
@@ -170,6 +202,7 @@ impl<'c, S> AppendPipeline<'c, S> {
         self.held_commit = None;
         self.awaiting_lane_switch = None;
         self.awaiting_capacity = None;
+        self.throttle_delay = None;
         self.in_flight.clear();
     }
 
@@ -203,10 +236,15 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
             {
                 this.in_flight_bytes -= first.bytes;
                 this.in_flight.pop_front();
-                return Poll::Ready(Some(this.handle_response(response)));
+                let result = this.handle_response(response);
+                if std::mem::take(&mut this.is_probing) && matches!(result, Ok(Ok(_))) {
+                    continue;
+                }
+                return Poll::Ready(Some(result));
             }
 
             if this.in_flight.is_empty()
+                && this.awaiting_capacity.is_none()
                 && let Some(append) = this.awaiting_lane_switch.take()
             {
                 this.send_or_defer_append(append);
@@ -218,6 +256,10 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
                     return Poll::Pending;
                 }
                 this.send_delay = None;
+            }
+            if let Some(throttle_delay) = &mut this.throttle_delay {
+                std::task::ready!(throttle_delay.as_mut().poll(cx));
+                this.throttle_delay = None;
             }
             if let Some(append) = this.awaiting_capacity.take() {
                 this.send(append);
@@ -257,9 +299,11 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
     }
 }
 
-fn content_len(content: &super::types::EntryContent) -> usize {
-    match content {
-        EntryPayload::Normal(proposal) => proposal.payload.len(),
-        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+/// Returns the size of an entry for the append window and the rate limits.
+pub(super) fn entry_bytes(entry: &Entry) -> usize {
+    const OVERHEAD_BYTES: usize = 64;
+    match &entry.payload {
+        EntryPayload::Normal(proposal) => OVERHEAD_BYTES + proposal.payload.len(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => OVERHEAD_BYTES,
     }
 }

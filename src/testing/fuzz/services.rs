@@ -90,6 +90,9 @@ fn fuzz_request(data: &[u8]) {
         seed: handlers.0,
         entries: handlers.1,
         append: handlers.2,
+        usage: Arc::new(echo),
+        recovery: Arc::new(echo),
+        host: None,
         env: Env::real(),
     };
 
@@ -97,9 +100,17 @@ fn fuzz_request(data: &[u8]) {
     let Some((service, body)) = data.split_first() else { return assert!(response.is_empty()) };
     match Service::from_u8(*service) {
         None => assert!(response.is_empty()),
-        Some(Service::Seed | Service::Entries | Service::Append) => assert_eq!(response, body),
+        Some(Service::Seed | Service::Entries | Service::Append | Service::Usage | Service::Recovery) => {
+            assert_eq!(response, body)
+        }
         Some(Service::Clock) => assert!(decode_checked::<ClockResponse>(&response).is_some()),
         Some(Service::Watermarks) => assert!(decode_checked::<Vec<Option<OffsetRange>>>(&response).is_some()),
+        Some(Service::Transfer) => {
+            assert_eq!(decode_checked::<Vec<types::TopicPartition>>(&response), Some(Vec::new()))
+        }
+        Some(Service::Quorum) => {
+            assert_eq!(decode_checked::<Option<crate::peer::leadership::Quorum>>(&response), Some(None))
+        }
         Some(Service::Gossip) => assert!(decode_checked::<GossipMessage>(&response).is_some()),
         Some(Service::Execute) => {
             match decode_checked::<Result<ExecuteResponse, ExecuteError>>(&response) {
@@ -315,7 +326,7 @@ fn seeds() -> Vec<Vec<u8>> {
         encode_seed(&[0, Service::Gossip as u8], &gossip),
         vec![0, Service::Entries as u8, 1, 2],
         encode_seed(&[1], &gossip),
-        encode_seed(&[2], &SeedStatus { digest: 7, directory: DirectoryId(0x11), cluster }),
+        encode_seed(&[2], &SeedStatus { digest: 7, directory: DirectoryId(0x11), cluster, ..Default::default() }),
         encode_seed(&[4], &EntriesRequest { group: 1_024, from: 5, to: 9 }),
     ];
     seeds.extend(responses.iter().map(|response| encode_seed(&[3], response)));

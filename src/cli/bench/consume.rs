@@ -124,7 +124,8 @@ pub(in crate::cli) async fn run(context: CommandContext, args: ConsumeArgs) -> a
         None => {
             with_temp_topic(&client, &args.bed, async |topic: TopicName, _: u32| {
                 let notice = || Some(format!("writing {} MB, then reading it twice", args.megabytes));
-                let write_time = with_wait_notice(notice, fill_topic(&client, &topic, &args)).await?;
+                let write_time =
+                    with_wait_notice(notice, fill_topic(&client, &topic, args.megabytes, args.bed.size)).await?;
                 read_topic_twice(&context, &args, &client, &topic, Some(write_time), disk).await
             })
             .await
@@ -175,13 +176,18 @@ async fn read_topic_twice(
 }
 
 /// Fills the topic, and returns the time until all records were acknowledged.
-async fn fill_topic(client: &Client, topic: &TopicName, args: &ConsumeArgs) -> anyhow::Result<Duration> {
+pub(super) async fn fill_topic(
+    client: &Client,
+    topic: &TopicName,
+    megabytes: u64,
+    size: usize,
+) -> anyhow::Result<Duration> {
     let start = clock::now();
     let producer = client.producer().linger(Duration::from_millis(2)).batch_bytes(256 << 10).build();
-    let value = Bytes::from(vec![b'x'; args.bed.size]);
+    let value = Bytes::from(vec![b'x'; size]);
 
     let mut pending = VecDeque::new();
-    for n in 0..(args.megabytes * 1_000_000).div_ceil(args.bed.size.max(1) as u64) {
+    for n in 0..(megabytes * 1_000_000).div_ceil(size.max(1) as u64) {
         let record = Record::new(topic.clone(), value.clone()).key(Bytes::copy_from_slice(&n.to_be_bytes()));
         pending.push_back(producer.send(record).await.map_err(error_with_advice)?);
         if pending.len() > PENDING_RECEIPTS_MAX

@@ -3,9 +3,11 @@
 
 mod consume;
 mod load;
+mod moves;
 mod page_cache;
-mod probe;
+pub(super) mod probe;
 mod queues;
+mod report;
 mod usage;
 mod work;
 
@@ -40,6 +42,8 @@ pub(super) enum Command {
     Work(work::WorkArgs),
     /// Measure work queues under difficult loads, each against a baseline from the same run
     Queues(queues::QueuesArgs),
+    /// Measure moves of replicas: their rate without a throttle, and producers' latency at the default throttle
+    Moves(moves::MovesArgs),
 }
 
 /// Options of the temporary topic that a benchmark creates and deletes, and of the disk probe.
@@ -62,12 +66,15 @@ pub(super) struct SetupArgs {
 
 impl SetupArgs {
     fn probe_disk(&self, context: &CommandContext) -> anyhow::Result<DiskLatency> {
+        probe::run(&self.probe_directory(context), self.size)
+    }
+
+    fn probe_directory(&self, context: &CommandContext) -> PathBuf {
         let node_data_dir = || {
             let cluster = context.find_cluster().ok().filter(|cluster| cluster.from_dev)?;
             data_dir(cluster.nodes.first()?).ok().filter(|data| data.is_dir())
         };
-        let directory = self.probe_dir.clone().or_else(node_data_dir).unwrap_or_else(|| ".".into());
-        probe::run(&directory, self.size)
+        self.probe_dir.clone().or_else(node_data_dir).unwrap_or_else(|| ".".into())
     }
 
     /// Formats the disk probe's latencies as the line that is printed below a table of results.
@@ -157,6 +164,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         Command::Consume(args) => consume::run(context, args).await,
         Command::Work(args) => work::run(context, args).await,
         Command::Queues(args) => queues::run(context, args).await,
+        Command::Moves(args) => moves::run(context, args).await,
         Command::Latency(args) => consume::run_latency(context, args).await,
     }
 }

@@ -1,5 +1,5 @@
-//! Disk probe: measures an append and `fdatasync` without a broker, as the baseline that benchmark results are compared
-//! with.
+//! Disk probes: measure the latency of a sync and the write rate without a broker, as the baselines that benchmark
+//! results are compared with.
 
 use crate::clock;
 use anyhow::Context as _;
@@ -11,14 +11,14 @@ use std::{
 
 /// The raw disk's append latency.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct DiskLatency {
+pub(in crate::cli) struct DiskLatency {
     /// Directory in which the probe ran; absent in the results of other brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) directory: Option<PathBuf>,
+    pub(in crate::cli) directory: Option<PathBuf>,
     /// Median latency of one append and its `fdatasync`, in milliseconds.
-    pub(super) p50_ms: f64,
+    pub(in crate::cli) p50_ms: f64,
     /// The 99th percentile of that latency, in milliseconds.
-    pub(super) p99_ms: f64,
+    pub(in crate::cli) p99_ms: f64,
 }
 
 /// Appends per probe.
@@ -28,12 +28,31 @@ const ROUNDS: usize = 300;
 const FILE_BYTES: usize = 4 << 20;
 
 /// Measures the latency of writing and syncing `size` bytes, `ROUNDS` times, in a temporary file in `directory`.
-pub(super) fn run(directory: &Path, size: usize) -> anyhow::Result<DiskLatency> {
+pub(in crate::cli) fn run(directory: &Path, size: usize) -> anyhow::Result<DiskLatency> {
     let path = directory.join(".highwater-probe");
     let result = measure_sync_latency(&path, size).with_context(|| format!("failed to write {}", path.display()));
     let _ = std::fs::remove_file(&path);
     let (p50_ms, p99_ms) = result?;
     Ok(DiskLatency { directory: directory.canonicalize().ok(), p50_ms, p99_ms })
+}
+
+/// Measures the sequential write rate in MB/s: writes `megabytes` to a temporary file in `directory`, and syncs once.
+#[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
+pub(super) fn measure_write_rate(directory: &Path, megabytes: u64) -> anyhow::Result<f64> {
+    let path = directory.join(".highwater-probe");
+    let write = || {
+        let mut file = std::fs::File::create(&path)?;
+        // The file is gone however the process ends.
+        std::fs::remove_file(&path)?;
+
+        let block = vec![0xa5; 1 << 20];
+        let blocks = (megabytes * 1_000_000).div_ceil(block.len() as u64);
+        let start = clock::now();
+        (0..blocks).try_for_each(|_| file.write_all(&block))?;
+        file.sync_data()?;
+        std::io::Result::Ok((blocks * block.len() as u64) as f64 / 1e6 / start.elapsed().as_secs_f64())
+    };
+    write().with_context(|| format!("failed to write {}", path.display()))
 }
 
 fn measure_sync_latency(path: &Path, size: usize) -> std::io::Result<(f64, f64)> {

@@ -6,9 +6,11 @@ mod fixture;
 mod leader_change;
 mod obstacles;
 mod partitions;
-mod report;
 
-use super::{SECONDS_MAX, positive_integer_parser};
+use super::{
+    SECONDS_MAX, positive_integer_parser,
+    report::{self, Comparison},
+};
 use crate::{
     batch::Compression,
     cli::{CommandContext, output, signals::ShutdownSignals},
@@ -17,7 +19,6 @@ use crate::{
 use clap::ValueEnum as _;
 use fixture::Fixture;
 use obstacles::Obstacle;
-use report::Comparison;
 use std::process::ExitCode;
 
 /// Upper limit of `--records`.

@@ -1,4 +1,4 @@
-//! The results of `bench queues`: measurements, their baselines and their targets.
+//! The results of `bench queues` and `bench moves`: measurements, their baselines and their targets.
 
 use crate::cli::output::{self, OutputFormat};
 

@@ -163,7 +163,6 @@ impl Admin {
         backup: &'a Backup,
         options: &RestoreOptions,
     ) -> Result<(Vec<Target<'a>>, Vec<TopicName>), BackupError> {
-        self.client().cluster.refresh().await?;
         let existing = self.topics().await?;
 
         let mut targets: Vec<Target<'a>> = Vec::new();
@@ -196,13 +195,17 @@ impl Admin {
 
     async fn validate_target(&self, target: &Target<'_>) -> Result<(), BackupError> {
         let replication_factor = target.replication_factor;
-        let nodes = self.client().cluster.nodes().len();
-        if replication_factor as usize > nodes {
-            return Err(BackupError::TooFewNodes { topic: target.name.clone(), replication_factor, nodes });
-        }
-
         let settings = [target.settings_without_queues(), target.queue_settings(None)].concat();
-        Ok(self.validate_creation(&target.name, target.partitions(), replication_factor, settings).await?)
+        let validated = self.validate_creation(&target.name, target.partitions(), replication_factor, settings).await;
+
+        // The cluster's own error does not name the option of a restore that helps.
+        if validated.as_ref().is_err_and(|error| error.code().is_some_and(|code| !code.is_retriable())) {
+            let nodes = self.cluster_status().await?.nodes.len();
+            if replication_factor as usize > nodes {
+                return Err(BackupError::TooFewNodes { topic: target.name.clone(), replication_factor, nodes });
+            }
+        }
+        Ok(validated?)
     }
 
     /// Returns the error that the creation of a topic would get, without creating it.

@@ -99,6 +99,10 @@ impl TopicsFile {
             Some(line) => anyhow::anyhow!("{name}:{line}: {message}"),
             None => anyhow::anyhow!("{name}: {message}"),
         })?;
+        // Even the export of a cluster without topics has a comment.
+        let is_blank = text.trim_start_matches('\u{feff}').trim().is_empty();
+        anyhow::ensure!(!is_blank, "{name} is empty; check the command that wrote it");
+
         let line_ends = text.match_indices('\n').map(|(position, _)| position).collect();
         let mut parser = Parser { line_ends, problems: Problems::default() };
 
@@ -106,8 +110,10 @@ impl TopicsFile {
             Ok(root) => parser.root(root.get_ref()),
             Err(error) => {
                 let position = error.span().map_or(0, |span| span.start);
-                let hint = describe_lookalike(text, position).unwrap_or_default();
                 let place = Place { line: parser.line_at(position), key: String::new() };
+                let is_fence = text.lines().nth(place.line - 1).is_some_and(|line| line.starts_with("```"));
+                let fence = is_fence.then(|| "; remove the Markdown code fence".to_owned());
+                let hint = fence.or_else(|| describe_lookalike(text, position)).unwrap_or_default();
                 parser.problems.add(&place, format!("{}{hint}", error.message().trim_end()));
                 Vec::new()
             }

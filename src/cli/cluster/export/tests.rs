@@ -176,11 +176,13 @@ fn file_errors_name_line_and_key() {
 }
 
 #[test]
-fn file_from_a_windows_editor_is_read_or_the_error_names_its_encoding() {
+fn file_that_was_edited_or_pasted_elsewhere_is_read_or_the_error_names_the_cause() {
     let text = format!("\u{feff}{}", FILE.replace('\n', "\r\n"));
     assert_eq!(problems(text.as_bytes()), "");
 
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     assert!(problems(&utf16).contains("UTF-16"));
+    assert!(problems(b"").starts_with("topics.toml is empty"));
+    assert!(problems(b"```toml\n[topics.a]\n```\n").ends_with("remove the Markdown code fence"));
     assert!(problems("[topics.a]\nqueues.q.mode = “any any”\n".as_bytes()).contains("topics.toml:2: "));
 }

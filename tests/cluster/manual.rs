@@ -87,7 +87,6 @@ fn run_page(path: &str) {
         let expected = block.output.as_deref().unwrap_or_default();
         assert!(block.accepts(&output), "{location}: the page shows\n{expected}\nbut the output is\n{output}");
 
-        // A chaos run that is too short for a fault passes as well.
         let kills_nodes = commands.iter().any(|command| command.contains("chaos --kill"));
         assert!(!(kills_nodes && output.contains("failovers 0")), "{location}: no leader was killed\n{output}");
     }

@@ -323,7 +323,7 @@ async fn run_and_check(
     failures.extend(failed.map(|error| format!("{error:#}")));
 
     let (gap_p50_ms, gap_max_ms) = gaps.summary(&load.acks(), load.stopped_at());
-    let report = Report {
+    let mut report = Report {
         seconds: (load.stopped_at() - load.started_at()).as_secs_f64(),
         faults,
         node_events,
@@ -335,6 +335,7 @@ async fn run_and_check(
         gap_max_ms,
         ..Report::from_verdict(checker::check(&history))
     };
+    report.check_faults_injected(scenario);
     (report, Timeline::new(&history, load.ack_samples()))
 }
 

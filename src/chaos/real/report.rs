@@ -4,9 +4,12 @@
 //! that led a partition; its write gap is the longest time without an acknowledgement in any partition that the node
 //! led.
 
-use super::Capability;
+use super::{Capability, Scenario};
 use crate::chaos::checker::{Anomaly, Verdict};
 use std::{collections::BTreeMap, time::Duration};
+
+const NO_FAULT_INJECTED_MESSAGE: &str = "no fault was injected: the run is too short for one, or this machine supports \
+    none of them; run longer (--for, --minutes), or shorten the pause between faults (--every, pause_s)";
 
 /// The result of a run.
 #[derive(Debug, Default, serde::Serialize)]
@@ -88,6 +91,13 @@ impl Report {
             .extend(unused.map(|capability| format!("{capability:?} is required, but no injected fault used it")));
     }
 
+    /// Adds a failure if the scenario has faults, but none was injected: such a run has not tested them.
+    pub(super) fn check_faults_injected(&mut self, scenario: &Scenario) {
+        if self.faults.is_empty() && !scenario.faults.is_empty() {
+            self.failures.push(NO_FAULT_INJECTED_MESSAGE.into());
+        }
+    }
+
     /// Whether the run passed. Sends may fail or be late only if there were faults.
     pub fn passed(&self) -> bool {
         let is_intact = self.lost + self.duplicated + self.reordered + self.other == 0;
@@ -134,6 +144,7 @@ mod tests {
     use crate::chaos::{
         checker,
         history::{EventKind, History},
+        real::{Fault, FaultTarget},
     };
 
     #[test]
@@ -167,6 +178,17 @@ mod tests {
         assert!(report.summary_line().contains("failed sends 1 · late sends 1") && !report.passed());
         report.faults = [("kill", 1)].into();
         assert!(report.passed());
+    }
+
+    #[test]
+    fn chaos_test_that_injected_no_fault_fails_unless_its_scenario_has_none() {
+        let passes = |listed: &[Fault], injected: &[(&'static str, u64)]| {
+            let mut report = Report { acked: 1, faults: injected.iter().copied().collect(), ..Report::default() };
+            report.check_faults_injected(&Scenario { faults: listed.to_vec(), ..Scenario::default() });
+            report.passed()
+        };
+        let kill = [Fault::Kill { who: FaultTarget::Any, down_s: 0.0 }];
+        assert_eq!([passes(&kill, &[]), passes(&kill, &[("kill", 1)]), passes(&[], &[])], [false, true, true]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use highwater_chaos::sim::{self, Options, Step};
+use highwater_chaos::sim::{self, Options, Script, Step};
 use std::{collections::BTreeMap, process::Command, rc::Rc};
 
 /// Runs a seed in a separate process and returns the hash of its history.
@@ -75,6 +75,18 @@ fn simulator_counts_only_injected_faults_that_had_an_effect() {
     ];
     let counted = ["jump", "alone", "full", "crash", "sync_error"].map(|kind| (kind.to_owned(), 1));
     assert_eq!(run_script(&effective).effective_faults, BTreeMap::from(counted));
+}
+
+#[test]
+fn cluster_grows_from_one_node_and_moves_replicas_while_nodes_crash_at_the_steps_of_moves() {
+    let text = r#"{"about": "membership changes", "seed": 1, "nodes": 1, "partitions": 1, "seconds": 5,
+        "storm": {"deck": {"break": 1}, "topics": false, "members": 1, "membership":
+            {"changes": {"add": 1, "move": 1, "remove": 1}, "pause_ms": [200, 800], "replicas_min": 1}},
+        "reaches": ["node added", "move: finished", "down"]}"#;
+    let script: Script = serde_json::from_str(text).unwrap();
+
+    let mut lines = Vec::new();
+    assert!(script.replay(|line| lines.push(line)).unwrap(), "{lines:#?}");
 }
 
 #[test]

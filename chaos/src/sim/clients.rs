@@ -33,7 +33,7 @@ pub(super) async fn connect(world: &World, process: u32) -> Client {
             .dialer(dialer.clone())
             .host(Arc::new(world.host(process)))
             .name(format!("process {process}"));
-        for node in 1..=world.options.nodes {
+        for node in world.node_ids() {
             builder = builder.bootstrap(world.net.bootstrap_address(node));
         }
         match builder.connect().await {

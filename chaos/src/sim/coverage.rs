@@ -1,7 +1,7 @@
 //! Coverage of simulations. A run whose faults did little proves little: a run below the minima is flagged, and so is a
 //! set of runs that never reached one of the coverage points, which are named rare states such as a split vote.
 
-use super::{Fault, FaultPattern, Options};
+use super::{Fault, FaultPattern, Options, membership};
 use std::{collections::BTreeMap, fmt::Write as _};
 
 /// States that a set of runs must reach. The string literals are reported by the product's `observe::reached`; the
@@ -67,6 +67,9 @@ pub struct Coverage {
     pub frames_ms: u64,
     /// Virtual milliseconds, from set-up to the last check, of the runs that use QUIC over simulated UDP.
     pub full_ms: u64,
+    /// Number of runs with membership changes.
+    #[serde(default)]
+    pub membership_runs: u64,
     /// Number of faults that had an effect, by kind.
     #[serde(rename = "made")]
     pub effective_faults: BTreeMap<String, u64>,
@@ -92,6 +95,7 @@ impl Coverage {
         self.blackouts += other.blackouts;
         self.frames_ms += other.frames_ms;
         self.full_ms += other.full_ms;
+        self.membership_runs += other.membership_runs;
         for (ours, theirs) in
             [(&mut self.effective_faults, &other.effective_faults), (&mut self.reached, &other.reached)]
         {
@@ -145,17 +149,28 @@ impl Coverage {
     }
 
     /// Returns the coverage points that were never reached, and the kinds of fault that never had an effect.
-    pub fn unreached(&self) -> Vec<&'static str> {
-        let states = COVERAGE_POINTS.into_iter().filter(|point| self.count(point) == 0);
-        states
-            .chain(Fault::REQUIRED_KINDS.into_iter().filter(|kind| !self.effective_faults.contains_key(*kind)))
-            .collect()
+    pub fn unreached(&self) -> Vec<String> {
+        let states = self.points().into_iter().filter(|point| self.count(point) == 0);
+        let kinds = self.fault_kinds().iter().filter(|kind| !self.effective_faults.contains_key(**kind));
+        states.chain(kinds.map(ToString::to_string)).collect()
+    }
+
+    /// Returns the coverage points that the runs must reach: with membership changes, only the points of those.
+    fn points(&self) -> Vec<String> {
+        match self.membership_runs {
+            0 => COVERAGE_POINTS.map(String::from).into(),
+            _ => membership::coverage_points(),
+        }
+    }
+
+    fn fault_kinds(&self) -> &'static [&'static str] {
+        if self.membership_runs == 0 { &Fault::REQUIRED_KINDS } else { &[] }
     }
 }
 
 /// Formats how often each coverage point was reached, one line per point.
 pub fn format_coverage(coverage: &Coverage) -> String {
-    COVERAGE_POINTS.iter().fold(String::from("coverage:\n"), |mut out, point| {
+    coverage.points().iter().fold(String::from("coverage:\n"), |mut out, point| {
         let _ = writeln!(out, "{:>10}  {point}", coverage.count(point));
         out
     })
@@ -195,5 +210,8 @@ mod tests {
             assert_eq!(coverage.unreached(), [point]);
         }
         assert_eq!(Coverage::default().unreached().len(), COVERAGE_POINTS.len() + Fault::REQUIRED_KINDS.len());
+
+        let with_membership = Coverage { membership_runs: 1, ..Coverage::complete() };
+        assert_eq!(with_membership.unreached(), membership::coverage_points());
     }
 }

@@ -243,7 +243,7 @@ pub enum Fault {
     TransferLeader {
         /// The partition.
         partition: u32,
-        /// Whether the target is cut off from the leader right before the transfer.
+        /// Whether the target is cut off from the leader in the instant in which the transfer starts.
         unreachable: bool,
     },
     /// A node is paused for part of every 100 ms, as if its CPU quota were used up.

@@ -86,6 +86,15 @@ pub(super) async fn inject_fault(world: &Rc<World>, roles: &mut RoleAssignment, 
 }
 
 async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault) -> bool {
+    let damaged_node = match fault {
+        Fault::Wipe { node, .. } | Fault::BitFlip { node, .. } => Some(node),
+        Fault::Down { node, loses: OutageKind::Disk | OutageKind::SinceBackup } => roles.resolve(node),
+        _ => None,
+    };
+    if damaged_node.is_some_and(|node| !world.may_damage(node)) {
+        return false;
+    }
+
     match fault {
         Fault::Crash { node, down_ms } => crash_and_restart(world, node, down_ms).await,
         Fault::CrashLeader { partition, down_ms } => match world.leader_of(partition) {
@@ -294,7 +303,7 @@ async fn apply_fault(world: &Rc<World>, roles: &mut RoleAssignment, fault: Fault
             had_effect
         }
         Fault::TransferLeaderOf { topic, partition } => match jobs::leader_of(world, &topic, partition) {
-            Some(from) => request_transfer(world, &topic, partition, from % world.options.nodes + 1).await,
+            Some(from) => request_transfer(world, &topic, partition, world.next_node(from)).await,
             None => false,
         },
         Fault::CrashLeaderOf { topic, partition, down_ms } => match jobs::leader_of(world, &topic, partition) {
@@ -413,17 +422,27 @@ async fn heal_partition_after(world: &World, pairs: Vec<(u32, u32)>, ms: u64) ->
 
 async fn transfer_leader(world: &Rc<World>, partition: u32, unreachable: bool) -> bool {
     let Some(from) = world.leader_of(partition) else { return false };
-    let to = from % world.options.nodes + 1;
+    let to = world.next_node(from);
     if unreachable {
-        world.coverage.borrow_mut().partitions += u64::from(world.is_running(to));
-        world.partition(from, to);
+        world.cuts_at_transfer.borrow_mut().insert(from, to);
     }
 
     let done = request_transfer(world, &super::clients::topic(), partition, to).await;
+    let was_cut = unreachable && world.cuts_at_transfer.borrow_mut().remove(&from).is_none();
     if unreachable {
         world.heal_between(from, to);
     }
-    done || unreachable
+    done || was_cut
+}
+
+impl World {
+    /// Cuts a leader off from its successor, if a fault waits for that. The leader has just confirmed that the successor
+    /// responds; with an earlier cut, it would refuse the transfer.
+    pub(super) fn on_transfer_started(&self, from: u32) {
+        let Some(to) = self.cuts_at_transfer.borrow_mut().remove(&from) else { return };
+        self.coverage.borrow_mut().partitions += 1;
+        self.partition(from, to);
+    }
 }
 
 /// Requests a leadership transfer to node `to`; returns whether it succeeded within three seconds.

@@ -6,6 +6,7 @@
 //!  seed ─▶ runtime (paused clock, seeded scheduler)
 //!            ├─ nodes 1..n: Env::simulated + SimDisk + network, one TaskSet each ─▶ events ─┐
 //!            ├─ clients: producers, readers, a listener, a consumer group, admins ──────▶ history ─▶ checker
+//!            ├─ operator (optional): adds, drains and removes nodes, moves replicas
 //!            └─ nemesis: faults drawn from the seed, or listed in a script
 //! ```
 //! In frames mode the network carries whole frames in memory (the transport is replaced); in full mode it carries
@@ -23,6 +24,7 @@ mod final_checks;
 mod health;
 mod inject;
 mod jobs;
+mod membership;
 mod nemesis;
 mod net;
 mod nodes;
@@ -38,6 +40,7 @@ mod world;
 
 pub use coverage::{Coverage, format_coverage};
 pub use faults::{Fault, NodeRef, OutageKind, Role, Step};
+pub use membership::{ChangeKind, MembershipSchedule};
 pub use perturbations::Perturbations;
 pub use protocols::Protocol;
 pub use schedule::{FaultKind, FaultSchedule};
@@ -62,7 +65,7 @@ use std::{
 pub struct Options {
     /// The seed of all randomness.
     pub seed: u64,
-    /// Number of nodes.
+    /// Number of nodes at the start.
     pub nodes: u32,
     /// Number of partitions of the run's topic, each replicated on three nodes (or all, if there are fewer).
     pub partitions: u32,
@@ -105,6 +108,9 @@ pub enum FaultPattern {
 
 /// Seeds that are multiples of this run in full mode.
 pub const FULL_MODE_SEED_INTERVAL: u64 = 7;
+
+/// Maximum number of nodes that a run with membership changes adds.
+const ADDED_NODES_MAX: u32 = 9;
 
 impl Options {
     /// Returns the options for a run of 60 virtual seconds. Every fourth seed has five nodes, every third a retention
@@ -155,6 +161,22 @@ impl Options {
             ..FaultSchedule::clone(&self.schedule)
         };
         Self { schedule: Arc::new(schedule), ..self }
+    }
+
+    /// Returns these options with membership changes. Every fourth seed starts from a single node, and allows any
+    /// replication factor.
+    pub fn with_membership_changes(self) -> Self {
+        let (nodes, membership) = match self.seed % 4 {
+            1 => (1, MembershipSchedule { replicas_min: 1, ..MembershipSchedule::default() }),
+            _ => (self.nodes, MembershipSchedule::default()),
+        };
+        let schedule = FaultSchedule { membership: Some(membership), ..FaultSchedule::clone(&self.schedule) };
+        Self { nodes, schedule: Arc::new(schedule), ..self }
+    }
+
+    /// Returns the highest id that a node of the run may have.
+    fn node_id_max(&self) -> u32 {
+        self.nodes + if self.schedule.membership.is_some() { ADDED_NODES_MAX } else { 0 }
     }
 }
 

@@ -352,11 +352,11 @@ fn draw_rare_fault(world: &World) -> Fault {
     }
 }
 
-fn random_choice<T: Copy>(world: &World, choices: &[T]) -> T {
+pub(super) fn random_choice<T: Copy>(world: &World, choices: &[T]) -> T {
     choices[usize::try_from(world.env.random_below(choices.len() as u64)).unwrap_or(0)]
 }
 
-fn random_between(world: &World, min: u64, max: u64) -> u64 {
+pub(super) fn random_between(world: &World, min: u64, max: u64) -> u64 {
     min + world.env.random_below(max - min)
 }
 
@@ -366,8 +366,8 @@ fn random_downtime_ms(world: &World) -> u64 {
     random_between(world, 20, max)
 }
 
-fn random_node(world: &World) -> u32 {
-    1 + u32::try_from(world.env.random_below(world.options.nodes.into())).unwrap_or(0)
+pub(super) fn random_node(world: &World) -> u32 {
+    random_choice(world, world.node_ids().as_slice())
 }
 
 fn random_partition(world: &World) -> u32 {
@@ -377,7 +377,7 @@ fn random_partition(world: &World) -> u32 {
 /// Draws two different nodes.
 fn random_node_pair(world: &World) -> (u32, u32) {
     let from = random_node(world);
-    let others = world.options.nodes.saturating_sub(1).max(1);
-    let step = 1 + u32::try_from(world.env.random_below(others.into())).unwrap_or(0);
-    (from, (from - 1 + step) % world.options.nodes + 1)
+    let others = world.node_ids().len().saturating_sub(1).max(1);
+    let steps = 1 + world.env.random_below(others as u64);
+    (from, (0..steps).fold(from, |node, _| world.next_node(node)))
 }

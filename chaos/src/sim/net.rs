@@ -95,9 +95,10 @@ impl Net {
             return Net::Frames(Hub::new(seed, Timing::default()));
         }
         let first_octet = if options.seed.is_multiple_of(2) { 127 } else { 10 };
-        let nodes = (1..=options.nodes).map(|node| (types::NodeId(node), host_address(first_octet, 0, node)));
+        let node_id_max = options.node_id_max();
+        let nodes = (1..=node_id_max).map(|node| (types::NodeId(node), host_address(first_octet, 0, node)));
         let certificates = Certificates::new("sim", seed, nodes);
-        Net::Full(Lan { wire: Wire::new(seed, LinkQuality::HEALTHY), certificates, nodes: options.nodes, first_octet })
+        Net::Full(Lan { wire: Wire::new(seed, LinkQuality::HEALTHY), certificates, nodes: node_id_max, first_octet })
     }
 
     /// Creates the transport of the client with id `process`. Its tasks belong to no node, so no node's crash ends

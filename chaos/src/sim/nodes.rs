@@ -46,9 +46,9 @@ pub(super) struct NodeSlot {
 }
 
 impl NodeSlot {
-    /// Creates a slot with an empty disk and no running node.
+    /// Creates a slot with an empty disk and no running node. Its config lists the current nodes as seeds.
     pub(super) fn new(world: &World, id: u32) -> Self {
-        let config = node_config(&world.options, &world.net, id);
+        let config = node_config(&world.options, &world.net, id, world.node_ids().as_slice());
         let env = world.new_env(TaskSet::default());
         let server = Server::new(config, env, disk_limits(&world.options), world.net.hub());
         Self { server, backup: None, restored_from_backup: false, starting: false, incarnation: None }
@@ -73,7 +73,7 @@ pub(super) async fn restart_stopped_nodes(
         }
 
         world.record_fault(format!("node {id} stopped: {reason}"));
-        if world.is_rejected_as_stale_backup(id, &reason) {
+        if world.is_rejected_as_stale_backup(id, &reason) || world.is_rejected_as_removed(id, &reason) {
             world.take_down(id, Outage::Killed);
             continue;
         }
@@ -128,9 +128,13 @@ impl World {
         self.nodes.borrow().get(&node).filter(|slot| slot.incarnation.is_some()).map(|slot| slot.server.tasks.clone())
     }
 
-    /// Starts a node that is down; tries again when its disk fails.
+    pub(super) fn is_starting(&self, node: u32) -> bool {
+        self.nodes.borrow().get(&node).is_some_and(|slot| slot.starting)
+    }
+
+    /// Starts a node that is down, if its machine still exists; tries again when its disk fails.
     pub(super) async fn start(&self, id: u32) {
-        for attempt in 1.. {
+        for attempt in (1..).take_while(|_| self.has_machine(id)) {
             {
                 let mut nodes = self.nodes.borrow_mut();
                 let slot = nodes.get_mut(&id).expect("every node has a slot");
@@ -148,7 +152,7 @@ impl World {
 
             self.net.detach(id);
             self.record_fault(format!("node {id} does not start: {reason}"));
-            if self.is_rejected_as_stale_backup(id, &reason) {
+            if self.is_rejected_as_stale_backup(id, &reason) || self.is_rejected_as_removed(id, &reason) {
                 return;
             }
 
@@ -314,6 +318,7 @@ impl World {
         self.with_slot(id, |slot| {
             (slot.server.disk, slot.restored_from_backup) = (slot.server.disk.restart_from(&backup, env), true)
         });
+        self.last_damage.set(Some(LatestDiskDamage { node: id, at: Instant::now(), whole_disk: false }));
         self.record(id, EventKind::Tampered);
         self.set_impaired(id, true);
     }
@@ -408,9 +413,10 @@ fn disk_limits(options: &Options) -> SimLimits {
 }
 
 /// Builds a node's config, with log files and segments small enough to be recycled and sealed within a run.
-fn node_config(options: &Options, net: &Net, id: u32) -> Config {
+fn node_config(options: &Options, net: &Net, id: u32, seeds: &[u32]) -> Config {
     let to_u16 = |n: u32| u16::try_from(n).expect("node count fits in u16");
-    let mut config = Config::local(to_u16(id), to_u16(options.nodes));
+    let mut config = Config::local(to_u16(id), to_u16(options.node_id_max()));
+    config.cluster.seeds.retain(|seed| seeds.contains(&seed.id.0));
     config.cluster.name = "sim".into();
     config.cluster.home_groups = 2;
     config.log.wal_file_bytes = options.schedule.wal_file_bytes;

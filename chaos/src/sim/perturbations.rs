@@ -120,7 +120,7 @@ impl World {
             (node, Duration::from_millis(self.derive_random("far", pair, extra_latency_ms + 1)))
         };
         let extra_delays =
-            if extra_latency_ms > 0 { self.node_ids().map(latency_to).collect() } else { Default::default() };
+            if extra_latency_ms > 0 { self.possible_node_ids().map(latency_to).collect() } else { Default::default() };
         Line { delay, farther: extra_delays, rate: NonZeroU64::new(slow_link_bandwidth).filter(|_| is_slow) }
     }
 

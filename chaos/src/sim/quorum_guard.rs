@@ -1,7 +1,7 @@
 //! The quorum guard: decides whose files may be damaged next, so that no majority of a Raft group's voters ever loses
 //! its disks.
 
-use super::world::World;
+use super::{nemesis::random_node, world::World};
 use crate::history::NodeEvent;
 use highwater::controller::machine::{Metadata, ReplicaState};
 use std::{
@@ -59,12 +59,16 @@ impl VoterTracker {
         *self.disks_lost.entry(node).or_default() += 1;
     }
 
+    /// Whether a replica was opened on a disk that no longer exists.
+    fn is_lost(&self, group: u64, replica: u64) -> bool {
+        let origin = self.replica_disks.get(&(group, replica));
+        origin.is_some_and(|(node, disk)| self.disks_lost.get(node).copied().unwrap_or(0) != *disk)
+    }
+
     /// Whether a Raft group has a single voter set, all on disks that still exist.
     fn is_intact(&self, group: u64) -> bool {
-        let has_disk = |replica: &u64| {
-            let origin = self.replica_disks.get(&(group, *replica));
-            origin.is_some_and(|(node, disk)| self.disks_lost.get(node).copied().unwrap_or(0) == *disk)
-        };
+        let has_disk =
+            |replica: &u64| self.replica_disks.contains_key(&(group, *replica)) && !self.is_lost(group, *replica);
         let Some((_, sets)) = self.memberships.get(&group) else { return false };
         matches!(&sets[..], [voters] if voters.iter().all(has_disk))
     }
@@ -73,20 +77,44 @@ impl VoterTracker {
 impl World {
     /// Picks a node whose files may be damaged: only one at a time, to protect the majority.
     pub(super) fn pick_node_to_damage(&self) -> Option<u32> {
-        let others_allowed = match self.last_damage.get() {
-            // The lost voters must have been replaced, but the nodes need not know that yet.
-            Some(LatestDiskDamage { whole_disk: true, .. }) => self.lost_voters_replaced(),
-            // A flipped bit takes a while to be noticed.
-            Some(LatestDiskDamage { at, .. }) => at.elapsed() >= BIT_FLIP_RECOVERY_TIME && self.is_fully_replicated(),
-            None => self.is_fully_replicated(),
-        };
+        let others_allowed =
+            self.last_damage.get().map_or_else(|| self.is_fully_replicated(), |damage| self.is_repaired(damage));
         match self.last_damage.get() {
             Some(LatestDiskDamage { node, .. }) if !others_allowed => Some(node),
             _ if !others_allowed => None,
-            _ => self
-                .all_running()
-                .then(|| 1 + u32::try_from(self.env.random_below(self.options.nodes.into())).unwrap_or(0)),
+            _ => self.all_running().then(|| random_node(self)),
         }
+    }
+
+    fn is_repaired(&self, damage: LatestDiskDamage) -> bool {
+        match damage.whole_disk {
+            // The lost voters must have been replaced, but the nodes need not know that yet.
+            true => self.lost_voters_replaced(),
+            // A flipped bit takes a while to be noticed.
+            false => damage.at.elapsed() >= BIT_FLIP_RECOVERY_TIME && self.is_fully_replicated(),
+        }
+    }
+
+    /// Whether a node's files may be damaged right now. With membership changes, faults have several sources, so one
+    /// that was safe when it was drawn may no longer be. Other runs do as their schedule or script says.
+    pub(super) fn may_damage(&self, node: u32) -> bool {
+        let Some(membership) = &self.options.schedule.membership else { return true };
+        let is_only_damage = self
+            .last_damage
+            .get()
+            .is_none_or(|damage| damage.node == node || self.is_repaired(damage) && !self.may_promote_lost_replica());
+        membership.survives_disk_loss() && self.has_machine(node) && !self.is_starting(node) && is_only_damage
+    }
+
+    /// Whether the metadata lists a replica on a lost disk as intact, so that a move may make it a voter.
+    fn may_promote_lost_replica(&self) -> bool {
+        let tracker = self.voters.borrow();
+        self.newest_metadata().is_none_or(|metadata| {
+            metadata.groups.iter().any(|(group, placement)| {
+                let mut intact = placement.replicas.iter().filter(|replica| replica.state != ReplicaState::Faulty);
+                intact.any(|replica| tracker.is_lost(group.0, replica.id.0))
+            })
+        })
     }
 
     /// Picks the next node to lose its disk: any but the last that did. Returns `None` until all nodes are up and Raft
@@ -126,7 +154,7 @@ impl World {
 
     /// Returns the newest metadata that any node ever had, if a live node has it. A node that has just started knows
     /// nothing until there is a leader.
-    fn newest_metadata(&self) -> Option<Arc<Metadata>> {
+    pub(super) fn newest_metadata(&self) -> Option<Arc<Metadata>> {
         let newest = self.metadata_by_node().map(|(_, metadata)| metadata).max_by_key(|metadata| metadata.version);
         newest.filter(|metadata| metadata.version >= self.metadata_version_max.get())
     }

@@ -104,7 +104,7 @@ impl World {
 
     /// Records the start or end of a fault that degrades a link; 0: any node.
     pub(super) fn set_link_degraded(&self, from: u32, to: u32, degraded: bool) {
-        let matching_nodes = |node: u32| if node == 0 { self.node_ids() } else { node..=node };
+        let matching_nodes = |node: u32| if node == 0 { self.possible_node_ids() } else { node..=node };
         self.update_reachability(|state| {
             for (from, to) in matching_nodes(from).flat_map(|from| matching_nodes(to).map(move |to| (from, to))) {
                 adjust_count(&mut state.degraded_links, (from, to), degraded);
@@ -132,7 +132,7 @@ impl World {
 
     /// Removes all blocks between nodes, and between nodes and clients.
     pub(super) fn heal(&self) {
-        self.node_ids().for_each(|node| self.set_clients_blocked(node, false));
+        self.possible_node_ids().for_each(|node| self.set_clients_blocked(node, false));
         self.net.heal();
         self.update_reachability(|state| state.blocked.clear());
     }

@@ -3,7 +3,7 @@
 //!
 //! Faults are drawn without replacement from a pool, which holds each kind of fault as often as its weight.
 
-use super::{faults::Step, net::NetworkQuality, perturbations::Perturbations};
+use super::{faults::Step, membership::MembershipSchedule, net::NetworkQuality, perturbations::Perturbations};
 use highwater_raft::observe::digest;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -102,6 +102,9 @@ pub struct FaultSchedule {
     #[serde(rename = "uneven")]
     #[serde(skip_serializing_if = "Perturbations::is_disabled")]
     pub perturbations: Perturbations,
+    /// The membership changes that run beside the faults; none, if absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub membership: Option<MembershipSchedule>,
 }
 
 impl Default for FaultSchedule {
@@ -131,6 +134,7 @@ impl Default for FaultSchedule {
             members: 2,
             member_polls: 20,
             perturbations: Perturbations::default(),
+            membership: None,
         }
     }
 }

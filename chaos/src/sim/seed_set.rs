@@ -360,6 +360,7 @@ mod tests {
                 seconds: None,
                 brief,
                 uneven: false,
+                membership: false,
                 full_every: super::super::FULL_MODE_SEED_INTERVAL,
             };
             let mut full = (0, 0);

@@ -7,7 +7,9 @@
 use super::{
     Coverage, Options, Step, admins, clients,
     coverage::{GROUP_RESET, SEND_FAILED, TOPIC_EXISTS},
-    final_checks, health, jobs, nemesis,
+    final_checks, health, jobs,
+    membership::{self, MoveCrashes, Roster},
+    nemesis,
     net::{ClientTransport, Net},
     nodes::{NodeSlot, SIMULATION_START_UNIX_MS, restart_stopped_nodes},
     pipeline, protocols,
@@ -60,6 +62,10 @@ pub(super) struct World {
     /// The condition that the run is waiting for, for reports.
     wait_reason: RefCell<String>,
     pub(super) nodes: RefCell<BTreeMap<u32, NodeSlot>>,
+    pub(super) roster: RefCell<Roster>,
+    pub(super) move_crashes: MoveCrashes,
+    /// Per leading node, the successor from which it is cut off as soon as it starts a leadership transfer.
+    pub(super) cuts_at_transfer: RefCell<BTreeMap<u32, u32>>,
     pub(super) last_incarnation: Cell<u64>,
     pub(super) last_damage: Cell<Option<LatestDiskDamage>>,
     /// The highest metadata version that any node had when it stopped.
@@ -104,6 +110,9 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
         drained: Cell::new(false),
         wait_reason: RefCell::default(),
         nodes: RefCell::default(),
+        roster: RefCell::new(Roster::new(&options)),
+        move_crashes: MoveCrashes::default(),
+        cuts_at_transfer: RefCell::default(),
         last_incarnation: Cell::new(0),
         last_damage: Cell::new(None),
         metadata_version_max: Cell::new(0),
@@ -148,6 +157,7 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
 
     let mut coverage = world.coverage.borrow().clone();
     world.net.coverage_counts().into_iter().for_each(|(point, count)| coverage.count_point(point, count));
+    coverage.membership_runs = world.options.schedule.membership.is_some().into();
     coverage.add_time(world.options.full_mode, world.now_us() / 1_000);
     (stuck, coverage, world.drawn_faults.take())
 }
@@ -203,7 +213,7 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
     }
 
     let mut observers = tokio::task::JoinSet::new();
-    for node in world.node_ids().filter(|_| world.options.checks_health) {
+    for node in world.possible_node_ids().filter(|_| world.options.checks_health) {
         observers.spawn_local(workload.tag(health::watch(world.clone(), node)));
     }
 
@@ -220,10 +230,22 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
         members.spawn_local(workload.tag(clients::run_group_member(world.clone(), process)));
     }
 
+    let changes_membership = world.options.schedule.membership.is_some();
+    let mut aimed_faults = tokio::task::JoinSet::new();
+    if changes_membership {
+        tasks.spawn_local(workload.tag(membership::request_changes(world.clone())));
+        observers.spawn_local(workload.tag(membership::retire_removed_nodes(world.clone())));
+        aimed_faults.spawn_local(membership::crash_at_move_steps(world.clone()));
+    }
+
     let injector = tokio::task::spawn_local(nemesis::run(world.clone()));
     tokio::time::sleep(Duration::from_secs(world.options.seconds)).await;
     world.faults_stopped.set(true);
-    with_timeout("fault injection to end", async { drop(injector.await) }).await?;
+    with_timeout("fault injection to end", async {
+        drop(injector.await);
+        aimed_faults.join_next().await;
+    })
+    .await?;
 
     world.record(0, EventKind::Healed);
     with_timeout("the cluster to become available", workload.tag(clients::probe_availability(world.clone(), 61)))
@@ -234,6 +256,10 @@ async fn run_phases(world: &Rc<World>) -> Result<(), String> {
         }
     })
     .await?;
+
+    if changes_membership {
+        with_timeout("membership changes to finish", membership::finish_changes(world)).await?;
+    }
 
     if world.options.queue.is_some() {
         let finished = with_timeout("the queue to drain", jobs::finish(world)).await;
@@ -346,22 +372,26 @@ impl World {
         self.next_protocol_client_id.replace(self.next_protocol_client_id.get() + 1)
     }
 
-    /// Returns the ids of all nodes, up or down.
-    pub(super) fn node_ids(&self) -> std::ops::RangeInclusive<u32> {
-        1..=self.options.nodes
+    /// Returns all ids that a node has, had, or may get later.
+    pub(super) fn possible_node_ids(&self) -> std::ops::RangeInclusive<u32> {
+        1..=self.options.node_id_max()
     }
 
     /// Records a node's internal event in the history, and updates leaders, voters and coverage from it. `label` holds
     /// the incarnation and the node id.
     fn on_node_event(&self, label: u64, event: NodeEvent) {
         self.voters.borrow_mut().on_event(node_id_from_label(label), &event);
+        self.aim_at_move_step(node_id_from_label(label), &event);
         if matches!(event, NodeEvent::Faulty { .. }) {
             self.record_disk_failures(node_id_from_label(label));
         }
 
         match &event {
             NodeEvent::CoveragePoint { name: point } => {
-                *self.coverage.borrow_mut().reached.entry(point.clone()).or_default() += 1
+                *self.coverage.borrow_mut().reached.entry(point.clone()).or_default() += 1;
+                if point == "transfer started" {
+                    self.on_transfer_started(node_id_from_label(label));
+                }
             }
             NodeEvent::Watermarks { group, partition, is_leader: true, .. }
                 if self.raft_groups.borrow().contains(group) =>

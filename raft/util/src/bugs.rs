@@ -124,6 +124,8 @@ bugs! {
     KafkaAcksLeaderOnly = "kafka-acks-leader-only",
     /// A follower counts as in sync however far it lags.
     LagUnreported = "lag-unreported",
+    /// A moved replica is removed before its successor has caught up.
+    RemovedBeforeCatchUp = "removed-before-catch-up",
 }
 
 /// One bit per [`Bug`].

@@ -110,9 +110,10 @@ struct Truth {
     groups: BTreeMap<u64, RaftGroup>,
     /// The Raft groups of the run's topic, if the history names them. Other topics may be deleted at any time.
     topic_groups: Vec<u64>,
-    /// All nodes that were ever healthy.
+    /// All nodes that were ever healthy, except those that were retired.
     known_nodes: BTreeSet<u32>,
-    is_fault_free: bool,
+    healthy_nodes: BTreeSet<u32>,
+    has_cut_links: bool,
     /// Time of the last fault, step of a recovery, or lag. It is in the future while a replica waits to be reopened.
     unsettled_until: u64,
 }
@@ -129,7 +130,12 @@ impl Truth {
             }
             EventKind::Reachability { healthy, cut_links, .. } => {
                 self.known_nodes.extend(healthy);
-                self.is_fault_free = *healthy == self.known_nodes && cut_links.is_empty();
+                self.healthy_nodes.clone_from(healthy);
+                self.has_cut_links = !cut_links.is_empty();
+                self.mark_unsettled(now);
+            }
+            EventKind::NodeRetired => {
+                self.known_nodes.remove(&event.process);
                 self.mark_unsettled(now);
             }
             EventKind::Tampered | EventKind::DiskWiped => self.mark_unsettled(now),
@@ -194,8 +200,9 @@ impl Truth {
 
     /// Returns since when the whole cluster has certainly been healthy. Without nodes' events, that is never known.
     fn healthy_since(&self) -> Option<u64> {
-        let is_known = self.partitions().next().is_some();
-        (is_known && self.is_fault_free && self.outages == Outages::default()).then_some(self.unsettled_until)
+        let is_known = self.partitions().next().is_some() && !self.known_nodes.is_empty();
+        let is_fault_free = self.healthy_nodes == self.known_nodes && !self.has_cut_links;
+        (is_known && is_fault_free && self.outages == Outages::default()).then_some(self.unsettled_until)
     }
 }
 

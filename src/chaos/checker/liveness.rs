@@ -8,7 +8,7 @@
 //! A process is a client, identified by its id in the history. Times are microseconds since the start of the run.
 
 use super::{Anomaly, anomaly, raft_group_as_partition};
-use crate::chaos::history::{Event, EventKind, NodeEvent, Partition, Value};
+use crate::chaos::history::{Event, EventKind, NodeEvent, Operation, Partition, Value};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Longest wait of a reader for a record that is already acknowledged.
@@ -105,6 +105,12 @@ impl LivenessChecker {
                 self.membership.open_replicas.retain(|_, (location, _)| location.node != process);
                 self.available_since_cache.clear();
             }
+            EventKind::NodeRetired => {
+                self.check_waits(now, anomalies);
+                self.reachability.known_nodes.remove(&process);
+                self.reachability.changed_at = now;
+                self.available_since_cache.clear();
+            }
             EventKind::RaftGroups { groups } => self.membership.raft_groups.clone_from(groups),
             EventKind::TopicCreated { retention } => self.retention = *retention,
             // Records that retention removes before a consumer group reaches them are never delivered.
@@ -117,7 +123,7 @@ impl LivenessChecker {
             EventKind::Timeout { ms } => drop(self.timeouts.insert(process, ms * 1_000)),
             // Requested elections do not count towards "leaders restless"; the latest election still excuses failed
             // sends.
-            EventKind::LeaderTransfer { .. } => self
+            EventKind::LeaderTransfer { .. } | EventKind::Admin { operation: Operation::Membership { .. } } => self
                 .elections
                 .values_mut()
                 .for_each(|elections| drop(elections.drain(..elections.len().saturating_sub(1)))),
@@ -183,7 +189,10 @@ impl LivenessChecker {
                 self.reachability.record_replica_failure(node, now + delay_ms * 1_000);
                 self.available_since_cache.clear();
             }
-            NodeEvent::Opened { group, .. } | NodeEvent::Voters { group, .. } | NodeEvent::Faulty { group, .. } => {
+            NodeEvent::Opened { group, .. }
+            | NodeEvent::Appended { group, .. }
+            | NodeEvent::Voters { group, .. }
+            | NodeEvent::Faulty { group, .. } => {
                 if self.membership.raft_groups.contains(group) {
                     self.check_waits(now, anomalies);
                     self.available_since_cache.clear();
@@ -436,7 +445,7 @@ fn format_seconds(us: u64) -> String {
 #[derive(Default)]
 struct Reachability {
     started_at: Option<u64>,
-    /// All nodes that were ever healthy.
+    /// All nodes that were ever healthy, except those that were retired.
     known_nodes: BTreeSet<u32>,
     healthy_since: BTreeMap<u32, u64>,
     cut_links: BTreeSet<(u32, u32)>,
@@ -574,6 +583,12 @@ impl Membership {
                     .insert((*group, *replica), (ReplicaLocation { replica: *replica, node, since: now }, incarnation));
             }
             NodeEvent::Faulty { group, replica, .. } => drop(self.open_replicas.remove(&(*group, *replica))),
+            // A joint membership needs both majorities from when it is appended. The next committed one replaces it.
+            NodeEvent::Appended { group, index, sets, .. } if sets.contains(' ') => {
+                if let Some((_, voters)) = self.voters.get_mut(group).filter(|(newest, _)| newest < index) {
+                    *voters = NodeEvent::parse_voter_sets(sets);
+                }
+            }
             NodeEvent::Voters { group, index, sets }
                 if self.voters.get(group).is_none_or(|(newest, _)| newest < index) =>
             {

@@ -34,6 +34,13 @@
 //! | | entries differ | two replicas applied different entries at one index |
 //! | | checkpoints differ | two replicas' states differ at one boundary |
 //! | | two leaders | two replicas of a Raft group lead the same term |
+//! | `quorums` | disjoint majorities | two replicas of a Raft group could be elected, each by the membership in its own log, without a common voter |
+//! | | promoted too early | a replica became a voter although it lacked more than 64 of the entries that were committed before it was created |
+//! | | voter deleted | an intact replica was deleted while it was a committed voter, or became one afterwards |
+//! | `membership` | change unfinished | at the end a replica is still moving, a node is still being removed, a draining node leads, or the controller or a coordinator lacks voters |
+//! | | change lost | at the end an accepted change has not taken effect, although no later request could override it |
+//! | | replica not deleted | at the end a node stores a replica that is not assigned to it |
+//! | | voters differ | at the end a Raft group's committed voters are not those in the metadata |
 //! | `durability` | durable entries lost | a replica started with fewer entries than it had reported durable |
 //! | | state ahead of its log | a replica started with a state that includes entries missing from its log |
 //! | | damaged by itself | a node found its files damaged, although no fault modified them |
@@ -85,8 +92,10 @@ mod health;
 mod index;
 mod liveness;
 mod lower_bounds;
+mod membership;
 mod order;
 mod queues;
+mod quorums;
 mod replicas;
 mod retention;
 #[cfg(test)]
@@ -96,6 +105,7 @@ mod wakeups;
 mod watermarks;
 mod writes;
 
+pub use membership::find_unfinished_changes;
 pub use queues::count_done_jobs;
 
 use crate::chaos::history::{History, Partition};
@@ -163,6 +173,8 @@ pub fn check(history: &History) -> Verdict {
     watermarks::check(events, &index, &mut anomalies);
     retention::check(events, &index, &mut anomalies);
     replicas::check(events, &mut anomalies);
+    quorums::check(events, &mut anomalies);
+    membership::check(events, &mut anomalies);
     durability::check(events, &mut anomalies);
     groups::check(events, &index, &mut anomalies);
     commits::check(events, &mut anomalies);

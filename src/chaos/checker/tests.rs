@@ -3,6 +3,7 @@
 
 mod health;
 mod liveness;
+mod membership;
 mod queues;
 mod scale;
 

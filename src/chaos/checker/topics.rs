@@ -56,7 +56,7 @@ fn to_topic_change(operation: &Operation) -> Option<(&str, TopicChange)> {
         Operation::Create { topic, partitions } => Some((topic, TopicChange::Create(*partitions))),
         Operation::Alter { topic, partitions } => Some((topic, TopicChange::Alter(*partitions))),
         Operation::Delete { topic } => Some((topic, TopicChange::Delete)),
-        Operation::Reset { .. } => None,
+        Operation::Reset { .. } | Operation::Membership { .. } => None,
     }
 }
 

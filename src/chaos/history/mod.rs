@@ -8,11 +8,13 @@
 //! all faults. "At the end" marks events of the last phase of a run, after healing.
 
 mod health;
+mod membership;
 mod node_event;
 mod operation;
 mod queue_event;
 
 pub use health::{HealthSample, Outages, UnhealthyPartitions};
+pub use membership::{ClusterLayout, GroupLayout, MembershipChange};
 pub use node_event::NodeEvent;
 pub use operation::{FailureReason, Operation};
 pub use queue_event::{JobDetails, QueueEvent};
@@ -407,6 +409,10 @@ pub enum EventKind {
     /// A node's disk was replaced by an empty one. `process` is the node.
     #[serde(rename = "wiped")]
     DiskWiped,
+    /// A node was removed from the cluster and shut down: its absence is no fault. `process` is the node.
+    NodeRetired,
+    /// At the end: the nodes and replicas, once all membership changes have had time to finish.
+    FinalLayout(ClusterLayout),
     /// The last fault is over and all nodes run: from here on every request must be served.
     Healed,
     /// A request that probes availability after healing succeeded.
@@ -488,6 +494,10 @@ mod tests {
         history.push(8, 98, EventKind::Queue(QueueEvent::Audited));
         history.push(9, 0, EventKind::Outages(Outages { blocked_links: [(1, 2)].into(), ..Outages::default() }));
         history.push(9, 2, EventKind::HealthReported(HealthSample::default()));
+        let change = MembershipChange::Move(0, vec![1, 2]);
+        history.push(9, 43, EventKind::Admin { operation: Operation::Membership { change } });
+        let groups = vec![GroupLayout { voters: vec![(1, 2)], ..GroupLayout::default() }];
+        history.push(9, 0, EventKind::FinalLayout(ClusterLayout { groups, ..ClusterLayout::default() }));
         let mut text = Vec::new();
         history.write(&mut text).unwrap();
         let events = text.split_inclusive(|byte| *byte == b'\n').map(|line| serde_json::from_slice(line).unwrap());

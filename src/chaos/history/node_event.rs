@@ -91,6 +91,27 @@ pub enum NodeEvent {
         /// Voter ids, as `1,2,3`; during a membership change, the old set and the new one: `1,2,3 1,2,4`.
         sets: String,
     },
+    /// A replica appended one of Raft's own entries, which starts a term or changes the membership, or installed a
+    /// checkpoint. A membership takes effect on the replica now, before it is committed.
+    Appended {
+        /// The Raft group.
+        group: u64,
+        /// The replica.
+        replica: u64,
+        /// The term of the entry, or of the checkpoint's last entry.
+        term: u64,
+        /// The index of that entry.
+        index: u64,
+        /// The voters, as in [`NodeEvent::Voters`]; empty for an entry that starts a term.
+        sets: String,
+    },
+    /// A node began to delete a replica's files.
+    Deleted {
+        /// The Raft group.
+        group: u64,
+        /// The replica.
+        replica: u64,
+    },
     /// A replica truncated its log, to remove entries that conflict with a new leader's.
     #[serde(rename = "cut")]
     Truncated {

@@ -1,6 +1,6 @@
 //! Administrative operations in a history.
 
-use super::Partition;
+use super::{MembershipChange, Partition};
 use serde::{Deserialize, Serialize};
 
 /// A change that an administrator requests.
@@ -37,6 +37,11 @@ pub enum Operation {
         partition: Partition,
         /// The offset to reset to.
         offset: u64,
+    },
+    /// Change the cluster's nodes or the placement of replicas.
+    Membership {
+        /// The change.
+        change: MembershipChange,
     },
 }
 

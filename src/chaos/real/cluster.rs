@@ -277,6 +277,9 @@ impl ManagedCluster {
         let log = std::fs::File::options().create(true).append(true).open(log)?;
 
         let mut command = Command::new(std::env::current_exe()?);
+        for name in crate::config::Variables::from_environment().names() {
+            command.env_remove(name);
+        }
         command.arg("serve").arg("--config").arg(format!("{name}.toml")).current_dir(&self.dir);
         if let Some(node_events) = &self.node_events {
             command.arg("--facts").arg(node_events.add_incarnation(node));

@@ -66,7 +66,7 @@ impl PartitionClient {
     /// Asks the next node for the leader and connects to that, unless the client is connected already.
     async fn connect(&mut self) -> Option<()> {
         if self.leader.is_none() {
-            self.metadata_node = self.metadata_node % self.world.options.nodes + 1;
+            self.metadata_node = self.world.next_node(self.metadata_node);
             let mut link = self.dial(self.metadata_node)?;
             let (leader, epoch) = exchange(&self.world, link.node, link.connection.leader()).await.ok()?;
             if epoch < self.epoch {

@@ -303,6 +303,12 @@ impl Group {
         Ok(Some(stamps.find(|stamp| is_match(stamp)).map(|stamp| stamp.offset)))
     }
 
+    /// Returns the checkpoint from which a start resumes applying; `None` if it starts with the first entry.
+    pub async fn newest_checkpoint(&self) -> io::Result<Option<Checkpoint>> {
+        let base = self.base_checkpoint().await?;
+        Ok([self.restart_checkpoint(), base].into_iter().flatten().max_by_key(|checkpoint| checkpoint.last))
+    }
+
     /// Reads the checkpoint at the start of the first retained segment. A follower that lags behind the log start is
     /// initialised from that checkpoint.
     pub async fn base_checkpoint(&self) -> io::Result<Option<Checkpoint>> {

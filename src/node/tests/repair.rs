@@ -327,6 +327,48 @@ async fn damaged_segment_is_repaired_from_a_peer_without_replacing_the_replica()
     .await;
 }
 
+/// Replacing the replica would leave the partition without a majority, for the sake of records that are being removed.
+#[tokio::test(start_paused = true)]
+async fn one_of_two_replicas_keeps_voting_when_its_peer_retains_only_part_of_a_damaged_segment() {
+    run_local(async {
+        let mut world = World::new(2, 26).await;
+        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 2).await, partition: 0 };
+        let group = group_of(&world, partition);
+
+        // The first node ends its first segment early and then deletes it, as retention does.
+        produce_padded(&world, partition, 0, 5, 64 << 10).await;
+        wait_until_sealed().await;
+        let source = world.node(0).0.host.group(group).unwrap();
+        source.log().roll().await;
+        fill_segments(&world, partition).await;
+        source.compact(5).await.unwrap();
+
+        let (path, len) = find_partition_file(&world, 1, partition, ".seg");
+        let before = replicas_of(&world, 1);
+        wait_until_sealed().await;
+        let first_retained = source.log().purged().unwrap().index + 1;
+
+        // After a restart neither node has the segment's entries in memory.
+        (0..2).for_each(|n| world.crash(n));
+        world.servers[1].disk.flip_bit(&path, len / 2, 0);
+        for n in 0..2 {
+            world.start(n).await;
+        }
+        produce_with_retry(&world, partition, "restarted").await;
+
+        let log = world.node(1).directory().group(group).unwrap();
+        assert!(log.read_applied(0, 2 << 20).await.is_err(), "damaged data must not be served");
+        let [(first, end)] = log.damaged()[..] else { panic!("{:?}", log.damaged()) };
+        assert!((first + 1..end).contains(&first_retained));
+
+        tokio::time::sleep(secs(20)).await;
+        assert_eq!((log.fault(), log.damaged()), (None, vec![(first, end)]));
+        assert_eq!(replicas_of(&world, 1), before);
+        assert_eq!(produce_with_retry(&world, partition, "later").await.base_offset, Some(126));
+    })
+    .await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn replica_with_damaged_checkpoint_is_replaced() {
     const TRIMMED: usize = 60;

@@ -1,0 +1,243 @@
+//! `highwater repair`: shows what is left of Raft groups without a majority, and on confirmation continues from it.
+
+use super::{
+    CommandContext, error_with_advice,
+    output::{self, Row},
+};
+use crate::client::{Admin, GroupRepair, RepairOutcome, RepairPlan, WithoutSurvivor};
+use serde::Serialize;
+use std::process::ExitCode;
+
+/// Arguments of `highwater repair`.
+#[derive(clap::Args)]
+pub(super) struct Args {
+    /// Carry out the plan with this id; acknowledged writes that no survivor has are lost
+    #[arg(long, value_name = "PLAN", value_parser = parse_plan_id)]
+    confirm: Option<u32>,
+    /// Also restart partitions and coordinators of which no replica survives, without their data
+    #[arg(long, requires = "confirm")]
+    allow_empty: bool,
+}
+
+fn parse_plan_id(text: &str) -> Result<u32, &'static str> {
+    u32::from_str_radix(text, 16).map_err(|_| "expected the id that `highwater repair` prints, such as 5f3a09c1")
+}
+
+#[derive(Serialize)]
+struct Report {
+    /// Absent if there is nothing to repair.
+    plan: Option<String>,
+    confirmed: bool,
+    raft_groups: Vec<GroupRow>,
+    lost_nodes: Vec<u32>,
+    orphans: Vec<OrphanRow>,
+    offsets_beyond_end: Vec<OffsetRow>,
+    all_offsets_checked: Option<bool>,
+}
+
+#[derive(Serialize)]
+struct GroupRow {
+    name: String,
+    group: u64,
+    nodes: Vec<u32>,
+    survivors: Vec<SurvivorRow>,
+    may_lose: String,
+    restarted: bool,
+}
+
+#[derive(Serialize)]
+struct SurvivorRow {
+    node: u32,
+    voter: bool,
+    term: u64,
+    last_index: u64,
+    end_offset: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct OrphanRow {
+    node: u32,
+    group: u64,
+}
+
+#[derive(Serialize)]
+struct OffsetRow {
+    group: String,
+    topic: String,
+    partition: u32,
+    committed: u64,
+    end: u64,
+    moved_back: bool,
+}
+
+impl Row for OffsetRow {
+    const COLUMNS: &'static [&'static str] = &["CONSUMER GROUP", "PARTITION", "COMMITTED", "NEW END", ""];
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.group.clone(),
+            format!("{}/{}", self.topic, self.partition),
+            self.committed.to_string(),
+            self.end.to_string(),
+            if self.moved_back { "moved back" } else { "not moved" }.into(),
+        ]
+    }
+}
+
+impl GroupRow {
+    const COLUMNS: &[&str] = &["RAFT GROUP", "NODES", "SURVIVOR", "TERM", "LAST INDEX", "END OFFSET", "MAY BE LOST"];
+
+    fn new(group: &GroupRepair, restarted: bool) -> Self {
+        let may_lose = match (&group.topic, group.survivors.is_empty(), group.end_offset()) {
+            (Some(_), true, _) => "all records".into(),
+            (Some(_), false, Some(end)) => format!("records from offset {end}"),
+            (Some(_), false, None) => "the latest records".into(),
+            (None, ..) if group.group == crate::limits::CONTROLLER_GROUP => {
+                "the latest changes to topics and nodes".into()
+            }
+            (None, true, _) => "all its consumer groups".into(),
+            (None, false, _) => "the latest offset commits".into(),
+        };
+        let survivors = group.survivors.iter().map(|it| SurvivorRow {
+            node: it.node.0,
+            voter: it.voter,
+            term: it.term,
+            last_index: it.last_index,
+            end_offset: it.end_offset,
+        });
+        let nodes = group.nodes.iter().map(|node| node.0).collect();
+        Self { name: group.name(), group: group.group, nodes, survivors: survivors.collect(), may_lose, restarted }
+    }
+
+    /// Returns one line for each survivor. Only the first, from which the group continues, names the group.
+    fn lines(&self) -> Vec<Vec<String>> {
+        let line = |survivor: Option<&SurvivorRow>, is_first: bool| {
+            let once = |text: String| if is_first { text } else { String::new() };
+            let host = |it: &SurvivorRow| format!("node {}{}", it.node, if it.voter { "" } else { " (no voter)" });
+            vec![
+                once(self.name.clone()),
+                once(join(&self.nodes)),
+                survivor.map_or("none".into(), host),
+                output::or_dash(survivor.map(|it| it.term)),
+                output::or_dash(survivor.map(|it| it.last_index)),
+                output::or_dash(survivor.and_then(|it| it.end_offset)),
+                once(self.may_lose.clone()),
+            ]
+        };
+        let others = self.survivors.iter().skip(1).map(|survivor| line(Some(survivor), false));
+        [line(self.survivors.first(), true)].into_iter().chain(others).collect()
+    }
+}
+
+fn join(nodes: &[u32]) -> String {
+    nodes.iter().map(u32::to_string).collect::<Vec<_>>().join(",")
+}
+
+pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
+    let (plan, outcome) = context.with_client(async |client| plan_and_confirm(client.admin(), &args).await).await?;
+    let report = Report::new(&plan, outcome.as_ref(), args.allow_empty);
+    context.output.print_value(&report, || report.text())?;
+    for hint in report.hints() {
+        context.print_hint(|| hint);
+    }
+
+    let is_repaired = report.raft_groups.iter().all(|group| group.restarted);
+    Ok(if is_repaired { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+async fn plan_and_confirm(admin: Admin, args: &Args) -> anyhow::Result<(RepairPlan, Option<RepairOutcome>)> {
+    let plan = admin.plan_repair().await.map_err(error_with_advice)?;
+    let outcome = match args.confirm {
+        None => None,
+        Some(id) if id == plan.id => {
+            let without_survivor =
+                if args.allow_empty { WithoutSurvivor::ContinueEmpty } else { WithoutSurvivor::Skip };
+            Some(admin.repair(&plan, without_survivor).await.map_err(error_with_advice)?)
+        }
+        // This succeeds only for a plan that has been carried out already.
+        Some(id) => admin.confirm_repair(id, args.allow_empty).await.map(|()| None).map_err(error_with_advice)?,
+    };
+    Ok((plan, outcome))
+}
+
+impl Report {
+    fn new(plan: &RepairPlan, outcome: Option<&RepairOutcome>, allow_empty: bool) -> Self {
+        let confirmed = outcome.is_some();
+        let group_row = |it: &GroupRepair| GroupRow::new(it, confirmed && (allow_empty || !it.survivors.is_empty()));
+        let offsets = outcome.iter().flat_map(|outcome| &outcome.offsets_beyond_end).map(|it| OffsetRow {
+            group: it.group.to_string(),
+            topic: it.topic.to_string(),
+            partition: it.partition,
+            committed: it.committed,
+            end: it.end,
+            moved_back: it.moved_back,
+        });
+        Self {
+            plan: (!plan.groups.is_empty()).then(|| format!("{:08x}", plan.id)),
+            confirmed,
+            raft_groups: plan.groups.iter().map(group_row).collect(),
+            lost_nodes: plan.lost_nodes.iter().map(|node| node.0).collect(),
+            orphans: plan.orphans.iter().map(|(node, group)| OrphanRow { node: node.0, group: *group }).collect(),
+            offsets_beyond_end: offsets.collect(),
+            all_offsets_checked: outcome.map(|outcome| outcome.all_offsets_checked),
+        }
+    }
+
+    fn text(&self) -> String {
+        let Some(plan) = &self.plan else {
+            return "all Raft groups have a reachable majority; there is nothing to repair".into();
+        };
+
+        let count = output::pluralize(self.raft_groups.len() as u64, "Raft group");
+        let mut text = match self.confirmed {
+            true => format!("repaired {} of {count}", self.raft_groups.iter().filter(|it| it.restarted).count()),
+            false => format!("plan {plan}: {count} without a reachable majority; nothing was changed"),
+        };
+        let lines = self.raft_groups.iter().flat_map(GroupRow::lines);
+        text += &format!("\n\n{}", output::format_table(GroupRow::COLUMNS, lines));
+        if !self.lost_nodes.is_empty() {
+            text += &format!("\n\nunreachable nodes, whose data is given up: {}", join(&self.lost_nodes));
+        }
+        if !self.offsets_beyond_end.is_empty() {
+            let rows = self.offsets_beyond_end.iter().map(Row::cells);
+            text += &format!("\n\n{}", output::format_table(OffsetRow::COLUMNS, rows));
+        }
+        text
+    }
+
+    fn hints(&self) -> Vec<String> {
+        let mut hints = Vec::new();
+        for OrphanRow { node, group } in &self.orphans {
+            hints.push(format!("node {node} keeps a replica of Raft group {group} that the controller has forgotten"));
+        }
+        let Some(plan) = &self.plan else { return hints };
+
+        let has_empty = self.raft_groups.iter().any(|group| group.survivors.is_empty() && !group.restarted);
+        if !self.confirmed {
+            hints.push("if a missing node or disk can be brought back, do that instead: nothing is lost then".into());
+            hints.push(format!("otherwise make sure that they stay off, and run `highwater repair --confirm {plan}`"));
+            hints.extend(has_empty.then(|| "add --allow-empty to restart groups without a survivor, empty".into()));
+            return hints;
+        }
+
+        hints.extend(has_empty.then(|| "groups without a survivor were skipped; run `highwater repair` again".into()));
+        hints.push("running nodes now copy the survivors' data; `highwater cluster status` shows the progress".into());
+        for node in &self.lost_nodes {
+            hints.push(format!(
+                "to restore the replication factor, start node {node} with an empty data directory, or add another \
+                 node and run `highwater cluster remove {node}`"
+            ));
+        }
+        for OffsetRow { group, topic, partition, end, .. } in self.offsets_beyond_end.iter().filter(|it| !it.moved_back)
+        {
+            let group = output::shell_quote(group);
+            hints.push(format!(
+                "stop the members of {group}, then run `highwater group reset {group} --topic {topic} --partition \
+                 {partition} --to {end}`"
+            ));
+        }
+        if self.all_offsets_checked == Some(false) {
+            hints.push("not all committed offsets could be checked; see `highwater group describe GROUP`".into());
+        }
+        hints
+    }
+}

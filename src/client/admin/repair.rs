@@ -1,0 +1,145 @@
+//! Administration: recovery of Raft groups that have lost a majority of their replicas.
+
+use super::{Admin, AdminError, expect_done, unexpected_response_error};
+use crate::{
+    api::{GroupKind, GroupRepair, Message, PlanRepair, Repair, RepairPlan},
+    clock,
+    types::{GroupName, Position, TopicName},
+};
+use std::time::Duration;
+
+/// Interval at which restarted coordinators are checked for a leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What a repair does with Raft groups of which no replica survives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WithoutSurvivor {
+    /// They stay unavailable.
+    Skip,
+    /// They continue empty: a partition from offset 0, a coordinator without consumer groups.
+    ContinueEmpty,
+}
+
+/// The effect of a repair on consumer groups.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RepairOutcome {
+    /// Committed offsets that lay beyond the new end of their partition.
+    pub offsets_beyond_end: Vec<OffsetBeyondEnd>,
+    /// Whether the offsets of all consumer groups could be checked.
+    pub all_offsets_checked: bool,
+}
+
+/// A committed offset beyond the end of a repaired partition. Left as it is, it makes its consumer group skip new
+/// records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OffsetBeyondEnd {
+    /// Name of the consumer group.
+    pub group: GroupName,
+    /// Name of the topic.
+    pub topic: TopicName,
+    /// Number of the partition.
+    pub partition: u32,
+    /// Offset that the group had committed.
+    pub committed: u64,
+    /// Offset at which the partition continues.
+    pub end: u64,
+    /// Whether the offset was moved back to `end`. That fails while the group has members.
+    pub moved_back: bool,
+}
+
+impl Admin {
+    /// Finds the partitions, coordinators and controller that have no reachable majority, and what survives of them.
+    /// Changes nothing, and works without a controller.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if no node responds, a running node cannot report on its replicas, or no replica
+    /// of the controller survives.
+    pub async fn plan_repair(&self) -> Result<RepairPlan, AdminError> {
+        // The survey waits for unreachable nodes, so the request must not go to a second node at once.
+        let frame = self.client.cluster.call_mutating(PlanRepair {}).await?;
+        match frame.message {
+            Message::RepairPlan(plan) => Ok(plan),
+            _ => Err(unexpected_response_error("PlanRepair", &frame)),
+        }
+    }
+
+    /// Carries out a plan: each of its Raft groups continues from its best survivor, and **acknowledged writes that
+    /// only other replicas had are lost**. Then moves committed offsets that lie beyond a partition's new end back to
+    /// that end. May be repeated.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if no node responds, or with `plan_outdated` if a new plan would differ, for
+    /// example because a node has returned.
+    pub async fn repair(
+        &self,
+        plan: &RepairPlan,
+        without_survivor: WithoutSurvivor,
+    ) -> Result<RepairOutcome, AdminError> {
+        let allow_empty = without_survivor == WithoutSurvivor::ContinueEmpty;
+        self.confirm_repair(plan.id, allow_empty).await?;
+
+        let is_restarted = |group: &&GroupRepair| group.topic.is_some() && (allow_empty || !group.survivors.is_empty());
+        Ok(self.move_offsets_back(plan.groups.iter().filter(is_restarted).collect()).await)
+    }
+
+    pub(crate) async fn confirm_repair(&self, plan: u32, allow_empty: bool) -> Result<(), AdminError> {
+        expect_done("Repair", &self.client.cluster.call_mutating(Repair { plan, allow_empty }).await?)
+    }
+
+    async fn move_offsets_back(&self, mut partitions: Vec<&GroupRepair>) -> RepairOutcome {
+        if partitions.is_empty() {
+            return RepairOutcome { all_offsets_checked: true, ..RepairOutcome::default() };
+        }
+        partitions.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+
+        let until = clock::now() + self.client.request_timeout;
+        let listing = loop {
+            match self.groups().await {
+                Ok(listing) if listing.homes_missing.is_empty() || clock::now() >= until => break listing,
+                Err(_) if clock::now() >= until => return RepairOutcome::default(),
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        };
+
+        let all_offsets_checked = listing.homes_missing.is_empty();
+        let mut outcome = RepairOutcome { all_offsets_checked, ..RepairOutcome::default() };
+        // A work queue keeps its position in the partition's own log.
+        for group in listing.groups.into_iter().filter(|it| it.kind != GroupKind::Lease).map(|it| it.group) {
+            let Ok(description) = self.group_description(&group).await else {
+                outcome.all_offsets_checked = false;
+                continue;
+            };
+
+            for position in description.partitions {
+                let (Ok(topic), Some(committed)) = (position.name.parse::<TopicName>(), position.committed) else {
+                    continue;
+                };
+                let partition = position.partition;
+                let key = (Some(&topic), partition);
+                let Ok(found) = partitions.binary_search_by(|it| (it.topic.as_ref(), it.partition).cmp(&key)) else {
+                    continue;
+                };
+
+                let end = partitions[found].end_offset();
+                outcome.all_offsets_checked &= end.is_some();
+                if let Some(end) = end.filter(|end| *end < committed) {
+                    let target = [(topic.clone(), partition)];
+                    let moved_back = self.reset_partitions(&group, &target, Position::Offset(end)).await.is_ok();
+                    let group = group.clone();
+                    outcome.offsets_beyond_end.push(OffsetBeyondEnd {
+                        group,
+                        topic,
+                        partition,
+                        committed,
+                        end,
+                        moved_back,
+                    });
+                }
+            }
+        }
+        outcome
+    }
+}

@@ -1,0 +1,197 @@
+//! What each node does after a repair: it restarts the Raft groups that continue from its replicas, rejoins a restarted
+//! controller, and stops if its own data directory was declared lost (*fenced*).
+//!
+//! **Invariant:** a fenced directory that has learned of it never starts again, and nothing in it is deleted: it may
+//! have the only copy of acknowledged records. It learns of it from the first peer that it reaches.
+
+use crate::{
+    advice::Advice as _,
+    controller::{
+        CONTROLLER_GROUP, CommandOutput,
+        machine::{Command, GroupPurpose, Metadata, Rejection, Restart},
+    },
+    node::{NodeError, startup::Startup},
+    peer::recovery::Request,
+    runtime::Service,
+    types::{NodeId, decode, encode},
+};
+use futures_util::{StreamExt as _, future::try_join_all, stream};
+use highwater_raft::{DirectoryId, Payload, group::TERMS_PER_ERA, log::Directory};
+use highwater_util::Backoff;
+use std::{io, time::Duration};
+
+/// Key of the data directory's note with the fenced directories that this node knows of. It is available at once after
+/// a restart, unlike the metadata.
+const FENCED_KEY: &str = "recovery.fenced";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Backoff between requests to peers that do not respond.
+const PEER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+/// Number of replicas that are restarted concurrently, so that their writes share flushes.
+const CONCURRENT_RESTARTS_MAX: usize = 32;
+
+pub(super) async fn run(node: Startup) {
+    let error = tokio::select! {
+        biased;
+        Err(error) = follow_metadata(&node) => error,
+        Err(error) = ask_peers_for_fenced_directories(&node) => error,
+        Err(error) = rejoin_restarted_controller(&node) => error,
+        else => return,
+    };
+    node.failure.report(error);
+}
+
+pub(super) fn fenced_directories(directory: &Directory) -> Vec<DirectoryId> {
+    directory.metadata(FENCED_KEY).and_then(|bytes| decode(&bytes).ok()).unwrap_or_default()
+}
+
+/// Fails if this directory is known to be fenced. With `forget`, it drops that knowledge instead.
+pub(in crate::node) async fn check_not_fenced(directory: &Directory, forget: bool) -> Result<(), NodeError> {
+    if !fenced_directories(directory).contains(&directory.id()) {
+        return Ok(());
+    }
+    if forget {
+        return directory.set_metadata(FENCED_KEY, encode(&[0_u64; 0])).await.map_err(NodeError::Storage);
+    }
+    let rejection = Rejection::DirectoryFenced;
+    Err(NodeError::Refused { why: format!("{rejection}; {}", rejection.advice()) })
+}
+
+/// Durably adds to the known fenced directories; fails if this node's is among them.
+async fn record_fenced(directory: &Directory, fenced: &[DirectoryId]) -> Result<(), NodeError> {
+    let mut known = fenced_directories(directory);
+    let new: Vec<_> = fenced.iter().filter(|id| !known.contains(id)).collect();
+    if !new.is_empty() {
+        known.extend(new);
+        directory.set_metadata(FENCED_KEY, encode(&known)).await.map_err(NodeError::Storage)?;
+    }
+    check_not_fenced(directory, false).await
+}
+
+/// Asks each peer once at the start, and again whenever it returns. This takes one round trip, whereas the replicas of
+/// a returning majority wait for a leader lease before they elect one of themselves.
+async fn ask_peers_for_fenced_directories(node: &Startup) -> Result<(), NodeError> {
+    let mut liveness = node.host.liveness();
+    let mut answered = Vec::new();
+    let mut backoff = PEER_BACKOFF;
+    loop {
+        let peers = liveness.borrow_and_update().clone();
+        answered.retain(|(peer, state)| peers.get(peer) == Some(state));
+        let pending: Vec<_> = peers.into_iter().filter(|peer| !answered.contains(peer)).collect();
+
+        let responded = try_join_all(pending.iter().map(|(peer, _)| ask_peer(node, (*peer).into()))).await?;
+        let is_complete = !responded.contains(&false);
+        answered.extend(pending.into_iter().zip(responded).filter(|(_, responded)| *responded).map(|(peer, _)| peer));
+
+        tokio::select! {
+            biased;
+            changed = liveness.changed() => match changed {
+                Ok(()) => backoff.reset(),
+                Err(_) => return Ok(()),
+            },
+            () = tokio::time::sleep(backoff.next_delay()), if !is_complete => {}
+        }
+    }
+}
+
+/// Returns whether the peer has responded.
+async fn ask_peer(node: &Startup, peer: NodeId) -> Result<bool, NodeError> {
+    let request = node.peer_client.send_request(peer, Service::Recovery, encode(&Request::Fenced), REQUEST_TIMEOUT);
+    let Ok(response) = request.await else { return Ok(false) };
+    // An older release sends an empty response.
+    record_fenced(&node.directory, &decode::<Vec<DirectoryId>>(&response).unwrap_or_default()).await?;
+    Ok(true)
+}
+
+/// Acts on the record of recoveries in the metadata.
+async fn follow_metadata(node: &Startup) -> Result<(), NodeError> {
+    let mut versions = node.controller.watch_metadata_version();
+    let mut finished_plan = None;
+    loop {
+        let metadata = node.controller.metadata();
+        if metadata.recoveries.plan == finished_plan {
+            let Ok(()) = versions.changed().await else { return Ok(()) };
+            continue;
+        }
+
+        record_fenced(&node.directory, &metadata.recoveries.fenced).await?;
+        if restart_groups(node, &metadata).await {
+            warn_of_orphans(node, &metadata);
+            finished_plan = metadata.recoveries.plan;
+        } else {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Carries out the restarts that name this node. Returns whether none remains.
+async fn restart_groups(node: &Startup, metadata: &Metadata) -> bool {
+    let mut is_finished = true;
+    let mut due = Vec::new();
+    let _guard = node.manager.lock_changes().await;
+    for restart in metadata.recoveries.restarts.iter().filter(|restart| restart.node == node.controller.node()) {
+        let placement = metadata.groups.get(&restart.group);
+        if placement.zip(restart.replica).is_none_or(|(placement, id)| placement.replica(id).is_none()) {
+            continue;
+        }
+
+        let log = node.directory.group(restart.group).filter(|log| Some(log.replica()) == restart.replica);
+        match log.map(|log| log.last()) {
+            Some(Some(last)) if last.term < restart.term => due.push(*restart),
+            Some(None) if restart.empty => due.push(*restart),
+            // The reconciler has yet to create the empty replica.
+            None if restart.empty => is_finished = false,
+            _ => {}
+        }
+    }
+
+    let restarts = stream::iter(due).map(|restart| restart_replica(node, restart, None));
+    let results: Vec<_> = restarts.buffered(CONCURRENT_RESTARTS_MAX).collect().await;
+    for error in results.into_iter().filter_map(Result::err) {
+        tracing::warn!(%error, "failed to restart a Raft group; retrying");
+        is_finished = false;
+    }
+    is_finished
+}
+
+/// Makes a local replica the only voter of its group. The caller holds the manager's lock, and the reconciler opens the
+/// replica again.
+pub(super) async fn restart_replica(node: &Startup, restart: Restart, proposal: Option<Payload>) -> io::Result<()> {
+    let Restart { group, replica: Some(replica), term, empty, .. } = restart else { return Ok(()) };
+    let raft_group = node.manager.name_of(group);
+    tracing::warn!(%raft_group, term, empty, "Raft group continues from this replica alone, as confirmed by an operator");
+
+    node.manager.close(group).await;
+    let result = node.host.force_sole_voter(group, replica, term, proposal).await;
+    node.manager.request_reconcile();
+    result
+}
+
+fn warn_of_orphans(node: &Startup, metadata: &Metadata) {
+    for (group, replica, _) in node.directory.groups() {
+        if metadata.recoveries.has_forgotten(group, replica) {
+            tracing::warn!(raft_group = %group, %replica, "keeping a replica that the repaired controller has forgotten");
+        }
+    }
+}
+
+/// Replaces this node's controller replica when the controller has restarted from another one: only the survivor's is
+/// still a member. Gossip tells of the leader in the new era, and registration returns the id of the new replica.
+async fn rejoin_restarted_controller(node: &Startup) -> Result<(), NodeError> {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let era = node.controller.leaders().get(CONTROLLER_GROUP).map_or(0, |leader| leader.epoch / TERMS_PER_ERA);
+        let Some(raft) = node.host.group(CONTROLLER_GROUP) else { continue };
+        if era <= node.host.term(&raft.log()) / TERMS_PER_ERA {
+            continue;
+        }
+
+        let registered = node.controller.execute(Command::RegisterNode(node.registration()), REQUEST_TIMEOUT).await;
+        if let Ok(CommandOutput::Registered { controller, .. }) = registered
+            && raft.replica() < controller
+        {
+            tracing::warn!(replica = controller.0, "the controller was repaired; replacing this node's replica of it");
+            node.manager.replace(CONTROLLER_GROUP, controller, GroupPurpose::Controller).await?;
+        }
+    }
+}

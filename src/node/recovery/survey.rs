@@ -1,0 +1,203 @@
+//! The survey that precedes a repair: what each reachable node has on its disk. It needs no leader, and changes nothing.
+//!
+//! Without a majority, a restarted replica applies nothing beyond its checkpoint. The state at the end of a log is
+//! therefore found by replaying the log into a scratch state machine.
+
+use crate::{
+    api::{Code, Refused, RepairPlan},
+    clock,
+    controller::{
+        CONTROLLER_GROUP,
+        machine::{ControllerMachine, Metadata},
+    },
+    node::startup::Startup,
+    partition::machine::PartitionMachine,
+    peer::recovery::Request,
+    replica::ProposalSequence,
+    runtime::Service,
+    types::{NodeId, decode, encode},
+};
+use futures_util::future::join_all;
+use highwater_raft::{
+    DirectoryId, GroupId, ReplicaId, log,
+    machine::{self, EntryContext, Machine},
+};
+use serde::{Deserialize, Serialize};
+use std::{io, sync::Arc, time::Duration};
+
+/// Time after which a node that sends neither heartbeats nor a response counts as unreachable.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
+/// Time that a live node has to inspect its logs.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The contents of a node's data directory.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct NodeReport {
+    #[serde(rename = "n")]
+    pub(super) node: NodeId,
+    #[serde(rename = "d")]
+    pub(super) directory: DirectoryId,
+    /// Ordered by Raft group.
+    #[serde(rename = "r", default)]
+    pub(super) replicas: Vec<ReplicaReport>,
+}
+
+impl NodeReport {
+    pub(super) fn replica_of(&self, group: GroupId) -> Option<&ReplicaReport> {
+        self.replicas.get(self.replicas.binary_search_by_key(&group, |replica| replica.group).ok()?)
+    }
+}
+
+/// The state of a stored replica.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct ReplicaReport {
+    #[serde(rename = "g")]
+    pub(super) group: GroupId,
+    #[serde(rename = "r")]
+    pub(super) id: ReplicaId,
+    /// Whether the replica can be opened. The other fields of a faulty replica are empty.
+    #[serde(rename = "i", default)]
+    pub(super) intact: bool,
+    #[serde(rename = "d", default)]
+    pub(super) has_damaged_segments: bool,
+    /// The highest term that the replica has seen.
+    #[serde(rename = "t", default)]
+    pub(super) term: u64,
+    /// The term and the index of the last entry.
+    #[serde(rename = "l", default)]
+    pub(super) last: Option<(u64, u64)>,
+    /// The voters of the log's newest membership: two sets during a change.
+    #[serde(rename = "v", default)]
+    pub(super) voter_sets: Vec<Vec<ReplicaId>>,
+}
+
+pub(super) async fn local_report(node: &Startup) -> NodeReport {
+    let mut replicas = Vec::new();
+    for (group, id, _) in node.directory.groups() {
+        let mut report = ReplicaReport { group, id, ..ReplicaReport::default() };
+        if let Some(log) = intact_log(node, group) {
+            let voter_sets = node.host.voter_sets(&log).await.unwrap_or_default();
+            report.voter_sets = voter_sets.into_iter().map(Vec::from_iter).collect();
+            // Reading may have revealed damage.
+            report.intact = log.fault().is_none();
+            report.has_damaged_segments = !log.damaged().is_empty();
+            report.term = node.host.term(&log);
+            report.last = log.last().map(|last| (last.term, last.index));
+        }
+        replicas.push(report);
+    }
+    NodeReport { node: node.controller.node(), directory: node.directory.id(), replicas }
+}
+
+/// Returns the reports of all reachable nodes, ordered by node.
+pub(super) async fn collect_reports(node: &Startup, metadata: &Metadata) -> Result<Vec<NodeReport>, Refused> {
+    let mut nodes = vec![node.controller.node()];
+    nodes.extend(metadata.nodes.keys());
+    nodes.extend(node.manager.liveness_snapshot().keys());
+    nodes.sort();
+    nodes.dedup();
+
+    let reports = join_all(nodes.into_iter().map(|peer| request_report(node, peer))).await;
+    reports.into_iter().filter_map(Result::transpose).collect()
+}
+
+/// Returns `None` if the peer is unreachable. A live peer without a report fails the survey: it may have the best log.
+async fn request_report(node: &Startup, peer: NodeId) -> Result<Option<NodeReport>, Refused> {
+    let is_alive = || peer == node.controller.node() || node.peer_client.live_peers().contains(&peer);
+    let until = clock::now() + UNREACHABLE_AFTER;
+    loop {
+        let was_alive = is_alive();
+        let timeout = if was_alive { REPORT_TIMEOUT } else { UNREACHABLE_AFTER };
+        match node.peer_client.send_request(peer, Service::Recovery, encode(&Request::Survey), timeout).await {
+            Ok(response) => {
+                let message = format!("node {peer} runs a release without `repair`, or is shutting down; upgrade it");
+                return decode(&response).map(Some).map_err(|_| Refused::new(Code::Unsupported, message));
+            }
+            Err(_) if clock::now() < until || !was_alive && is_alive() => tokio::time::sleep(RETRY_DELAY).await,
+            Err(error) if is_alive() => {
+                return Err(Refused::new(Code::NotReady, format!("{error}, although it is running; try again")));
+            }
+            Err(_) => return Ok(None),
+        }
+    }
+}
+
+/// Returns the metadata at the end of this node's controller log; empty if the node has none.
+pub(super) async fn latest_metadata(node: &Startup) -> Result<Arc<Metadata>, Refused> {
+    let Some(log) = intact_log(node, CONTROLLER_GROUP) else { return Ok(Arc::default()) };
+    match replay::<ControllerMachine>(&log).await {
+        Ok(machine) => Ok(machine.metadata()),
+        Err(error) => Err(Refused::new(Code::NotReady, format!("failed to read the controller's log: {error}"))),
+    }
+}
+
+pub(super) async fn local_end_offsets(node: &Startup, groups: &[GroupId]) -> Vec<Option<u64>> {
+    let mut offsets = Vec::new();
+    for group in groups {
+        offsets.push(match intact_log(node, *group) {
+            Some(log) => replay::<PartitionMachine>(&log).await.ok().map(|machine| machine.next_offset()),
+            None => None,
+        });
+    }
+    offsets
+}
+
+/// Asks the survivors of the plan's partitions where their records end.
+pub(super) async fn add_end_offsets(node: &Startup, plan: &mut RepairPlan) {
+    let mut survivors = Vec::new();
+    for group in plan.groups.iter_mut().filter(|group| group.topic.is_some()) {
+        let id = GroupId(group.group);
+        survivors.extend(group.survivors.iter_mut().map(|survivor| (id, survivor)));
+    }
+    survivors.sort_by_key(|(_, survivor)| survivor.node);
+
+    let requests = survivors.chunk_by_mut(|a, b| a.1.node == b.1.node).map(|hosted| async move {
+        let request = encode(&Request::EndOffsets(hosted.iter().map(|(group, _)| *group).collect()));
+        let response =
+            node.peer_client.send_request(hosted[0].1.node, Service::Recovery, request, REPORT_TIMEOUT).await;
+        let offsets: Vec<Option<u64>> = response.ok().and_then(|bytes| decode(&bytes).ok()).unwrap_or_default();
+        for ((_, survivor), offset) in hosted.iter_mut().zip(offsets) {
+            survivor.end_offset = offset;
+        }
+    });
+    join_all(requests).await;
+}
+
+fn intact_log(node: &Startup, group: GroupId) -> Option<log::Group> {
+    node.directory.group(group).filter(|log| log.fault().is_none())
+}
+
+/// Returns the state that a replica would have if its whole log were committed.
+async fn replay<M: Machine + Default>(log: &log::Group) -> io::Result<M> {
+    let mut state = M::default();
+    let mut sequence = ProposalSequence::default();
+    let mut next = 0;
+    if let Some(checkpoint) = log.newest_checkpoint().await? {
+        next = checkpoint.last.index + 1;
+        if !checkpoint.machine.is_empty() {
+            let (stored, bytes) = ProposalSequence::split_from(checkpoint.machine).map_err(io::Error::other)?;
+            state.restore(&bytes).map_err(io::Error::other)?;
+            sequence = stored;
+        }
+    }
+
+    let end = log.last().map_or(0, |last| last.index + 1);
+    loop {
+        let entries = log.read(next, end, 1 << 20).await?;
+        let Some(last) = entries.last() else { return Ok(state) };
+        next = last.index + 1;
+
+        for entry in &entries {
+            // Raft's own entries do not decode.
+            let Ok((header, commands)) = machine::decode(&entry.payload) else { continue };
+            if sequence.admit(entry.term, &header) {
+                let at = EntryContext { index: entry.index, term: entry.term, stamp_ms: sequence.stamp_ms };
+                for command in &commands {
+                    state.apply(at, command, &mut Vec::new());
+                }
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+}

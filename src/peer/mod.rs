@@ -8,6 +8,9 @@
 
 pub mod clocks;
 pub mod gossip;
+pub mod leadership;
+pub(crate) mod recovery;
+pub mod usage;
 pub mod watermarks;
 
 use crate::{
@@ -85,6 +88,12 @@ pub struct PeerServer {
     pub(crate) entries: ServiceHandler,
     /// Handler of [`Service::Append`].
     pub(crate) append: ServiceHandler,
+    /// Handler of [`Service::Recovery`].
+    pub(crate) recovery: ServiceHandler,
+    /// Handler of [`Service::Usage`].
+    pub(crate) usage: ServiceHandler,
+    /// The host of this node's Raft groups; `None` when the services are fuzzed.
+    pub(crate) host: Option<RaftHost>,
     pub(crate) env: Env,
 }
 
@@ -102,12 +111,25 @@ impl Server for PeerServer {
             Some(Service::Seed) => (self.seed)(&request),
             Some(Service::Clock) => clocks::encode_response(self.env.now_ms()),
             Some(Service::Watermarks) => watermarks::handle_request(&self.partitions, &request),
+            Some(Service::Quorum) => leadership::handle_quorum(self.host.as_ref()),
+            Some(Service::Transfer) => {
+                let partitions = self.partitions.clone();
+                return Box::pin(async move { leadership::handle_transfer(&partitions, &request).await.into() });
+            }
             Some(Service::Entries) => {
                 let response = (self.entries)(request);
                 return Box::pin(async move { response.await.into() });
             }
             Some(Service::Append) => {
                 let response = (self.append)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            Some(Service::Usage) => {
+                let response = (self.usage)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            Some(Service::Recovery) => {
+                let response = (self.recovery)(request);
                 return Box::pin(async move { response.await.into() });
             }
             // An unknown service, requested by a newer node, gets an empty response, which no known service returns.

@@ -1,11 +1,12 @@
-//! AlterConfigs, which replaces all configs of a topic, and IncrementalAlterConfigs, which changes some.
+//! AlterConfigs, which replaces all configs of a topic or broker, and IncrementalAlterConfigs, which changes some.
 
 use super::{
     client::Client,
     configs::{self, ConfigType, SettingChanges, TOPIC_CONFIGS},
-    describe_configs::RESOURCE_TOPIC,
-    error::{ApiError, ErrorCode, ErrorScope},
+    describe_configs::{RESOURCE_BROKER, RESOURCE_TOPIC},
+    error::{ApiError, ErrorCode},
     handler::{SimpleHandler, concurrently, duplicate_keys},
+    throttles,
     wire::{
         AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
         StrBytes, alter_configs_response, incremental_alter_configs_response, message,
@@ -14,13 +15,13 @@ use super::{
 use crate::{api, types::TopicName};
 
 /// Kafka's codes for operations on a config.
-const SET: i8 = 0;
-const DELETE: i8 = 1;
+pub(super) const SET: i8 = 0;
+pub(super) const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
 /// A requested change of one config: its name, Kafka's code of the operation, and the value.
-type ConfigEdit<'a> = (&'a str, i8, Option<&'a str>);
+pub(super) type ConfigEdit<'a> = (&'a str, i8, Option<&'a str>);
 
 /// A resource's type and name, with the changes to its configs.
 type ResourceEdits<'a> = ((i8, &'a str), Vec<ConfigEdit<'a>>);
@@ -30,9 +31,12 @@ impl SimpleHandler for AlterConfigsRequest {
         let resources = self.resources.iter().map(|resource| {
             let requested = resource.configs.iter().map(|config| (&*config.name, SET, config.value.as_deref()));
             // Configs that the request omits are reset to their defaults.
-            let omitted =
-                TOPIC_CONFIGS.iter().filter(|setting| requested.clone().all(|(name, ..)| name != setting.name));
-            let edits = requested.clone().chain(omitted.map(|setting| (setting.name, DELETE, None))).collect();
+            let mut omitted = match resource.resource_type {
+                RESOURCE_BROKER => vec![throttles::SEND_RATE, throttles::RECEIVE_RATE],
+                _ => TOPIC_CONFIGS.iter().map(|setting| setting.name).collect(),
+            };
+            omitted.retain(|omitted| requested.clone().all(|(name, ..)| name != *omitted));
+            let edits = requested.chain(omitted.into_iter().map(|name| (name, DELETE, None))).collect();
             ((resource.resource_type, &*resource.resource_name), edits)
         });
         let results = alter_resources(client, resources, self.validate_only).await;
@@ -97,17 +101,18 @@ async fn alter_resource(
     edits: Vec<ConfigEdit<'_>>,
     validate_only: bool,
 ) -> Result<(), ApiError> {
-    if resource_type != RESOURCE_TOPIC {
-        let message = "only topic configs can be altered; change broker configs in the node's config file";
-        return Err(ApiError(ErrorCode::InvalidRequest, message.into()));
+    if !duplicate_keys(edits.iter().map(|(name, ..)| *name)).is_empty() {
+        return Err(ApiError(ErrorCode::InvalidRequest, "duplicate config key in request".into()));
+    }
+    match resource_type {
+        RESOURCE_TOPIC => {}
+        RESOURCE_BROKER => return throttles::alter_broker(client, name, edits, validate_only).await,
+        _ => return Err(ApiError(ErrorCode::InvalidRequest, "only topics and brokers have configs".into())),
     }
 
     let unknown = || ApiError(ErrorCode::UnknownTopicOrPartition, "topic does not exist".into());
     let topic: TopicName = name.parse().map_err(|_| unknown())?;
-    let found = client
-        .topic_metadata(Some(vec![topic.clone()]))
-        .await
-        .map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))?;
+    let found = client.broker.describe_topics(Some(std::slice::from_ref(&topic)));
 
     let settings: Vec<_> = translate_edits(&found.first().ok_or_else(unknown)?.settings, edits)?.into_iter().collect();
     let alter = api::AlterTopic { name: topic, settings, partitions: 0 };
@@ -120,10 +125,6 @@ async fn alter_resource(
 
 /// Translates Kafka's edits into changes of a topic whose present settings are `current`.
 fn translate_edits(current: &[(String, String)], edits: Vec<ConfigEdit<'_>>) -> Result<SettingChanges, ApiError> {
-    if !duplicate_keys(edits.iter().map(|(name, ..)| *name)).is_empty() {
-        return Err(ApiError(ErrorCode::InvalidRequest, "duplicate config key in request".into()));
-    }
-
     let invalid_config = |message| ApiError(ErrorCode::InvalidConfig, message);
     let mut changes = SettingChanges::new();
     for (name, operation, value) in edits {

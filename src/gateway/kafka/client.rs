@@ -8,7 +8,7 @@ use super::{
     wire::StrBytes,
 };
 use crate::{
-    api::{self, Code, Message, Refused},
+    api::{Code, Message, Refused},
     auth,
     broker::{
         Broker,
@@ -98,21 +98,21 @@ impl Client {
         found.map(|(topic, partition)| TopicPartition { topic, partition }).ok_or(ErrorCode::UnknownTopicOrPartition)
     }
 
+    /// Like [`resolve_partition`](Self::resolve_partition), but fails unless the partition exists.
+    pub(super) fn find_partition(&self, topic: &str, index: i32) -> Result<TopicPartition, ApiError> {
+        let found = self.resolve_partition(topic, index).ok().filter(|it| self.broker.has_partition(*it));
+        found.ok_or_else(|| ApiError(ErrorCode::UnknownTopicOrPartition, "partition does not exist".into()))
+    }
+
     /// Generates a random UUID.
     pub(super) fn random_uuid(&self) -> uuid::Uuid {
         uuid::Builder::from_random_bytes(self.env.random_bytes()).into_uuid()
     }
+}
 
-    /// Returns the metadata of the named topics, or of all; topics that do not exist are left out.
-    pub(super) async fn topic_metadata(
-        &self,
-        names: Option<Vec<crate::types::TopicName>>,
-    ) -> Result<Vec<api::TopicMetadata>, Refused> {
-        match self.call_broker(api::Metadata { topics: names, ..api::Metadata::default() }).await? {
-            Message::MetadataAnswer(response) => Ok(response.topics),
-            other => Err(Refused::new(Code::Internal, format!("unexpected response to Metadata: {:?}", other.kind()))),
-        }
-    }
+/// Builds the error for a response of the broker that does not belong to the request.
+pub(super) fn unexpected_response(response: &Message) -> Refused {
+    Refused::new(Code::Internal, format!("unexpected response {:?}: report this as a bug", response.kind()))
 }
 
 /// Builds the identity of the member that sends a consumer group request.

@@ -11,6 +11,9 @@ pub(super) use crate::types::kafka_config::{
 /// The value that means "no limit" in [`ConfigMapping::Native`] settings; Kafka writes it as −1.
 const UNLIMITED: &str = "unlimited";
 
+/// Length in bytes up to which the name and value of a stored config fit into a topic setting.
+const STORED_BYTES_MAX: usize = 256;
+
 /// Stored name of the only `ConfigMapping::StoredOnly` config that has an effect: Produce rejects records that are
 /// older than it allows.
 pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "kafka.message.timestamp.before.max.ms";
@@ -36,8 +39,11 @@ impl ConfigDef {
     /// Adds to `changes` the topic settings that store a value of this config; `None` restores the default.
     pub(super) fn add_setting_changes(&self, value: Option<&str>, changes: &mut SettingChanges) {
         let value = value.map(str::trim);
+        let fits = |value: &str| self.stored_name().len() + value.len() <= STORED_BYTES_MAX;
         let (native, stored) = match (self.mapping, self.name, value) {
             (_, _, Some(value)) if self.means_native_default(value) => (None, Some(value)),
+            // Such a list grows with the partitions of a move. It has no effect, since all replicas are throttled.
+            (_, name, Some(list)) if name.ends_with(".throttled.replicas") && !fits(list) => (None, Some("*")),
             (_, "compression.type", Some("uncompressed")) => (Some("none"), None),
             (_, "retention.bytes", Some(value)) if value.parse::<i64>().is_ok_and(|bytes| bytes < 0) => {
                 (Some(UNLIMITED), None)

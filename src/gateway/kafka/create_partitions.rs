@@ -38,10 +38,7 @@ impl SimpleHandler for CreatePartitionsRequest {
 async fn add_partitions(client: &Client, topic: &CreatePartitionsTopic, validate_only: bool) -> Result<(), ApiError> {
     let unknown = || ApiError(ErrorCode::UnknownTopicOrPartition, "topic does not exist".into());
     let name: crate::types::TopicName = topic.name.parse().map_err(|_| unknown())?;
-    let found = client
-        .topic_metadata(Some(vec![name.clone()]))
-        .await
-        .map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))?;
+    let found = client.broker.describe_topics(Some(std::slice::from_ref(&name)));
     let current = found.first().map(|topic| topic.partitions.len()).ok_or_else(unknown)?;
 
     let assigned =

@@ -5,6 +5,7 @@ use super::{
     configs::{self, ConfigDef, ConfigMapping, ConfigType, TOPIC_CONFIGS},
     error::ErrorCode,
     handler::{SimpleHandler, dedup_by_key},
+    throttles,
     wire::{
         DescribeConfigsRequest, DescribeConfigsResponse, StrBytes,
         describe_configs_request::DescribeConfigsResource,
@@ -16,8 +17,9 @@ use super::{
 pub(super) const RESOURCE_TOPIC: i8 = 2;
 pub(super) const RESOURCE_BROKER: i8 = 4;
 
-/// Kafka's codes for the source of a config's value: the topic, the node's config, or the built-in default.
+/// Kafka's codes for the source of a config's value: the topic, the cluster's metadata, the node's config, or the built-in default.
 const SOURCE_DYNAMIC_TOPIC: i8 = 1;
+const SOURCE_DYNAMIC_BROKER: i8 = 2;
 const SOURCE_STATIC_BROKER: i8 = 4;
 const SOURCE_DEFAULT: i8 = 5;
 
@@ -34,10 +36,12 @@ impl SimpleHandler for DescribeConfigsRequest {
                 |name: &str| configuration_keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *name));
 
             let found = match resource_type {
-                RESOURCE_TOPIC => topic_configs(client, &resource_name, self.include_synonyms).await,
+                RESOURCE_TOPIC => topic_configs(client, &resource_name, self.include_synonyms),
                 // An empty name asks for the dynamic defaults of all brokers, of which there are none.
                 RESOURCE_BROKER if resource_name.is_empty() => Ok(Vec::new()),
-                RESOURCE_BROKER if *resource_name == *client.broker.node().to_string() => Ok(broker_configs(client)),
+                RESOURCE_BROKER if *resource_name == *client.broker.node().to_string() => {
+                    Ok(broker_configs(client, self.include_synonyms))
+                }
                 RESOURCE_BROKER => Err((
                     ErrorCode::InvalidRequest,
                     "cannot describe another broker's configs; send the request to that broker",
@@ -80,18 +84,21 @@ fn documentation(name: &str) -> &'static str {
         }
         Ok(ConfigMapping::StoredOnly) => "Stored for compatibility; has no effect.",
         Ok(ConfigMapping::Native(_)) => "Applies to both Kafka and native clients.",
+        Err(_) if [throttles::SEND_RATE, throttles::RECEIVE_RATE].contains(&name) => {
+            "Limits all moves of this node's replicas that have no throttle of their own."
+        }
         Err(_) => "Read-only: fixed, or set in the node's config file.",
     }
 }
 
-async fn topic_configs(
+fn topic_configs(
     client: &Client,
     name: &str,
     with_synonyms: bool,
 ) -> Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, &'static str)> {
     let unknown = (ErrorCode::UnknownTopicOrPartition, "topic does not exist");
     let name = name.parse().map_err(|_| (ErrorCode::InvalidTopicException, "invalid topic name"))?;
-    let topics = client.topic_metadata(Some(vec![name])).await.unwrap_or_default();
+    let topics = client.broker.describe_topics(Some(&[name]));
     let topic = topics.first().ok_or(unknown)?;
     Ok(TOPIC_CONFIGS
         .iter()
@@ -139,8 +146,8 @@ pub(super) fn describe_config(
     })
 }
 
-/// Returns the broker configs that tools look for. All come from the node's config file or are fixed.
-fn broker_configs(client: &Client) -> Vec<DescribeConfigsResourceResult> {
+/// Returns the broker configs that tools look for. All but the throttles come from the node's config file or are fixed.
+fn broker_configs(client: &Client, with_synonyms: bool) -> Vec<DescribeConfigsResourceResult> {
     let (retention_ms, retention_bytes) = client.broker.default_retention();
     let (partitions, replicas) = client.broker.topic_defaults();
     let majority = client.broker.nodes().len().min(replicas as usize) / 2 + 1;
@@ -159,7 +166,7 @@ fn broker_configs(client: &Client) -> Vec<DescribeConfigsResourceResult> {
     let listener = client.live_brokers().remove(&client.broker.node());
     let listener =
         listener.map(|endpoint| format!("PLAINTEXT://{}:{}", endpoint.host, endpoint.port)).unwrap_or_default();
-    vec![
+    let mut configs = vec![
         config("advertised.listeners", listener, ConfigType::List),
         config("auto.create.topics.enable", client.broker.auto_creates_topics().to_string(), ConfigType::Boolean),
         config("broker.id", node.clone(), ConfigType::Int),
@@ -173,5 +180,21 @@ fn broker_configs(client: &Client) -> Vec<DescribeConfigsResourceResult> {
         config("min.insync.replicas", majority.to_string(), ConfigType::Int),
         config("node.id", node, ConfigType::Int),
         config("num.partitions", partitions.to_string(), ConfigType::Int),
-    ]
+    ];
+
+    let (send, receive) = client.broker.move_rates();
+    for (name, rate) in [(throttles::SEND_RATE, send), (throttles::RECEIVE_RATE, receive)] {
+        let Some(rate) = rate else { continue };
+        let mut throttle = config(name, rate.to_string(), ConfigType::Long);
+        throttle.read_only = false;
+        throttle.config_source = SOURCE_DYNAMIC_BROKER;
+        let synonym = message!(DescribeConfigsSynonym {
+            name: name.into(),
+            value: throttle.value.clone(),
+            source: SOURCE_DYNAMIC_BROKER
+        });
+        throttle.synonyms.extend(with_synonyms.then_some(synonym));
+        configs.push(throttle);
+    }
+    configs
 }

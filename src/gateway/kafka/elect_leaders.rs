@@ -1,9 +1,9 @@
-//! ElectLeaders: starts no election, since Raft elects leaders and nodes move leadership back to preferred replicas by
-//! themselves. The response reports the partitions that do not have the requested leader yet.
+//! ElectLeaders: transfers leadership to preferred replicas. An unclean election could lose acknowledged records, so it
+//! is left to `highwater repair`.
 
 use super::{
     client::Client,
-    error::ErrorCode,
+    error::{ApiError, ErrorCode, ErrorScope},
     handler::SimpleHandler,
     wire::{
         ElectLeadersRequest, ElectLeadersResponse, StrBytes,
@@ -11,50 +11,82 @@ use super::{
         message,
     },
 };
-use crate::api::PartitionMetadata;
-use std::collections::BTreeMap;
+use crate::{
+    api::{Code, Refused},
+    broker::ClusterHealth,
+    types::TopicPartition,
+};
+use std::{collections::BTreeSet, time::Duration};
 
-/// Kafka's code for a preferred election, which wants the first replica as leader; the other type, unclean, accepts any
-/// leader.
-const ELECTION_TYPE_PREFERRED: i8 = 0;
+/// Kafka's codes for the types of election: the first wants the first replica as leader, the second any leader.
+const PREFERRED: i8 = 0;
+const UNCLEAN: i8 = 1;
+/// Longest time for which a request starts transfers.
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 impl SimpleHandler for ElectLeadersRequest {
     async fn handle(self, client: &Client, _: i16) -> ElectLeadersResponse {
-        let topics = client.topic_metadata(None).await.unwrap_or_default();
-        let topics: BTreeMap<_, _> = topics.iter().map(|topic| (topic.name.as_str(), &topic.partitions)).collect();
+        if !matches!(self.election_type, PREFERRED | UNCLEAN) {
+            return message!(ElectLeadersResponse { error_code: ErrorCode::InvalidRequest.into() });
+        }
+
         let all_requested = self.topic_partitions.is_none();
         let requested: Vec<(StrBytes, Vec<i32>)> = match self.topic_partitions {
             Some(requested) => requested.into_iter().map(|entry| (entry.topic, entry.partitions)).collect(),
-            None => topics
-                .iter()
-                .map(|(name, partitions)| ((*name).into(), (0..).take(partitions.len()).collect()))
-                .collect(),
+            None => {
+                let topics = client.broker.describe_topics(None).into_iter();
+                topics.map(|it| (it.name.as_str().into(), (0..).take(it.partitions.len()).collect())).collect()
+            }
         };
 
+        let health = client.broker.health();
+        let mut checked = Vec::new();
+        for (topic, indexes) in &requested {
+            checked.extend(indexes.iter().map(|index| check(client, &health, topic, *index, self.election_type)));
+        }
+        let mut needed = BTreeSet::new();
+        needed.extend(checked.iter().flatten().copied());
+        let needed: Vec<TopicPartition> = needed.into_iter().collect();
+        let timeout = Duration::from_millis(self.timeout_ms.try_into().unwrap_or(0)).min(TIMEOUT_MAX);
+        let errors = client.broker.elect_preferred_leaders(&needed, timeout).await;
+
+        let mut checked = checked.into_iter();
         let topic_result = |(topic, indexes): (StrBytes, Vec<i32>)| {
-            let result = |partition_id| {
-                let found = topics
-                    .get(topic.as_str())
-                    .and_then(|partitions| partitions.get(usize::try_from(partition_id).ok()?));
-                let code = found
-                    .map_or(ErrorCode::UnknownTopicOrPartition, |entry| election_result(entry, self.election_type));
-                let result = message!(PartitionResult { partition_id, error_code: code.into(), error_message: None });
-                (!all_requested || code != ErrorCode::ElectionNotNeeded).then_some(result)
+            let result = |(partition_id, checked): (i32, Result<TopicPartition, ApiError>)| {
+                let error = checked.map_or_else(Some, |partition| errors.get(&partition).cloned().map(to_api_error));
+                let (error_code, error_message) = ApiError::to_fields(error);
+                let is_listed = !all_requested || error_code != i16::from(ErrorCode::ElectionNotNeeded);
+                is_listed.then(|| message!(PartitionResult { partition_id, error_code, error_message }))
             };
-            let partition_result = indexes.into_iter().filter_map(result).collect();
+            let partition_result = indexes.into_iter().zip(&mut checked).filter_map(result).collect();
             message!(ReplicaElectionResult { topic, partition_result })
         };
-
         message!(ElectLeadersResponse { replica_election_results: requested.into_iter().map(topic_result).collect() })
     }
 }
 
-fn election_result(partition: &PartitionMetadata, election_type: i8) -> ErrorCode {
-    match (election_type, partition.leader.as_ref()) {
-        (ELECTION_TYPE_PREFERRED, leader) if leader != partition.replicas.first() => {
-            ErrorCode::PreferredLeaderNotAvailable
+/// Returns the partition if its leadership is to be transferred, and otherwise its result.
+fn check(
+    client: &Client,
+    health: &ClusterHealth,
+    topic: &str,
+    index: i32,
+    election_type: i8,
+) -> Result<TopicPartition, ApiError> {
+    let partition = client.find_partition(topic, index)?;
+    match (election_type, health.leader_hint(partition).node) {
+        (PREFERRED, leader) if leader != client.broker.target_replicas(partition).first().copied() => Ok(partition),
+        (_, Some(_)) => Err(ApiError(ErrorCode::ElectionNotNeeded, "no election is needed".into())),
+        (_, None) => {
+            let message = "unclean elections are not supported; if a majority is lost for good, run `highwater repair`";
+            Err(ApiError(ErrorCode::EligibleLeadersNotAvailable, message.into()))
         }
-        (_, None) => ErrorCode::EligibleLeadersNotAvailable,
-        (_, Some(_)) => ErrorCode::ElectionNotNeeded,
+    }
+}
+
+fn to_api_error(error: Refused) -> ApiError {
+    match error.code {
+        Code::NotReady | Code::TimedOut => ApiError(ErrorCode::PreferredLeaderNotAvailable, error.message),
+        _ => ApiError::from_broker(error, ErrorScope::Cluster),
     }
 }

@@ -1,5 +1,6 @@
 //! Kafka's error codes, and the mapping of the broker's errors to them.
 
+use super::wire::StrBytes;
 use crate::{
     api::{self, Code, Refused},
     broker::classic::GroupError,
@@ -65,6 +66,7 @@ pub(super) enum ErrorCode {
     FencedInstanceId = 82,
     EligibleLeadersNotAvailable = 83,
     ElectionNotNeeded = 84,
+    NoReassignmentInProgress = 85,
     GroupSubscribedToTopic = 86,
     InvalidRecord = 87,
     UnknownTopicId = 100,
@@ -120,6 +122,11 @@ pub(super) struct ApiError(pub(super) ErrorCode, pub(super) String);
 impl ApiError {
     pub(super) fn from_broker(error: Refused, scope: ErrorScope) -> Self {
         Self(ErrorCode::from_broker(&error, scope), error.message)
+    }
+
+    /// Returns the error code and message of a response, or of one of its items.
+    pub(super) fn to_fields(error: Option<Self>) -> (i16, Option<StrBytes>) {
+        error.map_or((ErrorCode::None.into(), None), |Self(code, message)| (code.into(), Some(message.into())))
     }
 }
 

@@ -57,7 +57,6 @@ impl Gateway {
         let address = socket.local_addr().map_err(bind_error)?;
 
         tracing::info!(listener = %address, auth, manage = listener.manage, "listening for Kafka clients");
-        self.0.broker.announce_rack();
 
         let state =
             ListenerState { tls, needs_tls, caller: Caller::for_listener(address, listener.manage), listener_index };

@@ -55,13 +55,7 @@ impl SimpleHandler for MetadataRequest {
                 )
                 .await
             }
-            _ => client
-                .topic_metadata(None)
-                .await
-                .unwrap_or_default()
-                .iter()
-                .map(|topic| describe_topic(topic, &view))
-                .collect(),
+            _ => client.broker.describe_topics(None).iter().map(|topic| describe_topic(topic, &view)).collect(),
         };
 
         let allowed = operations::authorized(client, operations::TOPIC, self.include_topic_authorized_operations);
@@ -110,7 +104,7 @@ async fn describe_requested_topics(
         create_errors.extend(results.await.into_iter().filter_map(|(name, result)| Some((name, result.err()?))));
     }
 
-    let found = client.topic_metadata(Some(names)).await.unwrap_or_default();
+    let found = client.broker.describe_topics(Some(&names));
     let found: BTreeMap<&str, &TopicMetadata> = found.iter().map(|topic| (topic.name.as_str(), topic)).collect();
     let describe = |requested: RequestedTopic| {
         let name = name_of(&requested);
@@ -220,10 +214,14 @@ impl<'a> ClusterView<'a> {
         let is_in_sync = |node: NodeId| hint.node == Some(node) || health.in_sync.contains(&node);
         let is_behind =
             |replica: &OutOfSyncReplica| matches!(replica.reason, OutOfSyncReason::Lagging | OutOfSyncReason::DiskFull);
-        let is_offline = |node: NodeId| {
-            !is_in_sync(node) && !health.out_of_sync.iter().any(|replica| replica.node == node && is_behind(replica))
+        let is_offline = |node: NodeId| match health.out_of_sync.iter().find(|replica| replica.node == node) {
+            _ if is_in_sync(node) => false,
+            Some(replica) => !is_behind(replica),
+            // A move is adding the replica.
+            None => !self.health.node_state(node).can_serve(),
         };
-        let replicas = || metadata.replicas.iter().copied();
+        let target = self.broker.target_replicas(partition);
+        let replicas = || replicas_during_move(&metadata.replicas, &target);
         PartitionView {
             code,
             leader,
@@ -233,6 +231,11 @@ impl<'a> ClusterView<'a> {
             offline: replicas().filter(|node| is_offline(*node)).map(to_broker_id).collect(),
         }
     }
+}
+
+/// Lists a partition's replicas in Kafka's order: its `target` nodes, and then those that a running move takes away.
+pub(super) fn replicas_during_move<'a>(current: &'a [NodeId], target: &'a [NodeId]) -> impl Iterator<Item = NodeId> {
+    target.iter().chain(current.iter().filter(|node| !target.contains(node))).copied()
 }
 
 /// Formats the cluster's id as a string of 22 characters, the length of Kafka's cluster ids.

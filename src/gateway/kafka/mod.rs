@@ -16,6 +16,7 @@
 //! Not supported: transactions, SASL, share groups, quotas. See `docs/reference/kafka-compatibility.md`.
 
 mod alter_configs;
+mod alter_partition_reassignments;
 mod api_versions;
 pub(super) mod apis;
 mod client;
@@ -31,6 +32,7 @@ mod describe_configs;
 mod describe_groups;
 mod describe_log_dirs;
 mod describe_producers;
+mod describe_quorum;
 mod describe_topic_partitions;
 mod elect_leaders;
 mod error;
@@ -63,5 +65,6 @@ mod produce;
 mod records;
 mod redirect;
 mod sync_group;
+mod throttles;
 mod unsupported;
 pub(super) mod wire;

@@ -27,6 +27,9 @@ impl Redirector {
         if !ANY_BROKER_APIS.contains(&api_key) {
             return Ok(());
         }
+        if !broker.is_member() {
+            return Err("this node was removed from its cluster; the client must ask another".into());
+        }
         let Some(fault) = broker.node_fault() else {
             self.asked_at.set(None);
             return Ok(());

@@ -39,7 +39,7 @@ async fn kafka_describe_configs_returns_values_set_by_incremental_alter_configs(
             (list, 2, "0:1", (0, "0:1", 1)),
             (list, 2, "1:1", (0, "0:1,1:1", 1)),
             (list, 3, "0:1", (0, "1:1", 1)),
-            (list, 0, &"0:1,".repeat(100), (40, "1:1", 1)),
+            (list, 0, &"0:1,".repeat(100), (0, "*", 1)),
         ] {
             let code = client.alter_config(name, operation, value).await;
             let response =
@@ -222,6 +222,8 @@ async fn assert_admin_requests_denied(validate_only: bool) {
             vec![message!(OffsetDeleteRequestTopic { name: "orders".into(), partitions: vec![Default::default()] })];
         let request = message!(OffsetDeleteRequest { group_id: "billing".into(), topics });
         codes.insert(OffsetDeleteRequest::API_KEY.value(), client.request(0, request).await.error_code);
+        let reassigned = client.request(0, wire::AlterPartitionReassignmentsRequest::default()).await;
+        codes.insert(wire::AlterPartitionReassignmentsRequest::API_KEY.value(), reassigned.error_code);
         codes.insert(
             wire::IncrementalAlterConfigsRequest::API_KEY.value(),
             client.alter_config("segment.ms", 0, "1000").await,

@@ -86,6 +86,24 @@ fn kafka_topic_config_sets_the_documented_native_setting_and_reads_back_as_it_wa
 }
 
 #[test]
+fn kafka_throttles_of_a_large_reassignment_are_accepted_and_described() {
+    on_one_node(async |fixture| {
+        let mut kafka = fixture.connect();
+        let [replicas, rate] = ["follower.replication.throttled.replicas", "leader.replication.throttled.rate"];
+        let list: Vec<_> = (0..1_000).map(|partition| format!("{partition}:1")).collect();
+        for (list, described) in [(list[..2].join(","), "0:1,1:1"), (list.join(","), "*")] {
+            let changes: &[Change<'_>] = &[(TOPIC, "orders", &[(replicas, &list)]), (BROKER, "1", &[(rate, "5000")])];
+            assert_eq!(set(&mut kafka, false, changes).await, [0, 0]);
+            assert_eq!(describe(&mut kafka, TOPIC, "orders", &[replicas]).await, format!("{replicas}={described}"));
+        }
+
+        assert_eq!(describe(&mut kafka, BROKER, "1", &[rate]).await, format!("{rate}=5000"));
+        assert_eq!(replace(&mut kafka, false, &[(BROKER, "1", &[])]).await, [0]);
+        assert_eq!(describe(&mut kafka, BROKER, "1", &[rate]).await, "");
+    });
+}
+
+#[test]
 fn kafka_config_request_changes_each_topic_entirely_or_not_at_all_and_keeps_its_queues() {
     on_one_node(async |fixture| {
         let mut kafka = fixture.connect();

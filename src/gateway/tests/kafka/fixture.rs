@@ -78,12 +78,11 @@ impl Fixture {
         Connection { broker: gateway.0.broker.clone(), client: KafkaClient::for_caller(gateway, caller) }
     }
 
-    /// Makes each node N announce its rack and the Kafka address `node-N:9092`, as its listener would.
+    /// Makes each node N announce the Kafka address `node-N:9092`, as its listener would.
     pub(super) async fn announce_listeners(&self) {
         for node in self.cluster.nodes().filter_map(|id| self.cluster.node(id)) {
             let address = format!("node-{}:9092", node.id());
             node.controller().replica_health().set_kafka_addresses(node.id(), vec![address]);
-            node.gateway().0.broker.announce_rack();
         }
         // Longer than the interval of gossip.
         sleep_ms(6_000).await;

@@ -319,31 +319,3 @@ fn cluster_places_replicas_even_if_a_kafka_request_assigns_them() {
         },
     );
 }
-
-#[test]
-fn kafka_elect_leaders_reports_the_partitions_that_lack_their_preferred_leader() {
-    use wire::elect_leaders_request::*;
-    on_cluster(
-        3,
-        |_| (),
-        async |fixture| {
-            let leader = fixture.leader(ORDERS_1).await;
-            fixture.native.admin().transfer_leader(&topic("orders"), 1, fixture.other_nodes(leader)[0]).await.unwrap();
-            sleep_ms(500).await;
-
-            let mut kafka = fixture.connect();
-            let named = || Some(vec![message!(TopicPartitions { topic: "orders".into(), partitions: vec![0, 1, 2] })]);
-            let (not_needed, unknown) = (ELECTION_NOT_NEEDED, UNKNOWN_TOPIC_OR_PARTITION);
-            for (election_type, topic_partitions, expected) in [
-                (0, named(), vec![(0, not_needed), (1, PREFERRED_LEADER_NOT_AVAILABLE), (2, unknown)]),
-                (1, named(), vec![(0, not_needed), (1, not_needed), (2, unknown)]),
-                (0, None, vec![(1, PREFERRED_LEADER_NOT_AVAILABLE)]),
-            ] {
-                let response =
-                    kafka.request(2, message!(ElectLeadersRequest { election_type, topic_partitions })).await;
-                let results = response.replica_election_results.iter().flat_map(|topic| &topic.partition_result);
-                assert_eq!(results.map(|it| (it.partition_id, it.error_code)).collect::<Vec<_>>(), expected);
-            }
-        },
-    );
-}

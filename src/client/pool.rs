@@ -13,7 +13,7 @@
 
 use super::{dial::Dialer, error::RequestError, host::Host, pipeline::Pipeline, stats::Counters};
 use crate::{
-    api::{Hello, Message, Welcome},
+    api::{Code, Hello, Message, Refused, Welcome},
     clock,
     types::NodeId,
     wire::{Connection, Frame, FrameStream, StreamClosed},
@@ -128,6 +128,12 @@ impl ConnectionPool {
                 address.clone_into(&mut lock(&peer.address));
             }
         }
+    }
+
+    /// Forgets the nodes that are not among `nodes`: they were removed from the cluster. Requests in flight keep their
+    /// connections.
+    pub(super) fn retain_nodes(&self, nodes: &BTreeMap<NodeId, String>) {
+        lock(&self.peers).retain(|node, _| nodes.contains_key(node));
     }
 
     /// Returns the connection to a node, and dials it when there is none.
@@ -324,6 +330,12 @@ impl NodeConnection {
     /// point.
     pub(super) async fn call(&self, message: impl Into<Message>, timeout: Duration) -> Result<Frame, RequestError> {
         let message = message.into();
+        if self.welcome.feature_level < message.kind().feature_level() {
+            let (node, kind) = (self.node(), message.kind());
+            let reason = format!("node {node} runs an older release, which has no {kind:?} request; upgrade all nodes");
+            return Err(RequestError::Refused { refused: Refused::new(Code::Unsupported, reason) });
+        }
+
         let deadline = clock::now() + timeout;
         let timed_out = || RequestError::TimedOut { node: format!("node {}", self.node()), waited: timeout };
 

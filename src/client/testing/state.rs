@@ -36,6 +36,8 @@ pub(in crate::client) enum Fault {
 #[derive(Default)]
 pub(in crate::client) struct ClusterState {
     pub(in crate::client) nodes: u32,
+    /// Nodes that the metadata does not list.
+    pub(in crate::client) unlisted: BTreeSet<NodeId>,
     pub(in crate::client) silent: BTreeSet<NodeId>,
     /// Whether metadata requests get a response immediately, without waiting for a change.
     pub(in crate::client) skips_metadata_wait: bool,
@@ -216,7 +218,8 @@ impl ClusterState {
     }
 
     fn addresses(&self) -> Vec<NodeAddress> {
-        (1..=self.nodes).map(|n| NodeAddress { node: NodeId(n), address: format!("node-{n}") }).collect()
+        let listed = (1..=self.nodes).map(NodeId).filter(|node| !self.unlisted.contains(node));
+        listed.map(|node| NodeAddress { node, address: format!("node-{node}") }).collect()
     }
 
     pub(super) fn rejection_for(&self, topic_partition: TopicPartition, node: NodeId) -> Option<Refused> {

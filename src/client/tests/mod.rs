@@ -9,6 +9,7 @@ mod group;
 mod intercepted;
 mod listener;
 mod listing;
+mod membership;
 mod nodes;
 mod outcomes;
 mod producer;

@@ -4,7 +4,8 @@
 //! call costs one relaxed load; costly values are computed only if [`is_on`]. Fields are numbers, booleans and short
 //! texts; `fact` names the kind. The subscriber identifies the node by the current task.
 
-use crate::{GroupId, ReplicaId};
+use crate::{GroupId, ReplicaId, log::LogId};
+use std::collections::BTreeSet;
 
 /// The `tracing` target of the events that this module emits.
 pub const TARGET: &str = "highwater::observe";
@@ -46,14 +47,34 @@ pub(crate) fn voters_committed(
     index: u64,
     sets: impl Iterator<Item = impl Iterator<Item = ReplicaId>>,
 ) {
-    if !is_on() {
-        return;
-    }
+    tracing::trace!(target: TARGET, fact = "voters", group = group.0, index, sets = format_voter_sets(sets));
+}
+
+/// Reports that a replica appended a blank entry (no `sets`) or a membership entry, or installed a checkpoint.
+pub(crate) fn raft_entry_appended(group: GroupId, replica: ReplicaId, id: LogId, sets: &[BTreeSet<ReplicaId>]) {
+    let sets = sets.iter().map(|set| set.iter().copied());
+    tracing::trace!(
+        target: TARGET,
+        fact = "appended",
+        group = group.0,
+        replica = replica.0,
+        term = id.term,
+        index = id.index,
+        sets = format_voter_sets(sets)
+    );
+}
+
+fn format_voter_sets(sets: impl Iterator<Item = impl Iterator<Item = ReplicaId>>) -> String {
     let set = |voters: &mut dyn Iterator<Item = ReplicaId>| {
         voters.map(|replica| replica.0.to_string()).collect::<Vec<_>>().join(",")
     };
-    let sets = sets.map(|mut voters| set(&mut voters)).collect::<Vec<_>>().join(" ");
-    tracing::trace!(target: TARGET, fact = "voters", group = group.0, index, sets);
+    sets.map(|mut voters| set(&mut voters)).collect::<Vec<_>>().join(" ")
+}
+
+/// Reports that a node begins to delete a replica's files.
+#[inline]
+pub(crate) fn replica_deleted(group: GroupId, replica: ReplicaId) {
+    tracing::trace!(target: TARGET, fact = "deleted", group = group.0, replica = replica.0);
 }
 
 /// Reports a replica's start: its log ends before index `end`, and its state machine has applied the entries below

@@ -65,14 +65,18 @@ impl ControllerLogic {
                 replica_health.feature_level_of(node).unwrap_or(0)
             }
         };
-        let precheck = || latest.precheck(&command, |node| replica_health.replica_capacity_of(node), level_of);
+        let is_down = |node| node != self.state.node && !self.state.peer_client.live_peers().contains(&node);
+        let precheck = || {
+            let rejection = latest.precheck_cluster_change(&command, level_of, is_down);
+            rejection.or_else(|| latest.precheck(&command, |node| replica_health.replica_capacity_of(node), level_of))
+        };
 
         match self.reject_stale_creation(machine, &command).or_else(precheck) {
             // A node that has just started has not reported its feature level (the commands that its release knows)
             // yet, so the rejection is retriable.
-            Some(rejection @ Rejection::UnsupportedByNode { node, .. })
-                if replica_health.feature_level_of(node).is_none() =>
-            {
+            Some(
+                rejection @ (Rejection::UnsupportedByNode { node, .. } | Rejection::ClusterChangeUnsupported { node }),
+            ) if replica_health.feature_level_of(node).is_none() => {
                 slot.respond(Err(ExecuteError::Rejected(Refused {
                     code: Code::NotReady,
                     ..rejection_to_api_error(&rejection)

@@ -5,7 +5,7 @@
 
 use super::{
     actor::{ControllerLogic, Request},
-    machine::{AllocateProducerIds, Command, ControllerMachine, Metadata, RaiseFeatureLevel, Reply},
+    machine::{AllocateProducerIds, Command, ControllerMachine, Metadata, RaiseFeatureLevel, Reply, VotersChanged},
     replica_health::ReplicaHealth,
     response::{CommandOutput, ExecuteError, ExecuteResponse},
 };
@@ -48,7 +48,7 @@ pub(super) struct ControllerView {
     address: ActorAddress<Request>,
     leaders: Leaders,
     pub(super) replica_health: ReplicaHealth,
-    peer_client: Arc<dyn PeerClient>,
+    pub(super) peer_client: Arc<dyn PeerClient>,
     producer_id_block: Mutex<(i64, u64)>,
 }
 
@@ -162,6 +162,18 @@ impl Controller {
     /// Runs a command at the leader and waits until this node's snapshot reflects it. Retries across elections:
     /// every command is safe to repeat.
     pub async fn execute(&self, command: Command, timeout: Duration) -> Result<CommandOutput, ExecuteError> {
+        self.execute_and_wait(command, timeout).await.map(|response| response.output)
+    }
+
+    /// Waits until this node's snapshot reflects every command that was committed before the call.
+    pub async fn sync(&self, timeout: Duration) -> Result<(), ExecuteError> {
+        // A report without voters changes nothing, and leaders of all releases accept it.
+        let no_change = VotersChanged { group: CONTROLLER_GROUP, voters: Default::default() };
+        let response = self.execute_and_wait(Command::VotersChanged(no_change), timeout).await?;
+        if self.metadata().version >= response.version { Ok(()) } else { Err(ExecuteError::TimedOut) }
+    }
+
+    async fn execute_and_wait(&self, command: Command, timeout: Duration) -> Result<ExecuteResponse, ExecuteError> {
         let until = clock::now() + timeout;
         let raw = command.encode();
         loop {
@@ -182,7 +194,7 @@ impl Controller {
                         applied_version.wait_for(|applied_version| *applied_version >= version),
                     )
                     .await;
-                    return Ok(output);
+                    return Ok(ExecuteResponse { output, version });
                 }
                 Err(ExecuteError::Rejected(error)) => return Err(ExecuteError::Rejected(error)),
                 Err(ExecuteError::NotLeader { .. } | ExecuteError::NoQuorum | ExecuteError::TimedOut) => {}

@@ -51,8 +51,10 @@ pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, Replic
         .map(|(group, placement, replica)| (group, (placement, replica.id, replica.state)))
         .collect();
 
-    let is_wanted =
-        |(group, replica): &(&GroupId, &ReplicaId)| wanted.get(group).is_some_and(|(_, id, _)| id <= *replica);
+    let is_wanted = |(group, replica): &(&GroupId, &ReplicaId)| match wanted.get(group) {
+        Some((_, id, _)) => id <= *replica,
+        None => metadata.recoveries.has_forgotten(**group, **replica),
+    };
     let removals =
         hosted.iter().filter(|entry| !is_wanted(entry)).map(|(group, _)| ReconcileStep::Remove { group: *group });
 
@@ -86,11 +88,9 @@ mod tests {
     use crate::types::{TopicId, TopicPartition};
 
     fn metadata() -> Metadata {
-        let voter = |id, node| Replica::new(ReplicaId(id), NodeId(node), ReplicaState::Voter);
-        let partition = |n, replicas: Vec<Replica>| Placement {
-            purpose: GroupPurpose::Partition(TopicPartition { topic: TopicId::default(), partition: n }),
-            initial_voters: replicas.iter().map(|r| (r.id, r.node)).collect(),
-            replicas,
+        let voter = |id, node| (ReplicaId(id), NodeId(node));
+        let partition = |n, voters: Vec<_>| {
+            Placement::new(GroupPurpose::Partition(TopicPartition { topic: TopicId::default(), partition: n }), &voters)
         };
         let mut metadata = Metadata::default();
         metadata.groups.insert(GroupId(1024), partition(0, vec![voter(70, 1), voter(71, 2)]));

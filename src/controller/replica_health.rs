@@ -44,6 +44,7 @@ struct NodeReports {
     shutting_down: BTreeSet<NodeId>,
     replica_capacities: BTreeMap<NodeId, u32>,
     disk_full: BTreeSet<NodeId>,
+    free_bytes: BTreeMap<NodeId, Option<u64>>,
     feature_levels: BTreeMap<NodeId, u32>,
     kafka_addresses: BTreeMap<NodeId, Vec<String>>,
     kafka_listener_names: BTreeMap<NodeId, Vec<String>>,
@@ -228,6 +229,16 @@ impl ReplicaHealth {
     pub fn set_disk_full(&self, node: NodeId, full: bool) {
         let all = &mut self.lock().disk_full;
         let _ = if full { all.insert(node) } else { all.remove(&node) };
+    }
+
+    /// Records how many more bytes a node can store before it counts as full. Older releases report none.
+    pub fn set_free_bytes(&self, node: NodeId, bytes: Option<u64>) {
+        self.lock().free_bytes.insert(node, bytes);
+    }
+
+    /// Returns how many more bytes a node can store, if it has reported that.
+    pub fn free_bytes_of(&self, node: NodeId) -> Option<u64> {
+        self.lock().free_bytes.get(&node).copied().flatten()
     }
 
     /// Whether a node has too little free space to accept records.

@@ -148,7 +148,7 @@ impl Advice for ExecuteError {
                 None => "correct the request, then retry".into(),
             },
             Self::NotLeader { .. } | Self::NoQuorum => {
-                "retry; if the error persists, start the seed nodes that are down".into()
+                "retry; if the error persists, start the nodes that are down".into()
             }
             Self::TimedOut => "check whether the command took effect, then retry".into(),
         }
@@ -179,9 +179,15 @@ pub(super) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
         | Rejection::InvalidBootstrap { .. }
         | Rejection::InvalidNodeId { .. }
         | Rejection::UnknownNode { .. }
+        | Rejection::NodeRemoved { .. }
+        | Rejection::NodeNotActive { .. }
+        | Rejection::LastNode { .. }
+        | Rejection::InvalidReassignment { .. }
+        | Rejection::DirectoryFenced
         | Rejection::DirectoryMismatch { .. }
         | Rejection::Malformed { .. }
         | Rejection::UnknownCommand { .. } => Code::BadRequest,
+        Rejection::ClusterChangeUnsupported { .. } => Code::Unsupported,
         Rejection::ProducerIdsExhausted => Code::Internal,
     };
 

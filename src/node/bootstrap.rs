@@ -10,12 +10,17 @@
 //!                                            the lowest
 //!  else ─▶ register with the cluster: a new replica id
 //! ```
+//! Once the cluster exists, the seeds are merely its first contacts: any member's response names all the others.
+//!
 //! **Invariant:** a seed takes its first replica id in the controller group (its node id) only with the directory that
 //! the founding record names, and only until it has joined. A wiped seed has another directory, so it registers like a
 //! new node. So does a seed that stopped between the removal of its first replica and the creation of the replica that
 //! replaces it.
 
-use super::error::NodeError;
+use super::{
+    address_book::{ADDRESS_BOOK_KEY, AddressBook},
+    error::NodeError,
+};
 use crate::{
     config,
     controller::{CommandOutput, ExecuteError, ExecuteResponse, machine},
@@ -31,6 +36,7 @@ use highwater_raft::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use tokio::sync::watch;
 
 const FOUNDING_RECORD_KEY: &str = "founding";
 /// Key of the note with the cluster's id, which every node, founders included, stores once it has joined the cluster.
@@ -49,8 +55,8 @@ pub(crate) struct FoundingRecord {
 }
 
 /// The request and the response of [`Service::Seed`]: the sender's config digest, its data directory, and its cluster
-/// if it has one.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// with that cluster's nodes if it has one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SeedStatus {
     #[serde(rename = "h")]
     pub(crate) digest: u64,
@@ -58,6 +64,8 @@ pub(crate) struct SeedStatus {
     pub(crate) directory: DirectoryId,
     #[serde(rename = "c", default)]
     pub(crate) cluster: Option<FoundingRecord>,
+    #[serde(rename = "n", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) address_book: Option<AddressBook>,
 }
 
 /// Cluster discovery: responds to other seeds, and finds or founds this node's cluster.
@@ -70,6 +78,7 @@ pub(super) struct ClusterDiscovery {
     directory: Directory,
     peer_client: Arc<dyn PeerClient>,
     record: Arc<Mutex<Option<FoundingRecord>>>,
+    address_book: watch::Sender<AddressBook>,
     env: Env,
 }
 
@@ -85,7 +94,26 @@ impl ClusterDiscovery {
         let node = config.node.id;
         let cluster = config.cluster.clone();
         let digest = config.digest();
-        Self { node, cluster, config_digest: digest, directory, peer_client, record: Arc::new(Mutex::new(record)), env }
+        let record = Arc::new(Mutex::new(record));
+        let address_book = directory.metadata(ADDRESS_BOOK_KEY).and_then(|bytes| decode(&bytes).ok());
+        let address_book = watch::Sender::new(address_book.unwrap_or_default());
+        Self { node, cluster, config_digest: digest, directory, peer_client, record, address_book, env }
+    }
+
+    /// Returns the newest address book that this node knows.
+    pub(super) fn address_book(&self) -> &watch::Sender<AddressBook> {
+        &self.address_book
+    }
+
+    /// Adopts an address book if it is newer than the known one, unless this node belongs to another cluster.
+    pub(super) fn learn_addresses(&self, book: AddressBook) {
+        let Some(cluster_id) = book.cluster_id else { return };
+        if self.record.lock().as_ref().is_some_and(|record| record.cluster_id != cluster_id) {
+            return;
+        }
+        self.address_book.send_if_modified(|known| {
+            (known.cluster_id != book.cluster_id || known.version < book.version) && known.replace(book)
+        });
     }
 
     /// Returns the founding record of the cluster that this node belongs to, if it knows one yet.
@@ -107,16 +135,25 @@ impl ClusterDiscovery {
 
     /// Returns the founding record if this node is a founder and has not joined yet.
     pub(super) fn founding_record_if_not_joined(&self) -> Option<FoundingRecord> {
-        let is_founder = |known: &FoundingRecord| known.founders.get(&self.node) == Some(&self.directory.id());
-        self.founding_record().filter(|known| !self.has_joined() && is_founder(known))
+        self.founding_record().filter(|known| !self.has_joined() && self.is_founder(known))
     }
 
-    /// Serves [`Service::Seed`]: responds with this node's config digest, the id of its data directory, and its cluster
-    /// if it has one.
-    pub(super) fn handle_seed_request(&self, _: &Bytes) -> Bytes {
-        let status =
-            SeedStatus { digest: self.config_digest, directory: self.directory.id(), cluster: self.founding_record() };
-        encode(&status)
+    fn is_founder(&self, founding: &FoundingRecord) -> bool {
+        founding.founders.get(&self.node) == Some(&self.directory.id())
+    }
+
+    /// Serves [`Service::Seed`]: learns from the sender's status, and responds with that of this node.
+    pub(super) fn handle_seed_request(&self, request: &Bytes) -> Bytes {
+        if let Ok(SeedStatus { address_book: Some(book), .. }) = decode(request) {
+            self.learn_addresses(book);
+        }
+        self.encode_status()
+    }
+
+    fn encode_status(&self) -> Bytes {
+        let cluster = self.founding_record();
+        let address_book = Some(self.address_book.borrow().clone()).filter(|book| book.cluster_id.is_some());
+        encode(&SeedStatus { digest: self.config_digest, directory: self.directory.id(), cluster, address_book })
     }
 
     /// Finds or founds the cluster, and returns the replica of the controller group that this node is to open.
@@ -136,12 +173,8 @@ impl ClusterDiscovery {
         }
 
         let is_seed = self.cluster.seeds.iter().any(|seed| seed.id == self.node);
-        if !is_seed {
-            // Every seed that responds must have the same config. If none responds, registration waits for one.
-            self.query_seeds().await?;
-            return self.register(registration).await;
-        }
-        if self.has_joined() {
+        if !is_seed || self.has_joined() {
+            // Every node that responds must have a matching config. If none responds, registration waits for one.
             self.query_seeds().await?;
             return self.register(registration).await;
         }
@@ -152,14 +185,16 @@ impl ClusterDiscovery {
             }
 
             let responses = self.query_seeds().await?;
+            // A member of an existing cluster may have contacted this node, although all seeds were wiped or removed.
+            let known_cluster = self.address_book.borrow().cluster_id;
             if let Some(founding) =
                 responses.values().find_map(|status| status.cluster.clone().filter(|f| !f.founders.is_empty()))
             {
-                if founding.founders.get(&self.node) != Some(&self.directory.id()) {
+                if !self.is_founder(&founding) || known_cluster.is_some_and(|known| known != founding.cluster_id) {
                     return self.register(registration).await;
                 }
                 self.store_record(FOUNDING_RECORD_KEY, founding).await?;
-            } else if responses.values().any(|status| status.cluster.is_some()) {
+            } else if known_cluster.is_some() || responses.values().any(|status| status.cluster.is_some()) {
                 return self.register(registration).await;
             } else if responses.len() + 1 == self.cluster.seeds.len() && responses.keys().all(|seed| *seed > self.node)
             {
@@ -220,25 +255,47 @@ impl ClusterDiscovery {
         Ok(())
     }
 
-    async fn query_seeds(&self) -> Result<BTreeMap<NodeId, SeedStatus>, NodeError> {
-        let others = self.cluster.seeds.iter().map(|seed| seed.id).filter(|id| *id != self.node);
-        let requests = others.map(|id| async move {
-            let response = self
-                .peer_client
-                .send_request(id, Service::Seed, self.handle_seed_request(&Bytes::new()), REQUEST_TIMEOUT)
-                .await
-                .ok()?;
-            Some((id, decode::<SeedStatus>(&response).ok()?))
-        });
+    /// Returns the other seeds, followed by the other nodes of the address book.
+    fn contacts(&self) -> Vec<NodeId> {
+        let book = self.address_book.borrow();
+        let mut contacts: Vec<_> = self.cluster.seeds.iter().map(|seed| seed.id).collect();
+        contacts.extend(book.nodes.keys().filter(|id| self.cluster.seeds.iter().all(|seed| seed.id != **id)));
+        contacts.retain(|id| *id != self.node && !book.removed.contains(id));
+        contacts
+    }
 
-        let responses: BTreeMap<_, _> = futures_util::future::join_all(requests).await.into_iter().flatten().collect();
+    /// Exchanges statuses with these nodes, and returns those of the nodes that responded.
+    pub(super) async fn exchange(&self, nodes: Vec<NodeId>) -> BTreeMap<NodeId, SeedStatus> {
+        let requests = nodes.into_iter().map(|id| async move {
+            let response =
+                self.peer_client.send_request(id, Service::Seed, self.encode_status(), REQUEST_TIMEOUT).await;
+            let mut status = decode::<SeedStatus>(&response.ok()?).ok()?;
+            self.learn_addresses(status.address_book.take().unwrap_or_default());
+            Some((id, status))
+        });
+        futures_util::future::join_all(requests).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the statuses of the contacts that respond. Fails if the config of one of them does not match.
+    async fn query_seeds(&self) -> Result<BTreeMap<NodeId, SeedStatus>, NodeError> {
+        let responses = self.exchange(self.contacts()).await;
         let find_mismatch = |(node, status): (&NodeId, &SeedStatus)| {
-            Some((*node, config::Config::sections_that_differ(self.config_digest, status.digest)?))
+            // `[cluster]` says how to found a cluster, so it does not matter to a node that joins one.
+            let sections = match status.cluster.as_ref().is_some_and(|cluster| !self.is_founder(cluster)) {
+                true => self.has_other_raft_timing(status).then_some("[raft]"),
+                false => config::Config::sections_that_differ(self.config_digest, status.digest),
+            };
+            Some((*node, sections?))
         };
         match responses.iter().find_map(find_mismatch) {
             Some((node, sections)) => Err(NodeError::OtherConfig { node, sections }),
             None => Ok(responses),
         }
+    }
+
+    /// Whether another node's `[raft]` section differs from this node's.
+    pub(super) fn has_other_raft_timing(&self, status: &SeedStatus) -> bool {
+        config::Config::sections_that_differ(self.config_digest, status.digest).is_some_and(|it| it.contains("[raft]"))
     }
 
     async fn register(&self, registration: machine::RegisterNode) -> Result<ReplicaId, NodeError> {
@@ -251,15 +308,15 @@ impl ClusterDiscovery {
         }
     }
 
-    /// Runs a controller command before this node has a controller replica: tries the seeds in turn, and follows their
+    /// Runs a controller command before this node has a controller replica: tries its contacts in turn, and follows their
     /// leader hints.
     async fn execute(&self, command: &machine::Command) -> Result<CommandOutput, NodeError> {
         let Raw { kind, body } = command.encode();
         let request: Bytes = [&[kind], &body[..]].concat().into();
 
         loop {
-            let mut candidates: Vec<NodeId> =
-                self.cluster.seeds.iter().map(|seed| seed.id).filter(|id| *id != self.node).rev().collect();
+            let mut candidates = self.contacts();
+            candidates.reverse();
             let mut redirects = 0;
             while let Some(node) = candidates.pop() {
                 let Ok(response) =
@@ -280,6 +337,8 @@ impl ClusterDiscovery {
                 }
             }
 
+            // The leader may be a node whose address this node has yet to learn.
+            self.exchange(self.contacts()).await;
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
@@ -295,7 +354,8 @@ mod tests {
         let founders = [(NodeId(1), DirectoryId(0x11)), (NodeId(2), DirectoryId(0x22))].into();
         let founding = FoundingRecord { cluster_id: 0x1234, founders };
         golden("log/founding-note.hex", &rmp_serde::to_vec_named(&founding).unwrap());
-        let status = SeedStatus { digest: 7, directory: DirectoryId(0x11), cluster: Some(founding) };
+        let status =
+            SeedStatus { digest: 7, directory: DirectoryId(0x11), cluster: Some(founding), address_book: None };
         golden("peers/seeding.hex", &rmp_serde::to_vec_named(&status).unwrap());
     }
 }

@@ -176,6 +176,8 @@ impl Builder {
             );
         }
 
+        super::recovery::check_not_fenced(&directory, accept_older_copies).await?;
+
         let (network, quic) = match network {
             Some(network) => (network, None),
             None if config.listeners.0.is_empty() && config.cluster.is_only(node) => {
@@ -211,7 +213,7 @@ impl Builder {
 
         let groups = Groups::new(Arc::new(controller.clone()), metrics.clone());
         groups.set_retention(config.groups.retention_ms.0);
-        let partitions = Partitions::default();
+        let partitions = Partitions::with_queue_cache(quota::queue_cache_bytes(&config));
         let tail_budget = TailBudget::new(config.log.tail_bytes);
         let context = PartitionContext {
             env: env.clone(),
@@ -235,11 +237,15 @@ impl Builder {
         }
 
         let responder = discovery.clone();
+        let (recovery, recovery_inbox) = super::recovery::service();
         host.serve(Arc::new(peer::PeerServer {
+            recovery,
+            host: Some(host.clone()),
             controller: controller.clone(),
             partitions: partitions.clone(),
             seed: Arc::new(move |request| responder.handle_seed_request(request)),
             entries: segment_repair::entries_handler(manager.clone()),
+            usage: super::moves::usage_handler(manager.clone(), controller.clone()),
             append: crate::queue::forwarding::append_handler(partitions.clone(), controller.clone()),
             env: env.clone(),
         }));
@@ -331,6 +337,7 @@ impl Builder {
         startup.spawn_restarting("consumer lag monitor", move || {
             lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });
+        super::recovery::spawn(&startup, recovery_inbox);
         startup.spawn_tasks(failures);
         Ok(Node(Arc::new(state)))
     }

@@ -1,26 +1,55 @@
 //! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node
-//! shuts down and while its disk is full.
+//! shuts down, while its disk is full, and while it is drained or removed.
 
 use super::replicas::{HostedReplica, ReplicaManager};
 use crate::{
+    clock,
     controller::{
         Controller,
         machine::{Replica, ReplicaState},
         placement::{self, LeaderMove},
     },
     limits,
+    runtime::PeerClient,
     types::NodeId,
 };
 use futures_util::stream::{self, StreamExt as _};
 use highwater_raft::{GroupId, ReplicaId, group::TransferError};
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// Maximum lag, in entries, of a voter that may take over leadership.
 const LAG_ENTRIES_MAX: u64 = 64;
 
-/// Transfers leaderships of this node to their Raft groups' preferred leaders.
-pub(super) async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, HostedReplica>, peers: &[NodeId]) {
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which no node must have joined, left or restarted before leaders move back to their preferred nodes.
+const REBALANCE_DELAY: Duration = Duration::from_secs(5);
+
+/// Moves this node's leaderships to where they belong, for as long as the node runs.
+pub(super) async fn run(manager: &ReplicaManager, controller: &Controller, peer_client: &dyn PeerClient) {
+    let mut liveness = BTreeMap::new();
+    let mut stable_since = clock::now();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let current_liveness = manager.liveness_snapshot();
+        if current_liveness != liveness {
+            liveness = current_liveness;
+            stable_since = clock::now();
+        }
+
+        if !controller.metadata().is_active(controller.node()) {
+            transfer_where_possible(manager, controller, &peer_client.live_peers()).await;
+        } else if stable_since.elapsed() >= REBALANCE_DELAY {
+            balance(controller, &manager.hosted_replicas(), &peer_client.live_peers()).await;
+        }
+    }
+}
+
+/// Transfers leaderships of this node to their Raft groups' preferred leaders, except in groups that are moving.
+async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, HostedReplica>, peers: &[NodeId]) {
     let this_node = controller.node();
     let alive: BTreeSet<NodeId> = peers.iter().copied().chain([this_node]).collect();
     let known_leaders = controller.leaders().all();
@@ -28,7 +57,10 @@ pub(super) async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, 
     let metadata = controller.metadata();
 
     let moves = placement::plan_leader_moves(&metadata, &leaders, &alive, usize::MAX);
-    let is_allowed = |leader_move: &LeaderMove| leader_move.from == this_node && may_lead(controller, leader_move.to);
+    let is_settled = |group: GroupId| metadata.groups.get(&group).is_some_and(|it| it.reassignment.is_none());
+    let is_allowed = |leader_move: &LeaderMove| {
+        leader_move.from == this_node && is_settled(leader_move.group) && may_lead(controller, leader_move.to)
+    };
     let own_moves = moves.into_iter().filter(is_allowed).take(limits::TRANSFERS_AT_ONCE);
 
     for leader_move in own_moves {
@@ -79,9 +111,8 @@ pub(super) async fn transfer_all(
     }
 }
 
-/// Transfers each leadership of this node for which a voter with disk space has caught up. The others stay, and keep
-/// serving reads and deletions.
-pub(super) async fn transfer_from_full_node(manager: &ReplicaManager, controller: &Controller, peers: &[NodeId]) {
+/// Transfers each leadership of this node for which a voter that may lead has caught up. The others stay.
+pub(super) async fn transfer_where_possible(manager: &ReplicaManager, controller: &Controller, peers: &[NodeId]) {
     let led = manager.hosted_replicas().into_values().filter(|hosted| hosted.raft.role().borrow().ready);
     let transfer_one = |hosted: HostedReplica| async move {
         let target = successors(&hosted, controller, peers).into_iter().find(|id| is_caught_up(&hosted, *id));
@@ -94,18 +125,25 @@ pub(super) async fn transfer_from_full_node(manager: &ReplicaManager, controller
     stream::iter(led).for_each_concurrent(limits::TRANSFERS_AT_ONCE, transfer_one).await;
 }
 
-fn may_lead(controller: &Controller, node: NodeId) -> bool {
+/// Whether leaderships may be transferred to a node.
+pub(super) fn may_lead(controller: &Controller, node: NodeId) -> bool {
     let health = controller.replica_health();
-    !health.is_shutting_down(node) && !health.is_disk_full(node)
+    !health.is_shutting_down(node) && !health.is_disk_full(node) && controller.metadata().is_active(node)
 }
 
 /// Returns the other voters that may take over leadership. Their order differs between Raft groups, which spreads the
 /// leaderships of one node over the others.
 fn successors(hosted: &HostedReplica, controller: &Controller, peers: &[NodeId]) -> Vec<ReplicaId> {
     let members = hosted.raft.role().borrow().members.clone();
+    let metadata = controller.metadata();
+    let is_leaving = |node| metadata.groups.get(&hosted.raft.id()).is_some_and(|placement| placement.is_leaving(node));
     let eligible = members.into_iter().filter(|(id, member)| {
         let node = member.node.into();
-        member.voter && *id != hosted.replica && peers.contains(&node) && may_lead(controller, node)
+        member.voter
+            && *id != hosted.replica
+            && peers.contains(&node)
+            && may_lead(controller, node)
+            && !is_leaving(node)
     });
 
     let mut successors: Vec<_> = eligible.map(|(id, _)| id).collect();
@@ -121,7 +159,8 @@ fn is_caught_up(hosted: &HostedReplica, replica: ReplicaId) -> bool {
     matched.is_some_and(|matched| matched.index + LAG_ENTRIES_MAX >= last)
 }
 
-async fn transfer(hosted: &HostedReplica, target: ReplicaId) -> Result<(), TransferError> {
+/// Transfers leadership, together with the state of a partition's queues.
+pub(super) async fn transfer(hosted: &HostedReplica, target: ReplicaId) -> Result<(), TransferError> {
     match &hosted.handle {
         Some(handle) => handle.transfer_leadership(target).await,
         None => hosted.raft.transfer(target).await,

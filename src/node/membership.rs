@@ -1,22 +1,17 @@
-//! Raft membership: each leader makes its group's members match the metadata, and makes replacements for lost replicas
-//! voters.
+//! The tasks that maintain the Raft groups that this node leads: their members, the balance of leaderships, and the
+//! notifications to leaders that have lost their majority.
 
 use super::{
-    leader_balancer,
+    leader_balancer, member_changes,
     replicas::{HostedReplica, ReplicaManager},
 };
 use crate::{
     api::NodeState,
-    clock,
-    controller::{
-        Controller,
-        machine::{Command, GroupPurpose, Placement, Replica, ReplicaCaughtUp, ReplicaState, VotersChanged},
-    },
+    controller::{Controller, machine::GroupPurpose},
     runtime::PeerClient,
 };
 use highwater_raft::{
-    GroupId, ReplicaId,
-    group::{ChangeError, Role},
+    GroupId,
     transport::detector::{State, Suspicion},
 };
 use highwater_util::Bug;
@@ -27,16 +22,12 @@ use std::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The time for which no node must have joined, left or restarted before leaders move back to their preferred nodes.
-const REBALANCE_DELAY: Duration = Duration::from_secs(5);
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum lag, in entries, of a learner that counts as caught up: the missing entries fit into one append.
-const LAG_ENTRIES_MAX: u64 = 64;
 
 /// Maintains the Raft groups that this node leads, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_client: Arc<dyn PeerClient>) {
     tokio::join!(
-        maintain_led_groups(&manager, &controller, peer_client),
+        member_changes::run(&manager, &controller, &*peer_client),
+        leader_balancer::run(&manager, &controller, &*peer_client),
         watch_offline_partitions(&manager, &controller),
         watch_isolation(&manager, &controller)
     );
@@ -95,35 +86,6 @@ async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
     }
 }
 
-async fn maintain_led_groups(manager: &ReplicaManager, controller: &Controller, peer_client: Arc<dyn PeerClient>) {
-    let mut liveness = BTreeMap::new();
-    let mut stable_since = clock::now();
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-
-        let metadata = controller.metadata();
-        let hosted = manager.hosted_replicas();
-        for (group, hosted) in &hosted {
-            let Some(placement) = metadata.groups.get(group) else { continue };
-            let role = hosted.raft.role().borrow().clone();
-            if role.leading
-                && role.ready
-                && let Err(error) = reconcile_members(controller, *group, hosted, placement, &role).await
-            {
-                tracing::debug!(raft_group = %manager.name_of(*group), %error, "failed to change Raft membership; retrying");
-            }
-        }
-
-        let current_liveness = manager.liveness_snapshot();
-        if current_liveness != liveness {
-            liveness = current_liveness;
-            stable_since = clock::now();
-        } else if stable_since.elapsed() >= REBALANCE_DELAY {
-            leader_balancer::balance(controller, &hosted, &peer_client.live_peers()).await;
-        }
-    }
-}
-
 /// Notifies the leader of each offline partition (a majority of its replicas is damaged or lost) whether a quorum still
 /// responds. Without a quorum the leader keeps its role, as no other can be elected, and its clients would wait in
 /// vain. The check can last a whole quorum timeout, so the partitions are checked concurrently.
@@ -152,58 +114,5 @@ async fn watch_offline_partitions(manager: &ReplicaManager, controller: &Control
         let checks = checks.map(|(handle, raft)| async move { handle.set_quorum_lost(raft.barrier().await.is_err()) });
         futures_util::future::join_all(checks).await;
         checked = offline;
-    }
-}
-
-async fn reconcile_members(
-    controller: &Controller,
-    group: GroupId,
-    hosted: &HostedReplica,
-    placement: &Placement,
-    role: &Role,
-) -> Result<(), ChangeError> {
-    let actual: BTreeSet<ReplicaId> =
-        role.members.iter().filter(|(_, member)| member.voter).map(|(id, _)| *id).collect();
-    for replica in placement.desired_members() {
-        if !role.members.contains_key(&replica.id) {
-            return hosted.raft.add_learner(replica.id, replica.node.into()).await;
-        }
-    }
-
-    let last = hosted.raft.log().last().map_or(0, |last| last.index);
-    let progress = hosted.raft.progress().unwrap_or_default();
-    for replica in placement.replicas.iter().filter(|replica| replica.state == ReplicaState::Learner) {
-        let matching = progress.get(&replica.id).copied().flatten();
-        if matching.is_some_and(|matching| matching.index + LAG_ENTRIES_MAX >= last) {
-            notify_controller(controller, Command::ReplicaCaughtUp(ReplicaCaughtUp { group, replica: replica.id }))
-                .await;
-        }
-    }
-
-    let wanted = placement.desired_voters(&actual);
-    if wanted != actual && wanted.iter().all(|id| role.members.contains_key(id)) {
-        return hosted.raft.set_voters(wanted, true).await;
-    }
-
-    let needs_report = |replica: &Replica| match replica.state {
-        ReplicaState::CaughtUp => actual.contains(&replica.id),
-        ReplicaState::Faulty => !actual.contains(&replica.id),
-        ReplicaState::Voter | ReplicaState::Learner | ReplicaState::Observer => false,
-    };
-    // An uncommitted membership change may be undone by another leader.
-    let is_committed = hosted.raft.log().applied().is_some_and(|applied| applied.index >= role.members_at);
-    if is_committed && placement.replicas.iter().any(needs_report) {
-        highwater_raft::observe::reached("learner swap committed");
-        if placement.is_offline() {
-            highwater_raft::observe::reached("group that seemed lost has a quorum");
-        }
-        notify_controller(controller, Command::VotersChanged(VotersChanged { group, voters: actual })).await;
-    }
-    Ok(())
-}
-
-async fn notify_controller(controller: &Controller, command: Command) {
-    if let Err(error) = controller.execute(command, COMMAND_TIMEOUT).await {
-        tracing::debug!(%error, "failed to notify the controller; retrying");
     }
 }

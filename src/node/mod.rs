@@ -14,8 +14,10 @@
 
 #![deny(missing_debug_implementations)]
 
+mod address_book;
 mod bootstrap;
 mod builder;
+mod cluster_upkeep;
 mod cluster_view;
 mod disk_monitor;
 mod error;
@@ -23,10 +25,13 @@ mod health_metrics;
 mod health_monitor;
 mod lag;
 mod leader_balancer;
+mod member_changes;
 mod membership;
+mod moves;
 mod no_network;
 mod queue_metrics;
 mod queues;
+mod recovery;
 mod replicas;
 mod restart_backoff;
 mod retention;
@@ -269,7 +274,7 @@ impl Node {
 
     /// Fails this node's replica of a Raft group as a panic would, for simulations. Returns whether the node had such a
     /// replica.
-    #[cfg(feature = "testing")]
+    #[cfg(any(test, feature = "testing"))]
     pub fn fail_replica(&self, group: highwater_raft::GroupId) -> bool {
         let hosted = self.0.manager.hosted_replicas().remove(&group);
         let failed_replica =

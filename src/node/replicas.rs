@@ -156,6 +156,11 @@ impl ReplicaManager {
         &self.0.partitions
     }
 
+    /// Returns the host of this node's Raft groups.
+    pub(super) fn host(&self) -> &RaftHost {
+        &self.0.host
+    }
+
     /// The coordinators of consumer groups.
     pub(super) fn groups(&self) -> &Groups {
         &self.0.groups
@@ -394,6 +399,11 @@ impl ReplicaManager {
         error
     }
 
+    /// Keeps replicas from being created, opened or removed until the guard is dropped.
+    pub(super) async fn lock_changes(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.0.change_lock.lock().await
+    }
+
     /// Replaces an older local replica with `successor`, deleting the old data.
     pub(super) async fn replace(
         &self,
@@ -605,7 +615,10 @@ impl ReplicaManager {
             async move {
                 tracing::info!(raft_group = %self.name_of(group), "removing replica");
                 self.close(group).await;
-                self.0.controller.leaders().remove(group);
+                // A Raft group that has only moved away still has its leader.
+                if !self.0.controller.metadata().groups.contains_key(&group) {
+                    self.0.controller.leaders().remove(group);
+                }
                 self.0.host.remove(group).await.map_err(NodeError::Storage)?;
                 self.lock_restart_tracker().forget(group);
                 Ok(())

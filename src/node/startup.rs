@@ -3,6 +3,7 @@
 
 use super::{
     FirstFailure, NodeError,
+    address_book::{self, AddressBook},
     bootstrap::{ClusterDiscovery, FoundingRecord},
     health_monitor::HealthMonitor,
     membership, queues,
@@ -24,13 +25,9 @@ use highwater_raft::{
     ReplicaId,
     group::{Group, RaftHost},
     log::Directory,
-    transport::{Peer, quic::QuicNetwork},
+    transport::quic::QuicNetwork,
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 /// The timeout of one attempt at a start-up command, which is retried until it succeeds.
@@ -58,6 +55,8 @@ impl Startup {
     pub(super) fn spawn_tasks(self, mut failures: mpsc::UnboundedReceiver<FailedReplica>) {
         self.set_peers(&Metadata::default());
         self.announce_kafka_listener_names();
+        let rack = Some(self.config.node.rack.clone()).filter(|rack| !rack.is_empty());
+        self.controller.replica_health().set_rack(self.config.node.id, rack);
 
         let monitor = HealthMonitor {
             manager: self.manager.clone(),
@@ -81,6 +80,9 @@ impl Startup {
                 rollback_detection::run(quic, self.directory.clone(), self.phases.clone(), self.failure.clone()),
             );
         }
+
+        let startup = self.clone();
+        self.spawn_critical("address book", async move { startup.failure.report(address_book::run(&startup).await) });
 
         let env = self.env.clone();
         let failure = self.failure.clone();
@@ -162,6 +164,11 @@ impl Startup {
         }
 
         let replica = self.discovery.find_or_found_cluster(registration.clone()).await?;
+        // A wiped seed that has founded a new cluster must not hear from its former one, which uses the same replica ids.
+        if let Some(known) = self.discovery.founding_record() {
+            self.set_cluster_id(known.cluster_id);
+        }
+
         let founding =
             self.discovery.founding_record_if_not_joined().filter(|_| replica == self.discovery.first_replica_id());
         let initialized = match &founding {
@@ -236,7 +243,8 @@ impl Startup {
         let startup = self.clone();
         let handles = parts.clone();
         self.spawn_restarting("forwarding", move || {
-            forwarding::run(handles().1, handles().2, startup.partitions.clone(), startup.env.clone())
+            let pool_bytes = crate::quota::forwarding_bytes(&startup.config);
+            forwarding::run(handles().1, handles().2, startup.partitions.clone(), pool_bytes, startup.env.clone())
         });
         let startup = self.clone();
         self.spawn_restarting("scheduling", move || {
@@ -247,9 +255,12 @@ impl Startup {
             retention::run(parts().0, parts().1, parts().2, startup.env.clone(), startup.config.retention.clone())
         });
         let startup = self.clone();
-        self.spawn_restarting("disk monitor", move || super::disk_monitor::run(startup.clone()));
+        self.spawn_restarting("cluster upkeep", move || {
+            let voters = startup.config.cluster.voters as usize;
+            super::cluster_upkeep::run(startup.controller.clone(), startup.peer_client.clone(), voters)
+        });
         let startup = self.clone();
-        self.spawn_restarting("peer address updater", move || startup.clone().watch_peer_addresses());
+        self.spawn_restarting("disk monitor", move || super::disk_monitor::run(startup.clone()));
 
         std::future::pending().await
     }
@@ -269,7 +280,7 @@ impl Startup {
         self.controller.replica_health().set_kafka_listener_names(self.config.node.id, names.collect());
     }
 
-    fn registration(&self) -> RegisterNode {
+    pub(super) fn registration(&self) -> RegisterNode {
         RegisterNode { node: self.config.node.id, directory: self.directory.id(), addresses: self.addresses.clone() }
     }
 
@@ -327,47 +338,13 @@ impl Startup {
         }
     }
 
-    /// Gives the network the peers' addresses: those in the metadata, and for seeds (founding nodes) not yet in it,
-    /// those in the config.
-    fn set_peers(&self, metadata: &Metadata) {
-        let this_node = self.config.node.id;
-        let mut peers: BTreeMap<_, _> = self
-            .config
-            .cluster
-            .seeds
-            .iter()
-            .map(|seed| (seed.id, (seed.peer.to_string(), seed.control.to_string())))
-            .collect();
-        let known = metadata.nodes.iter().filter(|(_, node)| !node.addresses.peer.is_empty());
-        peers.extend(known.map(|(id, node)| (*id, (node.addresses.peer.clone(), node.addresses.control.clone()))));
-        peers.remove(&this_node);
-
-        let peer = |(node, (address, control_address)): (crate::types::NodeId, (String, String))| Peer {
-            node: node.into(),
-            address,
-            control_address,
-        };
-        self.host.set_peers(peers.into_iter().map(peer).collect());
-    }
-
-    async fn watch_peer_addresses(self) {
-        let mut changed = self.controller.watch_metadata_version();
-        let mut nodes = None;
-        loop {
-            let metadata = self.controller.metadata();
-            if nodes.as_ref() != Some(&metadata.nodes) {
-                self.set_peers(&metadata);
-                nodes = Some(metadata.nodes.clone());
-            }
-            if changed.changed().await.is_err() {
-                return;
-            }
-        }
+    /// Makes the nodes in `metadata` reachable, unless newer addresses are known.
+    pub(super) fn set_peers(&self, metadata: &Metadata) {
+        self.discovery.learn_addresses(AddressBook::from_metadata(metadata));
+        address_book::set_peers(self);
     }
 
     fn set_cluster_id(&self, cluster_id: u64) {
-        if let Some(quic) = &self.quic {
-            quic.set_cluster_id(u128::from(cluster_id).to_be_bytes());
-        }
+        self.host.set_cluster_id(u128::from(cluster_id).to_be_bytes());
     }
 }

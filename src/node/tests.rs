@@ -28,8 +28,12 @@ mod health;
 mod lagging_replica;
 mod leaders;
 mod metrics;
+mod move_throttle;
 mod positions;
 mod producer_expiry;
+mod reassignments;
+mod recovery;
+mod removal;
 mod repair;
 mod retention;
 mod seeds;
@@ -97,6 +101,13 @@ impl World {
 
     fn crash(&mut self, n: usize) {
         self.servers[n].crash(Outage::PowerLost);
+    }
+
+    /// Crashes a node and gives it an empty disk.
+    fn wipe(&mut self, n: usize) {
+        self.crash(n);
+        let env = Env::simulated(self.seed + 77 + n as u64, EPOCH_MS, TaskSet::default());
+        self.servers[n].disk = SimDisk::new(env, SimLimits::default());
     }
 
     /// Moves the wall clocks of all nodes by `ms` milliseconds.

@@ -1,6 +1,6 @@
 //! The handle of a local replica of a Raft group.
 
-use super::{BarrierError, ChangeError, Role, TransferError};
+use super::{BarrierError, ChangeError, MemberChange, Members, Role, TransferError};
 use crate::{
     GroupId, NodeId, Payload, ReplicaId,
     log::{self, LogId},
@@ -66,9 +66,25 @@ impl Group {
         self.replica.set_voters(voters, remove_others).await
     }
 
-    /// Transfers leadership to another voter. If `to` has not taken over within `Timing::transfer`, the other voters
-    /// are asked to start an election.
+    /// Returns the members in this replica's log, which may be uncommitted or slightly outdated.
+    pub fn members(&self) -> Members {
+        self.replica.members()
+    }
+
+    /// Confirms with a quorum that this replica leads in `term`, and returns the members if they are committed.
+    pub async fn confirm_members(&self, term: u64) -> Result<Members, ChangeError> {
+        self.replica.confirm_members(term).await
+    }
+
+    /// Makes a change, provided that the group still has the leader and the members of `current`.
+    pub async fn change_members(&self, current: &Members, change: MemberChange) -> Result<(), ChangeError> {
+        self.replica.change_members(current, change).await
+    }
+
+    /// Transfers leadership to another voter, after confirming that it responds and has caught up. If `to` then has not
+    /// taken over within `Timing::transfer`, the other voters are asked to start an election.
     pub async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
+        self.replica.confirm_successor(to).await?;
         self.replica.transfer(to).await
     }
 

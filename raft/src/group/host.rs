@@ -142,7 +142,7 @@ pub trait Server: Send + Sync + 'static {
 /// same host.
 #[derive(Clone)]
 pub struct RaftHost {
-    node: Arc<RaftNode>,
+    pub(crate) node: Arc<RaftNode>,
     server: Arc<Mutex<Option<Arc<dyn Server>>>>,
 }
 
@@ -201,10 +201,21 @@ impl RaftHost {
         self.node.set_peers(peers);
     }
 
+    /// Sets the id of this node's cluster, after which nodes of other clusters cannot connect.
+    pub fn set_cluster_id(&self, id: [u8; 16]) {
+        self.node.net.rpc.network().set_cluster_id(id);
+    }
+
     /// Sets the nodes, this one included, that are low on disk space. Their replicas campaign last, and leadership is not
     /// transferred to them.
     pub fn set_full_nodes(&self, nodes: BTreeSet<NodeId>) {
         self.node.net.full_nodes.set(nodes);
+    }
+
+    /// Sets the learners that moves add to the groups on this node, each with its throttle. They get their entries over
+    /// the bulk lane, and `catch_up_bytes_per_s` does not apply to them.
+    pub fn set_move_limits(&self, learners: BTreeMap<(GroupId, ReplicaId), super::MoveLimit>) {
+        self.node.net.move_throttle.set(learners);
     }
 
     /// Returns the bytes sent so far to followers that were far behind.

@@ -23,6 +23,9 @@ mod host;
 #[cfg(test)]
 mod tests;
 
+pub use crate::openraft::MoveLimit;
+pub use crate::openraft::TERMS_PER_ERA;
+pub use crate::openraft::{MemberChange, Members};
 pub use error::{BarrierError, ChangeError, OpenError, RequestError, TransferError};
 pub use event::{AppliedAnswer, Committed, Event, MachineState, Member, Owner, Refusal, Role};
 pub use handle::Group;

@@ -40,9 +40,7 @@ pub(crate) struct Applier {
 impl Applier {
     /// Creates the applier, and restores the owner's state from the log's newest checkpoint if there is one.
     pub(super) async fn start(shared: Arc<SharedReplicaState>) -> io::Result<Self> {
-        let base = shared.log.base_checkpoint().await?;
-        let newest =
-            [shared.log.restart_checkpoint(), base].into_iter().flatten().max_by_key(|checkpoint| checkpoint.last);
+        let newest = shared.log.newest_checkpoint().await?;
         let mut applier = Applier { shared, applied: None, metadata: CheckpointMetadata::default() };
         if let Some(checkpoint) = newest {
             applier.restore(checkpoint).await?;
@@ -216,6 +214,9 @@ impl RaftStateMachine<TypeConfig> for Applier {
                 checkpoint.last, meta.last_log_id
             )));
         }
+
+        let sets = meta.last_membership.membership().get_joint_config();
+        observe::raft_entry_appended(self.shared.group, self.shared.replica, checkpoint.last, sets);
 
         let (done, installed) = oneshot::channel();
         // Local entries after the checkpoint stay: openraft has already truncated any that conflict with it.

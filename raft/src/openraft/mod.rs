@@ -21,11 +21,13 @@ mod election_backoff;
 mod full_nodes;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
+mod members;
 mod network;
 mod node;
 mod operations;
 mod proposer;
 mod rate_limiter;
+mod recovery;
 mod replica;
 mod runtime;
 mod serve;
@@ -34,6 +36,9 @@ mod stream;
 mod types;
 mod watch;
 
+pub use members::{MemberChange, Members};
 pub(crate) use node::RaftNode;
 pub(crate) use proposer::QueuedProposal;
+pub use rate_limiter::MoveLimit;
+pub use recovery::TERMS_PER_ERA;
 pub(crate) use replica::Replica;

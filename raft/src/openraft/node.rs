@@ -6,7 +6,7 @@ use super::{
     codec::to_log_entry,
     completions::IoCompletionChannels,
     full_nodes::FullNodes,
-    rate_limiter::RateLimiter,
+    rate_limiter::{MoveThrottle, RateLimiter},
     replica::Replica,
     serve::Demux,
     types::{Entry, EntryContent, Membership, to_openraft_log_id},
@@ -46,6 +46,7 @@ pub(crate) struct NodeNetwork {
     next_stream_id: AtomicU64,
     /// Rate limiter of the catch-up traffic (old entries and snapshots) that this node sends to followers.
     pub(crate) catch_up_limiter: RateLimiter,
+    pub(crate) move_throttle: MoveThrottle,
     /// The instant from which all groups count their heartbeat intervals, so that their heartbeats leave together.
     pub(crate) heartbeat_epoch: Instant,
     /// One permit for each leader that may keep its lease alive between proposals.
@@ -142,6 +143,7 @@ impl RaftNode {
             full_nodes: FullNodes::default(),
             next_stream_id: AtomicU64::new(env.random_u64()),
             catch_up_limiter: RateLimiter::new(options.catch_up_bytes_per_s),
+            move_throttle: MoveThrottle::default(),
             heartbeat_epoch: clock::now(),
             warm_leaders: Arc::new(Semaphore::new(super::driver::WARM_LEADERS_MAX)),
         });
@@ -166,7 +168,7 @@ impl RaftNode {
 
     /// Marks the group as being opened. The returned guard ends that state however the opening ends, also when a future
     /// is dropped.
-    fn start_opening(&self, group: GroupId, replica: ReplicaId) -> Result<OpeningGuard<'_>, OpenError> {
+    pub(super) fn start_opening(&self, group: GroupId, replica: ReplicaId) -> Result<OpeningGuard<'_>, OpenError> {
         match self.lock_replicas().entry(group) {
             std::collections::btree_map::Entry::Occupied(slot) => {
                 let replica = match slot.get() {
@@ -183,7 +185,7 @@ impl RaftNode {
     }
 
     /// Returns the log of a replica, and creates it if it is missing.
-    async fn get_or_create_log(&self, group: GroupId, replica: ReplicaId) -> Result<log::Group, OpenError> {
+    pub(super) async fn get_or_create_log(&self, group: GroupId, replica: ReplicaId) -> Result<log::Group, OpenError> {
         match self.directory.group(group).filter(|log| log.replica() == replica) {
             Some(log) => Ok(log),
             None => self.directory.create(group, replica).await.map_err(|source| OpenError::Log { group, source }),
@@ -278,6 +280,9 @@ impl RaftNode {
     pub(crate) async fn remove(&self, group: GroupId) -> io::Result<()> {
         self.close(group).await;
         self.lock_groups_closed_without_flush().remove(&group);
+        if let Some(log) = self.directory.group(group) {
+            crate::observe::replica_deleted(group, log.replica());
+        }
         self.directory.remove(group).await
     }
 
@@ -301,7 +306,7 @@ impl RaftNode {
 }
 
 /// Appends entries and waits until they and all before them are on disk.
-async fn append_and_flush(log: &log::Group, entries: Vec<log::Entry>) -> io::Result<()> {
+pub(super) async fn append_and_flush(log: &log::Group, entries: Vec<log::Entry>) -> io::Result<()> {
     let (done, flushed) = oneshot::channel();
     log.append(entries, Box::new(move |result| drop(done.send(result))));
     flushed.await.unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))
@@ -316,7 +321,7 @@ fn initial_membership_entry(voters: &BTreeMap<ReplicaId, NodeId>) -> log::Entry 
     })
 }
 
-struct OpeningGuard<'n> {
+pub(super) struct OpeningGuard<'n> {
     node: &'n RaftNode,
     group: GroupId,
     opened: Option<Arc<Replica>>,

@@ -13,6 +13,7 @@ use crate::{
 use ::openraft::{
     ReadPolicy,
     errors::{ChangeMembershipError, ClientWriteError, Fatal, LinearizableReadError, RaftError},
+    type_config::TypeConfigExt as _,
 };
 use openraft_rt::WatchReceiver;
 use std::{
@@ -22,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-/// Maximum lag, in entries, of the target of a leadership transfer; it takes over once it has caught up.
+/// Maximum lag, in entries, of the target of a leadership transfer; a target further behind is rejected at once.
 const TRANSFER_LAG_MAX: u64 = 1_024;
 /// Timeout of a membership change, which may need two entries committed (joint consensus).
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,7 +78,7 @@ impl Replica {
         self.run_membership_change(self.raft.change_membership(voters, !remove_others)).await
     }
 
-    async fn run_membership_change<T>(
+    pub(super) async fn run_membership_change<T>(
         &self,
         change: impl Future<Output = Result<T, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>>,
     ) -> Result<(), ChangeError> {
@@ -97,7 +98,9 @@ impl Replica {
         }
     }
 
-    pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
+    /// Confirms that the voter `to` responds and has all entries written so far, while this leader goes on serving. A
+    /// transfer cannot be undone, so one to a replica that is closed or slow would stop the group until an election.
+    pub(crate) async fn confirm_successor(&self, to: ReplicaId) -> Result<(), TransferError> {
         let role = self.role.borrow().clone();
         if !role.leading {
             return Err(TransferError::NotLeader { hint: role.leader });
@@ -117,7 +120,8 @@ impl Replica {
         }
 
         let matching = self.progress().and_then(|progress| progress.get(&to).copied().flatten());
-        let lag = self.shared.log.last().map_or(0, |last| last.index).saturating_sub(matching.map_or(0, |id| id.index));
+        let last = self.shared.log.last().map_or(0, |last| last.index);
+        let lag = last.saturating_sub(matching.map_or(0, |id| id.index));
         if lag > TRANSFER_LAG_MAX {
             return Err(TransferError::NotReady {
                 to,
@@ -125,7 +129,47 @@ impl Replica {
             });
         }
 
+        // A heartbeat would renew the lease of a leader that has given up.
+        if self.are_heartbeats_paused() {
+            return Ok(());
+        }
+
+        let asked_at = TypeConfig::now();
+        let mut metrics = self.raft.data_metrics();
+        self.raft.trigger().heartbeat().await.map_err(|fatal| TransferError::Gone { why: fatal.to_string() })?;
+        let confirmed = async {
+            loop {
+                let acknowledged = metrics.borrow_watched().heartbeat.as_ref().and_then(|sent| *sent.get(&to)?);
+                let matching = self.progress().and_then(|progress| progress.get(&to).copied().flatten());
+                if acknowledged.is_some_and(|sent| *sent >= asked_at)
+                    && matching.is_some_and(|matching| matching.index >= last)
+                {
+                    return Ok(());
+                }
+                metrics.changed().await.map_err(|_| TransferError::Gone { why: "replica has stopped".into() })?;
+            }
+        };
+
+        let timeout = self.shared.options.timing.transfer;
+        let late =
+            |_| TransferError::NotReady { to, why: format!("it did not respond and catch up within {timeout:?}") };
+        tokio::time::timeout(timeout, confirmed).await.map_err(late)?
+    }
+
+    pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
+        let role = self.role.borrow().clone();
+        if !role.leading {
+            return Err(TransferError::NotLeader { hint: role.leader });
+        }
+        if to == self.shared.replica {
+            return Ok(());
+        }
+        if !role.members.get(&to).is_some_and(|member| member.voter) {
+            return Err(TransferError::NotVoter { to });
+        }
+
         tracing::debug!(group = %self.shared.group, term = role.term, %to, "transferring leadership");
+        observe::reached("transfer started");
         let mut roles = self.role.subscribe();
         let mut guard = TransferGuard { replica: self, term: role.term, finished: false };
         self.raft

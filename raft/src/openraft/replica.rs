@@ -55,6 +55,8 @@ pub(crate) struct SharedReplicaState {
     pub(super) options: Arc<HostOptions>,
     pub(super) net: Arc<NodeNetwork>,
     pub(super) unapplied: UnappliedEntries,
+    /// Bytes that were appended to the log since the replica was opened, counted as replication counts them.
+    pub(super) appended_bytes: std::sync::atomic::AtomicU64,
     /// Channel for the log's flush completions.
     pub(super) completions: CompletionSender,
     pub(super) applied: watch::Sender<Option<log::LogId>>,
@@ -153,6 +155,7 @@ impl Replica {
             options,
             net,
             unapplied: UnappliedEntries::default(),
+            appended_bytes: 0.into(),
             completions,
             leader_contact: Mutex::default(),
             follower_acks: Mutex::default(),

@@ -114,6 +114,11 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
             continue;
         }
 
+        if request.predates_era_of(replica.role.borrow().term) {
+            reply_sender.send(Reply::UnknownReplica.encode());
+            continue;
+        }
+
         if let Request::Append { append, .. } | Request::Heartbeat(append) = &request {
             if replica.shared.net.is_disk_stalled(from) {
                 incoming = None;

@@ -23,7 +23,7 @@ use std::{
     fmt::Debug,
     io,
     ops::{Bound, Range, RangeBounds, RangeInclusive},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::sync::oneshot;
@@ -118,6 +118,16 @@ impl LogStore {
         if term_position.checked_sub(1).is_some_and(|term_position| terms[term_position].term == upto.term) {
             observe::entries_flushed(shared.group, shared.replica, upto.index + 1);
         }
+    }
+
+    /// Reports Raft's own entries to the test checkers.
+    fn observe_appended(&self, entry: &Entry) {
+        let sets = match &entry.payload {
+            EntryContent::Normal(_) => return,
+            EntryContent::Blank => &[][..],
+            EntryContent::Membership(membership) => &membership.get_joint_config()[..],
+        };
+        observe::raft_entry_appended(self.0.group, self.0.replica, from_openraft_log_id(&entry.log_id), sets);
     }
 
     /// Returns the entries in `range` without the payloads of commands, and without reading the disk.
@@ -246,6 +256,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut batch = Vec::new();
         for entry in entries {
             shared.unapplied.record(&entry);
+            shared.appended_bytes.fetch_add(super::stream::entry_bytes(&entry) as u64, Relaxed);
+            self.observe_appended(&entry);
             if let EntryContent::Normal(Proposal { id: Some(proposal), .. }) = entry.payload {
                 append_events.push(Event::HandedOver { proposal, index: entry.log_id.index });
             }

@@ -55,6 +55,8 @@ pub trait Network: Send + Sync + 'static {
     /// Drops one lane's connections to and from a suspected peer. Queued messages are lost, `Inbox::down` is called
     /// soon after (never from within this call), and the peer is dialled again.
     fn disconnect(&self, peer: NodeId, lane: Lane);
+    /// Sets the id of this node's cluster, after which nodes of other clusters cannot connect. Later calls are ignored.
+    fn set_cluster_id(&self, _id: [u8; 16]) {}
 }
 
 /// A peer's addresses.

@@ -1,10 +1,10 @@
 //! Commands of the controller. In the log a command is a number (`kind`) and a body: an rmp-serde map with one-letter
 //! field names.
 //!
-//! A *seed* is a node that the config lists as an initial member of the cluster; the seeds are the voters of the
-//! controller's Raft group.
+//! A *seed* is a node that the config lists as an initial member of the cluster; the seeds are the first voters of
+//! the controller's Raft group.
 
-use super::metadata::Addresses;
+use super::{RECOVER, Recover, cluster_command::*, metadata::Addresses};
 use crate::types::{NodeId, TopicId, TopicName, decode, encode};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId, machine::Command as RawCommand};
 use serde::{Deserialize, Serialize};
@@ -201,6 +201,22 @@ pub enum Command {
     AllocateProducerIds(AllocateProducerIds),
     /// See [`RaiseFeatureLevel`].
     RaiseFeatureLevel(RaiseFeatureLevel),
+    /// See [`Recover`].
+    Recover(Recover),
+    /// See [`Reassign`].
+    Reassign(Reassign),
+    /// See [`CancelReassignments`].
+    CancelReassignments(CancelReassignments),
+    /// See [`ReportMembers`].
+    ReportMembers(ReportMembers),
+    /// See [`SetAdminState`].
+    SetAdminState(SetAdminState),
+    /// See [`FinishRemoval`].
+    FinishRemoval(FinishRemoval),
+    /// See [`SetNodeRack`].
+    SetNodeRack(SetNodeRack),
+    /// See [`SetNodeRates`].
+    SetNodeRates(SetNodeRates),
 }
 
 impl Command {
@@ -216,7 +232,15 @@ impl Command {
             Self::ReplicaCaughtUp(command) => (REPLICA_CAUGHT_UP, encode(command)),
             Self::VotersChanged(command) => (VOTERS_CHANGED, encode(command)),
             Self::AllocateProducerIds(command) => (ALLOCATE_PRODUCER_IDS, encode(command)),
+            Self::Recover(command) => (RECOVER, encode(command)),
             Self::RaiseFeatureLevel(command) => (RAISE_FEATURE_LEVEL, encode(command)),
+            Self::Reassign(command) => (REASSIGN, encode(command)),
+            Self::CancelReassignments(command) => (CANCEL_REASSIGNMENTS, encode(command)),
+            Self::ReportMembers(command) => (REPORT_MEMBERS, encode(command)),
+            Self::SetAdminState(command) => (SET_ADMIN_STATE, encode(command)),
+            Self::FinishRemoval(command) => (FINISH_REMOVAL, encode(command)),
+            Self::SetNodeRack(command) => (SET_NODE_RACK, encode(command)),
+            Self::SetNodeRates(command) => (SET_NODE_RATES, encode(command)),
         };
         RawCommand { kind, body }
     }
@@ -234,6 +258,14 @@ impl Command {
             VOTERS_CHANGED => decode(&raw.body).map(Self::VotersChanged),
             ALLOCATE_PRODUCER_IDS => decode(&raw.body).map(Self::AllocateProducerIds),
             RAISE_FEATURE_LEVEL => decode(&raw.body).map(Self::RaiseFeatureLevel),
+            REASSIGN => decode(&raw.body).map(Self::Reassign),
+            CANCEL_REASSIGNMENTS => decode(&raw.body).map(Self::CancelReassignments),
+            REPORT_MEMBERS => decode(&raw.body).map(Self::ReportMembers),
+            SET_ADMIN_STATE => decode(&raw.body).map(Self::SetAdminState),
+            FINISH_REMOVAL => decode(&raw.body).map(Self::FinishRemoval),
+            SET_NODE_RACK => decode(&raw.body).map(Self::SetNodeRack),
+            SET_NODE_RATES => decode(&raw.body).map(Self::SetNodeRates),
+            RECOVER => decode(&raw.body).map(Self::Recover),
             _ => return None,
         };
         Some(decoded.map_err(|error| error.to_string()))

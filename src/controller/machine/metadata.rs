@@ -3,7 +3,7 @@
 //! A *group* is a Raft group here. A replica whose data is lost or damaged is *faulty*. Its *replacement* is a new
 //! replica on the same node, which copies the log as a learner and then takes the faulty one's place among the voters.
 
-use super::settings::Settings;
+use super::{Reassignment, Recoveries, settings::Settings};
 use crate::types::{NodeId, TopicId, TopicName, TopicPartition};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -26,8 +26,40 @@ pub struct Addresses {
     pub http: String,
 }
 
+/// The state that an operator has given a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AdminState {
+    /// The node gets replicas and leaderships.
+    #[default]
+    #[serde(rename = "a")]
+    Active,
+    /// The node keeps its replicas and votes, but hands over its leaderships, and gets replicas of new topics only if
+    /// there are not enough other nodes.
+    #[serde(rename = "d")]
+    Draining,
+    /// The node hands over its leaderships and gets no replicas. It is forgotten as soon as it has none left.
+    #[serde(rename = "r")]
+    Removing,
+}
+
+impl AdminState {
+    fn is_active(&self) -> bool {
+        *self == Self::Active
+    }
+}
+
+impl std::fmt::Display for AdminState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Active => "active",
+            Self::Draining => "draining",
+            Self::Removing => "being removed",
+        })
+    }
+}
+
 /// A node of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     /// The id of the node's data directory; absent for a seed (a founding node listed in the config) that has not
     /// registered yet.
@@ -36,13 +68,25 @@ pub struct Node {
     /// The node's addresses.
     #[serde(rename = "a", default)]
     pub addresses: Addresses,
+    /// The state that an operator has given the node.
+    #[serde(rename = "s", default, skip_serializing_if = "AdminState::is_active")]
+    pub state: AdminState,
+    /// The rack that the node's config names.
+    #[serde(rename = "r", default, skip_serializing_if = "Option::is_none")]
+    pub rack: Option<String>,
+    /// The rate limit, in bytes per second, for data that this node sends for moves without a throttle of their own.
+    #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
+    pub send_rate: Option<u64>,
+    /// The rate limit, in bytes per second, for data that this node receives for moves without a throttle of their own.
+    #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
+    pub receive_rate: Option<u64>,
 }
 
 /// The life-cycle state of a replica.
 ///
 /// ```text
 ///  initial voter: Voter
-///  replacement:   Learner ─ caught up ▶ CaughtUp ─ swapped in ▶ Voter
+///  later replica: Learner ─ caught up ▶ CaughtUp ─ swapped in ▶ Voter
 ///  Voter ─ directory changed, or damaged ▶ Faulty ─ swapped out ▶ (removed; its id is never reused)
 ///    ▲                                       │
 ///    └───────────────────────────────────────┘ its directory returned before it was replaced
@@ -53,7 +97,7 @@ pub enum ReplicaState {
     /// The replica votes.
     #[serde(rename = "v")]
     Voter,
-    /// The replica is copying the log in order to replace a faulty one.
+    /// The replica is copying the log in order to replace a faulty one, or because its Raft group is moving.
     #[serde(rename = "l")]
     Learner,
     /// The replica is a learner that has caught up with the log, and may be made a voter.
@@ -119,9 +163,31 @@ pub struct Placement {
     /// The group's replicas, the preferred leader first. A replacement directly follows the replica that it replaces.
     #[serde(rename = "r", default)]
     pub replicas: Vec<Replica>,
+    /// The move to other nodes that is in progress.
+    #[serde(rename = "m", default, skip_serializing_if = "Option::is_none")]
+    pub reassignment: Option<Box<Reassignment>>,
+    /// The number of voters, faulty ones included, at the last report; `None` while it is that of `initial_voters`.
+    #[serde(rename = "n", default, skip_serializing_if = "Option::is_none")]
+    pub confirmed_voters: Option<usize>,
+    /// A number that rises with each change of this placement, from its first reassignment on; 0 until then.
+    #[serde(rename = "e", default, skip_serializing_if = "crate::types::is_zero")]
+    pub epoch: u64,
 }
 
 impl Placement {
+    /// Creates the placement of a new Raft group from its voters, the preferred leader first.
+    pub fn new(purpose: GroupPurpose, voters: &[(ReplicaId, NodeId)]) -> Self {
+        let replicas = voters.iter().map(|(id, node)| Replica::new(*id, *node, ReplicaState::Voter)).collect();
+        let mut initial_voters = BTreeMap::new();
+        initial_voters.extend(voters.iter().copied());
+        Self { purpose, initial_voters, replicas, reassignment: None, confirmed_voters: None, epoch: 0 }
+    }
+
+    /// Returns the number of voters, faulty ones included.
+    pub fn size(&self) -> usize {
+        self.confirmed_voters.unwrap_or(self.initial_voters.len())
+    }
+
     /// Counts the intact voters.
     pub fn voter_count(&self) -> usize {
         self.replicas.iter().filter(|r| r.state == ReplicaState::Voter).count()
@@ -129,7 +195,7 @@ impl Placement {
 
     /// Returns the number of voters that make a majority of the group.
     pub fn quorum(&self) -> usize {
-        self.initial_voters.len() / 2 + 1
+        self.size() / 2 + 1
     }
 
     /// Whether too few intact voters remain for a majority. Such a group cannot elect a leader, and is not repaired
@@ -149,11 +215,11 @@ impl Placement {
     }
 
     /// Returns the nodes that host a replica of this group other than an observer, each once, the preferred leader
-    /// first.
+    /// first. A node that a reassignment adds is listed only once its replica votes.
     pub fn nodes(&self) -> Vec<NodeId> {
         let mut nodes = Vec::with_capacity(self.replicas.len());
         for replica in self.replicas.iter().filter(|r| r.state != ReplicaState::Observer) {
-            if !nodes.contains(&replica.node) {
+            if !nodes.contains(&replica.node) && !self.is_joining(replica.node) {
                 nodes.push(replica.node);
             }
         }
@@ -177,10 +243,14 @@ impl Placement {
     /// suffices. A lost voter stays among the voters until its replacement has caught up, so that the quorum never
     /// shrinks.
     pub fn desired_voters(&self, actual: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
+        if self.reassignment.is_some() {
+            return self.desired_voters_while_moving(actual);
+        }
+
         let in_state = |state| self.replicas.iter().filter(move |r| r.state == state).map(|r| r.id);
         let mut desired: BTreeSet<_> = in_state(ReplicaState::Voter).chain(in_state(ReplicaState::CaughtUp)).collect();
         let outgoing: Vec<_> = actual.difference(&desired).copied().collect();
-        let vacancies = self.initial_voters.len().saturating_sub(desired.len());
+        let vacancies = self.size().saturating_sub(desired.len());
         desired.extend(outgoing.into_iter().take(vacancies));
         desired
     }
@@ -229,6 +299,12 @@ pub struct Metadata {
     /// All Raft groups: controller, coordinators, partitions.
     #[serde(rename = "g", default)]
     pub groups: BTreeMap<GroupId, Placement>,
+    /// The ids of removed nodes, which are never accepted again.
+    #[serde(rename = "x", default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed_nodes: BTreeSet<NodeId>,
+    /// The record of repairs after a lost majority.
+    #[serde(rename = "y", default, skip_serializing_if = "Recoveries::is_empty")]
+    pub recoveries: Recoveries,
     /// Topic names by id, derived from `topics`.
     #[serde(skip)]
     pub(super) names: BTreeMap<TopicId, TopicName>,

@@ -9,17 +9,23 @@
 //! * A replica whose data is lost never votes again: its replacement has another id, catches up as a learner, and is
 //!   swapped in by one membership change ([`Placement::desired_voters`]).
 //! * A Raft group that lost a majority is offline: none of its replicas is replaced.
+//! * A replica leaves its placement only when Raft cannot count it as a voter, now or later (see `moves`).
 //! * Snapshots with equal versions hold equal metadata.
 //!
 //! Out of scope: leadership and liveness (nodes observe those themselves), and the start of replicas (each node
 //! compares [`Metadata::hosted_by`] with the replicas it hosts).
 
 mod checkpoint;
+mod cluster_command;
 mod command;
 mod metadata;
+mod moves;
+mod node_states;
 mod nodes;
 mod precheck;
 mod queues;
+mod reassignment;
+mod recovery;
 mod replicas;
 mod reply;
 mod settings;
@@ -28,12 +34,15 @@ mod tests;
 mod topics;
 
 pub use checkpoint::CHECKPOINT_VERSION;
+pub use cluster_command::*;
 pub use command::{
     ALLOCATE_PRODUCER_IDS, ALTER_TOPIC, AllocateProducerIds, AlterTopic, BOOTSTRAP, Bootstrap, CREATE_TOPIC, Command,
     CreateTopic, DELETE_TOPIC, DeleteTopic, RAISE_FEATURE_LEVEL, REGISTER_NODE, REPLICA_CAUGHT_UP, REPLICA_FAULTY,
     RaiseFeatureLevel, RegisterNode, ReplicaCaughtUp, ReplicaFaulty, Seed, VOTERS_CHANGED, VotersChanged,
 };
-pub use metadata::{Addresses, GroupPurpose, Metadata, Node, Placement, Replica, ReplicaState, Topic};
+pub use metadata::{Addresses, AdminState, GroupPurpose, Metadata, Node, Placement, Replica, ReplicaState, Topic};
+pub use reassignment::Reassignment;
+pub use recovery::{RECOVER, Recover, Recoveries, Restart};
 pub use reply::{Rejection, Reply};
 pub use settings::{
     COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SETTING_NAMES, SettingError, Settings,
@@ -119,7 +128,11 @@ impl ControllerMachine {
     }
 
     fn apply_command(&mut self, raw: &RawCommand) -> Result<Reply, Rejection> {
-        let command = Command::decode(raw).ok_or(Rejection::UnknownCommand { kind: raw.kind })?;
+        // Below their feature level, commands are as unknown as they are to the replicas of older releases.
+        let is_gated = CLUSTER_COMMANDS.contains(&raw.kind) || raw.kind == RECOVER;
+        let is_enabled = !is_gated || self.feature_level >= limits::REASSIGNMENTS_SINCE;
+        let command = Command::decode(raw).filter(|_| is_enabled);
+        let command = command.ok_or(Rejection::UnknownCommand { kind: raw.kind })?;
         let command = command.map_err(|reason| Rejection::Malformed { kind: raw.kind, reason })?;
         let version = self.metadata.version;
         let result = self.execute(command);
@@ -142,6 +155,16 @@ impl ControllerMachine {
             Command::ReplicaCaughtUp(command) => self.mark_caught_up(command),
             Command::VotersChanged(command) => self.record_voters(&command),
             Command::AllocateProducerIds(command) => self.allocate_producer_ids(command),
+            Command::Reassign(plan) => self.reassign(&plan),
+            Command::CancelReassignments(command) => Ok(self.cancel_reassignments(&command)),
+            Command::ReportMembers(command) => Ok(self.record_members(&command)),
+            Command::SetAdminState(command) => self.set_admin_state(&command),
+            Command::FinishRemoval(command) => Ok(self.finish_removal(command)),
+            Command::SetNodeRack(SetNodeRack { node, rack }) => self.edit_node(node, |node| node.rack = rack),
+            Command::SetNodeRates(SetNodeRates { node, send, receive }) => {
+                self.edit_node(node, |node| (node.send_rate, node.receive_rate) = (send, receive))
+            }
+            Command::Recover(command) => Ok(self.recover(command)),
             Command::RaiseFeatureLevel(RaiseFeatureLevel { level }) => {
                 self.feature_level = self.feature_level.max(level);
                 Ok(Reply::Recorded)

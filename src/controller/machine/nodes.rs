@@ -36,7 +36,7 @@ impl ControllerMachine {
         }
         seeds.keys().try_for_each(|node| check_node_id(*node))?;
 
-        let controller = seeds.keys().map(|node| (ReplicaId(u64::from(node.0)), *node)).collect();
+        let controller: Vec<_> = seeds.keys().map(|node| (ReplicaId(u64::from(node.0)), *node)).collect();
         let nodes: BTreeMap<_, _> = seeds.keys().map(|node| (*node, NodeLoad::default())).collect();
         let replication_factor =
             u32::try_from(seeds.len()).map_or(1, |seeds| seeds.min(limits::REPLICATION_FACTOR_DEFAULT));
@@ -49,22 +49,31 @@ impl ControllerMachine {
         let metadata = self.edit_metadata();
         metadata.cluster_id = Some(cluster_id);
         metadata.coordinators = coordinators;
-        let node = |(id, seed): (NodeId, Seed)| (id, Node { directory: seed.directory, addresses: seed.addresses });
+        let node = |(id, seed): (NodeId, Seed)| {
+            (id, Node { directory: seed.directory, addresses: seed.addresses, ..Node::default() })
+        };
         metadata.nodes = seeds.into_iter().map(node).collect();
-        metadata.groups.insert(CONTROLLER_GROUP, initial_placement(GroupPurpose::Controller, controller));
+        metadata.groups.insert(CONTROLLER_GROUP, Placement::new(GroupPurpose::Controller, &controller));
         metadata.groups.extend((1..).map(GroupId).zip(coordinator_placements));
         Ok(Reply::Bootstrapped { cluster_id })
     }
 
     /// Creates the placement of a new Raft group on `nodes`, the preferred leader first.
     pub(super) fn new_placement(&mut self, purpose: GroupPurpose, nodes: &[NodeId]) -> Placement {
-        initial_placement(purpose, nodes.iter().map(|node| (self.allocate_replica_id(), *node)).collect())
+        let voters: Vec<_> = nodes.iter().map(|node| (self.allocate_replica_id(), *node)).collect();
+        Placement::new(purpose, &voters)
     }
 
     pub(super) fn register_node(&mut self, command: RegisterNode) -> Result<Reply, Rejection> {
         let RegisterNode { node, directory, addresses } = command;
         let cluster_id = self.require_cluster_id()?;
         check_node_id(node)?;
+        if self.metadata.removed_nodes.contains(&node) {
+            return Err(Rejection::NodeRemoved { node });
+        }
+        if self.metadata.recoveries.fenced.contains(&directory) {
+            return Err(Rejection::DirectoryFenced);
+        }
 
         let known = self.metadata.nodes.get(&node);
         let previous_directory =
@@ -78,7 +87,8 @@ impl ControllerMachine {
             _ => 0,
         };
 
-        let record = Node { directory: Some(directory), addresses };
+        let known = self.metadata.nodes.get(&node).cloned().unwrap_or_default();
+        let record = Node { directory: Some(directory), addresses, ..known };
         if self.metadata.nodes.get(&node) != Some(&record) {
             self.edit_metadata().nodes.insert(node, record);
         }
@@ -93,9 +103,9 @@ impl ControllerMachine {
             return replica.id;
         }
         let id = self.allocate_replica_id();
-        if let Some(group) = self.edit_metadata().groups.get_mut(&CONTROLLER_GROUP) {
-            group.replicas.push(Replica::new(id, node, ReplicaState::Observer));
-        }
+        self.edit_placement(CONTROLLER_GROUP, |group| {
+            group.replicas.push(Replica::new(id, node, ReplicaState::Observer))
+        });
         id
     }
 
@@ -116,11 +126,6 @@ impl ControllerMachine {
         let id = ((cluster_id & CLUSTER_ID_MASK) << limits::PRODUCER_COUNTER_BITS) | counter;
         Ok(Reply::ProducerBlock { first: ProducerId(id.cast_signed()), count })
     }
-}
-
-fn initial_placement(purpose: GroupPurpose, voters: Vec<(ReplicaId, NodeId)>) -> Placement {
-    let replica = |(id, node): &(ReplicaId, NodeId)| Replica::new(*id, *node, ReplicaState::Voter);
-    Placement { purpose, replicas: voters.iter().map(replica).collect(), initial_voters: voters.into_iter().collect() }
 }
 
 fn check_node_id(node: NodeId) -> Result<(), Rejection> {

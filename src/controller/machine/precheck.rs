@@ -5,7 +5,8 @@
 //! up to some level.
 
 use super::{
-    Command, ControllerMachine, Metadata, RaiseFeatureLevel, RegisterNode, Rejection, Reply, Topic,
+    AdminState, CLUSTER_COMMANDS, Command, ControllerMachine, Metadata, RaiseFeatureLevel, RegisterNode, Rejection,
+    Reply, Topic,
     settings::{feature_gate, value_feature_gate},
 };
 use crate::{
@@ -28,6 +29,10 @@ impl ControllerMachine {
     /// A command that sets a queue also enables the upgrade of queues, provided that all nodes support it; `level_of`
     /// gives the feature level of a node's release.
     pub fn feature_level_command_for(&self, raw: &RawCommand, level_of: impl Fn(NodeId) -> u32) -> Option<RawCommand> {
+        if CLUSTER_COMMANDS.contains(&raw.kind) {
+            return self.raise_to(limits::REASSIGNMENTS_SINCE);
+        }
+
         let command = Command::decode(raw)?.ok()?;
         let settings = settings_of(&command);
         let (_, mut level) = required_feature_level(&settings)?;
@@ -36,6 +41,10 @@ impl ControllerMachine {
         {
             level = level.max(limits::QUEUE_UPGRADE_SINCE);
         }
+        self.raise_to(level)
+    }
+
+    fn raise_to(&self, level: u32) -> Option<RawCommand> {
         (level > self.feature_level).then(|| Command::RaiseFeatureLevel(RaiseFeatureLevel { level }).encode())
     }
 
@@ -52,6 +61,24 @@ impl ControllerMachine {
     ) -> Option<Rejection> {
         let (setting, level) = required.filter(|(_, level)| *level > self.feature_level)?;
         Some(Rejection::UnsupportedByNode { node: self.node_below(level, level_of)?, setting })
+    }
+
+    /// Rejects a command that changes the cluster's shape unless all nodes know it. For a removal, nodes that are down
+    /// do not count: a dead node never reports, and could otherwise never be removed.
+    pub fn precheck_cluster_change(
+        &self,
+        raw: &RawCommand,
+        level_of: impl Fn(NodeId) -> u32,
+        is_down: impl Fn(NodeId) -> bool,
+    ) -> Option<Rejection> {
+        if !CLUSTER_COMMANDS.contains(&raw.kind) || self.feature_level >= limits::REASSIGNMENTS_SINCE {
+            return None;
+        }
+
+        let is_removal =
+            matches!(Command::decode(raw)?, Ok(Command::SetAdminState(it)) if it.state == AdminState::Removing);
+        let level_of = |node| if is_removal && is_down(node) { u32::MAX } else { level_of(node) };
+        Some(Rejection::ClusterChangeUnsupported { node: self.node_below(limits::REASSIGNMENTS_SINCE, level_of)? })
     }
 
     /// Returns the reason not to propose a command, if any. `capacity_of` gives the number of replicas that a node has

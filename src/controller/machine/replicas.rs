@@ -48,6 +48,10 @@ impl ControllerMachine {
     pub(super) fn record_voters(&mut self, command: &VotersChanged) -> Result<Reply, Rejection> {
         let VotersChanged { group, voters } = command;
         let placement = self.metadata.groups.get(group).ok_or(Rejection::UnknownRaftGroup { group: *group })?;
+        // This report has no epoch, so it may be older than a reassignment. Such groups use `ReportMembers`.
+        if placement.epoch > 0 {
+            return Ok(Reply::Recorded);
+        }
 
         let is_promoted = |r: &Replica| r.state == ReplicaState::CaughtUp && voters.contains(&r.id);
         // A faulty replica is removed only once Raft's voters exclude it. A report that names no replica of this
@@ -62,7 +66,7 @@ impl ControllerMachine {
                     replica.state = ReplicaState::Voter;
                 }
             });
-            self.add_replacements(*group);
+            self.add_learners(*group);
         }
         Ok(Reply::Recorded)
     }
@@ -100,7 +104,7 @@ impl ControllerMachine {
                     replica.previous_directory = None;
                 }
             });
-            self.add_replacements(group);
+            self.add_learners(group);
         }
     }
 
@@ -119,24 +123,33 @@ impl ControllerMachine {
                 *replica = Replica { id, state, previous_directory, ..*replica };
             }
         });
-        self.add_replacements(group);
+        self.add_learners(group);
     }
 
-    /// Adds a replacement for each faulty replica that has none, unless the majority is lost.
-    fn add_replacements(&mut self, group: GroupId) {
+    /// Adds a learner on each node that should have an intact replica and has none, unless the majority is lost. A node
+    /// that leaves the group gets none, except for an observer of the controller.
+    pub(super) fn add_learners(&mut self, group: GroupId) {
         let Some(placement) = self.metadata.groups.get(&group) else { return };
         if placement.is_offline() && group != CONTROLLER_GROUP {
             return;
         }
 
-        let unreplaced = |r: &&Replica| placement.hosted_by(r.node) == Some(*r) && r.state == ReplicaState::Faulty;
-        let unreplaced: Vec<_> = placement.replicas.iter().filter(unreplaced).map(|r| r.node).collect();
-        for node in unreplaced {
+        let mut nodes = placement.faulty_nodes();
+        nodes.extend(placement.reassignment.iter().flat_map(|reassignment| &reassignment.target));
+        for node in nodes {
+            let placement = &self.metadata.groups[&group];
+            let state = if placement.is_leaving(node) { ReplicaState::Observer } else { ReplicaState::Learner };
+            if placement.hosted_by(node).is_some_and(|replica| replica.state != ReplicaState::Faulty)
+                || (state == ReplicaState::Observer && group != CONTROLLER_GROUP)
+            {
+                continue;
+            }
+
             let id = self.allocate_replica_id();
             self.edit_placement(group, |placement| {
-                let last =
-                    placement.replicas.iter().rposition(|r| r.node == node).expect("the node has a faulty replica");
-                placement.replicas.insert(last + 1, Replica::new(id, node, ReplicaState::Learner));
+                let last = placement.replicas.iter().rposition(|r| r.node == node);
+                let position = last.map_or(placement.replicas.len(), |last| last + 1);
+                placement.replicas.insert(position, Replica::new(id, node, state));
             });
         }
     }
@@ -146,9 +159,24 @@ impl ControllerMachine {
         placement.replica(replica).ok_or(Rejection::UnknownReplica { group, replica })
     }
 
-    fn edit_placement(&mut self, group: GroupId, edit: impl FnOnce(&mut Placement)) {
-        if let Some(placement) = self.edit_metadata().groups.get_mut(&group) {
-            edit(placement);
+    /// Edits a placement. If that changes it, the metadata's version rises, and so does the epoch of a placement that has
+    /// ever been reassigned.
+    pub(super) fn edit_placement(&mut self, group: GroupId, edit: impl FnOnce(&mut Placement)) {
+        let Some(before) = self.metadata.groups.get(&group) else { return };
+        let mut placement = before.clone();
+        edit(&mut placement);
+        if placement == *before {
+            return;
         }
+
+        let may_switch = placement.target_voters().is_some();
+        if let Some(reassignment) = &mut placement.reassignment {
+            reassignment.may_have_switched |= may_switch;
+        }
+        let metadata = self.edit_metadata();
+        if placement.epoch > 0 || placement.reassignment.is_some() {
+            placement.epoch = metadata.version;
+        }
+        metadata.groups.insert(group, placement);
     }
 }

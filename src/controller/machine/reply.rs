@@ -1,6 +1,6 @@
 //! Replies to the proposer of a controller command.
 
-use super::settings::SettingError;
+use super::{AdminState, settings::SettingError};
 use crate::{
     advice::{Advice, Reaction},
     filter::FilterError,
@@ -86,6 +86,34 @@ pub enum Rejection {
         /// The node's id.
         node: NodeId,
     },
+    /// The node was removed from the cluster.
+    #[error("node {node} was removed from the cluster, and its id cannot be used again")]
+    NodeRemoved {
+        /// The node's id.
+        node: NodeId,
+    },
+    /// A reassignment would add a replica to a node that is draining or being removed.
+    #[error("node {node} gets no new replicas: it is {state}")]
+    NodeNotActive {
+        /// The node's id.
+        node: NodeId,
+        /// The node's state.
+        state: AdminState,
+    },
+    /// The removal would leave the cluster without nodes.
+    #[error("cannot remove node {node}: no other node would remain")]
+    LastNode {
+        /// The node's id.
+        node: NodeId,
+    },
+    /// A reassignment's target is invalid, or its plan is outdated.
+    #[error("cannot reassign Raft group {group}: {reason}")]
+    InvalidReassignment {
+        /// The Raft group.
+        group: GroupId,
+        /// A description of the problem.
+        reason: &'static str,
+    },
     /// A topic with this name already exists.
     #[error("topic {name} already exists")]
     TopicExists {
@@ -162,6 +190,15 @@ pub enum Rejection {
         /// The setting's name.
         setting: &'static str,
     },
+    /// A node's release does not know reassignments, or the node has not reported its release yet.
+    #[error("node {node} has not reported support for moving replicas and for draining and removing nodes")]
+    ClusterChangeUnsupported {
+        /// The first node that is not known to support them.
+        node: NodeId,
+    },
+    /// The data directory was declared lost in a repair.
+    #[error("`highwater repair` declared this data directory lost, and the cluster has continued without it")]
+    DirectoryFenced,
     /// The data directory belongs to another node.
     #[error("the data directory belongs to node {owner}, but the config has node id {node}")]
     DirectoryMismatch {
@@ -278,6 +315,13 @@ impl Advice for Rejection {
             Self::InvalidBootstrap { .. } => "correct the [cluster] section of the config".into(),
             Self::InvalidNodeId { .. } => "correct the id in the [node] section of the config".into(),
             Self::UnknownNode { .. } => "start the node: it registers itself".into(),
+            Self::NodeRemoved { .. } => {
+                "to add the machine again, give it a new node.id, a certificate for that id and an empty data directory"
+                    .into()
+            }
+            Self::NodeNotActive { .. } => "choose another node, or undo the drain or the removal".into(),
+            Self::LastNode { .. } => "add another node first".into(),
+            Self::InvalidReassignment { .. } => "make a new plan, then retry".into(),
             Self::TopicExists { .. } => "choose another name, or alter the topic".into(),
             Self::TopicIdExists { .. } => "generate a new topic id".into(),
             Self::TopicDeleted { .. } => "create the topic again if you still need it".into(),
@@ -298,8 +342,11 @@ impl Advice for Rejection {
             Self::InsufficientMemory { .. } => "use fewer partitions, delete unused topics, add nodes or memory, \
                  or raise topics.replicas_max in the node's config"
                 .into(),
-            Self::UnsupportedByNode { node, .. } => {
+            Self::UnsupportedByNode { node, .. } | Self::ClusterChangeUnsupported { node } => {
                 format!("make sure that node {node} is running and upgraded to this release, then retry")
+            }
+            Self::DirectoryFenced => {
+                "move the directory aside and start the node with an empty one; see docs/operations/recovery.md".into()
             }
             Self::DirectoryMismatch { .. } => {
                 "set node.data_dir to this node's own directory, or correct node.id in the config".into()

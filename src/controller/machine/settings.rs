@@ -9,7 +9,7 @@ use crate::{
     advice::Advice,
     batch::Compression,
     limits,
-    types::{GroupName, QUEUE_SETTING, QueueConfig, QueueSpec, kafka_config::KAFKA_PREFIX},
+    types::{GroupName, QUEUE_SETTING, QueueConfig, QueueSpec, RESTORE_SETTING, kafka_config::KAFKA_PREFIX},
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{collections::BTreeMap, sync::Arc};
@@ -56,8 +56,13 @@ pub const SETTING_NAMES: &[&str] = &[
 ];
 
 /// Settings that replicas of an older release reject, each with the lowest [`limits::FEATURE_LEVEL`] that knows it.
-const SETTING_MIN_FEATURE_LEVELS: &[(&str, u32)] =
-    &[(TIMESTAMP_AFTER_MAX_MS, 1), (TIMESTAMP_TYPE, 2), (RETENTION_HOLD_SETTING, 2), (RETENTION_HOLD_BYTES_SETTING, 2)];
+const SETTING_MIN_FEATURE_LEVELS: &[(&str, u32)] = &[
+    (TIMESTAMP_AFTER_MAX_MS, 1),
+    (TIMESTAMP_TYPE, 2),
+    (RETENTION_HOLD_SETTING, 2),
+    (RETENTION_HOLD_BYTES_SETTING, 2),
+    (RESTORE_SETTING, 3),
+];
 /// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
 const QUEUE_NAME_PATTERN: &str = "queue.GROUP";
 
@@ -322,7 +327,8 @@ impl Settings {
             return self.set_kafka_setting(name, value);
         }
 
-        let name = known_name(name)?;
+        // Only a restore sets its marker, so that is not among the names that users see.
+        let name = if name == RESTORE_SETTING { RESTORE_SETTING } else { known_name(name)? };
         match value {
             Some(value) => self.insert(name, &validate_value(name, value)?),
             None => self.remove(name),
@@ -390,6 +396,8 @@ fn validate_value(name: &'static str, value: &str) -> Result<String, SettingErro
                 None => Err(invalid(format!("a number of bytes from {BATCH_BYTES_MIN} to {max}"))),
             }
         }
+        RESTORE_SETTING if value.len() == 16 && value.bytes().all(|byte| byte.is_ascii_hexdigit()) => Ok(value.into()),
+        RESTORE_SETTING => Err(invalid("`highwater topic restore`, which sets it to the id of a backup".into())),
         TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
         TIMESTAMP_TYPE => Err(invalid(format!("CreateTime or {LOG_APPEND_TIME}"))),
         RETENTION_HOLD_SETTING if ["groups", "none"].contains(&value) => Ok(value.into()),

@@ -1,7 +1,8 @@
 //! Creation, alteration and deletion of topics.
 
 use super::{
-    AlterTopic, ControllerMachine, CreateTopic, DeleteTopic, GroupPurpose, Placement, Rejection, Reply, Settings, Topic,
+    AdminState, AlterTopic, ControllerMachine, CreateTopic, DeleteTopic, GroupPurpose, Placement, Rejection, Reply,
+    Settings, Topic,
 };
 use crate::{
     controller::placement::{count_group, place},
@@ -100,7 +101,7 @@ impl ControllerMachine {
     }
 
     fn resolve_replication_factor(&self, requested: u32) -> Result<u32, Rejection> {
-        let nodes = self.metadata.nodes.len();
+        let nodes = self.metadata.nodes.values().filter(|node| node.state != AdminState::Removing).count();
         let default = || limits::REPLICATION_FACTOR_DEFAULT.min(u32::try_from(nodes).unwrap_or(u32::MAX));
         let replication_factor = if requested == 0 { default() } else { requested };
         if replication_factor > limits::REPLICATION_FACTOR_MAX {
@@ -126,7 +127,7 @@ impl ControllerMachine {
         }
 
         let mut loads = self.loads.clone();
-        loads.iter_mut().for_each(|(node, load)| load.avoid = avoid.contains(node));
+        loads.iter_mut().for_each(|(node, load)| load.avoid |= avoid.contains(node));
         let count = partitions.end - partitions.start;
         let too_few = Rejection::TooFewNodes { replication_factor, nodes: loads.len() };
         let placed = place(&loads, count, replication_factor).ok_or(too_few)?;

@@ -7,6 +7,7 @@
 //! `ProposalSequence` (the position of the last accepted entry) that prefixes it, and a restored machine takes any
 //! command.
 
+mod cluster;
 mod queues;
 
 use super::{Input, KIB, MIB, Target};
@@ -365,6 +366,7 @@ impl FuzzedMachine for ControllerMachine {
         let avoid = BTreeSet::from([NodeId(u32::from(choice % 4))]);
 
         let command = match choice % 10 {
+            _ if choice >= 160 => cluster::generate_command(&metadata, group, node, input),
             0 | 1 => {
                 let id = TopicId([choice >> 4; 16]);
                 let count_choice = u32::from(input.u8());

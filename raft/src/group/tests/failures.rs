@@ -133,6 +133,31 @@ fn raft_proposals_complete_in_order_even_when_some_are_rejected() {
     });
 }
 
+/// The target's node is alive, and its log is complete or nearly so.
+#[test]
+fn leader_rejects_transfer_to_closed_replica_and_keeps_leading() {
+    for missed in [0, 10] {
+        simulate(33, async {
+            let world = World::start(33, 3).await;
+            let leader = world.wait_for_leader().await;
+            let term = world.node(leader).owner.role().term;
+            world.propose(leader, 0..10);
+            world.wait_all_applied(10).await;
+
+            let target = if leader == 1 { 2 } else { 1 };
+            world.node(target).group().close().await;
+            world.propose(leader, 10..10 + missed);
+            world.sleep_ms(100).await;
+            let result = world.node(leader).group().transfer(world.node(target).replica).await;
+            assert!(matches!(result, Err(TransferError::NotReady { .. })), "{result:?}");
+
+            world.node(leader).group().barrier().await.unwrap();
+            assert_eq!(world.node(leader).owner.role().term, term);
+        });
+    }
+}
+
+/// This test and the next two skip the confirmation of the target, as if the target failed right after it.
 #[test]
 fn raft_group_recovers_from_leadership_transfer_to_unreachable_target() {
     simulate(34, async {
@@ -144,7 +169,7 @@ fn raft_group_recovers_from_leadership_transfer_to_unreachable_target() {
         let target = if leader == 1 { 2 } else { 1 };
         world.hub.isolate(NodeId(target));
         let to = world.node(target).replica;
-        let result = world.node(leader).group().transfer(to).await;
+        let result = world.node(leader).group().replica.transfer(to).await;
         assert!(matches!(result, Err(TransferError::TimedOut { .. })), "{result:?}");
 
         world.hub.heal();
@@ -176,7 +201,7 @@ fn raft_group_elects_a_leader_after_failed_leadership_transfer_to_its_only_live_
         world.sleep_ms(100).await;
 
         let to = world.node(target).replica;
-        let result = world.node(leader).group().transfer(to).await;
+        let result = world.node(leader).group().replica.transfer(to).await;
         assert!(matches!(result, Err(TransferError::TimedOut { .. })), "{result:?}");
 
         // The target is suspected by now, so replication to it is in a long backoff.
@@ -211,7 +236,7 @@ fn raft_group_elects_new_leader_after_leadership_transfer_to_crashed_node_is_can
         let target = if leader == 1 { 2 } else { 1 };
         let to = world.node(target).replica;
         world.crash(target);
-        let transfer = world.node(leader).group().transfer(to);
+        let transfer = world.node(leader).group().replica.transfer(to);
         assert!(tokio::time::timeout(Duration::from_millis(100), transfer).await.is_err());
 
         world.sleep_ms(3_000).await;

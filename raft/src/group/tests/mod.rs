@@ -4,6 +4,7 @@ mod catch_up;
 mod changes;
 mod elections;
 mod failures;
+mod move_throttle;
 mod request_counts;
 mod restored_disk;
 mod streams;

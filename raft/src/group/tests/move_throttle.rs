@@ -24,7 +24,8 @@ fn set_limit(world: &World, leader: u32, limit: Option<(u64, u32)>) {
 
 /// Writes the backlog, and adds the learner with this throttle. Returns the world and its leader.
 async fn start_move(seed: u64, bytes_per_s: u64, senders: u32) -> (World, u32) {
-    let world = World::start_with_options(seed, 4, log::Options::default(), |host| host.append_bytes = 1 << 10).await;
+    let log_options = log::Options { wal_file_bytes: 64 << 10, ..log::Options::default() };
+    let world = World::start_with_options(seed, 4, log_options, |host| host.append_bytes = 1 << 10).await;
     let leader = world.wait_for_leader().await;
     world.propose(leader, 0..BACKLOG);
     world.wait_applied(leader, BACKLOG).await;

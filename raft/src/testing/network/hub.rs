@@ -125,6 +125,10 @@ impl Network for SimNetwork {
         }
     }
 
+    fn set_cluster_id(&self, id: [u8; 16]) {
+        self.hub.state().set_cluster_id(Instant::now(), self.incarnation, id);
+    }
+
     fn disconnect(&self, peer: NodeId, lane: Lane) {
         let mut state = self.hub.state();
         let Some(node) = state.incarnations.get(&self.incarnation).map(|incarnation| incarnation.node) else { return };

@@ -52,6 +52,7 @@ pub(super) struct Incarnation {
     pub(super) boot: BootId,
     pub(super) inbox: Option<Arc<dyn Inbox>>,
     pub(super) wake: Arc<Notify>,
+    cluster_id: Option<[u8; 16]>,
     peers: BTreeSet<NodeId>,
     dialling: BTreeSet<(NodeId, Lane)>,
     events: BTreeMap<(Instant, u64), Event>,
@@ -151,6 +152,7 @@ impl NetworkState {
             node,
             boot,
             inbox: None,
+            cluster_id: None,
             wake: wake.clone(),
             peers: BTreeSet::new(),
             dialling: BTreeSet::new(),
@@ -215,6 +217,21 @@ impl NetworkState {
         for added in peers.difference(&old_peers).filter(|peer| **peer != node) {
             Lane::ALL.into_iter().for_each(|lane| self.start_dialling(now, incarnation_id, *added, lane));
         }
+    }
+
+    pub(super) fn set_cluster_id(&mut self, now: Instant, incarnation_id: IncarnationId, id: [u8; 16]) {
+        let Some(incarnation) = self.incarnations.get_mut(&incarnation_id) else { return };
+        incarnation.cluster_id.get_or_insert(id);
+
+        let foreign = self.connections.iter().filter(|(_, connection)| self.are_in_different_clusters(connection.ends));
+        for link in foreign.map(|(link, _)| *link).collect::<Vec<_>>() {
+            self.break_link(now, link);
+        }
+    }
+
+    fn are_in_different_clusters(&self, (one, other): (IncarnationId, IncarnationId)) -> bool {
+        let cluster_of = |end| self.incarnations.get(&end)?.cluster_id;
+        cluster_of(one).zip(cluster_of(other)).is_some_and(|(one, other)| one != other)
     }
 
     fn start_dialling(&mut self, now: Instant, incarnation_id: IncarnationId, to: NodeId, lane: Lane) {
@@ -415,7 +432,7 @@ impl NetworkState {
         let (node, to, lane) = link;
         let is_open = |a, b| !self.blocked.contains(&(a, b));
         let target = self.nodes.get(&to).copied().filter(|incarnation| self.incarnations[incarnation].inbox.is_some());
-        match target {
+        match target.filter(|target| !self.are_in_different_clusters((incarnation_id, *target))) {
             Some(target) if is_open(node, to) && is_open(to, node) => self.connect(now, (incarnation_id, target), link),
             _ if retry => {
                 let delay = Backoff::new(self.timing.redial_min, self.timing.redial_max).delay(attempt.min(10));

@@ -84,8 +84,9 @@ async fn serve_connection(shared: Arc<NetworkState>, incoming: Incoming, is_cont
     match inbound {
         Ok(inbound) => inbound.read_streams(&shared).await,
         Err(close) => {
-            // A link that is being stopped does not count as a rejection.
-            if close != CloseReason::Shutdown {
+            // A link that is being stopped does not count as a rejection, nor does a peer that left before its HELLO.
+            let has_left = connection.close_reason().is_some_and(|error| is_abandoned_handshake(&error));
+            if close != CloseReason::Shutdown && !has_left {
                 shared.rejections.record(remote, &close);
             }
             close.close_connection(&connection);

@@ -275,7 +275,7 @@ impl Dialler {
         let mut not_before = clock::now();
         loop {
             let mut batch = outbox.next_batch(stream).await;
-            if self.lane == Lane::Bulk {
+            if self.lane == Lane::Bulk && not_before > clock::now() {
                 sleep_until(not_before).await;
             }
 

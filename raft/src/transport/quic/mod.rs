@@ -102,7 +102,8 @@ pub struct Options {
     /// Maximum message size in bytes on the bulk lane, where a whole Raft snapshot is one message. The receiver
     /// allocates only as bytes arrive.
     pub bulk_message_max: usize,
-    /// Rate limit of the bulk lane to one peer, in bytes per second.
+    /// Rate limit of the bulk lane to one peer, in bytes per second. There is none by default: Raft limits catch-up and
+    /// moves separately.
     pub bulk_rate: u64,
     /// Packet size settings for connections to other machines.
     pub mtu: Mtu,
@@ -127,7 +128,7 @@ impl Options {
             waiting_max: 64 << 20,
             message_max: 32 << 20,
             bulk_message_max: 1 << 30,
-            bulk_rate: 200 << 20,
+            bulk_rate: u64::MAX,
             mtu: Mtu::INTERNET,
             mtu_loopback: Mtu::JUMBO,
         }
@@ -308,7 +309,13 @@ impl QuicNetwork {
 
     /// Sets the cluster's id, which each HELLO is checked against from then on. Later calls are ignored.
     pub fn set_cluster_id(&self, id: [u8; 16]) {
-        let _ = self.shared.cluster_id.set(id);
+        if self.shared.cluster_id.set(id).is_err() {
+            return;
+        }
+        // Unlisted peers were admitted without this check, and may belong to a cluster that had this node's id before.
+        for link in self.shared.links.load().values().filter(|link| link.unlisted.load(Relaxed)) {
+            Lane::ALL.into_iter().for_each(|lane| link.lane(lane).close(&CloseReason::Replaced));
+        }
     }
 
     /// Replaces the certificate and trusted CAs for new connections; existing ones continue. So certificates are
@@ -399,6 +406,10 @@ impl Network for QuicNetwork {
 
     fn set_inbox(&self, inbox: Arc<dyn Inbox>) {
         let _ = self.shared.inbox.set(inbox);
+    }
+
+    fn set_cluster_id(&self, id: [u8; 16]) {
+        QuicNetwork::set_cluster_id(self, id);
     }
 
     fn disconnect(&self, peer: NodeId, lane: Lane) {

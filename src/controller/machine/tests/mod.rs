@@ -12,6 +12,7 @@ macro_rules! check {
     };
 }
 
+mod moves;
 mod properties;
 mod queues;
 mod scenarios;

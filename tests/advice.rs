@@ -89,6 +89,7 @@ fn texts() {
     write_section(&mut out, "client: admin", client_admin_errors());
     write_section(&mut out, "client: worker", client_worker_errors());
     write_section(&mut out, "client: replay", client_replay_errors());
+    write_section(&mut out, "client: backup", client_backup_errors());
     write_section(&mut out, "embed: publish", publish_errors());
 
     insta::assert_snapshot!(out);
@@ -396,7 +397,7 @@ fn partition_rejections() -> Vec<partition::machine::CommandRejection> {
 }
 
 fn controller_rejections() -> Vec<highwater::controller::machine::Rejection> {
-    use highwater::controller::machine::Rejection;
+    use highwater::controller::machine::{AdminState, Rejection};
     let name = topic;
     let group = || -> GroupName { "billing".parse().unwrap() };
     vec![
@@ -405,6 +406,15 @@ fn controller_rejections() -> Vec<highwater::controller::machine::Rejection> {
         Rejection::InvalidBootstrap { reason: "expected 1 to 16 consumer group coordinators" },
         Rejection::InvalidNodeId { node: NodeId(0) },
         Rejection::UnknownNode { node: NodeId(4) },
+        Rejection::NodeRemoved { node: NodeId(4) },
+        Rejection::DirectoryFenced,
+        Rejection::NodeNotActive { node: NodeId(4), state: AdminState::Draining },
+        Rejection::LastNode { node: NodeId(1) },
+        Rejection::InvalidReassignment {
+            group: highwater_raft::GroupId(1_024),
+            reason: "its nodes have changed since the plan was made",
+        },
+        Rejection::ClusterChangeUnsupported { node: NodeId(2) },
         Rejection::TopicExists { name: name() },
         Rejection::TopicIdExists { id: TopicId([1; 16]) },
         Rejection::TopicDeleted { name: "orders".parse().unwrap() },
@@ -650,5 +660,24 @@ fn client_consume_errors() -> Vec<ConsumeError> {
         ConsumeError::NotAssigned { topic: topic(), partition },
         ConsumeError::NoGroup,
         ConsumeError::Closed,
+    ]
+}
+
+fn client_backup_errors() -> Vec<client::BackupError> {
+    use client::BackupError;
+    let path = |file: &str| std::path::Path::new("backups/orders").join(file);
+    vec![
+        BackupError::Io { path: path("SHA256SUMS"), error: io::ErrorKind::PermissionDenied.into() },
+        BackupError::NotEmpty { path: "backups".into() },
+        BackupError::Incomplete { path: path("manifest.json") },
+        BackupError::Damaged { path: path("topic0-partition3.batches"), problem: "is missing".into() },
+        BackupError::UnsupportedVersion { path: path("manifest.json"), version: 2 },
+        BackupError::Schedule { topic: "orders.later".parse().unwrap(), destination: topic() },
+        BackupError::ScheduleOvertaken { topic: "orders.later".parse().unwrap(), partition: 3 },
+        BackupError::TopicExists { topic: topic() },
+        BackupError::Restoring { topic: topic(), backup: "5f3a9c0e7b1d2468".into() },
+        BackupError::TooFewNodes { topic: topic(), replication_factor: 3, nodes: 1 },
+        BackupError::Name("o".repeat(300).parse::<TopicName>().unwrap_err()),
+        BackupError::Cluster(AdminError::Request(RequestError::Closed)),
     ]
 }

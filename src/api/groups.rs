@@ -368,6 +368,9 @@ pub struct GroupPartition {
     /// of the high watermark; absent when it has none yet.
     #[serde(rename = "a", default, skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
+    /// Free text that the client has stored with the committed offset.
+    #[serde(rename = "d", default, skip_serializing_if = "String::is_empty")]
+    pub metadata: String,
 }
 
 /// Moves the committed offsets of a consumer group without members. The client resolves positions to offsets first.

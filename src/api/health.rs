@@ -27,6 +27,59 @@ pub struct HealthReport {
     /// Raft groups whose state is not [`RaftGroupState::Ok`].
     #[serde(rename = "g", default)]
     pub groups: Vec<RaftGroupHealth>,
+    /// Ways in which one more failure would stop a Raft group. A report on one topic has none.
+    #[serde(rename = "r", default, skip_serializing_if = "Vec::is_empty")]
+    pub risks: Vec<Risk>,
+}
+
+/// Raft groups that commit now, but that the failure of one node or one rack would stop, for the same reason.
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Risk {
+    /// Why one failure is enough.
+    #[serde(rename = "c", default)]
+    pub cause: RiskCause,
+    /// Number of the Raft groups.
+    #[serde(rename = "g", default)]
+    pub raft_groups: u32,
+    /// Description of the risk, followed by its remedy.
+    #[serde(rename = "m", default)]
+    pub message: String,
+}
+
+/// Why one failure would stop a Raft group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum RiskCause {
+    /// The cluster has fewer than three nodes.
+    #[serde(rename = "n")]
+    TooFewNodes,
+    /// The Raft group has fewer than three voters.
+    #[serde(rename = "v")]
+    TooFewVoters,
+    /// A replica is out of sync, and the others are only just a majority.
+    #[serde(rename = "s")]
+    ReplicaOutOfSync,
+    /// The cluster has several racks, and the replicas outside one of them are no majority.
+    #[serde(rename = "r")]
+    SameRack,
+    /// A cause that only later releases know.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+impl RiskCause {
+    /// Returns the cause's name in the output of the command line.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::TooFewNodes => "too few nodes",
+            Self::TooFewVoters => "too few voters",
+            Self::ReplicaOutOfSync => "replica out of sync",
+            Self::SameRack => "same rack",
+            Self::Other => "other",
+        }
+    }
 }
 
 impl HealthReport {
@@ -237,6 +290,9 @@ pub enum OutOfSyncReason {
     /// The replica's node is starting or shutting down. Only a [`StopVerdict`] gives this reason.
     #[serde(rename = "r")]
     Restarting,
+    /// A move is adding the replica, which does not vote yet. Only a [`StopVerdict`] gives this reason.
+    #[serde(rename = "j")]
+    Joining,
     /// A reason that only later releases know.
     #[default]
     #[serde(other)]
@@ -254,6 +310,7 @@ impl OutOfSyncReason {
             Self::Damaged => "damaged",
             Self::Failed => "failed",
             Self::Restarting => "restarting",
+            Self::Joining => "joining",
             Self::Other => "other",
         }
     }

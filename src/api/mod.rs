@@ -4,20 +4,28 @@
 //! Record batches are not part of a message: they travel in the frame's body. Credit is the number of records and bytes
 //! that a subscriber allows the node to push to it. A work queue leases single records to workers.
 
+mod backup;
+mod clocks;
 mod cluster;
 mod data;
 mod error;
 mod groups;
 mod health;
+mod moves;
 mod queues;
+mod repair;
 mod topics;
 
+pub use backup::*;
+pub use clocks::*;
 pub use cluster::*;
 pub use data::*;
 pub use error::*;
 pub use groups::*;
 pub use health::*;
+pub use moves::*;
 pub use queues::*;
+pub use repair::*;
 pub use topics::*;
 
 pub use crate::released::api::*;
@@ -67,6 +75,21 @@ macro_rules! messages {
             fn from(head: $kind) -> Self { Self::$kind(head) }
         })*
     };
+}
+
+impl Kind {
+    /// Returns the feature level that a node needs for requests of this kind. An older node closes the connection on
+    /// them.
+    pub fn feature_level(self) -> u32 {
+        match self {
+            Self::DescribeHealth | Self::SafeToStop => HEALTH_REPORTS_SINCE,
+            Self::PlanChange | Self::ApplyChange | Self::ListMoves | Self::AlterMoves => MOVES_SINCE,
+            Self::ReadClocks => CLOCKS_SINCE,
+            Self::RestoreRecords | Self::RestoreQueue | Self::RestoreOffsets | Self::ValidateTopic => RESTORE_SINCE,
+            Self::PlanRepair | Self::Repair => REPAIR_SINCE,
+            _ => 0,
+        }
+    }
 }
 
 /// Describes why a message of `len` bytes failed to decode.
@@ -196,4 +219,38 @@ messages! {
     SafeToStop = 72,
     /// Response to `SafeToStop`.
     StopVerdict = 73,
+    /// Requests the plan for a change to the cluster's nodes or to the placement of replicas.
+    PlanChange = 80,
+    /// Response to `PlanChange`.
+    ChangePlan = 81,
+    /// Starts the moves of a plan.
+    ApplyChange = 82,
+    /// Response to `ApplyChange` and `AlterMoves`.
+    ChangeAccepted = 83,
+    /// Requests the running moves of replicas.
+    ListMoves = 84,
+    /// Response to `ListMoves`.
+    MoveList = 85,
+    /// Cancels running moves, or changes their throttle.
+    AlterMoves = 86,
+    /// Requests the Raft groups without a reachable majority, and their surviving replicas.
+    PlanRepair = 100,
+    /// Response to `PlanRepair`.
+    RepairPlan = 101,
+    /// Restarts the Raft groups of a plan from their surviving replicas.
+    Repair = 102,
+    /// Stores batches of a backup at their offsets.
+    RestoreRecords = 110,
+    /// Response to `RestoreRecords`.
+    RecordsRestored = 111,
+    /// Sets the position of a work queue from a backup.
+    RestoreQueue = 112,
+    /// Sets the offsets of a consumer group from a backup.
+    RestoreOffsets = 113,
+    /// Checks the creation or change of a topic without carrying it out.
+    ValidateTopic = 114,
+    /// Requests the wall clocks of the nodes.
+    ReadClocks = 120,
+    /// Response to `ReadClocks`.
+    Clocks = 121,
 }

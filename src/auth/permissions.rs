@@ -1,7 +1,7 @@
 //! A client's identity, and the authorization of its requests.
 
 use crate::{
-    api::{Code, Kind, Message, Refused},
+    api::{Code, Kind, Message, MoveAction, Refused},
     types::{QUEUE_SETTING, QueueSpec},
 };
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ pub enum Permission {
     Read,
     /// To produce records.
     Write,
-    /// To change shared state: topics, the offsets of entire consumer groups, leaderships.
+    /// To change shared state: topics, the offsets of entire consumer groups, leaderships, nodes, placement.
     Manage,
 }
 
@@ -26,18 +26,25 @@ impl Permission {
         use Kind as K;
         match kind {
             K::Metadata | K::ClusterStatus | K::ListOffsets => Some(Self::Describe),
-            K::DescribeHealth | K::SafeToStop => Some(Self::Describe),
+            K::DescribeHealth | K::SafeToStop | K::ListMoves => Some(Self::Describe),
+            K::ReadClocks => Some(Self::Describe),
+            K::Clocks => None,
             K::FindGroup | K::ListGroups | K::DescribeGroup | K::DescribeQueue => Some(Self::Describe),
             K::Fetch | K::Subscribe | K::Grant | K::Unsubscribe | K::Acquire | K::Settle | K::Renew => Some(Self::Read),
             K::Join | K::Heartbeat | K::Leave | K::Commit | K::Start => Some(Self::Read),
             K::Produce | K::InitProducer => Some(Self::Write),
             K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::DeleteRecords | K::PurgeQueue => Some(Self::Manage),
             K::ResetGroup | K::DeleteGroup | K::DeleteOffsets | K::TransferLeader => Some(Self::Manage),
+            K::PlanChange | K::ApplyChange | K::AlterMoves => Some(Self::Manage),
+            K::RestoreRecords | K::RestoreQueue | K::RestoreOffsets | K::ValidateTopic => Some(Self::Manage),
+            K::RecordsRestored => None,
+            K::PlanRepair | K::Repair => Some(Self::Manage),
+            K::RepairPlan => None,
             K::Hello | K::Welcome | K::Refused | K::Done | K::MetadataAnswer | K::ClusterStatusAnswer => None,
             K::Produced | K::ProducerReady | K::Fetched | K::Delivery | K::ListedOffsets | K::TopicCreated => None,
             K::GroupFound | K::Joined | K::HeartbeatAnswer | K::Committed | K::Started | K::GroupList => None,
             K::GroupDescription | K::Acquired | K::Settled | K::QueueDescription | K::Purged => None,
-            K::HealthReport | K::StopVerdict => None,
+            K::HealthReport | K::StopVerdict | K::ChangePlan | K::ChangeAccepted | K::MoveList => None,
         }
     }
 }
@@ -159,6 +166,16 @@ fn describe_request(request: &Message) -> String {
         Message::TransferLeader(it) => {
             format!("transfer leadership of partition {} of topic {} to node {}", it.partition, it.topic, it.target)
         }
+        Message::PlanChange(it) => format!("plan: {}", it.change),
+        Message::ApplyChange(it) => format!("{} ({} moves)", it.change, it.moves.len()),
+        Message::AlterMoves(it) => {
+            let moves = it.groups.as_ref().map_or("all".into(), |groups| groups.len().to_string());
+            match it.action {
+                MoveAction::Cancel => format!("cancel {moves} moves"),
+                MoveAction::Throttle(rate) => format!("throttle {moves} moves to {rate} bytes per second"),
+            }
+        }
+        Message::Repair(it) => format!("repair with plan {:08x}", it.plan),
         other => format!("{:?}", other.kind()),
     }
 }

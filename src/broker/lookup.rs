@@ -14,7 +14,13 @@ impl Broker {
     /// Waits until this node knows its cluster's topics.
     pub async fn wait_for_metadata(&self) {
         // The wait fails only when the node stops.
-        let _ = self.controller.watch_metadata_version().wait_for(|version| *version > 0).await;
+        let _ = self.controller.watch_metadata_version().wait_for(|_| self.is_member()).await;
+    }
+
+    /// Whether this node's metadata lists the node. A node that is joining still replays older metadata, and a removed
+    /// one gets no more.
+    pub fn is_member(&self) -> bool {
+        self.controller.metadata().nodes.contains_key(&self.node())
     }
 
     /// Finds the id of a topic.
@@ -72,15 +78,9 @@ impl Broker {
         in_sync.into_iter().find(|node| is_in_rack(*node) && is_staying(*node))
     }
 
-    /// Returns the rack that a node has announced; only nodes with a Kafka listener announce one.
+    /// Returns the rack that a node has announced.
     pub fn rack_of(&self, node: NodeId) -> Option<String> {
         self.controller.replica_health().rack_of(node)
-    }
-
-    /// Makes this node's rack known to the cluster.
-    pub fn announce_rack(&self) {
-        let rack = Some(self.config.node.rack.clone()).filter(|rack| !rack.is_empty());
-        self.controller.replica_health().set_rack(self.node(), rack);
     }
 
     /// Returns the value of a topic's setting; `None` if the topic does not set it.

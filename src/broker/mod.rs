@@ -4,8 +4,14 @@
 //! [`Broker`] is a handle that all gateways share. A gateway translates its protocol to `api`, and back. Fetches wait
 //! in a `session`. The controller is the Raft group that keeps the cluster's metadata.
 
+mod backup;
+mod changes;
+mod clocks;
+mod elections;
 mod groups;
 mod lookup;
+mod move_rates;
+mod moves;
 mod offsets;
 mod produce;
 mod queues;
@@ -14,6 +20,7 @@ mod topics;
 
 pub use crate::consumer_group::{CommittedOffset, classic};
 pub use crate::health::{ClusterHealth, LeaderHint};
+pub use crate::peer::leadership::{Quorum, QuorumMember};
 pub use queues::{AcquireResponse, Leaseholder};
 
 pub use crate::released::node::broker::*;
@@ -29,6 +36,7 @@ use crate::{
     },
     metrics::Metrics,
     partition::{Handle, Partitions, ProduceError, Role, Watermarks},
+    peer::recovery::request_repair,
     runtime::{BytePool, Env, PeerClient},
     types::{NodeId, TopicPartition},
 };
@@ -141,17 +149,16 @@ impl Broker {
 
     /// Finds this node's running replica of a partition, or returns the error that explains why there is none.
     pub(super) fn find_partition(&self, partition: TopicPartition) -> Result<Handle, Refused> {
-        match self.partitions.find(partition) {
-            Some(handle) if handle.watermarks().role != Role::Gone => Ok(handle),
-            _ => Err(self.not_served_error(partition)),
-        }
+        let handle = self.find_replica(partition)?;
+        self.check_not_restoring(&handle)?;
+        Ok(handle)
     }
 
     /// Builds the error that explains why this node does not serve a partition; it names the leader where that is
     /// known.
     pub(super) fn not_served_error(&self, partition: TopicPartition) -> Refused {
         let metadata = self.controller.metadata();
-        if metadata.version == 0 {
+        if !metadata.nodes.contains_key(&self.node()) {
             return Refused::new(Code::NotReady, "this node has not received the cluster metadata yet: try again");
         }
 
@@ -193,7 +200,7 @@ impl Broker {
         }
         let metadata = self.controller.metadata();
         let placement = metadata.placement_of(partition).filter(|placement| placement.is_offline())?;
-        Some(Refused::offline(&placement.faulty_nodes(), placement.initial_voters.len()))
+        Some(Refused::offline(&placement.faulty_nodes(), placement.size()))
     }
 
     /// Whether this node leads a partition, but is cut off from its other replicas or has a stalled disk. Another
@@ -268,6 +275,9 @@ impl Broker {
             }
             Message::DeleteRecords(delete) => self.delete_records(&delete).await?.into(),
             Message::DeleteOffsets(delete) => self.delete_offsets(delete).await?.into(),
+            Message::RestoreQueue(restore) => self.restore_queue(restore).await?.into(),
+            Message::RestoreOffsets(restore) => self.restore_offsets(restore).await?.into(),
+            Message::ValidateTopic(validate) => self.validate_topic(validate)?.into(),
             Message::FindGroup(find) => self.find_coordinator(&find).into(),
             Message::Join(join) if let Some(error) = self.queue_name_conflict_error(&join) => return Err(error),
             Message::Join(join) => self.groups.join(self.with_default_session_timeout(join)).await?.into(),
@@ -281,10 +291,20 @@ impl Broker {
             Message::DeleteGroup(delete) => self.groups.delete(delete).await?.into(),
             Message::PurgeQueue(purge) => self.purge_queue(purge).await?.into(),
             Message::DescribeQueue(describe) => self.describe_queue(describe).await?.into(),
+            Message::ReadClocks(_) => self.read_clocks().await.into(),
             Message::ClusterStatus(_) => self.cluster_status().into(),
-            Message::DescribeHealth(describe) => self.health().report(describe.topic.as_ref()).into(),
+            Message::DescribeHealth(describe) => self.describe_health(&describe).into(),
             Message::SafeToStop(request) => self.safe_to_stop(request.node)?.into(),
+            Message::PlanChange(plan) => self.plan_change(plan).await?.into(),
+            Message::ApplyChange(apply) => self.apply_change(apply).await?.into(),
+            Message::ListMoves(list) => self.list_moves(list).await?.into(),
+            Message::AlterMoves(alter) => self.alter_moves(alter).await?.into(),
             Message::TransferLeader(transfer) => self.transfer_leadership(&transfer).await?.into(),
+            Message::PlanRepair(_) => request_repair(&*self.peer_client, self.node(), None, 0).await?.into(),
+            Message::Repair(repair) => {
+                request_repair(&*self.peer_client, self.node(), Some(repair), 0).await?;
+                Done {}.into()
+            }
             other => return Err(unexpected_message_error(&other)),
         })
     }

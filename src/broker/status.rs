@@ -42,6 +42,12 @@ impl Broker {
         self.controller.replica_health().feature_level_of(node).is_some()
     }
 
+    pub(super) fn describe_health(&self, request: &api::DescribeHealth) -> api::HealthReport {
+        let health = self.health();
+        let risks = if request.topic.is_none() { health.risks() } else { Vec::new() };
+        api::HealthReport { risks, ..health.report(request.topic.as_ref()) }
+    }
+
     pub(super) fn safe_to_stop(&self, node: NodeId) -> Result<api::StopVerdict, Refused> {
         let verdict = self.health().safe_to_stop(node);
         if !verdict.may_be_stale && !self.nodes().contains(&node) {
@@ -106,6 +112,8 @@ impl Broker {
             for replica in &placement.replicas {
                 let state = match replica.state {
                     ReplicaState::Voter | ReplicaState::Observer => continue,
+                    // A move adds this replica; nothing is being repaired.
+                    ReplicaState::Learner | ReplicaState::CaughtUp if placement.is_joining(replica.node) => continue,
                     ReplicaState::Learner => api::ReplicaState::Learner,
                     ReplicaState::CaughtUp => api::ReplicaState::Ready,
                     ReplicaState::Faulty => api::ReplicaState::Faulty,
@@ -133,7 +141,7 @@ impl Broker {
 
     pub(super) async fn transfer_leadership(&self, request: &api::TransferLeader) -> Result<Done, Refused> {
         let partition = TopicPartition { topic: request.topic, partition: request.partition };
-        let handle = self.find_partition(partition)?;
+        let handle = self.find_replica(partition)?;
         if handle.watermarks().role != Role::Leader {
             return Err(self.not_served_error(partition));
         }

@@ -7,6 +7,7 @@ use crate::{
     controller::{
         CommandOutput,
         machine::{AlterTopic, Command, CreateTopic, Metadata, Topic},
+        planner,
     },
     types::{
         NodeId, TopicId, TopicName, TopicPartition,
@@ -73,23 +74,31 @@ impl Broker {
         // The counter is read before the metadata: a change in between is reported twice rather than never.
         let change_count = self.metadata_change_count();
         let metadata = self.controller.metadata();
-        if metadata.version == 0 {
+        if !metadata.nodes.contains_key(&self.node()) {
             return Err(Refused::new(Code::NotReady, "this node has not joined its cluster yet: try again"));
         }
 
         let nodes = metadata.nodes.iter();
         let nodes = nodes.map(|(node, info)| api::NodeAddress { node: *node, address: info.addresses.native.clone() });
+        let topics = self.describe_topics_in(&metadata, request.topics.as_deref());
+        Ok(api::MetadataAnswer { version: metadata.version, nodes: nodes.collect(), topics, change_count })
+    }
+
+    /// Describes the named topics, or all; topics that do not exist are left out.
+    pub fn describe_topics(&self, names: Option<&[TopicName]>) -> Vec<api::TopicMetadata> {
+        self.describe_topics_in(&self.controller.metadata(), names)
+    }
+
+    fn describe_topics_in(&self, metadata: &Metadata, names: Option<&[TopicName]>) -> Vec<api::TopicMetadata> {
         let alive = self.alive_nodes();
-        let topic = |(name, topic)| self.topic_metadata(&metadata, &alive, name, topic);
-        let topics = match &request.topics {
+        let topic = |(name, topic)| self.topic_metadata(metadata, &alive, name, topic);
+        match names {
             None => metadata.topics.iter().map(topic).collect(),
             Some(names) => {
                 let names: BTreeSet<_> = names.iter().collect();
                 names.into_iter().filter_map(|name| metadata.topics.get_key_value(name)).map(topic).collect()
             }
-        };
-
-        Ok(api::MetadataAnswer { version: metadata.version, nodes: nodes.collect(), topics, change_count })
+        }
     }
 
     pub(super) fn topic_metadata(
@@ -125,10 +134,10 @@ impl Broker {
         }
     }
 
-    /// Returns the registered nodes that this node considers unreachable.
-    pub(super) fn unreachable_nodes(&self) -> BTreeSet<NodeId> {
-        let alive = self.alive_nodes();
-        self.controller.metadata().nodes.keys().copied().filter(|node| !alive.contains(node)).collect()
+    /// Returns the nodes that new partitions with this replication factor should avoid.
+    fn nodes_to_avoid(&self, replication_factor: u32) -> BTreeSet<NodeId> {
+        let facts = planner::Facts::from_reports(&self.controller, &self.peer_client.live_peers());
+        planner::nodes_to_avoid(&self.controller.metadata(), &facts, replication_factor)
     }
 
     /// Fills in the defaults of a request, and checks the rules that the controller does not know.
@@ -145,7 +154,7 @@ impl Broker {
         settings.iter().try_for_each(|(name, value)| check_kafka_setting(name, value, || Ok(replication_factor)))?;
 
         let id = id.unwrap_or_else(|| TopicId::from_random(self.env.random_bytes()));
-        let avoid = self.unreachable_nodes();
+        let avoid = self.nodes_to_avoid(replication_factor);
         Ok(Command::CreateTopic(CreateTopic { name, id, partitions, replication_factor, settings, avoid }))
     }
 
@@ -159,7 +168,8 @@ impl Broker {
         for (name, value) in &settings {
             value.iter().try_for_each(|value| check_kafka_setting(name, value, replication_factor))?;
         }
-        Ok(Command::AlterTopic(AlterTopic { name, settings, partitions, avoid: self.unreachable_nodes() }))
+        let avoid = self.nodes_to_avoid(replication_factor().unwrap_or(0));
+        Ok(Command::AlterTopic(AlterTopic { name, settings, partitions, avoid }))
     }
 
     /// Returns what the creation of a topic would, without creating it. The result has no topic id.

@@ -21,13 +21,13 @@ const COMMAND_SUGGESTIONS: [(&[&str], &str); 11] = [
 ];
 
 /// Subcommands of `highwater cluster` in other tools. They take precedence over `COMMAND_SUGGESTIONS` there.
-const CLUSTER_SUGGESTIONS: [(&[&str], &str); 3] = [
+const CLUSTER_SUGGESTIONS: [(&[&str], &str); 6] = [
     (&["list", "ls", "describe", "show", "nodes"], "highwater cluster status"),
-    (&["stop", "restart", "drain"], "check with `highwater cluster safe-to-stop NODE`, then send SIGTERM to the node"),
-    (
-        &["delete", "rm", "remove", "forget", "decommission"],
-        "nodes cannot be removed; start a new machine with the same node id",
-    ),
+    (&["stop", "restart"], "check with `highwater cluster safe-to-stop NODE`, then send SIGTERM to the node"),
+    (&["delete", "rm", "forget", "decommission"], "highwater cluster remove NODE"),
+    (&["undrain", "uncordon", "recommission"], "highwater cluster drain NODE --undo"),
+    (&["add", "join"], "start the new node with `highwater serve`, then run `highwater cluster rebalance`"),
+    (&["move", "reassign"], "highwater topic move NAME --to NODES"),
 ];
 
 /// Options of other tools, with their equivalents here.
@@ -44,8 +44,8 @@ const OPTION_SUGGESTIONS: [(&[&str], &str); 8] = [
         "use --key-separator TEXT: each line has the key, the separator, then the value",
     ),
     (
-        &["-b", "--bootstrap-server", "--broker", "--brokers", "--server", "--url"],
-        "select the cluster with --cluster FILE",
+        &["-b", "--bootstrap-server", "--broker", "--brokers", "--url"],
+        "name the nodes with --server HOST,HOST and --ca FILE",
     ),
     (&["--config", "--conf"], "pass settings with --set NAME=VALUE"),
     (&["--format", "--json"], "use -o json"),
@@ -118,19 +118,19 @@ mod tests {
         error: unexpected argument '--topic' found
           tip: the topic is a positional argument, as in `highwater consume orders`
         error: unexpected argument '-b' found
-          tip: select the cluster with --cluster FILE
+          tip: name the nodes with --server HOST,HOST and --ca FILE
         ");
     }
 
     #[test]
     fn cli_never_suggests_a_command_for_another_kind_of_resource() {
         for parent in ["cluster", "group", "dlq", "schedule", "cert", "config"] {
-            for typed in ["remove 5", "new x"] {
+            for typed in ["rm 5 --force", "new x"] {
                 let error = usage_error(&format!("highwater {parent} {typed}"));
                 assert!(!error.contains("highwater topic"), "{error}");
             }
         }
-        assert!(usage_error("highwater cluster remove 5").contains("nodes cannot be removed"));
+        assert!(usage_error("highwater cluster decommission 5").contains("tip: highwater cluster remove NODE"));
         assert!(usage_error("highwater topic remove orders").contains("tip: highwater topic delete NAME"));
     }
 

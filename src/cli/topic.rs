@@ -1,18 +1,23 @@
-//! `highwater topic`: creates, lists, describes, alters and deletes topics.
+//! `highwater topic`: creates, lists, describes, alters, moves and deletes topics.
 
+mod placement;
 mod queue_options;
 
 use super::{
-    CommandContext,
-    cluster::health::{self, OutOfSyncRow},
+    CommandContext, backup,
+    cluster::{
+        change::{self, ChangeOptions},
+        health::{self, OutOfSyncRow},
+        moves::MoveRow,
+    },
     group::topics_of_group_named_like_queue,
     output::{self, Row, escape, or_dash},
     time,
 };
 use crate::{
     client::{
-        Admin, AdminError, Code, HealthReport, NewTopic, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata,
-        RaftGroupHealth, RaftGroupState, Refused, TopicMetadata,
+        Admin, AdminError, ClusterChange, Code, HealthReport, NewTopic, OutOfSyncReason, OutOfSyncReplica,
+        PartitionMetadata, RaftGroupHealth, RaftGroupState, Refused, TopicMetadata,
     },
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName},
 };
@@ -60,7 +65,7 @@ pub(super) enum Command {
         /// Topic name
         topic: TopicName,
     },
-    /// Change a topic's settings, or add partitions
+    /// Change a topic's settings or replication factor, or add partitions
     Alter {
         /// Topic name
         topic: TopicName,
@@ -75,7 +80,18 @@ pub(super) enum Command {
         /// exclusive or failover
         #[arg(long, default_value_t = 0)]
         partitions: u32,
+        /// New number of replicas of each partition. Shows the plan, then waits while the new replicas are copied
+        #[arg(long, value_name = "N", conflicts_with_all = ["settings", "unset", "partitions"])]
+        replication_factor: Option<u32>,
+        #[command(flatten, next_help_heading = "Options for --replication-factor")]
+        options: ChangeOptions,
     },
+    /// Move partitions to other nodes
+    Move(placement::MoveArgs),
+    /// Copy a topic that may be in use to a directory, with its settings and the positions of its groups and queues
+    Backup(backup::BackupArgs),
+    /// Verify a backup, and create a topic with its records at the same offsets; continues an interrupted restore
+    Restore(backup::RestoreArgs),
     /// Delete a topic with all its records, work queues and scheduled records; dead-letter topics are kept
     #[command(alias = "rm")]
     Delete {
@@ -198,6 +214,7 @@ struct TopicDescription {
     id: String,
     settings: Vec<(String, String)>,
     partitions: Vec<PartitionRow>,
+    moves: Vec<MoveRow>,
 }
 
 /// Describes a topic's partitions, with the offsets of those whose leaders respond.
@@ -212,7 +229,10 @@ async fn partition_rows(admin: &Admin, topic: &TopicMetadata, report: Option<&He
             health.in_sync.len() + health.out_of_sync.iter().filter(is_full).count() < health.quorum as usize
         })
     };
-    let queried: Vec<u32> = (0..).take(topic.partitions.len()).filter(|partition| !lacks_quorum(partition)).collect();
+    // A topic that is being restored answers no lookups.
+    let is_restoring = topic.settings.iter().any(|(name, _)| name == crate::types::RESTORE_SETTING);
+    let is_queried = |partition: &u32| !is_restoring && !lacks_quorum(partition);
+    let queried: Vec<u32> = (0..).take(topic.partitions.len()).filter(is_queried).collect();
     let (start_offsets, end_offsets) = tokio::join!(
         admin.known_offsets(topic, &queried, Position::Earliest),
         admin.known_offsets(topic, &queried, Position::Latest),
@@ -252,10 +272,21 @@ fn describe_offline_partitions(topic: &TopicMetadata) -> impl Iterator<Item = St
 }
 
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
-    context
-        .with_client(async |client| execute(&context, client.admin(), command).await)
-        .await
-        .map(|()| ExitCode::SUCCESS)
+    match command {
+        Command::Backup(args) => backup::backup(&context, args).await,
+        Command::Restore(args) => backup::restore(&context, args).await,
+        Command::Move(args) => placement::run(&context, args).await,
+        Command::Alter { topic, replication_factor: Some(replicas), options, .. } => {
+            change::run(&context, options, async |_| Ok(ClusterChange::ReplicationFactor { topic, replicas })).await
+        }
+        Command::Alter { options, .. } if options != ChangeOptions::default() => {
+            anyhow::bail!("--dry-run, --no-wait and --throttle apply only to --replication-factor; nothing was changed")
+        }
+        command => {
+            context.with_client(async |client| execute(&context, client.admin(), command).await).await?;
+            Ok(ExitCode::SUCCESS)
+        }
+    }
 }
 
 async fn execute(context: &CommandContext, admin: Admin, command: Command) -> anyhow::Result<()> {
@@ -305,23 +336,29 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             };
             let described = described.map_err(super::error_with_advice)?;
             let rows = partition_rows(&admin, &described, report.as_ref()).await;
+            let moves = match &report {
+                Some(report) => admin.moves_at(report.reporter, Some(topic.clone())).await,
+                None => None,
+            };
             let description = TopicDescription {
                 topic: topic.to_string(),
                 id: described.id.to_string(),
                 settings: described.settings.clone(),
                 partitions: rows,
+                moves: moves.iter().flat_map(|list| &list.moves).map(MoveRow::running).collect(),
             };
 
             context.output.print_value(&description, || {
                 let settings = description.settings.iter();
                 let settings = settings.map(|(name, value)| format!("{} = {}\n", escape(name), escape(value)));
                 let table = output::format_table(PartitionRow::COLUMNS, description.partitions.iter().map(Row::cells));
-                format!("topic {topic}, id {}\n{}{table}", description.id, settings.collect::<String>())
+                let moves = MoveRow::table(&description.moves);
+                format!("topic {topic}, id {}\n{}{table}{moves}", description.id, settings.collect::<String>())
             })?;
             health::warn_if_stale(report.as_ref());
             describe_offline_partitions(&described).for_each(|text| context.print_hint(|| text));
         }
-        Command::Alter { topic, settings, unset, partitions } => {
+        Command::Alter { topic, settings, unset, partitions, .. } => {
             let mut queues = BTreeMap::new();
             if settings.iter().any(|(name, _)| name.starts_with(QUEUE_SETTING)) {
                 let known = admin.describe_topic(&topic).await.map_err(super::error_with_advice)?.settings;
@@ -335,7 +372,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             let changes: Vec<_> = set.chain(unset.into_iter().map(|name| (name, None))).collect();
             anyhow::ensure!(
                 !changes.is_empty() || partitions > 0,
-                "nothing to change; use --set, --unset or --partitions"
+                "nothing to change; use --set, --unset, --partitions or --replication-factor"
             );
 
             admin.alter_topic(&topic, changes, partitions).await.map_err(super::error_with_advice)?;
@@ -349,6 +386,9 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
             let added = settings.iter().filter(|(name, _)| !queues.contains_key(name));
             let added = added.filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING)?.parse().ok());
             warn_about_consumer_groups(&admin, &topic, added.collect()).await;
+        }
+        Command::Move(_) | Command::Backup(_) | Command::Restore(_) => {
+            unreachable!("`run` handles the long-running commands")
         }
         Command::Delete { topic } => {
             let before = admin.topics().await.map_err(super::error_with_advice)?;
@@ -475,7 +515,7 @@ mod tests {
             settings: Vec::new(),
             partitions: vec![online, lost],
         };
-        insta::assert_snapshot!(describe_offline_partitions(&topic).collect::<Vec<_>>().join("\n"), @"orders/1: the partition is offline: 2 of its 3 replicas are damaged or lost (node 2, node 3) (start one of these nodes with its original data directory, if that was only moved or not mounted; otherwise back up the remaining data, then delete and recreate the topic)");
+        insta::assert_snapshot!(describe_offline_partitions(&topic).collect::<Vec<_>>().join("\n"), @"orders/1: the partition is offline: 2 of its 3 replicas are damaged or lost (node 2, node 3) (start one of these nodes with its original data directory, if that was only moved or not mounted; otherwise run `highwater repair` to continue from a surviving replica)");
     }
 
     #[test]

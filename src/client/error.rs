@@ -542,10 +542,12 @@ pub(super) fn advice_for_code(code: ErrorCode) -> &'static str {
         ErrorCode::UNKNOWN_GROUP => "check the consumer group's name (highwater group list)",
         ErrorCode::UNKNOWN_MEMBER | ErrorCode::STALE_GENERATION => "rejoin the consumer group",
         ErrorCode::GROUP_NOT_EMPTY => "stop the consumer group's members first",
+        ErrorCode::CHANGE_REFUSED => "check the nodes and replicas (highwater cluster status)",
+        ErrorCode::PLAN_OUTDATED => "plan the change again",
         ErrorCode::BAD_SETTING => "choose a value that the cluster supports",
         ErrorCode::OFFLINE => {
             "start one of these nodes with its original data directory, if that was only moved or not mounted; \
-             otherwise back up the remaining data, then delete and recreate the topic"
+             otherwise run `highwater repair` to continue from a surviving replica"
         }
         ErrorCode::DENIED => "request the permission, or use another principal",
         // Every class has an arm above, so this recurses only once.

@@ -7,10 +7,13 @@
 //! The model only informs. Raft decides what commits, whatever the model says.
 
 mod lag;
+mod moves;
+mod risks;
 #[cfg(test)]
 mod tests;
 
 pub use lag::{FollowerProgress, LagTracker};
+pub use moves::describe_move;
 
 use crate::{
     api::{HealthReport, NodeState, OutOfSyncReason, OutOfSyncReplica, RaftGroupHealth, RaftGroupState, StopVerdict},
@@ -114,7 +117,8 @@ impl ClusterHealth {
         counts
     }
 
-    /// Reports the nodes, and the unhealthy Raft groups of one topic or of the whole cluster.
+    /// Reports the nodes, and the unhealthy Raft groups of one topic or of the whole cluster. The [risks](Self::risks)
+    /// are left out.
     pub fn report(&self, topic: Option<&TopicName>) -> HealthReport {
         let is_unhealthy = |group: &RaftGroupHealth| group.state != RaftGroupState::Ok;
         let groups = match topic {
@@ -125,10 +129,11 @@ impl ClusterHealth {
             }
         };
         let nodes = self.nodes.iter().map(|(node, state)| (*node, *state)).collect();
-        HealthReport { reporter: self.controller.node(), nodes, groups }
+        HealthReport { reporter: self.controller.node(), nodes, groups, risks: Vec::new() }
     }
 
-    /// Decides whether every Raft group in which `node` votes keeps a quorum of in-sync replicas without it.
+    /// Decides whether every Raft group in which `node` votes keeps a quorum of in-sync replicas without it. A group
+    /// that is moving may change its voters at any moment, so it needs a quorum among its target nodes too.
     pub fn safe_to_stop(&self, node: NodeId) -> StopVerdict {
         let reports = self.controller.replica_health();
         // A node that is starting may not have opened its replicas yet, although their logs are complete.
@@ -137,7 +142,12 @@ impl ClusterHealth {
         let restarting: Vec<NodeId> = self.nodes.keys().copied().filter(is_restarting).collect();
 
         let blocker = |(group, placement): (&GroupId, &Placement)| {
-            placement.hosted_by(node).filter(|replica| replica.state == ReplicaState::Voter)?;
+            let votes = placement.hosted_by(node).is_some_and(|replica| replica.state == ReplicaState::Voter);
+            let target = placement.reassignment.as_ref().map(|it| &it.target).filter(|target| target.contains(&node));
+            if !votes && target.is_none() {
+                return None;
+            }
+
             let mut health = self.assess(*group, placement);
             for other in health.in_sync.extract_if(.., |other| restarting.contains(other)) {
                 let reason = OutOfSyncReason::Restarting;
@@ -146,7 +156,20 @@ impl ClusterHealth {
 
             let remaining = health.in_sync.iter().filter(|other| **other != node).count();
             // Without a leader, nothing measures the replicas' lag.
-            (remaining < placement.quorum() || health.leader.is_none()).then_some(health)
+            let blocks_voters = votes && (remaining < placement.quorum() || health.leader.is_none());
+
+            let is_joining = |other: NodeId| placement.is_joining(other);
+            let will_vote = |other: NodeId| {
+                let can_join = || !restarting.contains(&other) && self.host_fault(*group, placement, other).is_none();
+                other != node && (health.in_sync.contains(&other) || is_joining(other) && can_join())
+            };
+            let blocks_target = target
+                .is_some_and(|target| 2 * target.iter().filter(|other| will_vote(**other)).count() <= target.len());
+
+            let joining = placement.target_nodes().into_iter().filter(|other| is_joining(*other));
+            let reason = OutOfSyncReason::Joining;
+            health.out_of_sync.extend(joining.map(|node| OutOfSyncReplica { node, reason, ..Default::default() }));
+            (blocks_voters || blocks_target).then_some(health)
         };
 
         let reporter = self.controller.node();
@@ -184,10 +207,7 @@ impl ClusterHealth {
             Some(_) if out_of_sync.is_empty() => RaftGroupState::Ok,
             Some(_) => RaftGroupState::UnderReplicated,
         };
-        let (topic, partition) = match placement.purpose {
-            GroupPurpose::Partition(at) => (self.metadata.name_of(at.topic).cloned(), at.partition),
-            GroupPurpose::Controller | GroupPurpose::Coordinator => (None, 0),
-        };
+        let (topic, partition) = locate(&self.metadata, placement);
         let quorum = u32::try_from(placement.quorum()).unwrap_or(u32::MAX);
         RaftGroupHealth { group: group.0, topic, partition, state, leader, quorum, in_sync, out_of_sync }
     }
@@ -197,7 +217,11 @@ impl ClusterHealth {
         if placement.hosted_by(node).is_none_or(|replica| replica.state != ReplicaState::Voter) {
             return Some(OutOfSyncReason::Damaged);
         }
+        self.host_fault(group, placement, node)
+    }
 
+    /// Returns what keeps `node` from running a replica of a Raft group, whether that votes or not.
+    fn host_fault(&self, group: GroupId, placement: &Placement, node: NodeId) -> Option<OutOfSyncReason> {
         match (self.node_state(node), self.controller.replica_health().problem_of(node, group)) {
             (NodeState::Unreachable | NodeState::Other, _) => Some(OutOfSyncReason::Unreachable),
             (NodeState::DiskStalled, _) => Some(OutOfSyncReason::DiskStalled),
@@ -212,4 +236,24 @@ impl ClusterHealth {
             }
         }
     }
+}
+
+/// Returns the topic and the number of a partition; no topic for the controller and the coordinators.
+fn locate(metadata: &Metadata, placement: &Placement) -> (Option<TopicName>, u32) {
+    match placement.purpose {
+        GroupPurpose::Partition(at) => (metadata.name_of(at.topic).cloned(), at.partition),
+        GroupPurpose::Controller | GroupPurpose::Coordinator => (None, 0),
+    }
+}
+
+/// Summarizes Raft groups, as in `the controller, 16 of the group coordinators, 3 of the partitions`.
+pub fn count_by_purpose(groups: &[RaftGroupHealth]) -> String {
+    let partitions = groups.iter().filter(|group| group.topic.is_some()).count();
+    let has_controller = groups.iter().any(|group| group.group == crate::limits::CONTROLLER_GROUP);
+    let coordinators = groups.len() - partitions - usize::from(has_controller);
+
+    let counts = [(coordinators, "group coordinators"), (partitions, "partitions")];
+    let counts =
+        counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, name)| format!("{count} of the {name}"));
+    has_controller.then(|| "the controller".to_owned()).into_iter().chain(counts).collect::<Vec<_>>().join(", ")
 }

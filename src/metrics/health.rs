@@ -30,6 +30,14 @@ pub struct HealthMetrics {
     pub replica_lag_seconds: SampledGauges<ReplicaNodeLabel>,
     /// Log entries that replicas lack, by their node.
     pub replica_lag_entries: SampledGauges<ReplicaNodeLabel>,
+    /// Raft groups that commit, but that the failure of one node or one rack would stop.
+    pub raft_groups_at_risk: Gauge,
+    /// Raft groups that are moving to other nodes.
+    pub moves_running: Gauge,
+    /// Running moves that wait for a node, a quorum or a leader.
+    pub moves_stalled: Gauge,
+    /// Nodes that are being drained or removed.
+    pub nodes_draining: Gauge,
     /// 1 while this node does not reach a majority of the nodes.
     pub isolated: Gauge,
     /// 1 while a write to this node's disk does not finish.
@@ -50,6 +58,12 @@ impl HealthMetrics {
         let help = "Consumer group coordinators of the cluster that cannot commit";
         gauge("coordinators_leaderless", help, &self.coordinators_leaderless);
         gauge("controller_leaderless", "1 while the controller cannot commit", &self.controller_leaderless);
+
+        let help = "Raft groups of the cluster that commit, but that the failure of one node or one rack would stop";
+        gauge("raft_groups_at_risk", help, &self.raft_groups_at_risk);
+        gauge("moves_running", "Raft groups of the cluster that are moving to other nodes", &self.moves_running);
+        gauge("moves_stalled", "Running moves that wait for a node, a quorum or a leader", &self.moves_stalled);
+        gauge("nodes_draining", "Nodes of the cluster that are being drained or removed", &self.nodes_draining);
 
         gauge("isolated", "1 while this node does not reach a majority of the nodes", &self.isolated);
         gauge("disk_stalled", "1 while a write to this node's disk does not finish", &self.disk_stalled);

@@ -24,6 +24,14 @@ pub(super) fn sample(health: &ClusterHealth, controller: &Controller, metrics: &
     metrics.partitions_leaderless.set(counts.leaderless.into());
     metrics.partitions_offline.set(counts.offline.into());
 
+    let metadata = controller.metadata();
+    let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+    let moving = metadata.groups.iter().filter(|(_, placement)| placement.reassignment.is_some());
+    metrics.moves_running.set(gauge(moving.clone().count()));
+    metrics.moves_stalled.set(gauge(moving.filter_map(|(group, _)| health.move_obstacle(*group)).count()));
+    metrics.nodes_draining.set(gauge(metadata.nodes.keys().filter(|node| !metadata.is_active(**node)).count()));
+    metrics.raft_groups_at_risk.set(health.risks().iter().map(|risk| i64::from(risk.raft_groups)).sum());
+
     let state = health.node_state(controller.node());
     metrics.isolated.set((state == NodeState::Isolated).into());
     metrics.disk_stalled.set((state == NodeState::DiskStalled).into());
@@ -32,7 +40,7 @@ pub(super) fn sample(health: &ClusterHealth, controller: &Controller, metrics: &
 
     // Nodes without lag get a series too, so that a graph shows 0 instead of a gap.
     let mut lags = BTreeMap::<NodeId, ReplicaLag>::new();
-    lags.extend(controller.metadata().nodes.keys().map(|node| (*node, ReplicaLag::default())));
+    lags.extend(metadata.nodes.keys().map(|node| (*node, ReplicaLag::default())));
     let mut is_controller_leaderless = false;
     let mut leaderless_coordinators = 0;
     for group in health.groups() {

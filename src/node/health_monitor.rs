@@ -120,9 +120,10 @@ impl HealthMonitor {
             let state = peers.get(node).map(|peer| peer.state);
             *node == this_node || !matches!(state, None | Some(State::Unknown | State::Suspected(Suspicion::Silent)))
         };
-        let heard = metadata.nodes.keys().filter(|node| is_heard(node)).count();
+        let members = || metadata.nodes.keys().filter(|node| !metadata.is_lost(**node));
+        let heard = members().filter(|node| is_heard(node)).count();
         // Of two equal halves, the one with the controller's leader serves.
-        let is_minority = match (2 * heard).cmp(&metadata.nodes.len()) {
+        let is_minority = match (2 * heard).cmp(&members().count()) {
             std::cmp::Ordering::Less => true,
             std::cmp::Ordering::Equal => heard > 0 && !self.controller.leader().is_some_and(|node| is_heard(&node)),
             std::cmp::Ordering::Greater => false,

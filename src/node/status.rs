@@ -3,10 +3,10 @@
 use super::{NodeError, replicas::ReplicaManager};
 use crate::{
     advice::Advice as _,
-    api::{NodeState, RaftGroupHealth},
+    api::NodeState,
     controller::Controller,
     gateway::{Gateway, Health},
-    health::ClusterHealth,
+    health::{ClusterHealth, count_by_purpose},
     metrics::{Metrics, PeerStateLabel, PoolLabel, ReasonLabel},
     partition::{Role, TailBudget},
     peer::Peers,
@@ -181,18 +181,6 @@ impl Health for NodeHealth {
         self.sample_gauges();
         self.metrics.encode()
     }
-}
-
-/// Summarizes Raft groups, as in `the controller, 16 of the group coordinators, 3 of the partitions`.
-fn count_by_purpose(groups: &[RaftGroupHealth]) -> String {
-    let partitions = groups.iter().filter(|group| group.topic.is_some()).count();
-    let has_controller = groups.iter().any(|group| group.group == crate::limits::CONTROLLER_GROUP);
-    let coordinators = groups.len() - partitions - usize::from(has_controller);
-
-    let counts = [(coordinators, "group coordinators"), (partitions, "partitions")];
-    let counts =
-        counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, name)| format!("{count} of the {name}"));
-    has_controller.then(|| "the controller".to_owned()).into_iter().chain(counts).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

@@ -181,6 +181,7 @@ pub(crate) fn samples() -> Vec<Message> {
                 committed: Some(77),
                 member: Some(member()),
                 lag_ms: None,
+                metadata: String::new(),
             }],
             uncommitted_start: None,
             kafka_members: Vec::new(),
@@ -318,11 +319,88 @@ pub(crate) fn samples() -> Vec<Message> {
             reporter: NodeId(1),
             nodes: vec![(NodeId(1), NodeState::Alive), (NodeId(2), NodeState::DiskStalled)],
             groups: vec![under_replicated_partition()],
+            risks: Vec::new(),
         }
         .into(),
         SafeToStop { node: NodeId(3) }.into(),
         StopVerdict { reporter: NodeId(1), may_be_stale: false, blockers: vec![under_replicated_partition()] }.into(),
+        PlanChange {
+            change: ClusterChange::Move(vec![PartitionTarget { topic: TOPIC, partition: 2, nodes: vec![NodeId(4)] }]),
+            allow_partial: true,
+        }
+        .into(),
+        change_plan().into(),
+        ApplyChange { change: ClusterChange::Remove(NodeId(1)), ..change_plan().to_request(Some(1 << 20)) }.into(),
+        ChangeAccepted { version: 13, moves: 1 }.into(),
+        ListMoves { topic: "orders".parse().ok(), version_min: 13 }.into(),
+        MoveList {
+            version: 13,
+            moves: vec![ReplicaMove {
+                bytes_copied: 300,
+                throttle: 1 << 20,
+                waiting_for: Some("node 4 (unreachable)".into()),
+                ..change_plan().moves.remove(0)
+            }],
+            nodes: vec![ClusterMember {
+                node: NodeId(1),
+                membership: Membership::Draining,
+                rack: "a".into(),
+                leaderships: 1,
+                pinned_leaderships: vec![under_replicated_partition()],
+            }],
+        }
+        .into(),
+        AlterMoves { groups: Some(vec![1_024]), action: MoveAction::Throttle(1 << 20) }.into(),
+        PlanRepair {}.into(),
+        RepairPlan {
+            id: 0x5f3a_09c1,
+            groups: vec![GroupRepair {
+                group: 1_024,
+                topic: "orders".parse().ok(),
+                partition: 2,
+                nodes: vec![NodeId(1), NodeId(2)],
+                survivors: vec![Survivor {
+                    node: NodeId(1),
+                    voter: true,
+                    term: 3,
+                    last_index: 40,
+                    end_offset: Some(90),
+                }],
+            }],
+            lost_nodes: vec![NodeId(2)],
+            orphans: vec![(NodeId(1), 1_030)],
+        }
+        .into(),
+        Repair { plan: 0x5f3a_09c1, allow_empty: true }.into(),
+        RestoreRecords { topic: TOPIC, partition: 2, log_start: 1 << 40 }.into(),
+        RecordsRestored { high_watermark: 900 }.into(),
+        RestoreQueue { group: group(), topic: TOPIC, partition: 2, settled: vec![(0, 5), (8, 9)] }.into(),
+        RestoreOffsets { group: group(), start: Position::Earliest, offsets: vec![commit_offset()] }.into(),
+        ValidateTopic { create: None, alter: Some(AlterTopic { name: name(), settings: Vec::new(), partitions: 6 }) }
+            .into(),
+        ReadClocks {}.into(),
+        Clocks { now_ms: 1_700_000_000_000, offsets_ms: vec![(NodeId(1), Some(-3)), (NodeId(2), None)] }.into(),
     ]
+}
+
+fn change_plan() -> ChangePlan {
+    let replica_move = ReplicaMove {
+        group: 1_024,
+        topic: "orders".parse().ok(),
+        partition: 2,
+        from: vec![NodeId(1)],
+        to: vec![NodeId(1), NodeId(4)],
+        bytes: 900,
+        ..ReplicaMove::default()
+    };
+    ChangePlan {
+        change: ClusterChange::ReplicationFactor { topic: "orders".parse().unwrap(), replicas: 2 },
+        moves: vec![replica_move],
+        running: Vec::new(),
+        leaderships: 0,
+        warnings: vec!["writes need both of 2 replicas".into()],
+        refused: vec![(1, not_leader_error())],
+    }
 }
 
 fn under_replicated_partition() -> RaftGroupHealth {

@@ -1,5 +1,6 @@
 //! Health in the output of commands, and `highwater cluster safe-to-stop`.
 
+use super::TABLE_ROWS_MAX;
 use crate::{
     cli::{
         CommandContext, error_with_advice,
@@ -12,9 +13,7 @@ use crate::{
 use serde::Serialize;
 use std::process::ExitCode;
 
-/// Maximum number of Raft groups in a table, and of coordinators among them, which mostly share their faults. JSON output
-/// has all.
-const TABLE_ROWS_MAX: usize = 20;
+/// Maximum number of coordinators in a table: they mostly share their faults. JSON output has all.
 const COORDINATOR_ROWS_MAX: usize = 1;
 
 /// Row for a partition, a coordinator or the controller.
@@ -157,7 +156,11 @@ pub(super) async fn safe_to_stop(context: CommandContext, node: NodeId) -> anyho
 
     if let Some(group) = verdict.blockers.iter().find(|group| group.needs_every_replica()) {
         context.print_hint(|| {
-            format!("waiting does not help {}: with fewer than 3 replicas, it needs all of them", group.name())
+            format!(
+                "waiting does not help {}: with fewer than 3 replicas, it needs all of them; `highwater cluster \
+                 status` shows how to add replicas",
+                group.name()
+            )
         });
     }
     Ok(if result.safe { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -61,6 +61,13 @@ impl RequestDispatcher {
                     Response::from(error).into()
                 }
             },
+            Message::RestoreRecords(restore) => match batch::split_stored(body).collect::<Result<Vec<_>, _>>() {
+                Ok(batches) => {
+                    let restored = self.broker.restore_records(&restore, batches, permit);
+                    deferred_response(async move { restored.await.map_or_else(Response::from, Response::new) })
+                }
+                Err(error) => Response::from(Refused::new(Code::BadBatch, error.to_string())).into(),
+            },
             Message::Fetch(fetch) => {
                 let (slot, polled) = ReplySlot::channel();
                 self.session.fetch(self.stream_id, fetch, slot);
@@ -167,6 +174,10 @@ fn check_response_size(message: Message, header_bytes_max: u32, response_pool: &
         Message::GroupList(_)
         | Message::GroupDescription(_)
         | Message::ClusterStatusAnswer(_)
+        | Message::ChangePlan(_)
+        | Message::MoveList(_)
+        | Message::HealthReport(_)
+        | Message::StopVerdict(_)
         | Message::QueueDescription(_) => true,
         _ => false,
     };

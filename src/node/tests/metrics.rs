@@ -143,9 +143,13 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
             "disk_full",
             "disk_stalled",
             "isolated",
+            "moves_running",
+            "moves_stalled",
+            "nodes_draining",
             "partitions_leaderless",
             "partitions_offline",
             "partitions_under_replicated",
+            "raft_groups_at_risk",
             "replica_lag_entries",
             "replica_lag_seconds",
             "replicas_out_of_sync",
@@ -153,7 +157,7 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
             "replicas_unwell",
         ];
         assert_eq!(zero, faults);
-        assert_eq!(declared.len(), 45, "{declared:?}");
+        assert_eq!(declared.len(), 49, "{declared:?}");
     })
     .await;
 }

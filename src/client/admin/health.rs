@@ -1,12 +1,13 @@
 //! Administration: the health of the cluster.
 
-use super::{
-    Admin, AdminError, RequestError,
-    cluster::RETRY_BACKOFF,
-    pool::{unexpected_response, unreachable_error},
-};
+use super::{Admin, AdminError};
 use crate::{
-    api::{Code, DescribeHealth, HEALTH_REPORTS_SINCE, HealthReport, Message, Refused, SafeToStop, StopVerdict},
+    api::{Code, DescribeHealth, HealthReport, Message, SafeToStop, StopVerdict},
+    client::{
+        RequestError, TIMEOUT_MAX,
+        cluster::RETRY_BACKOFF,
+        pool::{unexpected_response, unreachable_error},
+    },
     clock,
     types::{NodeId, TopicName},
 };
@@ -57,7 +58,7 @@ impl Admin {
 
     /// Returns the state of the cluster as `node` sees it.
     #[cfg(feature = "cli")]
-    pub(crate) async fn cluster_status_at(&self, node: NodeId) -> Result<super::ClusterStatus, AdminError> {
+    pub(crate) async fn cluster_status_at(&self, node: NodeId) -> Result<crate::client::ClusterStatus, AdminError> {
         let client = self.client();
         match client.cluster.call(node, crate::api::ClusterStatus {}, client.request_timeout).await?.message {
             Message::ClusterStatusAnswer(response) => Ok(response),
@@ -93,25 +94,16 @@ impl Admin {
             return Err(error);
         }
 
-        let call = |node| {
-            let request = request.clone();
-            async move {
-                let connection = client.cluster.connection(node).await?;
-                // An older release closes the connection on a request that it does not know.
-                if connection.welcome.feature_level < HEALTH_REPORTS_SINCE {
-                    let message =
-                        format!("node {node} runs a release that does not report health; upgrade a node first");
-                    return Err(RequestError::Refused { refused: Refused::new(Code::Unsupported, message) });
-                }
-                Ok(connection.call(request, client.request_timeout).await?.message)
-            }
+        let call = |node| async move {
+            let response = client.cluster.call(node, request.clone(), client.request_timeout).await;
+            response.map(|frame| frame.message)
         };
         let mut calls: FuturesUnordered<_> = client.cluster.pool.nodes().into_iter().map(call).collect();
 
         let mut best = Err(unreachable_error(&NodeId(0), "no known nodes"));
         loop {
             let has_response = matches!(best, Ok(_) | Err(RequestError::Refused { .. }));
-            let timeout = if has_response { SECOND_OPINION_TIMEOUT } else { super::TIMEOUT_MAX };
+            let timeout = if has_response { SECOND_OPINION_TIMEOUT } else { TIMEOUT_MAX };
             match tokio::time::timeout(timeout, calls.next()).await {
                 Ok(Some(Ok(response))) if !may_be_stale(&response) => return Ok(response),
                 Ok(Some(Err(error))) if error.code() == Some(Code::BadRequest) => return Err(error),

@@ -1,0 +1,207 @@
+//! `highwater cluster moves`: lists, watches, throttles and cancels running moves. Also moves in other commands' output.
+
+use super::{TABLE_ROWS_MAX, change::WATCH_OR_CANCEL, progress::ProgressDisplay};
+use crate::{
+    cli::{
+        CommandContext, await_response, error_with_advice,
+        output::{self, Row, pluralize},
+        signals::ShutdownSignals,
+    },
+    client::{Admin, ReplicaMove},
+    types::{NodeId, TopicName},
+};
+use serde::Serialize;
+use std::process::ExitCode;
+
+/// Arguments of `highwater cluster moves`.
+#[derive(clap::Args)]
+pub(in crate::cli) struct Args {
+    /// Only the moves of this topic
+    #[arg(long, conflicts_with = "wait")]
+    topic: Option<TopicName>,
+    /// Show progress until all moves and removals of nodes have ended
+    #[arg(long)]
+    wait: bool,
+    /// Cancel the moves: their partitions return to their previous nodes. Without --topic, also cancels removals of
+    /// nodes
+    #[arg(long, conflicts_with = "throttle")]
+    cancel: bool,
+    /// Change the limit of the moves, in bytes per second and node, as in 50MB or 1GiB; or `unlimited`
+    #[arg(long, value_name = "RATE", value_parser = parse_throttle)]
+    throttle: Option<u64>,
+}
+
+/// Row for a planned or running move.
+#[derive(Serialize)]
+pub(in crate::cli) struct MoveRow {
+    #[serde(rename = "of")]
+    name: String,
+    group: u64,
+    from: Vec<NodeId>,
+    to: Vec<NodeId>,
+    bytes: u64,
+    #[serde(flatten)]
+    progress: Option<MoveProgress>,
+}
+
+#[derive(Serialize)]
+struct MoveProgress {
+    bytes_copied: u64,
+    /// Bytes per second; absent if there is no limit.
+    throttle: Option<u64>,
+    waiting_for: Option<String>,
+}
+
+impl Row for MoveRow {
+    const COLUMNS: &'static [&'static str] = &["MOVING", "FROM", "TO", "SIZE", "COPIED", "THROTTLE", ""];
+    fn cells(&self) -> Vec<String> {
+        let mut cells = self.plan_cells();
+        if let Some(progress) = &self.progress {
+            cells.push(format_bytes(progress.bytes_copied));
+            cells.push(format_throttle(progress.throttle.unwrap_or(0)));
+            cells.push(progress.waiting_for.as_ref().map(|it| format!("waiting for {it}")).unwrap_or_default());
+        }
+        cells
+    }
+}
+
+impl MoveRow {
+    pub(super) const PLAN_COLUMNS: &'static [&'static str] = &["MOVE", "FROM", "TO", "TO COPY"];
+
+    pub(super) fn planned(it: &ReplicaMove) -> Self {
+        let (from, to) = (it.from.clone(), it.to.clone());
+        Self { name: it.name(), group: it.group, from, to, bytes: it.bytes, progress: None }
+    }
+
+    pub(in crate::cli) fn running(it: &ReplicaMove) -> Self {
+        let throttle = Some(it.throttle).filter(|rate| *rate > 0);
+        let progress = MoveProgress { bytes_copied: it.bytes_copied, throttle, waiting_for: it.waiting_for.clone() };
+        Self { progress: Some(progress), ..Self::planned(it) }
+    }
+
+    pub(super) fn plan_cells(&self) -> Vec<String> {
+        let list = |nodes: &[NodeId]| nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" ");
+        vec![self.name.clone(), list(&self.from), list(&self.to), format_bytes(self.bytes)]
+    }
+
+    /// Formats the first rows of running moves as a table that follows other output; empty if there are none.
+    pub(in crate::cli) fn table(rows: &[Self]) -> String {
+        let table = output::format_table(Self::COLUMNS, rows.iter().take(TABLE_ROWS_MAX).map(Row::cells));
+        match rows.len().saturating_sub(TABLE_ROWS_MAX) {
+            _ if rows.is_empty() => String::new(),
+            0 => format!("\n\n{table}"),
+            hidden => format!("\n\n{table}\nand {hidden} more; `highwater cluster moves` lists all"),
+        }
+    }
+}
+
+pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
+    let client = context.connect().await?;
+    let result = execute(&context, &client.admin(), args).await;
+    client.disconnect().await;
+    result
+}
+
+async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow::Result<ExitCode> {
+    let is_change = args.cancel || args.throttle.is_some();
+    let list = async || {
+        let list = match &args.topic {
+            Some(topic) => admin.topic_moves(topic).await,
+            None => admin.moves().await,
+        };
+        list.map(|list| list.moves).map_err(error_with_advice)
+    };
+
+    if is_change {
+        let selected = if args.topic.is_some() { Some(await_response(list()).await?) } else { None };
+        let (accepted, field, action) = match args.throttle {
+            Some(rate) => {
+                let accepted = await_response(admin.throttle_moves(selected.as_deref(), rate)).await;
+                (accepted, "throttled", format!("set to {}", format_throttle(rate)))
+            }
+            None => (await_response(admin.cancel_moves(selected.as_deref())).await, "cancelled", "cancelled".into()),
+        };
+        let moves = accepted.map_err(error_with_advice)?.moves;
+        let text = || format!("{} {action}", pluralize(moves.into(), "move"));
+        context.output.print_value(&serde_json::json!({ field: moves }), text)?;
+    }
+
+    if args.wait {
+        let mut signals = ShutdownSignals::install()?;
+        let mut display = ProgressDisplay::new();
+        let interrupted = tokio::select! {
+            result = admin.wait_for_moves(|progress| display.update(progress)) => {
+                result.map(|()| None).map_err(error_with_advice)?
+            }
+            code = signals.recv() => Some(code),
+        };
+        drop(display);
+        if let Some(code) = interrupted {
+            output::eprint_line(format!("the cluster continues by itself; {WATCH_OR_CANCEL}"));
+            return Ok(ExitCode::from(code));
+        }
+    }
+
+    if !is_change {
+        let rows: Vec<_> = await_response(list()).await?.iter().map(MoveRow::running).collect();
+        context.output.print_rows(&rows, "no moves are running")?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Parses a rate such as `50MB`, `1.5GiB/s` or `unlimited` to bytes per second; 0 is no limit.
+pub(super) fn parse_throttle(text: &str) -> Result<u64, String> {
+    const UNITS: [(&[&str], u32); 7] = [
+        (&["", "b"], 1),
+        (&["k", "kb"], 1_000),
+        (&["m", "mb"], 1_000_000),
+        (&["g", "gb"], 1_000_000_000),
+        (&["kib"], 1 << 10),
+        (&["mib"], 1 << 20),
+        (&["gib"], 1 << 30),
+    ];
+    /// A lower rate is a number whose unit was forgotten.
+    const RATE_MIN: f64 = 1_000.0;
+
+    let text = text.to_ascii_lowercase();
+    if text == "unlimited" {
+        return Ok(0);
+    }
+
+    let text = text.strip_suffix("/s").unwrap_or(&text);
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+    let factor = UNITS.iter().find(|(names, _)| names.contains(&unit.trim())).map(|(_, factor)| f64::from(*factor));
+    match number.parse::<f64>().ok().zip(factor).map(|(number, factor)| number * factor) {
+        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "positive, and the cast saturates")]
+        Some(rate) if rate >= RATE_MIN => Ok(rate as u64),
+        _ => Err("expected a rate of at least 1kB per second, such as 50MB or 1GiB, or `unlimited`".into()),
+    }
+}
+
+fn format_throttle(rate: u64) -> String {
+    if rate == 0 { "unlimited".into() } else { format!("{}/s", format_bytes(rate)) }
+}
+
+/// Formats a size with a decimal unit: `512 B`, `1.5 MB`.
+pub(super) fn format_bytes(bytes: u64) -> String {
+    const UNITS: [(u64, &str); 4] =
+        [(1_000_000_000_000, "TB"), (1_000_000_000, "GB"), (1_000_000, "MB"), (1_000, "kB")];
+    match UNITS.iter().find(|(size, _)| bytes >= *size) {
+        Some((size, unit)) => format!("{}.{} {unit}", bytes / size, bytes % size / (size / 10)),
+        None => format!("{bytes} B"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn throttle_accepts_units_and_rejects_numbers_whose_unit_was_forgotten() {
+        let rates = ["50MB", "50 mb/s", "1.5GiB", "2000", "unlimited"].map(|text| parse_throttle(text).unwrap());
+        assert_eq!(rates, [50_000_000, 50_000_000, 3 << 29, 2_000, 0]);
+        for text in ["", "0", "50", "-1MB", "MB", "5 parsecs", "1.2.3MB", "50é"] {
+            assert!(parse_throttle(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! `highwater cluster status`: shows the state of the nodes and of their replicas.
+
+use super::{
+    health::{self, RaftGroupRow},
+    moves::MoveRow,
+};
+use crate::{
+    cli::{
+        CommandContext, error_with_advice,
+        output::{self, Row},
+    },
+    client::{
+        Admin, ClusterStatus, HealthReport, Membership, MoveList, NodeState, NodeStatus, RaftGroupState, ReplicaState,
+        ReplicaStatus, raft_group_name,
+    },
+};
+use serde::Serialize;
+use std::{process::ExitCode, time::Duration};
+
+/// Number of times that `status` asks again, and the interval, while all nodes are alive but a Raft group is unhealthy.
+/// An election or a handover of leadership is over by then, and is no reason for a script to fail.
+const RECHECKS_MAX: u32 = 4;
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Serialize)]
+struct NodeRow {
+    node: u32,
+    address: String,
+    state: &'static str,
+    alive: bool,
+    controller: bool,
+    leaders: u32,
+    replicas: u32,
+    full: bool,
+    membership: &'static str,
+    rack: Option<String>,
+}
+
+impl NodeRow {
+    /// Formats the table of nodes. It has a column for racks only if a node has one.
+    fn table(rows: &[Self]) -> String {
+        let has_racks = rows.iter().any(|row| row.rack.is_some());
+        let columns = ["NODE", "ADDRESS", "RACK", "STATE", "LEADERS", "REPLICAS", ""];
+        let columns: Vec<_> = columns.into_iter().filter(|name| has_racks || *name != "RACK").collect();
+
+        let cells = |row: &Self| {
+            let membership = Some(row.membership).filter(|name| *name != Membership::Active.name());
+            let notes: Vec<_> = row.controller.then_some("controller").into_iter().chain(membership).collect();
+            let mut cells = vec![row.node.to_string(), row.address.clone()];
+            cells.extend(has_racks.then(|| output::or_dash(row.rack.as_ref())));
+            cells.extend([row.state.into(), row.leaders.to_string(), row.replicas.to_string(), notes.join(", ")]);
+            cells
+        };
+        output::format_table(&columns, rows.iter().map(cells))
+    }
+}
+
+/// A way in which one more failure would stop something.
+#[derive(Serialize)]
+struct WarningRow {
+    cause: &'static str,
+    raft_groups: u32,
+    message: String,
+}
+
+/// Table row for a replica that is damaged, failed, or still catching up with its Raft group.
+#[derive(Serialize)]
+struct ReplicaRow {
+    #[serde(rename = "of")]
+    raft_group_name: String,
+    group: u64,
+    node: u32,
+    replica: u64,
+    state: &'static str,
+    note: &'static str,
+}
+
+impl Row for ReplicaRow {
+    const COLUMNS: &'static [&'static str] = &["UNDER REPAIR", "NODE", "REPLICA", "STATE", ""];
+    fn cells(&self) -> Vec<String> {
+        let replica = if self.replica == 0 { String::new() } else { self.replica.to_string() };
+        vec![self.raft_group_name.clone(), self.node.to_string(), replica, self.state.into(), self.note.into()]
+    }
+}
+
+impl From<ReplicaStatus> for ReplicaRow {
+    fn from(status: ReplicaStatus) -> Self {
+        let raft_group_name = raft_group_name(status.group, status.topic.as_ref(), status.partition);
+        let (state, note) = match status.state {
+            ReplicaState::Learner => ("learner", "copying the log from its peers"),
+            ReplicaState::Ready => ("learner", "caught up; about to become a voter"),
+            ReplicaState::Faulty => ("faulty", "damaged or lost; no longer votes or serves requests"),
+            ReplicaState::Failed => ("failed", "will be restarted after a delay; see the node's log for the cause"),
+            ReplicaState::Mending => ("voter", "fetching a damaged segment from a peer"),
+            ReplicaState::Other => ("other", "state unknown to this release"),
+        };
+        Self { raft_group_name, group: status.group, node: status.node.0, replica: status.replica, state, note }
+    }
+}
+
+#[derive(Serialize)]
+struct ClusterSummary {
+    name: String,
+    cluster_id: String,
+    nodes: Vec<NodeRow>,
+    topics: u32,
+    partitions: u32,
+    leaderless: u32,
+    offline: u32,
+    /// Absent if all nodes run a release that does not report it.
+    under_replicated: Option<usize>,
+    healthy: bool,
+    /// Whether this is the view of a node that cannot follow the cluster.
+    may_be_stale: bool,
+    unhealthy: Vec<RaftGroupRow>,
+    under_repair: Vec<ReplicaRow>,
+    moves: Vec<MoveRow>,
+    /// They do not count against `healthy`: a cluster of one node is healthy too.
+    warnings: Vec<WarningRow>,
+}
+
+/// Fetches status, health and moves from one node, preferably one that follows the cluster.
+async fn fetch_status(admin: Admin) -> anyhow::Result<(ClusterStatus, Option<HealthReport>, MoveList)> {
+    let mut rechecks = 0;
+    loop {
+        let Some(report) = health::if_supported(admin.cluster_health().await)? else {
+            return Ok((admin.cluster_status().await.map_err(error_with_advice)?, None, MoveList::default()));
+        };
+
+        let are_nodes_alive = report.nodes.iter().all(|(_, state)| *state == NodeState::Alive);
+        if report.is_healthy() || !are_nodes_alive || rechecks == RECHECKS_MAX {
+            let status = admin.cluster_status_at(report.reporter).await.map_err(error_with_advice)?;
+            let moves = admin.moves_at(report.reporter, None).await.unwrap_or_default();
+            return Ok((status, Some(report), moves));
+        }
+        rechecks += 1;
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+    }
+}
+
+pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
+    let (response, report, moves) = context.with_client(async |client| fetch_status(client.admin()).await).await?;
+    anyhow::ensure!(
+        !response.nodes.is_empty(),
+        "the responding node has not joined its cluster yet (start the other nodes; if they are running, read this \
+         node's log before clearing any data directory: after a restore from backup it may hold the only copy of \
+         acknowledged records)"
+    );
+
+    let member = |node: &NodeStatus| moves.nodes.iter().find(|member| member.node == node.node);
+    let nodes = response.nodes.into_iter().map(|node| NodeRow {
+        membership: member(&node).map_or(Membership::Active, |member| member.membership).name(),
+        rack: member(&node).map(|member| member.rack.clone()).filter(|rack| !rack.is_empty()),
+        node: node.node.0,
+        address: node.address,
+        state: match &report {
+            Some(report) => report.node_state(node.node),
+            None if !node.alive => NodeState::Unreachable,
+            None if node.full => NodeState::DiskFull,
+            None => NodeState::Alive,
+        }
+        .name(),
+        alive: node.alive,
+        controller: response.controller == Some(node.node),
+        leaders: node.leaders,
+        replicas: node.replicas,
+        full: node.full,
+    });
+    let nodes: Vec<_> = nodes.collect();
+    let unhealthy = report.as_ref().map_or(&[][..], |report| &report.groups);
+    let under_replicated = unhealthy.iter().filter(|group| group.topic.is_some() && !group.out_of_sync.is_empty());
+    let risks = report.iter().flat_map(|report| &report.risks);
+
+    let status = ClusterSummary {
+        healthy: response.leaderless + response.offline == 0
+            && response.replicas.is_empty()
+            && unhealthy.is_empty()
+            && nodes.iter().all(|node| node.state == NodeState::Alive.name()),
+        may_be_stale: report.as_ref().is_some_and(HealthReport::may_be_stale),
+        under_replicated: report.is_some().then(|| under_replicated.count()),
+        unhealthy: RaftGroupRow::sorted(unhealthy),
+        name: response.name,
+        cluster_id: format!("{:016x}", response.cluster_id),
+        nodes,
+        topics: response.topics,
+        partitions: response.partitions,
+        leaderless: response.leaderless,
+        offline: response.offline,
+        under_repair: response.replicas.into_iter().map(ReplicaRow::from).collect(),
+        moves: moves.moves.iter().map(MoveRow::running).collect(),
+        warnings: risks
+            .map(|risk| WarningRow {
+                cause: risk.cause.name(),
+                raft_groups: risk.raft_groups,
+                message: risk.message.clone(),
+            })
+            .collect(),
+    };
+
+    context.output.print_value(&status, || {
+        let mut text = format!(
+            "cluster {} ({}): {}, {}",
+            status.name,
+            status.cluster_id,
+            output::pluralize(status.topics.into(), "topic"),
+            output::pluralize(status.partitions.into(), "partition")
+        );
+        if status.leaderless + status.offline > 0 {
+            text += &format!("; {} without a leader or a quorum, {} offline", status.leaderless, status.offline);
+        }
+        if let Some(count @ 1..) = status.under_replicated {
+            text += &format!("; {count} under-replicated");
+        }
+
+        text += &format!("\n\n{}", NodeRow::table(&status.nodes));
+        text += &RaftGroupRow::table(&status.unhealthy);
+        if !status.under_repair.is_empty() {
+            let rows = status.under_repair.iter().map(Row::cells);
+            text += &format!("\n\n{}", output::format_table(ReplicaRow::COLUMNS, rows));
+        }
+        text += &MoveRow::table(&status.moves);
+        text
+    })?;
+
+    health::warn_if_stale(report.as_ref());
+    for warning in &status.warnings {
+        context.print_hint(|| format!("warning: {}", warning.message));
+    }
+    let is_staying = |node: &&NodeRow| node.membership != Membership::Removing.name();
+    for node in status.nodes.iter().filter(is_staying).filter(|node| node.state == NodeState::Unreachable.name()) {
+        context.print_hint(|| {
+            format!(
+                "node {0} is unreachable; start it, or check its log; if it is gone for good, run `highwater cluster \
+                 remove {0}`",
+                node.node
+            )
+        });
+    }
+    for node in status.nodes.iter().filter(|node| node.state == NodeState::DiskStalled.name()) {
+        context.print_hint(|| format!("a write to the disk of node {} does not finish; check the disk", node.node));
+    }
+    for node in status.nodes.iter().filter(|node| node.alive && node.full) {
+        context.print_hint(|| {
+            format!("node {} is low on disk space and rejects writes; free up space, or shorten retention", node.node)
+        });
+    }
+    let lacks_quorum = unhealthy.iter().any(|group| group.state == RaftGroupState::NoQuorum);
+    if status.leaderless > 0 || lacks_quorum {
+        context.print_hint(|| {
+            "Raft groups without a leader or a quorum are waiting for a majority of their replicas; if the missing \
+             replicas are gone for good, run `highwater repair`"
+                .into()
+        });
+    }
+    if status.offline > 0 {
+        context.print_hint(|| {
+            "offline partitions have lost a majority of their replicas; see `highwater topic describe TOPIC`, and if \
+             the missing replicas are gone for good, run `highwater repair`"
+                .into()
+        });
+    }
+
+    Ok(if status.healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,191 @@
+//! Administration: creates, changes, describes and deletes topics.
+
+use super::{Admin, AdminError, RETRY_DELAY, expect_done, unexpected_response_error};
+use crate::{
+    api::{AlterTopic, Code, CreateTopic, DeleteTopic, Message, Metadata, TopicMetadata},
+    client::{LookupError, RequestError, Topic},
+    clock,
+    types::{TopicId, TopicName},
+};
+use std::sync::Arc;
+
+/// Topic to be created.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewTopic {
+    name: TopicName,
+    partitions: u32,
+    replication_factor: u32,
+    settings: Vec<(String, String)>,
+}
+
+impl NewTopic {
+    /// Starts the description of a topic with this name, and with the cluster's defaults for partitions, replicas and
+    /// settings.
+    pub fn new(name: TopicName) -> Self {
+        Self { name, partitions: 0, replication_factor: 0, settings: Vec::new() }
+    }
+
+    /// Sets the number of partitions.
+    pub fn partitions(mut self, partitions: u32) -> Self {
+        self.partitions = partitions;
+        self
+    }
+
+    /// Sets the number of replicas of each partition.
+    pub fn replication_factor(mut self, replication_factor: u32) -> Self {
+        self.replication_factor = replication_factor;
+        self
+    }
+
+    /// Adds a setting, e.g. `retention.ms`.
+    pub fn setting(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.settings.push((name.into(), value.into()));
+        self
+    }
+}
+
+impl Admin {
+    /// Creates a topic; returns when it can be used.
+    ///
+    /// # Errors
+    /// - [`AdminError::Request`] if no node responds or the request is rejected, for example with
+    ///   [`Code::TopicExists`].
+    /// - [`AdminError::Lookup`] if the topic was created but could not be looked up afterwards.
+    pub async fn create_topic(&self, topic: NewTopic) -> Result<Arc<Topic>, AdminError> {
+        let NewTopic { name, partitions, replication_factor, settings } = topic;
+        let mut id_bytes = [0; 16];
+        id_bytes[..8].copy_from_slice(&self.client.host.random_u64().to_le_bytes());
+        id_bytes[8..].copy_from_slice(&self.client.host.random_u64().to_le_bytes());
+
+        // The id makes the request idempotent: a retry after a lost response does not fail with `TopicExists`.
+        let id = Some(TopicId::from_random(id_bytes));
+
+        let request = CreateTopic { name: name.clone(), id, partitions, replication_factor, settings };
+        let frame = self.client.cluster.call_mutating(request).await?;
+        let Message::TopicCreated(_) = frame.message else {
+            return Err(unexpected_response_error("CreateTopic", &frame));
+        };
+        Ok(self.wait_for_topic(name).await?)
+    }
+
+    /// Looks up a topic that was just created, and retries until the request timeout: nodes that lag behind or have
+    /// restarted may not know the topic yet.
+    async fn wait_for_topic(&self, topic: TopicName) -> Result<Arc<Topic>, LookupError> {
+        let started = clock::now();
+        loop {
+            match self.client.cluster.topic(&topic).await {
+                Err(LookupError::UnknownTopic { .. }) if started.elapsed() < self.client.request_timeout => {}
+                Err(LookupError::UnknownTopic { .. }) => {
+                    let why = "the topic was created, but no reachable node has its metadata yet".into();
+                    return Err(LookupError::Unreachable { topic, why });
+                }
+                found => return found,
+            }
+        }
+    }
+
+    /// Deletes a topic with all its records; a topic that is created under the same name meanwhile stays.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if no node responds or the request is rejected, for example with
+    /// [`Code::UnknownTopic`].
+    pub async fn delete_topic(&self, name: &TopicName) -> Result<(), AdminError> {
+        let id = match self.describe_topic(name).await {
+            Ok(topic) => Some(topic.id),
+            // The node may lag behind and not know the topic yet.
+            Err(_) => self.client.cluster.cached_topic(name).map(|topic| topic.id),
+        };
+
+        let response = self.client.cluster.call_mutating(DeleteTopic { name: name.clone(), id }).await;
+        self.client.cluster.request_refresh();
+
+        match response {
+            Ok(frame) => expect_done("DeleteTopic", &frame),
+            // An earlier attempt, whose response was lost, deleted it.
+            Err(RequestError::Refused { refused: rejection })
+                if id.is_some() && rejection.code == Code::UnknownTopic =>
+            {
+                Ok(())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Changes settings of a topic; a value of `None` resets a setting to its default. Also grows the topic to
+    /// `partitions` partitions, unless that number is 0.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if no node responds or the request is rejected, for example because the topic
+    /// does not exist or a setting is invalid.
+    pub async fn alter_topic(
+        &self,
+        name: &TopicName,
+        settings: Vec<(String, Option<String>)>,
+        partitions: u32,
+    ) -> Result<(), AdminError> {
+        let frame = self.client.cluster.call_mutating(AlterTopic { name: name.clone(), settings, partitions }).await?;
+        self.client.cluster.request_refresh();
+        expect_done("AlterTopic", &frame)
+    }
+
+    /// Describes all topics, sorted by name.
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Request`] if the metadata request fails.
+    pub async fn topics(&self) -> Result<Vec<TopicMetadata>, AdminError> {
+        self.fetch_metadata(None).await
+    }
+
+    /// Describes a topic: partitions, leaders, replicas, settings.
+    ///
+    /// # Errors
+    /// - [`AdminError::Lookup`] if the topic does not exist or could not be looked up.
+    /// - [`AdminError::Request`] if the metadata request fails.
+    pub async fn describe_topic(&self, name: &TopicName) -> Result<TopicMetadata, AdminError> {
+        // A node that lags behind may not know the topic: the client's own lookup also tries other nodes.
+        self.client.cluster.topic(name).await?;
+        let found = self.fetch_metadata(Some(vec![name.clone()])).await?.into_iter().next();
+        found.ok_or_else(|| LookupError::UnknownTopic { topic: name.clone() }.into())
+    }
+
+    /// Requests topic metadata until a response is at least as new as this client's own view; after the request
+    /// timeout, returns the last response.
+    async fn fetch_metadata(&self, topics: Option<Vec<TopicName>>) -> Result<Vec<TopicMetadata>, AdminError> {
+        let cluster = &self.client.cluster;
+        let started = clock::now();
+        loop {
+            let (_, frame) = cluster.call_any_node(Metadata { topics: topics.clone(), ..Metadata::default() }).await?;
+            let Message::MetadataAnswer(response) = frame.message else {
+                return Err(unexpected_response_error("Metadata", &frame));
+            };
+            if response.version >= self.version_min() || started.elapsed() >= self.client.request_timeout {
+                let mut topics = response.topics;
+                topics.sort_by(|a, b| a.name.cmp(&b.name));
+                return Ok(topics);
+            }
+
+            // The next request goes to another node.
+            cluster.request_refresh();
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Like [`describe_topic`](Self::describe_topic), but with the leaders that `node` knows, if it knows the topic.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn describe_topic_at(
+        &self,
+        node: crate::types::NodeId,
+        name: &TopicName,
+    ) -> Result<TopicMetadata, AdminError> {
+        self.client.cluster.topic(name).await?;
+        let request = Metadata { topics: Some(vec![name.clone()]), ..Metadata::default() };
+        if let Ok(frame) = self.client.cluster.call(node, request, self.client.request_timeout).await
+            && let Message::MetadataAnswer(mut response) = frame.message
+            && response.version >= self.client.cluster.version()
+            && let Some(topic) = response.topics.pop()
+        {
+            return Ok(topic);
+        }
+        self.describe_topic(name).await
+    }
+}

@@ -363,9 +363,12 @@ impl Cluster {
             return Ok(topic);
         }
 
-        // A lone lookup asks for its topic only, so that its cost does not grow with the number of known topics.
-        // Concurrent lookups and retries share the refresher's requests.
-        let mut is_alone = lock(&self.cache).pending_lookups.is_empty();
+        // A lone lookup of a further topic asks for that topic only, so that its cost does not grow with the number of
+        // known topics. Concurrent lookups and retries share the refresher's requests.
+        let mut is_alone = {
+            let cache = lock(&self.cache);
+            cache.pending_lookups.is_empty() && !cache.tracked_topics.is_empty()
+        };
         let _guard = LookupGuard::new(self, name);
         let started = clock::now();
         loop {

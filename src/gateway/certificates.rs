@@ -244,3 +244,14 @@ fn format_duration(seconds: u64) -> String {
         _ => format!("{} days", seconds / DAY_S),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remaining_validity_is_given_in_the_largest_unit_of_which_there_are_two() {
+        let texts = [7_199, 7_200, 172_799, 172_800].map(format_duration);
+        assert_eq!(texts, ["119 minutes", "2 hours", "47 hours", "2 days"]);
+    }
+}

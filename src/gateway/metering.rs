@@ -39,3 +39,33 @@ fn first_error(response: &Message) -> Option<&Refused> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{Code, ListedOffsets, OffsetResult};
+
+    #[test]
+    fn native_requests_are_counted_in_the_class_of_their_kafka_equivalent() {
+        for (kinds, class) in [
+            (&[Kind::Produce][..], RequestClass::Produce),
+            (&[Kind::Fetch], RequestClass::Fetch),
+            (&[Kind::ListOffsets], RequestClass::ListOffsets),
+            (&[Kind::Commit, Kind::Start], RequestClass::Commit),
+            (&[Kind::Join, Kind::Heartbeat, Kind::Leave], RequestClass::Membership),
+            (&[Kind::Acquire], RequestClass::Acquire),
+            (&[Kind::Settle, Kind::Renew], RequestClass::Settle),
+            (&[Kind::Metadata, Kind::FindGroup], RequestClass::Metadata),
+            (&[Kind::CreateTopic], RequestClass::Other),
+        ] {
+            assert!(kinds.iter().all(|kind| request_class(*kind) as usize == class as usize), "{kinds:?}");
+        }
+    }
+
+    #[test]
+    fn response_counts_as_failed_if_any_of_its_partitions_failed() {
+        let failed = OffsetResult { error: Some(Refused::new(Code::NotLeader, "moved")), ..OffsetResult::default() };
+        let response = ListedOffsets { partitions: vec![OffsetResult::default(), failed] }.into();
+        assert_eq!(first_error(&response).map(|error| error.code), Some(Code::NotLeader));
+    }
+}

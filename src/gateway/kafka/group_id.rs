@@ -87,4 +87,13 @@ mod tests {
         let expected = format!("kafka--{}_x1512a6f6db80f3445f2af5598dc02ace", "g".repeat(208));
         assert_eq!(parse(&ids[1]).unwrap().as_str(), expected);
     }
+
+    #[test]
+    fn only_shortened_group_ids_of_bounded_length_are_stored() {
+        let is_stored = |id: &str| id_to_store(id, &parse(id).unwrap()).is_some();
+        assert!(is_stored(&"g".repeat(STORED_ID_BYTES_MAX)));
+        assert!(!is_stored(&"g".repeat(STORED_ID_BYTES_MAX + 1)));
+        assert!(!is_stored("billing:eu"));
+        assert!(!is_stored(&format!("billing{DIGEST_MARKER}")));
+    }
 }

@@ -212,4 +212,12 @@ mod tests {
             assert_eq!(keys, [Some(Bytes::from("key")), None], "codec {codec}");
         }
     }
+
+    #[test]
+    fn compressed_batch_is_recognized_by_its_header() {
+        let mut builder = Builder::new(Compression::Lz4);
+        builder.push(1_000, None, Some(&[0; 4_096]), &[]).unwrap();
+        assert!(is_compressed(builder.build().unwrap().bytes()));
+        assert!(!is_compressed(&sample_batch()));
+    }
 }

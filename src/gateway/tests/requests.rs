@@ -106,8 +106,9 @@ async fn every_administrative_native_request_is_denied_without_manage() {
         }
         denied.sort();
         denied.dedup();
-        let expected = "AlterTopic CreateTopic DeleteGroup DeleteOffsets DeleteRecords DeleteTopic PurgeQueue \
-                        ResetGroup TransferLeader";
+        let expected = "AlterMoves AlterTopic ApplyChange CreateTopic DeleteGroup DeleteOffsets DeleteRecords \
+                        DeleteTopic PlanChange PlanRepair PurgeQueue Repair ResetGroup RestoreOffsets RestoreQueue \
+                        RestoreRecords TransferLeader ValidateTopic";
         assert_eq!(denied.join(" "), expected);
     })
     .await;
@@ -166,6 +167,65 @@ async fn acquire_shares_its_limits_on_records_and_bytes_among_its_partitions() {
             let leased =
                 acquired.partitions.iter().map(|it| (it.partition, it.leases[0].first..it.leases.last().unwrap().end));
             assert_eq!(leased.collect::<Vec<_>>(), expected, "{records_max} records, {bytes_max} bytes");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_description_has_the_timestamp_of_the_oldest_record_only_where_one_is_waiting() {
+    run_local(async {
+        let node = test_node().await;
+        node.set("queue.billing", "").await;
+        let mut client = node.client().await;
+        client.request(node.produce_request(1), Some(batch(3))).await;
+
+        let partitions = vec![(node.topic, 0), (node.topic, 1)];
+        let options = api::AcquireOptions::default();
+        let acquire = api::Acquire {
+            group: BILLING,
+            partitions: partitions.clone(),
+            records_max: 1,
+            bytes_max: 0,
+            wait_ms: 100,
+            options,
+        };
+        client.request(acquire, None).await;
+        let describe = api::DescribeQueue {
+            group: BILLING,
+            partitions,
+            record_offset: None,
+            with_settled: false,
+            filter: String::new(),
+        };
+        let Message::QueueDescription(queue) = client.request(describe, None).await.message else {
+            panic!("expected QueueDescription")
+        };
+        assert_eq!(queue.details.iter().map(|it| it.oldest_timestamp).collect::<Vec<_>>(), [None, Some(1_000)]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_request_is_limited_by_its_numbers_of_partitions_and_records() {
+    run_local(async {
+        let node = test_node().await;
+        node.set("queue.billing", "").await;
+        let mut client = node.client().await;
+        let partitions_max = crate::limits::PARTITIONS_PER_SESSION_MAX as usize;
+        let records_max = crate::limits::QUEUE_SETTLED_MAX as u64;
+
+        for (partitions, records, expected) in [
+            (partitions_max, 0, Kind::Settled),
+            (partitions_max + 1, 0, Kind::Refused),
+            (1, records_max, Kind::Settled),
+            (1, records_max + 1, Kind::Refused),
+        ] {
+            let lease = api::Lease { first: 1_000, end: 1_000 + records, id: 1, ..api::Lease::default() };
+            let leases = Vec::from_iter((records > 0).then_some(lease));
+            let partition = api::RenewPartition { topic: node.topic, partition: 0, leases, running_alone: None };
+            let renew = api::Renew { group: BILLING, partitions: vec![partition; partitions] };
+            assert_eq!(client.request(renew, None).await.message.kind(), expected, "{partitions}, {records}");
         }
     })
     .await;

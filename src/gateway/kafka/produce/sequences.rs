@@ -90,4 +90,22 @@ mod tests {
             assert_eq!(sequences.record_arrival(partition, batch(100), later), resumes);
         }
     }
+
+    #[test]
+    fn batch_blocks_later_batches_while_it_is_retried_and_not_after_an_acknowledgement() {
+        let partition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
+        let batch = |sequence| Producer { id: ProducerId(7), epoch: 0, sequence };
+        let first = crate::clock::now();
+        let mut sequences = SequenceTracker::default();
+        sequences.record_arrival(partition, batch(5), first);
+        sequences.record_arrival(partition, batch(5), first + RETRY_WINDOW);
+
+        let later = first + 2 * RETRY_WINDOW;
+        sequences.record_arrival(partition, batch(100), later);
+        assert!(sequences.record_unknown_producer(partition, batch(100)));
+
+        sequences.record_ack(partition, batch(5));
+        sequences.record_arrival(partition, batch(100), later);
+        assert!(!sequences.record_unknown_producer(partition, batch(100)));
+    }
 }

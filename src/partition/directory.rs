@@ -14,6 +14,11 @@ pub struct Partitions {
 }
 
 impl Partitions {
+    /// Creates an empty map whose work queues share a cache of `cache_bytes`.
+    pub(crate) fn with_queue_cache(cache_bytes: usize) -> Self {
+        Self { replicas: Arc::default(), record_tables: RecordTableCache::with_capacity(cache_bytes) }
+    }
+
     /// Returns the local replica of a partition, if there is one.
     pub fn find(&self, partition: TopicPartition) -> Option<Handle> {
         self.replicas.load().get(&partition).cloned()

@@ -31,6 +31,14 @@ pub fn fit_to_memory(config: &mut Config) {
     }
 }
 
+/// Returns the memory of the cgroup or machine, and the least that a node without replicas needs in it, in bytes.
+pub fn memory_available_and_needed(config: &Config) -> Option<(u64, u64)> {
+    let memory = memory_bytes(Path::new("/"))?;
+    let mut fitted = config.clone();
+    fit(&mut fitted, memory);
+    Some((memory, total_size(&fitted).saturating_add(limits::NODE_BASE_BYTES)))
+}
+
 /// Scales the sizes that equal their default by a common factor. Returns whether the node then fits into `memory`.
 fn fit(config: &mut Config, memory: u64) -> bool {
     let defaults = sizes(&mut Config::default()).map(|size| *size);
@@ -62,6 +70,17 @@ fn sizes(Config { log, pools, .. }: &mut Config) -> [&mut u64; 5] {
 
 fn total_size(config: &Config) -> u64 {
     sizes(&mut config.clone()).into_iter().fold(0, |total, size| total.saturating_add(*size))
+}
+
+/// Returns the size of the work queues' cache of records, in bytes. It shrinks with the log's cache.
+pub fn queue_cache_bytes(config: &Config) -> usize {
+    let bytes = usize::try_from(config.log.cache_bytes.max(SIZE_BYTES_MIN) / 8).unwrap_or(usize::MAX);
+    bytes.min(limits::QUEUE_CACHE_BYTES_MAX)
+}
+
+/// Returns the size of the pool for dead letters and due records, in bytes. It shrinks with the produce pool.
+pub fn forwarding_bytes(config: &Config) -> u64 {
+    (config.pools.produce_bytes / 4 * 3).min(limits::FORWARDING_BYTES_MAX)
 }
 
 /// Returns the maximum number of replicas that this node may host: the configured number, or else as many as fit into
@@ -146,6 +165,18 @@ mod tests {
         assert_eq!(memory(&[version_1, root_limit("200\n")]), Some(200));
         let own_limit = ("sys/fs/cgroup/memory/docker/abc/memory.limit_in_bytes", "100\n");
         assert_eq!(memory(&[version_1, root_limit("9223372036854771712\n"), own_limit]), Some(100));
+    }
+
+    #[test]
+    fn memory_for_work_queues_shrinks_to_the_memory_limit() {
+        let fitted_mib = |mib: u64| {
+            let mut config = Config::default();
+            fit(&mut config, mib << 20);
+            (queue_cache_bytes(&config) >> 20, forwarding_bytes(&config) >> 20)
+        };
+
+        assert_eq!(fitted_mib(1_024), (32, 48));
+        assert_eq!(fitted_mib(256), (5, 8));
     }
 
     #[test]

@@ -11,7 +11,7 @@
 
 mod memory;
 
-pub use memory::{fit_to_memory, replicas_max};
+pub use memory::{fit_to_memory, forwarding_bytes, memory_available_and_needed, queue_cache_bytes, replicas_max};
 
 use crate::{
     advice::Advice,
@@ -67,7 +67,7 @@ impl Pools {
 
     /// Returns the pool for requests of this kind.
     pub fn for_request(&self, kind: Kind) -> &BytePool {
-        if kind == Kind::Produce { &self.produce } else { &self.control }
+        if kind.carries_batches() { &self.produce } else { &self.control }
     }
 
     /// Reserves memory for the next `bytes` of a request of `total_bytes`, before they are buffered. The bytes before
@@ -80,7 +80,7 @@ impl Pools {
         elapsed: Duration,
     ) -> Result<BytePermit, Refused> {
         // Names and numbers take more memory once they are decoded.
-        let is_decoded = kind != Kind::Produce && total_bytes <= DECODED_SIZE_FACTOR_CUTOFF_BYTES as usize;
+        let is_decoded = !kind.carries_batches() && total_bytes <= DECODED_SIZE_FACTOR_CUTOFF_BYTES as usize;
         let factor = if is_decoded { DECODED_SIZE_FACTOR } else { 1 };
         let claim = Claim {
             total: factor * total_bytes as u64,

@@ -32,7 +32,6 @@ use super::{
 };
 use crate::{
     controller::Controller,
-    limits,
     partition::{Handle, Partitions, Role},
     runtime::{BytePool, Env, PeerClient},
     types::TopicPartition,
@@ -72,9 +71,15 @@ struct Forwarder {
 
 /// Forwards the pending records of the partitions that this node leads, and deletes their replayed and purged dead
 /// letters, for as long as the node runs.
-pub(crate) async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>, partitions: Partitions, env: Env) {
-    let retry_bytes = limits::FORWARDING_BYTES_MAX / 4;
-    let pool = BytePool::new("forwarding", limits::FORWARDING_BYTES_MAX - retry_bytes);
+pub(crate) async fn run(
+    controller: Controller,
+    peer_client: Arc<dyn PeerClient>,
+    partitions: Partitions,
+    pool_bytes: u64,
+    env: Env,
+) {
+    let retry_bytes = pool_bytes / 4;
+    let pool = BytePool::new("forwarding", pool_bytes - retry_bytes);
     let retry_pool = BytePool::new("forwarding retry", retry_bytes);
     let topic_creations = TopicCreations::default();
     let forwarder = Forwarder { controller, peer_client, partitions, env, pool, retry_pool, topic_creations };

@@ -16,7 +16,7 @@ use crate::{
         machine::{DeadLetterProducer, QueueCursor, Queues, SetDeadLetterProducer, UpdateRecords},
     },
     runtime::{BytePermit, BytePool},
-    types::{QueueMode, TopicName, TopicPartition},
+    types::{QueueMode, RESTORE_SETTING, TopicName, TopicPartition},
 };
 use futures_util::future::{BoxFuture, FutureExt as _};
 use highwater_util::Bug;
@@ -187,6 +187,10 @@ impl<'a> Source<'a> {
                 Err(rejection) => format!("failed to create dead-letter topic {target_name}: {}", rejection.message),
             }));
         };
+
+        if target.settings.get(RESTORE_SETTING).is_some() {
+            return Err(PassError::Blocked(format!("target topic {target_name} is being restored from a backup")));
+        }
 
         let Some(producer) = position.producer.filter(|producer| producer.topic == target.id) else {
             let partition = partition % u32::try_from(target.partitions.len().max(1)).unwrap_or(1);

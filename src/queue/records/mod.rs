@@ -73,7 +73,7 @@ impl Default for RecordTableCache {
 }
 
 impl RecordTableCache {
-    fn with_capacity(bytes: usize) -> Self {
+    pub(crate) fn with_capacity(bytes: usize) -> Self {
         Self { windows: Arc::new(Mutex::new(WindowCache::new(bytes))), decode_lock: Arc::default() }
     }
 

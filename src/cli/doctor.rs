@@ -92,8 +92,7 @@ impl Row for Finding {
 
 pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
     let config = super::config::load_with_environment(args.config.as_deref().or(context.cluster.as_deref()))?;
-    let findings =
-        waiting::with_wait_notice(|| Some("waiting for other nodes".into()), examine(&context, &config)).await;
+    let findings = waiting::with_wait_notice(|| Some("running the checks".into()), examine(&context, &config)).await;
 
     context.output.print_rows(&findings, "")?;
     if context.output == OutputFormat::Table {

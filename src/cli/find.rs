@@ -105,8 +105,8 @@ pub(super) fn find_cluster_file_with_ca(
     if !path.exists() {
         if source == "default" {
             bail!(
-                "no cluster found: {DEV_CLUSTER_FILE} does not exist; start one with `highwater dev`, or select one with \
-                 --cluster FILE or $HIGHWATER_CLUSTER, or name its nodes with --server"
+                "no cluster found: {DEV_CLUSTER_FILE} does not exist; start one with `highwater dev`, or select one \
+                 with --cluster FILE or $HIGHWATER_CLUSTER, or name its nodes with --server"
             );
         }
         bail!(

@@ -7,7 +7,7 @@ use super::{
     config::parse_server_address,
     find::{self, ClusterFile},
 };
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 use std::{
     ffi::OsString,
     path::{Path, PathBuf},
@@ -60,8 +60,8 @@ impl ServerOptions {
 
         let ca = match &self.ca {
             Some(ca) => ca.clone(),
-            None => find::find_cluster_file(cluster).map(|file| file.ca).with_context(|| {
-                format!("--server needs the certificate of the cluster's CA; add --ca FILE or set ${CA_VARIABLE}")
+            None => find::find_cluster_file(cluster).map(|file| file.ca).map_err(|_| {
+                anyhow!("--server needs the certificate of the cluster's CA; add --ca FILE or set ${CA_VARIABLE}")
             })?,
         };
         Ok(ClusterFile {

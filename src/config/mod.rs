@@ -16,7 +16,7 @@
 //! - Once syntax and types are right, all problems of a file are found at once, each with its line;
 //!   an unknown key is a problem, never ignored.
 //!
-//! [`Variables`] override the keys of a file. Relative paths are relative to the directory in which the node is started.
+//! [`Variables`] override the keys of a file. Relative paths are relative to the node's working directory.
 
 mod address;
 mod check;

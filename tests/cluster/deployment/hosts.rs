@@ -1,7 +1,7 @@
 //! Hosts on a private network, each with its own address, `/etc`, `/var/lib` and `/usr/local/bin`.
 //!
-//! A process holds each host's namespaces until its stdin closes, so they end with the test. The network has no route to
-//! the outside, and names resolve only through one `/etc/hosts` that all hosts share.
+//! A process holds each host's namespaces until its stdin closes, so they end with the test. The network has no route
+//! to the outside, and names resolve only through one `/etc/hosts` that all hosts share.
 
 use crate::support::{self, BINARY, ChildGuard};
 use parking_lot::MutexGuard;

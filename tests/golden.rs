@@ -340,12 +340,26 @@ fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fi
     };
     let raise = C::RaiseFeatureLevel(controller::RaiseFeatureLevel { level: 3 });
     let commands = [&commands[..3], &[raise.encode(), C::AlterTopic(alter).encode()]].concat();
-    let other_kinds: Vec<_> = other_kinds.into_iter().chain([controller::RAISE_FEATURE_LEVEL]).collect();
+    let other_kinds: Vec<_> =
+        other_kinds.into_iter().chain([controller::RAISE_FEATURE_LEVEL, controller::RECOVER]).collect();
     let level_3_kinds: Vec<_> = other_kinds.iter().copied().chain(controller::CLUSTER_COMMANDS).collect();
     assert_golden_format::<controller::ControllerMachine>("controller-queues", 2, "", &level_3_kinds, &commands);
 
     let commands = [&commands[..4], &cluster_commands()].concat();
     assert_golden_format::<controller::ControllerMachine>("controller-moves", 2, "", &other_kinds, &commands);
+
+    // The controller continues from its replica on node 1, and a partition continues empty.
+    let restart = |group, replica: Option<ReplicaId>| controller::Restart {
+        group: GroupId(group),
+        node: NodeId(1),
+        replica,
+        empty: replica.is_none(),
+        term: 1 << 24,
+    };
+    let restarts = vec![restart(0, Some(ReplicaId(1))), restart(1_024, None)];
+    let recover = C::Recover(controller::Recover { plan: 0x1234, fence: vec![(NodeId(2), DirectoryId(2))], restarts });
+    let commands = [&commands[..4], &[recover.encode()]].concat();
+    assert_golden_format::<controller::ControllerMachine>("controller-repair", 2, "", &level_3_kinds, &commands);
 }
 
 /// Commands that remove a fourth node, drain another, and leave a partition moving.

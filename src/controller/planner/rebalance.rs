@@ -8,7 +8,7 @@
 
 use super::{Obstacle, Partition, Plan, Planner, refusal::describe, replaced, without};
 use crate::{controller::placement::NodeLoad, types::NodeId};
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 /// The difference between two nodes' totals that a pass looks for.
 #[derive(Clone, Copy)]
@@ -55,6 +55,20 @@ impl Rule {
         let highest = totals().filter(|(node, _)| planner.can_give(*node)).map(|(_, total)| total).max();
         let lowest = totals().filter(|(node, _)| planner.can_receive(*node)).map(|(_, total)| total).min();
         highest.zip(lowest).is_some_and(|(highest, lowest)| self.has_gap(highest, lowest))
+    }
+
+    /// Compares the partition's nodes with the least loaded of all, which is much cheaper than trying each pair.
+    fn may_apply_to(self, planner: &Planner, partition: &Partition) -> bool {
+        let extremes = |loads: &BTreeMap<NodeId, NodeLoad>| {
+            let highest = partition.nodes.iter().filter_map(|node| loads.get(node)).map(|it| (self.count)(*it)).max();
+            let lowest = loads.values().map(|it| (self.count)(*it)).min();
+            (highest.unwrap_or(0), lowest.filter(|_| loads.len() >= planner.loads.len()).unwrap_or(0))
+        };
+        let (source, destination) = extremes(&planner.topics[partition.topic].loads);
+        source >= destination + self.topic_gap && {
+            let (source, destination) = extremes(&planner.loads);
+            self.has_gap(source, destination)
+        }
     }
 
     fn allows(self, planner: &Planner, partition: &Partition, from: NodeId, to: NodeId) -> bool {
@@ -109,6 +123,9 @@ impl Planner<'_> {
             for rule in self.rules(|load| load.replicas) {
                 changed |= rule.may_apply(self)
                     && self.pass(partitions, &|planner, partition| {
+                        if !rule.may_apply_to(planner, partition) {
+                            return None;
+                        }
                         planner.move_replica(partition, &|from, to| {
                             rule.allows(planner, partition, from, to) && planner.is_harmless(partition, from, to)
                         })
@@ -158,6 +175,9 @@ impl Planner<'_> {
     fn spread_over_racks(&mut self, partitions: &[usize]) -> bool {
         self.loads.values().any(|load| load.rack.is_some())
             && self.pass(partitions, &|planner, partition| {
+                if partition.nodes.iter().all(|node| planner.rack_overlap(*node, &partition.nodes) == 0) {
+                    return None;
+                }
                 planner.move_replica(partition, &|from, to| planner.rack_change(partition, from, to).is_lt())
             })
     }

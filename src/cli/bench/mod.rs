@@ -183,45 +183,63 @@ fn debug_build_warning(in_client: bool, in_nodes: bool) -> Option<String> {
     ))
 }
 
-/// Creates a temporary topic, runs `measure` on it, and deletes it whatever the result. A first signal aborts the
-/// measurement, a second one aborts the deletion.
+/// Runs [`with_temp_topics`] for one topic.
 async fn with_temp_topic(
     client: &Client,
     setup: &SetupArgs,
     measure: impl AsyncFnOnce(TopicName, u32) -> anyhow::Result<ExitCode>,
 ) -> anyhow::Result<ExitCode> {
+    let measure = async |topics: Vec<(TopicName, u32)>| measure(topics[0].0.clone(), topics[0].1).await;
+    with_temp_topics(client, &[setup], measure).await
+}
+
+/// Creates a temporary topic for each setup, runs `measure` on their names and replication factors, and deletes them
+/// whatever the result. A first signal aborts the measurement, a further one aborts a deletion.
+async fn with_temp_topics(
+    client: &Client,
+    setups: &[&SetupArgs],
+    measure: impl AsyncFnOnce(Vec<(TopicName, u32)>) -> anyhow::Result<ExitCode>,
+) -> anyhow::Result<ExitCode> {
     let mut signals = ShutdownSignals::install()?;
-    let suffix = highwater_raft::env::Env::real().random_u64();
-    let name: TopicName = format!("bench-{suffix:016x}").parse()?;
     let admin = client.admin();
-    let topic = NewTopic::new(name.clone()).partitions(setup.partitions).replication_factor(setup.replicas);
+    let env = highwater_raft::env::Env::real();
+    let names = setups.iter().map(|_| format!("bench-{:016x}", env.random_u64()).parse());
+    let names: Vec<TopicName> = names.collect::<Result<_, _>>()?;
 
     // Signals do not interrupt the creation: a half-created topic could not be removed.
-    let result = match admin.create_topic(topic).await {
-        Ok(created) => tokio::select! {
+    let create = async {
+        let mut topics = Vec::new();
+        for (name, setup) in names.iter().zip(setups) {
+            let topic = NewTopic::new(name.clone()).partitions(setup.partitions).replication_factor(setup.replicas);
+            let created = admin.create_topic(topic).await.map_err(super::error_with_advice)?;
+            topics.push((name.clone(), created.replication_factor));
+        }
+        anyhow::Ok(topics)
+    };
+    let mut result = match create.await {
+        Ok(topics) => tokio::select! {
             biased;
             code = signals.recv() => Ok(ExitCode::from(code)),
-            result = measure(name.clone(), created.replication_factor) => result,
+            result = measure(topics) => result,
         },
-        Err(error) => Err(super::error_with_advice(error)),
+        Err(error) => Err(error),
     };
 
-    let deleted = tokio::select! {
-        biased;
-        _ = signals.recv() => Err(anyhow::anyhow!("interrupted by a signal")),
-        deleted = delete_temp_topic(&admin, &name) => deleted,
-    };
-
-    match deleted {
-        Ok(()) => result,
-        Err(error) => {
+    for name in &names {
+        let deleted = tokio::select! {
+            biased;
+            _ = signals.recv() => Err(anyhow::anyhow!("interrupted by a signal")),
+            deleted = delete_temp_topic(&admin, name) => deleted,
+        };
+        if let Err(error) = deleted {
             output::eprint_line(format!(
                 "error: failed to delete temporary topic {name}: {error:#}; \
                  delete it with `highwater topic delete {name}`"
             ));
-            result.map(|_| ExitCode::FAILURE)
+            result = result.map(|_| ExitCode::FAILURE);
         }
     }
+    result
 }
 
 /// Deletes the topic, if it was created.

@@ -5,7 +5,7 @@ use super::{
     load::{self, RunParams},
     positive_integer_parser, probe,
     report::{self, Comparison, Samples, Target},
-    with_temp_topic,
+    with_temp_topics,
 };
 use crate::{
     cli::{CommandContext, error_with_advice},
@@ -90,13 +90,11 @@ async fn run_with_topics(context: &CommandContext, args: &MovesArgs, client: &Cl
     let written_setup = setup(u32::try_from(nodes.len())?, 0);
     let directory = moved_setup.probe_directory(context);
 
-    with_temp_topic(client, &moved_setup, async |moved, _| {
-        with_temp_topic(client, &written_setup, async |written, _| {
-            let benchmark =
-                Benchmark { context, args, client, admin: client.admin(), moved, written, sources, destination };
-            Box::pin(benchmark.measure(directory)).await
-        })
-        .await
+    with_temp_topics(client, &[&moved_setup, &written_setup], async |topics: Vec<(TopicName, u32)>| {
+        let [moved, written] = [0, 1].map(|index: usize| topics[index].0.clone());
+        let admin = client.admin();
+        Box::pin(Benchmark { context, args, client, admin, moved, written, sources, destination }.measure(directory))
+            .await
     })
     .await
 }

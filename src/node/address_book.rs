@@ -55,8 +55,8 @@ impl AddressBook {
     }
 }
 
-/// Keeps the address book and the network's peers current for as long as the node runs. Ends only with an error, such as
-/// this node's removal.
+/// Keeps the address book and the network's peers current for as long as the node runs. Ends only with an error, such
+/// as this node's removal.
 pub(super) async fn run(node: &Startup) -> NodeError {
     tokio::select! {
         biased;

@@ -308,8 +308,8 @@ impl ClusterDiscovery {
         }
     }
 
-    /// Runs a controller command before this node has a controller replica: tries its contacts in turn, and follows their
-    /// leader hints.
+    /// Runs a controller command before this node has a controller replica: tries its contacts in turn, and follows
+    /// their leader hints.
     async fn execute(&self, command: &machine::Command) -> Result<CommandOutput, NodeError> {
         let Raw { kind, body } = command.encode();
         let request: Bytes = [&[kind], &body[..]].concat().into();

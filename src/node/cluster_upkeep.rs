@@ -136,8 +136,8 @@ fn spread_over_racks(metadata: &Metadata, voters: &mut [NodeId], spare: &[NodeId
     }
 }
 
-/// Moves the partitions off a node that is being removed if its plan has missed them, as it does those of a topic that was
-/// created between planning and starting the removal.
+/// Moves the partitions off a node that is being removed if its plan has missed them, as it does those of a topic that
+/// was created between planning and starting the removal.
 async fn move_remaining_partitions(controller: &Controller, peer_client: &dyn PeerClient) {
     let metadata = controller.metadata();
     let keeps_partition = |node: &NodeId| {

@@ -614,6 +614,11 @@ impl ReplicaManager {
             let group = *group;
             async move {
                 tracing::info!(raft_group = %self.name_of(group), "removing replica");
+                // A replica that has moved away still gets entries, and Raft logs an error if no actor applies them.
+                let raft = self.0.hosted.lock().get(&group).map(|hosted| hosted.raft.clone());
+                if let Some(raft) = raft.filter(|raft| !raft.role().borrow().leading) {
+                    raft.close().await;
+                }
                 self.close(group).await;
                 // A Raft group that has only moved away still has its leader.
                 if !self.0.controller.metadata().groups.contains_key(&group) {

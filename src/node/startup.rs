@@ -164,7 +164,8 @@ impl Startup {
         }
 
         let replica = self.discovery.find_or_found_cluster(registration.clone()).await?;
-        // A wiped seed that has founded a new cluster must not hear from its former one, which uses the same replica ids.
+        // A wiped seed that has founded a new cluster must not hear from its former one, which uses the same replica
+        // ids.
         if let Some(known) = self.discovery.founding_record() {
             self.set_cluster_id(known.cluster_id);
         }

@@ -1,6 +1,6 @@
-//! The commands that change the shape of the cluster: reassignments of Raft groups, and the states of nodes. All of them
-//! need the feature level [`REASSIGNMENTS_SINCE`](crate::limits::REASSIGNMENTS_SINCE), to which the controller's leader
-//! raises the cluster before it proposes one.
+//! The commands that change the shape of the cluster: reassignments of Raft groups, and the states of nodes. All of
+//! them need the feature level [`REASSIGNMENTS_SINCE`](crate::limits::REASSIGNMENTS_SINCE), to which the controller's
+//! leader raises the cluster before it proposes one.
 
 use super::AdminState;
 use crate::types::NodeId;
@@ -31,8 +31,8 @@ pub struct GroupMove {
     /// The Raft group.
     #[serde(rename = "g")]
     pub group: GroupId,
-    /// The group's [target nodes](super::Placement::target_nodes) that the plan assumed. The command is rejected if they
-    /// are neither these nor `to`. An empty list matches any.
+    /// The group's [target nodes](super::Placement::target_nodes) that the plan assumed. The command is rejected if
+    /// they are neither these nor `to`. An empty list matches any.
     #[serde(rename = "f", default, skip_serializing_if = "Vec::is_empty")]
     pub from: Vec<NodeId>,
     /// The new nodes, the preferred leader first.
@@ -69,7 +69,8 @@ pub struct MembersReport {
     /// The [epoch](super::Placement::epoch) of the placement that the leader read before it confirmed `voters`.
     #[serde(rename = "e", default)]
     pub epoch: u64,
-    /// The committed voters, outside joint consensus; empty if they are not reported. Ignored unless `epoch` is current.
+    /// The committed voters, outside joint consensus; empty if they are not reported. Ignored unless `epoch` is
+    /// current.
     #[serde(rename = "v", default, skip_serializing_if = "BTreeSet::is_empty")]
     pub voters: BTreeSet<ReplicaId>,
     /// The learners that have caught up.

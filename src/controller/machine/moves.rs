@@ -171,7 +171,8 @@ impl Placement {
         }
     }
 
-    /// Drops replicas that do not vote. Every node needs the metadata, so intact ones of the controller stay as observers.
+    /// Drops replicas that do not vote. Every node needs the metadata, so intact ones of the controller stay as
+    /// observers.
     fn drop_replicas(&mut self, is_dropped: impl Fn(&Replica) -> bool) {
         let is_controller = self.purpose == GroupPurpose::Controller;
         self.replicas.retain_mut(|replica| {

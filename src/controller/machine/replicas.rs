@@ -159,8 +159,8 @@ impl ControllerMachine {
         placement.replica(replica).ok_or(Rejection::UnknownReplica { group, replica })
     }
 
-    /// Edits a placement. If that changes it, the metadata's version rises, and so does the epoch of a placement that has
-    /// ever been reassigned.
+    /// Edits a placement. If that changes it, the metadata's version rises, and so does the epoch of a placement that
+    /// has ever been reassigned.
     pub(super) fn edit_placement(&mut self, group: GroupId, edit: impl FnOnce(&mut Placement)) {
         let Some(before) = self.metadata.groups.get(&group) else { return };
         let mut placement = before.clone();

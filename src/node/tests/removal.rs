@@ -1,5 +1,5 @@
-//! Clusters that grow and shrink: voters of the controller and the coordinators, draining, removal, and life without the
-//! seeds.
+//! Clusters that grow and shrink: voters of the controller and the coordinators, draining, removal, and life without
+//! the seeds.
 
 use super::{
     groups::{Dialer, alpha_topic, connect, readers_group, register_nodes},

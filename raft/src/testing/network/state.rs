@@ -263,7 +263,8 @@ impl NetworkState {
 
         let link = (from, to, lane);
         let limit = self.timing.waiting_max;
-        match self.connections.get(&link) {
+        // The connection of an earlier boot may not have timed out yet.
+        match self.connections.get(&link).filter(|c| c.ends.0 == incarnation_id) {
             Some(c) if c.in_flight_bytes > 0 && c.in_flight_bytes + message.len() > limit => {
                 return Err(SendError::Full { node: to, waiting: c.in_flight_bytes, limit });
             }

@@ -238,7 +238,12 @@ fn set_state(node: u32, state: AdminState) -> Command {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, rng_seed: RngSeed::Fixed(31), ..Default::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 128,
+        failure_persistence: None,
+        rng_seed: RngSeed::Fixed(31),
+        ..Default::default()
+    })]
 
     #[test]
     fn reassignments_never_drop_a_voter_and_reach_their_targets(steps in prop::collection::vec(any_step(), 1..200)) {

@@ -334,8 +334,8 @@ impl Handle {
         }
     }
 
-    /// Replaces the error of a read by `NotLeader` if the replica has stopped meanwhile: the files of a replica that has
-    /// moved to another node are deleted under its readers.
+    /// Replaces the error of a read by `NotLeader` if the replica has stopped meanwhile: the files of a replica that
+    /// has moved to another node are deleted under its readers.
     fn unless_gone(&self, error: FetchError) -> FetchError {
         match self.watermarks() {
             Watermarks { role: Role::Gone, leader, epoch, .. } => FetchError::NotLeader { leader, epoch },

@@ -200,6 +200,20 @@ mod tests {
     }
 
     #[test]
+    fn client_without_admin_permission_can_list_moves_but_cannot_change_them() {
+        let change = api::ClusterChange::Rebalance;
+        let requests: [Message; 3] = [
+            api::PlanChange { change: change.clone(), allow_partial: false }.into(),
+            api::ApplyChange { change, moves: Vec::new(), throttle: None }.into(),
+            api::AlterMoves { groups: None, action: MoveAction::Cancel }.into(),
+        ];
+        for request in requests {
+            assert_eq!(authorize(&caller(false), &request).unwrap_err().code, Code::Denied);
+        }
+        assert_eq!(authorize(&caller(false), &api::ListMoves::default().into()), Ok(()));
+    }
+
+    #[test]
     fn work_queue_cannot_use_a_reserved_name_for_its_dead_letter_topic() {
         let name: crate::types::TopicName = "orders".parse().unwrap();
         for (queue, is_allowed) in [("dead=__audit", true), ("dead=__highwater-audit", false)] {

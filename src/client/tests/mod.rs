@@ -11,6 +11,7 @@ mod listener;
 mod listing;
 mod membership;
 mod nodes;
+mod older_nodes;
 mod outcomes;
 mod producer;
 mod routing;

@@ -154,7 +154,10 @@ async fn plan_and_confirm(admin: Admin, args: &Args) -> anyhow::Result<(RepairPl
             Some(admin.repair(&plan, without_survivor).await.map_err(error_with_advice)?)
         }
         // This succeeds only for a plan that has been carried out already.
-        Some(id) => admin.confirm_repair(id, args.allow_empty).await.map(|()| None).map_err(error_with_advice)?,
+        Some(id) => {
+            admin.confirm_repair(id, args.allow_empty).await.map_err(error_with_advice)?;
+            return Ok((admin.plan_repair().await.map_err(error_with_advice)?, None));
+        }
     };
     Ok((plan, outcome))
 }
@@ -224,7 +227,7 @@ impl Report {
         for node in &self.lost_nodes {
             hints.push(format!(
                 "to restore the replication factor, start node {node} with an empty data directory, or add another \
-                 node and run `highwater cluster remove {node}`"
+                 node and run `highwater cluster remove {node} --no-wait`"
             ));
         }
         for OffsetRow { group, topic, partition, end, .. } in self.offsets_beyond_end.iter().filter(|it| !it.moved_back)

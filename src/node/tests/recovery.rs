@@ -21,7 +21,7 @@ async fn start_cluster(nodes: u16, seed: u64) -> (World, TopicPartition, Vec<Str
         config.cluster.home_groups = 1;
     };
     let world = World::with_config(nodes, seed, configure).await;
-    let partition = create_topic_avoiding(&world, 0, "alpha", 3, &[4]).await;
+    let partition = create_topic_avoiding(&world, 0, "alpha", 3, &[4, 5]).await;
     let records = produce_padded(&world, partition, 0, 5, 10).await;
     wait_until_sealed().await;
     (world, partition, records)
@@ -139,6 +139,28 @@ async fn nodes_that_returned_with_empty_disks_are_refilled_after_a_repair_reques
         assert_eq!(plan.lost_nodes, []);
         confirm_at(&world, 1, plan.id, false).await.unwrap();
         assert_replicated(&mut world, 2, partition, &mut records).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn removing_the_lost_nodes_after_a_repair_restores_the_replication_factor_on_others() {
+    run_local(async {
+        let (mut world, partition, mut records) = start_cluster(5, 219).await;
+        lose(&mut world, &[1, 2]).await;
+        confirm_at(&world, 0, plan_at(&world, 0).await.id, false).await.unwrap();
+        tokio::time::sleep(secs(5)).await;
+
+        register_nodes(&world);
+        let admin = connect(&Dialer::default(), 1).await.admin();
+        // A move waits for all nodes of its target, so neither removal finishes before the other has started.
+        for node in [2, 3] {
+            let removal = admin.plan_change(api::ClusterChange::Remove(NodeId(node))).await.unwrap();
+            admin.apply_plan(&removal, None).await.unwrap();
+        }
+        let finished = tokio::time::timeout(secs(60), admin.wait_for_moves(|_| {})).await;
+        assert!(matches!(finished, Ok(Ok(()))), "{finished:?}: {:?}", world.node(0).controller().metadata().groups);
+        assert_replicated(&mut world, 0, partition, &mut records).await;
     })
     .await;
 }

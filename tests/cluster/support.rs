@@ -140,6 +140,11 @@ pub(crate) struct Node {
 }
 
 impl Node {
+    /// Returns the address of the node's Kafka listener.
+    pub(crate) fn kafka(&self) -> SocketAddr {
+        SocketAddr::new(self.native.ip(), self.native.port() + 4)
+    }
+
     pub(crate) fn pid(&self) -> u32 {
         self.process.as_ref().expect("the node is running").0.id()
     }
@@ -209,6 +214,29 @@ impl Cluster {
         args.extend(ids.iter().map(String::as_str));
         cluster.run(&args);
         cluster
+    }
+
+    /// Starts further nodes with the `[cluster]` section of node 1, and waits until they are ready. The other nodes must
+    /// be running, so that their ports are taken.
+    pub(crate) fn add_nodes(&mut self, count: usize) {
+        let template = fs::read_to_string(self.config_path(1)).unwrap();
+        let (cluster_section, node_sections) = template.split_once("[node]\nid = 1\n").unwrap();
+        let first_port = self.node(1).native.port();
+
+        for port in free_ports(count) {
+            let id = self.nodes.last().unwrap().id + 1;
+            let mut text = node_sections.replace("node-1", &format!("node-{id}"));
+            for offset in 0..5 {
+                text = text.replace(&format!(":{}\"", first_port + offset), &format!(":{}\"", port + offset));
+            }
+            fs::write(self.config_path(id), format!("{cluster_section}[node]\nid = {id}\n{text}")).unwrap();
+            self.run(&["cert", "node", "--node", &id.to_string()]);
+
+            let address = |offset| SocketAddr::from(([127, 0, 0, 1], port + offset));
+            self.nodes.push(Node { id, native: address(0), http: address(3), process: None });
+            self.start(id);
+        }
+        self.wait_until_ready();
     }
 
     pub(crate) fn node(&self, id: u32) -> &Node {

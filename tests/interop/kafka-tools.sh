@@ -22,4 +22,6 @@ case $1 in
     java $tools.consumer.group.ConsumerGroupCommand "${servers[@]}" --list
     java $tools.consumer.group.ConsumerGroupCommand "${servers[@]}" --describe --group "$3-idle" | grep "$3-kept" >&2
     java $tools.consumer.group.ConsumerGroupCommand "${servers[@]}" --delete --group "$3-idle" >&2 ;;
+  # tool SERVERS CLASS ARGUMENT...
+  tool) exec java "$tools.$3" "${servers[@]}" "${@:4}" ;;
 esac

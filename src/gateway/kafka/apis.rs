@@ -69,6 +69,7 @@ apis! {
         23 OffsetForLeaderEpochRequest 2 4 as ListOffsets,
         32 DescribeConfigsRequest 1 4 as Metadata,
         33 AlterConfigsRequest 0 2 as AlterTopic,
+        34 AlterReplicaLogDirsRequest 1 2 as ClusterStatus,
         35 DescribeLogDirsRequest 1 4 as ClusterStatus,
         37 CreatePartitionsRequest 0 3 as AlterTopic,
         42 DeleteGroupsRequest 0 2 as DeleteGroup,

@@ -104,6 +104,7 @@ response_errors! {
     OffsetForLeaderEpochResponse [topics partitions],
     DescribeConfigsResponse [results],
     AlterConfigsResponse [responses],
+    AlterReplicaLogDirsResponse [results partitions],
     DescribeLogDirsResponse [] | [results],
     CreatePartitionsResponse [results],
     DeleteGroupsResponse [results],

@@ -1,4 +1,5 @@
 """Columns of the matrix: the features that are tested with every client."""
+import json
 import threading
 import time
 
@@ -94,6 +95,32 @@ def admin(cluster, client):
 
     wait_until("the changed topics", lambda: partitions() == [2, 2, 0])
     assert cluster.group(f"{name}-idle").state.name == "DEAD", "the consumer group was not deleted"
+
+
+def reassignment(cluster, tools):
+    """Kafka's tools move a topic under a throttle, clear the throttle, elect leaders and describe the controller."""
+    def tool(*args):
+        with tools.run("tool", *args) as program:
+            return program.finish()
+
+    name = "reassigned"
+    cluster.highwater("topic", "create", name, "--partitions", str(PARTITIONS), "--replication-factor", "1")
+    sent = produce_to_all_partitions(cluster, name, name)
+    plan = tools.logs / "reassignment.json"
+    partitions = [dict(topic=name, partition=n, replicas=[3, 1, 2]) for n in range(PARTITIONS)]
+    plan.write_text(json.dumps({"partitions": partitions}))
+    reassign = "reassign.ReassignPartitionsCommand", "--reassignment-json-file", plan
+
+    tool(*reassign, "--execute", "--throttle", "1000000")
+    cluster.highwater("cluster", "moves", "--wait")
+    printed = tool(*reassign, "--verify")
+    assert printed.count("is completed") == PARTITIONS and "Clearing broker-level throttles" in printed, printed
+    assert_same_records(cluster.read(name), sent)
+
+    tool("LeaderElectionCommand", "--election-type", "preferred", "--topic", name, "--partition", "0")
+    wait_until("the preferred leader", lambda: cluster.leader(name) == 3)
+    printed = tool("MetadataQuorumCommand", "describe", "--status")
+    assert printed.count('"id"') == 3, printed
 
 
 class Load:

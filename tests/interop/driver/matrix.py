@@ -77,7 +77,8 @@ def run(work, cluster, names):
     run_concurrently(((client.name, codec), features.writes, cluster, client, codec) for codec in features.CODECS for client in clients)
     stage("groups and admin")
     run_concurrently(((client.name, step.__name__), step, cluster, client) for step in GROUPS_AND_ADMIN for client in clients)
-    run_concurrently((("broker", step.__name__), step, cluster) for step in protocol.WITHOUT_FAULTS)
+    with_tools = [(("broker", "reassignment"), features.reassignment, cluster, it) for it in clients if it.name == "kafka-tools"]
+    run_concurrently(with_tools + [(("broker", step.__name__), step, cluster) for step in protocol.WITHOUT_FAULTS])
     stage("kills")
     kills(cluster, clients)
     for step in protocol.WITH_RESTARTS:

@@ -76,7 +76,7 @@ async fn kafka_request_of_an_unknown_kind_or_version_or_with_too_long_a_list_clo
             ("10,001 partitions", produce([5_000, 5_001]), false),
             ("Metadata", header(3, 1), true),
             ("Metadata of a future version", header(3, 99), false),
-            ("AlterReplicaLogDirs", header(34, 1), false),
+            ("UnregisterBroker", header(64, 0), false),
         ] {
             let mut client = KafkaClient::new(&node);
             client.send_frame(&frame).await;

@@ -3,6 +3,7 @@
 
 use super::{codes::*, fixture::*};
 use crate::{
+    batch::Builder,
     gateway::kafka::wire::{self, message},
     types::NodeId,
 };
@@ -100,8 +101,11 @@ impl Fixture {
     /// Returns the replicas, and that node.
     async fn prepare_slow_move(&self) -> ([i32; 3], i32) {
         let mut leader = self.connect_to(self.leader(ORDERS_0).await);
+        let mut builder = Builder::default();
+        builder.push(1_000, None, Some(&[b'x'; 10_000]), &[]).unwrap();
+        let batch = builder.build().unwrap().into_bytes();
         for _ in 0..100 {
-            assert_eq!(leader.produce(&[(ORDERS_0, records(&"x".repeat(1_000)))]).await[0].0, 0);
+            assert_eq!(leader.produce(&[(ORDERS_0, batch.clone())]).await[0].0, 0);
         }
 
         let [replicas, ..] = leader.replicas(ORDERS_0).await;
@@ -123,14 +127,14 @@ fn kafka_reassignment_obeys_the_throttle_shows_in_metadata_and_sends_clients_to_
                 assert_eq!(kafka.reassign(false, &[(ORDERS_0, Some(&[new, c, b]))]).await, [0]);
             }
 
-            sleep_ms(10_000).await;
+            sleep_ms(4_000).await;
             let listed = [format!("orders/0 {:?} +[{new}] -[{a}]", [new, c, b, a])];
             assert_eq!([kafka.moves(None).await, kafka.moves(Some(ORDERS_0)).await], [listed.clone(), listed]);
             assert!(kafka.moves(Some(ORDERS_1)).await.is_empty());
             assert_eq!(kafka.replicas(ORDERS_0).await, [vec![new, c, b, a], vec![c, b, a], vec![]]);
 
             let mut old = fixture.connect_to(node(a));
-            let mut parked = old.fetch_request(12, &[(ORDERS_0, 100_000)]);
+            let mut parked = old.fetch_request(12, &[(ORDERS_0, 100)]);
             (parked.min_bytes, parked.max_wait_ms) = (1, 120_000);
             let finish = async {
                 assert_eq!(fixture.connect_to(node(new)).alter_broker(node(new), RECEIVE_RATE, None).await, 0);
@@ -147,7 +151,7 @@ fn kafka_reassignment_obeys_the_throttle_shows_in_metadata_and_sends_clients_to_
                 crate::types::TopicPartition { topic: old.broker.topic_id("orders").unwrap(), partition: 0 };
             let leader = fixture.leader(ORDERS_0).await;
             assert_eq!(old.broker.health().leader_hint(partition).node, Some(leader), "the old node names the leader");
-            assert_eq!(fixture.connect_to(leader).produce(&[(ORDERS_0, records("y"))]).await, [(0, 100_000)]);
+            assert_eq!(fixture.connect_to(leader).produce(&[(ORDERS_0, records("y"))]).await, [(0, 100)]);
         },
     );
 }
@@ -223,6 +227,22 @@ fn kafka_broker_accepts_only_the_throttles_that_it_applies() {
         }
         assert_eq!(fixture.connect_as(None).alter_broker(node(1), SEND_RATE, None).await, CLUSTER_AUTHORIZATION_FAILED);
         assert_eq!(kafka.broker.move_rates(), (Some(1_000), Some(2_000)));
+    });
+}
+
+#[test]
+fn kafka_replica_can_be_assigned_only_to_the_data_directory_of_its_node() {
+    use wire::alter_replica_log_dirs_request::*;
+    on_one_node(async |fixture| {
+        let mut kafka = fixture.connect();
+        for (path, codes) in
+            [(kafka.broker.data_dir(), [0, REPLICA_NOT_AVAILABLE]), ("/other".into(), [LOG_DIR_NOT_FOUND; 2])]
+        {
+            let topics = vec![message!(AlterReplicaLogDirTopic { name: "orders".into(), partitions: vec![1, 2] })];
+            let dirs = vec![message!(AlterReplicaLogDir { path: path.into(), topics })];
+            let response = kafka.request(2, message!(AlterReplicaLogDirsRequest { dirs })).await;
+            assert!(response.results[0].partitions.iter().map(|it| it.error_code).eq(codes));
+        }
     });
 }
 

@@ -94,6 +94,12 @@ impl ConnectionPool {
         Self { dialer, host, client_name, dial_timeout, counters, peers, cluster_id, closed }
     }
 
+    /// Returns the id of the cluster, once a node has reported it.
+    #[cfg(feature = "cli")]
+    pub(super) fn cluster_id(&self) -> Option<u64> {
+        self.cluster_id.get().copied()
+    }
+
     /// Connects to an address whose node is not known yet.
     pub(super) async fn bootstrap(&self, address: &str) -> Result<Arc<NodeConnection>, RequestError> {
         let connection = self.dial(None, address).await?;

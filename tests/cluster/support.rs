@@ -326,7 +326,7 @@ impl Cluster {
     /// Builds a CLI command for this cluster.
     pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(BINARY);
-        command.current_dir(self.dir.path()).env("HIGHWATER_CLUSTER", "node-1.toml").args(args);
+        crate::environment::isolate(&mut command, self.dir.path()).env("HIGHWATER_CLUSTER", "node-1.toml").args(args);
         command
     }
 

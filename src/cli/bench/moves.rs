@@ -113,6 +113,7 @@ impl Benchmark<'_> {
         }
 
         self.context.print_hint(|| "measuring the disk, then moving without a throttle".to_owned());
+        #[allow(clippy::disallowed_methods, reason = "benchmarks never run in virtual time")]
         let probe = tokio::task::spawn_blocking(move || probe::measure_write_rate(&probe_directory, megabytes));
         let baseline = probe.await??;
         let rate = Comparison {

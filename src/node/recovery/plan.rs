@@ -84,11 +84,11 @@ impl LostGroup<'_> {
 }
 
 /// Returns the intact replicas of a Raft group that have entries, on the nodes that `accepts`; the best one first.
-pub(super) fn survivors<'a>(
-    reports: &'a [NodeReport],
+pub(super) fn survivors(
+    reports: &[NodeReport],
     group: GroupId,
     accepts: impl Fn(&NodeReport) -> bool,
-) -> Vec<(NodeId, &'a ReplicaReport)> {
+) -> Vec<(NodeId, &ReplicaReport)> {
     let mut found = Vec::new();
     for report in reports.iter().filter(|report| accepts(report)) {
         let replica = report.replica_of(group).filter(|replica| replica.intact && replica.last.is_some());

@@ -80,7 +80,7 @@ async fn uninvolved_node_reports_the_progress_of_a_move_and_lifting_its_throttle
         tokio::time::sleep(secs(10)).await;
 
         let Progress { copied, total } = progress_at(world.node(2)).await;
-        assert!(total >= TOTAL_BYTES - PARTITION_BYTES && total < TOTAL_BYTES + PARTITION_BYTES, "{total}");
+        assert!((TOTAL_BYTES - PARTITION_BYTES..TOTAL_BYTES + PARTITION_BYTES).contains(&total), "{total}");
         assert!(copied < 2 * PARTITION_BYTES, "{copied}");
 
         reassign(&world, &groups, &[2], 0).await;

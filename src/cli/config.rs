@@ -5,6 +5,7 @@ mod node;
 pub(super) use crate::config::{decode_text, describe_lookalike};
 
 use super::{
+    UsageError,
     find::{ClusterFile, ClusterNode},
     output::OutputFormat,
 };
@@ -128,7 +129,7 @@ pub(super) fn run(output: OutputFormat, command: Command) -> anyhow::Result<Exit
 fn check(output: OutputFormat, files: &[PathBuf], shows_effective: bool) -> anyhow::Result<ExitCode> {
     let variables = Variables::from_environment();
     if files.is_empty() && variables.is_empty() {
-        bail!("nothing to check; specify a config file, or set HIGHWATER__SECTION__KEY variables");
+        bail!(UsageError("nothing to check; specify a config file, or set HIGHWATER__SECTION__KEY variables"));
     }
 
     let mut valid = Vec::new();
@@ -154,12 +155,12 @@ fn check(output: OutputFormat, files: &[PathBuf], shows_effective: bool) -> anyh
 
     match output {
         OutputFormat::Json => output.print_value(&results, String::new)?,
-        OutputFormat::Table => results.iter().try_for_each(print_result)?,
+        OutputFormat::Table => results.iter().try_for_each(print_check)?,
     }
     Ok(if results.iter().all(|result| result.problems.is_empty()) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn print_result(result: &CheckResult) -> anyhow::Result<()> {
+fn print_check(result: &CheckResult) -> anyhow::Result<()> {
     let CheckResult { file, node, cluster, problems, warnings, variables, effective } = result;
     let file = file.display();
     if let (Some(node), Some(cluster), true) = (node, cluster, problems.is_empty()) {
@@ -172,8 +173,8 @@ fn print_result(result: &CheckResult) -> anyhow::Result<()> {
 
         // With the summary as a comment, the output is itself a config file.
         let prefix = if effective.is_some() { "# " } else { "" };
-        lines.try_for_each(|line| super::output::print_line(format!("{prefix}{line}")))?;
-        effective.iter().try_for_each(|config| super::output::print_line(config.to_toml().trim_end()))?;
+        lines.try_for_each(|line| super::output::print_result(format!("{prefix}{line}")))?;
+        effective.iter().try_for_each(|config| super::output::print_result(config.to_toml().trim_end()))?;
     }
 
     problems.iter().for_each(super::output::eprint_line);
@@ -190,7 +191,7 @@ pub(super) fn load(path: &Path) -> anyhow::Result<Config> {
 pub(super) fn load_with_environment(path: Option<&Path>) -> anyhow::Result<Config> {
     let variables = Variables::from_environment();
     if path.is_none() && variables.is_empty() {
-        bail!("no config; specify --config FILE, or set HIGHWATER__SECTION__KEY variables");
+        bail!(UsageError("no config; specify --config FILE, or set HIGHWATER__SECTION__KEY variables"));
     }
     Ok(Config::load_with_variables(path, &variables)?)
 }

@@ -469,7 +469,7 @@ fn print_banner(args: &Args, cluster: &ClusterFile, elapsed: Duration) -> anyhow
     // Comma-separated, as Kafka's `bootstrap.servers` takes it.
     let kafka = if kafka.is_empty() { String::new() } else { format!("\nkafka {}", kafka.join(",")) };
 
-    let flag = if args.data_dir == Path::new("highwater-dev") {
+    let flag = if args.data_dir == Path::new("highwater-dev") && !super::target::is_selected_by_environment() {
         String::new()
     } else {
         format!(" --cluster {}", output::shell_quote(&args.data_dir.join("dev.toml").display().to_string()))

@@ -99,7 +99,7 @@ pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<E
         // Remedies are too long for a column.
         let remedy = |finding: &Finding| Some(format!("\n{}: {}", finding.check, finding.remedy.as_ref()?));
         let remedies: String = findings.iter().filter_map(remedy).collect();
-        output::print_line(if remedies.is_empty() { "\nAll checks passed." } else { remedies.as_str() })?;
+        output::print_result(if remedies.is_empty() { "\nAll checks passed." } else { remedies.as_str() })?;
     }
 
     let has_failed = findings.iter().any(|finding| finding.status == Status::Failed);

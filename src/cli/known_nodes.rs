@@ -1,11 +1,13 @@
 //! The nodes that a command last found through a node's config file, cached in `~/.cache/highwater`. They keep the file
-//! usable after the nodes that it names have left the cluster.
+//! usable after the nodes that it names have left the cluster. Failures to use the cache are ignored.
 //!
-//! The cache holds only addresses: each node is still verified with the file's CA. Failures to use it are ignored.
+//! **Invariant:** a cached address is used only for the cluster that reported it. The CA does not show that, since
+//! clusters may share one.
 
-use super::find::ClusterFile;
-use crate::client::Client;
+use super::{find::ClusterFile, waiting};
+use crate::client::{Client, ConnectError};
 use ring::digest::{SHA256, digest};
+use rustls::ClientConfig;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -15,33 +17,60 @@ use std::{
 /// Longest delay of a command for the list of nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The cached nodes of one config file.
-pub(super) struct KnownNodes {
+/// Connects to a node that `cluster` names, or that an earlier command has found through it.
+pub(super) async fn connect(cluster: &ClusterFile, tls: ClientConfig) -> Result<Client, ConnectError> {
+    let Some(known) = KnownNodes::read(cluster) else { return connect_to(cluster.addresses(), tls).await };
+
+    let mut client = connect_to(known.addresses(), tls.clone()).await?;
+    if !known.admits(client.cluster_id()) {
+        client.disconnect().await;
+        client = connect_to(cluster.addresses(), tls).await?;
+    }
+    known.update(&client).await;
+    Ok(client)
+}
+
+async fn connect_to(addresses: Vec<String>, tls: ClientConfig) -> Result<Client, ConnectError> {
+    let notice = || Some(format!("connecting to {}", addresses.join(" or ")));
+    waiting::with_wait_notice(notice, Client::connect(addresses.clone(), tls)).await
+}
+
+/// The cached nodes of one config file. The cache file has a line with their cluster's id, then one for each address.
+struct KnownNodes {
     path: PathBuf,
     configured: Vec<String>,
+    cluster_id: Option<u64>,
     cached: Vec<String>,
 }
 
 impl KnownNodes {
     /// Reads the cache of a node's config file. `None` for other ways to name a cluster, and without a home directory.
-    pub(super) fn read(cluster: &ClusterFile) -> Option<Self> {
+    fn read(cluster: &ClusterFile) -> Option<Self> {
         let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
         let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
         Self::read_in(&cache.join("highwater"), cluster)
     }
 
     fn read_in(directory: &Path, cluster: &ClusterFile) -> Option<Self> {
-        let own = cluster.nodes.first().filter(|_| !cluster.from_dev)?;
-        let key = digest(&SHA256, &[fs::read(&cluster.ca).ok()?, own.native.clone().into_bytes()].concat());
+        if cluster.from_dev || cluster.nodes.is_empty() {
+            return None;
+        }
+
+        let configured = cluster.addresses();
+        let described = format!("{} {}", cluster.name, configured.join(" "));
+        let key = digest(&SHA256, &[fs::read(&cluster.ca).ok()?, described.into_bytes()].concat());
         let name: String = key.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
 
         let path = directory.join(format!("nodes-{name}"));
-        let cached = fs::read_to_string(&path).unwrap_or_default().lines().map(str::to_owned).collect();
-        Some(Self { path, configured: cluster.addresses(), cached })
+        let text = fs::read_to_string(&path).unwrap_or_default();
+        let mut lines = text.lines();
+        let cluster_id: Option<u64> = lines.next().and_then(|line| line.parse().ok());
+        let cached = lines.filter(|_| cluster_id.is_some()).map(str::to_owned).collect();
+        Some(Self { path, configured, cluster_id, cached })
     }
 
     /// Returns the addresses to try: the file's own node, the cached nodes, then the file's other seeds.
-    pub(super) fn addresses(&self) -> Vec<String> {
+    fn addresses(&self) -> Vec<String> {
         let mut addresses = Vec::new();
         for address in self.configured.iter().take(1).chain(&self.cached).chain(&self.configured) {
             if !addresses.contains(address) {
@@ -51,25 +80,32 @@ impl KnownNodes {
         addresses
     }
 
+    /// Whether a command may use the cluster that responded at one of the [`addresses`](Self::addresses).
+    fn admits(&self, cluster_id: Option<u64>) -> bool {
+        self.cached.is_empty() || cluster_id == self.cluster_id
+    }
+
     /// Asks the cluster for its nodes, and caches them.
-    pub(super) async fn update(&self, client: &Client) {
+    async fn update(&self, client: &Client) {
         if let Ok(Ok(current)) = tokio::time::timeout(REQUEST_TIMEOUT, client.node_addresses()).await
-            && let Err(error) = self.store(&current)
+            && let Some(cluster_id) = client.cluster_id()
+            && let Err(error) = self.store(cluster_id, &current)
         {
             tracing::debug!(path = %self.path.display(), %error, "failed to cache the cluster's nodes");
         }
     }
 
     /// Writes nothing as long as the config file alone leads to all nodes.
-    fn store(&self, current: &[String]) -> std::io::Result<()> {
+    fn store(&self, cluster_id: u64, current: &[String]) -> std::io::Result<()> {
         let is_needed = !self.cached.is_empty() || current.iter().any(|address| !self.configured.contains(address));
-        if !is_needed || current.is_empty() || current == self.cached {
+        let is_unchanged = self.cluster_id == Some(cluster_id) && current == self.cached;
+        if !is_needed || current.is_empty() || is_unchanged {
             return Ok(());
         }
 
         self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
         let temporary = self.path.with_extension(std::process::id().to_string());
-        fs::write(&temporary, current.join("\n") + "\n")?;
+        fs::write(&temporary, format!("{cluster_id}\n{}\n", current.join("\n")))?;
         fs::rename(temporary, &self.path)
     }
 }
@@ -80,7 +116,7 @@ mod tests {
     use crate::cli::config;
 
     #[test]
-    fn config_file_leads_to_nodes_that_joined_later_but_not_to_those_of_another_ca() {
+    fn config_file_leads_to_nodes_that_joined_later_but_not_to_those_of_another_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node-1.toml");
         fs::write(&file, config::render_dev_config(&config::build_dev_config(17420, 2, 1).unwrap())).unwrap();
@@ -89,13 +125,20 @@ mod tests {
         let cache = dir.path().join("cache");
         let read = || KnownNodes::read_in(&cache, &cluster).unwrap();
 
-        read().store(&cluster.addresses()).unwrap();
-        assert!(!cache.exists());
+        read().store(1, &cluster.addresses()).unwrap();
+        assert!(!cache.exists() && read().admits(Some(2)));
 
         for joined in ["c:1", "d:1"] {
-            read().store(&[joined.to_owned()]).unwrap();
+            read().store(1, &[joined.to_owned()]).unwrap();
             assert_eq!(read().addresses(), ["127.0.0.1:17420", joined, "127.0.0.1:17430"]);
         }
+
+        assert_eq!([Some(1), Some(2), None].map(|id| read().admits(id)), [true, false, false]);
+        read().store(2, &["d:1".to_owned()]).unwrap();
+        assert!(read().admits(Some(2)), "the cluster was created again at the same addresses");
+
+        let other_seeds = ClusterFile { fallback_addresses: Vec::new(), ..cluster.clone() };
+        assert_eq!(KnownNodes::read_in(&cache, &other_seeds).unwrap().addresses(), other_seeds.addresses());
 
         fs::write(&cluster.ca, "another CA").unwrap();
         assert_eq!(read().addresses(), cluster.addresses());

@@ -48,7 +48,6 @@ use crate::{
     tls::{self, Identity, Roots},
 };
 use clap::{Parser, Subcommand};
-use known_nodes::KnownNodes;
 use output::OutputFormat;
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 use target::ServerOptions;
@@ -168,14 +167,7 @@ impl CommandContext {
         let identity = self.load_identity()?;
         let tls = tls::client_config(&roots, identity.as_ref()).map_err(error_with_advice)?;
 
-        let known_nodes = KnownNodes::read(&cluster);
-        let addresses = known_nodes.as_ref().map_or_else(|| cluster.addresses(), KnownNodes::addresses);
-
-        let notice = || Some(format!("connecting to {}", addresses.join(" or ")));
-        let client = waiting::with_wait_notice(notice, Client::connect(addresses.clone(), tls)).await;
-        if let (Ok(client), Some(known_nodes)) = (&client, known_nodes) {
-            known_nodes.update(client).await;
-        }
+        let client = known_nodes::connect(&cluster, tls).await;
         client.map_err(|error| match cluster.is_stopped() {
             true => anyhow::anyhow!("{error} (this `highwater dev` cluster is stopped; restart it, its data is kept)"),
             false => anyhow::anyhow!("{error} ({})", error.advice()),
@@ -246,9 +238,18 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
         Err(error) => {
             output::eprint_line(format!("error: {error:#}"));
-            ExitCode::FAILURE
+            exit_code_for(&error)
         }
     }
+}
+
+/// A usage error that the parser cannot detect, because it depends on the environment.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct UsageError(&'static str);
+
+fn exit_code_for(error: &anyhow::Error) -> ExitCode {
+    ExitCode::from(if error.is::<UsageError>() { 2 } else { 1 })
 }
 
 /// Parses an argument of the form `NAME=VALUE`.

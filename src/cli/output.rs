@@ -1,6 +1,8 @@
-//! Output of the same rows as tables for people or JSON for machines. A closed pipe (`| head`) is an error here, which
-//! `main` treats as a normal end; `println!` would panic. Messages other than results go to stderr, whether or not it
-//! is read. Everything that is printed here is escaped, so that users' text cannot control a terminal.
+//! Output of the same rows as tables for people or JSON for machines. A closed pipe (`| head`) ends a stream of lines
+//! with an error, which `main` treats as a normal end. A single result ignores it, so that the command finishes its
+//! work and keeps its exit code. Messages other than results go to stderr, whether or not it is read.
+//!
+//! Everything that is printed here is escaped, so that users' text cannot control a terminal.
 
 use serde::Serialize;
 use std::{
@@ -38,15 +40,15 @@ impl OutputFormat {
                 eprint_line(empty_notice);
                 Ok(())
             }
-            Self::Table => print_line(format_table(R::COLUMNS, rows.iter().map(Row::cells))),
+            Self::Table => print_result(format_table(R::COLUMNS, rows.iter().map(Row::cells))),
         }
     }
 
     /// Prints one result: `value` as JSON, or the string that `text` returns for table output.
     pub(crate) fn print_value(self, value: &impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
         match self {
-            Self::Json => print_line(serde_json::to_string_pretty(value)?),
-            Self::Table => print_line(escape_for_terminal(text().as_bytes())),
+            Self::Json => print_result(serde_json::to_string_pretty(value)?),
+            Self::Table => print_result(escape_for_terminal(text().as_bytes())),
         }
     }
 }
@@ -64,6 +66,11 @@ pub(super) fn eprint_json(line: String) {
 /// Prints text or JSON to stdout. Characters that control a terminal are escaped as in JSON, which keeps its meaning.
 pub(crate) fn print_line(line: impl Display) -> anyhow::Result<()> {
     Ok(writeln!(std::io::stdout(), "{}", escape_as_in_json(line.to_string()))?)
+}
+
+/// Like [`print_line`], but a closed pipe is not an error.
+pub(crate) fn print_result(text: impl Display) -> anyhow::Result<()> {
+    print_line(text).or_else(|error| if super::is_broken_pipe(&error) { Ok(()) } else { Err(error) })
 }
 
 fn escape_as_in_json(text: String) -> String {

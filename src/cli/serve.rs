@@ -70,7 +70,7 @@ pub(super) fn run(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode>
     }));
     Ok(run_node(args, format).unwrap_or_else(|error| {
         log_error(format!("{error:#}"));
-        ExitCode::FAILURE
+        super::exit_code_for(&error)
     }))
 }
 

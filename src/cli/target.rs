@@ -16,6 +16,12 @@ use std::{
 const SERVER_VARIABLE: &str = "HIGHWATER_SERVER";
 const CA_VARIABLE: &str = "HIGHWATER_CA";
 
+/// Whether a variable keeps commands without `--cluster` from using the cluster of `highwater dev`.
+pub(super) fn is_selected_by_environment() -> bool {
+    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    ["HIGHWATER_CLUSTER", SERVER_VARIABLE, CA_VARIABLE].into_iter().any(is_set)
+}
+
 /// The options that name nodes directly.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub(super) struct ServerOptions {

@@ -4,6 +4,11 @@ use super::{Client, RequestError, pool::unexpected_response};
 use crate::api::{Clocks, Message, Metadata, ReadClocks};
 
 impl Client {
+    /// Returns the id of the cluster; `None` while only nodes that do not know it yet have responded.
+    pub(crate) fn cluster_id(&self) -> Option<u64> {
+        self.inner.cluster.pool.cluster_id()
+    }
+
     /// Returns the addresses of the nodes' native listeners.
     pub(crate) async fn node_addresses(&self) -> Result<Vec<String>, RequestError> {
         let request = Metadata { topics: Some(Vec::new()), ..Metadata::default() };

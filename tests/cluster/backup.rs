@@ -38,3 +38,21 @@ fn cli_restores_a_deleted_topic_and_its_definition_and_rejects_a_truncated_backu
     assert_eq!(cluster.run(&["cluster", "apply", "topics.toml"]), "");
     assert_eq!(cluster.run(&["cluster", "export"]), exported);
 }
+
+#[test]
+fn cli_finishes_its_work_and_keeps_its_exit_code_if_stdout_is_closed() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
+    fs::write(cluster.dir.path().join("topics.toml"), "[topics.orders]").unwrap();
+
+    for (line, code) in [
+        ("cluster apply topics.toml", 0),
+        ("topic describe orders", 0),
+        ("cluster safe-to-stop 1", 1),
+        ("config check node-1.toml missing.toml", 1),
+    ] {
+        let (_, closed) = std::io::pipe().unwrap();
+        let output = cluster.command(&line.split(' ').collect::<Vec<_>>()).stdout(closed).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+    }
+}

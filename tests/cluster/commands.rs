@@ -1,6 +1,9 @@
 //! The command line: rejected input, exit behaviour, and reports of partial progress.
 
-use crate::support::{self, BINARY, ChildGuard, Cluster, topic};
+use crate::{
+    environment::isolate,
+    support::{self, BINARY, ChildGuard, Cluster, topic},
+};
 use highwater::types::Position;
 use rustix::process::Signal;
 use std::{
@@ -287,7 +290,7 @@ fn cli_produce_and_consume_commands_show_a_progress_bar_on_a_terminal() {
     let on_terminal = |args: &str| {
         let mut command = Command::new("script");
         command.args(["-qec", &format!("'{BINARY}' {args}"), "/dev/null"]);
-        command.current_dir(cluster.dir.path()).env("HIGHWATER_CLUSTER", "node-1.toml").env("TERM", "xterm");
+        isolate(&mut command, cluster.dir.path()).env("HIGHWATER_CLUSTER", "node-1.toml").env("TERM", "xterm");
         let output = command.stdin(Stdio::null()).output().unwrap();
         let shown = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success(), "{}: {shown:?}", output.status);
@@ -362,7 +365,7 @@ fn cli_takes_its_cluster_config_path_from_the_flag_then_the_environment_then_the
         (None, None, "highwater-dev/dev.toml"),
     ] {
         let mut command = Command::new(BINARY);
-        command.current_dir(dir.path()).env_remove("HIGHWATER_CLUSTER").stdin(Stdio::null());
+        isolate(&mut command, dir.path()).stdin(Stdio::null());
         command.envs(variable.map(|file| ("HIGHWATER_CLUSTER", file)));
         command.args(["cluster", "status"]).args(option.into_iter().flat_map(|file| ["--cluster", file]));
         let stderr = String::from_utf8(command.output().unwrap().stderr).unwrap();
@@ -403,6 +406,14 @@ fn dev_cluster_leaves_a_killed_node_down_when_restarts_are_disabled() {
 
     dev.signal(Signal::INT);
     assert!(dev.wait_for_exit("dev stops").success());
+}
+
+#[test]
+fn cli_treats_a_missing_config_as_a_usage_error() {
+    for line in ["serve", "serve -o json", "config check", "doctor"] {
+        let output = Command::new(BINARY).args(line.split(' ')).env_clear().output().unwrap();
+        assert_eq!(output.status.code(), Some(2), "{line}: {output:?}");
+    }
 }
 
 #[test]

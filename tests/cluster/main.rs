@@ -24,6 +24,7 @@ mod deployment;
 mod disk_failure;
 mod embedded;
 mod end_to_end;
+mod environment;
 mod filters;
 mod gap;
 mod group_reset;

@@ -2,10 +2,13 @@
 //! change that they must not ignore raises [`FORMAT_VERSION`].
 
 use super::{BackupSummary, TopicSummary};
-use crate::types::{GroupName, Position, QUEUE_SETTING, QueueConfig, QueueMode, TopicName};
+use crate::{
+    limits,
+    types::{GroupName, Position, QUEUE_SETTING, QueueConfig, QueueMode, TopicName},
+};
 use ring::digest::{Digest, SHA256};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const FORMAT_VERSION: u64 = 1;
 pub(super) const MANIFEST_FILE: &str = "manifest.json";
@@ -70,21 +73,28 @@ impl Manifest {
     /// Checks the rules that a restore relies on. The error describes the first violation.
     pub(super) fn validate(&self) -> Result<(), String> {
         let main = self.topics.first().ok_or("lists no topic")?;
+        let mut names = BTreeSet::new();
         for topic in &self.topics {
             let count = topic.partitions.len();
             let is_valid_partition = |it: &SavedPartition| {
                 it.first_offset <= it.log_start && it.log_start <= it.end && i64::try_from(it.end).is_ok()
             };
-            let is_valid_offset =
-                |it: &SavedOffset| topic.partitions.get(it.partition as usize).is_some_and(|at| it.offset <= at.end);
+            let is_valid_offset = |it: &SavedOffset| {
+                topic.partitions.get(it.partition as usize).is_some_and(|at| it.offset <= at.end)
+                    && it.metadata.len() <= limits::COMMIT_METADATA_BYTES_MAX as usize
+            };
             let is_valid_group =
                 |it: &SavedGroup| it.start.parse::<Position>().is_ok() && it.offsets.iter().all(is_valid_offset);
             let is_valid_queue = |it: &SavedQueue| {
                 it.settled.len() == count && topic.settings.contains_key(&format!("{QUEUE_SETTING}{}", it.name))
             };
 
+            // A restore would leave out a queue whose definition it cannot read.
+            let queue_settings = topic.settings.keys().filter(|name| name.starts_with(QUEUE_SETTING)).count();
+
             let checks = [
-                ("name", topic.name.as_str().starts_with(main.name.as_str())),
+                ("name", topic.name.as_str().starts_with(main.name.as_str()) && names.insert(&topic.name)),
+                ("settings", topic.queue_configs().len() == queue_settings),
                 ("partitions", count > 0 && topic.partitions.iter().all(is_valid_partition)),
                 ("groups", topic.groups.iter().all(is_valid_group)),
                 ("queues", topic.queues.iter().all(is_valid_queue)),

@@ -117,6 +117,8 @@ impl Admin {
 
         let topics = topics.into_iter().map(|topic| topic.saved).collect();
         let manifest = Manifest { version: FORMAT_VERSION, created_ms, topics };
+        // A backup that a restore would reject must not succeed.
+        manifest.validate().map_err(|problem| BackupError::damaged(&directory.join(MANIFEST_FILE), problem))?;
         let mut json = serde_json::to_vec_pretty(&manifest).expect("encoding a manifest to memory cannot fail");
         json.push(b'\n');
         let checksum = checksum_of(&json);

@@ -32,8 +32,8 @@ impl Terminal {
         let script = &script.lines().map(retry_cluster_status).collect::<Vec<_>>().join("\n");
         let path = format!("{}:{}", self.path("bin").display(), std::env::var("PATH").unwrap());
         let mut command = Command::new("bash");
-        command.args(["-e", "-o", "pipefail", "-c", script]).current_dir(self.dir.path()).stdin(Stdio::null());
-        command.env("PATH", path).env("HOME", self.dir.path()).env_remove("HIGHWATER_CLUSTER");
+        command.args(["-e", "-o", "pipefail", "-c", script]).stdin(Stdio::null());
+        crate::environment::isolate(&mut command, self.dir.path()).env("PATH", path).env("HOME", self.dir.path());
         command
     }
 

@@ -123,7 +123,14 @@ async fn changed_truncated_extended_or_missing_file_is_rejected_by_name() {
 #[tokio::test]
 async fn backup_that_contradicts_itself_is_rejected_despite_matching_checksums() {
     let manifest = fs::read_to_string(golden().join(MANIFEST)).unwrap();
+    let long_metadata = format!(r#""metadata": "{}"#, "x".repeat(5_000));
+    let mut repeated: serde_json::Value = serde_json::from_str(&manifest).unwrap();
+    repeated["topics"] = serde_json::json!([repeated["topics"][0], repeated["topics"][0]]);
+    let repeated = repeated.to_string();
     for (old, new, expected) in [
+        (manifest.as_str(), repeated.as_str(), r#"invalid field "name""#),
+        (r#""metadata": ""#, long_metadata.as_str(), r#"invalid field "groups""#),
+        ("attempts=3", "attempts=3 colour=red", r#"invalid field "settings""#),
         (r#""version": 1"#, r#""version": 2"#, "manifest.json has format version 2"),
         (r#""version": 1"#, r#""version": 1, "later": []"#, "accepted"),
         (r#""end": 6"#, r#""end": 7"#, "partition0.batches ends at offset 6 instead of 7"),

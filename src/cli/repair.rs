@@ -4,7 +4,10 @@ use super::{
     CommandContext, error_with_advice,
     output::{self, Row},
 };
-use crate::client::{Admin, GroupRepair, RepairOutcome, RepairPlan, WithoutSurvivor};
+use crate::{
+    client::{Admin, GroupRepair, RepairOutcome, RepairPlan, WithoutSurvivor},
+    types::NodeId,
+};
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -174,11 +177,19 @@ impl Report {
             end: it.end,
             moved_back: it.moved_back,
         });
+
+        let raft_groups: Vec<_> = plan.groups.iter().map(group_row).collect();
+        let hosts = |node: u32, restarted: bool| {
+            raft_groups.iter().any(|it| it.restarted == restarted && it.nodes.contains(&node))
+        };
+        // A node that hosts only skipped groups keeps its data, and has the only copy of theirs.
+        let is_given_up = |node: &&NodeId| !confirmed || hosts(node.0, true) || !hosts(node.0, false);
+        let lost_nodes = plan.lost_nodes.iter().filter(is_given_up).map(|node| node.0).collect();
         Self {
             plan: (!plan.groups.is_empty()).then(|| format!("{:08x}", plan.id)),
             confirmed,
-            raft_groups: plan.groups.iter().map(group_row).collect(),
-            lost_nodes: plan.lost_nodes.iter().map(|node| node.0).collect(),
+            raft_groups,
+            lost_nodes,
             orphans: plan.orphans.iter().map(|(node, group)| OrphanRow { node: node.0, group: *group }).collect(),
             offsets_beyond_end: offsets.collect(),
             all_offsets_checked: outcome.map(|outcome| outcome.all_offsets_checked),
@@ -242,5 +253,28 @@ impl Report {
             hints.push("not all committed offsets could be checked; see `highwater group describe GROUP`".into());
         }
         hints
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::Survivor;
+
+    #[test]
+    fn confirmed_repair_does_not_give_up_a_node_that_hosts_only_skipped_groups() {
+        let survivor = Survivor { node: NodeId(1), voter: true, term: 1, last_index: 1, end_offset: None };
+        let group = |nodes: &[u32], survivors| GroupRepair {
+            nodes: nodes.iter().copied().map(NodeId).collect(),
+            survivors,
+            ..GroupRepair::default()
+        };
+        let groups = vec![group(&[1, 2, 3], vec![survivor]), group(&[3, 4], Vec::new())];
+        let plan = RepairPlan { groups, lost_nodes: [2, 3, 4].map(NodeId).into(), ..RepairPlan::default() };
+
+        let outcome = RepairOutcome::default();
+        assert_eq!(Report::new(&plan, None, false).lost_nodes, [2, 3, 4]);
+        assert_eq!(Report::new(&plan, Some(&outcome), true).lost_nodes, [2, 3, 4]);
+        assert_eq!(Report::new(&plan, Some(&outcome), false).lost_nodes, [2, 3]);
     }
 }

@@ -654,9 +654,23 @@ impl ReplicaManager {
 
 /// Whether an entry of a partition's log appends records.
 fn holds_records(entry: &Payload) -> bool {
-    use partition_machine::{PRODUCE, PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER};
-    let appends =
-        |kind| matches!(kind, PRODUCE | PRODUCE_AFTER_GAP | PRODUCE_ALLOWING_UNKNOWN_PRODUCER | REWRITE_SCHEDULED);
+    use partition_machine::{PRODUCE, PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER, RESTORE_BATCH};
+    let appends = |kind| {
+        [PRODUCE, PRODUCE_AFTER_GAP, PRODUCE_ALLOWING_UNKNOWN_PRODUCER, RESTORE_BATCH, REWRITE_SCHEDULED]
+            .contains(&kind)
+    };
     highwater_raft::machine::decode(entry)
         .is_ok_and(|(_, commands)| commands.iter().any(|command| appends(command.kind)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_replica_rejects_restored_batches_but_accepts_deletions() {
+        let is_rejected = |command| holds_records(&highwater_raft::machine::encode(1, 1, 0, &[command]));
+        assert!(is_rejected(partition_machine::restore_batch(Bytes::from_static(b"batch"))));
+        assert!(!is_rejected(partition_machine::Trim { offset: 1 }.command()));
+    }
 }

@@ -3,14 +3,17 @@
 
 use crate::{
     api::OutOfSyncReplica,
-    controller::{Controller, ReplicaProblem, machine::Placement},
+    controller::{
+        Controller, ReplicaProblem,
+        machine::{GroupPurpose, Placement},
+    },
     limits,
     replica::Leader,
     runtime::{Env, PeerClient, Service},
     types::{NodeId, decode, encode},
 };
 use bytes::Bytes;
-use highwater_raft::GroupId;
+use highwater_raft::{GroupId, group::TERMS_PER_ERA};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -156,7 +159,9 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
 /// Checks a claim to lead a Raft group. A wrong claim would be trusted until this node restarts, and send clients to
 /// the wrong leader.
 fn can_lead(node: NodeId, epoch: u64, placement: Option<&Placement>) -> bool {
-    epoch <= limits::TERM_MAX && placement.is_none_or(|placement| placement.hosted_by(node).is_some())
+    // A node gets no newer metadata until it has rejoined a repaired controller, whose leader it may not know yet.
+    let is_repaired_controller = |it: &Placement| it.purpose == GroupPurpose::Controller && epoch >= TERMS_PER_ERA;
+    epoch <= limits::TERM_MAX && placement.is_none_or(|it| it.hosted_by(node).is_some() || is_repaired_controller(it))
 }
 
 /// Serves [`Service::Gossip`]: records the Raft groups that `from` leads, and returns those that this node leads.
@@ -238,8 +243,7 @@ mod tests {
 
     #[test]
     fn gossip_claiming_leadership_of_raft_group_is_ignored_if_sender_hosts_no_replica_of_it() {
-        let purpose = crate::controller::machine::GroupPurpose::Controller;
-        let placement = Placement::new(purpose, &[]);
+        let placement = Placement::new(GroupPurpose::Controller, &[]);
         assert!(!can_lead(NodeId(2), 7, Some(&placement)));
         assert!(can_lead(NodeId(2), 7, None), "the Raft group may be newer than this node's metadata");
     }

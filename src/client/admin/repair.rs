@@ -2,14 +2,18 @@
 
 use super::{Admin, AdminError, expect_done, unexpected_response_error};
 use crate::{
-    api::{GroupKind, GroupRepair, Message, PlanRepair, Repair, RepairPlan},
+    api::{ErrorCode, GroupKind, GroupRepair, Message, Metadata, PlanRepair, Refused, Repair, RepairPlan},
+    client::RequestError,
     clock,
-    types::{GroupName, Position, TopicName},
+    types::{GroupName, NodeId, Position, TopicName},
 };
+use futures_util::future::join_all;
 use std::time::Duration;
 
 /// Interval at which restarted coordinators are checked for a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time that a node which a plan counts as lost gets to respond to this client.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a repair does with Raft groups of which no replica survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,20 +59,39 @@ impl Admin {
     /// Changes nothing, and works without a controller.
     ///
     /// # Errors
-    /// Returns [`AdminError::Request`] if no node responds, a running node cannot report on its replicas, or no replica
-    /// of the controller survives.
+    /// Returns [`AdminError::Request`] if no node responds, a running node cannot report on its replicas, no replica
+    /// of the controller survives, or this client reaches a node that the plan would give up.
     pub async fn plan_repair(&self) -> Result<RepairPlan, AdminError> {
         // The survey waits for unreachable nodes, so the request must not go to a second node at once.
         let frame = self.client.cluster.call_mutating(PlanRepair {}).await?;
-        match frame.message {
-            Message::RepairPlan(plan) => Ok(plan),
-            _ => Err(unexpected_response_error("PlanRepair", &frame)),
-        }
+        let Message::RepairPlan(plan) = frame.message else {
+            return Err(unexpected_response_error("PlanRepair", &frame));
+        };
+        self.check_nodes_are_down(&plan.lost_nodes).await?;
+        Ok(plan)
+    }
+
+    /// Fails if one of these nodes responds. To a node that is cut off, the healthy majority looks lost.
+    async fn check_nodes_are_down(&self, nodes: &[NodeId]) -> Result<(), RequestError> {
+        let probe = |node: NodeId| async move {
+            let request = Metadata { topics: Some(Vec::new()), ..Metadata::default() };
+            self.client.cluster.call(node, request, PROBE_TIMEOUT).await.is_ok().then_some(node)
+        };
+        let Some(node) = join_all(nodes.iter().copied().map(probe)).await.into_iter().flatten().next() else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "a repair would give up the data of node {node}, which is running but cut off from the node that made \
+             the plan; see `highwater cluster status` and restore the network, or stop the nodes to give up"
+        );
+        Err(RequestError::Refused { refused: Refused::with_error_code(ErrorCode::CHANGE_REFUSED, message) })
     }
 
     /// Carries out a plan: each of its Raft groups continues from its best survivor, and **acknowledged writes that
     /// only other replicas had are lost**. Then moves committed offsets that lie beyond a partition's new end back to
-    /// that end. May be repeated.
+    /// that end. May be repeated after a failure, but not once consumers have resumed: their offsets would be moved
+    /// back again.
     ///
     /// # Errors
     /// Returns [`AdminError::Request`] if no node responds, or with `plan_outdated` if a new plan would differ, for

@@ -82,7 +82,7 @@ async fn serve(node: Startup, inbox: Rc<Mutex<Inbox>>) {
             Err(_) => Bytes::new(),
         });
     };
-    requests.for_each_concurrent(CONCURRENT_REQUESTS_MAX, |request| respond(request)).await;
+    requests.for_each_concurrent(CONCURRENT_REQUESTS_MAX, respond).await;
 }
 
 /// Makes the plan, and carries it out if `confirmation` names it.
@@ -114,13 +114,16 @@ async fn repair(node: &Startup, confirmation: Option<api::Repair>, forwards: u8)
     }
 
     let mut description = plan.describe(&metadata, &reports);
+    let has_empty_groups = description.groups.iter().any(|group| group.survivors.is_empty());
     match confirmation {
         None => survey::add_end_offsets(node, &mut description).await,
         Some(api::Repair { plan: id, allow_empty }) if id == description.id && !description.groups.is_empty() => {
             execute(node, plan.to_command(id, allow_empty)).await?;
         }
-        // A repeated request finds its work done.
-        Some(api::Repair { plan: id, .. }) if survey::latest_metadata(node).await?.recoveries.plan == Some(id) => {}
+        // A repeated request finds its work done, unless it also asks for the groups that the first one skipped.
+        Some(api::Repair { plan: id, allow_empty })
+            if !(allow_empty && has_empty_groups)
+                && survey::latest_metadata(node).await?.recoveries.plan == Some(id) => {}
         Some(api::Repair { plan: id, .. }) => {
             let message = match description.groups.is_empty() {
                 true => "all Raft groups have a reachable majority; there is nothing to repair".into(),

@@ -31,7 +31,6 @@ const FILE_BYTES: usize = 4 << 20;
 pub(in crate::cli) fn run(directory: &Path, size: usize) -> anyhow::Result<DiskLatency> {
     let path = directory.join(".highwater-probe");
     let result = measure_sync_latency(&path, size).with_context(|| format!("failed to write {}", path.display()));
-    let _ = std::fs::remove_file(&path);
     let (p50_ms, p99_ms) = result?;
     Ok(DiskLatency { directory: directory.canonicalize().ok(), p50_ms, p99_ms })
 }
@@ -58,6 +57,8 @@ pub(super) fn measure_write_rate(directory: &Path, megabytes: u64) -> anyhow::Re
 fn measure_sync_latency(path: &Path, size: usize) -> std::io::Result<(f64, f64)> {
     use std::os::unix::fs::FileExt;
     let mut file = std::fs::File::create(path)?;
+    // The file is gone however the process ends.
+    let _ = std::fs::remove_file(path);
     file.write_all(&vec![0; FILE_BYTES.max(size * 2)])?;
     file.sync_all()?;
 

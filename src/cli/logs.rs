@@ -23,15 +23,23 @@ use tracing_subscriber::{
 /// The bytes that a writable pipe takes without blocking: at least 512 by POSIX, a page on Linux.
 const NONBLOCKING_WRITE_BYTES_MAX: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
 
+/// Silences the modules of openraft that log routine events as errors: a heartbeat that ends after its replica was
+/// closed, and a change of members that a change of leader interrupts.
+const ROUTINE_ERRORS_OFF: &str = "openraft::core::heartbeat=off,openraft::raft::api::management=off";
+
 /// Number of log lines that were dropped and whose loss is not reported yet.
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// Starts logging to stderr, filtered by `RUST_LOG`: as text, or as one JSON object per line.
 pub(super) fn init(default_filter: &str, format: OutputFormat) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| without_routine_errors(default_filter));
     let colour = should_use_colour(io::stderr().is_terminal(), std::env::var_os("NO_COLOR"));
     let writer = move || NonBlockingWriter { out: io::stderr().lock(), dropped: &DROPPED_LINES, format };
     let _ = tracing_subscriber::registry().with(formatter(format, colour, writer)).with(filter).try_init();
+}
+
+fn without_routine_errors(filter: &str) -> EnvFilter {
+    EnvFilter::new(format!("{filter},{ROUTINE_ERRORS_OFF}"))
 }
 
 fn formatter<W>(format: OutputFormat, colour: bool, writer: W) -> Box<dyn Layer<Registry> + Send + Sync>
@@ -163,6 +171,16 @@ mod tests {
         assert_eq!(lines[0]["message"], "2 log lines dropped: stderr was not writable");
         assert_eq!(lines[1]["message"], "two\n\"lines\"");
         assert_eq!((&lines[1]["topic"], &lines[1]["partition"]), (&"orders".into(), &3.into()));
+    }
+
+    #[test]
+    fn default_filter_hides_only_the_routine_errors_of_openraft() {
+        let filter = without_routine_errors(crate::cli::LOG_FILTER_DEFAULT);
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(filter), || {
+            assert!(!tracing::enabled!(target: "openraft::core::heartbeat::worker", tracing::Level::ERROR));
+            assert!(!tracing::enabled!(target: "openraft::raft::api::management", tracing::Level::ERROR));
+            assert!(tracing::enabled!(target: "openraft::core::raft_core", tracing::Level::ERROR));
+        });
     }
 
     #[test]

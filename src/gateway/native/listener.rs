@@ -11,7 +11,7 @@ use crate::{
     wire::quic::{self, NetworkPath, QuicConnection, server_config},
 };
 use arc_swap::ArcSwap;
-use highwater_raft::env::RandomConnectionIdGenerator;
+use highwater_raft::{env::RandomConnectionIdGenerator, transport::quic::is_stray_packet};
 use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig, VarInt};
 use rustls::pki_types::CertificateDer;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
@@ -193,6 +193,7 @@ async fn handshake(incoming: Incoming, config: Option<Arc<ServerConfig>>) -> Res
         E::ConnectionClosed(close) if close.error_code == quinn::TransportErrorCode::APPLICATION_ERROR => {
             HandshakeError::Abandoned(error.to_string())
         }
+        _ if is_stray_packet(&error) => HandshakeError::Abandoned(error.to_string()),
         E::TransportError(_) | E::ConnectionClosed(_) | E::VersionMismatch => {
             HandshakeError::Rejected(error.to_string())
         }

@@ -16,7 +16,9 @@ use crate::{
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use highwater_util::Bug;
-use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, rustls::pki_types::CertificateDer};
+use quinn::{
+    Connection, ConnectionError, Endpoint, Incoming, RecvStream, TransportErrorCode, rustls::pki_types::CertificateDer,
+};
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
@@ -66,10 +68,16 @@ impl RejectionLog {
 }
 
 /// Serves one incoming connection. `handshake_guard` counts it as a handshake until the peer is identified.
-async fn serve_connection(shared: Arc<NetworkState>, incoming: Incoming, is_control: bool, handshake_guard: Arc<()>) {
+pub(super) async fn serve_connection(
+    shared: Arc<NetworkState>,
+    incoming: Incoming,
+    is_control: bool,
+    handshake_guard: Arc<()>,
+) {
     let remote = incoming.remote_address();
     let connection = match incoming.accept() {
         Ok(connecting) => timeout(HANDSHAKE_TIMEOUT, connecting).await,
+        Err(error) if is_stray_packet(&error) => return,
         Err(error) => Ok(Err(error)),
     };
     let connection = match connection {
@@ -94,6 +102,13 @@ async fn serve_connection(shared: Arc<NetworkState>, incoming: Incoming, is_cont
             connection.closed().await;
         }
     }
+}
+
+/// Whether [`Incoming::accept`] failed only because the first packet could not be decrypted. This is no attempt to
+/// connect, and has nothing to do with certificates: a late packet of a handshake that has ended looks like this.
+pub fn is_stray_packet(error: &ConnectionError) -> bool {
+    let ConnectionError::TransportError(error) = error else { return false };
+    error.code == TransportErrorCode::PROTOCOL_VIOLATION && error.reason == "authentication failed"
 }
 
 /// Whether the peer abandoned a handshake through no fault of this node, and will dial again.

@@ -483,3 +483,28 @@ async fn quic_transport_does_not_connect_back_to_unconfigured_peer_that_it_rejec
     assert!(reason.contains("older"), "{reason}");
     assert!(!node.network.shared.links.load().contains_key(&NodeId(2)));
 }
+
+#[tokio::test]
+async fn quic_transport_does_not_count_an_undecryptable_first_packet_as_a_rejected_peer() {
+    let ca = TestCa::new();
+    let node = start_node(ca.identity("prod", 1), 1).await;
+    let shared = &node.network.shared;
+    let any_port: SocketAddr = "127.0.0.1:0".parse().unwrap();
+
+    // Captures the first packet of a handshake, and changes its authentication tag.
+    let socket = tokio::net::UdpSocket::bind(any_port).await.unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    node.network.set_peers(vec![Peer { node: NodeId(2), address: address.clone(), control_address: address }]);
+    let mut packet = vec![0; 1 << 16];
+    let length = socket.recv(&mut packet).await.unwrap();
+    packet[length - 1] ^= 1;
+
+    let profile = QuicProfile::new(&shared.options, 0).unwrap();
+    let server = profile.server_config(&shared.credentials(), any_port).unwrap();
+    let listening = Socket::Real(config::bind(any_port).unwrap().0);
+    let endpoint = shared.env.endpoint(profile.endpoint_config().unwrap(), Some(server), listening).unwrap();
+    socket.send_to(&packet[..length], endpoint.local_addr().unwrap()).await.unwrap();
+
+    acceptor::serve_connection(shared.clone(), endpoint.accept().await.unwrap(), false, Arc::new(())).await;
+    assert_eq!(node.network.rejected_connections(), 0);
+}

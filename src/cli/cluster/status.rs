@@ -1,6 +1,7 @@
 //! `highwater cluster status`: shows the state of the nodes and of their replicas.
 
 use super::{
+    TABLE_ROWS_MAX,
     health::{self, RaftGroupRow},
     moves::MoveRow,
 };
@@ -83,10 +84,11 @@ impl Row for ReplicaRow {
     }
 }
 
-impl From<ReplicaStatus> for ReplicaRow {
-    fn from(status: ReplicaStatus) -> Self {
+impl ReplicaRow {
+    fn new(status: &ReplicaStatus, is_node_alive: bool) -> Self {
         let raft_group_name = raft_group_name(status.group, status.topic.as_ref(), status.partition);
         let (state, note) = match status.state {
+            ReplicaState::Learner | ReplicaState::Ready if !is_node_alive => ("learner", "waiting for its node"),
             ReplicaState::Learner => ("learner", "copying the log from its peers"),
             ReplicaState::Ready => ("learner", "caught up; about to become a voter"),
             ReplicaState::Faulty => ("faulty", "damaged or lost; no longer votes or serves requests"),
@@ -95,6 +97,16 @@ impl From<ReplicaStatus> for ReplicaRow {
             ReplicaState::Other => ("other", "state unknown to this release"),
         };
         Self { raft_group_name, group: status.group, node: status.node.0, replica: status.replica, state, note }
+    }
+
+    /// Formats the first rows as a table that follows other output; empty if there are none.
+    fn table(rows: &[Self]) -> String {
+        let table = output::format_table(Self::COLUMNS, rows.iter().take(TABLE_ROWS_MAX).map(Row::cells));
+        match rows.len().saturating_sub(TABLE_ROWS_MAX) {
+            _ if rows.is_empty() => String::new(),
+            0 => format!("\n\n{table}"),
+            hidden => format!("\n\n{table}\nand {hidden} more; -o json lists all"),
+        }
     }
 }
 
@@ -167,6 +179,8 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         full: node.full,
     });
     let nodes: Vec<_> = nodes.collect();
+    let is_alive = |replica: &ReplicaStatus| nodes.iter().any(|row| row.node == replica.node.0 && row.alive);
+    let under_repair = response.replicas.iter().map(|replica| ReplicaRow::new(replica, is_alive(replica))).collect();
     let unhealthy = report.as_ref().map_or(&[][..], |report| &report.groups);
     let under_replicated = unhealthy.iter().filter(|group| group.topic.is_some() && !group.out_of_sync.is_empty());
     let risks = report.iter().flat_map(|report| &report.risks);
@@ -186,7 +200,7 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
         partitions: response.partitions,
         leaderless: response.leaderless,
         offline: response.offline,
-        under_repair: response.replicas.into_iter().map(ReplicaRow::from).collect(),
+        under_repair,
         moves: moves.moves.iter().map(MoveRow::running).collect(),
         warnings: risks
             .map(|risk| WarningRow {
@@ -214,10 +228,7 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
 
         text += &format!("\n\n{}", NodeRow::table(&status.nodes));
         text += &RaftGroupRow::table(&status.unhealthy);
-        if !status.under_repair.is_empty() {
-            let rows = status.under_repair.iter().map(Row::cells);
-            text += &format!("\n\n{}", output::format_table(ReplicaRow::COLUMNS, rows));
-        }
+        text += &ReplicaRow::table(&status.under_repair);
         text += &MoveRow::table(&status.moves);
         text
     })?;
@@ -261,4 +272,18 @@ pub(super) async fn run(context: CommandContext) -> anyhow::Result<ExitCode> {
     }
 
     Ok(if status.healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_of_replicas_under_repair_is_short_and_claims_no_progress_on_dead_nodes() {
+        let learner = ReplicaStatus { state: ReplicaState::Learner, ..ReplicaStatus::default() };
+        let rows: Vec<_> = (0..TABLE_ROWS_MAX + 3).map(|_| ReplicaRow::new(&learner, false)).collect();
+        let table = ReplicaRow::table(&rows);
+        assert_eq!(table.matches("waiting for its node").count(), TABLE_ROWS_MAX, "{table}");
+        assert!(table.ends_with("and 3 more; -o json lists all"), "{table}");
+    }
 }

@@ -155,6 +155,22 @@ async fn dead_node_that_never_reported_its_release_is_removed_and_cannot_return(
 }
 
 #[tokio::test(start_paused = true)]
+async fn removal_moves_the_partitions_that_its_plan_has_missed() {
+    run_local(async {
+        let mut world = cluster(4, 3, 15);
+        start_nodes(&mut world, &[1, 2, 3, 4]).await;
+        world.create_topic("alpha", 4, 3).await;
+
+        // The plan is empty, as if the topic had been created after it was made.
+        set_state(&world, 4, AdminState::Removing).await;
+        let metadata = || world.node(0).controller().metadata();
+        assert!(metadata().groups.values().any(|placement| placement.target_nodes().contains(&NodeId(4))));
+        wait_until("node 4 is removed", || metadata().removed_nodes.contains(&NodeId(4))).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn nodes_restart_and_join_after_the_only_seed_was_removed() {
     run_local(async {
         let mut world = cluster(5, 1, 6);

@@ -466,6 +466,10 @@ impl Cluster {
                 return Err(error);
             }
 
+            // The only node that this client knows may be isolated, but it can name the others.
+            if matches!(error, RequestError::Refused { .. }) && lock(&self.cache).nodes.is_empty() {
+                self.request_refresh();
+            }
             tokio::time::sleep(backoff.next_delay()).await;
         }
     }

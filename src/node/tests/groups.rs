@@ -76,8 +76,12 @@ impl client::Host for SeededHost {
 }
 
 pub(super) async fn connect(dialer: &Dialer, seed: u64) -> Client {
+    connect_to(dialer, seed, &[1, 2, 3]).await
+}
+
+pub(super) async fn connect_to(dialer: &Dialer, seed: u64, nodes: &[u32]) -> Client {
     let mut builder = Client::builder().dialer(Arc::new(dialer.clone())).host(Arc::new(SeededHost(Mutex::new(seed))));
-    for node in 1..=3 {
+    for node in nodes {
         builder = builder.bootstrap(node.to_string());
     }
     builder.connect().await.unwrap()

@@ -1,7 +1,7 @@
 //! Tests of recovery after a lost majority: `highwater repair`, as whole nodes carry it out.
 
 use super::{
-    groups::{Dialer, connect, readers_group, register_nodes},
+    groups::{Dialer, connect, connect_to, readers_group, register_nodes},
     repair::{
         flip_wal_bit, produce_padded, replicas_of, restart_with_empty_disk, wait_until_healthy, wait_until_sealed,
     },
@@ -190,6 +190,25 @@ async fn repair_is_refused_while_a_majority_is_reachable() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn client_of_an_isolated_node_gets_no_repair_plan_and_finds_the_healthy_majority() {
+    run_local(async {
+        let (world, ..) = start_cluster(3, 206).await;
+        world.hub.isolate(highwater_raft::NodeId(1));
+        tokio::time::sleep(secs(5)).await;
+        register_nodes(&world);
+
+        let admin = connect_to(&Dialer::default(), 1, &[1]).await.admin();
+        let error = admin.plan_repair().await.unwrap_err();
+        assert_eq!(error.error_code(), Some(ErrorCode::CHANGE_REFUSED), "{error}");
+        assert!(error.to_string().contains("node 2, which is running"), "{error}");
+
+        let admin = connect_to(&Dialer::default(), 2, &[1]).await.admin();
+        assert!(admin.moves().await.unwrap().moves.is_empty());
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn lost_majority_that_returns_stops_and_cannot_disturb_the_repaired_cluster() {
     run_local(async {
         let (mut world, partition, mut records) = start_cluster(3, 207).await;
@@ -299,6 +318,8 @@ async fn controller_continues_from_an_observer_and_groups_without_survivors_cont
         assert!(!plan.groups[0].survivors[0].voter);
         confirm_at(&world, 3, plan.id, false).await.unwrap();
         create_topic_avoiding(&world, 3, "beta", 1, &[1, 2, 3]).await;
+        let error = confirm_at(&world, 3, plan.id, true).await.unwrap_err();
+        assert_eq!(error.error_code(), ErrorCode::PLAN_OUTDATED, "the skipped groups need a new plan");
 
         let plan = plan_at(&world, 3).await;
         assert_eq!(summary(&plan), ["group coordinator 1 []", "alpha/0 []"]);
@@ -364,6 +385,32 @@ async fn running_observer_rejoins_the_controller_that_was_repaired_on_another_no
         let created = create_topic_avoiding(&world, 0, "beta", 1, &[1, 2, 3]).await;
         produce_padded(&world, created, 0, 1, 10).await;
         assert!(replicas_of(&world, 3)[&CONTROLLER_GROUP] > before);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn observer_rejoins_the_controller_that_was_repaired_on_a_node_that_its_metadata_lacks() {
+    run_local(async {
+        let mut world = World::stopped(5, 231, |config| {
+            config.cluster.seeds.truncate(3);
+            config.cluster.home_groups = 1;
+        });
+        for n in 0..4 {
+            world.start(n).await;
+        }
+        within_secs(30, world.node(3).serving()).await;
+        tokio::time::sleep(secs(2)).await;
+        world.hub.isolate(highwater_raft::NodeId(4));
+        world.start(4).await;
+        within_secs(30, world.node(4).serving()).await;
+        wait_until_sealed().await;
+
+        lose(&mut world, &[0, 1, 2]).await;
+        confirm_at(&world, 4, plan_at(&world, 4).await.id, false).await.unwrap();
+        world.hub.heal();
+        let has_rejoined = || !world.node(3).controller().metadata().recoveries.is_empty();
+        super::reassignments::wait_until("node 4 has the repaired metadata", has_rejoined).await;
     })
     .await;
 }

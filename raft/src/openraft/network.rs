@@ -85,6 +85,8 @@ pub(super) enum ReplicaCallError {
     Malformed(#[from] DecodeError),
     #[error("replica {target} lost entries that it had acknowledged")]
     LogRegressed { target: ReplicaId },
+    #[error("entry {index} cannot be sent until a damaged segment is repaired")]
+    Unreadable { index: u64 },
     #[error("response type does not match the request")]
     UnexpectedReply,
 }

@@ -57,6 +57,8 @@ pub(crate) struct SharedReplicaState {
     pub(super) unapplied: UnappliedEntries,
     /// Bytes that were appended to the log since the replica was opened, counted as replication counts them.
     pub(super) appended_bytes: std::sync::atomic::AtomicU64,
+    /// The index from which replication last failed to read because of a damaged segment; `u64::MAX` if it never has.
+    pub(super) unreadable_index: std::sync::atomic::AtomicU64,
     /// Channel for the log's flush completions.
     pub(super) completions: CompletionSender,
     pub(super) applied: watch::Sender<Option<log::LogId>>,
@@ -156,6 +158,7 @@ impl Replica {
             net,
             unapplied: UnappliedEntries::default(),
             appended_bytes: 0.into(),
+            unreadable_index: u64::MAX.into(),
             completions,
             leader_contact: Mutex::default(),
             follower_acks: Mutex::default(),

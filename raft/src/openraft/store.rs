@@ -191,6 +191,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 Err(error) => error,
             };
 
+            // This replica may have the only copy of the other segments, so it must go on. The append without entries
+            // ends the follower's stream, which is retried until the segment is repaired or deleted by retention.
+            let is_needed = |(first, after): &(u64, u64)| *first < end && start < *after;
+            if self.0.log.fault().is_none() && self.0.log.damaged().iter().any(is_needed) {
+                self.0.unreadable_index.store(start, Relaxed);
+                return Ok(Vec::new());
+            }
+
             attempts += 1;
             if error.kind() == io::ErrorKind::InvalidData || attempts == READ_ATTEMPTS_MAX {
                 return Err(error);

@@ -284,6 +284,13 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Stream for Appe
                         this.close();
                         return Poll::Ready(Some(Err(ReplicaCallError::Suspected { node: this.client.node }.into())));
                     }
+
+                    // An error makes openraft back off, and lets it purge the entries that it was sending.
+                    let index = append.prev_log_id.as_ref().map_or(0, |previous| previous.index + 1);
+                    if append.entries.is_empty() && index == this.client.shared.unreadable_index.load(Relaxed) {
+                        this.close();
+                        return Poll::Ready(Some(Err(ReplicaCallError::Unreadable { index }.into())));
+                    }
                     this.send_or_defer_append(append);
                 }
                 Poll::Ready(None) => this.input = None,

@@ -71,7 +71,7 @@ pub enum Effect {}
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControllerMachine {
     metadata: Arc<Metadata>,
-    /// The [`node_loads`] of `metadata`, kept so that the cost of a topic command does not grow with the number of topics.
+    /// The [`node_loads`] of `metadata`, kept so that the cost of a command does not grow with the number of topics.
     loads: BTreeMap<NodeId, NodeLoad>,
     next_group: u64,
     next_replica: u64,
@@ -137,8 +137,9 @@ impl ControllerMachine {
         let version = self.metadata.version;
         let result = self.execute(command);
 
-        // Topic commands update the loads themselves.
-        if self.metadata.version != version && ![CREATE_TOPIC, ALTER_TOPIC, DELETE_TOPIC].contains(&raw.kind) {
+        // Changes of placements update the loads themselves: a node that is rebuilt causes two for each replica.
+        let changes_nodes = [BOOTSTRAP, REGISTER_NODE, SET_ADMIN_STATE, FINISH_REMOVAL, SET_NODE_RACK];
+        if self.metadata.version != version && changes_nodes.contains(&raw.kind) {
             self.loads = node_loads(&self.metadata, &BTreeSet::new());
         }
         result

@@ -21,7 +21,7 @@ use super::{
     ControllerMachine, Placement, Rejection, Replica, ReplicaCaughtUp, ReplicaFaulty, ReplicaState, Reply,
     VotersChanged, nodes::CONTROLLER_GROUP,
 };
-use crate::types::NodeId;
+use crate::{controller::placement::count_group, types::NodeId};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId};
 
 impl ControllerMachine {
@@ -167,6 +167,11 @@ impl ControllerMachine {
         edit(&mut placement);
         if placement == *before {
             return;
+        }
+
+        if group != CONTROLLER_GROUP {
+            count_group(&mut self.loads, before, u32::saturating_sub);
+            count_group(&mut self.loads, &placement, u32::saturating_add);
         }
 
         let may_switch = placement.target_voters().is_some();

@@ -17,7 +17,7 @@ use crate::{
     runtime::Service,
     types::{NodeId, decode, encode},
 };
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, future::join_all, stream};
 use highwater_raft::{
     DirectoryId, GroupId, ReplicaId, log,
     machine::{self, EntryContext, Machine},
@@ -30,6 +30,8 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// Time that a live node has to inspect its logs.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Number of logs that are read at a time. One by one, thousands of them would exceed `REPORT_TIMEOUT`.
+const CONCURRENT_READS_MAX: usize = 32;
 
 /// The contents of a node's data directory.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -73,21 +75,23 @@ pub(super) struct ReplicaReport {
 }
 
 pub(super) async fn local_report(node: &Startup) -> NodeReport {
-    let mut replicas = Vec::new();
-    for (group, id, _) in node.directory.groups() {
-        let mut report = ReplicaReport { group, id, ..ReplicaReport::default() };
-        if let Some(log) = intact_log(node, group) {
-            let voter_sets = node.host.voter_sets(&log).await.unwrap_or_default();
-            report.voter_sets = voter_sets.into_iter().map(Vec::from_iter).collect();
-            // Reading may have revealed damage.
-            report.intact = log.fault().is_none();
-            report.has_damaged_segments = !log.damaged().is_empty();
-            report.term = node.host.term(&log);
-            report.last = log.last().map(|last| (last.term, last.index));
-        }
-        replicas.push(report);
-    }
+    let reports = node.directory.groups().into_iter().map(|(group, id, _)| replica_report(node, group, id));
+    let replicas = stream::iter(reports).buffered(CONCURRENT_READS_MAX).collect().await;
     NodeReport { node: node.controller.node(), directory: node.directory.id(), replicas }
+}
+
+async fn replica_report(node: &Startup, group: GroupId, id: ReplicaId) -> ReplicaReport {
+    let mut report = ReplicaReport { group, id, ..ReplicaReport::default() };
+    if let Some(log) = intact_log(node, group) {
+        let voter_sets = node.host.voter_sets(&log).await.unwrap_or_default();
+        report.voter_sets = voter_sets.into_iter().map(Vec::from_iter).collect();
+        // Reading may have revealed damage.
+        report.intact = log.fault().is_none();
+        report.has_damaged_segments = !log.damaged().is_empty();
+        report.term = node.host.term(&log);
+        report.last = log.last().map(|last| (last.term, last.index));
+    }
+    report
 }
 
 /// Returns the reports of all reachable nodes, ordered by node.
@@ -133,14 +137,11 @@ pub(super) async fn latest_metadata(node: &Startup) -> Result<Arc<Metadata>, Ref
 }
 
 pub(super) async fn local_end_offsets(node: &Startup, groups: &[GroupId]) -> Vec<Option<u64>> {
-    let mut offsets = Vec::new();
-    for group in groups {
-        offsets.push(match intact_log(node, *group) {
-            Some(log) => replay::<PartitionMachine>(&log).await.ok().map(|machine| machine.next_offset()),
-            None => None,
-        });
-    }
-    offsets
+    let end_offset = |group: GroupId| async move {
+        let machine = replay::<PartitionMachine>(&intact_log(node, group)?).await.ok()?;
+        Some(machine.next_offset())
+    };
+    stream::iter(groups.iter().copied()).map(end_offset).buffered(CONCURRENT_READS_MAX).collect().await
 }
 
 /// Asks the survivors of the plan's partitions where their records end.

@@ -11,7 +11,7 @@ pub mod supervisor;
 mod udp;
 
 pub(crate) use log_limiter::LogLimiter;
-pub use quic::{Datagrams, RandomConnectionIdGenerator, Socket};
+pub use quic::{Datagrams, RandomConnectionIdGenerator, Socket, is_stray_packet};
 
 #[doc(hidden)]
 pub use crate::released::env::*;

@@ -6,7 +6,8 @@
 
 use super::{Env, EnvKind};
 use quinn::{
-    AsyncUdpSocket, ClientConfig, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, ServerConfig,
+    AsyncUdpSocket, ClientConfig, ConnectionError, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig,
+    ServerConfig, TransportErrorCode,
 };
 use std::{
     fmt, io,
@@ -165,4 +166,11 @@ impl quinn::Runtime for EnvRuntime {
     fn now(&self) -> Instant {
         quinn::TokioRuntime.now()
     }
+}
+
+/// Whether [`quinn::Incoming::accept`] failed only because the first packet could not be decrypted. This is no
+/// attempt to connect, and has nothing to do with certificates: a late packet of a finished handshake looks like this.
+pub fn is_stray_packet(error: &ConnectionError) -> bool {
+    let ConnectionError::TransportError(error) = error else { return false };
+    error.code == TransportErrorCode::PROTOCOL_VIOLATION && error.reason == "authentication failed"
 }

@@ -11,7 +11,7 @@ use crate::{
     wire::quic::{self, NetworkPath, QuicConnection, server_config},
 };
 use arc_swap::ArcSwap;
-use highwater_raft::{env::RandomConnectionIdGenerator, transport::quic::is_stray_packet};
+use highwater_raft::env::{RandomConnectionIdGenerator, is_stray_packet};
 use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig, VarInt};
 use rustls::pki_types::CertificateDer;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};

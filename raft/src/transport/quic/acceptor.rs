@@ -11,14 +11,12 @@ use super::{
 };
 use crate::{
     NodeId,
-    env::LogLimiter,
+    env::{LogLimiter, is_stray_packet},
     transport::{Lane, Peer, tls::node_in_certificate},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use highwater_util::Bug;
-use quinn::{
-    Connection, ConnectionError, Endpoint, Incoming, RecvStream, TransportErrorCode, rustls::pki_types::CertificateDer,
-};
+use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, rustls::pki_types::CertificateDer};
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
@@ -102,13 +100,6 @@ pub(super) async fn serve_connection(
             connection.closed().await;
         }
     }
-}
-
-/// Whether [`Incoming::accept`] failed only because the first packet could not be decrypted. This is no attempt to
-/// connect, and has nothing to do with certificates: a late packet of a handshake that has ended looks like this.
-pub fn is_stray_packet(error: &ConnectionError) -> bool {
-    let ConnectionError::TransportError(error) = error else { return false };
-    error.code == TransportErrorCode::PROTOCOL_VIOLATION && error.reason == "authentication failed"
 }
 
 /// Whether the peer abandoned a handshake through no fault of this node, and will dial again.

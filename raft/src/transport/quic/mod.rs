@@ -29,7 +29,6 @@ mod link;
 mod outbox;
 mod starts;
 
-pub use acceptor::is_stray_packet;
 pub use config::Mtu;
 pub use lineage::Lineages;
 pub use starts::{BOOTS_MAX, Boots};

@@ -85,8 +85,10 @@ async fn producer_does_not_leak_tasks_for_deleted_topics() {
         tokio::time::sleep(LONG_WAIT).await;
     }
 
-    // The number of tasks stops growing once all pipelines of both connections exist.
-    assert!(task_counts[23] <= task_counts[17], "tasks after each topic: {task_counts:?}");
+    // The number of tasks stops growing once all pipelines of both connections exist. Deletions are noticed only at
+    // the next refresh of all metadata, so the peaks are compared.
+    let (earlier, latest) = task_counts.split_at(18);
+    assert!(latest.iter().max() <= earlier.iter().max(), "tasks after each topic: {task_counts:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,9 +2,11 @@
 //!
 //! **Invariants**
 //! - A move changes the voters only while every new voter, and a majority of the resulting voters, is in sync.
-//! - A leader never removes itself. It hands over first, after making its successors voters if none of them is one.
+//! - A leader never removes itself. It hands over first, after making the new replicas voters if no remaining voter
+//!   is fit to lead.
 
 use super::machine::{Placement, Replica, ReplicaState};
+use crate::types::NodeId;
 use highwater_raft::{
     ReplicaId,
     group::{MemberChange, Members},
@@ -21,6 +23,8 @@ pub struct LeaderView<'a> {
     pub in_sync: &'a BTreeSet<ReplicaId>,
     /// The learners whose turn to copy has not come yet.
     pub queued: &'a BTreeSet<ReplicaId>,
+    /// The nodes that should not lead: they are full, draining or shutting down.
+    pub unfit: &'a BTreeSet<NodeId>,
 }
 
 /// One step of a leader.
@@ -92,7 +96,11 @@ fn change_voters(placement: &Placement, view: &LeaderView<'_>) -> Option<MemberS
         return None;
     }
     if !desired.contains(&view.leader) {
-        if let Some(step) = hand_over(placement, view, &desired) {
+        let is_fit = |id: &ReplicaId| {
+            view.in_sync.contains(id) && placement.replica(*id).is_some_and(|it| !view.unfit.contains(&it.node))
+        };
+        let needs_new_voter = !desired.intersection(voters).any(is_fit) && desired.difference(voters).any(is_fit);
+        if !needs_new_voter && let Some(step) = hand_over(placement, view, &desired) {
             return Some(step);
         }
         desired.insert(view.leader);

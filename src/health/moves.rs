@@ -3,7 +3,10 @@
 use super::{ClusterHealth, locate};
 use crate::{
     api::{ClusterMember, Membership, NodeState, OutOfSyncReason, RaftGroupHealth, RaftGroupState, ReplicaMove},
-    controller::machine::{AdminState, Metadata},
+    controller::{
+        ReplicaProblem,
+        machine::{AdminState, Metadata, ReplicaState},
+    },
     types::NodeId,
 };
 use highwater_raft::GroupId;
@@ -57,11 +60,19 @@ impl ClusterHealth {
             _ => {}
         }
 
-        // A replica that stays may be down, as long as a majority of the target is up.
+        let is_repairing = |node: &NodeId| {
+            self.controller.replica_health().problem_of(*node, group) == Some(ReplicaProblem::Repairing)
+        };
+        if let Some(leader) = self.controller.leaders().get(group).and_then(|leader| leader.node).filter(is_repairing) {
+            return Some(format!("the repair or expiry of a damaged segment on node {leader}"));
+        }
+
+        // A voter that stays may be down, as long as a majority of the target is up.
+        let votes = |node: NodeId| placement.hosted_by(node).is_some_and(|it| it.state == ReplicaState::Voter);
         let faults = target.iter().filter_map(|node| Some((*node, self.host_fault(group, placement, *node)?)));
         let faults: Vec<_> = faults.collect();
         let lacks_majority = 2 * faults.len() >= target.len();
-        let (node, reason) = faults.into_iter().find(|(node, _)| lacks_majority || placement.is_joining(*node))?;
+        let (node, reason) = faults.into_iter().find(|(node, _)| lacks_majority || !votes(*node))?;
         Some(format!("node {node} ({})", reason.name()))
     }
 

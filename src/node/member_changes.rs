@@ -88,8 +88,16 @@ struct MemberChanger<'a> {
 struct Round {
     /// The learners whose turn to copy has not come yet.
     queued: BTreeSet<ReplicaId>,
+    /// The nodes that should not lead.
+    unfit: BTreeSet<NodeId>,
     /// Whether this node has caught up with the controller since the poll. The first step that needs it asks.
     synced: OnceCell<bool>,
+}
+
+impl Round {
+    fn view<'a>(&'a self, leader: ReplicaId, members: &'a Members, in_sync: &'a BTreeSet<ReplicaId>) -> LeaderView<'a> {
+        LeaderView { leader, members, in_sync, queued: &self.queued, unfit: &self.unfit }
+    }
 }
 
 /// A Raft group that this node leads in `term`.
@@ -113,7 +121,8 @@ impl MemberChanger<'_> {
             let metadata = self.controller.metadata();
             let hosted = self.manager.hosted_replicas();
             let queued = moves::regulate(self.manager, self.controller, &metadata, &hosted).await;
-            let round = Rc::new(Round { queued, synced: OnceCell::new() });
+            let unfit = metadata.nodes.keys().copied().filter(|id| !leader_balancer::may_lead(self.controller, *id));
+            let round = Rc::new(Round { queued, unfit: unfit.collect(), synced: OnceCell::new() });
             let live_peers = self.peer_client.live_peers();
             self.synced_terms.borrow_mut().retain(|group, _| hosted.contains_key(group));
 
@@ -123,8 +132,7 @@ impl MemberChanger<'_> {
 
                 let members = hosted.raft.members();
                 let in_sync = members_in_sync(&hosted, placement, &members, &live_peers);
-                let view =
-                    LeaderView { leader: hosted.replica, members: &members, in_sync: &in_sync, queued: &round.queued };
+                let view = round.view(hosted.replica, &members, &in_sync);
                 let caught_up = caught_up_learners(placement, &view);
                 if !caught_up.is_empty() || next_step(placement, &view).is_some() {
                     self.busy.borrow_mut().insert(id);
@@ -199,7 +207,7 @@ impl MemberChanger<'_> {
     fn step_for(&self, group: &LedGroup, members: &Members, round: &Round) -> Option<MemberStep> {
         let LedGroup { hosted, placement, .. } = group;
         let in_sync = members_in_sync(hosted, placement, members, &self.peer_client.live_peers());
-        next_step(placement, &LeaderView { leader: hosted.replica, members, in_sync: &in_sync, queued: &round.queued })
+        next_step(placement, &round.view(hosted.replica, members, &in_sync))
     }
 
     /// Appends an entry that changes nothing, and sets the voters once they are in sync with that entry.

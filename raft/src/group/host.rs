@@ -207,7 +207,7 @@ impl RaftHost {
     }
 
     /// Sets the nodes, this one included, that are low on disk space. Their replicas campaign last, and leadership is not
-    /// transferred to them.
+    /// transferred to them from a leader that can commit records.
     pub fn set_full_nodes(&self, nodes: BTreeSet<NodeId>) {
         self.node.net.full_nodes.set(nodes);
     }

@@ -115,7 +115,8 @@ impl Replica {
         if self.shared.net.is_suspected(member.node) {
             return Err(TransferError::NotReady { to, why: format!("node {} is suspected to be down", member.node) });
         }
-        if self.shared.net.full_nodes.contains(member.node) {
+        // If this leader cannot commit records either, nothing is lost, and a move may need the transfer to free space.
+        if self.shared.net.full_nodes.contains(member.node) && !self.lacks_space_for_records() {
             return Err(TransferError::NotReady { to, why: format!("the disk of node {} is full", member.node) });
         }
 
@@ -136,8 +137,10 @@ impl Replica {
 
         let asked_at = TypeConfig::now();
         let mut metrics = self.raft.data_metrics();
-        self.raft.trigger().heartbeat().await.map_err(|fatal| TransferError::Gone { why: fatal.to_string() })?;
         let confirmed = async {
+            // A read sends a heartbeat to every member. A plain heartbeat skips those that have just responded, and an
+            // idle group sends no other.
+            let _ = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
             loop {
                 let acknowledged = metrics.borrow_watched().heartbeat.as_ref().and_then(|sent| *sent.get(&to)?);
                 let matching = self.progress().and_then(|progress| progress.get(&to).copied().flatten());

@@ -1,7 +1,7 @@
 //! Raft groups move to other nodes: any target, cancelled or interrupted at any time.
 
 use super::*;
-use crate::controller::machine::{CancelReassignments, DeleteTopic, GroupMove, Placement, Reassign};
+use crate::controller::machine::{CancelReassignments, DeleteTopic, GroupMove, Placement, Reassign, ReplicaFaulty};
 use highwater_raft::GroupId;
 
 /// The Raft group of the first partition that a cluster creates.
@@ -33,7 +33,7 @@ fn plan(groups: impl Iterator<Item = GroupId>, target: &[u32]) -> Command {
     Command::Reassign(Reassign { moves, throttle: None })
 }
 
-async fn reassign(world: &World, target: &[u32]) {
+pub(super) async fn reassign(world: &World, target: &[u32]) {
     execute(world, plan([GROUP].into_iter(), target)).await;
 }
 
@@ -42,12 +42,18 @@ fn placement(node: &Node) -> Option<Placement> {
 }
 
 /// Waits until all running nodes know that the partition is on `target`, and only those nodes store it.
-async fn wait_for_target(world: &World, target: &[u32]) {
+pub(super) async fn wait_for_target(world: &World, target: &[u32]) {
     let is_done = |node: &Node| {
         placement(node).is_some_and(|it| it.reassignment.is_none() && it.nodes() == ids(target))
             && node.directory().group(GROUP).is_some() == target.contains(&node.id().0)
     };
     wait_until(&format!("the partition is on {target:?}"), || world.running_nodes().all(is_done)).await;
+}
+
+/// Returns what the partition's move waits for, as node `n` sees it.
+pub(super) fn move_obstacle(world: &World, n: usize) -> Option<String> {
+    let node = world.node(n);
+    crate::health::ClusterHealth::new(node.controller(), &*node.0.peer_client).move_obstacle(GROUP)
 }
 
 /// A cluster with one partition, and the records that it has acknowledged.
@@ -107,6 +113,20 @@ async fn partition_moves_to_more_fewer_disjoint_and_reordered_nodes() {
     .await;
 }
 
+/// This move adds no learner, so nothing wakes the Raft group before its leader hands over.
+#[tokio::test(start_paused = true)]
+async fn idle_partition_moves_off_its_leader() {
+    run_local(async {
+        let mut fixture = Fixture::new(3, 10, &[1, 2, 3]).await;
+        tokio::time::sleep(secs(30)).await;
+        assert_eq!(fixture.world.wait_for_leader(fixture.partition).await.0, 0);
+
+        reassign(&fixture.world, &[2, 3]).await;
+        fixture.assert_reaches(&[2, 3]).await;
+    })
+    .await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn move_to_a_dead_node_keeps_the_old_replica_until_it_is_cancelled() {
     run_local(async {
@@ -120,6 +140,23 @@ async fn move_to_a_dead_node_keeps_the_old_replica_until_it_is_cancelled() {
         execute(&fixture.world, Command::CancelReassignments(CancelReassignments { groups: vec![GROUP] })).await;
         fixture.world.start(0).await;
         fixture.assert_reaches(&[2]).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn move_names_the_dead_node_whose_replacement_it_waits_for() {
+    run_local(async {
+        let mut fixture = Fixture::new(4, 9, &[1, 2, 3]).await;
+        let replica = fixture.world.node(2).directory().group(GROUP).unwrap().replica();
+        fixture.world.crash(2);
+        execute(&fixture.world, Command::ReplicaFaulty(ReplicaFaulty { group: GROUP, replica })).await;
+        reassign(&fixture.world, &[2, 3, 4]).await;
+        tokio::time::sleep(secs(10)).await;
+        assert_eq!(move_obstacle(&fixture.world, 1).unwrap(), "node 3 (unreachable)");
+
+        fixture.world.start(2).await;
+        fixture.assert_reaches(&[2, 3, 4]).await;
     })
     .await;
 }

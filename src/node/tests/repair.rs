@@ -370,6 +370,38 @@ async fn one_of_two_replicas_keeps_voting_when_its_peer_retains_only_part_of_a_d
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_replica_keeps_serving_when_a_move_finds_a_damaged_segment() {
+    use super::reassignments::{move_obstacle, reassign, wait_for_target};
+
+    run_local(async {
+        let mut world = World::new(2, 27).await;
+        let partition = TopicPartition { topic: world.create_topic("alpha", 1, 2).await, partition: 0 };
+        let group = group_of(&world, partition);
+        fill_segments(&world, partition).await;
+        reassign(&world, &[1]).await;
+        wait_for_target(&world, &[1]).await;
+
+        // After a restart the node has none of the segment in memory.
+        let (path, len) = find_partition_file(&world, 0, partition, ".seg");
+        world.crash(0);
+        world.servers[0].disk.flip_bit(&path, len / 2, 0);
+        world.start(0).await;
+        produce_with_retry(&world, partition, "restarted").await;
+
+        reassign(&world, &[1, 2]).await;
+        tokio::time::sleep(secs(10)).await;
+        let log = world.node(0).directory().group(group).unwrap();
+        assert_eq!((log.fault(), log.damaged().len()), (None, 1));
+        assert_eq!(produce_with_retry(&world, partition, "later").await.base_offset, Some(121));
+        assert_eq!(move_obstacle(&world, 1).unwrap(), "the repair or expiry of a damaged segment on node 1");
+
+        world.node(0).0.host.group(group).unwrap().compact(100).await.unwrap();
+        wait_for_target(&world, &[1, 2]).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn replica_with_damaged_checkpoint_is_replaced() {
     const TRIMMED: usize = 60;
     for suffix in ["/restart", ".base"] {

@@ -100,6 +100,7 @@ impl Model {
         let after = self.machine.metadata();
         assert_eq!(before.version == after.version, before == after, "version and metadata change together");
         assert!(result.is_ok() || before == after, "a rejected command changes nothing");
+        assert_eq!(self.machine.loads, crate::controller::placement::node_loads(&after, &BTreeSet::new()));
     }
 
     fn run_step(&mut self, step: &Step) {
@@ -152,8 +153,10 @@ impl Model {
         let mut in_sync = BTreeSet::from([raft.leader]);
         let running = current.desired_members().filter(|replica| replica.node != lagging).map(|replica| replica.id);
         in_sync.extend(running.filter(|id| raft.members.nodes.contains_key(id)));
-        let view =
-            LeaderView { leader: raft.leader, members: &raft.members, in_sync: &in_sync, queued: &BTreeSet::new() };
+        let queued = &BTreeSet::new();
+        let unfit =
+            &self.machine.metadata.nodes.keys().copied().filter(|id| !self.machine.metadata.is_active(*id)).collect();
+        let view = LeaderView { leader: raft.leader, members: &raft.members, in_sync: &in_sync, queued, unfit };
 
         let epoch = raft.known.epoch;
         let report = |voters, caught_up| {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     controller::machine::{AlterTopic, DeleteTopic},
-    node::tests::repair,
+    node::tests::{reassignments, repair},
 };
 use futures_util::FutureExt as _;
 use highwater_raft::disk::Disk as _;
@@ -97,6 +97,34 @@ fn high_watermark(world: &World, n: usize, partition: TopicPartition) -> u64 {
 
 fn segment_bytes(world: &World, n: usize) -> u64 {
     world.servers[n].disk.files().iter().filter(|(path, _)| path.ends_with(".seg")).map(|(_, len)| len).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn partition_moves_off_its_leader_although_the_remaining_voters_are_full() {
+    // The full nodes, and the target. Node 1 leads at first.
+    for (full, target) in [(&[3_usize, 2, 1][..], &[2, 3, 4][..]), (&[3, 2, 1], &[2, 3]), (&[3], &[3, 4, 5])] {
+        run_local(async {
+            let world = start_world(5, 120, 64 << 20).await;
+            let partition = TopicPartition { topic: world.create_topic("alpha", 1, 1).await, partition: 0 };
+            for nodes in [&[1][..], &[1, 2, 3]] {
+                reassignments::reassign(&world, nodes).await;
+                reassignments::wait_for_target(&world, nodes).await;
+            }
+            produce_range(&world, partition, 0..3).await;
+
+            for node in full {
+                fill(&world, node - 1, FREE_BYTES_MIN / 2).await;
+                tokio::time::sleep(secs(1)).await;
+            }
+            assert!(full.iter().all(|node| is_full(&world, node - 1)));
+            assert_eq!(world.wait_for_leader(partition).await.0, 0);
+
+            reassignments::reassign(&world, target).await;
+            reassignments::wait_for_target(&world, target).await;
+            assert_stored(&world.wait_for_leader(partition).await.1, 0..3).await;
+        })
+        .await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

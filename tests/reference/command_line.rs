@@ -26,11 +26,11 @@ fn cli_reference_page_lists_every_exit_code_and_environment_variable() {
     let exit_codes = source.lines().filter(|line| line.starts_with("const ") && line.contains("_EXIT_CODE:"));
     let words = source.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let is_pattern = |word: &str| word.ends_with('_') || word.starts_with("HIGHWATER_HEADER_") || word.contains("__");
-    let variables = words.filter(|word| word.starts_with("HIGHWATER_") && !is_pattern(word));
+    let variables = words.filter(|word| word.starts_with("HIGHWATER_"));
     let lookups = source.split("env::var").skip(1).map(|call| between(between(call, "(", ")"), "\"", "\""));
 
     assert_rows("command-line", exit_codes.map(|line| between(line, " = ", ";")));
-    assert_rows("command-line", variables.chain(lookups).filter(|name| !name.is_empty()));
+    assert_rows("command-line", variables.chain(lookups).filter(|name| !name.is_empty() && !is_pattern(name)));
 }
 
 fn subcommands(command: &Command) -> impl Iterator<Item = &Command> {

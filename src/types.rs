@@ -40,7 +40,6 @@ pub(crate) fn encode(value: &(impl Serialize + ?Sized)) -> bytes::Bytes {
 }
 
 /// Whether a number is zero; for `skip_serializing_if`, so that a new field changes no encoding until it is used.
-#[cfg(feature = "node-core")]
 pub(crate) fn is_zero<T: From<u8> + PartialEq>(number: &T) -> bool {
     *number == T::from(0)
 }

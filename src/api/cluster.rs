@@ -35,12 +35,8 @@ pub struct Welcome {
     pub batch_bytes_max: u32,
     /// Feature level of the node's release; 0 below level 3. A node closes the connection on a request of a kind that
     /// it does not know.
-    #[serde(rename = "l", default, skip_serializing_if = "is_zero")]
+    #[serde(rename = "l", default, skip_serializing_if = "crate::types::is_zero")]
     pub feature_level: u32,
-}
-
-fn is_zero(level: &u32) -> bool {
-    *level == 0
 }
 
 /// Requests nodes, topics and leaders.

@@ -389,7 +389,7 @@ fn planning_for_ten_times_the_partitions_takes_at_most_ten_times_the_steps() {
 }
 
 #[test]
-#[ignore = "a benchmark: it prints times, and needs an optimized build"]
+#[ignore = "a benchmark: it only prints times"]
 fn benchmark_of_planning() {
     let clusters = [1_000, 10_000].map(grown_cluster);
     for case in ["rebalance", "remove"] {

@@ -128,6 +128,11 @@ impl Dialer for QuicDialer {
         let server_name = self.server_name.clone();
         let address = address.to_owned();
         Box::pin(async move {
+            // A node that has not registered yet has no address either.
+            if address.is_empty() {
+                return Err(StreamClosed("the node advertises no listener for the native protocol".into()));
+            }
+
             let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
             let name = server_name.unwrap_or_else(|| host.trim_matches(['[', ']']).to_owned());
 

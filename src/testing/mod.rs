@@ -96,11 +96,17 @@ pub const HOW_TO_REPLAY: &str = "tokio's scheduler cannot be seeded without `--c
 /// # Errors
 /// If the runtime cannot be built.
 pub fn runtime(seed: u64) -> std::io::Result<tokio::runtime::Runtime> {
+    runtime_builder(seed).build()
+}
+
+/// Returns the settings of [`runtime`].
+#[doc(hidden)]
+pub fn runtime_builder(seed: u64) -> tokio::runtime::Builder {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()));
     #[cfg(not(tokio_unstable))]
     let _ = seed;
-    builder.build()
+    builder
 }

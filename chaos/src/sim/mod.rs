@@ -279,13 +279,27 @@ fn seeded_runtime(seed: u64) -> Result<tokio::runtime::Runtime, String> {
     if !testing::REPLAYS {
         return Err(format!("this build cannot replay a seed: {}", testing::HOW_TO_REPLAY));
     }
-    testing::runtime(seed).map_err(|error| format!("failed to build the runtime: {error}"))
+
+    let mut builder = testing::runtime_builder(seed);
+    // A thread races with the simulation. This hook runs on the thread that starts it, where failures are recorded.
+    builder.thread_name_fn(|| {
+        record_failure("the run cannot be replayed: it used tokio's blocking pool (a file or a name lookup)".into());
+        "blocking".into()
+    });
+    builder.build().map_err(|error| format!("failed to build the runtime: {error}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::history::EventKind;
+
+    #[test]
+    fn use_of_the_blocking_pool_fails_a_run() {
+        let runtime = seeded_runtime(1).unwrap();
+        runtime.block_on(tokio::net::lookup_host("")).map(drop).unwrap_err();
+        assert_eq!(FAILURES.take().len(), 1);
+    }
 
     #[test]
     fn injected_bug_counts_as_detected_on_history_anomaly_or_livelock_but_not_on_panic() {

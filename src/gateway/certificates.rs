@@ -9,6 +9,8 @@
 //! - From 30 days before a certificate expires, a warning is logged once a day; a metric has the expiry time.
 
 use super::Gateway;
+#[cfg(any(feature = "http", feature = "kafka"))]
+use super::tcp::Tls;
 use crate::{
     config::{self, Listener, TlsMode},
     metrics::ListenerLabel,
@@ -105,21 +107,18 @@ impl Gateway {
 
     /// Loads the TLS config of a TCP listener, and keeps it up to date. The config is absent if TLS is off, or if it is
     /// optional and the node has no usable certificate.
-    #[cfg(feature = "kafka")]
-    pub(super) fn load_tcp_tls(
-        &self,
-        listener: &Listener,
-        certificates: &Certificates,
-    ) -> Result<std::sync::Arc<arc_swap::ArcSwapOption<ServerConfig>>, TlsError> {
-        let tls = std::sync::Arc::new(arc_swap::ArcSwapOption::empty());
-        if listener.tls_mode() == TlsMode::Off {
-            return Ok(tls);
-        }
+    #[cfg(any(feature = "http", feature = "kafka"))]
+    pub(super) fn load_tcp_tls(&self, listener: &Listener, certificates: &Certificates) -> Result<Tls, TlsError> {
+        let tls = match listener.tls_mode() {
+            TlsMode::Off => return Ok(Tls::off()),
+            TlsMode::Optional => Tls::off(),
+            TlsMode::Required => Tls::required(),
+        };
 
         match certificates.identity_of(listener).and_then(|it| Ok((certificates.server_config(&it, listener)?, it))) {
             Ok((config, identity)) => {
                 let current = tls.clone();
-                let install = move |config: ServerConfig| current.store(Some(config.into()));
+                let install = move |config: ServerConfig| current.install(config);
                 install(config);
                 self.record_certificate_expiry(listener, &identity);
 

@@ -3,14 +3,19 @@
 //! **Invariant:** however many connections monitors leave open, they hold at most [`limits::HTTP_CONNECTIONS_MAX`] file
 //! descriptors, and a new connection is always served: at the limit the oldest one is closed.
 
-use super::bad_input::{BadInput, BadInputLog};
+use super::{
+    bad_input::{BadInput, BadInputLog},
+    tcp::{Security, Stream, Tls},
+};
 use crate::{clock, limits};
+use axum::{extract::connect_info::Connected, serve::IncomingStream};
+use futures_util::{FutureExt as _, future::BoxFuture};
 use std::{
     collections::VecDeque,
     io,
     net::SocketAddr,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -25,6 +30,8 @@ use tokio::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle timeout before a request: longer than usual scrape intervals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// Maximum size of a request, which is parsed before its client has logged in.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The number of a request's first bytes that are kept for the log.
 const REQUEST_LINE_BYTES_MAX: usize = 100;
 /// The starts of the responses with which the HTTP library rejects a request that it cannot parse.
@@ -33,6 +40,7 @@ const PARSE_ERROR_RESPONSES: [&[u8]; 3] = [b"HTTP/1.1 400", b"HTTP/1.1 414", b"H
 /// Accepts connections for axum.
 pub(super) struct BoundedListener {
     socket: TcpListener,
+    tls: Tls,
     /// Senders that each close one open connection, oldest connection first.
     close_senders: VecDeque<oneshot::Sender<()>>,
     log: Arc<BadInputLog>,
@@ -40,12 +48,16 @@ pub(super) struct BoundedListener {
 
 impl BoundedListener {
     pub(super) fn new(socket: TcpListener) -> Self {
-        Self { socket, close_senders: VecDeque::new(), log: Arc::default() }
+        Self { socket, tls: Tls::off(), close_senders: VecDeque::new(), log: Arc::default() }
+    }
+
+    pub(super) fn with_tls(self, tls: Tls) -> Self {
+        Self { tls, ..self }
     }
 }
 
 impl axum::serve::Listener for BoundedListener {
-    type Io = TimeoutStream<TcpStream>;
+    type Io = TimeoutStream<LazyStream>;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Self::Io, SocketAddr) {
@@ -60,11 +72,85 @@ impl axum::serve::Listener for BoundedListener {
 
         let (close, closed) = oneshot::channel();
         self.close_senders.push_back(close);
+
+        let peer = Peer { address, security: Arc::default() };
+        let handshake = handshake(self.tls.clone(), stream, peer.clone(), self.log.clone()).boxed();
+        let stream = LazyStream { peer, handshake: Some(handshake), stream: None };
         (TimeoutStream::new(stream, closed, address, self.log.clone()), address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
+    }
+}
+
+/// The client of a connection, which handlers get as `ConnectInfo<Peer>`.
+#[derive(Clone)]
+pub(super) struct Peer {
+    pub(super) address: SocketAddr,
+    /// Set by the handshake, and so before the first request.
+    security: Arc<OnceLock<Security>>,
+}
+
+impl Peer {
+    pub(super) fn security(&self) -> Security {
+        self.security.get().cloned().unwrap_or_default()
+    }
+}
+
+impl Connected<IncomingStream<'_, BoundedListener>> for Peer {
+    fn connect_info(incoming: IncomingStream<'_, BoundedListener>) -> Self {
+        incoming.io().stream.peer.clone()
+    }
+}
+
+async fn handshake(tls: Tls, socket: TcpStream, peer: Peer, log: Arc<BadInputLog>) -> io::Result<Stream> {
+    let stream = tls.accept(socket).await.map_err(|error| {
+        let address = peer.address.to_string();
+        let reason = &error.to_string();
+        log.record(&BadInput { protocol: "http", address: &address, client: "", request: None, version: None, reason });
+        io::ErrorKind::ConnectionAborted
+    })?;
+    peer.security.get_or_init(|| stream.security());
+    Ok(stream)
+}
+
+/// A connection whose TLS handshake runs when it is first used, so that a slow client delays no other.
+pub(super) struct LazyStream {
+    peer: Peer,
+    handshake: Option<BoxFuture<'static, io::Result<Stream>>>,
+    stream: Option<Stream>,
+}
+
+impl LazyStream {
+    fn poll_stream(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Pin<&mut Stream>>> {
+        if let Some(handshake) = &mut self.handshake {
+            let result = ready!(handshake.poll_unpin(context));
+            self.handshake = None;
+            self.stream = Some(result?);
+        }
+        Poll::Ready(self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into()))
+    }
+}
+
+impl AsyncRead for LazyStream {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        ready!(self.get_mut().poll_stream(context))?.poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for LazyStream {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.get_mut().poll_stream(context))?.poll_write(context, bytes)
+    }
+
+    // Neither of these waits for a handshake: the node would not shut down while a client is silent.
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().stream.as_mut().map_or(Poll::Ready(Ok(())), |stream| Pin::new(stream).poll_flush(context))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().stream.as_mut().map_or(Poll::Ready(Ok(())), |stream| Pin::new(stream).poll_shutdown(context))
     }
 }
 
@@ -75,6 +161,8 @@ pub(super) struct TimeoutStream<S> {
     closed: Option<oneshot::Receiver<()>>,
     /// Whether a request has started and has no response yet.
     request_in_progress: bool,
+    /// The bytes received since the last response.
+    request_bytes: usize,
     deadline: Pin<Box<Sleep>>,
     address: SocketAddr,
     log: Arc<BadInputLog>,
@@ -101,6 +189,7 @@ impl<S> TimeoutStream<S> {
             stream,
             closed: Some(closed),
             request_in_progress: false,
+            request_bytes: 0,
             deadline: Box::pin(sleep_until(clock::now() + IDLE_TIMEOUT)),
             address,
             log,
@@ -149,6 +238,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
             self.request_start = received[..received.len().min(REQUEST_LINE_BYTES_MAX)].to_vec();
             self.fault = Some("request is incomplete or not HTTP/1");
         }
+
+        self.request_bytes += received.len();
+        if self.request_bytes > REQUEST_BYTES_MAX {
+            self.fault = Some("request is too large");
+            buffer.set_filled(filled_before);
+            return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
+        }
         Poll::Ready(result)
     }
 }
@@ -163,6 +259,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
             let is_rejection = PARSE_ERROR_RESPONSES.iter().any(|start| bytes.starts_with(start));
             self.fault = is_rejection.then_some("invalid request");
         }
+        self.request_bytes = 0;
         self.reset_deadline(IDLE_TIMEOUT);
         Poll::Ready(written)
     }
@@ -199,6 +296,18 @@ mod tests {
             let line = ("10.0.0.1".to_owned(), String::new(), Some("GET / HTTP/9".to_owned()), None);
             assert_eq!(log.logged(), Vec::from_iter(is_logged.then_some(line)), "{response}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn http_request_over_64_kib_fails_its_connection() {
+        let (mut client, server) = duplex(1 << 20);
+        let mut server = accept(server, oneshot::channel().1);
+        client.write_all(&vec![b'a'; 2 * REQUEST_BYTES_MAX + 1]).await.unwrap();
+
+        server.read_exact(&mut vec![0; REQUEST_BYTES_MAX]).await.unwrap();
+        server.write_all(b"ok").await.unwrap();
+        server.read_exact(&mut vec![0; REQUEST_BYTES_MAX]).await.unwrap();
+        assert_eq!(server.read(&mut [0]).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@
 //! ```text
 //!  native (QUIC) ─┐                      ┌─ Broker    produce, offsets; metadata, groups, administration
 //!                 ├─ Connection ─ serve ─┤
-//!  local (memory)─┘   stream → requests  └─ Session   fetch, subscriptions
+//!  local, routed ─┘   stream → requests  └─ Session   fetch, subscriptions
 //!  kafka (TCP): the same broker and sessions, over the Kafka protocol
 //!  admin (HTTP): health and metrics only
 //! ```
@@ -26,11 +26,15 @@ mod health;
 #[cfg(feature = "http")]
 pub mod http;
 #[cfg(feature = "http")]
+mod http_access;
+#[cfg(feature = "http")]
 mod incoming;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
 mod metering;
 pub mod native;
+#[cfg(any(feature = "http", feature = "kafka"))]
+mod tcp;
 #[cfg(test)]
 mod tests;
 
@@ -45,6 +49,7 @@ use crate::{
     auth::{AdmissionError, Caller},
     broker::Broker,
     quota::Pools,
+    routing::Router,
     runtime::{Arbiters, Env, PhaseTracker},
     tls::TlsError,
 };
@@ -53,7 +58,7 @@ use futures_util::FutureExt;
 use std::{
     net::SocketAddr,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -123,6 +128,8 @@ struct GatewayState {
     /// Expiry time of the node's certificate, in seconds since 1970; 0 while no certificate is loaded.
     certificate_expires_at_s: AtomicU64,
     next_arbiter: AtomicU64,
+    /// The way to the other nodes; absent in a gateway that belongs to no node.
+    router: OnceLock<Router>,
 }
 
 impl Gateway {
@@ -140,6 +147,7 @@ impl Gateway {
             clients,
             certificate_expires_at_s,
             next_arbiter,
+            router: OnceLock::new(),
         }))
     }
 

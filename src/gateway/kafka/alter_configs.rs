@@ -12,7 +12,11 @@ use super::{
         StrBytes, alter_configs_response, incremental_alter_configs_response, message,
     },
 };
-use crate::{api, types::TopicName};
+use crate::{
+    api,
+    auth::Resource,
+    types::{TopicName, security::Operation},
+};
 
 /// Kafka's codes for operations on a config.
 pub(super) const SET: i8 = 0;
@@ -105,7 +109,7 @@ async fn alter_resource(
         return Err(ApiError(ErrorCode::InvalidRequest, "duplicate config key in request".into()));
     }
     match resource_type {
-        RESOURCE_TOPIC => {}
+        RESOURCE_TOPIC => client.check(Operation::AlterConfigs, Resource::Topic(name))?,
         RESOURCE_BROKER => return throttles::alter_broker(client, name, edits, validate_only).await,
         _ => return Err(ApiError(ErrorCode::InvalidRequest, "only topics and brokers have configs".into())),
     }

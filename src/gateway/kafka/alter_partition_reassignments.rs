@@ -13,7 +13,8 @@ use super::{
 };
 use crate::{
     api::{AlterMoves, ClusterChange, Code, Message, MoveAction, PartitionTarget, PlanChange, Refused},
-    types::{NodeId, TopicPartition},
+    auth::Resource,
+    types::{NodeId, TopicPartition, security::Operation},
 };
 use std::collections::BTreeMap;
 
@@ -65,7 +66,7 @@ async fn alter(
     allow_replication_factor_change: bool,
 ) -> Result<Errors, Refused> {
     let cancel = |groups| AlterMoves { groups: Some(groups), action: MoveAction::Cancel };
-    client.broker.authorize(&cancel(Vec::new()).into())?;
+    client.broker.check(Operation::Alter, Resource::Cluster)?;
 
     let moves = list_moves(client).await?;
     let mut running = BTreeMap::new();

@@ -2,40 +2,36 @@
 
 use super::{
     apis::SUPPORTED,
-    client::Client,
     error::ErrorCode,
-    handler::{PendingResponse, RawRequest, RequestHandler, close_connection_with, encode_response},
+    handler::{PendingResponse, RawRequest, close_connection_with, encode_response},
     wire::{ApiVersionsRequest, ApiVersionsResponse, api_versions_response::ApiVersion, message},
 };
 use futures_util::FutureExt;
-use std::rc::Rc;
 
 /// The newest version of the ApiVersions request that the gateway can decode.
 const MAX_VERSION: i16 = 4;
 
-impl RequestHandler for ApiVersionsRequest {
-    async fn start(_: &Rc<Client>, raw: RawRequest) -> PendingResponse {
-        let (error, version) = match raw.version {
-            // A request in a newer version gets an error in version 0, which every client can read; the client then
-            // retries.
-            ..=MAX_VERSION => match raw.decode::<Self>() {
-                Ok(request) if raw.version >= 3 && !has_valid_software_info(&request) => {
-                    (ErrorCode::InvalidRequest, raw.version)
-                }
-                Ok(_) => (ErrorCode::None, raw.version),
-                Err(reason) => return close_connection_with(reason),
-            },
-            _ => (ErrorCode::UnsupportedVersion, 0),
-        };
+/// Responds with the supported versions, also before login.
+pub(super) fn respond(raw: &RawRequest) -> PendingResponse {
+    let (error, version) = match raw.version {
+        // A request in a newer version gets an error in version 0, which every client can read; the client then
+        // retries.
+        ..=MAX_VERSION => match raw.decode::<ApiVersionsRequest>() {
+            Ok(request) if raw.version >= 3 && !has_valid_software_info(&request) => {
+                (ErrorCode::InvalidRequest, raw.version)
+            }
+            Ok(_) => (ErrorCode::None, raw.version),
+            Err(reason) => return close_connection_with(reason),
+        },
+        _ => (ErrorCode::UnsupportedVersion, 0),
+    };
 
-        let to_api_version = |spec: &super::apis::ApiSpec| {
-            message!(ApiVersion { api_key: spec.key, min_version: spec.min_version, max_version: spec.max_version })
-        };
-        let api_keys = SUPPORTED.iter().map(to_api_version).collect();
-        let response =
-            message!(ApiVersionsResponse { error_code: error.into(), api_keys, finalized_features_epoch: -1 });
-        std::future::ready(encode_response::<Self>(raw.correlation_id, version, &response)).boxed_local()
-    }
+    let to_api_version = |spec: &super::apis::ApiSpec| {
+        message!(ApiVersion { api_key: spec.key, min_version: spec.min_version, max_version: spec.max_version })
+    };
+    let api_keys = SUPPORTED.iter().map(to_api_version).collect();
+    let response = message!(ApiVersionsResponse { error_code: error.into(), api_keys, finalized_features_epoch: -1 });
+    std::future::ready(encode_response::<ApiVersionsRequest>(raw.correlation_id, version, &response)).boxed_local()
 }
 
 /// Checks the client software's name and version by Kafka's rule: letters, digits, dots and dashes, alphanumeric at

@@ -5,7 +5,7 @@ use super::{
     handler::{PendingResponse, RawRequest, RequestHandler, close_connection_with},
     wire,
 };
-use crate::{api::Kind, auth::Permission, limits};
+use crate::{api::Kind, limits};
 use std::rc::Rc;
 
 /// A Kafka API that clients may use, with its range of versions.
@@ -15,12 +15,24 @@ pub(in crate::gateway) struct ApiSpec {
     name: &'static str,
     pub(super) min_version: i16,
     pub(super) max_version: i16,
-    /// The kind of native request that needs the same access right as this Kafka request.
+    /// The kind of native request that this Kafka request counts as, in metrics and quotas.
     pub(in crate::gateway) kind: Kind,
 }
 
+/// Starts a request. The connection itself responds to those that are marked `handshake`.
+macro_rules! start {
+    ($request:ident $client:ident $call:ident) => {
+        <wire::$request as RequestHandler>::start($client, $call).await
+    };
+    ($request:ident $client:ident $call:ident handshake) => {
+        close_connection_with("unexpected handshake request")
+    };
+}
+
 macro_rules! apis {
-    ($($(#[$doc:meta])* $list:ident { $($key:literal $request:ident $oldest:literal $newest:literal as $kind:ident,)* })*) => {
+    ($($(#[$doc:meta])* $list:ident {
+        $($key:literal $request:ident $oldest:literal $newest:literal as $kind:ident $($mark:ident)?,)*
+    })*) => {
         $($(#[$doc])*
         pub(in crate::gateway) const $list: &[ApiSpec] =
             &[$(ApiSpec {
@@ -33,7 +45,7 @@ macro_rules! apis {
 
         async fn dispatch_by_key(client: &Rc<Client>, call: RawRequest) -> PendingResponse {
             match call.api_key {
-                $($($key => <wire::$request as RequestHandler>::start(client, call).await,)*)*
+                $($($key => start!($request client call $($mark)?),)*)*
                 key => close_connection_with(format!("unsupported API key {key}")),
             }
         }
@@ -61,24 +73,32 @@ apis! {
         14 SyncGroupRequest 0 5 as Join,
         15 DescribeGroupsRequest 0 6 as DescribeGroup,
         16 ListGroupsRequest 0 5 as ListGroups,
-        18 ApiVersionsRequest 0 4 as Hello,
+        17 SaslHandshakeRequest 0 1 as Hello handshake,
+        18 ApiVersionsRequest 0 4 as Hello handshake,
         19 CreateTopicsRequest 2 7 as CreateTopic,
         20 DeleteTopicsRequest 1 6 as DeleteTopic,
         21 DeleteRecordsRequest 0 2 as DeleteRecords,
         22 InitProducerIdRequest 0 5 as InitProducer,
         23 OffsetForLeaderEpochRequest 2 4 as ListOffsets,
+        29 DescribeAclsRequest 1 3 as ListAcls,
+        30 CreateAclsRequest 1 3 as AlterSecurity,
+        31 DeleteAclsRequest 1 3 as AlterSecurity,
         32 DescribeConfigsRequest 1 4 as Metadata,
         33 AlterConfigsRequest 0 2 as AlterTopic,
         34 AlterReplicaLogDirsRequest 1 2 as ClusterStatus,
         35 DescribeLogDirsRequest 1 4 as ClusterStatus,
+        36 SaslAuthenticateRequest 0 2 as Hello handshake,
         37 CreatePartitionsRequest 0 3 as AlterTopic,
         42 DeleteGroupsRequest 0 2 as DeleteGroup,
-        // Each transfer that it needs is authorized separately.
-        43 ElectLeadersRequest 0 2 as Metadata,
+        43 ElectLeadersRequest 0 2 as TransferLeader,
         44 IncrementalAlterConfigsRequest 0 1 as AlterTopic,
         45 AlterPartitionReassignmentsRequest 0 1 as ApplyChange,
         46 ListPartitionReassignmentsRequest 0 0 as ListMoves,
         47 OffsetDeleteRequest 0 0 as DeleteOffsets,
+        48 DescribeClientQuotasRequest 0 1 as ListQuotas,
+        49 AlterClientQuotasRequest 0 1 as AlterSecurity,
+        50 DescribeUserScramCredentialsRequest 0 0 as ListUsers,
+        51 AlterUserScramCredentialsRequest 0 0 as AlterSecurity,
         55 DescribeQuorumRequest 0 2 as ClusterStatus,
         60 DescribeClusterRequest 0 2 as ClusterStatus,
         61 DescribeProducersRequest 0 0 as Metadata,
@@ -87,24 +107,17 @@ apis! {
     }
     /// Requests that are not advertised, and get an error response.
     UNSUPPORTED {
-        17 SaslHandshakeRequest 0 1 as Hello,
         25 AddOffsetsToTxnRequest 0 4 as Hello,
         26 EndTxnRequest 0 5 as Hello,
-        29 DescribeAclsRequest 1 3 as Hello,
-        30 CreateAclsRequest 1 3 as Hello,
-        31 DeleteAclsRequest 1 3 as Hello,
-        36 SaslAuthenticateRequest 0 2 as Hello,
-        48 DescribeClientQuotasRequest 0 1 as Hello,
-        49 AlterClientQuotasRequest 0 1 as Hello,
         68 ConsumerGroupHeartbeatRequest 0 1 as Hello,
         76 ShareGroupHeartbeatRequest 1 1 as Hello,
     }
 }
 
 pub(super) const PRODUCE: i16 = 0;
-const SASL_HANDSHAKE: i16 = 17;
-const API_VERSIONS: i16 = 18;
-const SASL_AUTHENTICATE: i16 = 36;
+pub(super) const SASL_HANDSHAKE: i16 = 17;
+pub(super) const API_VERSIONS: i16 = 18;
+pub(super) const SASL_AUTHENTICATE: i16 = 36;
 /// The oldest accepted version of Produce. Version 0 is advertised, because clients infer from it that they may
 /// compress.
 const PRODUCE_MIN_VERSION: i16 = 3;
@@ -140,20 +153,22 @@ pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
     }
 }
 
-/// Checks the caller's access right and dispatches a request to its handler.
+/// Whether the gateway responds to an API in this version.
+pub(super) fn is_supported((key, version): (i16, i16)) -> bool {
+    find_api(key, version).is_some()
+}
+
+/// Returns the kind of native request that a Kafka request counts as.
+pub(super) fn kind_of(key: i16) -> Kind {
+    SUPPORTED.iter().find(|spec| spec.key == key).map_or(Kind::Metadata, |spec| spec.kind)
+}
+
+/// Dispatches a request to its handler.
 pub(super) async fn dispatch(client: &Rc<Client>, raw: RawRequest) -> PendingResponse {
-    let RawRequest { api_key: key, version, .. } = raw;
-    let Some(spec) = find_api(key, version) else {
-        return close_connection_with(
+    match is_supported((raw.api_key, raw.version)) {
+        true => dispatch_by_key(client, raw).await,
+        false => close_connection_with(
             "unsupported request or version; upgrade the client, or let it negotiate versions with ApiVersions",
-        );
-    };
-    match client.broker.caller().check_permission(spec.kind) {
-        // An administrative request is denied item by item, in `Client::call_broker`: its client expects a code for
-        // each topic or consumer group.
-        Err(error) if Permission::required_for(spec.kind) != Some(Permission::Manage) => {
-            close_connection_with(error.message)
-        }
-        _ => dispatch_by_key(client, raw).await,
+        ),
     }
 }

@@ -1,26 +1,28 @@
 //! State shared by the requests of one Kafka connection.
 
 use super::{
+    apis,
     error::{ApiError, ErrorCode, ErrorScope},
     group_id,
     produce::sequences::SequenceTracker,
     redirect::Redirector,
-    wire::StrBytes,
+    wire::{StrBytes, Uuid},
 };
 use crate::{
     api::{Code, Message, Refused},
-    auth,
+    auth::{Caller, Resource},
     broker::{
         Broker,
         classic::{GroupError, MemberIdentity},
     },
     runtime::Env,
     session::Session,
-    types::{NodeId, TopicPartition},
+    types::{NodeId, TopicId, TopicPartition, security::Operation},
 };
 use std::{
     cell::{OnceCell, RefCell},
     collections::BTreeMap,
+    rc::Rc,
     time::Duration,
 };
 
@@ -31,7 +33,7 @@ const BROKER_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Client {
     pub(super) broker: Broker,
     pub(super) env: Env,
-    pub(super) sequences: RefCell<SequenceTracker>,
+    pub(super) sequences: Rc<RefCell<SequenceTracker>>,
     pub(super) redirector: Redirector,
     /// The index of the Kafka listener that the client connected to. For other nodes, the client is given the listener
     /// with the same name.
@@ -52,11 +54,24 @@ impl Client {
         Self {
             broker,
             env,
-            sequences: RefCell::default(),
+            sequences: Rc::default(),
             redirector: Redirector::default(),
             listener_index,
             session: OnceCell::new(),
         }
+    }
+
+    /// Returns the state for the requests that follow a re-authentication.
+    pub(super) fn reauthenticated(&self, caller: Caller) -> Self {
+        let mut client = Self::new(self.broker.for_caller(caller), self.env.clone(), self.listener_index);
+        client.sequences = self.sequences.clone();
+        client
+    }
+
+    /// Returns the time for which the client should pause after a request, because it has exceeded a quota.
+    pub(super) fn throttle_time_ms(&self, api_key: i16) -> i32 {
+        let pause = self.broker.meter().throttle_time(apis::kind_of(api_key));
+        i32::try_from(pause.as_millis()).unwrap_or(i32::MAX)
     }
 
     /// Returns the connection's consumer session, starting it on first use.
@@ -88,19 +103,53 @@ impl Client {
 
     /// Authorises a native request without sending it, for a dry run.
     pub(super) fn authorize(&self, message: impl Into<Message>) -> Result<(), ApiError> {
-        auth::authorize(self.broker.caller(), &message.into())
-            .map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))
+        self.broker.authorize(&message.into()).map_err(|error| ApiError::from_broker(error, ErrorScope::Cluster))
     }
 
-    /// Finds a topic's id by its name, and pairs it with a partition's index.
-    pub(super) fn resolve_partition(&self, topic: &str, index: i32) -> Result<TopicPartition, ErrorCode> {
-        let found = self.broker.topic_id(topic).zip(u32::try_from(index).ok());
-        found.map(|(topic, partition)| TopicPartition { topic, partition }).ok_or(ErrorCode::UnknownTopicOrPartition)
+    /// Asks the broker whether the client may use a resource. A denial is logged.
+    pub(super) fn check(&self, operation: Operation, resource: Resource<'_>) -> Result<(), ApiError> {
+        let scope = match resource {
+            Resource::Cluster => ErrorScope::Cluster,
+            Resource::Group(_) => ErrorScope::Group,
+            _ => ErrorScope::Partition,
+        };
+        self.broker.check(operation, resource).map_err(|error| ApiError::from_broker(error, scope))
     }
 
-    /// Like [`resolve_partition`](Self::resolve_partition), but fails unless the partition exists.
+    /// Finds a topic for an operation. A denial does not depend on whether the topic exists.
+    pub(super) fn topic_by_name(&self, operation: Operation, name: &str) -> Result<TopicId, ApiError> {
+        self.check(operation, Resource::Topic(name))?;
+        self.broker.topic_id(name).ok_or_else(|| unknown_topic(ErrorCode::UnknownTopicOrPartition))
+    }
+
+    /// Finds a topic for an operation, by its id.
+    pub(super) fn topic_by_id(&self, operation: Operation, id: Uuid) -> Result<TopicId, ApiError> {
+        let id = TopicId(id.to_bytes());
+        match self.check(operation, Resource::TopicId(id)) {
+            Ok(()) if self.broker.topic_name(id).is_some() => Ok(id),
+            Ok(()) | Err(ApiError(ErrorCode::UnknownTopicOrPartition, _)) => {
+                Err(unknown_topic(ErrorCode::UnknownTopicId))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Finds a topic for an operation, and pairs it with a partition's index.
+    pub(super) fn resolve_partition(
+        &self,
+        operation: Operation,
+        topic: &str,
+        index: i32,
+    ) -> Result<TopicPartition, ErrorCode> {
+        let topic = self.topic_by_name(operation, topic).map_err(|error| error.0)?;
+        Ok(TopicPartition { topic, partition: index.try_into().map_err(|_| ErrorCode::UnknownTopicOrPartition)? })
+    }
+
+    /// Finds a partition that exists, and that the client may see.
     pub(super) fn find_partition(&self, topic: &str, index: i32) -> Result<TopicPartition, ApiError> {
-        let found = self.resolve_partition(topic, index).ok().filter(|it| self.broker.has_partition(*it));
+        let found = self.broker.topic_id(topic).zip(u32::try_from(index).ok());
+        let found = found.map(|(topic, partition)| TopicPartition { topic, partition });
+        let found = found.filter(|it| self.broker.has_partition(*it));
         found.ok_or_else(|| ApiError(ErrorCode::UnknownTopicOrPartition, "partition does not exist".into()))
     }
 
@@ -108,6 +157,16 @@ impl Client {
     pub(super) fn random_uuid(&self) -> uuid::Uuid {
         uuid::Builder::from_random_bytes(self.env.random_bytes()).into_uuid()
     }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.existing_session().inspect(|session| session.close());
+    }
+}
+
+fn unknown_topic(code: ErrorCode) -> ApiError {
+    ApiError(code, "topic does not exist".into())
 }
 
 /// Builds the error for a response of the broker that does not belong to the request.
@@ -124,6 +183,7 @@ pub(super) fn member_identity(
     generation: i32,
 ) -> Result<MemberIdentity, ErrorCode> {
     let group = group_id::parse(group).map_err(|_| ErrorCode::InvalidGroupId)?;
+    client.check(Operation::Read, Resource::Group(group.as_str())).map_err(|error| error.0)?;
     if !client.broker.may_use_member_id(member) {
         // On this code a client whose certificate was replaced rejoins.
         return Err(ErrorCode::UnknownMemberId);

@@ -1,22 +1,20 @@
-//! Serving of one Kafka connection: reads its requests, and writes their responses in order.
+//! Serving of one Kafka connection: runs its requests, and writes their responses in order.
 
 use super::{
     apis,
-    client::Client,
-    frames::{ClientFault, Closed, FrameReader, IDLE_TIMEOUT},
-    handler::{EncodedResponse, PendingResponse},
-    wire,
+    frames::{ClientFault, Closed},
+    handler::EncodedResponse,
+    requests::{QueuedResponse, Requests},
 };
 use crate::{
-    auth::Caller,
-    gateway::{Gateway, bad_input::BadInput, clients::ConnectionSlot},
+    gateway::{Gateway, bad_input::BadInput, clients::ConnectionSlot, tcp::Sasl},
     limits,
     quota::Pools,
     runtime::{BytePermit, Phase},
 };
 use bytes::{Buf, Bytes};
 use futures_util::FutureExt;
-use std::{collections::VecDeque, io::IoSlice, rc::Rc, time::Duration};
+use std::{collections::VecDeque, io::IoSlice, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     sync::mpsc,
@@ -29,14 +27,8 @@ const IN_FLIGHT_REQUESTS_MAX: usize = 128;
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for sending the remaining responses once no more requests come.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest time that a new connection waits for this node to learn the cluster's topics, which it does not know just
-/// after its start.
-const METADATA_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum buffers in one vectored write: Linux's `IOV_MAX`. A fetched batch takes two.
 const IO_SLICES_MAX: usize = 1_024;
-
-/// The API key and version of a request, with its response.
-type QueuedResponse = ((i16, i16), PendingResponse);
 
 impl Gateway {
     /// Serves a connection on the current thread until it closes. `slot` counts it against the node's connection limit,
@@ -45,12 +37,17 @@ impl Gateway {
         self,
         stream: S,
         slot: ConnectionSlot,
-        mut caller: Caller,
+        sasl: Sasl,
         listener_index: usize,
     ) where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let Closed { reason, fault } = self.run_kafka_connection(stream, slot, &mut caller, listener_index).await;
+        let (reader, writer) = tokio::io::split(stream);
+        let pools = self.0.pools.for_connection();
+        let mut requests = Requests::new(self.clone(), reader, pools.clone(), slot, sasl, listener_index);
+        let Closed { reason, fault, .. } = self.run_kafka_connection(&mut requests, writer, &pools).await;
+
+        let caller = requests.sasl.caller();
         // A node that cannot serve sends its clients away through no fault of theirs.
         let is_serving = || self.0.phases.current() < Phase::Closing && self.0.broker.node_fault().is_none();
         let Some(ClientFault { request, client }) = fault.filter(|_| is_serving()) else {
@@ -69,86 +66,32 @@ impl Gateway {
         self.0.clients.record_bad_input("bad_input", &input);
     }
 
-    async fn run_kafka_connection<S>(
+    async fn run_kafka_connection(
         &self,
-        stream: S,
-        mut slot: ConnectionSlot,
-        caller: &mut Caller,
-        listener_index: usize,
-    ) -> Closed
-    where
-        S: AsyncRead + AsyncWrite + Unpin + 'static,
-    {
-        let (reader, writer) = tokio::io::split(stream);
-        let pools = self.0.pools.for_connection();
-        let mut frames = FrameReader::new(reader, pools.clone());
-        tokio::select! {
-            biased;
-            arrived = frames.wait_for_request() => if let Err(closed) = arrived {
-                return closed;
-            },
-            () = slot.silence_expired(IDLE_TIMEOUT) => return Closed::ordinary("idle timeout: no first request"),
-            () = self.0.phases.wait_for(Phase::Closing) => return Closed::ordinary("this node is shutting down"),
-        }
-        let first = match frames.read_request().await {
-            Ok(first) => first,
-            Err(reason) => return reason,
-        };
-
-        match wire::client_id(first.frame.clone()) {
-            Ok(name) => caller.client = name.unwrap_or_default().to_string(),
-            Err(error) => {
-                let reason = format!("failed to decode the header of the first request: {error}");
-                return Closed::rejected(Some((first.api_key, first.version)), reason);
-            }
-        }
-        if let Err(refused) = slot.set_client_name(&caller.client) {
-            self.0.clients.record_rejection("hello", &caller.address, &refused.message);
-            return Closed::ordinary(refused.message);
-        }
-
-        // A client that is told its topics do not exist forgets them and its positions, so wait for metadata first.
-        if timeout(METADATA_WAIT_TIMEOUT, self.0.broker.wait_for_metadata()).await.is_err() {
-            return Closed::ordinary("timed out waiting for cluster metadata");
-        }
-
-        let client = Rc::new(Client::new(self.broker_for(caller.clone(), &pools), self.0.env.clone(), listener_index));
+        requests: &mut Requests<impl AsyncRead + Unpin>,
+        writer: impl AsyncWrite + Unpin,
+        pools: &Pools,
+    ) -> Closed {
         let (response_sender, responses) = mpsc::channel(IN_FLIGHT_REQUESTS_MAX);
-        let reader_client = client.clone();
-        let reading = async move {
-            let mut request = first;
-            loop {
-                let api = (request.api_key, request.version);
-                if response_sender.send((api, apis::dispatch(&reader_client, request).await)).await.is_err() {
-                    return Closed::ordinary("response writer stopped");
-                }
-                request = match frames.read_request().await {
-                    Ok(request) => request,
-                    Err(reason) => return reason,
-                };
-            }
-        };
-        let mut writing = std::pin::pin!(write_responses(writer, responses, &pools));
+        let mut writing = std::pin::pin!(write_responses(writer, responses, pools));
 
         let reason = tokio::select! {
             biased;
             () = self.0.phases.wait_for(Phase::Closing) => {
-                client.existing_session().inspect(|session| session.drain());
+                requests.drain();
                 Closed::ordinary("this node is shutting down")
             }
-            reason = &mut writing => return close_session(&client, reason),
-            reason = reading => reason,
+            reason = &mut writing => return reason,
+            reason = requests.run(response_sender) => reason,
         };
+        if reason.is_abrupt {
+            return reason;
+        }
 
         // Pending requests get their responses even if the client has stopped sending.
         let rejected = timeout(CLOSE_TIMEOUT, writing).await.ok().filter(|closed| closed.fault.is_some());
-        close_session(&client, rejected.unwrap_or(reason))
+        rejected.unwrap_or(reason)
     }
-}
-
-fn close_session(client: &Client, reason: Closed) -> Closed {
-    client.existing_session().inspect(|session| session.close());
-    reason
 }
 
 /// Responses that are sent together in one write.

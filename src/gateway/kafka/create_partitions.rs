@@ -10,7 +10,7 @@ use super::{
         create_partitions_response::CreatePartitionsTopicResult, message,
     },
 };
-use crate::api;
+use crate::{api, auth::Resource, types::security::Operation};
 
 impl SimpleHandler for CreatePartitionsRequest {
     async fn handle(self, client: &Client, _: i16) -> CreatePartitionsResponse {
@@ -36,6 +36,7 @@ impl SimpleHandler for CreatePartitionsRequest {
 }
 
 async fn add_partitions(client: &Client, topic: &CreatePartitionsTopic, validate_only: bool) -> Result<(), ApiError> {
+    client.check(Operation::Alter, Resource::Topic(&topic.name))?;
     let unknown = || ApiError(ErrorCode::UnknownTopicOrPartition, "topic does not exist".into());
     let name: crate::types::TopicName = topic.name.parse().map_err(|_| unknown())?;
     let found = client.broker.describe_topics(Some(std::slice::from_ref(&name)));

@@ -15,8 +15,9 @@ use super::{
 };
 use crate::{
     api::{self, Code, Message, Refused},
+    auth::Resource,
     clock,
-    types::TopicId,
+    types::{TopicId, security::Operation},
 };
 use std::time::Duration;
 use tokio::time::Instant;
@@ -41,6 +42,15 @@ impl SimpleHandler for CreateTopicsRequest {
             };
 
             match created {
+                Ok((created, _)) if !client.broker.may(Operation::DescribeConfigs, Resource::Topic(&topic.name)) => {
+                    let code = if version >= 5 { ErrorCode::TopicAuthorizationFailed } else { ErrorCode::None };
+                    message!(CreatableTopicResult {
+                        name: topic.name.clone(),
+                        topic_id: topic_uuid(created.id),
+                        topic_config_error_code: code.into(),
+                        error_message: None,
+                    })
+                }
                 Ok((created, settings)) => message!(CreatableTopicResult {
                     name: topic.name.clone(),
                     topic_id: topic_uuid(created.id),
@@ -94,7 +104,11 @@ async fn create_topic(
     deadline: Instant,
 ) -> Result<(api::TopicCreated, TopicSettings), ApiError> {
     let name = topic.name.parse().map_err(|error| ApiError(ErrorCode::InvalidTopicException, format!("{error}")))?;
-    // Clients that create their topics at every start expect this error even while a node is down.
+    // Clients that create their topics at every start expect `TopicAlreadyExists` even while a node is down, and on a
+    // listener with `manage = false`.
+    if client.broker.caller().can_manage && !client.broker.may(Operation::Create, Resource::Cluster) {
+        client.check(Operation::Create, Resource::Topic(&topic.name))?;
+    }
     if client.broker.topic_id(&topic.name).is_some() {
         return Err(ApiError(ErrorCode::TopicAlreadyExists, format!("Topic '{}' already exists.", topic.name)));
     }

@@ -11,7 +11,7 @@ use super::{
         message,
     },
 };
-use crate::api;
+use crate::{api, types::security::Operation};
 
 /// Offset that stands for the high watermark, and so deletes all records.
 const HIGH_WATERMARK: i64 = -1;
@@ -41,7 +41,7 @@ impl SimpleHandler for DeleteRecordsRequest {
 
 async fn delete_records(client: &Client, topic: &str, requested: &DeleteRecordsPartition) -> Result<u64, ErrorCode> {
     let to_code = |error| ErrorCode::from_broker(&error, ErrorScope::Partition);
-    let partition = client.resolve_partition(topic, requested.partition_index)?;
+    let partition = client.resolve_partition(Operation::Delete, topic, requested.partition_index)?;
     let watermarks = client.broker.leader_watermarks(partition).map_err(to_code)?;
 
     let offset = match requested.offset {

@@ -3,17 +3,14 @@
 use super::{
     client::Client,
     create_topics::{call_until, deadline_after},
-    error::{ErrorCode, ErrorScope},
+    error::{ApiError, ErrorScope},
     handler::{SimpleHandler, concurrently},
     wire::{
         DeleteTopicsRequest, DeleteTopicsResponse, StrBytes, Uuid, delete_topics_response::DeletableTopicResult,
         message, topic_uuid,
     },
 };
-use crate::{
-    api,
-    types::{TopicId, TopicName},
-};
+use crate::{api, types::security::Operation};
 use tokio::time::Instant;
 
 /// The first version that names topics by their ids, too.
@@ -25,7 +22,7 @@ impl SimpleHandler for DeleteTopicsRequest {
         let by_name = self.topic_names.into_iter().map(|name| (Some(name), Uuid::ZERO));
         let deadline = deadline_after(self.timeout_ms);
         let responses = concurrently(by_id.chain(by_name), async |(name, id)| {
-            delete_topic(client, version, name, TopicId(id.to_bytes()), deadline).await
+            delete_topic(client, version, name, id, deadline).await
         })
         .await;
         message!(DeleteTopicsResponse { responses })
@@ -36,31 +33,32 @@ async fn delete_topic(
     client: &Client,
     version: i16,
     name: Option<StrBytes>,
-    id: TopicId,
+    id: Uuid,
     deadline: Instant,
 ) -> DeletableTopicResult {
-    let (found, not_found_code) = match &name {
-        Some(name) => (name.parse::<TopicName>().ok(), ErrorCode::UnknownTopicOrPartition),
-        None => (client.broker.topic_name(id), ErrorCode::UnknownTopicId),
+    let found = match &name {
+        Some(name) => client.topic_by_name(Operation::Describe, name),
+        None => client.topic_by_id(Operation::Describe, id),
     };
-    let id = found.as_ref().and_then(|name| client.broker.topic_id(name.as_str()));
+    let found_name = found.as_ref().ok().and_then(|id| client.broker.topic_name(*id));
 
-    let (code, message) = match found.clone().zip(id) {
-        None => (not_found_code, Some("topic does not exist".to_owned())),
+    let error = match (found.clone(), found_name.clone()) {
+        (Err(error), _) => Some(error),
         // Delete by id, so that a repeated request spares a topic that was created under the same name meanwhile.
-        Some((name, id)) => match call_until(client, api::DeleteTopic { name, id: Some(id) }.into(), deadline).await {
+        (Ok(id), Some(name)) => {
+            let failure = call_until(client, api::DeleteTopic { name, id: Some(id) }.into(), deadline).await.err();
             // The topic existed a moment ago, so `UnknownTopic` means that an earlier attempt has deleted it.
-            Err(error) if error.code != api::Code::UnknownTopic => {
-                (ErrorCode::from_broker(&error, ErrorScope::Cluster), Some(error.message))
-            }
-            _ => (ErrorCode::None, None),
-        },
+            let failure = failure.filter(|error| error.code != api::Code::UnknownTopic);
+            failure.map(|error| ApiError::from_broker(error, ErrorScope::Cluster))
+        }
+        (Ok(_), None) => None,
     };
 
+    let (error_code, error_message) = ApiError::to_fields(error);
     message!(DeletableTopicResult {
-        name: name.or_else(|| found.map(|name| name.as_str().into())),
-        topic_id: if version >= TOPIC_ID_MIN_VERSION { id.map_or(Uuid::ZERO, topic_uuid) } else { Uuid::ZERO },
-        error_code: code.into(),
-        error_message: message.filter(|_| version >= 5).map(StrBytes::from),
+        name: name.or_else(|| found_name.map(|name| name.as_str().into())),
+        topic_id: if version >= TOPIC_ID_MIN_VERSION { found.map_or(id, topic_uuid) } else { Uuid::ZERO },
+        error_code,
+        error_message: error_message.filter(|_| version >= 5),
     })
 }

@@ -9,6 +9,7 @@ use super::{
         DescribeClusterRequest, DescribeClusterResponse, describe_cluster_response::DescribeClusterBroker, message,
     },
 };
+use crate::auth::Resource;
 
 /// Kafka's code for the endpoint type of brokers; the other type is for tools that talk to KRaft controllers.
 const ENDPOINT_TYPE_BROKER: i8 = 1;
@@ -23,7 +24,7 @@ impl SimpleHandler for DescribeClusterRequest {
         }
 
         let cluster_authorized_operations =
-            operations::authorized(client, operations::CLUSTER, self.include_cluster_authorized_operations);
+            operations::authorized(client, Resource::Cluster, self.include_cluster_authorized_operations);
         let nodes = client.live_brokers();
         let controller_id = metadata::advertised_controller(client, &nodes);
         let broker = |(node, endpoint)| {

@@ -13,6 +13,7 @@ use super::{
         message,
     },
 };
+use crate::{auth::Resource, types::security::Operation};
 
 pub(super) const RESOURCE_TOPIC: i8 = 2;
 pub(super) const RESOURCE_BROKER: i8 = 4;
@@ -35,7 +36,14 @@ impl SimpleHandler for DescribeConfigsRequest {
             let is_requested =
                 |name: &str| configuration_keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *name));
 
+            let resource =
+                if resource_type == RESOURCE_TOPIC { Resource::Topic(&resource_name) } else { Resource::Cluster };
             let found = match resource_type {
+                RESOURCE_TOPIC | RESOURCE_BROKER
+                    if let Err(denied) = client.check(Operation::DescribeConfigs, resource) =>
+                {
+                    Err((denied.0, "not authorized to describe these configs"))
+                }
                 RESOURCE_TOPIC => topic_configs(client, &resource_name, self.include_synonyms),
                 // An empty name asks for the dynamic defaults of all brokers, of which there are none.
                 RESOURCE_BROKER if resource_name.is_empty() => Ok(Vec::new()),

@@ -12,7 +12,7 @@ use super::{
         message,
     },
 };
-use crate::broker::classic::MemberDescription;
+use crate::{auth::Resource, broker::classic::MemberDescription};
 
 /// The first version that reports an unknown group with an error code, rather than only by the state `Dead`.
 const GROUP_NOT_FOUND_MIN_VERSION: i16 = 6;
@@ -21,8 +21,10 @@ impl SimpleHandler for DescribeGroupsRequest {
     async fn handle(self, client: &Client, version: i16) -> DescribeGroupsResponse {
         let groups = concurrently(dedup_by_key(self.groups, StrBytes::clone), async |group| {
             let mut described = describe_group(client, version, group).await;
-            described.authorized_operations =
-                operations::authorized(client, operations::GROUP, self.include_authorized_operations);
+            if let Some(name) = group_id::parse(&described.group_id).ok().filter(|_| described.error_code == 0) {
+                described.authorized_operations =
+                    operations::authorized(client, Resource::Group(name.as_str()), self.include_authorized_operations);
+            }
             described
         })
         .await;

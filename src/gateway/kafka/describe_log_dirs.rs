@@ -9,10 +9,16 @@ use super::{
         message,
     },
 };
+use crate::{auth::Resource, types::security::Operation};
 use std::collections::BTreeMap;
 
 impl SimpleHandler for DescribeLogDirsRequest {
-    async fn handle(self, client: &Client, _: i16) -> DescribeLogDirsResponse {
+    async fn handle(self, client: &Client, version: i16) -> DescribeLogDirsResponse {
+        if let Err(denied) = client.check(Operation::Describe, Resource::Cluster) {
+            // Older versions have no error code; their clients take the empty list for a denial.
+            return message!(DescribeLogDirsResponse { error_code: if version >= 3 { denied.0.into() } else { 0 } });
+        }
+
         let is_requested = |topic: &str, partition: i32| {
             let includes = |requested: &super::wire::describe_log_dirs_request::DescribableLogDirTopic| {
                 *requested.topic == *topic

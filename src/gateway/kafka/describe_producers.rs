@@ -10,6 +10,7 @@ use super::{
         message,
     },
 };
+use crate::types::security::Operation;
 use std::collections::BTreeSet;
 
 impl SimpleHandler for DescribeProducersRequest {
@@ -33,7 +34,7 @@ impl SimpleHandler for DescribeProducersRequest {
 }
 
 async fn active_producers_of(client: &Client, topic: &str, partition: i32) -> Result<Vec<ProducerState>, ErrorCode> {
-    let topic_partition = client.resolve_partition(topic, partition)?;
+    let topic_partition = client.resolve_partition(Operation::Read, topic, partition)?;
     let found = client.broker.producers(topic_partition).await;
     let found = found.map_err(|error| ErrorCode::from_broker(&error, ErrorScope::Partition))?;
 

@@ -10,7 +10,7 @@ use super::{
         message,
     },
 };
-use crate::broker::QuorumMember;
+use crate::{auth::Resource, broker::QuorumMember, types::security::Operation};
 
 /// The topic whose partition 0 is Kafka's metadata log.
 const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -38,6 +38,7 @@ impl SimpleHandler for DescribeQuorumRequest {
 }
 
 async fn describe_controller(client: &Client) -> Result<PartitionData, ApiError> {
+    client.check(Operation::Describe, Resource::Cluster)?;
     let quorum = client.broker.describe_quorum().await;
     let quorum = quorum.map_err(|error| ApiError(ErrorCode::LeaderNotAvailable, error.message))?;
 

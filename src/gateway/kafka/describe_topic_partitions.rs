@@ -14,7 +14,11 @@ use super::{
         message, topic_uuid,
     },
 };
-use crate::api::TopicMetadata;
+use crate::{
+    api::TopicMetadata,
+    auth::Resource,
+    types::{TopicName, security::Operation},
+};
 use std::collections::BTreeMap;
 
 /// Maximum partitions in one response, as in Kafka.
@@ -43,11 +47,12 @@ impl SimpleHandler for DescribeTopicPartitionsRequest {
 
         for name in names.into_iter().filter(|name| *name >= first_topic) {
             let first_partition = if name == first_topic { std::mem::take(&mut first_partition) } else { 0 };
-            let Some(topic) = found.get(name.as_str()) else {
-                let code = match name.parse::<crate::types::TopicName>() {
+            let denied = client.check(Operation::Describe, Resource::Topic(&name)).err().map(|error| error.0);
+            let Some(topic) = found.get(name.as_str()).filter(|_| denied.is_none()) else {
+                let code = denied.unwrap_or_else(|| match name.parse::<TopicName>() {
                     Ok(_) => ErrorCode::UnknownTopicOrPartition,
                     Err(_) => ErrorCode::InvalidTopicException,
-                };
+                });
                 topics
                     .push(message!(DescribeTopicPartitionsResponseTopic { error_code: code.into(), name: Some(name) }));
                 continue;
@@ -70,7 +75,7 @@ impl SimpleHandler for DescribeTopicPartitionsRequest {
                 topic_id: topic_uuid(topic.id),
                 is_internal: topic.name.is_reserved(),
                 partitions,
-                topic_authorized_operations: operations::authorized(client, operations::TOPIC, true),
+                topic_authorized_operations: operations::authorized(client, Resource::Topic(&name), true),
             }));
 
             if end < topic.partitions.len() {

@@ -13,8 +13,9 @@ use super::{
 };
 use crate::{
     api::{Code, Refused},
+    auth::Resource,
     broker::ClusterHealth,
-    types::TopicPartition,
+    types::{TopicPartition, security::Operation},
 };
 use std::{collections::BTreeSet, time::Duration};
 
@@ -25,14 +26,16 @@ const UNCLEAN: i8 = 1;
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 impl SimpleHandler for ElectLeadersRequest {
-    async fn handle(self, client: &Client, _: i16) -> ElectLeadersResponse {
+    async fn handle(self, client: &Client, version: i16) -> ElectLeadersResponse {
         if !matches!(self.election_type, PREFERRED | UNCLEAN) {
             return message!(ElectLeadersResponse { error_code: ErrorCode::InvalidRequest.into() });
         }
 
+        let allowed = client.check(Operation::Alter, Resource::Cluster);
         let all_requested = self.topic_partitions.is_none();
         let requested: Vec<(StrBytes, Vec<i32>)> = match self.topic_partitions {
             Some(requested) => requested.into_iter().map(|entry| (entry.topic, entry.partitions)).collect(),
+            None if allowed.is_err() => Vec::new(),
             None => {
                 let topics = client.broker.describe_topics(None).into_iter();
                 topics.map(|it| (it.name.as_str().into(), (0..).take(it.partitions.len()).collect())).collect()
@@ -42,7 +45,11 @@ impl SimpleHandler for ElectLeadersRequest {
         let health = client.broker.health();
         let mut checked = Vec::new();
         for (topic, indexes) in &requested {
-            checked.extend(indexes.iter().map(|index| check(client, &health, topic, *index, self.election_type)));
+            checked.extend(
+                indexes.iter().map(|index| {
+                    allowed.clone().and_then(|()| check(client, &health, topic, *index, self.election_type))
+                }),
+            );
         }
         let mut needed = BTreeSet::new();
         needed.extend(checked.iter().flatten().copied());
@@ -61,7 +68,9 @@ impl SimpleHandler for ElectLeadersRequest {
             let partition_result = indexes.into_iter().zip(&mut checked).filter_map(result).collect();
             message!(ReplicaElectionResult { topic, partition_result })
         };
-        message!(ElectLeadersResponse { replica_election_results: requested.into_iter().map(topic_result).collect() })
+        let replica_election_results = requested.into_iter().map(topic_result).collect();
+        let error_code = allowed.err().filter(|_| version >= 1).map_or(0, |denied| denied.0.into());
+        message!(ElectLeadersResponse { error_code, replica_election_results })
     }
 }
 

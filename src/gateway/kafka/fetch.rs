@@ -14,7 +14,7 @@ use crate::{
     api::{self, Code, OffsetQuery, Refused},
     clock,
     runtime::{BytePermit, ReplySlot},
-    types::{NodeId, Position, TopicId, TopicPartition},
+    types::{NodeId, Position, TopicId, TopicPartition, security::Operation},
 };
 use bytes::Bytes;
 use encode::{FetchPartitionData, FetchTopicData};
@@ -68,16 +68,15 @@ async fn handle_fetch(
     let mut to_fetch = Vec::new();
     for topic in request.topics {
         let id = match version {
-            ..TOPIC_ID_MIN_VERSION => client.broker.topic_id(&topic.topic),
-            TOPIC_ID_MIN_VERSION.. => {
-                Some(TopicId(topic.topic_id.to_bytes())).filter(|id| client.broker.topic_name(*id).is_some())
-            }
+            ..TOPIC_ID_MIN_VERSION => client.topic_by_name(Operation::Read, &topic.topic),
+            TOPIC_ID_MIN_VERSION.. => client.topic_by_id(Operation::Read, topic.topic_id),
         };
+        let id = id.map_err(|error| error.0);
 
         let mut partitions = Vec::new();
         for partition in topic.partitions {
             let mut data = FetchPartitionData { partition: partition.partition, ..FetchPartitionData::default() };
-            match validate_partition(client, version, id, &partition, &request.rack_id, &mut data).await {
+            match validate_partition(client, id, &partition, &request.rack_id, &mut data).await {
                 Ok(entry) => {
                     data.request = Some(entry.clone());
                     to_fetch.push(entry);
@@ -123,6 +122,7 @@ async fn handle_fetch(
     let mut errors = topics.iter().flat_map(|topic| &topic.partitions).map(|data| i16::from(data.error));
     metering::record(client, metering::FETCH, received, errors.find(|code| *code != 0));
 
+    let throttle_ms = throttle_ms.max(client.throttle_time_ms(metering::FETCH));
     let chunks = encode::encode_response(correlation_id, version, throttle_ms, ErrorCode::None, &mut topics)?;
     Ok(Some(EncodedResponse { chunks, permit }))
 }
@@ -158,15 +158,12 @@ impl From<Refused> for SkipReason {
 /// `data`.
 async fn validate_partition(
     client: &Client,
-    version: i16,
-    topic: Option<TopicId>,
+    topic: Result<TopicId, ErrorCode>,
     partition: &FetchPartition,
     rack: &str,
     data: &mut FetchPartitionData,
 ) -> Result<api::FetchPartition, SkipReason> {
-    let unknown =
-        if version >= TOPIC_ID_MIN_VERSION { ErrorCode::UnknownTopicId } else { ErrorCode::UnknownTopicOrPartition };
-    let topic = topic.ok_or(unknown)?;
+    let topic = topic?;
     let index = u32::try_from(partition.partition).map_err(|_| ErrorCode::UnknownTopicOrPartition)?;
     let topic_partition = TopicPartition { topic, partition: index };
 

@@ -2,16 +2,16 @@
 //! before they are buffered, in steps that follow the pace of the client.
 
 use super::{
-    apis::{PRODUCE, frame_bytes_max},
+    apis::{self, PRODUCE, frame_bytes_max},
     handler::{CloseReason, RawRequest},
     wire,
 };
 use crate::{
     clock, limits,
-    quota::Pools,
+    quota::{ClientMeter, Pools},
     runtime::{BytePermit, BytePool, Claim, is_slow_transfer},
 };
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use std::{cell::Cell, io, time::Duration};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader},
@@ -38,6 +38,8 @@ pub(super) struct Closed {
     pub(super) reason: String,
     /// Present if the node closes the connection because of its client.
     pub(super) fault: Option<ClientFault>,
+    /// Whether pending responses are dropped.
+    pub(super) is_abrupt: bool,
 }
 
 /// What is known of the request for which a connection is closed.
@@ -52,12 +54,17 @@ pub(super) struct ClientFault {
 impl Closed {
     /// Describes an end that needs no attention.
     pub(super) fn ordinary(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), fault: None }
+        Self { reason: reason.into(), fault: None, is_abrupt: false }
+    }
+
+    /// Describes an end after which the client must receive nothing more.
+    pub(super) fn abrupt(reason: impl Into<String>) -> Self {
+        Self { is_abrupt: true, ..Self::ordinary(reason) }
     }
 
     /// Describes an end that the client has caused, by the request with this API key and version if one is known.
     pub(super) fn rejected(request: Option<(i16, i16)>, reason: impl Into<CloseReason>) -> Self {
-        Self { reason: reason.into().0, fault: Some(ClientFault { request, client: None }) }
+        Self { fault: Some(ClientFault { request, client: None }), ..Self::ordinary(reason.into().0) }
     }
 }
 
@@ -65,11 +72,39 @@ impl Closed {
 pub(super) struct FrameReader<R> {
     reader: BufReader<R>,
     pools: Pools,
+    meter: ClientMeter,
+    /// The size limit of any frame, in bytes. Most requests have a lower one.
+    bytes_max: usize,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     pub(super) fn new(reader: R, pools: Pools) -> Self {
-        Self { reader: BufReader::with_capacity(4 << 10, reader), pools }
+        let reader = BufReader::with_capacity(4 << 10, reader);
+        Self { reader, pools, meter: ClientMeter::default(), bytes_max: limits::FRAME_BODY_BYTES_MAX as usize }
+    }
+
+    /// Lowers the size limit of the next frames; `None` restores it.
+    pub(super) fn limit_frames(&mut self, bytes_max: Option<usize>) {
+        self.bytes_max = bytes_max.unwrap_or(limits::FRAME_BODY_BYTES_MAX as usize);
+    }
+
+    /// Applies a client's quotas to the next requests.
+    pub(super) fn set_meter(&mut self, meter: ClientMeter) {
+        self.meter = meter;
+    }
+
+    /// Waits until the client's quotas allow a request of `len` bytes, and charges it. The connection is not read
+    /// meanwhile, which holds back clients that ignore `throttle_time_ms` (KIP-219).
+    pub(super) async fn wait_for_quota(&self, key: i16, len: usize) {
+        self.meter.admit(apis::kind_of(key), len as u64).await;
+    }
+
+    /// Reads a SASL message that has only a length prefix.
+    pub(super) async fn read_sasl_message(&mut self) -> Result<(Bytes, BytePermit), Closed> {
+        let mut bytes = BytesMut::new();
+        let len = self.read_length(&mut bytes, 0).await?;
+        let permit = self.read_into_pool(&mut bytes, len, self.pools.control.clone()).await?;
+        Ok((bytes.freeze(), permit))
     }
 
     /// Waits for the first byte of the next request, without a timeout.
@@ -107,14 +142,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Reads a frame without its length prefix into `bytes`, and returns the reservation of its memory.
     async fn read_frame(&mut self, bytes: &mut BytesMut) -> Result<BytePermit, Closed> {
-        self.fill(bytes, size_of::<u32>()).await?;
-        let len = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize;
-        if !(HEADER_PREFIX_BYTES..=limits::FRAME_BODY_BYTES_MAX as usize).contains(&len) {
-            let max = limits::FRAME_BODY_BYTES_MAX;
-            return Err(Closed::rejected(None, format!("invalid frame length {len} (max {max})")));
-        }
-
-        bytes.clear();
+        let len = self.read_length(bytes, HEADER_PREFIX_BYTES).await?;
         self.fill(bytes, HEADER_PREFIX_BYTES).await?;
         let (key, version) = api_of(bytes);
         let max = frame_bytes_max(key, version) as usize;
@@ -122,7 +150,24 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             return Err(Closed::rejected(None, format!("request is too large: {len} bytes (max {max})")));
         }
 
+        self.wait_for_quota(key, len).await;
         let pool = if key == PRODUCE { self.pools.produce.clone() } else { self.pools.control.clone() };
+        self.read_into_pool(bytes, len, pool).await
+    }
+
+    /// Reads and checks a frame's length prefix, and leaves `bytes` empty.
+    async fn read_length(&mut self, bytes: &mut BytesMut, min: usize) -> Result<usize, Closed> {
+        self.fill(bytes, size_of::<u32>()).await?;
+        let len = u32::from_be_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]) as usize;
+        bytes.clear();
+        match (min..=self.bytes_max).contains(&len) {
+            true => Ok(len),
+            false => Err(Closed::rejected(None, format!("invalid frame length {len} (max {})", self.bytes_max))),
+        }
+    }
+
+    /// Reads the rest of a frame of `len` bytes, whose memory counts against `pool`.
+    async fn read_into_pool(&mut self, bytes: &mut BytesMut, len: usize, pool: BytePool) -> Result<BytePermit, Closed> {
         let reserved = Cell::new(0);
         let body = self.read_body(bytes, len, &pool, &reserved);
         let watched = pool.watch_receive(|| reserved.get() as u64, body).await;

@@ -56,6 +56,8 @@ pub(crate) fn fuzz_request(data: &[u8]) {
     let key = i16::from(key);
     let version = i16::from(version);
     let bytes = Bytes::copy_from_slice(data);
+    // A connection reads the client id of its first request, whatever the API.
+    let _ = wire::client_id(bytes.clone());
     let Some(decoder) = DECODERS.iter().find(|one| one.key == key && one.versions.contains(&version)) else { return };
 
     if let Some(reencoded) = (decoder.reencode)(key, version, bytes.clone()) {

@@ -5,12 +5,12 @@
 //! clients. If the result is too long for a name, its end is replaced by a digest of the id. The mapping must never
 //! change, or groups would lose their offsets.
 
-use crate::types::{GroupName, NAME_BYTES_MAX, NameError};
+use crate::types::{
+    GroupName, NAME_BYTES_MAX, NameError,
+    kafka_group::{DIGEST_MARKER, ESCAPED_PREFIX, acl_name},
+};
 use ring::digest::{SHA256, digest};
 
-const PREFIX: &str = "kafka--";
-/// Marks the digest in a shortened name. No escaped id contains it, since `_` is otherwise followed by a hex digit.
-const DIGEST_MARKER: &str = "_x";
 /// Bytes of the digest that a shortened name keeps.
 const DIGEST_BYTES: usize = 16;
 /// Maximum length of an id that a coordinator stores, in bytes. A group with a longer one is listed by its name.
@@ -29,7 +29,7 @@ fn escape(id: &str) -> String {
         true => char::from(byte).to_string(),
         false => format!("_{byte:02x}"),
     };
-    let mut name = PREFIX.to_owned();
+    let mut name = ESCAPED_PREFIX.to_owned();
     name.extend(id.bytes().take(NAME_BYTES_MAX).map(escape_byte));
 
     if name.len() > NAME_BYTES_MAX {
@@ -42,25 +42,14 @@ fn escape(id: &str) -> String {
 
 /// Returns a Kafka group id that [`parse`] turns into this name: the original one, unless the name was shortened.
 pub(super) fn from_group_name(name: &GroupName) -> String {
-    let id = unescape(name.as_str()).filter(|id| parse(id).is_ok_and(|parsed| parsed == *name));
-    id.unwrap_or_else(|| name.to_string())
+    let id = acl_name(name.as_str());
+    if parse(&id).is_ok_and(|parsed| parsed == *name) { id.into_owned() } else { name.to_string() }
 }
 
 /// Returns the id if its group's coordinator should store it, because it cannot be derived from `name`.
 pub(super) fn id_to_store(id: &str, name: &GroupName) -> Option<String> {
     let is_shortened = name.as_str() != id && name.as_str().contains(DIGEST_MARKER);
     (is_shortened && id.len() <= STORED_ID_BYTES_MAX).then(|| id.to_owned())
-}
-
-fn unescape(name: &str) -> Option<String> {
-    let mut pieces = name.strip_prefix(PREFIX)?.split('_');
-    let mut id = Vec::from(pieces.next()?);
-    for piece in pieces {
-        let (hex, rest) = piece.split_at_checked(2)?;
-        id.push(u8::from_str_radix(hex, 16).ok()?);
-        id.extend(rest.bytes());
-    }
-    String::from_utf8(id).ok()
 }
 
 #[cfg(test)]
@@ -86,6 +75,16 @@ mod tests {
 
         let expected = format!("kafka--{}_x1512a6f6db80f3445f2af5598dc02ace", "g".repeat(208));
         assert_eq!(parse(&ids[1]).unwrap().as_str(), expected);
+    }
+
+    #[test]
+    fn acls_know_a_group_by_its_kafka_id_or_by_the_start_of_a_long_one() {
+        let known_as = |id: &str| acl_name(parse(id).unwrap().as_str()).into_owned();
+        assert_eq!(["team_a", "team:a", "zähler/1"].map(known_as), ["team_a", "team:a", "zähler/1"]);
+        for padding in 0..3 {
+            let long = format!("team:{}{}", "g".repeat(padding), "订".repeat(100));
+            assert!(known_as(&long).starts_with(&long[..5 + padding + 30]));
+        }
     }
 
     #[test]

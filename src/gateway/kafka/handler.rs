@@ -89,9 +89,10 @@ impl<R: SimpleHandler> RequestHandler for R {
             drop(frame);
 
             let permit = (!R::WAITS_FOR_OTHER_CLIENTS).then_some(permit);
-            let response = request.handle(&client, version).await;
+            let mut response = request.handle(&client, version).await;
             drop(permit);
             metering::record(&client, api_key, received, response.first_error());
+            response.set_throttle_time_ms(client.throttle_time_ms(api_key));
 
             let bytes = wire::encode::<R>(correlation_id, version, &response)?;
             drop(response);

@@ -13,7 +13,12 @@ use super::{
         produce_request::{PartitionProduceData, TopicProduceData},
     },
 };
-use crate::{auth::Caller, gateway::Gateway, runtime::Phase, types::TopicName};
+use crate::{
+    auth::{Caller, Channel},
+    gateway::{Gateway, tcp::Sasl},
+    runtime::Phase,
+    types::TopicName,
+};
 use bytes::Bytes;
 use std::io;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
@@ -31,7 +36,10 @@ impl Gateway {
             && let Ok(slot) = self.0.clients.admit(None)
         {
             let gateway = self.clone();
-            self.spawn_on_arbiter(move || gateway.serve_kafka(server, slot, Caller::in_process(), 0));
+            self.spawn_on_arbiter(move || {
+                let sasl = Sasl::new(gateway.0.broker.clone(), Caller::in_process(), Channel::Encrypted, false);
+                gateway.serve_kafka(server, slot, sasl, 0)
+            });
         }
         client
     }

@@ -9,9 +9,14 @@ use super::{
         list_config_resources_response::ConfigResource, message,
     },
 };
+use crate::{auth::Resource, types::security::Operation};
 
 impl SimpleHandler for ListConfigResourcesRequest {
     async fn handle(self, client: &Client, version: i16) -> ListConfigResourcesResponse {
+        if let Err(denied) = client.check(Operation::DescribeConfigs, Resource::Cluster) {
+            return message!(ListConfigResourcesResponse { error_code: denied.0.into() });
+        }
+
         // The oldest version asks for client metrics resources only, of which there are none.
         let is_requested = |resource_type| {
             version > 0 && (self.resource_types.is_empty() || self.resource_types.contains(&resource_type))

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     api::{ListOffsets, OffsetQuery, Refused},
-    types::Position,
+    types::{Position, security::Operation},
 };
 use futures_util::{StreamExt, stream};
 
@@ -81,7 +81,7 @@ async fn look_up_offset(
     requested: &ListOffsetsPartition,
 ) -> Result<OffsetLookup, ErrorCode> {
     let to_code = |error: Refused| ErrorCode::from_broker(&error, ErrorScope::Partition);
-    let partition = client.resolve_partition(topic, requested.partition_index)?;
+    let partition = client.resolve_partition(Operation::Describe, topic, requested.partition_index)?;
     check_epoch(requested.current_leader_epoch, client.broker.leader_watermarks(partition).map_err(to_code)?.epoch)?;
 
     let position = match requested.timestamp {

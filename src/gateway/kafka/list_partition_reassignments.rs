@@ -11,7 +11,11 @@ use super::{
         message,
     },
 };
-use crate::api::{ListMoves, Message, Refused, ReplicaMove};
+use crate::{
+    api::{ListMoves, Message, Refused, ReplicaMove},
+    auth::Resource,
+    types::security::Operation,
+};
 use std::collections::BTreeSet;
 
 impl SimpleHandler for ListPartitionReassignmentsRequest {
@@ -45,6 +49,7 @@ impl SimpleHandler for ListPartitionReassignmentsRequest {
 
 /// Returns the running moves, including those of the controller and the coordinators.
 pub(super) async fn list_moves(client: &Client) -> Result<Vec<ReplicaMove>, Refused> {
+    client.broker.check(Operation::Describe, Resource::Cluster)?;
     match client.call_broker(ListMoves::default()).await? {
         Message::MoveList(list) => Ok(list.moves),
         other => Err(unexpected_response(&other)),

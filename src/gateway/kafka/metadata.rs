@@ -13,8 +13,9 @@ use super::{
 };
 use crate::{
     api::{self, Code, OutOfSyncReason, OutOfSyncReplica, PartitionMetadata, Refused, TopicMetadata},
+    auth::Resource,
     broker::{Broker, ClusterHealth},
-    types::{NodeId, TopicId, TopicName, TopicPartition},
+    types::{NodeId, TopicId, TopicName, TopicPartition, security::Operation},
 };
 use std::collections::BTreeMap;
 
@@ -58,10 +59,13 @@ impl SimpleHandler for MetadataRequest {
             _ => client.broker.describe_topics(None).iter().map(|topic| describe_topic(topic, &view)).collect(),
         };
 
-        let allowed = operations::authorized(client, operations::TOPIC, self.include_topic_authorized_operations);
-        topics.iter_mut().for_each(|topic| topic.topic_authorized_operations = allowed);
+        for topic in &mut topics {
+            let Some(name) = topic.name.as_deref().filter(|_| topic.error_code == 0) else { continue };
+            topic.topic_authorized_operations =
+                operations::authorized(client, Resource::Topic(name), self.include_topic_authorized_operations);
+        }
         let cluster_authorized_operations =
-            operations::authorized(client, operations::CLUSTER, self.include_cluster_authorized_operations);
+            operations::authorized(client, Resource::Cluster, self.include_cluster_authorized_operations);
 
         let broker = |(node, endpoint): (&NodeId, &Endpoint)| {
             let Endpoint { host, port } = endpoint.clone();
@@ -92,10 +96,17 @@ async fn describe_requested_topics(
     allow_auto_create: bool,
 ) -> Vec<MetadataResponseTopic> {
     let name_of = |requested: &RequestedTopic| match requested {
-        RequestedTopic::Name(name) => name.parse::<TopicName>().ok(),
-        RequestedTopic::Id(id) => client.broker.topic_name(*id),
+        RequestedTopic::Name(name) => {
+            client.check(Operation::Describe, Resource::Topic(name)).map_err(|error| error.0)?;
+            name.parse::<TopicName>().map_err(|_| ErrorCode::InvalidTopicException)
+        }
+        RequestedTopic::Id(id) => {
+            client.topic_by_id(Operation::Describe, topic_uuid(*id)).map_err(|error| error.0)?;
+            client.broker.topic_name(*id).ok_or(ErrorCode::UnknownTopicId)
+        }
     };
-    let names: Vec<TopicName> = requested.iter().filter_map(name_of).collect();
+    let resolved: Vec<Result<TopicName, ErrorCode>> = requested.iter().map(name_of).collect();
+    let names: Vec<TopicName> = resolved.iter().flatten().cloned().collect();
 
     let mut create_errors = BTreeMap::new();
     if allow_auto_create && client.broker.auto_creates_topics() {
@@ -106,28 +117,24 @@ async fn describe_requested_topics(
 
     let found = client.broker.describe_topics(Some(&names));
     let found: BTreeMap<&str, &TopicMetadata> = found.iter().map(|topic| (topic.name.as_str(), topic)).collect();
-    let describe = |requested: RequestedTopic| {
-        let name = name_of(&requested);
-        if let Some(topic) = name.as_ref().and_then(|name| found.get(name.as_str())) {
+    let describe = |(requested, name): (RequestedTopic, Result<TopicName, ErrorCode>)| {
+        if let Some(topic) = name.as_ref().ok().and_then(|name| found.get(name.as_str())) {
             return describe_topic(topic, view);
         }
         match requested {
-            RequestedTopic::Name(name) => {
-                let code = match name.parse::<TopicName>() {
-                    Ok(parsed) => {
-                        create_errors.get(&parsed).map_or(ErrorCode::UnknownTopicOrPartition, auto_create_error_code)
-                    }
-                    Err(_) => ErrorCode::InvalidTopicException,
-                };
-                message!(MetadataResponseTopic { error_code: code.into(), name: Some(name) })
+            RequestedTopic::Name(requested) => {
+                let missing =
+                    |name| create_errors.get(&name).map_or(ErrorCode::UnknownTopicOrPartition, auto_create_error_code);
+                let code = name.map_or_else(|code| code, missing);
+                message!(MetadataResponseTopic { error_code: code.into(), name: Some(requested) })
             }
             RequestedTopic::Id(id) => {
-                let code = ErrorCode::UnknownTopicId;
+                let code = name.err().unwrap_or(ErrorCode::UnknownTopicId);
                 message!(MetadataResponseTopic { error_code: code.into(), topic_id: topic_uuid(id), name: None })
             }
         }
     };
-    requested.into_iter().map(describe).collect()
+    requested.into_iter().zip(resolved).map(describe).collect()
 }
 
 /// Maps a failed auto-creation to an error code; transient failures get one that clients retry.

@@ -50,7 +50,7 @@ fn error_class(code: i16) -> Option<Code> {
         (Some(Code::GroupNotEmpty), &[E::NonEmptyGroup, E::GroupSubscribedToTopic]),
         (Some(Code::Denied), &[E::TopicAuthorizationFailed, E::GroupAuthorizationFailed]),
         (Some(Code::Denied), &[E::ClusterAuthorizationFailed]),
-        (Some(Code::Unsupported), &[E::UnsupportedVersion, E::UnsupportedSaslMechanism, E::SecurityDisabled]),
+        (Some(Code::Unsupported), &[E::UnsupportedVersion, E::UnsupportedSaslMechanism]),
         (Some(Code::Unsupported), &[E::UnsupportedCompressionType, E::TransactionalIdAuthorizationFailed]),
     ];
 
@@ -62,6 +62,9 @@ fn error_class(code: i16) -> Option<Code> {
 pub(super) trait ResponseErrors {
     /// Returns the first error code that is not 0.
     fn first_error(&self) -> Option<i16>;
+
+    /// Sets the time for which the client should pause, if the response has that field.
+    fn set_throttle_time_ms(&mut self, _: i32) {}
 }
 
 /// Finds the first error code in a message (`[]`), or in the items of its nested lists (`[topics partitions]`).
@@ -80,6 +83,10 @@ macro_rules! response_errors {
             fn first_error(&self) -> Option<i16> {
                 let response = self;
                 None$(.or_else(|| find_error!(response $place)))+
+            }
+
+            fn set_throttle_time_ms(&mut self, ms: i32) {
+                self.throttle_time_ms = ms;
             }
         }
     )*};
@@ -112,14 +119,11 @@ response_errors! {
     IncrementalAlterConfigsResponse [responses],
     AlterPartitionReassignmentsResponse [] | [responses partitions],
     ListPartitionReassignmentsResponse [],
-    DescribeQuorumResponse [],
     OffsetDeleteResponse [] | [topics partitions],
     DescribeClusterResponse [],
     DescribeProducersResponse [topics partitions],
     ListConfigResourcesResponse [],
     DescribeTopicPartitionsResponse [topics] | [topics partitions],
-    SaslHandshakeResponse [],
-    SaslAuthenticateResponse [],
     AddOffsetsToTxnResponse [],
     EndTxnResponse [],
     DescribeAclsResponse [],
@@ -127,6 +131,14 @@ response_errors! {
     DeleteAclsResponse [filter_results],
     DescribeClientQuotasResponse [],
     AlterClientQuotasResponse [entries],
+    DescribeUserScramCredentialsResponse [] | [results],
+    AlterUserScramCredentialsResponse [results],
     ConsumerGroupHeartbeatResponse [],
     ShareGroupHeartbeatResponse [],
+}
+
+impl ResponseErrors for wire::DescribeQuorumResponse {
+    fn first_error(&self) -> Option<i16> {
+        find_error!(self [])
+    }
 }

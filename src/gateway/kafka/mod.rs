@@ -1,8 +1,8 @@
 //! Gateway for Kafka's protocol over TCP, so that existing Kafka clients can be used.
 //!
 //! ```text
-//!  socket → frames → apis (key, versions) → one file per request → Broker, Session
-//!                      └ wire: the codec                └ responses keep the order of requests
+//!  socket → frames → requests (login) → apis (key, versions) → one file per request → Broker, Session
+//!                                         └ wire: the codec                └ responses keep the order of requests
 //! ```
 //! **Invariants**
 //! - A count or length that a client claims allocates nothing: memory grows with the bytes received.
@@ -11,16 +11,19 @@
 //! - Only [`apis::SUPPORTED`] is advertised. [`apis::UNSUPPORTED`] gets an error code; any other request closes its
 //!   connection, as in Kafka.
 //! - Records go into the log as received, and out of it as slices. Only a batch's header may be rewritten.
-//! - Requests that change the cluster are authorised and logged like native ones ([`client::Client::call_broker`]).
+//! - The broker authorizes and logs requests as it does native ones. Handlers also ask it first
+//!   ([`client::Client::check`]), because Kafka reports a denial before any other error of an item.
 //!
-//! Not supported: transactions, SASL, share groups, quotas. See `docs/reference/kafka-compatibility.md`.
+//! Not supported: transactions, share groups, delegation tokens. See `docs/reference/kafka-compatibility.md`.
 
+mod acls;
 mod alter_configs;
 mod alter_partition_reassignments;
 mod alter_replica_log_dirs;
 mod api_versions;
 pub(super) mod apis;
 mod client;
+mod client_quotas;
 mod configs;
 mod connection;
 mod create_partitions;
@@ -65,6 +68,10 @@ mod operations;
 mod produce;
 mod records;
 mod redirect;
+mod requests;
+mod sasl;
+mod scram_credentials;
+mod security;
 mod sync_group;
 mod throttles;
 mod unsupported;

@@ -17,7 +17,7 @@ use crate::{
     api,
     broker::classic::KafkaOptions,
     limits,
-    types::{TopicId, TopicPartition},
+    types::{TopicPartition, security::Operation},
 };
 
 /// The first version that names topics by their ids.
@@ -39,14 +39,15 @@ impl SimpleHandler for OffsetCommitRequest {
         );
 
         for topic in self.topics {
-            let (id, not_found_code) = match version {
-                ..TOPIC_ID_MIN_VERSION => (client.broker.topic_id(&topic.name), ErrorCode::UnknownTopicOrPartition),
-                TOPIC_ID_MIN_VERSION.. => {
-                    let id = TopicId(topic.topic_id.to_bytes());
-                    (client.broker.topic_name(id).map(|_| id), ErrorCode::UnknownTopicId)
+            let id = match version {
+                _ if matches!(identity, Err(ErrorCode::GroupAuthorizationFailed)) => {
+                    Err(ErrorCode::GroupAuthorizationFailed)
                 }
+                ..TOPIC_ID_MIN_VERSION => client.topic_by_name(Operation::Read, &topic.name).map_err(|error| error.0),
+                TOPIC_ID_MIN_VERSION.. => client.topic_by_id(Operation::Read, topic.topic_id).map_err(|error| error.0),
             };
             let is_queue = id
+                .ok()
                 .zip(identity.as_ref().ok())
                 .is_some_and(|(id, identity)| client.broker.has_queue(id, &identity.group));
 
@@ -56,10 +57,10 @@ impl SimpleHandler for OffsetCommitRequest {
                 let index_and_offset =
                     (u32::try_from(partition.partition_index), u64::try_from(partition.committed_offset));
                 let code = match (id, index_and_offset) {
-                    (None, _) => not_found_code,
+                    (Err(code), _) => code,
                     (_, (Err(_), _)) => ErrorCode::UnknownTopicOrPartition,
                     _ if is_queue => ErrorCode::InvalidGroupId,
-                    (Some(topic), (Ok(index), Err(_))) => {
+                    (Ok(topic), (Ok(index), Err(_))) => {
                         delete_indexes.push((topics.len(), partitions.len()));
                         deleted.push(TopicPartition { topic, partition: index });
                         ErrorCode::None
@@ -67,7 +68,7 @@ impl SimpleHandler for OffsetCommitRequest {
                     _ if metadata.len() > limits::COMMIT_METADATA_BYTES_MAX as usize => {
                         ErrorCode::OffsetMetadataTooLarge
                     }
-                    (Some(topic), (Ok(index), Ok(offset))) => {
+                    (Ok(topic), (Ok(index), Ok(offset))) => {
                         commit_indexes.push((topics.len(), partitions.len()));
                         let leader_epoch = u64::try_from(partition.committed_leader_epoch).unwrap_or(0);
                         let metadata = metadata.into_string();

@@ -13,7 +13,8 @@ use super::{
 };
 use crate::{
     api,
-    types::{GroupName, TopicId, TopicPartition},
+    auth::Resource,
+    types::{GroupName, TopicId, security::Operation},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,13 +23,17 @@ impl SimpleHandler for OffsetDeleteRequest {
         let error_response = |code: ErrorCode| message!(OffsetDeleteResponse { error_code: code.into() });
         let Ok(group) = group_id::parse(&self.group_id) else { return error_response(ErrorCode::InvalidGroupId) };
 
+        if let Err(denied) = client.check(Operation::Delete, Resource::Group(group.as_str())) {
+            return error_response(denied.0);
+        }
+
         let find = |topic: &str, index: i32| {
-            let partition = TopicPartition { topic: client.broker.topic_id(topic)?, partition: index.try_into().ok()? };
-            client.broker.has_partition(partition).then_some(partition)
+            let partition = client.resolve_partition(Operation::Read, topic, index)?;
+            client.broker.has_partition(partition).then_some(partition).ok_or(ErrorCode::UnknownTopicOrPartition)
         };
         let mut requested: BTreeMap<TopicId, Vec<_>> = BTreeMap::new();
         for topic in &self.topics {
-            for partition in topic.partitions.iter().filter_map(|entry| find(&topic.name, entry.partition_index)) {
+            for partition in topic.partitions.iter().filter_map(|entry| find(&topic.name, entry.partition_index).ok()) {
                 requested.entry(partition.topic).or_default().push((partition.topic, partition.partition));
             }
         }
@@ -42,9 +47,9 @@ impl SimpleHandler for OffsetDeleteRequest {
             let partitions = topic.partitions.iter().map(|entry| {
                 let partition_index = entry.partition_index;
                 let code = match find(&topic.name, partition_index) {
-                    None => ErrorCode::UnknownTopicOrPartition,
-                    Some(partition) if subscribed.contains(&partition.topic) => ErrorCode::GroupSubscribedToTopic,
-                    Some(_) => ErrorCode::None,
+                    Err(code) => code,
+                    Ok(partition) if subscribed.contains(&partition.topic) => ErrorCode::GroupSubscribedToTopic,
+                    Ok(_) => ErrorCode::None,
                 };
                 message!(OffsetDeleteResponsePartition { partition_index, error_code: code.into() })
             });

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     broker::CommittedOffset,
-    types::{TopicId, TopicPartition},
+    types::{TopicId, TopicPartition, security::Operation},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -105,7 +105,7 @@ async fn fetch_group_offsets(
     };
 
     let committed: BTreeMap<_, _> = committed.into_iter().map(|offset| (offset.partition, offset)).collect();
-    let partition = |topic: Option<TopicId>, index: i32| {
+    let partition = |topic: Option<TopicId>, index: i32, code: ErrorCode| {
         let at = topic.zip(u32::try_from(index).ok()).map(|(topic, partition)| TopicPartition { topic, partition });
         let found = at.and_then(|at| committed.get(&at));
         message!(OffsetFetchResponsePartitions {
@@ -127,13 +127,21 @@ async fn fetch_group_offsets(
         Some(topics) => topics
             .into_iter()
             .map(|topic| {
-                let id = match version {
-                    ..TOPIC_ID_MIN_VERSION => client.broker.topic_id(&topic.name),
-                    TOPIC_ID_MIN_VERSION.. => Some(TopicId(topic.topic_id.to_bytes())),
+                let found = match version {
+                    ..TOPIC_ID_MIN_VERSION => client.topic_by_name(Operation::Describe, &topic.name),
+                    TOPIC_ID_MIN_VERSION.. => client.topic_by_id(Operation::Describe, topic.topic_id),
+                };
+                let (id, code) = match found.map_err(|error| error.0) {
+                    Ok(id) => (Some(id), code),
+                    Err(ErrorCode::UnknownTopicId) => (Some(TopicId(topic.topic_id.to_bytes())), code),
+                    Err(denied) if denied != ErrorCode::UnknownTopicOrPartition && code == ErrorCode::None => {
+                        (None, denied)
+                    }
+                    Err(_) => (None, code),
                 };
                 let indexes =
                     topic.partition_indexes.into_iter().filter(|index| id.is_none() || seen.insert((id, *index)));
-                let partitions = indexes.map(|index| partition(id, index)).collect();
+                let partitions = indexes.map(|index| partition(id, index, code)).collect();
                 message!(OffsetFetchResponseTopics { name: topic.name, topic_id: topic.topic_id, partitions })
             })
             .collect(),
@@ -144,7 +152,7 @@ async fn fetch_group_offsets(
             }
             let topic = |(id, indexes): (TopicId, Vec<i32>)| {
                 let name = client.broker.topic_name(id)?;
-                let partitions = indexes.into_iter().map(|index| partition(Some(id), index)).collect();
+                let partitions = indexes.into_iter().map(|index| partition(Some(id), index, code)).collect();
                 Some(match version {
                     ..TOPIC_ID_MIN_VERSION => {
                         message!(OffsetFetchResponseTopics { name: name.as_str().into(), partitions })

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     api::{ListOffsets, OffsetQuery, Refused},
-    types::{Position, TopicPartition},
+    types::{Position, TopicPartition, security::Operation},
 };
 
 impl SimpleHandler for OffsetForLeaderEpochRequest {
@@ -44,7 +44,7 @@ async fn look_up_end_offset(
     topic: &str,
     requested: &OffsetForLeaderPartition,
 ) -> Result<(i32, i64), ErrorCode> {
-    let partition = client.resolve_partition(topic, requested.partition)?;
+    let partition = client.resolve_partition(Operation::Describe, topic, requested.partition)?;
     let to_code = |error| ErrorCode::from_broker(&error, ErrorScope::Partition);
     check_epoch(requested.current_leader_epoch, client.broker.leader_watermarks(partition).map_err(to_code)?.epoch)?;
     Ok(end_of_epoch(client, partition, requested.leader_epoch).await.map_err(to_code)?.unwrap_or((-1, -1)))

@@ -17,7 +17,7 @@ use crate::{
     batch::{Batch, Producer},
     clock,
     runtime::BytePermit,
-    types::{AckLevel, TopicId, TopicPartition},
+    types::{AckLevel, TopicId, TopicPartition, security::Operation},
 };
 use futures_util::{FutureExt, future::BoxFuture};
 use std::rc::Rc;
@@ -83,7 +83,11 @@ impl RequestHandler for ProduceRequest {
                     Err(CloseReason(format!("Produce with acks=0 failed with error code {code}")))
                 }
                 0 => Ok(None),
-                _ => encode_response::<Self>(correlation_id, version, &message!(ProduceResponse { responses })),
+                _ => {
+                    let response =
+                        message!(ProduceResponse { responses, throttle_time_ms: client.throttle_time_ms(api_key) });
+                    encode_response::<Self>(correlation_id, version, &response)
+                }
             }
         }
         .boxed_local()
@@ -97,17 +101,16 @@ async fn produce_topic(
     topic_data: TopicProduceData,
     permit: &mut BytePermit,
 ) -> PendingTopic {
-    let id = TopicId(topic_data.topic_id.to_bytes());
     let found = match version {
-        ..TOPIC_ID_MIN_VERSION => client.broker.topic_id(&topic_data.name).ok_or(ErrorCode::UnknownTopicOrPartition),
-        TOPIC_ID_MIN_VERSION.. => client.broker.topic_name(id).map(|_| id).ok_or(ErrorCode::UnknownTopicId),
+        ..TOPIC_ID_MIN_VERSION => client.topic_by_name(Operation::Write, &topic_data.name),
+        TOPIC_ID_MIN_VERSION.. => client.topic_by_id(Operation::Write, topic_data.topic_id),
     };
 
     let found = match (&request.transactional_id, request.acks) {
         (Some(_), _) => {
             Err(ApiError(ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not supported".into()))
         }
-        (None, -1..=1) => found.map_err(|code| ApiError(code, "topic does not exist".into())),
+        (None, -1..=1) => found,
         (None, acks) => {
             Err(ApiError(ErrorCode::InvalidRequiredAcks, format!("invalid acks {acks}: expected 0, 1 or -1")))
         }

@@ -6,7 +6,7 @@ use super::{
     client::Client,
     error::{ApiError, ErrorCode, ErrorScope},
 };
-use crate::api::Kind;
+use crate::{auth::Resource, types::security::Operation};
 
 /// Limits of the moves that a node sends and receives, in bytes per second.
 pub(super) const SEND_RATE: &str = "leader.replication.throttled.rate";
@@ -21,6 +21,7 @@ pub(super) async fn alter_broker(
     edits: Vec<ConfigEdit<'_>>,
     validate_only: bool,
 ) -> Result<(), ApiError> {
+    client.check(Operation::AlterConfigs, Resource::Cluster)?;
     let to_api_error = |error| ApiError::from_broker(error, ErrorScope::Cluster);
     let invalid_request = |message: &str| Err(ApiError(ErrorCode::InvalidRequest, message.into()));
     if name != client.broker.node().to_string() {
@@ -39,7 +40,6 @@ pub(super) async fn alter_broker(
         }
     }
 
-    client.broker.caller().check_permission(Kind::AlterMoves).map_err(to_api_error)?;
     if validate_only || (send, receive) == current {
         return Ok(());
     }

@@ -1,6 +1,7 @@
 //! Tests of the Kafka gateway with raw frames, and the test client that its submodules share.
 
 mod admin;
+mod authorization;
 mod bad_input;
 mod clocks;
 mod codes;
@@ -10,6 +11,7 @@ mod fixture;
 mod group_client;
 mod groups;
 mod limits;
+mod login;
 mod membership;
 mod offsets;
 mod produce;
@@ -17,6 +19,7 @@ mod protocol;
 mod reassignments;
 mod records;
 mod replication;
+mod security;
 mod settings;
 mod topics;
 
@@ -25,12 +28,13 @@ use super::{
     Partitions, Pools, Role, TestNode, batch, config, run_local, run_pending_tasks, simulated_env, test_node,
 };
 use crate::{
-    auth::Caller,
+    auth::{Caller, Channel},
     controller::machine::{Command, RegisterNode},
     gateway::kafka::{
         fuzz,
         wire::{self, KafkaDecode as _},
     },
+    gateway::tcp::Sasl,
     runtime::{Arbiters, Phase, PhaseTracker},
 };
 use bytes::{BufMut, BytesMut};
@@ -68,9 +72,14 @@ impl KafkaClient {
     }
 
     fn for_caller(gateway: Gateway, caller: Caller) -> Self {
+        Self::for_listener(gateway, caller, Channel::Encrypted, false)
+    }
+
+    fn for_listener(gateway: Gateway, caller: Caller, channel: Channel, require_login: bool) -> Self {
+        let sasl = Sasl::new(gateway.0.broker.clone(), caller, channel, require_login);
         let (stream, server) = tokio::io::duplex(1 << 20);
         let slot = gateway.0.clients.admit(None).ok().unwrap();
-        tokio::task::spawn_local(gateway.serve_kafka(server, slot, caller, 0));
+        tokio::task::spawn_local(gateway.serve_kafka(server, slot, sasl, 0));
         Self { stream, last_correlation_id: 0 }
     }
 

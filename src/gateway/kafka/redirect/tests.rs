@@ -1,7 +1,7 @@
 //! What clients of both protocols get from a cluster with one node that cannot serve, or that lacks their listener.
 
 use crate::{
-    auth::Caller,
+    auth::{Caller, Channel},
     batch::{Builder, Compression},
     client::{Client, NewTopic, Record},
     gateway::kafka::{
@@ -13,6 +13,7 @@ use crate::{
             produce_request::{PartitionProduceData, TopicProduceData},
         },
     },
+    gateway::tcp::Sasl,
     testing::TestCluster,
     types::{NodeId, Position, TopicName},
 };
@@ -33,7 +34,8 @@ impl Connection {
         let gateway = cluster.node(node).unwrap().gateway().clone();
         let (stream, server) = tokio::io::duplex(1 << 20);
         let slot = gateway.0.clients.admit(None).ok().unwrap();
-        tokio::task::spawn_local(gateway.serve_kafka(server, slot, Caller::in_process(), listener));
+        let sasl = Sasl::new(gateway.0.broker.clone(), Caller::in_process(), Channel::Encrypted, false);
+        tokio::task::spawn_local(gateway.serve_kafka(server, slot, sasl, listener));
         Self(stream)
     }
 

@@ -169,10 +169,7 @@ async fn unsupported_kafka_apis_are_not_advertised_and_return_non_retriable_erro
         let node = test_node().await;
         let mut client = KafkaClient::new(&node);
         let advertised = client.request(0, wire::ApiVersionsRequest::default()).await.api_keys;
-        assert!(advertised.iter().all(|api| !matches!(api.api_key, 17 | 24..=31 | 36 | 48..=51 | 68 | 69 | 76..)));
-        assert_eq!(client.request(1, wire::SaslHandshakeRequest::default()).await.error_code, 33);
-        assert_eq!(client.request(3, wire::DescribeAclsRequest::default()).await.error_code, 54);
-        assert_eq!(client.request(1, wire::DescribeClientQuotasRequest::default()).await.error_code, 35);
+        assert!(advertised.iter().all(|api| !matches!(api.api_key, 24..=28 | 38..=41 | 68 | 69 | 76..)));
         assert_eq!(client.request(1, wire::ConsumerGroupHeartbeatRequest::default()).await.error_code, 35);
         assert_eq!(client.request(1, wire::ShareGroupHeartbeatRequest::default()).await.error_code, 35);
         assert_eq!(client.request(3, message!(wire::FindCoordinatorRequest { key_type: 1 })).await.error_code, 53);
@@ -228,6 +225,21 @@ async fn assert_admin_requests_denied(validate_only: bool) {
             wire::IncrementalAlterConfigsRequest::API_KEY.value(),
             client.alter_config("segment.ms", 0, "1000").await,
         );
+        let elected = client.request(2, wire::ElectLeadersRequest::default()).await;
+        codes.insert(wire::ElectLeadersRequest::API_KEY.value(), elected.error_code);
+
+        let created =
+            client.request(3, message!(wire::CreateAclsRequest { creations: vec![Default::default()] })).await;
+        codes.insert(wire::CreateAclsRequest::API_KEY.value(), created.results[0].error_code);
+        record_error_code!(DeleteAclsRequest { filters: vec![Default::default()] }.filter_results[0]);
+        let request = message!(wire::AlterClientQuotasRequest { entries: vec![Default::default()], validate_only });
+        codes.insert(
+            wire::AlterClientQuotasRequest::API_KEY.value(),
+            client.request(1, request).await.entries[0].error_code,
+        );
+        let request = message!(wire::AlterUserScramCredentialsRequest { deletions: vec![Default::default()] });
+        let altered = client.request(0, request).await;
+        codes.insert(wire::AlterUserScramCredentialsRequest::API_KEY.value(), altered.results[0].error_code);
 
         let administrative =
             apis::SUPPORTED.iter().filter(|spec| Permission::required_for(spec.kind) == Some(Permission::Manage));

@@ -2,7 +2,8 @@
 
 use super::KafkaClient;
 use crate::{
-    auth::Caller,
+    api::AlterSecurity,
+    auth::{Caller, Channel},
     batch::{self, Batch, Builder, Compression},
     broker::Broker,
     client::{Client, NewTopic},
@@ -17,7 +18,7 @@ use crate::{
         produce_response::PartitionProduceResponse,
     },
     testing::TestCluster,
-    types::{NodeId, TopicName},
+    types::{NodeId, TopicName, security::SecurityChange},
 };
 use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
@@ -73,9 +74,21 @@ impl Fixture {
         self.open(NodeId(1), Caller { certificate, can_manage: false, ..Caller::in_process() })
     }
 
+    /// Connects to node 1 as to a listener with this `require_login`.
+    pub(super) fn connect_with(&self, caller: Caller, channel: Channel, require_login: bool) -> Connection {
+        let gateway = self.cluster.node(NodeId(1)).unwrap().gateway().clone();
+        let broker = gateway.0.broker.for_caller(Caller::in_process());
+        Connection { broker, client: KafkaClient::for_listener(gateway, caller, channel, require_login) }
+    }
+
     fn open(&self, node: NodeId, caller: Caller) -> Connection {
         let gateway = self.cluster.node(node).unwrap().gateway().clone();
-        Connection { broker: gateway.0.broker.clone(), client: KafkaClient::for_caller(gateway, caller) }
+        let broker = gateway.0.broker.for_caller(Caller::in_process());
+        Connection { broker, client: KafkaClient::for_caller(gateway, caller) }
+    }
+
+    pub(super) async fn alter_security(&self, changes: Vec<SecurityChange>) {
+        self.connect().broker.handle_request(AlterSecurity { changes }.into()).await.unwrap();
     }
 
     /// Makes each node N announce the Kafka address `node-N:9092`, as its listener would.
@@ -228,6 +241,11 @@ impl Connection {
         let response = self.request(2, message!(wire::DeleteRecordsRequest { topics })).await;
         response.topics.iter().flat_map(|topic| &topic.partitions).map(|it| (it.error_code, it.low_watermark)).collect()
     }
+}
+
+/// Returns a client of a listener that has not logged in.
+pub(super) fn anonymous() -> Caller {
+    Caller { address: "127.0.0.1:50000".into(), ..Caller::for_listener(([127, 0, 0, 1], 9092).into(), true) }
 }
 
 pub(super) fn topic(name: &'static str) -> TopicName {

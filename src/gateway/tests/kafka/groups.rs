@@ -38,7 +38,7 @@ async fn node_with_coordinator() -> TestNode {
 async fn add_coordinator(mut node: TestNode) -> TestNode {
     let on_failed = Rc::new(|reason: String| assert!(std::thread::panicking(), "the coordinator failed: {reason}"));
     let identity = ReplicaIdentity { group: GroupId(1), replica: ReplicaId(1), leaders: Leaders::default(), on_failed };
-    let coordinator = node.gateway.0.broker.groups().start_replica(&node.gateway.0.env, identity);
+    let coordinator = node.gateway.0.broker.groups.start_replica(&node.gateway.0.env, identity);
     start_replica(&coordinator).await;
     node.replica_handles.push(coordinator);
     node

@@ -32,7 +32,7 @@ async fn kafka_gateway_advertises_exactly_the_requests_that_its_reference_page_l
 }
 
 #[tokio::test(start_paused = true)]
-async fn kafka_requests_for_transactions_acls_and_quotas_get_their_documented_errors() {
+async fn kafka_requests_for_transactions_get_their_documented_errors() {
     run_local(async {
         let mut client = KafkaClient::new(&test_node().await);
         let codes = [
@@ -40,15 +40,6 @@ async fn kafka_requests_for_transactions_acls_and_quotas_get_their_documented_er
             client.request(4, wire::EndTxnRequest::default()).await.error_code,
         ];
         assert_eq!(codes, [TRANSACTIONAL_ID_AUTHORIZATION_FAILED; 2]);
-
-        let created =
-            client.request(3, message!(wire::CreateAclsRequest { creations: vec![Default::default(); 2] })).await;
-        assert!(created.results.iter().map(|it| it.error_code).eq([SECURITY_DISABLED; 2]));
-        let deleted =
-            client.request(3, message!(wire::DeleteAclsRequest { filters: vec![Default::default(); 2] })).await;
-        assert!(deleted.filter_results.iter().map(|it| it.error_code).eq([SECURITY_DISABLED; 2]));
-        let request = message!(wire::AlterClientQuotasRequest { entries: vec![Default::default(); 2] });
-        assert!(client.request(1, request).await.entries.iter().map(|it| it.error_code).eq([UNSUPPORTED_VERSION; 2]));
 
         let listed = client.request(0, wire::ListPartitionReassignmentsRequest::default()).await;
         assert_eq!((listed.error_code, listed.topics.len()), (0, 0));

@@ -260,7 +260,7 @@ fn kafka_election_moves_leadership_to_a_preferred_leader_that_is_in_sync_and_is_
             let mut kafka = fixture.connect_to(third);
             let (not_needed, unknown) = (ELECTION_NOT_NEEDED, UNKNOWN_TOPIC_OR_PARTITION);
             assert_eq!(kafka.elect(1, Some(&[0, 1, 2])).await, [(0, not_needed), (1, not_needed), (2, unknown)]);
-            assert_eq!(fixture.connect_as(None).elect(0, None).await, [(1, CLUSTER_AUTHORIZATION_FAILED)]);
+            assert_eq!(fixture.connect_as(None).elect(0, Some(&[1])).await, [(1, CLUSTER_AUTHORIZATION_FAILED)]);
             assert_eq!(kafka.elect(0, Some(&[0, 1, 2])).await, [(0, not_needed), (1, 0), (2, unknown)]);
             assert_eq!(fixture.leader(ORDERS_1).await, preferred);
             assert_eq!(kafka.elect(0, None).await, []);

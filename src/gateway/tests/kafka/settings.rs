@@ -141,7 +141,7 @@ async fn group_keeps_its_offsets_id_and_retention_time_whatever_its_id() {
         let on_failed = Rc::new(|reason: String| assert!(std::thread::panicking(), "the coordinator failed: {reason}"));
         let leaders: Leaders = node.controller.leaders().clone();
         let identity = ReplicaIdentity { group: GroupId(1), replica: ReplicaId(1), leaders, on_failed };
-        let groups = node.gateway.0.broker.groups();
+        let groups = &node.gateway.0.broker.groups;
         let coordinator = groups.start_replica(&node.gateway.0.env, identity);
         start_replica(&coordinator).await;
         let mut client = KafkaClient::new(&node);

@@ -1,0 +1,126 @@
+//! The accept loop of a TCP listener. Each connection takes a slot of the node's limit, and runs on an arbiter from its
+//! TLS handshake on.
+
+use super::{Sasl, Stream, Tls};
+use crate::{
+    auth::{Caller, Channel, LOGIN_TIMEOUT},
+    config::Listener,
+    gateway::{Certificates, Gateway, ListenError, clients::ConnectionSlot},
+    runtime::{Phase, run_critical},
+};
+use futures_util::future::LocalBoxFuture;
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use tokio::net::{TcpListener, TcpStream};
+
+/// The delay after a failed accept, for example when file descriptors run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Longest wait for a client's first byte, unless the listener requires a login.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A connection whose client has started to send, and satisfies the listener's TLS mode.
+pub(in crate::gateway) struct Accepted {
+    pub(in crate::gateway) stream: Stream,
+    pub(in crate::gateway) sasl: Sasl,
+    pub(in crate::gateway) slot: ConnectionSlot,
+}
+
+/// Serves a connection on its arbiter until it closes.
+type Serve = dyn Fn(Gateway, Accepted) -> LocalBoxFuture<'static, ()> + Send + Sync;
+
+/// State shared by a listener's connections.
+struct Shared {
+    address: SocketAddr,
+    config: Listener,
+    tls: Tls,
+    serve: Box<Serve>,
+}
+
+impl Gateway {
+    /// Passes connections to `serve` until the node starts to shut down, and returns the bound address. `task_name`
+    /// names the listener if its task fails. Must be called within a tokio runtime.
+    pub(in crate::gateway) async fn listen_tcp(
+        &self,
+        listener: &Listener,
+        certificates: &Certificates,
+        task_name: &'static str,
+        serve: Box<Serve>,
+    ) -> Result<SocketAddr, ListenError> {
+        let tls = self.load_tcp_tls(listener, certificates)?;
+        let bind_error = |error: std::io::Error| ListenError::Bind { bind: listener.bind, reason: error.to_string() };
+        let socket = TcpListener::bind(listener.bind).await.map_err(bind_error)?;
+        let address = socket.local_addr().map_err(bind_error)?;
+
+        let accepting =
+            self.clone().accept_tcp(socket, Arc::new(Shared { address, config: listener.clone(), tls, serve }));
+        self.0.env.spawn(run_critical(self.0.env.clone(), task_name, accepting));
+        Ok(address)
+    }
+
+    async fn accept_tcp(self, socket: TcpListener, shared: Arc<Shared>) {
+        let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                () = &mut draining => return,
+                accepted = socket.accept() => accepted,
+            };
+            let (stream, address) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::debug!(%error, listener = %shared.address, "failed to accept connection");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    continue;
+                }
+            };
+
+            match self.0.clients.admit(Some(address.ip())) {
+                Ok(slot) => {
+                    let gateway = self.clone();
+                    let shared = shared.clone();
+                    // Detached from this runtime, so that only the connection's arbiter polls the socket.
+                    let Ok(stream) = stream.into_std() else { continue };
+                    self.spawn_on_arbiter(move || gateway.handshake_tcp(stream, address, slot, shared));
+                }
+                Err(reason) => self.0.clients.record_rejection("too_many", &address.to_string(), reason),
+            }
+        }
+    }
+
+    async fn handshake_tcp(
+        self,
+        socket: std::net::TcpStream,
+        address: SocketAddr,
+        slot: ConnectionSlot,
+        shared: Arc<Shared>,
+    ) {
+        let Ok(socket) = TcpStream::from_std(socket) else { return };
+        // Each response is written in one go, so Nagle's algorithm would only delay them.
+        let _ = socket.set_nodelay(true);
+
+        let silence_timeout = if shared.config.require_login { LOGIN_TIMEOUT } else { SILENCE_TIMEOUT };
+        let mut first_byte = [0];
+        tokio::select! {
+            biased;
+            peeked = socket.peek(&mut first_byte) => if !matches!(peeked, Ok(1)) {
+                return;
+            },
+            () = slot.silence_expired(silence_timeout) => return,
+            () = self.0.phases.wait_for(Phase::Closing) => return,
+        }
+
+        let stream = match shared.tls.accept(socket).await {
+            Ok(stream) => stream,
+            Err(error) => {
+                return self.0.clients.record_rejection("handshake", &address.to_string(), &error.to_string());
+            }
+        };
+
+        let security = stream.security();
+        let channel = if security.is_encrypted { Channel::Encrypted } else { Channel::Plaintext };
+        let mut caller = Caller::for_listener(shared.address, shared.config.manage);
+        caller.address = address.to_string();
+        caller.certificate = security.certificate;
+        let sasl = Sasl::new(self.0.broker.clone(), caller, channel, shared.config.require_login);
+        (shared.serve)(self, Accepted { stream, sasl, slot }).await;
+    }
+}

@@ -1,0 +1,158 @@
+//! The login of one connection, whatever frames its SASL messages: the exchange in progress, the limits before login,
+//! and the end of a login.
+//!
+//! **Invariants**
+//! - Until [`Sasl::is_admitted`], a gateway serves nothing but its handshake, in frames of at most
+//!   [`Sasl::frame_bytes_max`].
+//! - A connection does not outlive its credential, even if its client is silent or waits for records.
+
+use crate::{
+    api::{Code, Refused},
+    auth::{Caller, Channel, Exchange, LOGIN_BYTES_MAX, LOGIN_TIMEOUT, Step},
+    broker::Broker,
+    clock,
+    sasl::Mechanism,
+};
+use std::{future::pending, time::Duration};
+use tokio::time::{Instant, sleep_until};
+
+/// Least time between two re-authentications of a connection, each of which costs a line in the audit log.
+const REAUTHENTICATION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The login state of a connection.
+pub(in crate::gateway) struct Sasl {
+    /// The node's handle, which has no rights.
+    broker: Broker,
+    caller: Caller,
+    channel: Channel,
+    is_required: bool,
+    exchange: Option<Exchange>,
+    /// Whether an exchange has succeeded.
+    has_logged_in: bool,
+    /// When the connection is closed unless its first login has succeeded.
+    deadline: Option<Instant>,
+    expires_at: Option<Instant>,
+    reauthenticated_at: Option<Instant>,
+}
+
+/// The server's message in an exchange.
+pub(in crate::gateway) struct Reply {
+    pub(in crate::gateway) message: Vec<u8>,
+    /// The time after which the connection is closed unless the client has logged in again.
+    pub(in crate::gateway) lifetime: Option<Duration>,
+}
+
+/// The reason why a connection must be closed at once.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::gateway) enum LoginEnded {
+    #[error("no login within {} s", LOGIN_TIMEOUT.as_secs())]
+    TimedOut,
+    #[error("the login has expired, and the client has not re-authenticated")]
+    Expired,
+    #[error("{}", .0.message)]
+    Revoked(Refused),
+}
+
+impl Sasl {
+    /// Creates the state of a new connection. A client certificate that names a user counts as a login.
+    pub(in crate::gateway) fn new(broker: Broker, caller: Caller, channel: Channel, is_required: bool) -> Self {
+        let caller = broker.authenticator().identify(caller);
+        let deadline = (is_required && caller.login.is_none()).then(|| clock::now() + LOGIN_TIMEOUT);
+        Self {
+            broker,
+            caller,
+            channel,
+            is_required,
+            exchange: None,
+            has_logged_in: false,
+            deadline,
+            expires_at: None,
+            reauthenticated_at: None,
+        }
+    }
+
+    /// Returns the client, with its latest login.
+    pub(in crate::gateway) fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    /// Records the name that the client gives itself.
+    pub(in crate::gateway) fn set_client_name(&mut self, name: String) {
+        self.caller.client = name;
+    }
+
+    /// Whether an exchange has started and not ended.
+    pub(in crate::gateway) fn is_in_exchange(&self) -> bool {
+        self.exchange.is_some()
+    }
+
+    /// Whether the client may make requests other than those of the handshake.
+    pub(in crate::gateway) fn is_admitted(&self) -> bool {
+        !self.is_in_exchange() && (!self.is_required || self.caller.login.is_some())
+    }
+
+    /// Returns the size limit of a frame while the client is not admitted.
+    pub(in crate::gateway) fn frame_bytes_max(&self) -> Option<usize> {
+        (!self.is_admitted()).then_some(LOGIN_BYTES_MAX)
+    }
+
+    /// Returns the mechanisms that this connection offers.
+    pub(in crate::gateway) fn mechanisms(&self) -> &'static [Mechanism] {
+        self.broker.authenticator().mechanisms(self.channel)
+    }
+
+    /// Starts an exchange; fails if the connection does not offer the mechanism.
+    pub(in crate::gateway) async fn start(&mut self, mechanism: &str) -> Result<(), Refused> {
+        let exchange = self.broker.authenticator().start(mechanism, self.channel, &self.caller)?;
+        // A re-authentication has no deadline: it may have to wait for the responses to earlier requests.
+        if self.has_logged_in {
+            if let Some(previous) = self.reauthenticated_at {
+                sleep_until(previous + REAUTHENTICATION_INTERVAL).await;
+            }
+            self.reauthenticated_at = Some(clock::now());
+        } else {
+            self.deadline.get_or_insert(clock::now() + LOGIN_TIMEOUT);
+        }
+        self.exchange = Some(exchange);
+        Ok(())
+    }
+
+    /// Passes the client's message to the exchange. After an error the connection must be closed.
+    pub(in crate::gateway) async fn step(&mut self, message: &[u8]) -> Result<Reply, Refused> {
+        let exchange = self.exchange.as_mut().ok_or_else(|| Refused::new(Code::BadRequest, "no login in progress"))?;
+        match exchange.step(message).await? {
+            Step::Challenge(message) => Ok(Reply { message, lifetime: None }),
+            Step::Done { response, caller, lifetime } => {
+                self.caller = caller;
+                self.exchange = None;
+                self.has_logged_in = true;
+                self.deadline = None;
+                self.expires_at = lifetime.and_then(|lifetime| clock::now().checked_add(lifetime));
+                Ok(Reply { message: response, lifetime })
+            }
+        }
+    }
+
+    /// Resolves when the connection must be closed. Call it again after an exchange has started or ended.
+    pub(in crate::gateway) fn ended(&self) -> impl Future<Output = LoginEnded> + use<> {
+        let broker = self.broker.for_caller(self.caller.clone());
+        let (deadline, expires_at) = (self.deadline, self.expires_at);
+        async move {
+            let ended = tokio::select! {
+                biased;
+                () = until(deadline) => return LoginEnded::TimedOut,
+                () = until(expires_at) => LoginEnded::Expired,
+                error = broker.revoked() => LoginEnded::Revoked(error),
+            };
+            broker.audit().login_ended(broker.caller(), &ended.to_string());
+            ended
+        }
+    }
+}
+
+async fn until(time: Option<Instant>) {
+    match time {
+        Some(time) => sleep_until(time).await,
+        None => pending().await,
+    }
+}

@@ -1,0 +1,145 @@
+//! TLS on TCP listeners. Plaintext and TLS share a port, and are told apart by the client's first byte: no frame of a
+//! supported protocol starts like a TLS handshake.
+
+use crate::tls;
+use arc_swap::ArcSwapOption;
+use rustls::ServerConfig;
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
+
+/// The first byte of a TLS handshake. As the first byte of a frame's length it would announce at least 369 MB.
+const TLS_HANDSHAKE_BYTE: u8 = 22;
+/// Timeout for a client's TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A listener's TLS mode and its current certificate. Clones share the certificate.
+#[derive(Clone)]
+pub(in crate::gateway) struct Tls {
+    /// Absent if TLS is off, or on a node without certificates.
+    config: Arc<ArcSwapOption<ServerConfig>>,
+    is_required: bool,
+}
+
+/// What TLS has established about a connection.
+#[derive(Clone, Debug, Default)]
+pub(in crate::gateway) struct Security {
+    pub(in crate::gateway) is_encrypted: bool,
+    /// The name in the client's verified certificate.
+    pub(in crate::gateway) certificate: Option<String>,
+}
+
+/// The reason why a connection does not satisfy its listener's TLS mode.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::gateway) enum HandshakeError {
+    #[error("plaintext connection to a listener that requires TLS; enable TLS in the client")]
+    Plaintext,
+    #[error("client started a TLS handshake, but this listener has tls = \"off\" or no certificate")]
+    TlsOff,
+    #[error("TLS handshake timed out")]
+    TimedOut,
+    #[error(transparent)]
+    Failed(#[from] io::Error),
+}
+
+impl Tls {
+    /// Accepts plaintext only, until a config is installed.
+    pub(in crate::gateway) fn off() -> Self {
+        Self { config: Arc::default(), is_required: false }
+    }
+
+    /// Accepts nothing until a config is installed, and then TLS only.
+    pub(in crate::gateway) fn required() -> Self {
+        Self { is_required: true, ..Self::off() }
+    }
+
+    /// Uses `config` from the next handshake on.
+    pub(in crate::gateway) fn install(&self, config: ServerConfig) {
+        self.config.store(Some(config.into()));
+    }
+
+    /// Waits for the client's first byte, without a timeout, and runs the handshake if the client has started one.
+    pub(in crate::gateway) async fn accept(&self, socket: TcpStream) -> Result<Stream, HandshakeError> {
+        let mut first_byte = [0];
+        if socket.peek(&mut first_byte).await? == 0 {
+            // The client has left, and the first read tells so.
+            return Ok(Stream::Plain(socket));
+        }
+
+        match (self.config.load_full(), first_byte[0] == TLS_HANDSHAKE_BYTE) {
+            (Some(config), true) => {
+                let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(socket));
+                Ok(Stream::Tls(Box::new(handshake.await.map_err(|_| HandshakeError::TimedOut)??)))
+            }
+            (None, true) => Err(HandshakeError::TlsOff),
+            (_, false) if self.is_required => Err(HandshakeError::Plaintext),
+            (_, false) => Ok(Stream::Plain(socket)),
+        }
+    }
+}
+
+/// An accepted connection.
+pub(in crate::gateway) enum Stream {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+impl Stream {
+    pub(in crate::gateway) fn security(&self) -> Security {
+        let Self::Tls(stream) = self else { return Security::default() };
+        let presented = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        Security { is_encrypted: true, certificate: presented.and_then(tls::name_in) }
+    }
+}
+
+/// Calls a method of the plaintext or the TLS stream.
+macro_rules! delegate {
+    ($stream:ident.$method:ident($($argument:ident),*)) => {
+        match $stream.get_mut() {
+            Stream::Plain(stream) => Pin::new(stream).$method($($argument),*),
+            Stream::Tls(stream) => Pin::new(stream).$method($($argument),*),
+        }
+    };
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        delegate!(self.poll_read(context, buffer))
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        delegate!(self.poll_write(context, bytes))
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        delegate!(self.poll_write_vectored(context, slices))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        delegate!(self.poll_flush(context))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        delegate!(self.poll_shutdown(context))
+    }
+}

@@ -87,6 +87,8 @@ pub const QUEUE_UPGRADE_SINCE: u32 = 3;
 pub const LARGE_BATCHES_SINCE: u32 = 3;
 /// Feature level from which Raft groups can move to other nodes, and nodes can be drained and removed.
 pub const REASSIGNMENTS_SINCE: u32 = 3;
+/// Feature level from which the cluster stores users, tokens, ACLs and quotas.
+pub const SECURITY_SINCE: u32 = 3;
 
 // ---- topics and consumer groups
 
@@ -218,6 +220,20 @@ pub const FORWARDING_BYTES_MAX: u64 = 48 * MIB as u64;
 /// Maximum bytes that are kept of the reason why a record failed.
 pub const QUEUE_REASON_BYTES_MAX: usize = 500;
 
+// ---- users and permissions: every node keeps all of them in memory, and lists each kind in one response
+
+/// Maximum number of users that have a password or are disabled.
+pub const USERS_MAX: usize = 10_000;
+/// Maximum number of tokens, including expired ones.
+pub const TOKENS_MAX: usize = 10_000;
+/// Maximum number of ACLs. Even with the longest names, a list of all fits in [`RESPONSE_MESSAGE_BYTES_MAX`].
+pub const ACLS_MAX: usize = 50_000;
+/// Maximum number of quotas, counting each kind of each entity.
+pub const QUOTAS_MAX: usize = 10_000;
+/// Maximum number of changes to users, tokens, ACLs and quotas in one request, so that it fits in
+/// [`FRAME_MESSAGE_BYTES_MAX`].
+pub const SECURITY_CHANGES_MAX: usize = 1_000;
+
 // ---- requests
 
 /// Maximum bytes of a frame's encoded message in the native protocol. The message holds a request's fields (names and
@@ -289,6 +305,28 @@ pub const RESPONSE_POOL_BYTES_DEFAULT: u64 = 64 * MIB as u64;
 pub const CONTROL_POOL_BYTES_DEFAULT: u64 = 8 * MIB as u64;
 /// Bytes that each request takes from its pool at least, for its bookkeeping.
 pub const REQUEST_BYTES_MIN: u32 = 1_024;
+
+// ---- reply destinations
+
+/// Memory for the replies that wait in a node's reply destinations, in bytes. A requester normally receives them at
+/// once, so this only has to absorb bursts.
+pub const REPLY_POOL_BYTES: u64 = 32 * MIB as u64;
+/// Maximum number of reply destinations of a connection. A JMS client may create one for each request in flight.
+pub const REPLY_DESTINATIONS_PER_CONNECTION_MAX: usize = 1_024;
+/// Number of reply destinations on a node from which a connection gets only one. An idle one takes under 1 KiB.
+pub const REPLY_DESTINATIONS_PER_NODE_MAX: usize = 32_768;
+
+// ---- quotas
+
+/// Length to which a client id is truncated for quotas and in the list of clients, in bytes.
+pub const QUOTA_CLIENT_ID_BYTES_MAX: usize = 255;
+/// Longest pause that a throttled client is told to make, in milliseconds. A larger debt still holds its next request.
+pub const THROTTLE_MS_MAX: u64 = 30_000;
+/// Number of rate limits in use that a node remembers after their last connection has closed, so that reconnecting
+/// does not reset them.
+pub const IDLE_LIMITERS_MAX: usize = 10_000;
+/// Maximum number of clients that one node lists, so that the response fits into a frame.
+pub const LISTED_CLIENTS_MAX: usize = 5_000;
 
 // ---- actors
 

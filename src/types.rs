@@ -1,16 +1,23 @@
 //! Ids and small value types that every layer shares. Names are validated when parsed or decoded, so a name is always
 //! valid.
 
+mod address;
 mod dead_letter;
 #[cfg(feature = "node-core")]
 pub(crate) mod kafka_config;
+#[cfg(feature = "node-core")]
+#[cfg_attr(not(feature = "kafka"), allow(dead_code, reason = "only the Kafka gateway escapes ids"))]
+pub(crate) mod kafka_group;
 mod msgpack;
 mod name;
 mod queue;
 mod queue_config;
 #[cfg(feature = "client")]
 mod schedule;
+pub mod security;
+mod time;
 
+pub use address::Address;
 pub use dead_letter::DEAD_LETTER_QUEUE;
 pub(crate) use dead_letter::{DEAD_LETTER_HEADER_PREFIX, is_routing_header};
 pub(crate) use msgpack::decode;
@@ -26,6 +33,8 @@ pub use queue_config::{
 };
 #[cfg(feature = "client")]
 pub(crate) use schedule::{SCHEDULE_COPY_HEADER, parse_schedule_copy};
+#[cfg(feature = "client")]
+pub(crate) use time::{time_from_ms, time_to_ms};
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
@@ -186,7 +195,8 @@ pub enum Position {
     /// Exactly this offset.
     #[serde(rename = "o")]
     Offset(u64),
-    /// The first record with this timestamp (milliseconds since 1970) or a later one.
+    /// The first record with this timestamp (milliseconds since 1970) or a later one. [`at`](Self::at) takes a
+    /// `SystemTime`.
     #[serde(rename = "t")]
     Time(i64),
 }

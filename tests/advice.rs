@@ -448,6 +448,8 @@ fn controller_rejections() -> Vec<highwater::controller::machine::Rejection> {
         Rejection::UnknownRaftGroup { group: GroupId(1_024) },
         Rejection::UnknownReplica { group: GroupId(1_024), replica: ReplicaId(65_536) },
         Rejection::ProducerIdsExhausted,
+        Rejection::InvalidSecurityChange { reason: "resource name must not be empty".into() },
+        Rejection::SecurityLimit { what: "ACLs", limit: 50_000 },
         Rejection::Malformed { kind: 3, reason: "invalid type".into() },
         Rejection::UnknownCommand { kind: 200 },
     ]

@@ -340,8 +340,8 @@ fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fi
     };
     let raise = C::RaiseFeatureLevel(controller::RaiseFeatureLevel { level: 3 });
     let commands = [&commands[..3], &[raise.encode(), C::AlterTopic(alter).encode()]].concat();
-    let other_kinds: Vec<_> =
-        other_kinds.into_iter().chain([controller::RAISE_FEATURE_LEVEL, controller::RECOVER]).collect();
+    let gated_kinds = [controller::RAISE_FEATURE_LEVEL, controller::RECOVER, controller::CHANGE_SECURITY];
+    let other_kinds: Vec<_> = other_kinds.into_iter().chain(gated_kinds).collect();
     let level_3_kinds: Vec<_> = other_kinds.iter().copied().chain(controller::CLUSTER_COMMANDS).collect();
     assert_golden_format::<controller::ControllerMachine>("controller-queues", 2, "", &level_3_kinds, &commands);
 
@@ -360,6 +360,41 @@ fn controller_state_machine_encodes_commands_and_checkpoints_as_in_the_golden_fi
     let recover = C::Recover(controller::Recover { plan: 0x1234, fence: vec![(NodeId(2), DirectoryId(2))], restarts });
     let commands = [&commands[..4], &[recover.encode()]].concat();
     assert_golden_format::<controller::ControllerMachine>("controller-repair", 2, "", &level_3_kinds, &commands);
+
+    let commands = [&commands[..4], &[security_command()]].concat();
+    assert_golden_format::<controller::ControllerMachine>("controller-security", 2, "", &level_3_kinds, &commands);
+}
+
+/// Returns a command with every kind of change, which leaves one entry of each kind in the state.
+fn security_command() -> Command {
+    use highwater::types::security::{SecurityChange as S, *};
+    let user = || "alice".parse::<UserName>().unwrap();
+    let key = |byte| Verifier(vec![byte; 32]);
+    let mechanism = ScramMechanism::Sha256;
+    let credential =
+        ScramCredential { mechanism, iterations: 4_096, salt: key(1), stored_key: key(2), server_key: key(3) };
+    let acl = Acl::allow(user().into(), Operation::Read, ResourceType::Topic, PatternType::Prefixed, "shop.");
+    let entity = QuotaEntity { user: Some(EntityName::Default), client_id: Some(EntityName::Named("app".into())) };
+
+    let changes = vec![
+        S::DeleteUser(user()),
+        S::DeleteCredential { user: user(), mechanism },
+        S::RevokeToken(TokenId(7)),
+        S::DeleteAcl(acl.clone()),
+        S::SetCredential { user: user(), credential },
+        S::SetDisabled { user: "bob".parse().unwrap(), disabled: true },
+        S::CreateToken(Token {
+            id: TokenId(7),
+            user: user(),
+            hash: key(4),
+            expires_at_ms: Some(9),
+            description: "ci".into(),
+        }),
+        S::CreateAcl(Acl { host: "10.0.0.7".parse().unwrap(), effect: Effect::Deny, ..acl }),
+        S::SetQuota { entity, kind: QuotaKind::FetchBytes, limit: Some(1_000) },
+        S::SetMode(SecurityMode::Enforce),
+    ];
+    controller::Command::ChangeSecurity(controller::ChangeSecurity { changes, seed: key(5) }).encode()
 }
 
 /// Commands that remove a fourth node, drain another, and leave a partition moving.

@@ -142,6 +142,12 @@ error_codes! {
     }
     // New codes go here, each with a doc comment: `CONSTANT = number, "name";`.
     specific {
+        /// The node that holds the reply destination cannot be reached.
+        REPLY_NODE_UNREACHABLE = 4_001, "reply_node_unreachable";
+        /// The reply destination was closed, or its connection has ended. Its address is never used again.
+        REPLY_DESTINATION_GONE = 5_001, "reply_destination_gone";
+        /// The user or client id has as many connections to the node as its quota allows.
+        CONNECTION_QUOTA_EXCEEDED = 15_001, "connection_quota_exceeded";
         /// The request would exceed a fixed limit, such as the partitions of a topic or the replicas of a node.
         LIMIT_EXCEEDED = 23_001, "limit_exceeded";
         /// The consumer group's coordinator has no room for more commit metadata.
@@ -150,6 +156,24 @@ error_codes! {
         CHANGE_REFUSED = 23_010, "change_refused";
         /// The placement of replicas has changed since the plan was made.
         PLAN_OUTDATED = 23_011, "plan_outdated";
+        /// Too many logins from the client's address have failed: try again later.
+        LOGIN_THROTTLED = 15_010, "login_throttled";
+        /// The user, password or token is wrong, expired or revoked.
+        LOGIN_FAILED = 28_010, "login_failed";
+        /// The listener accepts only clients that log in.
+        LOGIN_REQUIRED = 28_011, "login_required";
+        /// The node that the client is embedded in has failed. No node sends this code: the client reports it.
+        NODE_FAILED = 27_001, "node_failed";
+        /// No ACL allows the operation on the topic, which may or may not exist.
+        TOPIC_DENIED = 28_001, "topic_denied";
+        /// No ACL allows the operation on the consumer group or work queue, which may or may not exist.
+        GROUP_DENIED = 28_002, "group_denied";
+        /// No ACL allows the operation on the cluster.
+        CLUSTER_DENIED = 28_003, "cluster_denied";
+        /// No ACL allows the operation on the transactional id.
+        TRANSACTIONAL_ID_DENIED = 28_004, "transactional_id_denied";
+        /// The client's user was disabled, or its password or token was changed, deleted or has expired.
+        LOGIN_REVOKED = 28_005, "login_revoked";
     }
 }
 

@@ -5,27 +5,35 @@
 //! that a subscriber allows the node to push to it. A work queue leases single records to workers.
 
 mod backup;
+mod clients;
 mod clocks;
 mod cluster;
 mod data;
 mod error;
 mod groups;
 mod health;
+mod login;
 mod moves;
 mod queues;
 mod repair;
+mod replies;
+mod security;
 mod topics;
 
 pub use backup::*;
+pub use clients::*;
 pub use clocks::*;
 pub use cluster::*;
 pub use data::*;
 pub use error::*;
 pub use groups::*;
 pub use health::*;
+pub use login::*;
 pub use moves::*;
 pub use queues::*;
 pub use repair::*;
+pub use replies::*;
+pub use security::*;
 pub use topics::*;
 
 pub use crate::released::api::*;
@@ -85,8 +93,14 @@ impl Kind {
             Self::DescribeHealth | Self::SafeToStop => HEALTH_REPORTS_SINCE,
             Self::PlanChange | Self::ApplyChange | Self::ListMoves | Self::AlterMoves => MOVES_SINCE,
             Self::ReadClocks => CLOCKS_SINCE,
+            Self::LogIn | Self::RefreshToken => SECURITY_SINCE,
             Self::RestoreRecords | Self::RestoreQueue | Self::RestoreOffsets | Self::ValidateTopic => RESTORE_SINCE,
             Self::PlanRepair | Self::Repair => REPAIR_SINCE,
+            Self::OpenReplyDestination | Self::CloseReplyDestination => REPLIES_SINCE,
+            Self::ReceiveReplies | Self::SendReply => REPLIES_SINCE,
+            Self::AlterSecurity | Self::DescribeSecurity | Self::ListUsers => SECURITY_SINCE,
+            Self::ListAcls | Self::ListQuotas | Self::ExplainAccess => SECURITY_SINCE,
+            Self::ListClients => SECURITY_SINCE,
             _ => 0,
         }
     }
@@ -253,4 +267,50 @@ messages! {
     ReadClocks = 120,
     /// Response to `ReadClocks`.
     Clocks = 121,
+    /// Creates a reply destination.
+    OpenReplyDestination = 125,
+    /// Response to `OpenReplyDestination`.
+    ReplyDestinationOpened = 126,
+    /// Long poll for the replies in a destination.
+    ReceiveReplies = 127,
+    /// Response to `ReceiveReplies`.
+    ReceivedReplies = 128,
+    /// Sends a reply to a destination on any node.
+    SendReply = 129,
+    /// Deletes a reply destination.
+    CloseReplyDestination = 130,
+    /// Changes users, tokens, ACLs, quotas or the security mode.
+    AlterSecurity = 140,
+    /// Requests the security mode and the caller's identity.
+    DescribeSecurity = 141,
+    /// Response to `DescribeSecurity`.
+    SecurityDescription = 142,
+    /// Requests the users and their tokens.
+    ListUsers = 143,
+    /// Response to `ListUsers`.
+    UserList = 144,
+    /// Requests ACLs.
+    ListAcls = 145,
+    /// Response to `ListAcls`.
+    AclList = 146,
+    /// Requests the quotas.
+    ListQuotas = 147,
+    /// Response to `ListQuotas`.
+    QuotaList = 148,
+    /// Asks how the ACLs decide an operation.
+    ExplainAccess = 149,
+    /// Response to `ExplainAccess`.
+    AccessExplanation = 150,
+    /// Starts or continues a SASL exchange, before `Hello`.
+    LogIn = 170,
+    /// Response to `LogIn` if the exchange continues.
+    LoginChallenge = 171,
+    /// Response to the last `LogIn` of an exchange, and to `RefreshToken`.
+    LoggedIn = 172,
+    /// Replaces the token of a connection.
+    RefreshToken = 173,
+    /// Requests the clients that are connected to a node.
+    ListClients = 180,
+    /// Response to `ListClients`.
+    ClientList = 181,
 }

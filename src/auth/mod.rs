@@ -1,18 +1,24 @@
-//! Authentication and admission of clients. A listener requires certificates signed by the cluster CA, or allows
-//! anonymous clients if its config says so explicitly or it is bound to loopback.
+//! Admission and authentication of clients, their identity ([`Caller`]), and the audit log. `Broker` authorizes.
 //!
 //! **Invariants**
 //! - No listener is open to the network by accident: [`admission_policy`] is checked before it is bound, wherever the
 //!   config came from.
-//! - Each request of each protocol is authorized by one table, [`Permission::required_for`]; a request without a row
-//!   does not compile.
-//! - Each administrative request is logged with its sender ([`Caller`]).
-//!
-//! Not supported: SASL, principals with ACLs per topic and group, tokens.
+//! - One table, [`Permission::required_for`], says which requests are administrative; a request without a row does not
+//!   compile.
+//! - Each administrative request is logged with its sender.
 
+mod audit;
+mod caller;
+mod login;
 mod permissions;
+mod resource;
 
-pub use permissions::{Caller, Permission, authorize};
+pub use crate::controller::machine::Security;
+pub use audit::{AUDIT_TARGET, Audit};
+pub use caller::{Caller, Login, Proof, Rights};
+pub use login::{Authenticator, Channel, Exchange, LOGIN_BYTES_MAX, LOGIN_TIMEOUT, Logins, Step, jwt};
+pub use permissions::Permission;
+pub use resource::Resource;
 
 pub use crate::released::node::auth::*;
 
@@ -22,7 +28,7 @@ use std::net::SocketAddr;
 /// A listener's admission policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AdmissionPolicy {
-    /// Any client that can reach the listener.
+    /// Clients without a certificate. They must log in if the listener has `require_login`.
     Anonymous,
     /// Clients with a certificate signed by the cluster CA.
     ClientCertificate,
@@ -53,7 +59,8 @@ impl Advice for AdmissionError {
 
 /// Returns a listener's admission policy.
 pub fn admission_policy(listener: &Listener) -> Result<AdmissionPolicy, AdmissionError> {
-    match (listener.client_certificates, listener.anonymous || listener.bind.ip().is_loopback()) {
+    let is_intended = listener.anonymous || listener.require_login || listener.bind.ip().is_loopback();
+    match (listener.client_certificates, is_intended) {
         (true, _) => Ok(AdmissionPolicy::ClientCertificate),
         (false, true) => Ok(AdmissionPolicy::Anonymous),
         (false, false) => Err(AdmissionError::OpenToNetwork { bind: listener.bind }),

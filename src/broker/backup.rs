@@ -6,10 +6,11 @@
 use super::{Broker, COMMAND_TIMEOUT};
 use crate::{
     api::{self, Code, Done, Refused},
+    auth::Permission,
     batch::Batch,
     partition::{Handle, RestoreStep, Role, Unavailable},
     runtime::BytePermit,
-    types::{RESTORE_SETTING, TopicId, TopicPartition},
+    types::{RESTORE_SETTING, TopicId, TopicPartition, security::Operation},
 };
 use std::collections::BTreeSet;
 
@@ -43,7 +44,11 @@ impl Broker {
         Ok(())
     }
 
-    fn check_restoring(&self, id: TopicId) -> Result<(), Refused> {
+    /// Checks that the caller may perform `operation` on a topic, and that the topic is being restored.
+    fn check_restoring(&self, operation: Operation, id: TopicId) -> Result<(), Refused> {
+        self.caller().check_listener(Permission::Manage)?;
+        self.check(operation, id.into())?;
+
         let metadata = self.controller.metadata();
         match metadata.name_of(id).zip(metadata.topic(id)) {
             Some((_, topic)) if topic.settings.get(RESTORE_SETTING).is_some() => Ok(()),
@@ -65,7 +70,7 @@ impl Broker {
         let partition = TopicPartition { topic: request.topic, partition: request.partition };
         let step =
             if batches.is_empty() { RestoreStep::SetLogStart(request.log_start) } else { RestoreStep::Append(batches) };
-        let handle = self.check_restoring(request.topic).and_then(|()| self.find_replica(partition));
+        let handle = self.check_restoring(Operation::Write, request.topic).and_then(|()| self.find_replica(partition));
         let pending = handle.map(|handle| handle.restore(step, permit));
 
         async move {
@@ -79,7 +84,7 @@ impl Broker {
 
     pub(super) async fn restore_queue(&self, request: api::RestoreQueue) -> Result<Done, Refused> {
         let api::RestoreQueue { group, topic, partition, mut settled } = request;
-        self.check_restoring(topic)?;
+        self.check_restoring(Operation::Write, topic)?;
         let handle = self.find_replica(TopicPartition { topic, partition })?;
 
         // The queue was added a moment ago, so this node's metadata or the partition may still lack it.
@@ -109,18 +114,16 @@ impl Broker {
             let is_unknown = |error: &Refused| error.code == Code::UnknownTopic;
             let retry =
                 |error: Refused| if is_unknown(&error) { Refused::new(Code::NotReady, error.message) } else { error };
-            self.check_restoring(topic).map_err(retry)?;
+            self.check_restoring(Operation::Read, topic).map_err(retry)?;
         }
         self.groups.restore_offsets(request).await
     }
 
     pub(super) fn validate_topic(&self, request: api::ValidateTopic) -> Result<Done, Refused> {
         if let Some(create) = request.create {
-            self.authorize(&create.clone().into())?;
             self.validate_topic_creation(create)?;
         }
         if let Some(alter) = request.alter {
-            self.authorize(&alter.clone().into())?;
             self.validate_topic_change(alter)?;
         }
         Ok(Done {})

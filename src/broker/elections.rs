@@ -1,12 +1,13 @@
 //! Elections of preferred leaders at a client's request, and the state of the controller's quorum. Any node serves
 //! them, by asking the leaders.
 
-use super::Broker;
+use super::{Broker, access::describe_request};
 use crate::{
     api::{self, Code, Refused},
+    auth::Resource,
     clock, limits,
     peer::leadership::{self, Quorum, Transfer},
-    types::{NodeId, TopicPartition},
+    types::{NodeId, TopicPartition, security::Operation},
 };
 use futures_util::future::join_all;
 use std::{collections::BTreeMap, time::Duration};
@@ -62,14 +63,14 @@ impl Broker {
 
     /// Authorizes and checks an election, and returns the leader that is to hand over.
     fn plan_election(&self, at: TopicPartition, health: &super::ClusterHealth) -> Result<(NodeId, Transfer), Refused> {
+        self.check(Operation::Alter, Resource::Cluster)?;
         let metadata = self.controller.metadata();
         let preferred = self.target_replicas(at).first().copied();
         let replica = preferred.and_then(|node| metadata.placement_of(at)?.hosted_by(node).copied());
         let (replica, state) = replica.zip(health.partition(at)).ok_or_else(|| self.not_served_error(at))?;
 
         let request = api::TransferLeader { topic: at.topic, partition: at.partition, target: replica.node }.into();
-        self.authorize(&request)?;
-        self.caller.log_request(&request);
+        self.audit.change(self.caller(), &describe_request(&request).concat(), Ok(()));
 
         let reports = self.controller.replica_health();
         let problem = match state.leader {
@@ -84,6 +85,7 @@ impl Broker {
 
     /// Describes the controller's Raft group, as its leader sees it.
     pub async fn describe_quorum(&self) -> Result<Quorum, Refused> {
+        self.check(Operation::Describe, Resource::Cluster)?;
         let quorum = match self.controller.leader() {
             Some(leader) => leadership::fetch_quorum(leader, &*self.peer_client).await,
             None => None,

@@ -5,13 +5,13 @@
 //! name, and only callers with that name can use the id. Ids of native members must stay valid through an upgrade, so
 //! they have no such suffix: their coordinator stores the owner separately.
 
-use super::Broker;
+use super::{Broker, access::DeniedOffsets};
 use crate::{
     api::{self, Code, Refused},
     clock,
     consumer_group::{GroupListing, classic},
     limits,
-    types::{GroupName, NodeId, TopicId, TopicName, TopicPartition},
+    types::{GroupName, NodeId, TopicId, TopicName, TopicPartition, security::Operation},
 };
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ impl Broker {
     /// Returns the suffix that marks member ids as owned by the caller's certificate; `None` for a caller without a
     /// certificate.
     pub fn member_id_certificate_suffix(&self) -> Option<String> {
-        let digest = ring::digest::digest(&ring::digest::SHA256, self.caller.certificate.as_ref()?.as_bytes());
+        let digest = ring::digest::digest(&ring::digest::SHA256, self.caller().certificate.as_ref()?.as_bytes());
         let hex: String =
             digest.as_ref()[..CERTIFICATE_DIGEST_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
         Some(format!("{CERTIFICATE_DIGEST_SEPARATOR}{hex}"))
@@ -74,6 +74,38 @@ impl Broker {
     /// Whether a topic has a work queue with the name of this group.
     pub fn has_queue(&self, topic: TopicId, group: &GroupName) -> bool {
         self.controller.metadata().topic(topic).is_some_and(|topic| topic.settings.queue(group).is_some())
+            && self.may_look_up(topic.into())
+    }
+
+    /// Waits for a member's assignment to change, but no longer than the caller may read the consumer group.
+    pub(super) async fn heartbeat(&self, heartbeat: api::Heartbeat) -> Result<api::HeartbeatAnswer, Refused> {
+        let group = heartbeat.group.clone();
+        tokio::select! {
+            biased;
+            response = self.groups.heartbeat(heartbeat) => response,
+            error = self.until_denied(|| self.check(Operation::Read, (&group).into()).err()) => Err(error),
+        }
+    }
+
+    pub(super) async fn set_start_offsets(&self, mut start: api::Start) -> Result<api::Started, Refused> {
+        start.offsets.retain(|offset| self.check(Operation::Read, offset.topic.into()).is_ok());
+        self.groups.set_start_offsets(start).await
+    }
+
+    pub(super) async fn commit(&self, mut commit: api::Commit) -> Result<api::Committed, Refused> {
+        let denied = DeniedOffsets::remove_from(&mut commit.offsets, self);
+        let committed = if denied.is_all() { api::Committed::default() } else { self.groups.commit(commit).await? };
+        Ok(denied.add_to(committed))
+    }
+
+    /// Describes a consumer group, without the topics that the caller may not describe.
+    pub(super) async fn describe_group(&self, request: api::DescribeGroup) -> Result<api::GroupDescription, Refused> {
+        let mut description = self.groups.describe(request).await?;
+        description.partitions.retain(|partition| self.may(Operation::Describe, partition.topic.into()));
+        for (_, topics) in &mut description.members {
+            topics.retain(|topic| self.may(Operation::Describe, topic.into()));
+        }
+        Ok(description)
     }
 
     pub(super) async fn delete_offsets(&self, request: api::DeleteOffsets) -> Result<api::Done, Refused> {
@@ -87,6 +119,8 @@ impl Broker {
         identity: classic::MemberIdentity,
         partitions: Vec<TopicPartition>,
     ) -> Result<Result<api::Committed, classic::GroupError>, Refused> {
+        self.check(Operation::Read, (&identity.group).into())?;
+        partitions.iter().try_for_each(|partition| self.check(Operation::Read, partition.topic.into()))?;
         self.enable_kafka_commands().await?;
         self.groups.delete_offsets_classic(identity, partitions).await
     }
@@ -101,6 +135,7 @@ impl Broker {
     /// Stores what a Kafka client has requested for its consumer group, unless the group behaves so anyway. Fails until
     /// all nodes are upgraded.
     pub async fn set_kafka_options(&self, group: GroupName, options: classic::KafkaOptions) -> Result<(), Refused> {
+        self.check(Operation::Read, (&group).into())?;
         let is_kept_long_enough = self.config.groups.retention_ms.0.is_none_or(|ms| ms >= options.retention_ms);
         if options.id.is_none() && is_kept_long_enough {
             return Ok(());
@@ -111,9 +146,9 @@ impl Broker {
         self.groups.set_kafka_options(group, options).await
     }
 
-    /// Whether a partition exists.
+    /// Whether a partition exists, and the caller may see it.
     pub fn has_partition(&self, partition: TopicPartition) -> bool {
-        self.controller.metadata().group_of(partition).is_some()
+        self.controller.metadata().group_of(partition).is_some() && self.may_look_up(partition.topic.into())
     }
 
     pub(super) fn find_coordinator(&self, request: &api::FindGroup) -> api::GroupFound {
@@ -132,7 +167,8 @@ impl Broker {
             |leader: Option<NodeId>| leader.is_some_and(|node| node != self.node() && self.is_alive(node));
 
         loop {
-            let GroupListing { groups, not_led_here } = self.groups.list().await;
+            let GroupListing { mut groups, not_led_here } = self.groups.list().await;
+            groups.retain(|summary| self.may_list((&summary.group).into()));
             let leaderless = not_led_here.iter().filter(|(_, leader)| !is_remote_and_alive(*leader));
             let unavailable_coordinators: Vec<u64> = leaderless.map(|(coordinator, _)| coordinator.0).collect();
 

@@ -4,17 +4,19 @@
 use super::Broker;
 use crate::{
     api::{Code, Refused},
+    auth::Resource,
     batch::Producer,
     partition::{Role, Watermarks},
-    types::{NodeId, TopicId, TopicName, TopicPartition},
+    types::{NodeId, TopicId, TopicName, TopicPartition, security::Operation},
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 impl Broker {
     /// Waits until this node knows its cluster's topics.
     pub async fn wait_for_metadata(&self) {
         // The wait fails only when the node stops.
         let _ = self.controller.watch_metadata_version().wait_for(|_| self.is_member()).await;
+        while self.may_be_outdated() && self.wait_until_caught_up(Duration::from_secs(1)).await.is_err() {}
     }
 
     /// Whether this node's metadata lists the node. A node that is joining still replays older metadata, and a removed
@@ -23,19 +25,24 @@ impl Broker {
         self.controller.metadata().nodes.contains_key(&self.node())
     }
 
-    /// Finds the id of a topic.
+    /// Finds the id of a topic that the caller may see.
     pub fn topic_id(&self, name: &str) -> Option<TopicId> {
-        self.controller.metadata().topics.get(name).map(|topic| topic.id)
+        self.controller
+            .metadata()
+            .topics
+            .get(name)
+            .map(|topic| topic.id)
+            .filter(|_| self.may_look_up(Resource::Topic(name)))
     }
 
-    /// Finds the name of a topic.
+    /// Finds the name of a topic that the caller may see.
     pub fn topic_name(&self, topic: TopicId) -> Option<TopicName> {
-        self.controller.metadata().name_of(topic).cloned()
+        self.controller.metadata().name_of(topic).filter(|name| self.may_look_up((*name).into())).cloned()
     }
 
     /// Returns a partition's watermarks, if this node leads it and is sure that its log is up to date.
     pub fn leader_watermarks(&self, partition: TopicPartition) -> Result<Watermarks, Refused> {
-        let watermarks = self.find_partition(partition)?.watermarks();
+        let watermarks = self.find_partition(Operation::Describe, partition)?.watermarks();
         match watermarks.role {
             Role::Leader if watermarks.ready => Ok(watermarks),
             Role::Leader => Err(self.map_offline_error(
@@ -49,7 +56,7 @@ impl Broker {
     /// Returns a partition's watermarks, if this node is its leader, or a follower that keeps up with the leader. A
     /// follower that is cut off or lags would leave its readers waiting for records that other replicas have.
     pub fn replica_watermarks(&self, partition: TopicPartition) -> Result<Watermarks, Refused> {
-        let watermarks = self.find_partition(partition)?.watermarks();
+        let watermarks = self.find_partition(Operation::Describe, partition)?.watermarks();
         let is_connected_follower = watermarks.role == Role::Follower
             && watermarks.ready
             && watermarks.leader.is_some_and(|node| self.is_alive(node))
@@ -86,25 +93,28 @@ impl Broker {
     /// Returns the value of a topic's setting; `None` if the topic does not set it.
     pub fn topic_setting(&self, topic: TopicId, name: &str) -> Option<String> {
         let metadata = self.controller.metadata();
-        metadata.topic(topic)?.settings.get(name).map(str::to_owned)
+        metadata.topic(topic).filter(|_| self.may_look_up(topic.into()))?.settings.get(name).map(str::to_owned)
     }
 
     /// Finds the newest leader epoch at or below `epoch` that wrote to a partition, and the offset at which that epoch
     /// ended.
     pub async fn end_of_epoch(&self, partition: TopicPartition, epoch: u64) -> Result<Option<(u64, u64)>, Refused> {
-        self.find_partition(partition)?.end_of_epoch(epoch).await.map_err(|error| error.to_error_response())
+        self.find_partition(Operation::Describe, partition)?
+            .end_of_epoch(epoch)
+            .await
+            .map_err(|error| error.to_error_response())
     }
 
     /// Lists the idempotent producers that a partition's leader remembers, each with the time of its last append in
     /// milliseconds since 1970.
     pub async fn producers(&self, partition: TopicPartition) -> Result<Vec<(Producer, u64)>, Refused> {
-        self.find_partition(partition)?.producers().await.map_err(|error| error.to_error_response())
+        self.find_partition(Operation::Read, partition)?.producers().await.map_err(|error| error.to_error_response())
     }
 
-    /// Returns the size on disk of each partition replica on this node, in bytes.
+    /// Returns the size on disk of each partition replica on this node that the caller may see, in bytes.
     pub async fn replica_sizes(&self) -> Vec<(TopicPartition, u64)> {
         let mut sizes = Vec::new();
-        for (partition, handle) in self.partitions.all().iter() {
+        for (partition, handle) in self.partitions.all().iter().filter(|(it, _)| self.may_list(it.topic.into())) {
             sizes.push((*partition, handle.bytes_on_disk().await));
         }
         sizes

@@ -4,30 +4,37 @@
 //! [`Broker`] is a handle that all gateways share. A gateway translates its protocol to `api`, and back. Fetches wait
 //! in a `session`. The controller is the Raft group that keeps the cluster's metadata.
 
+mod access;
 mod backup;
 mod changes;
 mod clocks;
 mod elections;
 mod groups;
+mod login;
 mod lookup;
 mod move_rates;
 mod moves;
 mod offsets;
 mod produce;
 mod queues;
+mod quotas;
+mod replies;
+mod security;
 mod status;
 mod topics;
 
 pub use crate::consumer_group::{CommittedOffset, classic};
 pub use crate::health::{ClusterHealth, LeaderHint};
 pub use crate::peer::leadership::{Quorum, QuorumMember};
+pub use access::AuthorizedGroups;
 pub use queues::{AcquireResponse, Leaseholder};
+pub use replies::{HeldReply, ReplyOwner};
 
 pub use crate::released::node::broker::*;
 
 use crate::{
     api::{self, Code, Done, Message, Refused},
-    auth::{self, Caller, Permission},
+    auth::{Audit, Caller, Permission},
     config::Config,
     consumer_group::Groups,
     controller::{
@@ -37,8 +44,9 @@ use crate::{
     metrics::Metrics,
     partition::{Handle, Partitions, ProduceError, Role, Watermarks},
     peer::recovery::request_repair,
+    quota::{ClientMeter, ClientRegistry},
     runtime::{BytePool, Env, PeerClient},
-    types::{NodeId, TopicPartition},
+    types::{NodeId, TopicPartition, security::Operation},
 };
 use std::{
     sync::{
@@ -60,7 +68,9 @@ const _: () = assert!(COMMAND_TIMEOUT.as_secs() + 1 < crate::client::REQUEST_TIM
 #[derive(Clone)]
 pub struct Broker {
     /// Client on whose behalf all calls of this handle are made.
-    caller: Arc<Caller>,
+    identity: Arc<access::Identity>,
+    /// The node's audit log.
+    audit: Audit,
     /// Source of time and randomness, and spawner of tasks.
     pub(super) env: Env,
     /// Configuration of the node: the cluster's name, and defaults for requests.
@@ -81,11 +91,17 @@ pub struct Broker {
     pub(super) id_counter: Arc<AtomicU64>,
     /// Number of clients that are long-polling for a metadata change.
     pub(super) metadata_waiters: Arc<AtomicU32>,
+    /// The node's connected clients, and their quotas.
+    clients: ClientRegistry,
+    /// The usage of this handle's connection.
+    meter: ClientMeter,
+    /// Reply destinations of this node.
+    replies: replies::Registry,
+    logins: Arc<crate::auth::Logins>,
 }
 
 impl Broker {
-    /// Creates the handle from this node's components. Until `for_caller` is used, its calls count as those of a client
-    /// in this process.
+    /// Creates the handle from this node's components. It has no rights until `for_caller` gives it a caller.
     pub fn new(
         env: Env,
         config: &Config,
@@ -94,9 +110,14 @@ impl Broker {
         peer_client: Arc<dyn PeerClient>,
         response_pool: BytePool,
     ) -> Self {
+        let audit = Audit::default();
         Self {
-            caller: Arc::new(Caller::in_process()),
+            logins: crate::auth::Logins::new(&env, config, audit.clone()),
+            audit,
+            identity: Arc::new(access::Identity::new(Caller::without_rights())),
             env,
+            clients: quotas::client_registry(&controller, &metrics),
+            meter: ClientMeter::default(),
             config: Arc::new(config.clone()),
             metrics,
             partitions,
@@ -107,6 +128,7 @@ impl Broker {
             filter_scan_slots: Arc::new(tokio::sync::Semaphore::new(crate::limits::FILTER_SCANS_MAX)),
             id_counter: Arc::default(),
             metadata_waiters: Arc::default(),
+            replies: replies::Registry::default(),
         }
     }
 
@@ -114,12 +136,12 @@ impl Broker {
     #[must_use]
     pub fn for_caller(&self, caller: Caller) -> Self {
         let groups = self.groups.with_client_certificate_name(caller.certificate.as_deref());
-        Self { caller: Arc::new(caller), groups, ..self.clone() }
+        Self { identity: Arc::new(access::Identity::new(caller)), groups, ..self.clone() }
     }
 
     /// Returns the client on whose behalf this handle makes its calls.
     pub fn caller(&self) -> &Caller {
-        &self.caller
+        &self.identity.caller
     }
 
     /// Id of this node.
@@ -127,9 +149,9 @@ impl Broker {
         self.controller.node()
     }
 
-    /// Coordinators of consumer groups on this node.
-    pub fn groups(&self) -> &Groups {
-        &self.groups
+    /// Coordinators of consumer groups on this node, as far as the caller may use them.
+    pub fn groups(&self) -> AuthorizedGroups<'_> {
+        AuthorizedGroups(self)
     }
 
     /// Metrics of this node.
@@ -147,8 +169,10 @@ impl Broker {
         node == self.node() || self.peer_client.live_peers().contains(&node)
     }
 
-    /// Finds this node's running replica of a partition, or returns the error that explains why there is none.
-    pub(super) fn find_partition(&self, partition: TopicPartition) -> Result<Handle, Refused> {
+    /// Finds this node's running replica of a partition, if the caller may perform `operation` on its topic. Otherwise
+    /// returns the error that explains why not.
+    pub(super) fn find_partition(&self, operation: Operation, partition: TopicPartition) -> Result<Handle, Refused> {
+        self.check(operation, partition.topic.into())?;
         let handle = self.find_replica(partition)?;
         self.check_not_restoring(&handle)?;
         Ok(handle)
@@ -217,7 +241,7 @@ impl Broker {
 
     /// Like [`find_partition`](Self::find_partition), but fails on an isolated leader, which could only hold up writes.
     pub(super) fn find_partition_for_write(&self, partition: TopicPartition) -> Result<Handle, Refused> {
-        let handle = self.find_partition(partition)?;
+        let handle = self.find_partition(Operation::Write, partition)?;
         match self.is_isolated_leader(partition, &handle.watermarks()) {
             true => Err(ProduceError::NoQuorum.to_error_response()),
             false => Ok(handle),
@@ -238,25 +262,24 @@ impl Broker {
     /// the future cancels it. The caller's rights are checked, and an administrative request is logged.
     pub async fn handle_request(self, request: Message) -> Result<Message, Refused> {
         self.authorize(&request)?;
+        self.wait_until_authorizable(request.kind()).await?;
+        self.check_request(&request)?;
         if Permission::required_for(request.kind()) != Some(Permission::Manage) {
             return self.dispatch(request).await;
         }
-
-        let kind = request.kind();
-        let caller = self.caller.clone();
-        caller.log_request(&request);
-        self.dispatch(request).await.inspect_err(|error| caller.log_rejection(kind, error))
+        self.audited(access::describe_request(&request), self.dispatch(request)).await
     }
 
-    /// Checks that the caller may make a request; a rejection is logged.
+    /// Checks that the caller's listener accepts a request, and that it names no reserved topic; a rejection is logged.
+    /// ACLs are checked when the request is handled.
     pub fn authorize(&self, request: &Message) -> Result<(), Refused> {
-        auth::authorize(&self.caller, request).inspect_err(|error| {
-            self.caller.log_request(request);
-            self.caller.log_rejection(request.kind(), error);
+        let checked = self.caller().check_permission(request.kind());
+        checked.and_then(|()| access::check_reserved_names(request)).inspect_err(|error| {
+            self.audit.change(self.caller(), &access::describe_request(request).join(", "), Err(error));
         })
     }
 
-    async fn dispatch(self, request: Message) -> Result<Message, Refused> {
+    async fn dispatch(&self, request: Message) -> Result<Message, Refused> {
         Ok(match request {
             Message::Metadata(query) => {
                 self.wait_for_metadata_change(&query).await;
@@ -281,16 +304,17 @@ impl Broker {
             Message::FindGroup(find) => self.find_coordinator(&find).into(),
             Message::Join(join) if let Some(error) = self.queue_name_conflict_error(&join) => return Err(error),
             Message::Join(join) => self.groups.join(self.with_default_session_timeout(join)).await?.into(),
-            Message::Heartbeat(heartbeat) => self.groups.heartbeat(heartbeat).await?.into(),
+            Message::Heartbeat(heartbeat) => self.heartbeat(heartbeat).await?.into(),
             Message::Leave(leave) => self.groups.leave(leave).await?.into(),
-            Message::Start(start) => self.groups.set_start_offsets(start).await?.into(),
-            Message::Commit(commit) => self.groups.commit(commit).await?.into(),
+            Message::Start(start) => self.set_start_offsets(start).await?.into(),
+            Message::Commit(commit) => self.commit(commit).await?.into(),
             Message::ListGroups(_) => self.list_groups().await?.into(),
-            Message::DescribeGroup(describe) => self.groups.describe(describe).await?.into(),
+            Message::DescribeGroup(describe) => self.describe_group(describe).await?.into(),
             Message::ResetGroup(reset) => self.groups.reset(reset).await?.into(),
             Message::DeleteGroup(delete) => self.groups.delete(delete).await?.into(),
             Message::PurgeQueue(purge) => self.purge_queue(purge).await?.into(),
             Message::DescribeQueue(describe) => self.describe_queue(describe).await?.into(),
+            Message::ListClients(list) => self.list_clients(&list).into(),
             Message::ReadClocks(_) => self.read_clocks().await.into(),
             Message::ClusterStatus(_) => self.cluster_status().into(),
             Message::DescribeHealth(describe) => self.describe_health(&describe).into(),
@@ -305,6 +329,12 @@ impl Broker {
                 request_repair(&*self.peer_client, self.node(), Some(repair), 0).await?;
                 Done {}.into()
             }
+            Message::AlterSecurity(alter) => self.alter_security(alter).await?.into(),
+            Message::DescribeSecurity(_) => self.describe_security().into(),
+            Message::ListUsers(_) => self.list_users().await.into(),
+            Message::ListAcls(list) => self.list_acls(&list).await.into(),
+            Message::ListQuotas(_) => self.list_quotas().await.into(),
+            Message::ExplainAccess(explain) => self.explain_access(&explain).await.into(),
             other => return Err(unexpected_message_error(&other)),
         })
     }

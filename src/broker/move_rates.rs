@@ -3,8 +3,9 @@
 use super::Broker;
 use crate::{
     api::{Kind, Refused},
+    auth::Resource,
     controller::machine::{Command, SetNodeRates},
-    types::{NodeId, TopicPartition},
+    types::{NodeId, TopicPartition, security::Operation},
 };
 
 impl Broker {
@@ -22,8 +23,12 @@ impl Broker {
 
     /// Replaces both [`move_rates`](Self::move_rates).
     pub async fn set_move_rates(&self, send: Option<u64>, receive: Option<u64>) -> Result<(), Refused> {
-        self.caller.check_permission(Kind::AlterMoves)?;
-        tracing::info!(send, receive, address = self.caller.address, client = self.caller.client, "setting move rates");
-        self.execute_command(Command::SetNodeRates(SetNodeRates { node: self.node(), send, receive })).await.map(drop)
+        self.wait_until_authorizable(Kind::AlterMoves).await?;
+        self.check(Operation::AlterConfigs, Resource::Cluster)?;
+
+        let rate = |rate: Option<u64>| rate.map_or("the default".into(), |rate| format!("{rate} bytes per second"));
+        let operation = format!("set this node's move rates: send {}, receive {}", rate(send), rate(receive));
+        let command = Command::SetNodeRates(SetNodeRates { node: self.node(), send, receive });
+        self.audited(vec![operation], self.execute_command(command)).await.map(drop)
     }
 }

@@ -34,6 +34,10 @@ impl Broker {
         }
 
         let mut running: Vec<_> = running_moves(&metadata).collect();
+        running.retain(|(_, placement, _)| match placement.purpose {
+            GroupPurpose::Partition(partition) => self.may_list(partition.topic.into()),
+            GroupPurpose::Controller | GroupPurpose::Coordinator => self.may_list_partition_of(None),
+        });
         if let Some(name) = &request.topic {
             let unknown = || Refused::new(Code::UnknownTopic, format!("topic {name} does not exist; check the name"));
             let id = metadata.topics.get(name).ok_or_else(unknown)?.id;

@@ -5,7 +5,7 @@ use crate::{
     api::{self, Code, Refused},
     limits,
     partition::{FetchError, ReadResult},
-    types::TopicPartition,
+    types::{TopicPartition, security::Operation},
 };
 use futures_util::{FutureExt, future::join_all};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ impl Broker {
         partition: TopicPartition,
         timestamp: Option<i64>,
     ) -> Result<Option<(u64, i64)>, Refused> {
-        let handle = self.find_partition(partition)?;
+        let handle = self.find_partition(Operation::Describe, partition)?;
         handle
             .barrier()
             .await
@@ -37,7 +37,7 @@ impl Broker {
 
     /// Reads the largest timestamp of the batch that holds an offset.
     pub async fn timestamp_of_batch(&self, partition: TopicPartition, offset: u64) -> Option<i64> {
-        let batches = match self.find_partition(partition).ok()?.read(offset, 1) {
+        let batches = match self.find_partition(Operation::Describe, partition).ok()?.read(offset, 1) {
             ReadResult::Cached(batches) => batches,
             ReadResult::FromDisk(batches) => batches.await.ok()?,
             ReadResult::Empty | ReadResult::Rejected(_) => return None,
@@ -51,7 +51,7 @@ impl Broker {
         let queries = request.partitions.into_iter().enumerate().map(|(index, query)| {
             let partition = TopicPartition { topic: query.topic, partition: query.partition };
             let handle = match index < limits::PARTITIONS_PER_SESSION_MAX as usize {
-                true => self.find_partition(partition),
+                true => self.find_partition(Operation::Describe, partition),
                 false => Err(Refused::new(
                     Code::BadRequest,
                     format!(

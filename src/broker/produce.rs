@@ -9,7 +9,7 @@ use crate::{
     metrics::{Metrics, ReasonLabel},
     partition::{Produce, ProduceError, Role, Watermarks, machine},
     runtime::{BytePermit, ReplySlot},
-    types::{AckLevel, TopicId, TopicPartition},
+    types::{AckLevel, QueueMode, TopicId, TopicPartition, security::Operation},
 };
 use futures_util::{FutureExt, future::BoxFuture};
 use std::time::Duration;
@@ -92,7 +92,9 @@ impl Broker {
         log_append_time: Option<i64>,
     ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
         let stats = ProduceStats::new(&batches);
-        let produced = match set_log_append_time(&mut batches, log_append_time)
+        let produced = match self
+            .check_may_produce(produce.topic)
+            .and_then(|()| set_log_append_time(&mut batches, log_append_time))
             .and_then(|()| self.validate_batches(produce, &batches))
         {
             Ok(()) => self.submit_to_partition(produce, batches, permit),
@@ -123,8 +125,10 @@ impl Broker {
         log_append_time: Option<i64>,
     ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
         let mut stamped = [batch.clone()];
-        let validated =
-            set_log_append_time(&mut stamped, log_append_time).and_then(|()| self.validate_batches(produce, &stamped));
+        let validated = self
+            .check_may_produce(produce.topic)
+            .and_then(|()| set_log_append_time(&mut stamped, log_append_time))
+            .and_then(|()| self.validate_batches(produce, &stamped));
         let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
         if let Ok(handle) = validated.and_then(|()| self.find_partition_for_write(partition)) {
             handle.propose(machine::produce_allowing_unknown_producer(stamped[0].bytes().clone()));
@@ -153,6 +157,7 @@ impl Broker {
     /// Adds the bytes that were sent to a consumer to the fetch metrics.
     pub(crate) fn record_fetched_bytes<'a>(&self, partitions: impl IntoIterator<Item = &'a api::FetchedPartition>) {
         for fetched in partitions.into_iter().filter(|fetched| fetched.bytes > 0) {
+            self.meter.record_fetched(fetched.bytes.into());
             self.metrics.fetch_bytes.inc_by(fetched.bytes.into());
             if let Some(name) = self.controller.metadata().name_of(fetched.topic) {
                 let labels = self.metrics.topic_label(name.as_str());
@@ -198,6 +203,17 @@ impl Broker {
             let message =
                 format!("batch has {bytes} bytes of records, more than older nodes can read: {}", error.message);
             Refused::new(code, message)
+        })
+    }
+
+    /// Checks `Write` on a topic, and on the topics to which its schedules will move the records.
+    fn check_may_produce(&self, topic: TopicId) -> Result<(), Refused> {
+        self.check(Operation::Write, topic.into())?;
+        self.controller.with_metadata(|metadata| {
+            let Some(topic) = metadata.topic(topic).filter(|it| it.settings.has_schedule()) else { return Ok(()) };
+            let schedules = topic.settings.queue_configs().filter(|(_, it)| it.spec.mode == QueueMode::Schedule);
+            let mut destinations = schedules.filter_map(|(_, config)| config.spec.dead_letter.as_ref());
+            destinations.try_for_each(|destination| self.check(Operation::Write, destination.into()))
         })
     }
 
@@ -302,6 +318,7 @@ impl Broker {
                     quorum: produced.quorum,
                     voters: produced.voters,
                     duplicate: produced.duplicate,
+                    throttled_ms: 0,
                 }),
                 Ok(Err(error)) => Err(error.to_error_response()),
                 Err(_) => Err(Refused::new(

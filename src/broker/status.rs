@@ -2,15 +2,15 @@
 
 use super::Broker;
 use crate::{
-    api::{self, Code, Done, NodeState, Refused},
+    api::{self, Code, Done, NodeState, RaftGroupState, Refused},
+    auth::Resource,
     controller::{
         ReplicaProblem,
         machine::{GroupPurpose, Metadata, ReplicaState},
     },
     health::ClusterHealth,
-    limits,
     partition::Role,
-    types::{NodeId, TopicPartition},
+    types::{NodeId, TopicName, TopicPartition},
 };
 use highwater_raft::GroupId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,8 +44,18 @@ impl Broker {
 
     pub(super) fn describe_health(&self, request: &api::DescribeHealth) -> api::HealthReport {
         let health = self.health();
-        let risks = if request.topic.is_none() { health.risks() } else { Vec::new() };
-        api::HealthReport { risks, ..health.report(request.topic.as_ref()) }
+        let mut report = health.report(request.topic.as_ref());
+        report.groups.retain(|group| self.may_list_partition_of(group.topic.as_ref()));
+        // Risks name topics.
+        if request.topic.is_none() && self.may_list_partition_of(None) {
+            report.risks = health.risks();
+        }
+        report
+    }
+
+    /// Whether the caller may see a Raft group: a partition of `topic`, or with `None` one of the cluster's own.
+    pub(super) fn may_list_partition_of(&self, topic: Option<&TopicName>) -> bool {
+        self.may_list(topic.map_or(Resource::Cluster, Resource::from))
     }
 
     pub(super) fn safe_to_stop(&self, node: NodeId) -> Result<api::StopVerdict, Refused> {
@@ -57,22 +67,24 @@ impl Broker {
         Ok(verdict)
     }
 
+    /// Reports the nodes, and counts the topics and partitions that the caller may see.
     pub(super) fn cluster_status(&self) -> api::ClusterStatusAnswer {
         let metadata = self.controller.metadata();
         let alive = self.alive_nodes();
 
         let health = self.health();
-        let counts = health.partition_counts();
+        let mut partitions: Vec<_> = health.groups().collect();
+        partitions.retain(|group| group.topic.as_ref().is_some_and(|topic| self.may_list(topic.into())));
 
         let mut leader_counts: BTreeMap<NodeId, u32> = BTreeMap::new();
-        for leader in health.groups().filter(|group| group.topic.is_some()).filter_map(|partition| partition.leader) {
+        for leader in partitions.iter().filter_map(|partition| partition.leader) {
             *leader_counts.entry(leader).or_default() += 1;
         }
 
         let to_u32 = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         let partition_replica_count = |node| {
-            let hosted = metadata.hosted_by(node).filter(|(group, ..)| group.0 >= limits::PARTITION_GROUP_MIN);
-            to_u32(hosted.count())
+            let placements = partitions.iter().filter_map(|partition| metadata.groups.get(&GroupId(partition.group)));
+            to_u32(placements.filter(|placement| placement.hosted_by(node).is_some()).count())
         };
         let nodes = metadata.nodes.iter().map(|(node, info)| api::NodeStatus {
             node: *node,
@@ -83,16 +95,19 @@ impl Broker {
             full: self.controller.replica_health().is_disk_full(*node),
         });
 
+        let mut replicas = self.unhealthy_replicas(&metadata);
+        replicas.retain(|replica| self.may_list_partition_of(replica.topic.as_ref()));
+
         api::ClusterStatusAnswer {
             name: self.config.cluster.name.clone(),
             cluster_id: self.cluster_id(),
             controller: self.controller.leader().filter(|node| alive.contains(node)),
             nodes: nodes.collect(),
-            topics: to_u32(metadata.topics.len()),
-            partitions: counts.total,
-            leaderless: counts.leaderless,
-            offline: counts.offline,
-            replicas: self.unhealthy_replicas(&metadata),
+            topics: to_u32(metadata.topics.keys().filter(|topic| self.may_list((*topic).into())).count()),
+            partitions: to_u32(partitions.len()),
+            leaderless: to_u32(partitions.iter().filter(|partition| !partition.state.can_commit()).count()),
+            offline: to_u32(partitions.iter().filter(|partition| partition.state == RaftGroupState::Offline).count()),
+            replicas,
         }
     }
 

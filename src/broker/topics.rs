@@ -12,6 +12,7 @@ use crate::{
     types::{
         NodeId, TopicId, TopicName, TopicPartition,
         kafka_config::{KAFKA_PREFIX, find_config},
+        security::Operation,
     },
 };
 use std::{
@@ -80,11 +81,15 @@ impl Broker {
 
         let nodes = metadata.nodes.iter();
         let nodes = nodes.map(|(node, info)| api::NodeAddress { node: *node, address: info.addresses.native.clone() });
+        for name in request.topics.iter().flatten() {
+            // The topic is left out like one that does not exist, but the audit log shows the attempt.
+            let _ = self.check(Operation::Describe, name.into());
+        }
         let topics = self.describe_topics_in(&metadata, request.topics.as_deref());
         Ok(api::MetadataAnswer { version: metadata.version, nodes: nodes.collect(), topics, change_count })
     }
 
-    /// Describes the named topics, or all; topics that do not exist are left out.
+    /// Describes the named topics, or all; topics that do not exist or that the caller may not see are left out.
     pub fn describe_topics(&self, names: Option<&[TopicName]>) -> Vec<api::TopicMetadata> {
         self.describe_topics_in(&self.controller.metadata(), names)
     }
@@ -93,9 +98,14 @@ impl Broker {
         let alive = self.alive_nodes();
         let topic = |(name, topic)| self.topic_metadata(metadata, &alive, name, topic);
         match names {
-            None => metadata.topics.iter().map(topic).collect(),
+            None => metadata
+                .topics
+                .iter()
+                .filter(|(name, _)| self.may(Operation::Describe, (*name).into()))
+                .map(topic)
+                .collect(),
             Some(names) => {
-                let names: BTreeSet<_> = names.iter().collect();
+                let names: BTreeSet<_> = names.iter().filter(|name| self.may_look_up((*name).into())).collect();
                 names.into_iter().filter_map(|name| metadata.topics.get_key_value(name)).map(topic).collect()
             }
         }
@@ -174,6 +184,8 @@ impl Broker {
 
     /// Returns what the creation of a topic would, without creating it. The result has no topic id.
     pub fn validate_topic_creation(&self, create: api::CreateTopic) -> Result<api::TopicCreated, Refused> {
+        self.authorize(&create.clone().into())?;
+        self.check_topic_creation(&create)?;
         let name = create.name.clone();
         let output = self.controller.dry_run(&name, &self.creation_command(create)?);
         Ok(api::TopicCreated { id: TopicId::default(), ..to_topic_created(output.map_err(|it| it.to_api_error())?)? })
@@ -181,6 +193,8 @@ impl Broker {
 
     /// Checks that a topic can be altered in this way, without altering it.
     pub fn validate_topic_change(&self, alter: api::AlterTopic) -> Result<(), Refused> {
+        self.authorize(&alter.clone().into())?;
+        self.check_topic_change(&alter)?;
         let name = alter.name.clone();
         let output = self.controller.dry_run(&name, &self.alteration_command(alter)?);
         output.map(drop).map_err(|error| error.to_api_error())
@@ -209,7 +223,7 @@ impl Broker {
             return Err(Refused::new(Code::OffsetOutOfRange, message));
         }
 
-        let handle = self.find_partition(partition)?;
+        let handle = self.find_partition(Operation::Delete, partition)?;
         match tokio::time::timeout(COMMAND_TIMEOUT, handle.trim(delete.offset)).await {
             Ok(trimmed) => trimmed.map(|()| Done {}).map_err(|unavailable| unavailable.to_error_response()),
             Err(_) => Err(Refused::new(Code::TimedOut, "timed out waiting for the records to be deleted: try again")),

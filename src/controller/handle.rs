@@ -22,7 +22,7 @@ use highwater_raft::{GroupId, machine::Command as RawCommand};
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -44,6 +44,11 @@ pub(super) struct ControllerView {
     pub(super) node: NodeId,
     metadata: ArcSwap<Metadata>,
     version: watch::Sender<u64>,
+    security_version: watch::Sender<u64>,
+    /// The leader's metadata version in its first response since this node's start; `u64::MAX` until then.
+    first_leader_version: AtomicU64,
+    /// Whether this node saw security state before its start.
+    expects_security: AtomicBool,
     feature_level: AtomicU32,
     address: ActorAddress<Request>,
     leaders: Leaders,
@@ -61,8 +66,10 @@ impl ControllerView {
     pub(super) fn publish_metadata(&self, metadata: Arc<Metadata>) {
         let version = metadata.version;
         if self.metadata.load().version < version {
+            let security = metadata.security.version();
             self.metadata.store(metadata);
             self.version.send_replace(version);
+            self.security_version.send_if_modified(|known| std::mem::replace(known, security) != security);
         }
     }
 }
@@ -74,6 +81,9 @@ impl Controller {
             node,
             metadata: ArcSwap::default(),
             version: watch::Sender::new(0),
+            security_version: watch::Sender::new(0),
+            first_leader_version: AtomicU64::new(u64::MAX),
+            expects_security: AtomicBool::new(false),
             feature_level: AtomicU32::new(0),
             address: ActorAddress::default(),
             leaders,
@@ -96,6 +106,32 @@ impl Controller {
     /// Returns the metadata that this node has applied. Never waits.
     pub fn metadata(&self) -> Arc<Metadata> {
         self.0.metadata.load_full()
+    }
+
+    /// Reads the metadata that this node has applied, without writing to memory that other threads use.
+    pub fn with_metadata<T>(&self, read: impl FnOnce(&Metadata) -> T) -> T {
+        read(&self.0.metadata.load())
+    }
+
+    /// Whether `metadata` reflects every command that was committed before this node started. The node learns that from
+    /// the response to its registration.
+    pub fn has_caught_up(&self, metadata: &Metadata) -> bool {
+        metadata.version >= self.0.first_leader_version.load(Relaxed)
+    }
+
+    /// Records that the cluster has security state, although this node's metadata may be too old to show it.
+    pub fn expect_security(&self) {
+        self.0.expects_security.store(true, Relaxed);
+    }
+
+    /// Whether this node has ever seen security state, before or after its start.
+    pub fn has_seen_security(&self, metadata: &Metadata) -> bool {
+        !metadata.security.is_unused() || self.0.expects_security.load(Relaxed)
+    }
+
+    /// Subscribes to changes of the security state in [`Controller::metadata`].
+    pub fn watch_security_version(&self) -> watch::Receiver<u64> {
+        self.0.security_version.subscribe()
     }
 
     /// Returns the cluster's feature level, as far as this node knows.
@@ -186,6 +222,7 @@ impl Controller {
 
             match attempt {
                 Ok(ExecuteResponse { output, version }) => {
+                    self.0.first_leader_version.fetch_min(version, Relaxed);
                     let mut applied_version = self.watch_metadata_version();
                     // If this node's metadata lags past the deadline, the result is still valid: the command's effect
                     // is just not visible here yet.

@@ -16,6 +16,7 @@ mod response;
 
 pub use handle::{CONTROLLER_GROUP, Controller};
 pub use replica_health::{ReplicaHealth, ReplicaProblem};
+pub(crate) use response::rejection_to_api_error;
 pub use response::{CommandOutput, ExecuteError, ExecuteResponse};
 
 pub use crate::released::node::controller::*;

@@ -155,12 +155,14 @@ impl Advice for ExecuteError {
     }
 }
 
-pub(super) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
+/// Converts a rejection to an error response of the native protocol.
+pub(crate) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
     let message = format!("{rejection}; {}", rejection.advice());
     let code = match rejection {
         Rejection::ReplicationFactorTooHigh { .. }
         | Rejection::TooManyPartitions { .. }
         | Rejection::NodeReplicaLimit { .. }
+        | Rejection::SecurityLimit { .. }
         | Rejection::InsufficientMemory { .. } => return Refused::with_error_code(ErrorCode::LIMIT_EXCEEDED, message),
         Rejection::NotBootstrapped => Code::NotReady,
         Rejection::TopicExists { .. } | Rejection::TopicIdExists { .. } => Code::TopicExists,
@@ -183,6 +185,7 @@ pub(super) fn rejection_to_api_error(rejection: &Rejection) -> Refused {
         | Rejection::NodeNotActive { .. }
         | Rejection::LastNode { .. }
         | Rejection::InvalidReassignment { .. }
+        | Rejection::InvalidSecurityChange { .. }
         | Rejection::DirectoryFenced
         | Rejection::DirectoryMismatch { .. }
         | Rejection::Malformed { .. }

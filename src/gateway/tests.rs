@@ -1,6 +1,7 @@
 //! Tests of the gateways over real partitions and a real controller, with a stand-in for Raft that commits at once.
 
 mod access;
+mod authorization;
 mod http;
 mod kafka;
 mod listener_tls;
@@ -196,6 +197,7 @@ impl TestNode {
 
         let phases = PhaseTracker::default();
         phases.advance_to(Phase::Serving);
+        let broker = broker.for_caller(crate::auth::Caller::in_process());
         let gateway = Gateway::new(env, Arbiters::current_thread(), phases.clone(), pools, broker);
         Self { gateway, controller, phases, replica_handles, topic }
     }

@@ -45,6 +45,9 @@ use std::{
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 const SEEN_METADATA_VERSION_KEY: &str = "metadata-seen";
+/// Key whose presence says that the cluster has users, ACLs or quotas. After a start, the controller's replica has only
+/// its last checkpoint, which may be older than all of them.
+const SECURITY_SEEN_KEY: &str = "security-seen";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The interval at which replicas are compared with the metadata even without a known change.
@@ -125,6 +128,10 @@ impl ReplicaManager {
         groups: Groups,
         (partitions, context): (Partitions, PartitionContext),
     ) -> (Self, mpsc::UnboundedReceiver<FailedReplica>) {
+        if directory.metadata(SECURITY_SEEN_KEY).is_some() {
+            controller.expect_security();
+        }
+
         let (failures, failure_receiver) = mpsc::unbounded_channel();
         let state = ManagerState {
             env,
@@ -460,6 +467,14 @@ impl ReplicaManager {
         self.reopen_controller_replica().await?;
 
         let metadata = self.0.controller.metadata();
+        if !metadata.security.is_unused() && self.0.directory.metadata(SECURITY_SEEN_KEY).is_none() {
+            self.0
+                .directory
+                .set_metadata(SECURITY_SEEN_KEY, Bytes::from_static(&[1]))
+                .await
+                .map_err(NodeError::Storage)?;
+        }
+
         let seen_version = self
             .0
             .directory

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     api::{self, Code, Refused},
+    auth::Rights,
     broker::Broker,
     clock,
     metrics::Metrics,
@@ -98,7 +99,28 @@ impl Session {
     pub fn start(broker: Broker) -> Self {
         let env = broker.env.clone();
         let (close_tx, close_rx) = watch::channel(None);
-        Self { actor: runtime::start(&env, |_| ConsumerSession::new(broker, close_tx)), close_reason: close_rx }
+        let security_changes =
+            (broker.caller().rights == Rights::Acls).then(|| broker.controller.watch_security_version());
+        let session =
+            Self { actor: runtime::start(&env, |_| ConsumerSession::new(broker, close_tx)), close_reason: close_rx };
+        if let Some(changes) = security_changes {
+            env.spawn_local(session.clone().report_security_changes(changes));
+        }
+        session
+    }
+
+    /// Tells the actor of each change of the security state, until the session ends.
+    async fn report_security_changes(self, mut changes: watch::Receiver<u64>) {
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.closed() => return,
+                changed = changes.changed() => match changed {
+                    Ok(()) => self.actor.do_send(Request::RightsChanged),
+                    Err(_) => return,
+                },
+            }
+        }
     }
 
     /// Waits until the session ends and returns the reason. All later requests are rejected, so the connection is
@@ -190,6 +212,7 @@ enum Request {
     StreamClosed {
         stream_id: StreamId,
     },
+    RightsChanged,
     Drain,
     Close,
 }
@@ -380,7 +403,8 @@ impl ConsumerSession {
 
     fn handle_request(&mut self, request: Request, context: &mut Context<Self>) -> Option<Input> {
         Some(match request {
-            Request::Fetch { stream_id, fetch, slot } => {
+            Request::Fetch { stream_id, mut fetch, slot } => {
+                fetch.bytes_max = self.broker.meter().limit_response_bytes(fetch.bytes_max);
                 let id = self.next_id();
                 self.pending_responses.insert(id, PendingResponse { slot, data: FetchData::default() });
                 Input::Fetch { stream_id, id, fetch }
@@ -416,6 +440,7 @@ impl ConsumerSession {
                 self.subscribers.remove(&stream_id);
                 Input::StreamClosed { stream_id }
             }
+            Request::RightsChanged => Input::RightsChanged,
             Request::Drain => Input::Drain,
             Request::Close => {
                 context.stop();
@@ -467,6 +492,7 @@ impl ConsumerSession {
                     None => read_for_fetch(broker, fetch, first_index).left_future(),
                     Some(filter) => filtered::read_for_fetch(broker, fetch, filter, first_index).map(Ok).right_future(),
                 };
+                let read = self.broker.meter().throttle_read(read, || Ok(FetchData::throttled()));
                 let completed = read.map(move |prepared| ReadCompleted::Fetch { id, result: prepared });
                 self.start_read(completed);
             }
@@ -494,6 +520,7 @@ impl ConsumerSession {
                         filtered::read_for_subscription(broker, partition, filter, records, bytes).right_future()
                     }
                 };
+                let read = self.broker.meter().throttle_read(read, || (ReadOutcome::Empty, None));
                 let completed = read.map(move |(outcome, delivery)| ReadCompleted::Subscription {
                     subscription,
                     index,

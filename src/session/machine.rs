@@ -93,6 +93,8 @@ pub(super) enum Input {
     StreamClosed {
         stream_id: StreamId,
     },
+    /// The security state has changed, so the client may have lost the right to read some partitions.
+    RightsChanged,
     /// The node is closing: no request may wait any more.
     Drain,
 }
@@ -259,6 +261,10 @@ impl SessionMachine {
                     self.complete_fetch_early(id, effects);
                 }
             }
+            Input::RightsChanged => {
+                self.complete_rejected_fetches(view, effects);
+                self.remove_rejected_partitions(view, effects);
+            }
             Input::Drain => self.drain(effects),
         }
     }
@@ -278,6 +284,16 @@ impl SessionMachine {
             && at <= now
         {
             self.deadlines.pop_first();
+            self.complete_fetch_early(id, effects);
+        }
+    }
+
+    /// Completes the fetches that name a partition which the client cannot read here.
+    fn complete_rejected_fetches(&mut self, view: &impl PartitionView, effects: &mut Vec<Effect>) {
+        let is_rejected = |pending: &PendingFetch| pending.fetch.partitions.iter().any(|it| view.snapshot(it).is_err());
+        let rejected: Vec<_> =
+            self.fetches.iter().filter(|(_, pending)| is_rejected(pending)).map(|(id, _)| *id).collect();
+        for id in rejected {
             self.complete_fetch_early(id, effects);
         }
     }

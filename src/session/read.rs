@@ -14,6 +14,7 @@ use crate::{
     partition::{Handle, ReadResult, ServedBatch},
     quota,
     runtime::{BytePermit, BytePool, Claim},
+    types::security::Operation,
 };
 use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
@@ -32,6 +33,13 @@ pub(super) struct FetchData {
     pub(super) fetched: api::Fetched,
     pub(super) body: Vec<Bytes>,
     pub(super) permit: Option<BytePermit>,
+}
+
+impl FetchData {
+    /// Returns the result of a read that the client's quota does not allow: the fetch completes without records.
+    pub(super) fn throttled() -> Self {
+        Self { summary: ReadSummary { has_rejection: true, ..ReadSummary::default() }, ..Self::default() }
+    }
 }
 
 /// Reservation in the response pool that grows as one response is read.
@@ -257,7 +265,7 @@ async fn read_partition(
         return Ok(progress.finish(None));
     }
 
-    let handle = match broker.find_partition(partition_of(request)) {
+    let handle = match broker.find_partition(Operation::Read, partition_of(request)) {
         Ok(handle) => handle,
         Err(rejection) => return Ok(progress.finish(Some(rejection))),
     };
@@ -324,6 +332,7 @@ pub(super) fn partition_removed_notice(broker: &Broker, request: &FetchPartition
     api::Delivery {
         partition: partition_response(request, broker.snapshot(request).ok(), Some(rejection), 0),
         records: 0,
+        throttled_ms: 0,
     }
 }
 
@@ -341,7 +350,7 @@ pub(super) async fn read_for_subscription(
         ReaderPosition::Behind(snapshot) => snapshot,
     };
 
-    let handle = match broker.find_partition(partition_of(&request)) {
+    let handle = match broker.find_partition(Operation::Read, partition_of(&request)) {
         Ok(handle) => handle,
         Err(rejection) => return (ReadOutcome::Rejected(rejection), None),
     };
@@ -363,6 +372,7 @@ pub(super) async fn read_for_subscription(
 
     let mut reservation = PoolReservation::new(&broker);
     let read_bytes = bytes_max.min(broker.response_pool.response_bytes_max());
+    let read_bytes = u64::from(broker.meter().limit_response_bytes(u32::try_from(read_bytes).unwrap_or(u32::MAX)));
     let batches = match reservation.read(&handle, request.offset, read_bytes, select).await {
         Ok(Read::Batches(batches)) => batches,
         Ok(Read::NoMemory) => Vec::new(),
@@ -377,6 +387,7 @@ pub(super) async fn read_for_subscription(
     let delivery = api::Delivery {
         partition: partition_response(&request, Some(snapshot), None, bytes),
         records: u32::try_from(records).unwrap_or(u32::MAX),
+        throttled_ms: 0,
     };
     (ReadOutcome::Batches { records, bytes }, Some(PreparedDelivery { delivery, body, permit: reservation.permit }))
 }

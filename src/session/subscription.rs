@@ -224,6 +224,30 @@ impl SessionMachine {
         }
     }
 
+    /// Removes from all subscriptions the partitions that the client cannot read here, and notifies it.
+    pub(super) fn remove_rejected_partitions(&mut self, view: &impl PartitionView, effects: &mut Vec<Effect>) {
+        let mut rejected = Vec::new();
+        for (id, subscription) in &self.subscriptions {
+            for (index, entry) in subscription.partitions.iter().enumerate() {
+                if let Some(rejection) = entry.as_ref().and_then(|entry| view.snapshot(&entry.request).err()) {
+                    rejected.push((*id, subscription.stream_id, index, rejection));
+                }
+            }
+        }
+
+        let mut affected = BTreeSet::new();
+        for (id, stream_id, index, rejection) in rejected {
+            if let Some(partition) = self.remove_partition(id, index, effects) {
+                effects.push(Effect::NotifyRemoval { stream_id, partition, rejection });
+            }
+            affected.insert(id);
+        }
+        // A removed partition may have held back the others while it saved credit.
+        for id in affected {
+            self.schedule_reads(id, view, effects);
+        }
+    }
+
     /// Removes a partition from its subscription. Its entry in `ready` is skipped later.
     fn remove_partition(
         &mut self,

@@ -4,7 +4,7 @@ use crate::{
     api::{FetchPartition, Refused},
     broker::Broker,
     partition::Role,
-    types::{NodeId, TopicPartition},
+    types::{NodeId, TopicPartition, security::Operation},
 };
 
 /// Snapshot of a partition's watermarks and leadership, as this node's replica has them.
@@ -35,7 +35,7 @@ pub(super) fn partition_of(request: &FetchPartition) -> TopicPartition {
 impl PartitionView for Broker {
     fn snapshot(&self, request: &FetchPartition) -> Result<PartitionSnapshot, Refused> {
         let partition = partition_of(request);
-        let watermarks = self.find_partition(partition)?.watermarks();
+        let watermarks = self.find_partition(Operation::Read, partition)?.watermarks();
         let can_serve = watermarks.ready && (request.from_follower || watermarks.role == Role::Leader);
         if let Some(offline) = (!can_serve).then(|| self.offline_error(partition, watermarks.leader)).flatten() {
             return Err(offline);

@@ -4,11 +4,12 @@
 //! `HIGHWATER_GOLDEN=write cargo test --lib wire::` writes files that are missing.
 
 use super::*;
-use crate::types::{AckLevel, Generation, NodeId, Position, ProducerId, TopicId};
+use crate::types::{AckLevel, Generation, NodeId, Position, ProducerId, TopicId, security};
 use bytes::Bytes;
 use highwater_raft::testing::{golden, golden_text};
 
 const TOPIC: TopicId = TopicId(*b"0123456789abcdef");
+const REPLY_ADDRESS: ReplyAddress = ReplyAddress::new(NodeId(2), 1 << 100);
 
 fn not_leader_error() -> Refused {
     Refused { leader: Some(NodeId(3)), leader_epoch: 9, ..Refused::new(Code::NotLeader, "ask node 3") }
@@ -90,6 +91,7 @@ pub(crate) fn samples() -> Vec<Message> {
             quorum: 2,
             voters: 3,
             duplicate: true,
+            throttled_ms: 0,
         }
         .into(),
         Fetch {
@@ -102,6 +104,7 @@ pub(crate) fn samples() -> Vec<Message> {
         }
         .into(),
         Fetched {
+            throttled_ms: 0,
             partitions: vec![
                 fetched_partition(),
                 FetchedPartition { error: Some(not_leader_error()), bytes: 0, ..fetched_partition() },
@@ -117,7 +120,7 @@ pub(crate) fn samples() -> Vec<Message> {
         InitProducer {}.into(),
         ProducerReady { producer: ProducerId(1 << 50), epoch: 3 }.into(),
         Subscribe { partitions: vec![fetch_partition()], records: 100, bytes: 1 << 20, filter: String::new() }.into(),
-        Delivery { partition: fetched_partition(), records: 7 }.into(),
+        Delivery { partition: fetched_partition(), records: 7, throttled_ms: 0 }.into(),
         Grant { records: 10, bytes: 1000 }.into(),
         Unsubscribe { partitions: vec![(TOPIC, 2)] }.into(),
         Done {}.into(),
@@ -222,6 +225,7 @@ pub(crate) fn samples() -> Vec<Message> {
         }
         .into(),
         Acquired {
+            throttled_ms: 0,
             partitions: vec![AcquiredPartition {
                 is_ordered: false,
                 topic: TOPIC,
@@ -378,9 +382,65 @@ pub(crate) fn samples() -> Vec<Message> {
         RestoreOffsets { group: group(), start: Position::Earliest, offsets: vec![commit_offset()] }.into(),
         ValidateTopic { create: None, alter: Some(AlterTopic { name: name(), settings: Vec::new(), partitions: 6 }) }
             .into(),
+        LogIn { mechanism: "PLAIN".into(), data: SecretText("\0ada\0pw".into()), client_name: "test".into() }.into(),
+        LoginChallenge { data: SecretText("r=abc,s=AAAA,i=4096".into()) }.into(),
+        LoggedIn { data: SecretText("v=AAAA".into()), lifetime_ms: Some(60_000) }.into(),
+        RefreshToken { token: SecretText("a.b.c".into()) }.into(),
         ReadClocks {}.into(),
         Clocks { now_ms: 1_700_000_000_000, offsets_ms: vec![(NodeId(1), Some(-3)), (NodeId(2), None)] }.into(),
+        OpenReplyDestination {}.into(),
+        ReplyDestinationOpened { address: REPLY_ADDRESS, id_seed: (1, 1 << 40) }.into(),
+        ReceiveReplies { address: REPLY_ADDRESS, wait_ms: 1_000 }.into(),
+        ReceivedReplies {}.into(),
+        SendReply { address: REPLY_ADDRESS }.into(),
+        CloseReplyDestination { address: REPLY_ADDRESS }.into(),
+        AlterSecurity { changes: vec![security::SecurityChange::CreateAcl(acl())] }.into(),
+        DescribeSecurity {}.into(),
+        SecurityDescription { mode: security::SecurityMode::Audit, principal: acl().principal, is_superuser: true }
+            .into(),
+        ListUsers {}.into(),
+        user_list().into(),
+        ListAcls { filter: security::AclFilter { name: Some("shop.".into()), ..Default::default() } }.into(),
+        AclList { acls: vec![acl()] }.into(),
+        ListQuotas {}.into(),
+        QuotaList {
+            quotas: vec![security::Quota {
+                entity: security::QuotaEntity { user: Some(security::EntityName::Default), client_id: None },
+                kind: security::QuotaKind::Requests,
+                limit: 100,
+            }],
+        }
+        .into(),
+        ExplainAccess {
+            principal: acl().principal,
+            host: "10.0.0.7".parse().unwrap(),
+            operation: acl().operation,
+            resource_type: acl().resource_type,
+            name: "shop.orders".into(),
+        }
+        .into(),
+        AccessExplanation { is_allowed: true, deciding: Some(acl()), ..Default::default() }.into(),
+        ListClients { user: Some("shop".into()), client_id: None }.into(),
+        ClientList {
+            clients: vec![ClientUsage { user: "shop".into(), connections: 2, ..Default::default() }],
+            omitted: 1,
+        }
+        .into(),
     ]
+}
+
+fn acl() -> security::Acl {
+    use security::{Acl, Operation, PatternType, ResourceType};
+    Acl::allow("alice".parse().unwrap(), Operation::Read, ResourceType::Topic, PatternType::Prefixed, "shop.")
+}
+
+fn user_list() -> UserList {
+    let user: security::UserName = "alice".parse().unwrap();
+    let credentials = vec![(security::ScramMechanism::Sha512, 4_096)];
+    UserList {
+        users: vec![UserInfo { name: user.clone(), disabled: false, credentials }],
+        tokens: vec![TokenInfo { id: security::TokenId(7), user, expires_at_ms: Some(9), description: "ci".into() }],
+    }
 }
 
 fn change_plan() -> ChangePlan {

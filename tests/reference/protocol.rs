@@ -7,7 +7,12 @@ use highwater::{api::Kind, auth::Permission};
 fn wire_protocol_reference_page_matches_the_message_types_defined_in_code() {
     let kind_docs = declarations("src/api/mod.rs");
     let sources = files("src/api", ".rs").into_iter().chain(["src/types.rs".into()]);
-    let source: Vec<_> = sources.flat_map(|path| declarations(&path)).collect();
+    let sources = sources.chain(files("src/types/security", ".rs"));
+    let mut source: Vec<_> = sources.flat_map(|path| declarations(&path)).collect();
+    // These are encoded as strings, which the page's table of types describes.
+    for declaration in source.iter_mut().filter(|it| ["pub enum Principal {", "pub enum Host {"].contains(&&*it.line)) {
+        declaration.line = "}".into();
+    }
     let mut types: Vec<_> = Kind::ALL.iter().map(|kind| format!("{kind:?}")).collect();
 
     let mut kinds = table("Number|Kind|Description");

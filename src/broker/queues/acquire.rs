@@ -1,6 +1,6 @@
 //! Acquire requests: lease records from the partitions' leaders, read them, and wait for records if there are none.
 
-use super::{Leaseholder, PartitionQueue, check_partition_count, parse_filter};
+use super::{Leaseholder, PartitionQueue, QueueAccess, check_partition_count, parse_filter};
 use crate::{
     api::{self, AcquireOptions, AcquiredPartition, Code, Lease, Refused, Verdict},
     broker::Broker,
@@ -13,7 +13,7 @@ use crate::{
     },
     quota,
     runtime::{BytePermit, Claim},
-    types::{QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicPartition},
+    types::{GroupName, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, TopicPartition},
 };
 use bytes::Bytes;
 use futures_util::{
@@ -72,7 +72,7 @@ impl Broker {
         let mut queues = Vec::new();
         for (topic, partition) in &acquire.partitions {
             let partition = TopicPartition { topic: *topic, partition: *partition };
-            match self.find_queue(&acquire.group, partition) {
+            match self.find_queue(QueueAccess::Work, &acquire.group, partition) {
                 Ok(queue) => queues.push(queue),
                 Err(error) => acquisition.respond_without_records(partition, Some(error)),
             }
@@ -84,10 +84,15 @@ impl Broker {
             (0..queues.len()).filter(|index| is_leasing && !queues[*index].is_empty()).collect();
         let mut has_waited = false;
         loop {
+            if is_leasing && !candidates.is_empty() && !self.meter.admit_read().await {
+                return Ok(acquisition.response);
+            }
             for index in candidates.drain(..) {
                 let queue = &mut queues[index];
                 // The queue's settings may have changed during a long wait.
-                if has_waited && let Ok(current) = self.find_queue(&acquire.group, queue.handle.partition()) {
+                if has_waited
+                    && let Ok(current) = self.find_queue(QueueAccess::Work, &acquire.group, queue.handle.partition())
+                {
                     *queue = current;
                 }
                 acquisition.serve(queue).await?;
@@ -100,7 +105,21 @@ impl Broker {
             }
 
             has_waited = true;
-            for (index, notification) in acquisition.wait_for_records(&queues, deadline).await {
+            let notifications = tokio::select! {
+                biased;
+                denials = self.until_denied(|| self.find_denied_queues(&acquire.group, &queues)) => Err(denials),
+                notifications = acquisition.wait_for_records(&queues, deadline) => Ok(notifications),
+            };
+            let notifications = match notifications {
+                Ok(notifications) => notifications,
+                Err(denials) => {
+                    for (partition, error) in denials {
+                        acquisition.respond_without_records(partition, Some(error));
+                    }
+                    return Ok(acquisition.response);
+                }
+            };
+            for (index, notification) in notifications {
                 let partition = queues[index].handle.partition();
                 match notification {
                     Ok(Availability::Ready) if !is_leasing => acquisition.respond_without_records(partition, None),
@@ -113,6 +132,19 @@ impl Broker {
                 }
             }
         }
+    }
+
+    /// Returns the partitions among `queues` on which the caller may no longer work, if there are any.
+    fn find_denied_queues(
+        &self,
+        group: &GroupName,
+        queues: &[PartitionQueue],
+    ) -> Option<Vec<(TopicPartition, Refused)>> {
+        let denial = |partition: TopicPartition| {
+            Some((partition, self.check_queue_access(QueueAccess::Work, group, partition.topic).err()?))
+        };
+        let denials: Vec<_> = queues.iter().map(|queue| queue.handle.partition()).filter_map(denial).collect();
+        (!denials.is_empty()).then_some(denials)
     }
 }
 
@@ -147,7 +179,7 @@ impl Acquisition {
             },
             rules: RecordRules { group: acquire.group.clone(), queue_filter: None, worker_filter },
             records_left: u64::from(acquire.records_max).min(limits::QUEUE_SETTLED_MAX as u64),
-            bytes_left: bytes_max.min(limits::FETCH_BYTES_MAX) as usize,
+            bytes_left: broker.meter.limit_response_bytes(bytes_max.min(limits::FETCH_BYTES_MAX)) as usize,
             response: AcquireResponse::default(),
             broker,
             connection,

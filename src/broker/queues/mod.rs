@@ -15,7 +15,7 @@ use crate::{
     limits,
     partition::{Handle, Role, Unavailable},
     queue::{DescribeRequest, Renewal},
-    types::{GroupName, QueueConfig, TopicPartition},
+    types::{DEAD_LETTER_QUEUE, GroupName, QueueConfig, QueueMode, TopicId, TopicPartition, security::Operation},
 };
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -77,6 +77,19 @@ impl PartitionQueue {
     }
 }
 
+/// A use of a queue, which determines the rights that it requires.
+#[derive(Clone, Copy)]
+enum QueueAccess {
+    /// Reading its counters.
+    Describe,
+    /// Reading what depends on the contents of records: matches of a filter, or reasons of failures.
+    Inspect,
+    /// Leasing and settling records.
+    Work,
+    /// Removing records.
+    Purge,
+}
+
 impl Broker {
     /// Creates the owner of a new connection's leases.
     pub fn new_leaseholder(&self) -> Leaseholder {
@@ -84,8 +97,37 @@ impl Broker {
         Leaseholder(Arc::new(LeaseholderState { owner, partitions: Mutex::default() }))
     }
 
-    fn find_queue(&self, group: &GroupName, partition: TopicPartition) -> Result<PartitionQueue, Refused> {
-        let handle = self.find_partition(partition)?;
+    /// Checks the rights for a use of a queue. Dead-letter queues and schedules have the same names on all topics, so
+    /// the rights on their topic suffice.
+    fn check_queue_access(&self, access: QueueAccess, group: &GroupName, topic: TopicId) -> Result<(), Refused> {
+        let is_schedule = self.may(Operation::Describe, topic.into())
+            && self.controller.with_metadata(|metadata| {
+                let settings = metadata.topic(topic).map(|topic| &topic.settings).filter(|it| it.has_schedule());
+                settings.and_then(|it| it.queue_config(group)).is_some_and(|it| it.spec.mode == QueueMode::Schedule)
+            });
+        let (on_group, on_topic) = match access {
+            QueueAccess::Describe => (Operation::Describe, Operation::Describe),
+            QueueAccess::Inspect => (Operation::Describe, Operation::Read),
+            // Removing a record from a schedule cancels it for all readers of the destination.
+            QueueAccess::Work | QueueAccess::Purge if is_schedule => (Operation::Delete, Operation::Delete),
+            QueueAccess::Work => (Operation::Read, Operation::Read),
+            QueueAccess::Purge => (Operation::Delete, Operation::Read),
+        };
+        if !is_schedule && group.as_str() != DEAD_LETTER_QUEUE {
+            self.check(on_group, group.into())?;
+        }
+        self.check(on_topic, topic.into())
+    }
+
+    fn find_queue(
+        &self,
+        access: QueueAccess,
+        group: &GroupName,
+        partition: TopicPartition,
+    ) -> Result<PartitionQueue, Refused> {
+        self.check_queue_access(access, group, partition.topic)?;
+        let handle = self.find_replica(partition)?;
+        self.check_not_restoring(&handle)?;
         if handle.watermarks().role != Role::Leader {
             return Err(self.not_served_error(partition));
         }
@@ -119,7 +161,7 @@ impl Broker {
 
         let submit = |request: api::SettlePartition| {
             let partition = TopicPartition { topic: request.topic, partition: request.partition };
-            let queue = self.find_queue(&settle.group, partition);
+            let queue = self.find_queue(QueueAccess::Work, &settle.group, partition);
             let verdicts =
                 request.verdicts.into_iter().map(|(lease, verdict)| (lease, verdict.truncate_reason())).collect();
             let queue = queue.inspect(|queue| holder.track_partition(&queue.handle));
@@ -146,7 +188,7 @@ impl Broker {
 
         let renewals = renew.partitions.into_iter().map(|request| {
             let partition = TopicPartition { topic: request.topic, partition: request.partition };
-            let queue = self.find_queue(&renew.group, partition);
+            let queue = self.find_queue(QueueAccess::Work, &renew.group, partition);
             let broker = self.clone();
             let holder = holder.clone();
             async move {
@@ -172,8 +214,12 @@ impl Broker {
             filter: parse_filter(&describe.filter)?.map(|_| describe.filter.clone()),
         };
 
+        let is_inspection = request.record.is_some() || request.filter.is_some();
+        let access = if is_inspection { QueueAccess::Inspect } else { QueueAccess::Describe };
+
         let descriptions = describe.partitions.iter().map(|(topic, partition)| async {
-            let queue = self.find_queue(&describe.group, TopicPartition { topic: *topic, partition: *partition })?;
+            let queue =
+                self.find_queue(access, &describe.group, TopicPartition { topic: *topic, partition: *partition })?;
             let described = queue.handle.describe_queue(queue.id(), request.clone()).await;
             let (state, mut details) = described.map_err(|error| self.unavailable_error(&queue, &error))?;
             if state.unsettled > 0 {
@@ -197,7 +243,7 @@ impl Broker {
         }
 
         let partition = TopicPartition { topic: purge.topic, partition: purge.partition };
-        let queue = self.find_queue(&purge.group, partition)?;
+        let queue = self.find_queue(QueueAccess::Purge, &purge.group, partition)?;
         let purged = queue.handle.purge(queue.id(), &purge.ranges, purge.keep_pending_dead_letters).await;
         purged.map(|records| api::Purged { records }).map_err(|error| self.unavailable_error(&queue, &error))
     }

@@ -58,7 +58,9 @@ pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
     let feature_level = feature_level.unwrap_or(0);
     let mut metadata = metadata.into_owned();
 
-    if [next_group, next_replica, next_producer_block, metadata.version].iter().any(|n| *n >= limits::COUNTER_END) {
+    if [next_group, next_replica, next_producer_block, metadata.version].iter().any(|n| *n >= limits::COUNTER_END)
+        || metadata.security.version() > metadata.version
+    {
         return Err(damaged("a counter is out of range".into()));
     }
 

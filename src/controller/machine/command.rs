@@ -4,7 +4,7 @@
 //! A *seed* is a node that the config lists as an initial member of the cluster; the seeds are the first voters of
 //! the controller's Raft group.
 
-use super::{RECOVER, Recover, cluster_command::*, metadata::Addresses};
+use super::{CHANGE_SECURITY, ChangeSecurity, RECOVER, Recover, cluster_command::*, metadata::Addresses};
 use crate::types::{NodeId, TopicId, TopicName, decode, encode};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId, machine::Command as RawCommand};
 use serde::{Deserialize, Serialize};
@@ -217,6 +217,8 @@ pub enum Command {
     SetNodeRack(SetNodeRack),
     /// See [`SetNodeRates`].
     SetNodeRates(SetNodeRates),
+    /// See [`ChangeSecurity`].
+    ChangeSecurity(ChangeSecurity),
 }
 
 impl Command {
@@ -241,6 +243,7 @@ impl Command {
             Self::FinishRemoval(command) => (FINISH_REMOVAL, encode(command)),
             Self::SetNodeRack(command) => (SET_NODE_RACK, encode(command)),
             Self::SetNodeRates(command) => (SET_NODE_RATES, encode(command)),
+            Self::ChangeSecurity(command) => (CHANGE_SECURITY, encode(command)),
         };
         RawCommand { kind, body }
     }
@@ -266,6 +269,7 @@ impl Command {
             SET_NODE_RACK => decode(&raw.body).map(Self::SetNodeRack),
             SET_NODE_RATES => decode(&raw.body).map(Self::SetNodeRates),
             RECOVER => decode(&raw.body).map(Self::Recover),
+            CHANGE_SECURITY => decode(&raw.body).map(Self::ChangeSecurity),
             _ => return None,
         };
         Some(decoded.map_err(|error| error.to_string()))

@@ -28,6 +28,7 @@ mod reassignment;
 mod recovery;
 mod replicas;
 mod reply;
+mod security;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -44,6 +45,7 @@ pub use metadata::{Addresses, AdminState, GroupPurpose, Metadata, Node, Placemen
 pub use reassignment::Reassignment;
 pub use recovery::{RECOVER, Recover, Recoveries, Restart};
 pub use reply::{Rejection, Reply};
+pub use security::{AclIndex, CHANGE_SECURITY, ChangeSecurity, Security, User};
 pub use settings::{
     COMPRESSION, MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SETTING_NAMES, SettingError, Settings,
 };
@@ -129,9 +131,12 @@ impl ControllerMachine {
 
     fn apply_command(&mut self, raw: &RawCommand) -> Result<Reply, Rejection> {
         // Below their feature level, commands are as unknown as they are to the replicas of older releases.
-        let is_gated = CLUSTER_COMMANDS.contains(&raw.kind) || raw.kind == RECOVER;
-        let is_enabled = !is_gated || self.feature_level >= limits::REASSIGNMENTS_SINCE;
-        let command = Command::decode(raw).filter(|_| is_enabled);
+        let required_level = match raw.kind {
+            CHANGE_SECURITY => limits::SECURITY_SINCE,
+            kind if kind == RECOVER || CLUSTER_COMMANDS.contains(&kind) => limits::REASSIGNMENTS_SINCE,
+            _ => 0,
+        };
+        let command = Command::decode(raw).filter(|_| self.feature_level >= required_level);
         let command = command.ok_or(Rejection::UnknownCommand { kind: raw.kind })?;
         let command = command.map_err(|reason| Rejection::Malformed { kind: raw.kind, reason })?;
         let version = self.metadata.version;
@@ -165,6 +170,7 @@ impl ControllerMachine {
             Command::SetNodeRates(SetNodeRates { node, send, receive }) => {
                 self.edit_node(node, |node| (node.send_rate, node.receive_rate) = (send, receive))
             }
+            Command::ChangeSecurity(command) => self.change_security(command),
             Command::Recover(command) => Ok(self.recover(command)),
             Command::RaiseFeatureLevel(RaiseFeatureLevel { level }) => {
                 self.feature_level = self.feature_level.max(level);

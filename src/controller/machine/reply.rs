@@ -276,6 +276,20 @@ pub enum Rejection {
     /// All producer ids of the cluster have been allocated.
     #[error("the cluster's producer ids are exhausted")]
     ProducerIdsExhausted,
+    /// A change to users, tokens, ACLs or quotas is invalid.
+    #[error("{reason}")]
+    InvalidSecurityChange {
+        /// A description of the problem.
+        reason: String,
+    },
+    /// There would be too many users, tokens, ACLs or quotas.
+    #[error("too many {what}: the limit is {limit}")]
+    SecurityLimit {
+        /// The items that are counted.
+        what: &'static str,
+        /// Their maximum number.
+        limit: usize,
+    },
     /// The bytes of a command do not decode.
     #[error("failed to decode controller command of type {kind}: {reason}")]
     Malformed {
@@ -367,6 +381,8 @@ impl Advice for Rejection {
             Self::UnknownRaftGroup { .. } | Self::UnknownReplica { .. } => {
                 "refresh the metadata: it has changed".into()
             }
+            Self::InvalidSecurityChange { .. } => "correct the request".into(),
+            Self::SecurityLimit { .. } => "delete those that are no longer needed, or request fewer".into(),
             Self::ProducerIdsExhausted => "create a new cluster: producer ids are never reused".into(),
             Self::Malformed { .. } | Self::UnknownCommand { .. } => "upgrade all nodes to the same release".into(),
         }

@@ -106,8 +106,8 @@ async fn every_administrative_native_request_is_denied_without_manage() {
         }
         denied.sort();
         denied.dedup();
-        let expected = "AlterMoves AlterTopic ApplyChange CreateTopic DeleteGroup DeleteOffsets DeleteRecords \
-                        DeleteTopic PlanChange PlanRepair PurgeQueue Repair ResetGroup RestoreOffsets RestoreQueue \
+        let expected = "AlterMoves AlterSecurity AlterTopic ApplyChange CreateTopic DeleteGroup DeleteOffsets \
+                        DeleteRecords DeleteTopic PlanChange PlanRepair PurgeQueue Repair ResetGroup RestoreOffsets RestoreQueue \
                         RestoreRecords TransferLeader ValidateTopic";
         assert_eq!(denied.join(" "), expected);
     })

@@ -23,6 +23,7 @@ use crate::{
     filter::Filter,
     limits,
     partition::ReadResult,
+    types::security::Operation,
 };
 use bytes::Bytes;
 use select::{Bounds, Selection, estimate_work, select};
@@ -42,7 +43,7 @@ async fn scan(
     bounds: Bounds,
     reservation: &mut PoolReservation,
 ) -> Result<Option<Selection>, Refused> {
-    let handle = broker.find_partition(partition_of(request))?;
+    let handle = broker.find_partition(Operation::Read, partition_of(request))?;
     let acquire_slot = async || {
         let slot = tokio::time::timeout(SLOT_WAIT_TIMEOUT, broker.filter_scan_slots.acquire()).await;
         let error = || Refused::new(Code::Overloaded, "too many filtered reads in progress on this node; retry");
@@ -229,6 +230,7 @@ pub(super) async fn read_for_subscription(
     let delivery = api::Delivery {
         partition: FetchedPartition { next_offset: Some(next_offset), ..response },
         records: u32::try_from(records).unwrap_or(u32::MAX),
+        throttled_ms: 0,
     };
     let body = if body.is_empty() { Vec::new() } else { vec![body] };
     let prepared = PreparedDelivery { delivery, body, permit: reservation.permit };

@@ -9,6 +9,7 @@
 
 mod cluster;
 mod queues;
+mod security;
 
 use super::{Input, KIB, MIB, Target};
 use crate::{
@@ -366,6 +367,7 @@ impl FuzzedMachine for ControllerMachine {
         let avoid = BTreeSet::from([NodeId(u32::from(choice % 4))]);
 
         let command = match choice % 10 {
+            _ if choice >= 232 => security::generate_command(input),
             _ if choice >= 160 => cluster::generate_command(&metadata, group, node, input),
             0 | 1 => {
                 let id = TopicId([choice >> 4; 16]);
@@ -418,6 +420,8 @@ impl FuzzedMachine for ControllerMachine {
             before == after,
             "the metadata version should change if and only if the metadata changes"
         );
+        assert_eq!(before.security.version() == after.security.version(), before.security == after.security);
+        assert_eq!(after.security.acls().len(), after.security.acls().iter().count());
         let mut ids = BTreeSet::new();
         for replica in after.groups.values().flat_map(|group| &group.replicas) {
             assert!(ids.insert(replica.id), "duplicate replica id {}", replica.id);

@@ -16,6 +16,7 @@ mod moves;
 mod properties;
 mod queues;
 mod scenarios;
+mod security;
 
 pub(super) const AT: EntryContext = EntryContext { index: 1, term: 1, stamp_ms: 0 };
 

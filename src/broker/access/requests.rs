@@ -1,0 +1,263 @@
+//! The rights that each control request requires, and the audit log's entries for administrative requests.
+//!
+//! **Invariant:** a request without a row in [`Broker::check_request`] is rejected. Rights that concern single items of
+//! a request or a response are checked where the items are handled.
+
+use crate::{
+    api::{self, Kind, Message, MoveAction, Refused},
+    auth::{Resource, Rights},
+    broker::{Broker, COMMAND_TIMEOUT, unexpected_message_error},
+    types::{
+        GroupName, QUEUE_SETTING, QueueConfig, QueueMode, TopicName,
+        security::{Operation, ResourceType, SecurityChange},
+    },
+};
+use std::time::Duration;
+
+/// Longest time that a request waits for a node that is replaying the controller's log after its start.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Broker {
+    /// Delays a request while this node may lack parts of the security state.
+    pub(in crate::broker) async fn wait_until_authorizable(&self, kind: Kind) -> Result<(), Refused> {
+        use Kind as K;
+        if self.caller().rights != Rights::Acls {
+            return Ok(());
+        }
+        match kind {
+            // These wait for a leader of the controller anyway, and must not be judged by what was known before.
+            K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::ApplyChange | K::AlterMoves | K::AlterSecurity => {
+                self.wait_until_caught_up(COMMAND_TIMEOUT).await
+            }
+            _ if self.may_be_outdated() => self.wait_until_caught_up(CATCH_UP_TIMEOUT).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks the rights that a control request requires as a whole.
+    pub(in crate::broker) fn check_request(&self, request: &Message) -> Result<(), Refused> {
+        use {Message as M, Operation as O};
+        let cluster = |operation| self.check(operation, Resource::Cluster);
+        let group = |operation, group: &GroupName| self.check(operation, group.into());
+        match request {
+            // The responses are filtered.
+            M::Metadata(_) | M::ListGroups(_) | M::ClusterStatus(_) | M::DescribeSecurity(_) => self.check_login(),
+            M::DescribeHealth(api::DescribeHealth { topic }) | M::ListMoves(api::ListMoves { topic, .. }) => {
+                match topic.as_ref().filter(|_| !self.acls_allow(O::Describe, Resource::Cluster)) {
+                    Some(topic) => self.check(O::Describe, topic.into()),
+                    None => self.check_login(),
+                }
+            }
+
+            M::InitProducer(_) if self.acls_allow_any(O::Write, ResourceType::Topic) => self.check_login(),
+            M::InitProducer(_) => cluster(O::IdempotentWrite),
+
+            M::CreateTopic(it) => self.check_topic_creation(it),
+            M::AlterTopic(it) => self.check_topic_change(it),
+            M::DeleteTopic(it) => self.check(O::Delete, (&it.name).into()),
+            M::DeleteRecords(it) => self.check(O::Delete, it.topic.into()),
+            M::ValidateTopic(api::ValidateTopic { create: None, alter: None }) => cluster(O::Describe),
+            // The request's parts are checked like the requests that they stand for.
+            M::ValidateTopic(_) => self.check_login(),
+
+            M::FindGroup(it) => group(O::Describe, &it.group),
+            M::DescribeGroup(it) => group(O::Describe, &it.group),
+            M::Join(it) => {
+                group(O::Read, &it.group)?;
+                it.topics.iter().try_for_each(|topic| self.check(O::Read, topic.into()))
+            }
+            M::Heartbeat(it) => group(O::Read, &it.group),
+            M::Leave(it) => group(O::Read, &it.group),
+            M::Start(it) => group(O::Read, &it.group),
+            M::Commit(it) => group(O::Read, &it.group),
+            M::RestoreOffsets(it) => group(O::Read, &it.group),
+            M::ResetGroup(it) => {
+                group(O::Read, &it.group)?;
+                it.offsets.iter().try_for_each(|offset| self.check(O::Read, offset.topic.into()))
+            }
+            M::DeleteGroup(it) => group(O::Delete, &it.group),
+            M::DeleteOffsets(it) => {
+                group(O::Delete, &it.group)?;
+                it.partitions.iter().try_for_each(|(topic, _)| self.check(O::Read, (*topic).into()))
+            }
+
+            // Each partition is checked by `find_queue`.
+            M::DescribeQueue(_) | M::PurgeQueue(_) => self.check_login(),
+            M::RestoreQueue(it) => self.check(O::Write, it.topic.into()),
+
+            M::ReadClocks(_) | M::SafeToStop(_) | M::ListUsers(_) | M::ListAcls(_) => cluster(O::Describe),
+            M::ExplainAccess(it) if it.principal == self.caller().principal() => self.check_login(),
+            M::ExplainAccess(_) => cluster(O::Describe),
+            M::ListQuotas(_) | M::ListClients(_) => cluster(O::DescribeConfigs),
+            M::PlanChange(_) | M::ApplyChange(_) | M::AlterMoves(_) | M::TransferLeader(_) => cluster(O::Alter),
+            M::PlanRepair(_) | M::Repair(_) => cluster(O::Alter),
+            M::AlterSecurity(it) => {
+                let is_quota = |change: &SecurityChange| matches!(change, SecurityChange::SetQuota { .. });
+                let has_quotas = it.changes.iter().any(is_quota);
+                if has_quotas {
+                    cluster(O::AlterConfigs)?;
+                }
+                if has_quotas && it.changes.iter().all(is_quota) { Ok(()) } else { cluster(O::Alter) }
+            }
+
+            other => Err(unexpected_message_error(other)),
+        }
+    }
+
+    pub(in crate::broker) fn check_topic_creation(&self, create: &api::CreateTopic) -> Result<(), Refused> {
+        self.check_may_create(&create.name)?;
+        create.settings.iter().try_for_each(|(name, value)| self.check_forwarding(&create.name, name, value))
+    }
+
+    pub(in crate::broker) fn check_topic_change(&self, alter: &api::AlterTopic) -> Result<(), Refused> {
+        if alter.partitions > 0 {
+            self.check(Operation::Alter, (&alter.name).into())?;
+        }
+        if alter.partitions == 0 || !alter.settings.is_empty() {
+            self.check(Operation::AlterConfigs, (&alter.name).into())?;
+        }
+        let mut values = alter.settings.iter().filter_map(|(name, value)| Some((name, value.as_ref()?)));
+        values.try_for_each(|(name, value)| self.check_forwarding(&alter.name, name, value))
+    }
+
+    fn check_may_create(&self, topic: &TopicName) -> Result<(), Refused> {
+        let may_create_all = self.acls_allow(Operation::Create, Resource::Cluster);
+        self.check(Operation::Create, if may_create_all { Resource::Cluster } else { topic.into() })
+    }
+
+    /// Checks a setting if it configures a work queue or schedule. The broker will move records from `topic` to the
+    /// queue's target, and create that topic if necessary, so the caller must have the rights to do that itself.
+    fn check_forwarding(&self, topic: &TopicName, setting: &str, value: &str) -> Result<(), Refused> {
+        let Some((group, target, mode)) = parse_queue(topic, setting, value) else { return Ok(()) };
+        let metadata = self.controller.metadata();
+        if metadata.topics.get(topic).and_then(|topic| topic.settings.get(setting)) == Some(value) {
+            return Ok(());
+        }
+
+        // The records of a topic's own schedule were sent to that topic.
+        let is_own_schedule = mode == QueueMode::Schedule && target.scheduled_records_topic().as_ref() == Ok(topic);
+        let checked = if is_own_schedule { Ok(()) } else { self.check(Operation::Read, topic.into()) };
+        let checked = checked
+            .and_then(|()| self.check(Operation::Write, (&target).into()))
+            .and_then(|()| if metadata.topics.contains_key(&target) { Ok(()) } else { self.check_may_create(&target) });
+        checked.map_err(|error| Refused {
+            message: format!("queue {group} would move records from {topic} to {target}, but {}", error.message),
+            ..error
+        })
+    }
+
+    /// Runs an administrative request, and logs it with its outcome.
+    pub(in crate::broker) async fn audited<T>(
+        &self,
+        operations: Vec<String>,
+        run: impl Future<Output = Result<T, Refused>>,
+    ) -> Result<T, Refused> {
+        let mut pending = PendingAudit { broker: self, operations };
+        let result = run.await;
+        for operation in std::mem::take(&mut pending.operations) {
+            self.audit.change(self.caller(), &operation, result.as_ref().map(drop));
+        }
+        result
+    }
+}
+
+/// Guard that logs a request which is cancelled while it runs: it may still take effect.
+struct PendingAudit<'a> {
+    broker: &'a Broker,
+    operations: Vec<String>,
+}
+
+impl Drop for PendingAudit<'_> {
+    fn drop(&mut self) {
+        for operation in &self.operations {
+            let operation = format!("{operation} (cancelled; it may have taken effect)");
+            self.broker.audit.change(self.broker.caller(), &operation, Ok(()));
+        }
+    }
+}
+
+/// Returns the name, the dead-letter or destination topic and the mode of the queue that a setting configures. `None`
+/// also for an invalid queue, which the controller rejects or which moves no records.
+fn parse_queue(topic: &TopicName, setting: &str, value: &str) -> Option<(GroupName, TopicName, QueueMode)> {
+    let group = setting.strip_prefix(QUEUE_SETTING)?.parse().ok()?;
+    let spec = value.parse::<QueueConfig>().ok()?.spec;
+    let target = spec.dead_letter_of(topic, &group).ok()?;
+    Some((group, target, spec.mode))
+}
+
+/// Rejects a request that would create a topic with a reserved name, itself or as a queue's dead-letter topic.
+pub(in crate::broker) fn check_reserved_names(request: &Message) -> Result<(), Refused> {
+    let check = |topic: &TopicName| {
+        if topic.is_reserved() { Err(Refused::reserved("topic", topic.as_str())) } else { Ok(()) }
+    };
+    let check_queue = |setting: &str, value: Option<&str>| {
+        let config = setting.strip_prefix(QUEUE_SETTING).and(value).and_then(|it| it.parse::<QueueConfig>().ok());
+        config.and_then(|config| config.spec.dead_letter).map_or(Ok(()), |target| check(&target))
+    };
+    match request {
+        Message::CreateTopic(it) => {
+            it.settings.iter().try_for_each(|(name, value)| check_queue(name, Some(value)))?;
+            check(&it.name)
+        }
+        Message::AlterTopic(it) => it.settings.iter().try_for_each(|(name, value)| check_queue(name, value.as_deref())),
+        _ => Ok(()),
+    }
+}
+
+/// Describes an administrative request for the audit log, with one entry for each change of the security state.
+pub(in crate::broker) fn describe_request(request: &Message) -> Vec<String> {
+    let description = match request {
+        Message::AlterSecurity(it) => {
+            return it.changes.iter().take(crate::limits::SECURITY_CHANGES_MAX).map(ToString::to_string).collect();
+        }
+        Message::CreateTopic(it) => format!("create topic {}", it.name),
+        Message::AlterTopic(it) => format!("alter topic {}", it.name),
+        Message::DeleteTopic(it) => format!("delete topic {}", it.name),
+        Message::ResetGroup(it) => format!("reset offsets of consumer group {}", it.group),
+        Message::DeleteGroup(it) => format!("delete consumer group {}", it.group),
+        Message::PurgeQueue(it) => {
+            format!("purge records of queue {} in partition {} of topic {}", it.group, it.partition, it.topic)
+        }
+        Message::DeleteRecords(it) => {
+            format!("delete records before offset {} in partition {} of topic {}", it.offset, it.partition, it.topic)
+        }
+        Message::DeleteOffsets(it) => format!("delete offsets of consumer group {}", it.group),
+        Message::TransferLeader(it) => {
+            format!("transfer leadership of partition {} of topic {} to node {}", it.partition, it.topic, it.target)
+        }
+        Message::PlanChange(it) => format!("plan: {}", it.change),
+        Message::ApplyChange(it) => format!("{} ({} moves)", it.change, it.moves.len()),
+        Message::AlterMoves(it) => {
+            let moves = it.groups.as_ref().map_or("all".into(), |groups| groups.len().to_string());
+            match it.action {
+                MoveAction::Cancel => format!("cancel {moves} moves"),
+                MoveAction::Throttle(rate) => format!("throttle {moves} moves to {rate} bytes per second"),
+            }
+        }
+        Message::Repair(it) => format!("repair with plan {:08x}", it.plan),
+        other => format!("{:?}", other.kind()),
+    };
+    vec![description]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn work_queue_cannot_use_a_reserved_name_for_its_dead_letter_topic() {
+        let name: TopicName = "orders".parse().unwrap();
+        for (queue, is_allowed) in
+            [("dead=__audit", true), ("dead=__highwater-audit", false), ("dead=__highwater-audit,timeout=5s", false)]
+        {
+            let settings = vec![("queue.billing".into(), Some(queue.into()))];
+            let alter = api::AlterTopic { name: name.clone(), settings, partitions: 0 };
+            let settings = vec![("queue.billing".into(), queue.into())];
+            let create =
+                api::CreateTopic { name: name.clone(), id: None, partitions: 1, replication_factor: 1, settings };
+            for request in [Message::from(alter), create.into()] {
+                assert_eq!(check_reserved_names(&request).is_ok(), is_allowed, "{request:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Generator of the controller's command that changes users, tokens, ACLs and quotas.
+
+use super::Input;
+use crate::{
+    controller::machine::{ChangeSecurity, Command},
+    types::security::{
+        Acl, Effect, EntityName, Operation, PatternType, QuotaEntity, QuotaKind, ResourceType, ScramCredential,
+        ScramMechanism, SecurityChange, SecurityMode, Token, TokenId, UserName, Verifier,
+    },
+};
+
+pub(super) fn generate_command(input: &mut Input<'_>) -> Command {
+    let changes = (0..input.u8() % 4).map(|_| generate_change(input)).collect();
+    Command::ChangeSecurity(ChangeSecurity { changes, seed: Verifier(vec![input.u8()]) })
+}
+
+fn pick<T: Clone>(values: &[T], input: &mut Input<'_>) -> T {
+    values[input.below(values.len())].clone()
+}
+
+/// Generates a change from few names, so that changes meet. Some are invalid.
+fn generate_change(input: &mut Input<'_>) -> SecurityChange {
+    let user: UserName = pick(&["alice", "bob"], input).parse().expect("the names are valid");
+    let mechanism = pick(ScramMechanism::ALL, input);
+    let key = Verifier(vec![input.u8() % 2; pick(&[32, 64], input)]);
+    let id = TokenId(u64::from(input.u8() % 3));
+    let name = pick(&["a", "ab", "*", ""], input);
+
+    match input.u8() % 10 {
+        0 => SecurityChange::SetMode(pick(SecurityMode::ALL, input)),
+        1 => {
+            let (salt, stored_key) = (key.clone(), key.clone());
+            let credential = ScramCredential { mechanism, iterations: 4_096, salt, stored_key, server_key: key };
+            SecurityChange::SetCredential { user, credential }
+        }
+        2 => SecurityChange::DeleteCredential { user, mechanism },
+        3 => SecurityChange::SetDisabled { user, disabled: pick(&[false, true], input) },
+        4 => SecurityChange::DeleteUser(user),
+        5 => SecurityChange::CreateToken(Token { id, user, hash: key, expires_at_ms: None, description: name.into() }),
+        6 => SecurityChange::RevokeToken(id),
+        7 => {
+            let names = [None, Some(EntityName::Default), Some(EntityName::Named(name.into()))];
+            let entity = QuotaEntity { user: pick(&names, input), client_id: pick(&names, input) };
+            let limit = pick(&[None, Some(0), Some(u64::MAX)], input);
+            SecurityChange::SetQuota { entity, kind: pick(QuotaKind::ALL, input), limit }
+        }
+        choice => {
+            let (resource_type, pattern_type) = (pick(ResourceType::ALL, input), pick(PatternType::ALL, input));
+            let acl = Acl::allow(user.into(), Operation::Read, resource_type, pattern_type, name);
+            let acl = Acl { effect: pick(Effect::ALL, input), ..acl };
+            if choice == 8 { SecurityChange::CreateAcl(acl) } else { SecurityChange::DeleteAcl(acl) }
+        }
+    }
+}

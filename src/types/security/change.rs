@@ -1,0 +1,126 @@
+//! Changes to the cluster's security state.
+
+use super::{Acl, InvalidSecurity, QuotaEntity, QuotaKind, ScramCredential, ScramMechanism, Token, TokenId, UserName};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+coded_enum! {
+    /// Whether the cluster applies its ACLs. Clients can log in, and quotas apply, in every mode.
+    #[derive(Default)]
+    SecurityMode, "security mode" {
+        /// ACLs are ignored: every admitted client may do what its listener allows.
+        #[default]
+        Off = 0, "off";
+        /// Like `Off`, but each request that the ACLs would deny is logged.
+        Audit = 1, "audit";
+        /// A request is denied unless an ACL allows it.
+        Enforce = 2, "enforce";
+    }
+}
+
+/// A change to users, tokens, ACLs, quotas or the security mode. Each is safe to repeat: removing what does not exist
+/// succeeds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum SecurityChange {
+    /// Sets the security mode.
+    #[serde(rename = "m")]
+    SetMode(SecurityMode),
+    /// Sets a user's password for one mechanism, creating the user if necessary. Logins with the old password end.
+    #[serde(rename = "c")]
+    SetCredential {
+        /// The user.
+        #[serde(rename = "u")]
+        user: UserName,
+        /// The password's verifier.
+        #[serde(rename = "c")]
+        credential: ScramCredential,
+    },
+    /// Removes a user's password for one mechanism.
+    #[serde(rename = "C")]
+    DeleteCredential {
+        /// The user.
+        #[serde(rename = "u")]
+        user: UserName,
+        /// The mechanism.
+        #[serde(rename = "m")]
+        mechanism: ScramMechanism,
+    },
+    /// Blocks or unblocks all logins of a user, including those by certificate or JWT.
+    #[serde(rename = "d")]
+    SetDisabled {
+        /// The user.
+        #[serde(rename = "u")]
+        user: UserName,
+        /// Whether logins are blocked.
+        #[serde(rename = "d")]
+        disabled: bool,
+    },
+    /// Removes a user's passwords and tokens, and its being disabled. Its ACLs and quotas remain.
+    #[serde(rename = "U")]
+    DeleteUser(UserName),
+    /// Adds a token.
+    #[serde(rename = "t")]
+    CreateToken(Token),
+    /// Removes a token.
+    #[serde(rename = "T")]
+    RevokeToken(TokenId),
+    /// Adds an ACL.
+    #[serde(rename = "a")]
+    CreateAcl(Acl),
+    /// Removes the ACL that equals this one.
+    #[serde(rename = "A")]
+    DeleteAcl(Acl),
+    /// Sets or removes a quota.
+    #[serde(rename = "q")]
+    SetQuota {
+        /// The clients.
+        #[serde(rename = "e")]
+        entity: QuotaEntity,
+        /// What is limited.
+        #[serde(rename = "k")]
+        kind: QuotaKind,
+        /// The limit; `None` removes the quota.
+        #[serde(rename = "l", default)]
+        limit: Option<u64>,
+    },
+}
+
+impl SecurityChange {
+    /// Checks everything that does not depend on the cluster's state.
+    pub fn validate(&self) -> Result<(), InvalidSecurity> {
+        match self {
+            Self::SetCredential { credential, .. } => credential.validate(),
+            Self::CreateToken(token) => token.validate(),
+            Self::CreateAcl(acl) | Self::DeleteAcl(acl) => acl.validate(),
+            Self::SetQuota { kind, limit: Some(0), .. } if *kind != QuotaKind::Connections => {
+                Err(InvalidSecurity::new(format!("a quota of {kind} must be at least 1")))
+            }
+            Self::SetQuota { entity, .. } => entity.validate(),
+            Self::SetMode(_)
+            | Self::DeleteCredential { .. }
+            | Self::SetDisabled { .. }
+            | Self::DeleteUser(_)
+            | Self::RevokeToken(_) => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for SecurityChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::SetMode(mode) => write!(f, "set security mode to {mode}"),
+            Self::SetCredential { user, credential } => write!(f, "set {} password of {user}", credential.mechanism),
+            Self::DeleteCredential { user, mechanism } => write!(f, "delete {mechanism} password of {user}"),
+            Self::SetDisabled { user, disabled: true } => write!(f, "disable user {user}"),
+            Self::SetDisabled { user, disabled: false } => write!(f, "enable user {user}"),
+            Self::DeleteUser(user) => write!(f, "delete user {user}"),
+            Self::CreateToken(token) => write!(f, "create token {} for {}", token.id, token.user),
+            Self::RevokeToken(id) => write!(f, "revoke token {id}"),
+            Self::CreateAcl(acl) => write!(f, "create ACL: {acl}"),
+            Self::DeleteAcl(acl) => write!(f, "delete ACL: {acl}"),
+            Self::SetQuota { entity, kind, limit: Some(limit) } => write!(f, "set {kind} quota of {entity} to {limit}"),
+            Self::SetQuota { entity, kind, limit: None } => write!(f, "delete {kind} quota of {entity}"),
+        }
+    }
+}

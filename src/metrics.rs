@@ -25,14 +25,18 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge, info::Info},
     registry::{Metric, Registry, Unit},
 };
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::AtomicU64},
+};
 
 pub use crate::released::node::metrics::*;
 pub use formats::{CONTENT_TYPE, CONTENT_TYPE_TEXT, to_prometheus_text};
 pub use health::{HealthMetrics, ReplicaNodeLabel};
 pub use histogram::LatencyHistogram;
 pub use labels::{
-    ConsumerGroupLabels, ListenerLabel, OTHER_TOPICS_LABEL, PeerStateLabel, PoolLabel, ReasonLabel, TopicLabel,
+    ConsumerGroupLabels, ListenerLabel, OTHER_TOPICS_LABEL, PeerStateLabel, PoolLabel, QuotaLabel, ReasonLabel,
+    TopicLabel,
 };
 pub use queues::{QueueLabels, QueueMetrics, QueueSample};
 pub use requests::{RequestClass, RequestMetrics, RequestProtocol};
@@ -93,6 +97,8 @@ pub struct MetricFamilies {
     pub group_lag_seconds: SampledGauges<ConsumerGroupLabels>,
     /// Records of work queues by state. Written periodically by the node, for the partitions that it leads.
     pub queue: QueueMetrics,
+    /// Time for which quotas held connections, by kind of quota. Written by the connections' meters.
+    pub throttled_seconds: Family<QuotaLabel, Counter<f64, AtomicU64>>,
     /// Fetches that wait for records. Written by sessions.
     pub fetches_parked: Gauge,
     /// Subscriptions that records are pushed to. Written by sessions.
@@ -226,6 +232,8 @@ impl MetricFamilies {
         let help = "Bytes that the replicas on this node store, by topic";
         registry.register_with_unit("topic_stored", help, Unit::Bytes, self.topic_stored_bytes.clone());
         self.request.register(registry);
+        let help = "Time for which quotas held client connections, by kind of quota";
+        registry.register_with_unit("throttled", help, Unit::Seconds, self.throttled_seconds.clone());
 
         let help = "Records that a consumer group has not committed yet";
         registry.register("group_lag_records", help, self.group_lag_records.clone());

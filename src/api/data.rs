@@ -45,6 +45,9 @@ pub struct Produced {
     /// Whether the batch was already in the log; `base_offset` is then the offset of the first copy.
     #[serde(rename = "d", default)]
     pub duplicate: bool,
+    /// Time for which quotas have held this connection since it was last told, in milliseconds.
+    #[serde(rename = "z", default, skip_serializing_if = "crate::types::is_zero")]
+    pub throttled_ms: u32,
 }
 
 /// Long poll for the records of many partitions.
@@ -98,6 +101,9 @@ pub struct Fetched {
     /// Partitions that have records, an error or a new `next_offset`.
     #[serde(rename = "p", default)]
     pub partitions: Vec<FetchedPartition>,
+    /// Time for which quotas have held this connection since it was last told, in milliseconds.
+    #[serde(rename = "z", default, skip_serializing_if = "crate::types::is_zero")]
+    pub throttled_ms: u32,
 }
 
 /// Records or error of one partition, with its log start and high watermark.
@@ -218,6 +224,9 @@ pub struct Delivery {
     /// offset do not.
     #[serde(rename = "r", default)]
     pub records: u32,
+    /// Time for which quotas have held this connection since it was last told, in milliseconds.
+    #[serde(rename = "z", default, skip_serializing_if = "crate::types::is_zero")]
+    pub throttled_ms: u32,
 }
 
 /// Adds credit to the stream's subscription.

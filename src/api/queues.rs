@@ -77,6 +77,9 @@ pub struct Acquired {
     /// Partitions that have records, an error, or a notice that records are available.
     #[serde(rename = "p", default)]
     pub partitions: Vec<AcquiredPartition>,
+    /// Time for which quotas have held this connection since it was last told, in milliseconds.
+    #[serde(rename = "z", default, skip_serializing_if = "crate::types::is_zero")]
+    pub throttled_ms: u32,
 }
 
 /// Leased records, or the error, of one partition in an [`Acquired`].

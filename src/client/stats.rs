@@ -1,6 +1,11 @@
 //! Counters of a client. Tests use them to check that requests go to the right nodes.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use super::Client;
+use crate::api::Message;
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
@@ -9,7 +14,7 @@ macro_rules! counters {
         pub struct Stats { $($(#[$doc])* pub $name: u64),* }
 
         #[derive(Default)]
-        pub(super) struct Counters { $(pub(super) $name: AtomicU64),* }
+        pub(super) struct Counters { $(pub(super) $name: AtomicU64,)* throttled_ms: AtomicU64 }
 
         impl Counters {
             pub(super) fn snapshot(&self) -> Stats {
@@ -65,7 +70,22 @@ counters! {
     joins,
 }
 
+impl Client {
+    /// Returns for how long [quotas](super::Admin::set_quota) have held this client's requests, summed over all nodes.
+    /// Nodes report it with their responses to producers, consumers and workers.
+    pub fn throttled_time(&self) -> Duration {
+        Duration::from_millis(self.inner.counters.throttled_ms.load(Relaxed))
+    }
+}
+
 impl Counters {
+    /// Adds the throttled time that a response reports.
+    pub(super) fn record_throttling(&self, response: &Message) {
+        if let throttled_ms @ 1.. = response.throttled_ms() {
+            Self::add(&self.throttled_ms, throttled_ms.into());
+        }
+    }
+
     pub(super) fn add(counter: &AtomicU64, n: u64) {
         counter.fetch_add(n, Relaxed);
     }

@@ -8,7 +8,10 @@
 //! - The last slots are reserved for clients on this machine, so that an operator can connect.
 //! - Rejections cannot fill a disk: at most one line is logged every ten seconds, and a metric counts them all.
 
-use super::bad_input::{BadInput, BadInputLog};
+use super::{
+    Gateway,
+    bad_input::{BadInput, BadInputLog},
+};
 use crate::{
     api::{Code, Refused},
     clock, limits,
@@ -154,6 +157,13 @@ impl ConnectionRegistry {
 
     fn lock_counts(&self) -> MutexGuard<'_, ConnectionCounts> {
         self.0.counts.lock()
+    }
+}
+
+impl Gateway {
+    /// Applies changes of quotas to the open connections, and samples their usage. Never returns.
+    pub(crate) fn monitor_clients(&self) -> impl Future<Output = ()> + use<> {
+        self.0.broker.clone().monitor_clients()
     }
 }
 

@@ -10,6 +10,13 @@ pub struct ReasonLabel {
     pub reason: &'static str,
 }
 
+/// Metric label that names a kind of quota.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct QuotaLabel {
+    /// The name of a quota that limits a rate.
+    pub quota: &'static str,
+}
+
 /// Metric label that names a listener by its bind address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ListenerLabel {

@@ -1,4 +1,5 @@
-//! Memory quotas: three pools of bytes, to which a request is admitted before its bytes are buffered.
+//! Limits on what clients use of a node: the quotas of users and client ids ([`ClientMeter`]), and three memory pools,
+//! to which a request is admitted before its bytes are buffered.
 //!
 //! **Invariants**
 //! - Overload of produce or of responses never blocks control requests (all requests but produce): they have a pool of
@@ -6,12 +7,17 @@
 //! - A request holds little more than the bytes that have arrived, not all that it declares, unless its client has
 //!   proved fast. [`BytePool::reserve`] and its module have the rules that keep slow clients from the others' memory.
 //! - Once half of a pool is taken no connection has more than its share of it ([`Pools::for_connection`]).
-//!
-//! Not supported: rates per principal and per topic, and throttle times for them in responses.
 
+mod limiter;
 mod memory;
+mod meter;
+mod rate;
+mod registry;
 
 pub use memory::{fit_to_memory, forwarding_bytes, memory_available_and_needed, queue_cache_bytes, replicas_max};
+pub use meter::ClientMeter;
+pub use registry::ClientRegistration;
+pub(crate) use registry::{ClientIdentity, ClientRegistry};
 
 use crate::{
     advice::Advice,
@@ -19,7 +25,8 @@ use crate::{
     clock, config, limits,
     runtime::{BytePermit, BytePool, Claim, Evicted, PoolFull, is_slow_transfer},
 };
-use std::{ops::Range, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
+use tokio::sync::Semaphore;
 
 /// Factor by which a decoded list of names is larger than its bytes on the wire.
 const DECODED_SIZE_FACTOR: u64 = 4;
@@ -38,12 +45,16 @@ pub struct Pools {
     pub control: BytePool,
     /// Maximum number of client connections of the node.
     pub connections_max: u32,
+    /// Budget, in bytes, for requests that throttled streams keep in the transport beyond their connection's window.
+    pub(crate) held_stream_bytes: Arc<Semaphore>,
 }
 
 impl Pools {
     /// Creates the pools with the configured sizes.
     pub fn new(config: &config::Pools) -> Self {
+        let held_bytes = config.produce_bytes.saturating_mul(4).min(limits::CONNECTION_WINDOWS_BYTES.into());
         Self {
+            held_stream_bytes: Arc::new(Semaphore::new(usize::try_from(held_bytes).unwrap_or(0))),
             produce: BytePool::new("produce", config.produce_bytes),
             response: BytePool::new("response", config.response_bytes),
             control: BytePool::new("control", config.control_bytes),
@@ -62,6 +73,7 @@ impl Pools {
             response: share(&self.response, "connection's share of the response", 2 * limits::BATCH_BYTES_MAX),
             control: share(&self.control, "connection's share of the control", limits::FRAME_MESSAGE_BYTES_MAX),
             connections_max: self.connections_max,
+            held_stream_bytes: self.held_stream_bytes.clone(),
         }
     }
 

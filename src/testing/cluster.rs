@@ -174,10 +174,15 @@ impl TestCluster {
     /// # Panics
     /// If no node accepts the client within 60 virtual seconds.
     pub async fn client(&self) -> Client {
+        self.client_named("test").await
+    }
+
+    /// Like [`client`](Self::client), with this client id.
+    pub(crate) async fn client_named(&self, name: &str) -> Client {
         let dialer = self.0.create_dialer();
         let host = Arc::new(ClientHost { env: self.0.env.clone() });
         wait_for("a node to accept a client", async || {
-            let builder = Client::builder().dialer(dialer.clone()).host(host.clone()).name("test");
+            let builder = Client::builder().dialer(dialer.clone()).host(host.clone()).name(name);
             let builder = self.nodes().fold(builder, |builder, node| builder.bootstrap(format!("node-{node}")));
             builder.connect().await.ok()
         })

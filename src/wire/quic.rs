@@ -28,7 +28,10 @@ use quinn::{
 use std::{
     io,
     net::{SocketAddr, UdpSocket},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     time::Duration,
 };
 use tokio::time::{Instant, timeout, timeout_at};
@@ -45,7 +48,7 @@ pub const READ_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub const STREAMS_MAX: u32 = 256;
 
 /// The receive window of one stream: the maximum bytes that may be in flight to a receiver that does not read.
-const STREAM_WINDOW: u32 = 2 << 20;
+pub const STREAM_WINDOW: u32 = 2 << 20;
 /// The receive window for all streams of a connection together, in bytes.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Size in bytes below which buffers are copied together before they are written.
@@ -174,7 +177,7 @@ pub async fn connect(
     let connection = connecting
         .await
         .map_err(|e| StreamClosed(format!("failed to connect to {address}: {}", map_connection_error(e).0)))?;
-    Ok(QuicConnection { connection, message_bytes_max: limits::RESPONSE_MESSAGE_BYTES_MAX })
+    Ok(QuicConnection { message_bytes_max: limits::RESPONSE_MESSAGE_BYTES_MAX, ..QuicConnection::new(connection) })
 }
 
 /// A connection over QUIC.
@@ -184,12 +187,24 @@ pub struct QuicConnection {
     /// Size limit of a received frame's message, in bytes. A client's limit is higher than a node's, as responses may
     /// be longer than requests.
     message_bytes_max: u32,
+    /// The connection's receive window, in bytes.
+    receive_window: Arc<AtomicU32>,
 }
 
 impl QuicConnection {
     /// Wraps an established connection on the accepting side.
     pub fn new(connection: quinn::Connection) -> Self {
-        Self { connection, message_bytes_max: limits::FRAME_MESSAGE_BYTES_MAX }
+        let receive_window = Arc::new(AtomicU32::new(CONNECTION_WINDOW));
+        Self { connection, message_bytes_max: limits::FRAME_MESSAGE_BYTES_MAX, receive_window }
+    }
+
+    /// Sets the connection's flow-control window for each direction, in bytes.
+    #[must_use]
+    pub fn with_window(self, bytes: u32) -> Self {
+        self.connection.set_send_window(bytes.into());
+        self.connection.set_receive_window(bytes.into());
+        self.receive_window.store(bytes, Relaxed);
+        self
     }
 
     #[cfg(test)]
@@ -255,6 +270,12 @@ impl Connection for QuicConnection {
 
     fn close(&self, reason: &str) {
         self.connection.close(CLOSE_CODE_NORMAL, reason.as_bytes());
+    }
+
+    fn widen_receive_window(&self) -> bool {
+        let window = self.receive_window.fetch_add(STREAM_WINDOW, Relaxed).saturating_add(STREAM_WINDOW);
+        self.connection.set_receive_window(window.into());
+        true
     }
 }
 
@@ -394,23 +415,30 @@ struct QuicReceiver {
 }
 
 impl QuicReceiver {
+    /// Waits for the next frame's header. It stays buffered until the frame is complete.
+    async fn read_header(&mut self) -> Result<Header, StreamClosed> {
+        while self.header_len < HEADER_LEN {
+            self.fill_chunk().await?;
+            if self.header_len == 0 {
+                // Restart the stall timer: this frame's first bytes may have arrived long ago, with the previous frame.
+                self.last_received_at = clock::now();
+            }
+            let count = self.chunk.len().min(HEADER_LEN - self.header_len);
+            self.chunk.copy_to_slice(&mut self.header[self.header_len..self.header_len + count]);
+            self.header_len += count;
+        }
+        Header::decode_with_limit(self.message_bytes_max, &self.header).map_err(|e| self.close_malformed(&e))
+    }
+
     async fn read_frame(&mut self) -> Result<Frame, StreamClosed> {
         let (header, mut admitted) = match self.current_frame {
             Some(current) => current,
             None => {
-                while self.header_len < HEADER_LEN {
-                    self.fill_chunk().await?;
-                    if self.header_len == 0 {
-                        // Restart the stall timer: this frame's first bytes may have arrived long ago, with the
-                        // previous frame.
-                        self.last_received_at = clock::now();
-                    }
-                    let count = self.chunk.len().min(HEADER_LEN - self.header_len);
-                    self.chunk.copy_to_slice(&mut self.header[self.header_len..self.header_len + count]);
-                    self.header_len += count;
+                if self.header_len == HEADER_LEN {
+                    // The time since `peek_header` is not the peer's delay.
+                    self.last_received_at = clock::now();
                 }
-                let header = Header::decode_with_limit(self.message_bytes_max, &self.header)
-                    .map_err(|e| self.close_malformed(&e))?;
+                let header = self.read_header().await?;
                 let initial_range = 0..header.payload_len().min(INITIAL_BUFFER_BYTES);
                 let admitted = self.admission_check.as_mut().is_none_or(|check| check(&header, initial_range));
                 *self.current_frame.insert((header, admitted))
@@ -522,6 +550,10 @@ impl QuicReceiver {
 impl FrameReceiver for QuicReceiver {
     fn receive(&mut self) -> BoxFuture<'_, Result<Frame, StreamClosed>> {
         Box::pin(self.read_frame())
+    }
+
+    fn peek_header(&mut self) -> BoxFuture<'_, Result<Option<Header>, StreamClosed>> {
+        Box::pin(async move { self.read_header().await.map(Some) })
     }
 
     fn is_arriving(&self) -> bool {

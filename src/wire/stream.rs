@@ -30,6 +30,11 @@ pub trait Connection: Send + Sync + 'static {
     fn accept(&self) -> BoxFuture<'_, Result<FrameStream, StreamClosed>>;
     /// Closes the connection, and sends `reason` to the peer.
     fn close(&self, reason: &str);
+    /// Lets the peer send one stream's window more, for good, so that a stream that is not read does not hold up the
+    /// others. Returns false on transports whose streams share no window.
+    fn widen_receive_window(&self) -> bool {
+        false
+    }
 }
 
 /// An ordered, bidirectional stream of frames within a connection.
@@ -58,6 +63,11 @@ pub trait FrameSender: Send + 'static {
 pub trait FrameReceiver: Send + 'static {
     /// Waits for the next frame. A frame that does not decode closes the connection.
     fn receive(&mut self) -> BoxFuture<'_, Result<Frame, StreamClosed>>;
+    /// Waits for the next frame's header, without admitting or buffering the rest; `receive` then returns that frame.
+    /// Returns `None` at once if the transport cannot do that.
+    fn peek_header(&mut self) -> BoxFuture<'_, Result<Option<Header>, StreamClosed>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
     /// Whether part of the next frame has arrived, however long the rest takes. Always false on transports that deliver
     /// complete frames.
     fn is_arriving(&self) -> bool {
@@ -137,6 +147,7 @@ impl Connection for MemoryConnection {
                     frames: incoming,
                     closed: self.closed.subscribe(),
                     admission_check: None,
+                    peeked: None,
                 }),
             };
 
@@ -203,15 +214,34 @@ struct MemoryReceiver {
     frames: mpsc::Receiver<Frame>,
     closed: CloseReasonWatch,
     admission_check: Option<AdmissionCheck>,
+    /// The frame whose header `peek_header` has returned.
+    peeked: Option<Frame>,
+}
+
+/// Returns the header of a frame whose message is not encoded.
+fn header_of(frame: &Frame) -> Header {
+    let body_len = u32::try_from(frame.body.iter().map(bytes::Bytes::len).sum::<usize>()).unwrap_or(u32::MAX);
+    Header { kind: frame.message.kind(), correlation_id: frame.correlation_id, message_len: 0, body_len }
 }
 
 impl MemoryReceiver {
+    async fn next_frame(&mut self) -> Result<Frame, StreamClosed> {
+        if let Some(frame) = self.peeked.take() {
+            return Ok(frame);
+        }
+        tokio::select! {
+            biased;
+            frame = self.frames.recv() => frame.ok_or_else(|| {
+                let reason = self.closed.borrow().clone();
+                StreamClosed(reason.unwrap_or_else(|| "stream closed".into()))
+            }),
+            error = wait_closed(&mut self.closed) => Err(error),
+        }
+    }
+
     fn apply_admission_check(&mut self, frame: Frame) -> Frame {
-        let bytes = frame.body.iter().map(bytes::Bytes::len).sum();
-        let body_len = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let header =
-            Header { kind: frame.message.kind(), correlation_id: frame.correlation_id, message_len: 0, body_len };
-        match self.admission_check.as_mut().is_none_or(|check| check(&header, 0..bytes)) {
+        let header = header_of(&frame);
+        match self.admission_check.as_mut().is_none_or(|check| check(&header, 0..header.payload_len())) {
             true => frame,
             false => Frame::new(frame.correlation_id, Done {}),
         }
@@ -221,15 +251,15 @@ impl MemoryReceiver {
 impl FrameReceiver for MemoryReceiver {
     fn receive(&mut self) -> BoxFuture<'_, Result<Frame, StreamClosed>> {
         Box::pin(async move {
-            let frame = tokio::select! {
-                biased;
-                frame = self.frames.recv() => frame.ok_or_else(|| {
-                    let reason = self.closed.borrow().clone();
-                    StreamClosed(reason.unwrap_or_else(|| "stream closed".into()))
-                }),
-                error = wait_closed(&mut self.closed) => Err(error),
-            };
-            frame.map(|frame| self.apply_admission_check(frame))
+            let frame = self.next_frame().await?;
+            Ok(self.apply_admission_check(frame))
+        })
+    }
+
+    fn peek_header(&mut self) -> BoxFuture<'_, Result<Option<Header>, StreamClosed>> {
+        Box::pin(async move {
+            let frame = self.next_frame().await?;
+            Ok(Some(header_of(self.peeked.insert(frame))))
         })
     }
 

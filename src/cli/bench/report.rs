@@ -1,4 +1,4 @@
-//! The results of `bench queues` and `bench moves`: measurements, their baselines and their targets.
+//! The results of `bench queues`, `moves` and `quotas`: measurements, their baselines and their targets.
 
 use crate::cli::output::{self, OutputFormat};
 
@@ -8,6 +8,8 @@ use crate::cli::output::{self, OutputFormat};
 pub(super) enum Target {
     RatioAtLeast(f64),
     RatioAtMost(f64),
+    /// The ratio differs from 1 by at most this much.
+    RatioWithin(f64),
     /// The measurement exceeds its baseline by at most this much.
     ExcessAtMost(f64),
 }
@@ -40,6 +42,7 @@ impl Comparison {
         let is_met = self.target.map(|target| match target {
             Target::RatioAtLeast(bound) => ratio >= bound,
             Target::RatioAtMost(bound) => ratio <= bound,
+            Target::RatioWithin(bound) => (ratio - 1.0).abs() <= bound,
             Target::ExcessAtMost(bound) => self.value - self.baseline <= bound,
         });
         Row { case, records, comparison: self, ratio, is_met }
@@ -78,6 +81,7 @@ pub(super) fn print(format: OutputFormat, rows: &[Row]) -> anyhow::Result<()> {
         let target = target.map(|target| match target {
             Target::RatioAtLeast(bound) => format!("at least {bound}"),
             Target::RatioAtMost(bound) => format!("at most {bound}"),
+            Target::RatioWithin(bound) => format!("1 ± {bound}"),
             Target::ExcessAtMost(bound) => format!("at most {bound} {unit} more"),
         });
         vec![

@@ -150,7 +150,7 @@ async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow:
 }
 
 /// Parses a rate such as `50MB`, `1.5GiB/s` or `unlimited` to bytes per second; 0 is no limit.
-pub(super) fn parse_throttle(text: &str) -> Result<u64, String> {
+pub(in crate::cli) fn parse_throttle(text: &str) -> Result<u64, String> {
     const UNITS: [(&[&str], u32); 7] = [
         (&["", "b"], 1),
         (&["k", "kb"], 1_000),
@@ -183,7 +183,7 @@ fn format_throttle(rate: u64) -> String {
 }
 
 /// Formats a size with a decimal unit: `512 B`, `1.5 MB`.
-pub(super) fn format_bytes(bytes: u64) -> String {
+pub(in crate::cli) fn format_bytes(bytes: u64) -> String {
     const UNITS: [(u64, &str); 4] =
         [(1_000_000_000_000, "TB"), (1_000_000_000, "GB"), (1_000_000, "MB"), (1_000, "kB")];
     match UNITS.iter().find(|(size, _)| bytes >= *size) {

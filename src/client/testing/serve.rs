@@ -316,7 +316,7 @@ async fn serve_subscription(cluster: FakeCluster, node: NodeId, mut stream: Fram
             let Some((response, batches)) = found else { continue };
             if response.error.is_some() {
                 rejected.push((request.topic, request.partition));
-                let frame = Frame::new(0, Delivery { partition: response, records: 0 });
+                let frame = Frame::new(0, Delivery { partition: response, records: 0, throttled_ms: 0 });
                 if stream.sender.send(vec![frame]).await.is_err() {
                     return;
                 }
@@ -334,7 +334,7 @@ async fn serve_subscription(cluster: FakeCluster, node: NodeId, mut stream: Fram
             request.offset += count;
             sent = true;
             lock(&cluster.state).pushed_records += count;
-            let delivery = Delivery { partition: response, records: u32::try_from(count).unwrap() };
+            let delivery = Delivery { partition: response, records: u32::try_from(count).unwrap(), throttled_ms: 0 };
             if stream.sender.send(vec![Frame::new(0, delivery).with_body(batches)]).await.is_err() {
                 return;
             }

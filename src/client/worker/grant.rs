@@ -255,7 +255,7 @@ mod tests {
         let body = builder.build().unwrap().into_bytes();
         let leases = vec![Lease { first: 0, end: 3, id: 1, attempt: 3 }];
         let response = AcquiredPartition { topic: topic.id, leases, bytes: body.len().try_into().unwrap(), ..response };
-        let frame = Frame::new(0, Acquired { partitions: vec![response] }).with_body(vec![body]);
+        let frame = Frame::new(0, Acquired { partitions: vec![response], throttled_ms: 0 }).with_body(vec![body]);
 
         let shared = configure(client.worker("workers".parse().unwrap())).into_state(vec![topic]);
         let (settlement_tx, settlement_rx) = mpsc::unbounded_channel();

@@ -5,9 +5,9 @@
 use super::stream::{ClientFault, PendingResponse, Response, deferred_response};
 use crate::{
     advice::Advice,
-    api::{Code, Kind, Message, Refused},
+    api::{Code, Done, Kind, Message, Refused},
     batch::{self, Batch, BatchError},
-    broker::{Broker, Leaseholder},
+    broker::{Broker, Leaseholder, ReplyOwner},
     limits, quota,
     runtime::{BytePermit, BytePool, Claim, ReplySlot},
     session::{PushedDelivery, Session},
@@ -29,6 +29,8 @@ pub(super) struct RequestDispatcher {
     pub(super) session: Session,
     /// Owner of the work-queue records that are leased to this connection.
     pub(super) holder: Leaseholder,
+    /// Owner of this connection's reply destinations.
+    pub(super) reply_owner: ReplyOwner,
     /// Size limit of a response's encoded message that the client accepts, in bytes.
     pub(super) header_bytes_max: u32,
     pub(super) stream_id: u64,
@@ -117,6 +119,18 @@ impl RequestDispatcher {
                 let settled = self.broker.settle(&self.holder, settle);
                 with_timeout(CONTROL_REQUEST_TIMEOUT, Some(permit), async move { Ok(Response::new(settled.await?)) })
             }
+            Message::OpenReplyDestination(_) => {
+                self.broker.open_reply_destination(&self.reply_owner).map_or_else(Response::from, Response::new).into()
+            }
+            Message::CloseReplyDestination(close) => {
+                let closed = self.broker.close_reply_destination(&self.reply_owner, close.address);
+                closed.map_or_else(Response::from, |()| Response::new(Done {})).into()
+            }
+            Message::ReceiveReplies(receive) => super::replies::receive(&self.broker, &self.reply_owner, &receive),
+            Message::SendReply(send) => {
+                let sent = self.broker.send_reply(send.address, body, permit);
+                deferred_response(async move { sent.await.map_or_else(Response::from, |()| Response::new(Done {})) })
+            }
             Message::Renew(renew) => {
                 let renewed = self.broker.clone().renew(self.holder.clone(), renew);
                 with_timeout(CONTROL_REQUEST_TIMEOUT, Some(permit), async move { Ok(Response::new(renewed.await?)) })
@@ -172,6 +186,10 @@ fn check_response_size(message: Message, header_bytes_max: u32, response_pool: &
                 >= SIZE_CHECK_ENTRIES_MIN
         }
         Message::GroupList(_)
+        | Message::ClientList(_)
+        | Message::AclList(_)
+        | Message::UserList(_)
+        | Message::QuotaList(_)
         | Message::GroupDescription(_)
         | Message::ClusterStatusAnswer(_)
         | Message::ChangePlan(_)

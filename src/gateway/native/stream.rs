@@ -1,6 +1,7 @@
 //! Serving of one stream of a native connection: reads requests, and writes their responses in order, with push
 //! deliveries in between.
 
+use super::throttle::Throttle;
 use crate::{
     api::{Kind, Message, Refused},
     clock,
@@ -64,7 +65,7 @@ pub(super) struct ClientFault {
 
 impl ClientFault {
     /// Returns the fault for which a receiver has failed with `error`; `None` if its stream has just ended.
-    fn of_receiver(receiver: &dyn FrameReceiver, error: &StreamClosed) -> Option<Self> {
+    pub(super) fn of_receiver(receiver: &dyn FrameReceiver, error: &StreamClosed) -> Option<Self> {
         receiver.bad_frame().map(|frame| Self { request: frame.kind, reason: error.0.clone() })
     }
 }
@@ -158,16 +159,19 @@ pub(super) async fn receive_request(
 pub(super) async fn read_requests(
     mut receiver: Box<dyn FrameReceiver>,
     (admissions, pools): (FrameReservationQueue, Pools),
+    throttle: &Throttle,
     connection_permits: Arc<Semaphore>,
     pending: mpsc::UnboundedSender<InFlightRequest>,
     mut closed: watch::Receiver<bool>,
     mut handle: impl FnMut(Frame, Result<BytePermit, Refused>) -> Result<Option<PendingResponse>, ClientFault>,
 ) -> Result<(), ClientFault> {
     let stream_permits = Arc::new(Semaphore::new(REQUESTS_PER_STREAM_MAX));
+    let mut was_held = false;
     let requests = async {
         loop {
             let Ok(stream_permit) = stream_permits.clone().acquire_owned().await else { return Ok(()) };
-            let Ok(frame) = receive_request(&mut *receiver, &admissions, &pools).await? else { return Ok(()) };
+            let received = throttle.receive_request(&mut *receiver, (&admissions, &pools), &mut was_held).await?;
+            let Ok(frame) = received else { return Ok(()) };
             let Ok(connection_permit) = connection_permits.clone().acquire_owned().await else { return Ok(()) };
             let correlation = frame.correlation_id;
             let kind = frame.message.kind();
@@ -246,7 +250,7 @@ pub(super) async fn write_responses(
     mut sender: Box<dyn FrameSender>,
     mut pending: mpsc::UnboundedReceiver<InFlightRequest>,
     mut pushes: mpsc::UnboundedReceiver<PushedDelivery>,
-    (metrics, pools): (Metrics, Pools),
+    (metrics, pools, throttle): (Metrics, Pools, &Throttle),
     on_written: impl Fn(u64),
 ) -> Result<(), ClientFault> {
     let mut waiting = VecDeque::new();
@@ -300,7 +304,8 @@ pub(super) async fn write_responses(
             }
         }
 
-        let WriteBatch { frames, permits, request_permits, bytes, pushed_bytes } = batch;
+        let WriteBatch { mut frames, permits, request_permits, bytes, pushed_bytes } = batch;
+        throttle.report(&mut frames);
         // Only this stream closes: a client cancels a request by dropping its stream. `send` itself disconnects a
         // client that reads nothing.
         let sent = pools.watch_send(bytes, sender.send(frames)).await;

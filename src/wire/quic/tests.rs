@@ -270,3 +270,26 @@ async fn malformed_frame_closes_connection_with_reason() {
         assert!(pair.client.closed().await.0.starts_with(reason));
     }
 }
+
+#[tokio::test]
+async fn unread_stream_holds_up_no_other_once_the_receive_window_is_widened() {
+    let pair = connected_pair().await;
+    let large =
+        Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![7; STREAM_WINDOW as usize - 1_024])]);
+
+    // These streams fill the connection's first window.
+    let mut held = Vec::new();
+    for _ in 0..=CONNECTION_WINDOW / STREAM_WINDOW {
+        assert!(pair.server.widen_receive_window());
+        let mut client = pair.client.open().await.unwrap();
+        client.sender.send(vec![large.clone()]).await.unwrap();
+        let mut server = pair.server.accept().await.unwrap();
+        assert_eq!(server.receiver.peek_header().await.unwrap().unwrap().kind, Kind::Produced);
+        held.push((client, server));
+    }
+
+    let mut client = pair.client.open().await.unwrap();
+    client.sender.send(vec![Frame::new(2, Done {})]).await.unwrap();
+    assert_eq!(pair.server.accept().await.unwrap().receiver.receive().await.unwrap().correlation_id, 2);
+    assert!(held[0].1.receiver.receive().await.unwrap() == large, "a peeked frame should arrive intact");
+}

@@ -41,12 +41,14 @@ fn work_queue_reports_the_specific_problem_with_each_invalid_lease_or_ack_reques
             wait_ms: 0,
             options: Default::default(),
         };
-        let Message::Acquired(Acquired { partitions }) = send_request(&mut stream, acquire("nobody", 1)).await else {
+        let Message::Acquired(Acquired { partitions, .. }) = send_request(&mut stream, acquire("nobody", 1)).await
+        else {
             panic!()
         };
         let codes = partitions.iter().map(|it| it.error.as_ref().unwrap().code);
         assert_eq!(codes.collect::<Vec<_>>(), [Code::UnknownGroup, Code::UnknownPartition]);
-        let Message::Acquired(Acquired { partitions }) = send_request(&mut stream, acquire("workers", 3)).await else {
+        let Message::Acquired(Acquired { partitions, .. }) = send_request(&mut stream, acquire("workers", 3)).await
+        else {
             panic!()
         };
         let granted = partitions.iter().find(|it| it.error.is_none()).unwrap().leases[0];
@@ -84,14 +86,16 @@ fn work_queue_reports_the_specific_problem_with_each_invalid_lease_or_ack_reques
         );
 
         // A worker stays silent until its lease expires.
-        let Message::Acquired(Acquired { partitions }) = send_request(&mut stream, acquire("workers", 1)).await else {
+        let Message::Acquired(Acquired { partitions, .. }) = send_request(&mut stream, acquire("workers", 1)).await
+        else {
             panic!()
         };
         let held = partitions.iter().find(|it| it.error.is_none()).unwrap().leases[0];
         assert_eq!((held.first, held.attempt), (1, 1));
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert_eq!(settle(&mut stream, topic, held, Verdict::Accept).await, Ok(SettleResult::LeaseLost));
-        let Message::Acquired(Acquired { partitions }) = send_request(&mut stream, acquire("workers", 9)).await else {
+        let Message::Acquired(Acquired { partitions, .. }) = send_request(&mut stream, acquire("workers", 9)).await
+        else {
             panic!()
         };
         let reacquired = &partitions.iter().find(|it| it.error.is_none()).unwrap().leases;

@@ -1,0 +1,148 @@
+//! `highwater client`: lists the connected clients of all nodes, with what each uses.
+
+use super::{
+    CommandContext,
+    cluster::moves::format_bytes,
+    error_with_advice,
+    output::{self, Row, format_count, pluralize},
+    time::format_duration,
+};
+use crate::{client::ClientUsage, types::NodeId};
+use serde::Serialize;
+use std::{cmp::Reverse, process::ExitCode};
+
+/// Subcommands of `highwater client`.
+#[derive(clap::Subcommand)]
+pub(super) enum Command {
+    /// List the clients of all nodes, with their rates over the last 5 to 10 seconds; the busiest comes first
+    #[command(alias = "ls")]
+    List {
+        /// Show only this user's clients; ANONYMOUS selects those without a login
+        #[arg(value_name = "USER")]
+        of_user: Option<String>,
+        /// Show only the clients with this client id
+        #[arg(long, value_name = "ID")]
+        client_id: Option<String>,
+        /// The column to sort by, highest first
+        #[arg(long, value_enum, default_value_t = Order::Bytes)]
+        sort: Order,
+        /// Show only the first N rows
+        #[arg(long, value_name = "N")]
+        limit: Option<usize>,
+    },
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub(super) enum Order {
+    /// Bytes produced plus bytes fetched
+    Bytes,
+    /// Bytes produced
+    Produce,
+    /// Bytes fetched
+    Fetch,
+    /// Requests
+    Requests,
+    /// Open connections
+    Connections,
+    /// Share of the time that a quota holds the client
+    Throttled,
+}
+
+impl Order {
+    fn key(self, client: &ClientUsage) -> u64 {
+        match self {
+            Self::Bytes => client.produce_bytes_per_s.saturating_add(client.fetch_bytes_per_s),
+            Self::Produce => client.produce_bytes_per_s,
+            Self::Fetch => client.fetch_bytes_per_s,
+            Self::Requests => client.requests_per_s,
+            Self::Connections => client.connections,
+            Self::Throttled => client.throttled_percent,
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct ClientRow {
+    user: String,
+    client_id: String,
+    host: String,
+    protocol: String,
+    node: NodeId,
+    connections: u64,
+    connected_s: u64,
+    produce_bytes_per_s: u64,
+    fetch_bytes_per_s: u64,
+    requests_per_s: u64,
+    throttled_percent: u64,
+}
+
+impl From<ClientUsage> for ClientRow {
+    fn from(client: ClientUsage) -> Self {
+        Self {
+            user: client.user,
+            client_id: client.client_id,
+            host: client.host,
+            protocol: client.protocol,
+            node: client.node,
+            connections: client.connections,
+            connected_s: client.connected_s,
+            produce_bytes_per_s: client.produce_bytes_per_s,
+            fetch_bytes_per_s: client.fetch_bytes_per_s,
+            requests_per_s: client.requests_per_s,
+            throttled_percent: client.throttled_percent,
+        }
+    }
+}
+
+impl Row for ClientRow {
+    const COLUMNS: &'static [&'static str] = &[
+        "USER",
+        "CLIENT ID",
+        "HOST",
+        "PROTOCOL",
+        "NODE",
+        "CONNECTIONS",
+        "AGE",
+        "PRODUCE/S",
+        "FETCH/S",
+        "REQUESTS/S",
+        "THROTTLED",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.user.clone(),
+            self.client_id.clone(),
+            self.host.clone(),
+            self.protocol.clone(),
+            self.node.to_string(),
+            format_count(self.connections),
+            format_duration(self.connected_s.saturating_mul(1_000)),
+            format_bytes(self.produce_bytes_per_s),
+            format_bytes(self.fetch_bytes_per_s),
+            format_count(self.requests_per_s),
+            format!("{}%", self.throttled_percent),
+        ]
+    }
+}
+
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+    let Command::List { of_user, client_id, sort, limit } = command;
+    let listing = context.with_client(async |client| {
+        client.admin().clients(of_user.as_deref(), client_id.as_deref()).await.map_err(error_with_advice)
+    });
+    let mut listing = listing.await?;
+
+    listing.clients.sort_by_key(|client| Reverse((sort.key(client), client.requests_per_s)));
+    let rows: Vec<_> = listing.clients.into_iter().take(limit.unwrap_or(usize::MAX)).map(ClientRow::from).collect();
+    context.output.print_rows(&rows, "no such client is connected")?;
+
+    for (node, error) in &listing.failed_nodes {
+        output::eprint_line(format!("warning: the clients of node {node} are missing: {error}"));
+    }
+    if listing.omitted > 0 {
+        let omitted = pluralize(listing.omitted, "client");
+        output::eprint_line(format!("warning: left out {omitted} with little traffic; select a user or a client id"));
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,59 @@
+//! Administration: the clients that are connected to the nodes.
+
+use super::{Admin, unexpected_response_error};
+use crate::{
+    Error, Result,
+    api::{ClientUsage, ListClients, Message},
+    types::NodeId,
+};
+use futures_util::future::join_all;
+
+/// The result of [`Admin::clients`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ClientListing {
+    /// The clients, by node.
+    pub clients: Vec<ClientUsage>,
+    /// Number of clients that nodes left out because they have too many; these transfer the fewest bytes.
+    pub omitted: u64,
+    /// The nodes whose clients are missing, each with the reason.
+    pub failed_nodes: Vec<(NodeId, Error)>,
+}
+
+impl Admin {
+    /// Lists the clients of all nodes and protocols with their recent usage, optionally only those of one user or with
+    /// one client id.
+    ///
+    /// # Errors
+    /// Fails if no node returns a list, for example because the client may not describe the cluster's settings.
+    pub async fn clients(&self, user: Option<&str>, client_id: Option<&str>) -> Result<ClientListing> {
+        let client = self.client();
+        client.cluster.refresh().await?;
+
+        let request = &ListClients { user: user.map(str::to_owned), client_id: client_id.map(str::to_owned) };
+        let nodes: Vec<_> = client.cluster.nodes().into_keys().collect();
+        let list = |node| async move {
+            let frame = client.cluster.call(node, request.clone(), client.request_timeout).await?;
+            match frame.message {
+                Message::ClientList(list) => Ok(list),
+                _ => Err(Error::from(unexpected_response_error("ListClients", &frame))),
+            }
+        };
+        let results = join_all(nodes.iter().copied().map(list)).await;
+
+        let mut listing = ClientListing::default();
+        for (node, result) in nodes.iter().zip(results) {
+            match result {
+                Ok(list) => {
+                    listing.clients.extend(list.clients);
+                    listing.omitted += list.omitted;
+                }
+                Err(error) => listing.failed_nodes.push((*node, error)),
+            }
+        }
+        match listing.failed_nodes.first() {
+            Some((_, error)) if listing.failed_nodes.len() == nodes.len() => Err(error.clone()),
+            _ => Ok(listing),
+        }
+    }
+}

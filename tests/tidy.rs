@@ -14,12 +14,15 @@ const LAYERS: &[(&str, &str)] = &[
     ("advice", "types"),
     ("limits", "types"),
     ("batch metrics tls", "types clock advice limits"),
+    ("sasl", "types"),
     ("filter", "types clock advice limits batch"),
     // A cluster's name must fit into certificates.
     ("config", "types clock advice limits tls"),
     ("runtime", "types clock advice limits batch filter config metrics tls"),
     ("api", "types clock advice limits batch filter"),
     ("wire", "types clock advice limits batch filter tls api"),
+    // Other modules name its types by their paths at the root: `crate::Error`.
+    ("error", "types advice batch filter tls api"),
     ("replica", "types clock advice limits batch filter config metrics runtime"),
     ("controller consumer_group", "types clock advice limits batch filter config metrics runtime api replica"),
     ("health", "types clock limits runtime api controller"),
@@ -34,7 +37,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "auth quota",
         "types clock advice limits batch filter config metrics runtime api replica controller partition \
-         consumer_group queue peer",
+         consumer_group queue peer sasl",
     ),
     (
         "broker",
@@ -46,16 +49,20 @@ const LAYERS: &[(&str, &str)] = &[
         "types clock advice limits batch filter config metrics runtime api replica controller partition \
          consumer_group queue peer auth quota broker",
     ),
+    ("client", "error sasl types clock advice limits batch filter tls api wire"),
+    ("routing", "types limits runtime api wire auth client"),
     // A gateway reaches partitions, consumer groups and the controller only through broker and session.
-    ("gateway", "types clock advice limits batch filter config metrics tls runtime api wire auth quota broker session"),
+    (
+        "gateway",
+        "types sasl clock advice limits batch filter config metrics tls runtime api wire auth quota broker session client routing",
+    ),
     (
         "node",
         "types clock advice limits batch filter config metrics tls runtime api wire replica controller partition \
-         consumer_group queue health peer auth quota broker session gateway",
+         consumer_group queue health peer auth quota broker session gateway client routing",
     ),
-    ("client", "types clock advice limits batch filter tls api wire"),
     // In-process clients connect to the nodes that are embedded in the program.
-    ("embed", "types clock advice limits batch filter api wire client node config tls"),
+    ("embed", "error types clock advice limits batch filter api wire client node config tls"),
     // The command line loads its trusted CA from a file.
     ("cli", "types clock advice limits batch filter tls client chaos"),
     // Chaos tests find and start clusters as the command line does.
@@ -65,7 +72,7 @@ const LAYERS: &[(&str, &str)] = &[
 const CLI_MODULES_USING_NODE: &[&str] = &["serve", "dev", "cert", "config", "doctor"];
 /// Modules that may use highwater-raft.
 const MODULES_USING_RAFT: &[&str] =
-    &["advice", "replica", "controller", "partition", "queue", "consumer_group", "peer", "node", "testing"];
+    &["advice", "replica", "controller", "partition", "queue", "consumer_group", "peer", "routing", "node", "testing"];
 /// Items of highwater-raft that every layer may use: the clock and environment abstractions, and the ids.
 const RAFT_ITEMS_FOR_ALL_LAYERS: &[&str] =
     &["clock", "env", "observe", "signatures_by_inner", "NodeId", "GroupId", "ReplicaId", "BootId", "DirectoryId"];
@@ -115,8 +122,10 @@ fn check_layering(file: &str, path: &[&str]) -> Option<&'static str> {
     let starts_nodes = own_module == "cli" && CLI_MODULES_USING_NODE.contains(&submodule);
     let is_allowed = match *path {
         ["crate", "node" | "config", ..] if starts_nodes => true,
+        ["crate", "auth", "AUDIT_TARGET"] => true,
         // `doctor` compares a machine with what a node requests of it.
         ["crate", "quota" | "wire", ..] if starts_nodes && submodule == "doctor" => true,
+        ["crate", "embed", ..] if ["src/cli/bench/routing.rs", "src/cli/bench/acls.rs"].contains(&file) => true,
         ["crate", used, ..] => {
             used == own_module || contains_word(allowed, used) || (layer(used).is_none() && used != "testing")
         }

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -230,6 +230,8 @@ pub(super) struct Cluster {
     pub(super) watch_until: Mutex<Option<Instant>>,
     /// Wakes the refresher for a caller that needs a response, whether or not the metadata changed.
     pub(super) immediate_refresh: Notify,
+    /// Failure of the node that this client is embedded in, which has closed the client.
+    pub(super) node_failure: OnceLock<Refused>,
 }
 
 impl Cluster {
@@ -254,6 +256,7 @@ impl Cluster {
             wake,
             watch_until: Mutex::default(),
             immediate_refresh: Notify::new(),
+            node_failure: OnceLock::new(),
         });
         let refresher = refresh_task(Arc::downgrade(&cluster), wake_receiver);
         (cluster, refresher)
@@ -263,6 +266,11 @@ impl Cluster {
     pub(super) fn close(&self) {
         self.pool.close();
         self.changed.send_modify(|n| *n += 1);
+    }
+
+    /// Returns the error to report instead of `Closed`, if the client was closed because its node has failed.
+    pub(super) fn node_failure(&self) -> Option<RequestError> {
+        self.node_failure.get().map(|refused| RequestError::Refused { refused: refused.clone() })
     }
 
     /// Returns a receiver of the counter that rises with each change of topics or leaders.
@@ -350,11 +358,12 @@ impl Cluster {
             let finished = last_refresh.wait_for(|(done, _)| *done >= ticket).await;
             finished.map_or(Some(RequestError::Closed), |finished| finished.1.clone())
         };
-        tokio::select! {
+        let error = tokio::select! {
             biased;
-            error = finished => error.map_or(Ok(()), Err),
-            () = self.pool.closed() => Err(RequestError::Closed),
-        }
+            error = finished => error,
+            () = self.pool.closed() => Some(RequestError::Closed),
+        };
+        error.map_or(Ok(()), |error| Err(self.node_failure().unwrap_or(error)))
     }
 
     /// Looks up a topic in the cached metadata, and queries the nodes if it is not there.
@@ -379,7 +388,7 @@ impl Cluster {
             }
 
             match refreshed {
-                Err(error) if started.elapsed() >= self.request_timeout || error == RequestError::Closed => {
+                Err(error) if started.elapsed() >= self.request_timeout || self.pool.is_closed() => {
                     return Err(LookupError::Unreachable { topic: name.clone(), why: error.to_string() });
                 }
                 Ok(()) if started.elapsed() >= UNKNOWN_TOPIC_TIMEOUT => {
@@ -454,7 +463,7 @@ impl Cluster {
         loop {
             let error = match self.call_hedged(self.targets(), hedge_delay, |_| message.clone()).await {
                 Ok(response) => return Ok(response),
-                Err(error) => error,
+                Err(error) => self.node_failure().unwrap_or(error),
             };
 
             let is_fatal = match &error {

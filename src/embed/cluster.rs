@@ -1,14 +1,14 @@
 //! A complete cluster embedded in a program.
 
 use crate::{
-    client::{Client, ConnectError},
+    client::{Client, ClientSet, ConnectError},
     config::{Config, Listener, ListenerKind},
     limits,
     node::{Node, NodeError},
     tls::{Authority, FOR_DAYS_DEFAULT, TlsError},
     types::NodeId,
 };
-use futures_util::future::select_all;
+use futures_util::future::{join_all, select_all};
 use highwater_raft::env::Env;
 use std::{
     fs::File,
@@ -33,7 +33,6 @@ const CLUSTER_NAME: &str = "embedded";
 ///     error = cluster.failed() => return Err(error.into()),
 ///     signal = tokio::signal::ctrl_c() => signal?,
 /// }
-/// client.close();
 /// cluster.shutdown().await?;
 /// # Ok(()) }
 /// ```
@@ -42,6 +41,7 @@ const CLUSTER_NAME: &str = "embedded";
 pub struct LocalCluster {
     nodes: Vec<Node>,
     directory: PathBuf,
+    clients: ClientSet,
 }
 
 impl LocalCluster {
@@ -58,10 +58,13 @@ impl LocalCluster {
         let configs = load_or_create_configs(&directory, nodes.max(1))?;
         ensure_certificates(&directory, &configs).map_err(|error| NodeError::Identity(error.to_string()))?;
 
-        let mut cluster = Self { nodes: Vec::new(), directory };
+        let mut cluster = Self { nodes: Vec::new(), directory, clients: ClientSet::default() };
         for config in configs {
             match Node::builder(config).start().await {
-                Ok(node) => cluster.nodes.push(node),
+                Ok(node) => {
+                    node.stop_on_failure();
+                    cluster.nodes.push(node);
+                }
                 Err(error) => {
                     let _ = cluster.shutdown().await;
                     return Err(error);
@@ -89,12 +92,16 @@ impl LocalCluster {
         }
     }
 
-    /// Connects a client to the nodes over in-process channels.
+    /// Connects a client to the nodes over in-process channels. It keeps working while a majority of the nodes does.
     ///
     /// # Errors
     /// When no node responds.
     pub async fn client(&self) -> Result<Client, ConnectError> {
-        Client::in_process(&self.nodes).await
+        match &self.nodes[..] {
+            // This client is closed with the node's error when the node fails.
+            [node] => Ok(node.client()),
+            nodes => Client::in_process(nodes).await.inspect(|client| self.clients.insert(client)),
+        }
     }
 
     /// Returns the cluster's nodes, in the order of their ids.
@@ -107,8 +114,8 @@ impl LocalCluster {
         self.directory.join("certs/ca.pem")
     }
 
-    /// Resolves with the error of the first node that fails. The other nodes keep serving, as long as they are a
-    /// majority.
+    /// Resolves with the error of the first node that fails, for every caller. The other nodes keep serving, as long as
+    /// they are a majority. Cancel-safe.
     pub async fn failed(&self) -> NodeError {
         let wait_for_failure = |node: &Node| {
             let node = node.clone();
@@ -126,16 +133,21 @@ impl LocalCluster {
         select_all(self.nodes.iter().map(wait_for_failure)).await.0
     }
 
-    /// Stops all nodes; all acknowledged records are on their disks.
+    /// [Shuts down](Client::shutdown) the clients of the cluster and of its nodes, then stops all nodes. All
+    /// acknowledged records are on their disks.
     ///
     /// # Errors
-    /// The error of the first node that failed; all nodes are stopped regardless.
+    /// The error of the first node that failed, or else of the first client; all nodes are stopped regardless.
     pub async fn shutdown(self) -> Result<(), NodeError> {
+        let (clients, node_clients) =
+            tokio::join!(self.clients.shutdown(), join_all(self.nodes.iter().map(Node::shut_down_clients)));
+        let clients = clients.map_err(|error| NodeError::client_shutdown(&error));
+
         let mut outcome = Ok(());
         for node in &self.nodes {
             outcome = outcome.and(node.stop().await);
         }
-        outcome
+        outcome.and(clients).and(node_clients.into_iter().collect())
     }
 }
 

@@ -12,10 +12,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 type ConnectFn = dyn Fn() -> MemoryConnection + Send + Sync;
 
-/// Dialer that reaches nodes of this process over channels, and all others through the dialer passed to `fallback`.
+/// Dialer that reaches nodes of this process over channels. It reaches all others through the dialer passed to
+/// `fallback`, or else through a node of this process.
 #[derive(Default)]
 pub struct LocalDialer {
     local_nodes: BTreeMap<NodeId, Box<ConnectFn>>,
+    /// The local nodes that were added with their handles.
+    nodes: BTreeMap<NodeId, Node>,
     fallback: Option<Arc<dyn Dialer>>,
 }
 
@@ -29,7 +32,9 @@ impl LocalDialer {
     /// dialer does.
     pub fn node(self, node: &Node) -> Self {
         let handle = node.clone();
-        self.node_with_connector(node.id(), move || handle.local())
+        let mut dialer = self.node_with_connector(node.id(), move || handle.local());
+        dialer.nodes.insert(node.id(), node.clone());
+        dialer
     }
 
     /// Adds a node, with the function that connects to it.
@@ -38,6 +43,7 @@ impl LocalDialer {
         node: NodeId,
         connect: impl Fn() -> MemoryConnection + Send + Sync + 'static,
     ) -> Self {
+        self.nodes.remove(&node);
         self.local_nodes.insert(node, Box::new(connect));
         self
     }
@@ -51,6 +57,15 @@ impl LocalDialer {
     /// Returns the bootstrap address of a node in this process, used before a handshake has reported the node's id.
     pub fn address(node: NodeId) -> String {
         format!("local:{node}")
+    }
+
+    /// Connects to a node of another process, through the first local node that reaches it.
+    fn route_to(&self, node: NodeId) -> Result<Arc<dyn Connection>, StreamClosed> {
+        let mut connection = Err(StreamClosed(format!("node {node} is not running in this process")));
+        for entry in self.nodes.values() {
+            connection = connection.or_else(|_| entry.route_to(node));
+        }
+        connection
     }
 }
 
@@ -67,25 +82,25 @@ impl Dialer for LocalDialer {
         address: &str,
     ) -> BoxFuture<'static, Result<Arc<dyn Connection>, StreamClosed>> {
         let node_from_address = || address.strip_prefix("local:").and_then(|id| id.parse().ok()).map(NodeId);
-        let connector = node.or_else(node_from_address).and_then(|node| self.local_nodes.get(&node));
-        match (connector, &self.fallback) {
-            (Some(connect), _) => {
-                let connection: Arc<dyn Connection> = Arc::new(connect());
-                Box::pin(std::future::ready(Ok(connection)))
+        let target = node.or_else(node_from_address);
+        let connection = match (target, target.and_then(|node| self.local_nodes.get(&node)), &self.fallback) {
+            (Some(node), Some(connect), _) => {
+                let is_running = self.nodes.get(&node).map_or(Ok(()), Node::check_running);
+                is_running.map(|()| Arc::new(connect()) as Arc<dyn Connection>)
             }
-            (None, Some(fallback)) if !address.is_empty() => fallback.dial(node, address),
-            (None, _) => {
-                let node = node.map_or_else(|| address.to_owned(), |node| format!("node {node}"));
-                Box::pin(std::future::ready(Err(StreamClosed(format!("{node} is not running in this process")))))
-            }
-        }
+            (_, _, Some(fallback)) if !address.is_empty() => return fallback.dial(node, address),
+            (Some(node), ..) => self.route_to(node),
+            (None, ..) => Err(StreamClosed(format!("{address} is not running in this process"))),
+        };
+        Box::pin(std::future::ready(connection))
     }
 }
 
 impl Client {
-    /// Connects a client to nodes of this process, without a network port. Pass **all** nodes of the cluster, or build
-    /// the client with a [`LocalDialer`] that can reach the [others](LocalDialer::fallback): the client can neither
-    /// produce to nor consume from a partition whose leader it does not reach.
+    /// Connects a client to nodes of this process, without a network port. It reaches the cluster's other nodes
+    /// through these.
+    ///
+    /// Superseded by [`Node::client`], whose client is shut down with its node.
     pub async fn in_process<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Result<Self, ConnectError> {
         let mut dialer = LocalDialer::new();
         let mut builder = Client::builder().name("in-process");

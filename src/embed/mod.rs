@@ -2,25 +2,15 @@
 //! consuming.
 //!
 //! - [`LocalCluster`] is a cluster in this process, its certificates and ports included.
-//! - [`Client::in_process`](crate::client::Client::in_process) connects to nodes of this process over channels, with
-//!   the same types as over the network.
+//! - [`Node::open`](crate::node::Node::open) starts one node, alone or as one of several, and
+//!   [`Node::client`](crate::node::Node::client) reaches its whole cluster without a listener.
 //! - [`Publisher`] is an actor that accepts [`Publish`] messages; [`deliver_to`] sends consumed records to any actor
 //!   that accepts [`Delivery`](crate::client::Delivery) messages, and requests more when the actor has handled them.
 //!   [`work_for`] does the same with records of a work queue; there the handler's result decides whether a record has
 //!   succeeded or failed.
 //!
-//! A node that fails leaves the program alive, and **the failure shows only in [`Node::run`](crate::node::Node::run)**:
-//! await that future alongside the program's own work, from the node's start and for as long as the node is needed. It
-//! also resolves for a node that never starts serving, while `serving` alone would wait forever:
-//!
-//! ```no_run
-//! # async fn example(node: highwater::node::Node) -> Result<(), Box<dyn std::error::Error>> {
-//! tokio::select! {
-//!     stopped = node.run() => stopped?,
-//!     () = node.serving() => {}
-//! }
-//! # Ok(()) }
-//! ```
+//! A node that fails leaves the program alive. Await [`Node::failed`](crate::node::Node::failed) or
+//! [`LocalCluster::failed`] beside the program's own work.
 //!
 //! Deliberately not here: the rules of producing and consuming, which are in `client`.
 
@@ -28,6 +18,7 @@
 
 mod bridge;
 mod cluster;
+mod convert;
 mod local;
 mod publisher;
 

@@ -7,6 +7,7 @@ use super::{
 use crate::{
     advice::Advice as _,
     broker::Broker,
+    client::ClientSet,
     config::{Config, Protocol},
     consumer_group::Groups,
     controller::{
@@ -20,6 +21,7 @@ use crate::{
     peer::{self, Peers},
     quota::{self, Pools},
     replica::Leaders,
+    routing::Router,
     runtime::{Arbiters, Env, PeerClient, Phase, PhaseTracker},
     tls,
 };
@@ -52,6 +54,8 @@ pub struct Builder {
     certificates: Option<tls::Pem>,
     boot: Option<BootId>,
     accept_older_copies: bool,
+    /// Whether it is an error if the config has no peers, but the data directory has.
+    pub(super) rejects_missing_peers: bool,
 }
 
 impl std::fmt::Debug for Builder {
@@ -71,6 +75,7 @@ impl Builder {
             certificates: None,
             boot: None,
             accept_older_copies: false,
+            rejects_missing_peers: false,
         }
     }
 
@@ -124,7 +129,8 @@ impl Builder {
         self
     }
 
-    /// Builds and starts the node, which then finds its cluster by itself: see [`Node::serving`] and [`Node::run`].
+    /// Builds and starts the node, which then finds its cluster by itself: see [`Node::ready`] and [`Node::run`].
+    /// [`open`](Self::open) also waits until it is ready.
     pub async fn start(self) -> Result<Node, NodeError> {
         let env = self.env.clone().unwrap_or_else(Env::real);
         let thread_error = |error: std::io::Error| NodeError::Threads(error.to_string());
@@ -178,11 +184,10 @@ impl Builder {
 
         super::recovery::check_not_fenced(&directory, accept_older_copies).await?;
 
+        let is_alone = network.is_none() && config.listeners.0.is_empty() && config.cluster.is_only(node);
         let (network, quic) = match network {
             Some(network) => (network, None),
-            None if config.listeners.0.is_empty() && config.cluster.is_only(node) => {
-                (Arc::new(NoNetwork) as Arc<dyn Network>, None)
-            }
+            None if is_alone => (Arc::new(NoNetwork) as Arc<dyn Network>, None),
             None => {
                 let quic =
                     start_quic_network(&config, &directory, &certificates, boot, accept_older_copies, &env).await?;
@@ -235,10 +240,26 @@ impl Builder {
             let rejection = Rejection::DirectoryMismatch { owner, node };
             return Err(NodeError::Refused { why: format!("{rejection}; {}", rejection.advice()) });
         }
+        let members = discovery.address_book().borrow().nodes.len();
+        if self.rejects_missing_peers && is_alone && members > 1 {
+            let reason = format!("it belongs to a cluster of {members} nodes; open the node with its config");
+            return Err(NodeError::Directory(reason));
+        }
+
+        let pools = Pools::new(&config.pools);
+        let broker = Broker::new(
+            env.clone(),
+            &config,
+            metrics.clone(),
+            (partitions.clone(), controller.clone(), groups.clone()),
+            peer_client.clone(),
+            pools.response.clone(),
+        );
 
         let responder = discovery.clone();
         let (recovery, recovery_inbox) = super::recovery::service();
         host.serve(Arc::new(peer::PeerServer {
+            reply: broker.reply_service(),
             recovery,
             host: Some(host.clone()),
             controller: controller.clone(),
@@ -251,16 +272,12 @@ impl Builder {
         }));
 
         let phases = PhaseTracker::default();
-        let pools = Pools::new(&config.pools);
-        let broker = Broker::new(
-            env.clone(),
-            &config,
-            metrics.clone(),
-            (partitions.clone(), controller.clone(), groups.clone()),
-            peer_client.clone(),
-            pools.response.clone(),
-        );
         let gateway = Gateway::new(env.clone(), arbiters.clone(), phases.clone(), pools, broker);
+
+        let (router, acceptor) = Router::new(node, host.rpc(), env.clone());
+        let members = controller.clone();
+        let is_member = Box::new(move |peer| members.metadata().nodes.contains_key(&peer));
+        let routed_connections = gateway.serve_routed(router.clone(), acceptor, is_member);
 
         let health = Arc::new(NodeHealth {
             controller: controller.clone(),
@@ -280,9 +297,14 @@ impl Builder {
         let listeners = open_listeners(&config, &certificates, &gateway, &health, &phases, &env).await?;
         let addresses = advertised_addresses(&config, &listeners, native_address);
 
-        let failure = FirstFailure::default();
+        let clients = Arc::<ClientSet>::default();
+        let failure = FirstFailure::new(node, clients.clone());
         let state = NodeState {
             config: config.clone(),
+            env: env.clone(),
+            router,
+            clients,
+            client_thread: std::sync::OnceLock::new(),
             arbiters,
             phases: phases.clone(),
             directory: directory.clone(),
@@ -337,6 +359,8 @@ impl Builder {
         startup.spawn_restarting("consumer lag monitor", move || {
             lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });
+        startup.spawn_restarting("client monitor", move || gateway.monitor_clients());
+        startup.spawn_critical("router", routed_connections);
         super::recovery::spawn(&startup, recovery_inbox);
         startup.spawn_tasks(failures);
         Ok(Node(Arc::new(state)))
@@ -482,9 +506,7 @@ async fn open_listeners(
             }
             #[cfg(feature = "http")]
             Protocol::Http => {
-                let stopping = phases.clone();
-                let shutdown = async move { stopping.wait_for(Phase::Closing).await };
-                let opened = gateway::http::Admin::listen(listener, health.clone(), env, shutdown).await;
+                let opened = gateway.listen_http(listener, &certificates, health.clone()).await;
                 opened.map_err(convert_error)?.local_addr()
             }
             #[cfg(feature = "kafka")]

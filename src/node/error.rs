@@ -63,6 +63,51 @@ pub enum NodeError {
     Threads(String),
 }
 
+/// The start of the text of [`NodeError::Threads`] for a client that failed to shut down.
+const CLIENT_SHUTDOWN_FAILED: &str = "shutdown of a client";
+
+impl NodeError {
+    pub(crate) fn client_shutdown(error: &crate::Error) -> Self {
+        Self::Threads(format!("{CLIENT_SHUTDOWN_FAILED}: {error}"))
+    }
+
+    /// Returns an error with the same text and advice, which `Clone` cannot do because of `io::Error`.
+    pub(super) fn duplicate(&self) -> Self {
+        use {group::OpenError as Replica, log::CreateError};
+        let copy = |error: &io::Error| match error.raw_os_error() {
+            Some(code) => io::Error::from_raw_os_error(code),
+            None => io::Error::new(error.kind(), error.to_string()),
+        };
+
+        match self {
+            Self::Directory(why) => Self::Directory(why.clone()),
+            &Self::Replica(Replica::AlreadyOpen { group, replica }) => {
+                Self::Replica(Replica::AlreadyOpen { group, replica })
+            }
+            Self::Replica(Replica::Start { group, why }) => {
+                Self::Replica(Replica::Start { group: *group, why: why.clone() })
+            }
+            Self::Replica(Replica::Log { group, source }) => {
+                let source = match source {
+                    &CreateError::Exists { group, existing, wanted } => CreateError::Exists { group, existing, wanted },
+                    &CreateError::Dead { group, replica } => CreateError::Dead { group, replica },
+                    CreateError::Io(error) => CreateError::Io(copy(error)),
+                };
+                Self::Replica(Replica::Log { group: *group, source })
+            }
+            Self::Storage(error) => Self::Storage(copy(error)),
+            Self::Identity(why) => Self::Identity(why.clone()),
+            Self::Listen { what, why } => Self::Listen { what: what.clone(), why: why.clone() },
+            &Self::OtherConfig { node, sections } => Self::OtherConfig { node, sections },
+            &Self::OtherCluster { stored, found } => Self::OtherCluster { stored, found },
+            Self::Refused { why } => Self::Refused { why: why.clone() },
+            Self::Threads(why) => Self::Threads(why.clone()),
+            // These only keep a node from starting, so they have one receiver.
+            Self::Log(_) | Self::Network(_) => Self::Threads(self.to_string()),
+        }
+    }
+}
+
 impl Advice for NodeError {
     fn reaction(&self) -> Reaction {
         Reaction::Stop
@@ -90,6 +135,11 @@ impl Advice for NodeError {
                 "use the data directory of this cluster, or an empty one to join it as a new node".into()
             }
             Self::Refused { .. } => "fix the reported problem, then restart the node".into(),
+            Self::Threads(why) if why.starts_with(CLIENT_SHUTDOWN_FAILED) => {
+                "check that a majority of the nodes was running; unacknowledged records may not be stored, and \
+                 uncommitted ones are delivered again"
+                    .into()
+            }
             Self::Threads(_) => {
                 "check this user's process and memory limits; after a panic, restart the node and report the bug".into()
             }

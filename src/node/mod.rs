@@ -3,11 +3,12 @@
 //! ```text
 //!  start:  disk → log → network → Raft host → peers → controller, groups, partitions → gateways
 //!          → find the cluster → open the controller's replica → register → host the replicas in the metadata
-//!  stop:   stop accepting → transfer leaderships → finish in-flight requests → close Raft → seal log → stop threads
+//!  stop:   shut down its clients → stop accepting → transfer leaderships → finish in-flight requests → close Raft
+//!          → seal log → stop threads
 //! ```
 //! **Invariants**
-//! - A storage error stops the node: [`Node::run`] resolves to it, the node stops serving, and the host program keeps
-//!   running.
+//! - A storage error stops the node, and the host program keeps running. Every caller of [`Node::failed`],
+//!   [`Node::ready`], [`Node::run`] or [`Node::shutdown`] gets the error, as do the node's own clients.
 //! - A panic in one replica's actor stops only that replica.
 //! - Several nodes can run in one process without sharing anything; in simulation all of a node runs on the current
 //!   thread.
@@ -20,7 +21,9 @@ mod builder;
 mod cluster_upkeep;
 mod cluster_view;
 mod disk_monitor;
+mod embedding;
 mod error;
+mod failure;
 mod health_metrics;
 mod health_monitor;
 mod lag;
@@ -44,6 +47,7 @@ mod storage_metrics;
 mod tests;
 
 pub use builder::Builder;
+pub use embedding::Source;
 pub use error::NodeError;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use {
@@ -52,6 +56,7 @@ pub(crate) use {
 };
 
 use crate::{
+    client::{ClientSet, Host},
     clock,
     config::Config,
     consumer_group::Groups,
@@ -59,28 +64,33 @@ use crate::{
     gateway::{Gateway, Health as _},
     partition::Partitions,
     quota::Pools,
-    runtime::{Arbiters, PeerClient, Phase, PhaseTracker},
+    routing::Router,
+    runtime::{Arbiters, Env, PeerClient, Phase, PhaseTracker},
     types::NodeId,
     wire::MemoryConnection,
 };
+use failure::FirstFailure;
 use highwater_raft::{group::RaftHost, log::Directory, transport::quic::QuicNetwork};
-use parking_lot::Mutex;
 use replicas::ReplicaManager;
 use status::NodeHealth;
-use std::{net::SocketAddr, sync::Arc, time::Duration};
-use tokio::sync::watch;
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 /// The timeout for closing the replicas and the log, which may never finish after a failure. It is longer than a
 /// temporary disk stall.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running node. Clones refer to the same node, which runs until [`Node::shutdown`], a failure, or the last clone is
-/// dropped.
+/// A running node, from [`Node::open`]. Clones refer to the same node, which runs until [`Node::shutdown`], a failure,
+/// or until its last clone and [client](Node::client) are dropped.
 #[derive(Clone)]
 pub struct Node(Arc<NodeState>);
 
 struct NodeState {
     config: Config,
+    env: Env,
     arbiters: Arbiters,
     phases: PhaseTracker,
     directory: Directory,
@@ -92,44 +102,16 @@ struct NodeState {
     manager: ReplicaManager,
     peer_client: Arc<dyn PeerClient>,
     gateway: Gateway,
+    router: Router,
+    /// The clients from [`Node::client`].
+    clients: Arc<ClientSet>,
+    /// The thread for those of them that are created on a single-threaded runtime; [`Builder::open`] starts it.
+    client_thread: OnceLock<Arc<dyn Host>>,
     health: Arc<NodeHealth>,
     listeners: Vec<SocketAddr>,
     failure: FirstFailure,
     /// Lock held while the node closes. If the closing future is dropped, the next holder finishes the remaining steps.
     close_lock: tokio::sync::Mutex<()>,
-}
-
-/// The first failure that stops a node.
-#[derive(Clone)]
-struct FirstFailure(Arc<(Mutex<Option<NodeError>>, watch::Sender<bool>)>);
-
-impl Default for FirstFailure {
-    fn default() -> Self {
-        Self(Arc::new((Mutex::new(None), watch::Sender::new(false))))
-    }
-}
-
-impl FirstFailure {
-    fn record(&self, error: NodeError) {
-        self.0.0.lock().get_or_insert(error);
-    }
-
-    fn report(&self, error: NodeError) {
-        let message = error.to_string();
-        self.record(error);
-        self.0.1.send_replace(true);
-        // Logged last: if the disk has failed, logging may fail too.
-        tracing::error!(error = message, "fatal error; stopping the node");
-    }
-
-    async fn wait(&self) {
-        // The sender is in `self`: it cannot be gone while this waits.
-        let _ = self.0.1.subscribe().wait_for(|failed| *failed).await;
-    }
-
-    fn take(&self) -> Option<NodeError> {
-        self.0.0.lock().take()
-    }
 }
 
 impl std::fmt::Debug for Node {
@@ -141,6 +123,7 @@ impl std::fmt::Debug for Node {
 impl Drop for NodeState {
     fn drop(&mut self) {
         self.phases.advance_to(Phase::Stopped);
+        self.router.stop(&format!("node {} has stopped", self.config.node.id));
         self.host.stop_serving();
         self.arbiters.stop();
     }
@@ -149,7 +132,7 @@ impl Drop for NodeState {
 impl Node {
     /// Returns a [`Builder`] for a node with this config. The node opens the config's listeners ([`Config::default`]
     /// has none), and its peer ports if the config names peers. Clients in this process need no listener
-    /// (`Client::in_process`).
+    /// ([`Node::client`]). [`Node::open`] is the short form.
     pub fn builder(config: Config) -> Builder {
         Builder::new(config)
     }
@@ -165,8 +148,8 @@ impl Node {
         &self.0.phases
     }
 
-    /// Waits until the node serves: it belongs to a cluster and knows the metadata. Watch [`Node::run`] for a failure
-    /// meanwhile.
+    /// Waits until the node serves: it belongs to a cluster and knows the metadata. Superseded by [`Node::ready`], which
+    /// also reports a failure.
     pub async fn serving(&self) {
         self.0.phases.wait_for(Phase::Serving).await;
     }
@@ -177,8 +160,8 @@ impl Node {
     pub async fn run(&self) -> Result<(), NodeError> {
         tokio::select! {
             biased;
-            () = self.0.failure.wait() => self.close().await,
-            () = self.0.phases.wait_for(Phase::Stopped) => self.0.failure.take().map_or(Ok(()), Err),
+            _ = self.0.failure.wait() => self.close().await,
+            () = self.0.phases.wait_for(Phase::Stopped) => self.0.failure.check(),
         }
     }
 
@@ -199,6 +182,12 @@ impl Node {
     #[cfg(test)]
     pub(crate) fn gateway(&self) -> &crate::gateway::Gateway {
         &self.0.gateway
+    }
+
+    /// Returns the node's end of routing.
+    #[doc(hidden)]
+    pub fn router(&self) -> &Router {
+        &self.0.router
     }
 
     /// The node's view of the controller.
@@ -242,12 +231,30 @@ impl Node {
         &self.0.listeners
     }
 
-    /// Drains the node, then stops it: leaderships go to other nodes, requests in flight are completed, and the log is
-    /// sealed.
+    /// Ends everything in order:
+    ///
+    /// 1. The node's [clients](Self::client) [shut down](crate::client::Client::shutdown): they finish their work, flush,
+    ///    commit and leave their groups. Without a majority, this lasts until their timeouts expire.
+    /// 2. Leaderships go to other nodes, and requests in flight are completed, within `node.drain_ms`.
+    /// 3. The log is sealed, and the ports and the data directory are released.
+    ///
+    /// If the future is dropped, call this again, or [`stop`](Self::stop).
     ///
     /// # Errors
-    /// Returns the node's failure, as [`Node::run`] would, if it failed meanwhile. The node has stopped in either case.
+    /// Returns the node's failure, or else the first error of a client's shutdown, as [`NodeError::Threads`]. The node
+    /// has stopped in either case.
     pub async fn shutdown(&self) -> Result<(), NodeError> {
+        let clients = self.shut_down_clients().await;
+        self.drain().await;
+        self.close().await.and(clients)
+    }
+
+    /// Shuts down the clients from [`Node::client`].
+    pub(crate) async fn shut_down_clients(&self) -> Result<(), NodeError> {
+        self.0.clients.shutdown().await.map_err(|error| NodeError::client_shutdown(&error))
+    }
+
+    async fn drain(&self) {
         let state = &self.0;
         state.phases.advance_to(Phase::Draining);
         let drain_time = Duration::from_millis(state.config.node.drain_ms);
@@ -260,13 +267,12 @@ impl Node {
         while state.gateway.pools().produce.used() > 0 && clock::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        self.close().await
     }
 
-    /// Stops the node without transferring leaderships: flushes and seals the log.
+    /// Stops the node without waiting for its clients or transferring leaderships: flushes and seals the log.
     ///
     /// # Errors
-    /// The same as for [`Node::shutdown`].
+    /// Returns the node's failure, if it has failed. The node has stopped in either case.
     pub async fn stop(&self) -> Result<(), NodeError> {
         self.0.phases.advance_to(Phase::Draining);
         self.close().await
@@ -282,13 +288,13 @@ impl Node {
         failed_replica.map(|failed_replica| self.0.manager.report_failure(failed_replica)).is_some()
     }
 
-    /// Closes the node; each step is idempotent. If the node has failed, only the first caller that finishes gets the
-    /// error.
+    /// Closes the node; each step is idempotent. Returns the node's failure, if it has failed.
     async fn close(&self) -> Result<(), NodeError> {
         let state = &self.0;
         let _guard = state.close_lock.lock().await;
         if state.phases.current() < Phase::Stopped {
             state.phases.advance_to(Phase::Closing);
+            state.clients.open_clients().iter().for_each(crate::client::Client::close);
             let closing = tokio::time::timeout(CLOSE_TIMEOUT, async {
                 let groups = state.manager.hosted_replicas().into_keys();
                 futures_util::future::join_all(groups.map(|group| state.manager.close(group))).await;
@@ -302,12 +308,13 @@ impl Node {
                 Err(_) => tracing::warn!("timed out closing the node; the log will be recovered without data loss"),
             }
 
+            state.router.stop(&format!("node {} has stopped", self.id()));
             if let Some(quic) = &state.quic {
                 quic.shutdown().await;
             }
             state.phases.advance_to(Phase::Stopped);
             state.arbiters.stop();
         }
-        state.failure.take().map_or(Ok(()), Err)
+        state.failure.check()
     }
 }

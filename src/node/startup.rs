@@ -127,7 +127,7 @@ impl Startup {
 
     /// Runs a task until the node closes. A panic in the task stops the node: a restarted task would miss the events
     /// already received.
-    fn spawn_critical(&self, name: &'static str, task: impl Future<Output = ()> + 'static) {
+    pub(super) fn spawn_critical(&self, name: &'static str, task: impl Future<Output = ()> + 'static) {
         let phases = self.phases.clone();
         let failure = self.failure.clone();
         self.env.spawn_local(async move {

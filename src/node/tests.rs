@@ -22,6 +22,7 @@ use tokio::{task::LocalSet, time::Instant};
 
 mod clocks;
 mod controller;
+mod embedding;
 mod fetching;
 mod groups;
 mod health;
@@ -36,6 +37,7 @@ mod recovery;
 mod removal;
 mod repair;
 mod retention;
+mod routing;
 mod seeds;
 mod storage;
 mod task_failures;

@@ -92,6 +92,8 @@ pub struct PeerServer {
     pub(crate) recovery: ServiceHandler,
     /// Handler of [`Service::Usage`].
     pub(crate) usage: ServiceHandler,
+    /// Handler of [`Service::Reply`].
+    pub(crate) reply: ServiceHandler,
     /// The host of this node's Raft groups; `None` when the services are fuzzed.
     pub(crate) host: Option<RaftHost>,
     pub(crate) env: Env,
@@ -130,6 +132,10 @@ impl Server for PeerServer {
             }
             Some(Service::Recovery) => {
                 let response = (self.recovery)(request);
+                return Box::pin(async move { response.await.into() });
+            }
+            Some(Service::Reply) => {
+                let response = (self.reply)(request);
                 return Box::pin(async move { response.await.into() });
             }
             // An unknown service, requested by a newer node, gets an empty response, which no known service returns.

@@ -13,7 +13,7 @@ use crate::{
     transport::{
         Lane, Network, Peer,
         detector::PeerLiveness,
-        rpc::{BROKER, CallError, ReplySender, Service},
+        rpc::{BROKER, CallError, ReplySender, Rpc, Service},
     },
 };
 use futures_util::future::BoxFuture;
@@ -245,6 +245,11 @@ impl RaftHost {
     pub fn serve(&self, server: Arc<dyn Server>) {
         self.server.lock().get_or_insert_with(|| server.clone());
         self.node.net.rpc.serve(BROKER, Arc::new(BrokerService { server, env: self.node.env.clone() }));
+    }
+
+    /// Returns the node's RPC endpoint, for a service that needs ordered one-way messages and the lanes' events.
+    pub fn rpc(&self) -> Arc<Rpc> {
+        self.node.net.rpc.clone()
     }
 
     /// Drops the registered `Server` and stops serving. The server may hold this host, so a node that stopped without a

@@ -49,6 +49,8 @@ pub const ELECT: u8 = 4;
 pub const HEARTBEAT: u8 = 5;
 /// Service id of broker-to-broker requests.
 pub const BROKER: u8 = 6;
+/// Service id of client connections that one broker routes to another.
+pub const ROUTING: u8 = 7;
 
 /// Size in bytes of the header in front of each body.
 pub const HEADER_BYTES: usize = 20;

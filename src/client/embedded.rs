@@ -1,0 +1,66 @@
+//! Clients that run inside a node, which creates them, shuts them down, and tells them of its failure.
+
+use super::{Builder, Client, ClientState, Dialer, Host, background::BackgroundHost};
+use crate::{
+    api::{ErrorCode, Refused},
+    types::NodeId,
+};
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak};
+
+impl Builder {
+    /// Creates a client that knows only `node`, and connects when it first needs to. `dialer` must reach that node for
+    /// a bootstrap address.
+    pub(crate) fn build_in_node(self, node: NodeId, dialer: Arc<dyn Dialer>, host: Arc<dyn Host>) -> Client {
+        let builder = self.bootstrap(format!("node {node}"));
+        let counters = Arc::default();
+        let pool = builder.create_pool(dialer, &host, &counters);
+        pool.set_addresses(&[(node, String::new())].into());
+        let client = builder.create_client(pool, host, counters);
+        // Replies to the client's requests then survive the death of any other node.
+        client.inner.inbox.home.get_or_init(|| node);
+        client
+    }
+}
+
+impl Client {
+    /// Closes the client because its node has failed; its operations then report `reason`.
+    pub(crate) fn close_with_node_failure(&self, reason: &str) {
+        let _ = self.inner.cluster.node_failure.set(Refused::with_error_code(ErrorCode::NODE_FAILED, reason));
+        self.close();
+    }
+}
+
+/// Starts a thread for the background tasks of clients. It ends when the result is dropped.
+pub(crate) async fn start_client_thread() -> std::io::Result<Arc<dyn Host>> {
+    Ok(Arc::new(BackgroundHost::start().await?))
+}
+
+/// A set of clients that keeps none of them alive. A client stays in it while it has a producer, consumer or worker.
+#[derive(Default)]
+pub(crate) struct ClientSet(Mutex<Vec<Weak<ClientState>>>);
+
+impl ClientSet {
+    pub(crate) fn insert(&self, client: &Client) {
+        let mut clients = self.0.lock();
+        if clients.len() == clients.capacity() {
+            clients.retain(|client| client.strong_count() > 0);
+            // Room for as many again keeps the cost of these scans constant per client.
+            let live = clients.len();
+            clients.reserve(live);
+        }
+        clients.push(Arc::downgrade(&client.inner));
+    }
+
+    /// Returns the clients that are not closed.
+    pub(crate) fn open_clients(&self) -> Vec<Client> {
+        let clients: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
+        clients.into_iter().filter(|inner| !inner.cluster.pool.is_closed()).map(Client::from_state).collect()
+    }
+
+    /// Shuts all open clients down concurrently, and returns the first failure.
+    pub(crate) async fn shutdown(&self) -> crate::Result<()> {
+        let clients = self.open_clients();
+        futures_util::future::join_all(clients.iter().map(Client::shutdown)).await.into_iter().collect()
+    }
+}

@@ -15,6 +15,8 @@ mod queue_config;
 #[cfg(feature = "client")]
 mod schedule;
 pub mod security;
+#[cfg(any(feature = "node-core", feature = "topic-files"))]
+pub(crate) mod text;
 mod time;
 
 pub use address::Address;
@@ -33,8 +35,12 @@ pub use queue_config::{
 };
 #[cfg(feature = "client")]
 pub(crate) use schedule::{SCHEDULE_COPY_HEADER, parse_schedule_copy};
+#[cfg(feature = "topic-files")]
+pub(crate) use time::normalize_setting;
+#[cfg(feature = "cli")]
+pub(crate) use time::parse_duration_ms;
 #[cfg(feature = "client")]
-pub(crate) use time::{time_from_ms, time_to_ms};
+pub(crate) use time::{format_duration, time_from_ms, time_to_ms};
 
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};

@@ -60,7 +60,7 @@ struct ReceivedRecords {
 impl Terminal {
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.highwater);
-        command.args(args).current_dir(self.dir.path());
+        command.args(args).current_dir(self.dir.path()).env("XDG_CONFIG_HOME", self.dir.path());
         for name in ["HIGHWATER_CLUSTER", "HIGHWATER_SERVER", "HIGHWATER_CA"] {
             command.env_remove(name);
         }

@@ -2,13 +2,7 @@
 
 mod node;
 
-pub(super) use crate::config::{decode_text, describe_lookalike};
-
-use super::{
-    UsageError,
-    find::{ClusterFile, ClusterNode},
-    output::OutputFormat,
-};
+use super::{ClusterNode, UsageError, output::OutputFormat};
 use crate::{
     config::{Address, Cluster, Config, Listener, Protocol, TlsMode, Variables},
     limits,
@@ -196,17 +190,6 @@ pub(super) fn load_with_environment(path: Option<&Path>) -> anyhow::Result<Confi
     Ok(Config::load_with_variables(path, &variables)?)
 }
 
-/// Parses a node's address for clients, `HOST` or `HOST:PORT`, into `host:port`.
-pub(super) fn parse_server_address(text: &str) -> Result<String, String> {
-    let text = text.trim();
-    let has_port = text.contains(':') && !text.ends_with(']') && text.parse::<Ipv6Addr>().is_err();
-    let address: Address = if has_port { text.parse()? } else { join_host_and_port(text, limits::PORT_NATIVE)? };
-    if address.is_wildcard() {
-        return Err(format!("{text} is a wildcard address; use the node's host name or IP address"));
-    }
-    Ok(address.to_string())
-}
-
 /// Builds an address from a host name or an IP address. An IPv6 address needs no brackets.
 pub(super) fn join_host_and_port(host: &str, port: u16) -> Result<Address, String> {
     match host.parse::<Ipv6Addr>() {
@@ -215,42 +198,8 @@ pub(super) fn join_host_and_port(host: &str, port: u16) -> Result<Address, Strin
     }
 }
 
-/// Derives a `ClusterFile` (addresses and CA for a client) from one node's config; the client discovers the other nodes
-/// from that node.
-pub(super) fn cluster_file_from_config(path: &Path) -> anyhow::Result<ClusterFile> {
-    let config = load_with_environment(Some(path))?;
-    let node = cluster_node(&config, path.to_owned());
-    if node.native.is_empty() {
-        bail!("{} has no native listener; use the config file of a node that has one", path.display());
-    }
-    Ok(ClusterFile {
-        nodes: vec![node],
-        fallback_addresses: native_addresses_of_other_seeds(&config),
-        name: config.cluster.name,
-        ca: config.tls.ca,
-        from_dev: false,
-        debug_build: false,
-    })
-}
-
-/// Infers where the other seeds listen for native clients, which a node's config does not say: on their own hosts, with
-/// their ports laid out like this node's.
-fn native_addresses_of_other_seeds(config: &Config) -> Vec<String> {
-    let native = config.listeners.0.iter().find(|listener| listener.protocol() == Protocol::Native);
-    let (peer, control) = config.advertised_to_peers();
-
-    let infer = |seed: &crate::config::Seed| {
-        let shift = seed.peer.port().wrapping_sub(peer.port());
-        let has_same_layout = seed.control.port().wrapping_sub(control.port()) == shift;
-        let port = native?.advertised().port().wrapping_add(shift);
-        let seed_peer = seed.peer.to_string();
-        let (host, _) = seed_peer.rsplit_once(':')?;
-        (has_same_layout && seed.id != config.node.id).then(|| format!("{host}:{port}"))
-    };
-    config.cluster.seeds.iter().filter_map(infer).collect()
-}
-
-fn cluster_node(config: &Config, path: PathBuf) -> ClusterNode {
+/// Returns the entry of a `highwater dev` node in the cluster file: its id, listener addresses and config path.
+pub(super) fn dev_node(config: &Config) -> ClusterNode {
     let advertised = |protocol| {
         let listener = config.listeners.0.iter().find(|listener| listener.protocol() == protocol);
         listener.map(|listener| listener.advertised().to_string()).unwrap_or_default()
@@ -260,14 +209,9 @@ fn cluster_node(config: &Config, path: PathBuf) -> ClusterNode {
         native: advertised(Protocol::Native),
         http: advertised(Protocol::Http),
         kafka: advertised(Protocol::Kafka),
-        config: path,
+        config: format!("node-{}.toml", config.node.id).into(),
         pid: None,
     }
-}
-
-/// Returns the entry of a `highwater dev` node in the cluster file: its id, listener addresses and config path.
-pub(super) fn dev_node(config: &Config) -> ClusterNode {
-    cluster_node(config, format!("node-{}.toml", config.node.id).into())
 }
 
 /// Returns all addresses that a node listens on: UDP, then TCP.

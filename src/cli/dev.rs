@@ -12,11 +12,9 @@
 
 mod exposure;
 
-use super::{
-    find::{ClusterFile, ClusterNode},
-    output,
-};
+use super::{ClusterFile, ClusterNode, output};
 use crate::{
+    client::locator::{DevProfile, Environment},
     clock,
     config::{Config, Listener, Protocol, Variables},
     limits,
@@ -114,8 +112,9 @@ async fn start_and_supervise(
 
     write_cluster_file(path, cluster, nodes)?;
     wait_until_ready(&args.data_dir, nodes).await?;
+    let (locator, _profile) = register_profile(cluster, path);
     // A closed stdout must not stop the cluster.
-    let _ = print_banner(args, cluster, started.elapsed());
+    let _ = print_banner(args, cluster, &locator, started.elapsed());
 
     let mut is_written = true;
     let mut write_errors = ErrorReporter::default();
@@ -125,6 +124,21 @@ async fn start_and_supervise(
         if !is_written {
             // A failed write (a full disk, say) is retried and does not stop the running nodes.
             is_written = write_errors.report_if_new(write_cluster_file(path, cluster, nodes)).is_some();
+        }
+    }
+}
+
+/// Lets this user's programs find the cluster's CA by its address, for as long as the profile lives. Returns the locator
+/// for programs, which is the path of the cluster file if no profile can be written.
+fn register_profile(cluster: &ClusterFile, path: &Path) -> (String, Option<DevProfile>) {
+    let port = cluster.nodes.first().and_then(|node| node.native.rsplit(':').next()?.parse().ok());
+    let port = port.unwrap_or(limits::PORT_NATIVE);
+    match DevProfile::register(path, port, &Environment::of_process()) {
+        Ok(profile) if port == limits::PORT_NATIVE => ("localhost".into(), Some(profile)),
+        Ok(profile) => (format!("localhost:{port}"), Some(profile)),
+        Err(error) => {
+            output::eprint_line(format!("note: programs cannot find this cluster by its address: {error}"));
+            (std::path::absolute(path).unwrap_or_else(|_| path.into()).display().to_string(), None)
         }
     }
 }
@@ -369,7 +383,7 @@ fn write_cluster_file(path: &Path, cluster: &ClusterFile, nodes: &[NodeProcess])
     for node in &mut file.nodes {
         node.pid = nodes.iter().find(|n| n.node.id == node.id).and_then(|n| n.child.as_ref()).map(Child::id);
     }
-    file.write(path)
+    Ok(file.write(path)?)
 }
 
 async fn wait_until_ready(dir: &Path, nodes: &mut [NodeProcess]) -> anyhow::Result<()> {
@@ -458,7 +472,7 @@ fn send_signal(pid: u32, signal: Signal) {
     }
 }
 
-fn print_banner(args: &Args, cluster: &ClusterFile, elapsed: Duration) -> anyhow::Result<()> {
+fn print_banner(args: &Args, cluster: &ClusterFile, locator: &str, elapsed: Duration) -> anyhow::Result<()> {
     let rows = cluster
         .nodes
         .iter()
@@ -486,7 +500,8 @@ Try these commands in another terminal:
   highwater{flag} consume orders -g billing --count 1000
   highwater{flag} cluster status
 
-Rust clients connect with the CA certificate {}.
+Rust programs connect with highwater::connect({locator:?}).
+Other clients verify the nodes with the CA certificate {}.
 Press Ctrl-C to stop; the data is kept in {}.",
         output::pluralize(cluster.nodes.len() as u64, "node"),
         elapsed.as_secs_f64(),

@@ -2,29 +2,25 @@
 //! its dead-letter topic. Only dead letters that are not yet replayed or purged are listed.
 
 use super::{
-    CommandContext,
+    CommandContext, error_with_advice,
     output::{self, OutputFormat, Row},
     record::JsonOutputRecord,
 };
 use crate::{
-    client::{Browse, Client, Delivery},
-    types::{DEAD_LETTER_QUEUE, GroupName, QUEUE_SETTING, TopicName},
+    client::{Client, DeadLetter, DeadLetters},
+    types::{DEAD_LETTER_QUEUE, GroupName, QUEUE_SETTING, TopicName, time_to_ms},
 };
-use anyhow::Context as _;
 use jiff::Timestamp;
 use serde::Serialize;
 use std::{
-    collections::BTreeSet,
     io::{IsTerminal as _, Write as _},
     process::ExitCode,
 };
 
 /// Name of the work queue on a dead-letter topic that tracks which of its records are not yet replayed or purged.
 pub(super) const DLQ_GROUP: &str = DEAD_LETTER_QUEUE;
-/// The number of dead letters that are replayed, purged or aligned in a table together.
-const PAGE_LETTERS: usize = 10_000;
-/// The size at which a page ends with fewer dead letters, in bytes.
-const PAGE_BYTES: usize = 8 << 20;
+/// The number of dead letters that are aligned in a table together.
+const TABLE_ROWS: usize = 10_000;
 /// The number of characters that a table shows of a key.
 const KEY_CHARS_MAX: usize = 60;
 
@@ -84,10 +80,18 @@ pub(super) struct DeadLetterFilter {
 }
 
 impl DeadLetterFilter {
-    fn matches_content(&self, letter: &Delivery) -> bool {
-        let has_reason = |text: &str| letter.dead_letter_header("reason").unwrap_or_default().contains(text);
-        let has_key = |text: &str| letter.key.as_deref().is_some_and(|key| String::from_utf8_lossy(key) == text);
-        self.reason.as_deref().is_none_or(has_reason) && self.with_key.as_deref().is_none_or(has_key)
+    async fn select(&self, client: &Client, group: &GroupName) -> anyhow::Result<DeadLetters> {
+        let mut letters = client.admin().dead_letters(&self.topic, group).await.map_err(error_with_advice)?;
+        if !self.numbers.is_empty() {
+            letters = letters.numbers(self.numbers.iter().copied());
+        }
+        if let Some(text) = &self.reason {
+            letters = letters.reason(text);
+        }
+        if let Some(key) = &self.with_key {
+            letters = letters.key(key.clone());
+        }
+        Ok(letters)
     }
 
     fn matches_all(&self) -> bool {
@@ -97,7 +101,7 @@ impl DeadLetterFilter {
 
 /// Summary of a dead-lettered record, parsed from its headers.
 #[derive(Serialize)]
-pub(super) struct DeadLetter {
+struct LetterRow {
     #[serde(rename = "n")]
     number: u64,
     /// Original topic, partition and offset of the record.
@@ -105,27 +109,17 @@ pub(super) struct DeadLetter {
     origin: String,
     group: String,
     key: Option<String>,
-    pub(super) attempts: u32,
+    attempts: u32,
     /// Time at which the record was dead-lettered.
     #[serde(rename = "died")]
     dead_lettered_at: String,
-    pub(super) reason: String,
+    reason: String,
     /// Description of the parts of the record that the letter lacks.
     #[serde(skip_serializing_if = "Option::is_none")]
     lost: Option<String>,
 }
 
-impl DeadLetter {
-    /// Whether the record was dead-lettered by the queue of `group` on `topic`: several queues may share a dead-letter
-    /// topic.
-    pub(super) fn is_from_queue(&self, topic: &TopicName, group: &GroupName) -> bool {
-        self.group == group.as_str() && self.origin.split('/').next() == Some(topic.as_str())
-    }
-
-    pub(super) fn has_origin(&self, origin: &str) -> bool {
-        self.origin == origin
-    }
-
+impl LetterRow {
     /// Describes the letter in one line that is safe for a terminal.
     fn describe(&self) -> String {
         let Self { number, origin, attempts, dead_lettered_at, reason, .. } = self;
@@ -135,7 +129,7 @@ impl DeadLetter {
     }
 }
 
-impl Row for DeadLetter {
+impl Row for LetterRow {
     const COLUMNS: &'static [&'static str] = &["N", "FROM", "KEY", "ATTEMPTS", "DEAD SINCE", "REASON"];
     fn cells(&self) -> Vec<String> {
         let key = match self.key.as_deref().unwrap_or("-") {
@@ -159,21 +153,21 @@ impl Row for DeadLetter {
     }
 }
 
-impl From<&Delivery> for DeadLetter {
-    fn from(record: &Delivery) -> Self {
-        let header_text = |name| record.dead_letter_header(name).unwrap_or_default();
-        let dead_lettered_at = header_text("last-ms").parse().ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+impl From<&DeadLetter> for LetterRow {
+    fn from(letter: &DeadLetter) -> Self {
+        let failed_at = letter.failed_at().and_then(|time| Timestamp::from_millisecond(time_to_ms(time)).ok());
+        let origin = letter.origin().map(|(topic, partition, offset)| format!("{topic}/{partition}:{offset}"));
         Self {
-            number: record.offset,
-            origin: format!("{}/{}:{}", header_text("topic"), header_text("partition"), header_text("offset")),
-            group: header_text("group").to_owned(),
-            key: record.key.as_deref().map(|key| String::from_utf8_lossy(key).into_owned()),
-            attempts: header_text("attempts").parse().unwrap_or(0),
-            dead_lettered_at: dead_lettered_at
+            number: letter.number(),
+            origin: origin.unwrap_or_default(),
+            group: letter.queue().map(|group| group.to_string()).unwrap_or_default(),
+            key: letter.record.key.as_deref().map(|key| String::from_utf8_lossy(key).into_owned()),
+            attempts: letter.attempts().unwrap_or(0),
+            dead_lettered_at: failed_at
                 .map(|at| at.round(jiff::Unit::Second).unwrap_or(at).to_string())
                 .unwrap_or_default(),
-            reason: header_text("reason").to_owned(),
-            lost: record.dead_letter_header("lost").map(str::to_owned),
+            reason: letter.reason().unwrap_or_default().to_owned(),
+            lost: letter.missing_parts().map(str::to_owned),
         }
     }
 }
@@ -182,29 +176,8 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
     context.with_client(async |client| execute(&context, client, command).await).await.map(|()| ExitCode::SUCCESS)
 }
 
-/// Returns the queue's dead-letter topic; `None` if that topic does not exist yet.
-pub(super) async fn find_dead_letter_topic(
-    client: &Client,
-    topic: &TopicName,
-    group: &GroupName,
-) -> anyhow::Result<Option<TopicName>> {
-    let admin = client.admin();
-    let queues = admin.queues_of(group).await.map_err(super::error_with_advice)?;
-    let queue = queues.get(topic).with_context(|| {
-        format!("queue {group} not found in topic {topic}; list its queues with `highwater topic describe {topic}`")
-    })?;
-    let dead_letter_topic = queue.dead_letter_of(topic, group)?;
-    Ok(admin
-        .topics()
-        .await
-        .map_err(super::error_with_advice)?
-        .into_iter()
-        .map(|topic| topic.name)
-        .find(|name| *name == dead_letter_topic))
-}
-
 async fn find_sole_queue_of_topic(client: &Client, topic: &TopicName) -> anyhow::Result<GroupName> {
-    let described = client.admin().describe_topic(topic).await.map_err(super::error_with_advice)?;
+    let described = client.admin().describe_topic(topic).await.map_err(error_with_advice)?;
     let groups = described.settings.iter().filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING));
     match groups.collect::<Vec<_>>()[..] {
         [] => anyhow::bail!("topic {topic} has no work queue"),
@@ -221,29 +194,30 @@ async fn execute(context: &CommandContext, client: &Client, command: Command) ->
         None => find_sole_queue_of_topic(client, &which.topic).await?,
     };
 
-    let mut pages = DeadLetterPages::open(client, which, &group).await?;
-    let (skipped, action) = match &command {
+    let mut letters = which.select(client, &group).await?;
+    let (handled, skipped, action) = match &command {
         Command::List(_) | Command::Replay { dry_run: true, .. } | Command::Purge { dry_run: true, .. } => {
-            list(context, &mut pages).await?;
-            (0, "listed")
+            (list(context, &mut letters).await?, 0, "listed")
         }
-        Command::Show(_) => (show(context, client, &mut pages).await?, "shown"),
+        Command::Show(_) => {
+            let (shown, skipped) = show(context, &mut letters).await?;
+            (shown, skipped, "shown")
+        }
         Command::Replay { to, only_failed_queue, .. } => {
             let to = to.as_ref().unwrap_or(&which.topic);
-            (replay(context, client, &mut pages, to, only_failed_queue.then_some(&group)).await?, "replayed")
+            let replayed = replay(context, client, &mut letters, to, only_failed_queue.then_some(&group)).await?;
+            (replayed, letters.skipped().len() as u64, "replayed")
         }
         Command::Purge { .. } => {
-            while let Some(page) = pages.next_page().await? {
-                client.purge_letters(page.iter()).await.map_err(super::error_with_advice)?;
-            }
-            let summary = || format!("{} purged", output::pluralize(pages.count, "dead letter"));
-            context.output.print_value(&serde_json::json!({ "purged": pages.count }), summary)?;
-            (0, "purged")
+            let purged = letters.purge().await.map_err(error_with_advice)?;
+            let summary = || format!("{} purged", output::pluralize(purged, "dead letter"));
+            context.output.print_value(&serde_json::json!({ "purged": purged }), summary)?;
+            (purged, 0, "purged")
         }
     };
 
     let list_command = format!("highwater dlq list {} -g {group}", which.topic);
-    let not_found: Vec<_> = pages.not_found.iter().map(u64::to_string).collect();
+    let not_found: Vec<_> = letters.not_found().map(|number| number.to_string()).collect();
     anyhow::ensure!(
         not_found.is_empty(),
         "dead letters not found: {}; list the available ones with `{list_command}`",
@@ -255,68 +229,76 @@ async fn execute(context: &CommandContext, client: &Client, command: Command) ->
         output::pluralize(skipped, "dead letter")
     );
 
-    if pages.count == 0 {
+    if handled == 0 {
         let qualifier = if which.matches_all() { "" } else { " that match the filter" };
         context.print_hint(|| format!("queue {group} of topic {} has no dead letters{qualifier}", which.topic));
     }
     Ok(())
 }
 
-async fn list(context: &CommandContext, pages: &mut DeadLetterPages<'_>) -> anyhow::Result<()> {
-    let print_table = |rows: Vec<Vec<String>>| output::print_line(output::format_table(DeadLetter::COLUMNS, rows));
+/// Lists the letters, and returns their number.
+async fn list(context: &CommandContext, letters: &mut DeadLetters) -> anyhow::Result<u64> {
+    let print_table = |rows: Vec<Vec<String>>| output::print_line(output::format_table(LetterRow::COLUMNS, rows));
 
+    let mut count = 0;
     let mut rows = Vec::new();
-    while let Some(page) = pages.next_page().await? {
-        let letters = page.iter().map(DeadLetter::from);
+    while let Some(page) = letters.next().await.map_err(error_with_advice)? {
+        count += page.len() as u64;
+        let page = page.iter().map(LetterRow::from);
         if context.output == OutputFormat::Json {
             // JSON is streamed with one record per line, since there may be many.
-            let lines: Result<Vec<_>, _> = letters.map(|letter| serde_json::to_string(&letter)).collect();
+            let lines: Result<Vec<_>, _> = page.map(|letter| serde_json::to_string(&letter)).collect();
             output::print_line(lines?.join("\n"))?;
             continue;
         }
 
-        rows.extend(letters.map(|letter| letter.cells()));
-        if rows.len() >= PAGE_LETTERS {
+        rows.extend(page.map(|letter| letter.cells()));
+        if rows.len() >= TABLE_ROWS {
             print_table(std::mem::take(&mut rows))?;
         }
     }
 
-    if rows.is_empty() { Ok(()) } else { print_table(rows) }
+    if !rows.is_empty() {
+        print_table(rows)?;
+    }
+    Ok(count)
 }
 
-/// Prints the letters' values. Returns the number of letters whose value is lost.
-async fn show(context: &CommandContext, client: &Client, pages: &mut DeadLetterPages<'_>) -> anyhow::Result<u64> {
+/// Prints the letters' values. Returns the number of letters, and of those whose value is lost.
+async fn show(context: &CommandContext, letters: &mut DeadLetters) -> anyhow::Result<(u64, u64)> {
     let is_terminal = std::io::stdout().is_terminal();
+    let mut count = 0;
     let mut skipped = 0;
-    while let Some(page) = pages.next_page().await? {
-        for record in page {
-            let completed = client.complete_letter(&record).await;
+    while let Some(page) = letters.next().await.map_err(error_with_advice)? {
+        count += page.len() as u64;
+        for letter in page {
+            let completed = letters.complete(&letter).await;
             let is_lost = completed.is_err();
-            if let Err(reason) = &completed {
-                output::eprint_line(format!("dead letter {}: {}", record.offset, output::escape(reason)));
+            if let Err(error) = &completed {
+                output::eprint_line(output::escape(&error.to_string()));
                 skipped += 1;
             }
 
-            let record = completed.ok().flatten().unwrap_or(record);
+            let letter = completed.unwrap_or(letter);
             if context.output == OutputFormat::Json {
-                output::print_line(serde_json::to_string(&JsonOutputRecord::from(&record))?)?;
+                output::print_line(serde_json::to_string(&JsonOutputRecord::from(&letter.record))?)?;
             } else if !is_lost {
-                context.print_hint(|| DeadLetter::from(&record).describe());
-                let value = record.value.as_deref().unwrap_or_default();
+                context.print_hint(|| LetterRow::from(&letter).describe());
+                let value = letter.record.value.as_deref().unwrap_or_default();
                 let escaped = is_terminal.then(|| output::escape_for_terminal(value));
                 std::io::stdout()
                     .write_all(&[escaped.as_ref().map_or(value, |text| text.as_bytes()), b"\n"].concat())?;
             }
         }
     }
-    Ok(skipped)
+    Ok((count, skipped))
 }
 
-/// Replays the letters. Returns the number of those that could not be sent.
+/// Replays the letters, and returns the number of those that were sent.
 async fn replay(
     context: &CommandContext,
     client: &Client,
-    pages: &mut DeadLetterPages<'_>,
+    letters: &mut DeadLetters,
     to: &TopicName,
     only_queue: Option<&GroupName>,
 ) -> anyhow::Result<u64> {
@@ -325,19 +307,16 @@ async fn replay(
         replay = replay.only_queue(group.clone());
     }
 
-    let mut skipped = 0;
-    while let Some(page) = pages.next_page().await? {
-        for letter in replay.send(&page).await.map_err(super::error_with_advice)? {
-            let reason = output::escape(&letter.reason);
-            output::eprint_line(format!("dead letter {} was not replayed: {reason}", letter.offset));
-            skipped += 1;
-        }
+    let replayed = letters.replay_with(&replay).await;
+    for letter in letters.skipped() {
+        let reason = output::escape(&letter.reason);
+        output::eprint_line(format!("dead letter {} was not replayed: {reason}", letter.offset));
     }
 
-    let replayed = pages.count - skipped;
+    let replayed = replayed.map_err(error_with_advice)?;
     let mut result = serde_json::json!({ "replayed": replayed, "to": to.as_str() });
-    if skipped > 0 {
-        result["skipped"] = skipped.into();
+    if !letters.skipped().is_empty() {
+        result["skipped"] = letters.skipped().len().into();
     }
     context.output.print_value(&result, || format!("{} replayed to {to}", output::pluralize(replayed, "record")))?;
     if replayed > 0 {
@@ -346,68 +325,5 @@ async fn replay(
             None => format!("every consumer group and queue that reads {to} receives them as new records"),
         });
     }
-    Ok(skipped)
-}
-
-/// Reader that returns, page by page, the dead letters that a command's options select.
-struct DeadLetterPages<'a> {
-    /// Cursor over the dead-letter topic; absent if that topic does not exist yet (the first dead letter creates it).
-    browse: Option<Browse>,
-    filter: &'a DeadLetterFilter,
-    group: &'a GroupName,
-    /// Numbers of the requested dead letters; empty if all are requested.
-    numbers: BTreeSet<u64>,
-    /// Those of `numbers` that have not been found yet.
-    not_found: BTreeSet<u64>,
-    /// Number of records returned so far.
-    count: u64,
-}
-
-impl<'a> DeadLetterPages<'a> {
-    async fn open(client: &Client, filter: &'a DeadLetterFilter, group: &'a GroupName) -> anyhow::Result<Self> {
-        let browse = match find_dead_letter_topic(client, &filter.topic, group).await? {
-            Some(topic) => Some(client.browse(&DLQ_GROUP.parse()?, &topic).await.map_err(super::error_with_advice)?),
-            None => None,
-        };
-        let mut numbers = BTreeSet::new();
-        numbers.extend(&filter.numbers);
-        Ok(Self { browse, filter, group, not_found: numbers.clone(), numbers, count: 0 })
-    }
-
-    async fn next_page(&mut self) -> anyhow::Result<Option<Vec<Delivery>>> {
-        let Self { browse: Some(browse), filter, group, numbers, not_found, count } = self else { return Ok(None) };
-
-        let mut page = Vec::new();
-        let mut bytes = 0;
-        while page.len() < PAGE_LETTERS
-            && bytes < PAGE_BYTES
-            && let Some(records) = browse.next().await.map_err(super::error_with_advice)?
-        {
-            // A letter keeps its whole batch in memory, so those that are left out count too.
-            let read_bytes: usize = records.iter().map(content_bytes).sum();
-            for record in records {
-                if record.dead_letter_header("topic") == Some(filter.topic.as_str())
-                    && record.dead_letter_header("group") == Some(group.as_str())
-                    && (numbers.is_empty() || numbers.contains(&record.offset))
-                {
-                    not_found.remove(&record.offset);
-                    if filter.matches_content(&record) {
-                        page.push(record);
-                    }
-                }
-            }
-            if !page.is_empty() {
-                bytes += read_bytes;
-            }
-        }
-
-        *count += page.len() as u64;
-        Ok(Some(page).filter(|page| !page.is_empty()))
-    }
-}
-
-fn content_bytes(record: &Delivery) -> usize {
-    let header_values = record.headers.iter().map(|header| &header.value);
-    let fields = [&record.key, &record.value].into_iter().chain(header_values).flatten();
-    fields.map(|field| field.len()).sum::<usize>() + record.headers.iter().map(|it| it.name.len()).sum::<usize>()
+    Ok(replayed)
 }

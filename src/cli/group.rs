@@ -4,7 +4,7 @@ mod describe;
 mod queue;
 
 pub(super) use describe::{format_retention_notice, subtract_removed_records_from_lag};
-pub(super) use queue::{WorkerSummary, age_ms};
+pub(super) use queue::WorkerSummary;
 
 use super::{
     CommandContext,
@@ -14,7 +14,7 @@ use super::{
     topic::queues_of_topic,
 };
 use crate::{
-    client::{Admin, AdminError, Code, GroupKind, GroupSummary, TopicMetadata},
+    client::{Admin, AdminError, Code, GroupKind, GroupListing, TopicMetadata},
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, TopicName},
 };
 use serde::Serialize;
@@ -153,9 +153,8 @@ async fn add_queue_advice<T>(
     Ok(value)
 }
 
-/// Lists the consumer groups, and warns if the list may be incomplete.
-pub(super) async fn list_consumer_groups(admin: &Admin) -> anyhow::Result<Vec<GroupSummary>> {
-    let found = admin.groups().await.map_err(super::error_with_advice)?;
+/// Warns if a list of consumer groups may be incomplete.
+pub(super) fn warn_of_missing_groups(found: &GroupListing) {
     for (node, error) in &found.missing {
         output::eprint_line(format!(
             "consumer groups coordinated by node {node} may be missing from the list: {error}"
@@ -169,7 +168,6 @@ pub(super) async fn list_consumer_groups(admin: &Admin) -> anyhow::Result<Vec<Gr
             coordinators.join(", ")
         ));
     }
-    Ok(found.groups)
 }
 
 #[derive(Serialize)]
@@ -196,13 +194,15 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
 async fn execute(context: &CommandContext, admin: Admin, command: Command) -> anyhow::Result<()> {
     match command {
         Command::List => {
-            let groups = list_consumer_groups(&admin).await?;
+            let found = admin.groups().await.map_err(super::error_with_advice)?;
+            warn_of_missing_groups(&found);
             // Work queues are settings of their topics.
             let topics = admin.topics().await.map_err(super::error_with_advice)?;
 
             let queue =
                 |group: String| GroupRow { group, kind: kind_name(GroupKind::Lease), members: None, generation: None };
-            let rows: Vec<_> = groups
+            let rows: Vec<_> = found
+                .groups
                 .into_iter()
                 .map(|group| GroupRow {
                     group: group.group.to_string(),

@@ -4,6 +4,7 @@
 //!
 //! Everything that is printed here is escaped, so that users' text cannot control a terminal.
 
+use crate::types::text::needs_escape;
 use serde::Serialize;
 use std::{
     borrow::Cow,
@@ -118,11 +119,6 @@ pub(crate) fn escape(text: &str) -> Cow<'_, str> {
         }
     }
     Cow::Owned(escaped)
-}
-
-/// Whether a character controls a terminal, separates lines, or overrides the direction of the text after it.
-fn needs_escape(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Like [`escape`], for text of several lines: keeps line breaks and tabs, and shows invalid UTF-8 like `\xe9`.

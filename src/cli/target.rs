@@ -1,25 +1,37 @@
-//! Selection of the nodes that a command contacts first, and of the CA that must have signed their certificates.
+//! The options that select a cluster. `client::locator` gives them their meaning.
 //!
 //! **Invariant:** an option outranks the environment, so `--cluster` never reaches the nodes of `$HIGHWATER_SERVER`.
 
-use super::{
-    GLOBAL_OPTIONS,
-    config::parse_server_address,
-    find::{self, ClusterFile},
+use super::{CommandContext, GLOBAL_OPTIONS, error_with_advice, waiting};
+use crate::client::{
+    Builder, Client, TokioHost,
+    locator::{
+        self, CA_VARIABLE, CLUSTER_VARIABLE, ClusterFile, Environment, SERVER_VARIABLE, Selection, parse_server_address,
+    },
 };
-use anyhow::anyhow;
 use std::{
     ffi::OsString,
     path::{Path, PathBuf},
+    sync::Arc,
 };
-
-const SERVER_VARIABLE: &str = "HIGHWATER_SERVER";
-const CA_VARIABLE: &str = "HIGHWATER_CA";
 
 /// Whether a variable keeps commands without `--cluster` from using the cluster of `highwater dev`.
 pub(super) fn is_selected_by_environment() -> bool {
-    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    ["HIGHWATER_CLUSTER", SERVER_VARIABLE, CA_VARIABLE].into_iter().any(is_set)
+    let environment = Environment::of_process();
+    [CLUSTER_VARIABLE, SERVER_VARIABLE, CA_VARIABLE].into_iter().any(|name| environment.get(name).is_some())
+}
+
+/// Returns the value of `--cluster` for a child process, which may change its working directory.
+pub(super) fn for_child(cluster: &Path) -> PathBuf {
+    locator::with_absolute_paths(cluster.as_os_str()).into()
+}
+
+/// Finds the file that describes a cluster's nodes: the given one, else `$HIGHWATER_CLUSTER`, else that of `dev`.
+pub fn find_cluster_file(cluster: Option<&Path>) -> anyhow::Result<ClusterFile> {
+    let target = ServerOptions::default().selection(cluster).read_locator(&Environment::of_process());
+    let file = target.map_err(error_with_advice)?.cluster;
+    anyhow::ensure!(!file.nodes.is_empty(), "this command needs a dev.toml or a node's config file, not addresses");
+    Ok(file)
 }
 
 /// The options that name nodes directly.
@@ -42,51 +54,55 @@ pub(super) struct ServerOptions {
 }
 
 impl ServerOptions {
-    /// Completes the options from the environment, unless `cluster`, the value of `--cluster`, is given.
-    pub(super) fn or_environment(&self, cluster: Option<&Path>) -> anyhow::Result<Self> {
-        self.or_variables(|name| std::env::var_os(name).filter(|value| cluster.is_none() && !value.is_empty()))
-    }
-
-    fn or_variables(&self, variable: impl Fn(&str) -> Option<OsString>) -> anyhow::Result<Self> {
-        let servers = match variable(SERVER_VARIABLE).filter(|_| self.servers.is_empty()) {
-            Some(list) => {
-                let parsed: Result<_, _> = list.to_string_lossy().split(',').map(parse_server_address).collect();
-                parsed.map_err(|problem| anyhow!("${SERVER_VARIABLE}: {problem}"))?
-            }
-            None => self.servers.clone(),
-        };
-        Ok(Self { servers, ca: self.ca.clone().or_else(|| variable(CA_VARIABLE).map(PathBuf::from)) })
-    }
-
-    /// Finds the cluster. What these options leave open comes from the cluster file.
-    pub(super) fn find_cluster(&self, cluster: Option<&Path>) -> anyhow::Result<ClusterFile> {
-        if self.servers.is_empty() {
-            return find::find_cluster_file_with_ca(cluster, self.ca.as_deref());
-        }
-
-        let ca = match &self.ca {
-            Some(ca) => ca.clone(),
-            None => find::find_cluster_file(cluster).map(|file| file.ca).map_err(|_| {
-                anyhow!("--server needs the certificate of the cluster's CA; add --ca FILE or set ${CA_VARIABLE}")
-            })?,
-        };
-        Ok(ClusterFile {
-            name: String::new(),
-            ca,
-            debug_build: false,
-            nodes: Vec::new(),
-            fallback_addresses: self.servers.clone(),
-            from_dev: false,
-        })
+    /// Combines these options with `cluster`, the value of `--cluster`.
+    fn selection(&self, cluster: Option<&Path>) -> Selection {
+        Selection { locator: cluster.map(OsString::from), servers: self.servers.clone(), ca: self.ca.clone() }
     }
 
     /// Returns the variables to set, or with `None` to remove, so that a child process selects the same nodes and CA.
     pub(super) fn child_variables(&self, cluster: Option<&Path>) -> [(&'static str, Option<OsString>); 2] {
-        let Self { servers, ca } = self.or_environment(cluster).unwrap_or_default();
+        let environment = Environment::of_process();
+        let selection = self.selection(cluster);
+        let Selection { servers, ca, .. } = selection.or_variables(&environment).unwrap_or_default();
+
+        // Even under `--cluster`, the variable supplies the CA of a locator that has none.
+        let lacks_ca = || selection.locate(&environment).is_ok_and(|target| target.ca().is_none());
+        let ca = ca.or_else(|| environment.get(CA_VARIABLE).filter(|_| lacks_ca()).map(PathBuf::from));
         [
             (SERVER_VARIABLE, (!servers.is_empty()).then(|| servers.join(",").into())),
             (CA_VARIABLE, ca.and_then(|ca| std::path::absolute(ca).ok()).map(OsString::from)),
         ]
+    }
+}
+
+impl CommandContext {
+    /// Finds the cluster that the options and the environment select.
+    pub(super) fn find_cluster(&self) -> anyhow::Result<ClusterFile> {
+        let target = self.target.selection(self.cluster.as_deref()).locate(&Environment::of_process());
+        Ok(target.map_err(error_with_advice)?.cluster)
+    }
+
+    /// Connects to the cluster that the options and the environment select.
+    pub(super) async fn connect_with(&self, builder: Builder) -> anyhow::Result<Client> {
+        let environment = Environment::of_process();
+        let target = self.target.selection(self.cluster.as_deref()).locate(&environment).map_err(error_with_advice)?;
+
+        // A command keeps its runtime running, so the client needs no thread of its own.
+        let mut builder = builder.host(Arc::new(TokioHost::current()));
+        // The parser fills in variables as if they were options, but a variable must not outrank the locator.
+        let is_variable = self.certificate.as_deref().map(Path::as_os_str) == environment.get("HIGHWATER_CERTIFICATE");
+        if !(is_variable && target.access.certificate.is_some())
+            && let Some(identity) = self.load_identity()?
+        {
+            builder = builder.identity(identity);
+        }
+
+        if let Some(credentials) = self.login.credentials()? {
+            builder = builder.credentials(credentials);
+        }
+
+        let notice = || Some(format!("connecting to {}", target.cluster.addresses().join(" or ")));
+        waiting::with_wait_notice(notice, target.connect(builder, &environment)).await.map_err(error_with_advice)
     }
 }
 
@@ -108,26 +124,5 @@ mod tests {
         for invalid in ["a,,b", "a:", "a:0", "a:70000", "quic://a", "0.0.0.0", "[a]"] {
             assert!(parse(&format!("--server {invalid}")).is_err(), "{invalid}");
         }
-    }
-
-    #[test]
-    fn server_and_ca_options_outrank_their_variables() {
-        let variables = |name: &str| Some(OsString::from(if name == SERVER_VARIABLE { "x, y:1" } else { "env.pem" }));
-        let resolve = |arguments| parse(arguments).unwrap().or_variables(variables).unwrap();
-        assert_eq!(resolve(""), parse("--server x,y:1 --ca env.pem").unwrap());
-        assert_eq!(resolve("--server a --ca a.pem"), parse("--server a --ca a.pem").unwrap());
-
-        let invalid = ServerOptions::default().or_variables(|_| Some("a:b".into())).unwrap_err();
-        assert!(invalid.to_string().starts_with("$HIGHWATER_SERVER: invalid address"), "{invalid}");
-    }
-
-    #[test]
-    fn server_option_without_any_ca_is_an_error() {
-        let missing = Some(Path::new("/nowhere/dev.toml"));
-        let error = parse("--server a").unwrap().find_cluster(missing).unwrap_err();
-        assert!(error.to_string().contains("add --ca FILE"), "{error}");
-
-        let cluster = parse("--server a,b --ca ca.pem").unwrap().find_cluster(missing).unwrap();
-        assert_eq!(cluster.addresses(), ["a:7420", "b:7420"]);
     }
 }

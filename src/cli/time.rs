@@ -1,9 +1,11 @@
 //! Parsing and formatting of times: dates, ages, and Unix times whose unit is inferred from their magnitude. A
 //! *position* is a place in a partition: earliest, latest, an offset or a time.
 
-use crate::types::Position;
+pub(super) use crate::types::{format_duration, normalize_setting};
+
+use crate::types::{Position, parse_duration_ms};
 use highwater_raft::env::Env;
-use jiff::{Span, SpanRelativeTo, Timestamp, civil, tz::TimeZone};
+use jiff::{Timestamp, civil, tz::TimeZone};
 
 /// Range of the numbers after `@` that are read as seconds since 1970; it begins in 2001. Smaller numbers are read as
 /// milliseconds: in either unit they lie before any of today's records.
@@ -56,13 +58,6 @@ fn parse_date_ms(text: &str) -> Option<i64> {
     text.parse::<Timestamp>().ok().or_else(as_utc).map(Timestamp::as_millisecond)
 }
 
-/// Parses a duration such as `5m`, `7d` or `1h 30min` into milliseconds. Months are rejected: they have no fixed
-/// length.
-fn parse_duration_ms(text: &str) -> Option<i64> {
-    let span = text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
-    i64::try_from(span.as_millis()).ok().map(i64::abs)
-}
-
 /// Parses a delay into milliseconds.
 pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
     let ms = parse_duration_ms(text).filter(|_| !text.starts_with('-')).map(i64::unsigned_abs);
@@ -84,18 +79,6 @@ pub(super) fn parse_future_time(text: &str) -> Result<u64, String> {
     Ok(at.unsigned_abs())
 }
 
-/// Converts a topic setting's value to the broker's form: for a `.ms` setting, a duration such as `7d` becomes
-/// milliseconds.
-pub(super) fn normalize_setting(name: &str, value: &str) -> Result<String, String> {
-    let is_duration = name.ends_with(".ms") && value.starts_with(|c: char| c.is_ascii_digit());
-    if !is_duration || value.parse::<u64>().is_ok() {
-        return Ok(value.into());
-    }
-    let ms = parse_duration_ms(value)
-        .ok_or_else(|| format!("invalid duration {value:?}: expected e.g. 7d, 12h or 30m, or milliseconds"))?;
-    Ok(ms.to_string())
-}
-
 /// Formats a position with its time as a date, so that the user sees how it was understood.
 pub(super) fn format_position(position: Position) -> String {
     match position {
@@ -110,24 +93,6 @@ pub(super) fn format_position(position: Position) -> String {
 pub(super) fn future_time_warning(position: Position) -> Option<String> {
     let Position::Time(ms) = position else { return None };
     (ms > now_ms()).then(|| format!("{} is in the future; using the end of the log", format_position(position)))
-}
-
-/// Formats a duration with at most two units: `7 d`, `10 min 4 s`.
-pub(super) fn format_duration(ms: u64) -> String {
-    const UNITS: [(u64, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s")];
-    let mut remaining = ms;
-    let mut parts = Vec::new();
-    for (unit, name) in UNITS {
-        if remaining >= unit {
-            parts.push(format!("{} {name}", remaining / unit));
-            remaining %= unit;
-        }
-    }
-    if parts.is_empty() {
-        return format!("{ms} ms");
-    }
-    parts.truncate(2);
-    parts.join(" ")
 }
 
 pub(super) fn now_ms() -> i64 {

@@ -1,7 +1,7 @@
-//! Requests that only the command line makes. They leave the client's view of the cluster unchanged.
+//! Requests for the cache of known nodes and for `highwater doctor`. They leave the client's view of the cluster unchanged.
 
 use super::{Client, RequestError, pool::unexpected_response};
-use crate::api::{Clocks, Message, Metadata, ReadClocks};
+use crate::api::{Message, Metadata};
 
 impl Client {
     /// Returns the id of the cluster; `None` while only nodes that do not know it yet have responded.
@@ -21,8 +21,9 @@ impl Client {
     }
 
     /// Returns the nodes' wall clocks, as one node reads them.
-    pub(crate) async fn read_clocks(&self) -> Result<Clocks, RequestError> {
-        match self.inner.cluster.call_any_node(ReadClocks {}).await?.1.message {
+    #[cfg(feature = "cli")]
+    pub(crate) async fn read_clocks(&self) -> Result<crate::api::Clocks, RequestError> {
+        match self.inner.cluster.call_any_node(crate::api::ReadClocks {}).await?.1.message {
             Message::Clocks(clocks) => Ok(clocks),
             other => Err(unexpected_response("the node", "ReadClocks", &other)),
         }

@@ -27,12 +27,17 @@ pub enum ConnectError {
         /// Each bootstrap address, with the reason why connecting to it failed.
         attempts: Vec<(String, String)>,
     },
-    /// The client's own TLS settings or socket cannot be used.
-    #[error("failed to initialize the client: {why}")]
+    /// The client's own TLS settings or socket cannot be used, or its login was rejected.
+    #[error("{}{why}", if is_login_failure(why) { "" } else { "failed to initialize the client: " })]
     Setup {
-        /// Description of what is wrong with the TLS settings or the socket.
+        /// Description of what is wrong.
         why: String,
     },
+}
+
+/// Whether the reason in a [`ConnectError::Setup`] is a rejected or missing login.
+pub(super) fn is_login_failure(reason: &str) -> bool {
+    reason.starts_with("login ")
 }
 
 impl Advice for ConnectError {
@@ -56,6 +61,11 @@ impl Advice for ConnectError {
             Self::Unreachable { .. } => {
                 "check that a node is running and that the address and certificates are correct".into()
             }
+            Self::Setup { why } if why.starts_with("login required") => {
+                "log in: on the command line with --user or --token-file, in a program with `Builder::credentials`"
+                    .into()
+            }
+            Self::Setup { why } if is_login_failure(why) => "check the user and its password or token".into(),
             Self::Setup { .. } => "check the client's TLS certificates".into(),
         }
     }
@@ -520,6 +530,7 @@ pub(super) fn advice_for_code(code: ErrorCode) -> &'static str {
         }
         ErrorCode::NOT_READY => "retry shortly: a leader election has just finished",
         ErrorCode::SHUTTING_DOWN => "retry on another node",
+        ErrorCode::NODE_FAILED => "follow the advice of the error from `Node::failed`, then open the node again",
         ErrorCode::OVERLOADED => "reduce the load, or retry later",
         ErrorCode::NO_QUORUM => "restart enough nodes to restore a majority (highwater cluster status)",
         ErrorCode::TIMED_OUT => "check whether the request took effect before retrying",
@@ -543,6 +554,9 @@ pub(super) fn advice_for_code(code: ErrorCode) -> &'static str {
         ErrorCode::UNKNOWN_MEMBER | ErrorCode::STALE_GENERATION => "rejoin the consumer group",
         ErrorCode::GROUP_NOT_EMPTY => "stop the consumer group's members first",
         ErrorCode::CHANGE_REFUSED => "check the nodes and replicas (highwater cluster status)",
+        ErrorCode::LOGIN_FAILED => "check the user and its password or token",
+        ErrorCode::LOGIN_REQUIRED => "log in with a password or a token",
+        ErrorCode::LOGIN_THROTTLED => "find the client with wrong credentials in the audit log, and retry in a minute",
         ErrorCode::PLAN_OUTDATED => "plan the change again",
         ErrorCode::BAD_SETTING => "choose a value that the cluster supports",
         ErrorCode::OFFLINE => {
@@ -550,6 +564,8 @@ pub(super) fn advice_for_code(code: ErrorCode) -> &'static str {
              otherwise run `highwater repair` to continue from a surviving replica"
         }
         ErrorCode::DENIED => "request the permission, or use another principal",
+        ErrorCode::REPLY_DESTINATION_GONE => "discard the reply: the requester no longer waits for it",
+        ErrorCode::REPLY_NODE_UNREACHABLE => "check that the node is running (highwater cluster status)",
         // Every class has an arm above, so this recurses only once.
         specific => advice_for_code(specific.class().into()),
     }

@@ -1,12 +1,10 @@
 //! Client of a cluster: producer, consumer, worker and admin over the native protocol, over the network or in process.
 //!
 //! # Connect
-//! `highwater dev` prints the addresses of its nodes and the file of their CA.
+//! [`connect`](crate::connect) takes addresses, a URL, a file or a profile.
 //! ```no_run
-//! # use highwater::*;
-//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-//! let roots = tls::Roots::read("highwater-dev/certs/ca.pem".as_ref())?;
-//! let client = Client::connect(["localhost:7420"], tls::client_config(&roots, None)?).await?;
+//! # async fn run() -> highwater::Result<()> {
+//! let client = highwater::connect("localhost").await?; // the cluster of `highwater dev`
 //! # Ok(()) }
 //! ```
 //! # Produce
@@ -80,15 +78,25 @@
 #![deny(missing_debug_implementations)]
 
 mod admin;
+mod background;
 mod backup;
 mod browse;
 mod cluster;
 pub mod consumer;
-#[cfg(feature = "cli")]
+mod convert;
+mod credentials;
 mod diagnostics;
 mod dial;
+#[cfg(feature = "node-core")]
+mod embedded;
 mod error;
 mod host;
+#[doc(hidden)]
+pub mod locator;
+mod login;
+#[cfg(feature = "cli")]
+mod login_dialer;
+mod payload;
 mod pipeline;
 mod pool;
 pub mod producer;
@@ -97,33 +105,49 @@ mod quic;
 mod record;
 mod refresher;
 mod replay;
+mod request;
 mod schedule;
+mod shutdown;
 mod stats;
+mod times;
+#[cfg(feature = "topic-files")]
+pub mod topic_files;
+mod trace;
 pub mod worker;
 
 pub use admin::{
-    Admin, AdminError, ChangeOutcome, ChangeProgress, GroupDetails, GroupLag, GroupListing, NewTopic, OffsetBeyondEnd,
-    RepairOutcome, WithoutSurvivor,
+    Admin, AdminError, ChangeOutcome, ChangeProgress, ClientListing, GroupDetails, GroupLag, GroupListing, NewTopic,
+    OffsetBeyondEnd, RepairOutcome, WithoutSurvivor,
 };
+pub use admin::{DeadLetter, DeadLetters, Ensured, RecordExplanation, RecordHistory, RecordProgress};
 pub use backup::{
     BackupError, BackupProgress, BackupStage, BackupSummary, RestoreOptions, TopicSummary, verify_backup,
 };
 pub use browse::Browse;
 pub use cluster::Topic;
-pub use consumer::Consumer;
+pub use consumer::{Consumer, GroupConsumer};
 
+pub use crate::api::{SecurityDescription, TokenInfo, UserInfo, UserList};
+pub use admin::CreatedToken;
+#[cfg(feature = "cli")]
+pub(crate) use credentials::read_secret;
+pub use credentials::{Credentials, read_secret_file};
 pub use dial::Dialer;
 pub use error::{ConnectError, ConsumeError, LookupError, ProduceError, RequestError, SendError};
 pub use host::{Host, TokioHost};
+pub use payload::CONTENT_TYPE_HEADER;
 pub use producer::Producer;
 pub use queues::{NewQueue, QueueQuery, QueueState};
 pub use quic::QuicDialer;
 pub use record::{Acked, Delivery, Record};
 pub use replay::{Replay, ReplayError, SkippedLetter};
+pub use request::{Reply, Request};
 pub use stats::Stats;
+pub use trace::TraceContext;
 pub use worker::{DetachedJob, Failure, Job, Jobs, WorkError, Worker};
 
 // Types that appear in responses, re-exported so that applications need not know the protocol.
+pub use crate::api::{AccessExplanation, ClientUsage};
 pub use crate::api::{
     Blocked, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember, ClusterStatusAnswer as ClusterStatus, Code,
     ErrorCode, GroupKind, GroupRepair, GroupSummary, HealthReport, Membership, MoveList, NodeState, NodeStatus,
@@ -136,10 +160,15 @@ pub use crate::api::{
 pub(crate) use crate::api::raft_group_name;
 use crate::{
     limits,
+    tls::{self, Identity, Roots},
     types::{GroupName, NodeId, TopicName},
 };
 use cluster::Cluster;
+#[cfg(feature = "node-core")]
+pub(crate) use convert::Classify;
 use dial::dial_first_reachable;
+#[cfg(feature = "node-core")]
+pub(crate) use embedded::{ClientSet, start_client_thread};
 use pool::ConnectionPool;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -162,6 +191,8 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<ClientState>,
+    /// The producer of [`publish`](Self::publish). It refers to `inner`, so it cannot be part of that.
+    default_producer: Arc<std::sync::OnceLock<Producer>>,
 }
 
 /// State shared by a client and all its producers, consumers and workers.
@@ -170,15 +201,24 @@ pub(crate) struct ClientState {
     host: Arc<dyn Host>,
     counters: Arc<stats::Counters>,
     request_timeout: Duration,
+    components: shutdown::Components,
+    inbox: request::CurrentInbox,
+    reply_links: request::ReplyLinks,
+    /// Failures that nobody had been told of when their producer was dropped.
+    abandoned_failures: Arc<producer::UnreportedFailures>,
 }
 
 /// Settings of a [`Client`]; [`connect`](Self::connect) creates the client from them.
+#[derive(Clone)]
 #[must_use = "a builder does nothing until `connect` is called"]
 pub struct Builder {
     bootstrap: Vec<String>,
     dialer: Option<Arc<dyn Dialer>>,
     tls: Option<rustls::ClientConfig>,
+    roots: Option<Roots>,
+    identity: Option<Identity>,
     server_name: Option<String>,
+    credentials: Option<Credentials>,
     host: Option<Arc<dyn Host>>,
     name: String,
     request_timeout: Duration,
@@ -192,7 +232,20 @@ impl Builder {
         self
     }
 
-    /// Connects over QUIC with these TLS settings.
+    /// Verifies the nodes with these CAs.
+    pub fn roots(mut self, roots: Roots) -> Self {
+        self.roots = Some(roots);
+        self
+    }
+
+    /// Presents this client certificate to the nodes.
+    pub fn identity(mut self, identity: Identity) -> Self {
+        self.identity = Some(identity);
+        self
+    }
+
+    /// Connects over QUIC with these TLS settings. Superseded by [`roots`](Self::roots) and
+    /// [`identity`](Self::identity), which do not depend on the version of `rustls`, and cannot be combined with this.
     pub fn tls(mut self, tls: rustls::ClientConfig) -> Self {
         self.tls = Some(tls);
         self
@@ -239,42 +292,79 @@ impl Builder {
     ///
     /// The client's background tasks run on the current tokio runtime, unless the client has a [`host`](Self::host).
     /// While that runtime does not run, as between two `block_on` calls on a single-threaded runtime, nothing is sent,
-    /// and consumer groups may drop the client's members. The client is closed when the runtime is dropped.
+    /// and consumer groups may drop the client's members; [`connect_to`](Self::connect_to) prevents that. The client is
+    /// closed when the runtime is dropped.
     ///
     /// # Errors
     /// - [`ConnectError::NoBootstrap`] if no bootstrap address was added.
-    /// - [`ConnectError::Setup`] if neither TLS settings nor a dialer were set, or [`QuicDialer::new`] fails.
+    /// - [`ConnectError::Setup`] if neither TLS settings nor a dialer were set, or [`QuicDialer::new`] fails,
+    ///   or a node rejects the login.
     /// - [`ConnectError::Unreachable`] if connecting fails for every bootstrap address.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         if self.bootstrap.is_empty() {
             return Err(ConnectError::NoBootstrap);
         }
 
-        let dialer = match (self.dialer, self.tls) {
-            (Some(dialer), _) => dialer,
-            (None, Some(tls)) => {
-                let dialer = QuicDialer::new(tls)?;
-                Arc::new(match self.server_name {
-                    Some(name) => dialer.server_name(name),
-                    None => dialer,
-                })
+        let dialer: Arc<dyn Dialer> = match &self.dialer {
+            Some(dialer) => dialer.clone(),
+            None => Arc::new(self.quic_dialer()?),
+        };
+
+        let host = self.host.clone().unwrap_or_else(|| Arc::new(TokioHost::current()));
+        let counters = Arc::<stats::Counters>::default();
+        let pool = self.create_pool(dialer, &host, &counters);
+        connect_to_any(&pool, &self.bootstrap).await?;
+
+        Ok(self.create_client(pool, host, counters))
+    }
+
+    fn quic_dialer(&self) -> Result<QuicDialer, ConnectError> {
+        let setup_error = |why: &str| ConnectError::Setup { why: why.to_owned() };
+        let tls = match (&self.tls, &self.roots, &self.identity) {
+            (Some(tls), None, None) => tls.clone(),
+            (Some(_), ..) => return Err(setup_error("`Builder::tls` cannot be combined with `roots` or `identity`")),
+            (None, Some(roots), identity) => {
+                tls::client_config(roots, identity.as_ref()).map_err(|error| setup_error(&error.to_string()))?
             }
-            (None, None) => {
-                let reason =
-                    "TLS settings are required to connect over the network: set them with `Builder::tls`".into();
-                return Err(ConnectError::Setup { why: reason });
+            (None, None, _) => {
+                return Err(setup_error(
+                    "TLS settings are required to connect over the network: set them with `Builder::roots` or \
+                     `Builder::tls`",
+                ));
             }
         };
 
-        let host = self.host.unwrap_or_else(|| Arc::new(TokioHost::current()));
-        let counters = Arc::<stats::Counters>::default();
-        let pool = ConnectionPool::new(dialer, host.clone(), self.name, self.dial_timeout, counters.clone());
-        connect_to_any(&pool, &self.bootstrap).await?;
+        let dialer = QuicDialer::new(tls)?;
+        Ok(match &self.server_name {
+            Some(name) => dialer.server_name(name),
+            None => dialer,
+        })
+    }
 
+    fn create_pool(
+        &self,
+        dialer: Arc<dyn Dialer>,
+        host: &Arc<dyn Host>,
+        counters: &Arc<stats::Counters>,
+    ) -> ConnectionPool {
+        ConnectionPool::new(dialer, host.clone(), self.name.clone(), self.dial_timeout, counters.clone())
+            .with_credentials(self.credentials.clone())
+    }
+
+    fn create_client(self, pool: ConnectionPool, host: Arc<dyn Host>, counters: Arc<stats::Counters>) -> Client {
         let (cluster, refresher) = Cluster::new(pool, self.bootstrap, self.request_timeout, counters.clone());
         host.spawn(Box::pin(refresher));
-        let inner = ClientState { cluster, host, counters, request_timeout: self.request_timeout };
-        Ok(Client { inner: Arc::new(inner) })
+        let inner = ClientState {
+            cluster,
+            host,
+            counters,
+            request_timeout: self.request_timeout,
+            components: Default::default(),
+            inbox: Default::default(),
+            reply_links: Default::default(),
+            abandoned_failures: Arc::default(),
+        };
+        Client::from_state(Arc::new(inner))
     }
 }
 
@@ -293,20 +383,31 @@ impl fmt::Debug for Client {
 /// Connects to the first node that responds.
 async fn connect_to_any(pool: &ConnectionPool, bootstrap: &[String]) -> Result<(), ConnectError> {
     let dial = async |address: &String| match pool.bootstrap(address).await {
-        Ok(_) => Ok(()),
-        Err(error) => Err((address.clone(), error.to_string())),
+        Ok(_) => Ok(Ok(())),
+        Err(error) => match login::login_rejection(&error) {
+            // The other nodes would reject the login too.
+            Some(rejection) => Ok(Err(ConnectError::Setup { why: rejection.message.clone() })),
+            None => Err((address.clone(), error.to_string())),
+        },
     };
-    dial_first_reachable(bootstrap, dial).await.map_err(|attempts| ConnectError::Unreachable { attempts })
+    dial_first_reachable(bootstrap, dial).await.map_err(|attempts| ConnectError::Unreachable { attempts })?
 }
 
 impl Client {
+    fn from_state(inner: Arc<ClientState>) -> Self {
+        Self { inner, default_producer: Arc::default() }
+    }
+
     /// Returns a builder with the default settings; [`Builder::connect`] creates the client.
     pub fn builder() -> Builder {
         Builder {
             bootstrap: Vec::new(),
             dialer: None,
             tls: None,
+            roots: None,
+            identity: None,
             server_name: None,
+            credentials: None,
             host: None,
             name: concat!("highwater-rust/", env!("CARGO_PKG_VERSION")).into(),
             request_timeout: REQUEST_TIMEOUT,
@@ -315,6 +416,8 @@ impl Client {
     }
 
     /// Connects over QUIC to the cluster that the nodes at these addresses (`host:port`) belong to.
+    ///
+    /// Superseded by [`highwater::connect`](crate::connect).
     ///
     /// # Errors
     /// The same as for [`Builder::connect`].
@@ -328,6 +431,15 @@ impl Client {
     /// Returns a builder for a producer of this client; [`producer::Builder::build`] creates the producer.
     pub fn producer(&self) -> producer::Builder {
         producer::Builder::new(self.inner.clone())
+    }
+
+    /// Sends a record and waits for its acknowledgement, as [`Producer::publish`] does. All clones of this client share
+    /// one producer with the default settings for this, so concurrent calls are batched.
+    ///
+    /// # Errors
+    /// The same as for [`Producer::publish`].
+    pub async fn publish(&self, record: Record) -> crate::Result<Acked> {
+        self.default_producer.get_or_init(|| self.producer().build()).publish(record).await
     }
 
     /// Returns a builder for a consumer of this client; [`consumer::Builder::assign`] or
@@ -370,9 +482,9 @@ impl Client {
         self.inner.counters.snapshot()
     }
 
-    /// Closes all connections. Producers and consumers of this client fail from now on, as do their pending requests,
-    /// so close them first. If the process exits right after this call, the nodes may not be notified;
-    /// [`disconnect`](Self::disconnect) waits for that.
+    /// Closes all connections at once. Producers and consumers of this client fail from now on, as do their pending
+    /// requests; [`shutdown`](Self::shutdown) closes them first. If the process exits right after this call, the nodes
+    /// may not be notified; [`disconnect`](Self::disconnect) waits for that.
     pub fn close(&self) {
         self.inner.cluster.close();
     }

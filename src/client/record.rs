@@ -49,7 +49,7 @@ impl Record {
         self
     }
 
-    /// Sets the timestamp, in milliseconds since 1970.
+    /// Sets the timestamp, in milliseconds since 1970. Superseded by [`at`](Self::at), which cannot be given seconds.
     pub fn timestamp(mut self, timestamp: i64) -> Self {
         self.timestamp = Some(timestamp);
         self
@@ -57,6 +57,8 @@ impl Record {
 
     /// Sets the record's expiry time, in milliseconds since 1970. From then on work queues deliver the record to no
     /// worker, and count it as expired. Ordinary consumers of the topic still get it.
+    ///
+    /// Superseded by [`expires`](Self::expires).
     pub fn expires_at(mut self, at_ms: u64) -> Self {
         self.headers.retain(|header| header.name != EXPIRY_HEADER);
         self.header(EXPIRY_HEADER, at_ms.to_string())
@@ -116,7 +118,7 @@ pub struct Delivery {
     pub partition: u32,
     /// Offset of the record.
     pub offset: u64,
-    /// Timestamp in milliseconds since 1970.
+    /// Timestamp in milliseconds since 1970; [`time`](Self::time) returns it as a `SystemTime`.
     pub timestamp: i64,
     /// Key; absent when it was produced without one.
     pub key: Option<Bytes>,

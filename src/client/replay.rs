@@ -23,7 +23,7 @@ const SOURCE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Upper bound of the bytes by which a batch of one record exceeds the record's estimated size.
 const BATCH_OVERHEAD_BYTES: usize = batch::HEADER_LEN + 32;
 
-/// Sender of dead letters back to a topic.
+/// Sender of dead letters back to a topic. [`Admin::dead_letters`](super::Admin::dead_letters) finds and selects them.
 ///
 /// ```
 /// # use highwater::{Client, types::DEAD_LETTER_QUEUE};
@@ -165,11 +165,7 @@ impl Client {
     }
 
     async fn read_source_record(&self, letter: &Delivery) -> Result<Option<Delivery>, ConsumeError> {
-        let origin = || -> Option<(TopicName, u32, u64)> {
-            let header = |name| letter.dead_letter_header(name);
-            Some((header("topic")?.parse().ok()?, header("partition")?.parse().ok()?, header("offset")?.parse().ok()?))
-        };
-        let Some((topic, partition, offset)) = origin() else { return Ok(None) };
+        let Some((topic, partition, offset)) = letter.dead_letter_origin() else { return Ok(None) };
 
         let consumer = self.consumer().out_of_range(OutOfRange::Error).poll_records_max(1);
         let mut consumer = consumer.assign([(topic, partition, Position::Offset(offset))]).await?;
@@ -178,6 +174,12 @@ impl Client {
 }
 
 impl Delivery {
+    /// Returns the topic, partition and offset of the record that this dead letter is a copy of.
+    pub(super) fn dead_letter_origin(&self) -> Option<(TopicName, u32, u64)> {
+        let header = |name| self.dead_letter_header(name);
+        Some((header("topic")?.parse().ok()?, header("partition")?.parse().ok()?, header("offset")?.parse().ok()?))
+    }
+
     /// Returns the value of the header `dead-letter-NAME`, if it is text.
     pub(crate) fn dead_letter_header(&self, name: &str) -> Option<&str> {
         let has_name = |header: &&RecordHeader| header.name.strip_prefix(DEAD_LETTER_HEADER_PREFIX) == Some(name);

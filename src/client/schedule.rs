@@ -19,6 +19,8 @@ impl Record {
     /// Schedules the record for the time `at_ms`, in milliseconds since 1970; until then it has no offset in its
     /// destination topic. `schedule` is the topic that [`Admin::ensure_schedule`] returned for that topic. A time in
     /// the past means at once; the broker rejects a time that is more than ten years ahead.
+    ///
+    /// Superseded by [`scheduled`](Self::scheduled).
     pub fn deliver_at(mut self, schedule: &TopicName, at_ms: u64) -> Self {
         self.topic = schedule.clone();
         self.headers.retain(|header| header.name != SCHEDULE_HEADER);

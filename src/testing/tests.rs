@@ -5,8 +5,12 @@ mod backup;
 mod changes;
 mod groups;
 mod large_records;
+mod library;
 mod queues;
+mod quotas;
+mod requests;
 mod retention;
+mod round_trip;
 mod slow_clients;
 mod two_topics;
 

@@ -381,7 +381,7 @@ fn dev_cluster_leaves_a_killed_node_down_when_restarts_are_disabled() {
     let out = dir.path().join("out");
     let error = dir.path().join("error");
     let mut command = Command::new(BINARY);
-    command.args(["dev", "--nodes", "1", "--no-restart", "--port", &port]).current_dir(dir.path());
+    isolate(&mut command, dir.path()).args(["dev", "--nodes", "1", "--no-restart", "--port", &port]);
     command.stdout(fs::File::create(&out).unwrap()).stderr(fs::File::create(&error).unwrap()).stdin(Stdio::null());
     let mut dev = ChildGuard(command.spawn().unwrap());
 
@@ -695,7 +695,7 @@ fn cli_chaos_needs_no_other_binary_and_honors_global_options() {
     let output = run("--cluster missing.toml chaos --kill any");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("missing.toml (from --cluster) does not exist"), "{stderr}");
+    assert!(stderr.contains("missing.toml does not exist"), "{stderr}");
 
     let scenario = "nodes = 1\npartitions = 1\nproducers = 1\nrate = 100\nfault = []\n";
     fs::write(dir.path().join("load.toml"), scenario).unwrap();

@@ -65,14 +65,6 @@ pub(in crate::cli) struct WorkerSummary {
     held_ms: u64,
 }
 
-impl WorkerSummary {
-    /// Describes the worker as the holder of a record: `leased to web-1:4711 for 3 s`.
-    pub(in crate::cli) fn describe_lease(&self) -> String {
-        let name = if self.name.is_empty() { "an unnamed worker" } else { &self.name };
-        format!("leased to {name} for {}", time::format_duration(self.held_ms))
-    }
-}
-
 impl From<WorkerLeases> for WorkerSummary {
     fn from(worker: WorkerLeases) -> Self {
         Self { name: worker.name, records: worker.records, held_ms: worker.held_ms }
@@ -178,7 +170,7 @@ impl QueueRow {
 }
 
 /// Returns the age of a record with this timestamp, in milliseconds; 0 if its producer's clock is ahead.
-pub(in crate::cli) fn age_ms(timestamp: i64) -> u64 {
+fn age_ms(timestamp: i64) -> u64 {
     time::now_ms().saturating_sub(timestamp).max(0).unsigned_abs()
 }
 

@@ -1,17 +1,26 @@
 //! Administration: the [`Admin`] handle and its errors. Each subject has its methods in a file of its own.
 
+mod access;
+mod clients;
 mod cluster;
+mod dead_letters;
+mod explain;
 mod groups;
 mod health;
 mod moves;
 mod offsets;
 mod repair;
 mod topics;
+mod users;
 
+pub use clients::ClientListing;
+pub use dead_letters::{DeadLetter, DeadLetters};
+pub use explain::{RecordExplanation, RecordHistory, RecordProgress};
 pub use groups::{GroupDetails, GroupLag, GroupListing};
 pub use moves::{ChangeOutcome, ChangeProgress};
 pub use repair::{OffsetBeyondEnd, RepairOutcome, WithoutSurvivor};
-pub use topics::NewTopic;
+pub use topics::{Ensured, NewTopic};
+pub use users::CreatedToken;
 
 use super::{
     ClientState, LookupError, RequestError,

@@ -1,7 +1,6 @@
 //! Administration: looks up offsets at the leaders of partitions.
 
 use super::{Admin, AdminError, RETRY_DELAY, unexpected_response_error};
-#[cfg(feature = "cli")]
 use crate::api::TopicMetadata;
 use crate::{
     api::{Code, ListOffsets, Message, OffsetQuery},
@@ -39,7 +38,6 @@ impl Admin {
     }
 
     /// Returns the offsets of the records that one partition has now. The topic's other partitions need no leader.
-    #[cfg(feature = "cli")]
     pub(crate) async fn stored_offsets(
         &self,
         topic: &TopicMetadata,

@@ -7,7 +7,7 @@ use crate::{
     clock,
     types::{TopicId, TopicName},
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 /// Topic to be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +37,11 @@ impl NewTopic {
         self
     }
 
+    /// Sets how long records are kept: the setting `retention.ms`.
+    pub fn retention(self, time: Duration) -> Self {
+        self.setting("retention.ms", i64::try_from(time.as_millis()).unwrap_or(i64::MAX).to_string())
+    }
+
     /// Adds a setting, e.g. `retention.ms`.
     pub fn setting(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.settings.push((name.into(), value.into()));
@@ -44,7 +49,37 @@ impl NewTopic {
     }
 }
 
+/// The result of [`Admin::ensure_topic`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Ensured {
+    /// The topic as it is now. One that existed may differ from the description.
+    pub topic: Arc<Topic>,
+    /// Whether this call created the topic.
+    pub created: bool,
+}
+
 impl Admin {
+    /// Creates a topic unless it exists; returns when it can be used. An existing topic stays as it is, so that a
+    /// service that restarts does not undo an operator's changes. Any number of processes may call this at once, and
+    /// a client that may not create topics succeeds if the topic exists.
+    ///
+    /// # Errors
+    /// Those of [`create_topic`](Self::create_topic), except that the topic exists.
+    pub async fn ensure_topic(&self, topic: NewTopic) -> crate::Result<Ensured> {
+        // The lookup of a missing topic waits for lagging nodes, so creating is tried first.
+        let name = topic.name.clone();
+        let existing = match self.create_topic(topic).await {
+            Ok(topic) => return Ok(Ensured { topic, created: true }),
+            Err(error) if error.code() == Some(Code::TopicExists) => self.wait_for_topic(name).await?,
+            Err(error) if error.code() == Some(Code::Denied) => {
+                self.client.cluster.topic(&name).await.map_err(|_| error)?
+            }
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Ensured { topic: existing, created: false })
+    }
+
     /// Creates a topic; returns when it can be used.
     ///
     /// # Errors

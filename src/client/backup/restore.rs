@@ -222,7 +222,7 @@ impl Admin {
     }
 
     /// Returns the error that [`alter_topic`](Self::alter_topic) would get, without changing the topic.
-    #[cfg(feature = "cli")]
+    #[cfg(feature = "topic-files")]
     pub(crate) async fn validate_change(
         &self,
         name: &TopicName,

@@ -9,10 +9,12 @@ mod sender;
 mod window;
 
 pub use receipt::Receipt;
+pub(super) use receipt::UnreportedFailures;
 
 use super::{
-    ClientState, ProduceError, Record, RequestError, SendError, TIMEOUT_MAX, Topic,
+    ClientState, LookupError, ProduceError, Record, RequestError, SendError, TIMEOUT_MAX, Topic, TraceContext,
     pool::{lock, unexpected_response},
+    shutdown::{Component, Phase},
 };
 use crate::{
     api::{InitProducer, Message},
@@ -20,8 +22,9 @@ use crate::{
     clock, limits,
     types::{AckLevel, TopicId, TopicPartition},
 };
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use receipt::{Destination, UnreportedFailures};
+use receipt::Destination;
 use sender::{PartitionBuffer, PartitionSender};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -46,7 +49,10 @@ pub struct Builder {
     settings: BatchSettings,
     ack: AckLevel,
     buffer_bytes: usize,
+    trace_source: Option<TraceSource>,
 }
+
+type TraceSource = Box<dyn Fn() -> Option<TraceContext> + Send + Sync>;
 
 impl Builder {
     pub(super) fn new(client: Arc<ClientState>) -> Self {
@@ -59,7 +65,7 @@ impl Builder {
             delivery_timeout: Duration::from_secs(120),
             idempotent: true,
         };
-        Self { client, settings, ack: AckLevel::default(), buffer_bytes: 32 << 20 }
+        Self { client, settings, ack: AckLevel::default(), buffer_bytes: 32 << 20, trace_source: None }
     }
 
     /// Sets how long the first record of a batch waits for more records. Default: zero; while earlier batches are in
@@ -117,29 +123,38 @@ impl Builder {
         self
     }
 
+    /// Sets a hook that returns the current span of the application's tracing library. It runs in the task that sends a
+    /// record, and its result becomes the record's [`TraceContext`], unless the record has one.
+    pub fn trace_source(mut self, current: impl Fn() -> Option<TraceContext> + Send + Sync + 'static) -> Self {
+        self.trace_source = Some(Box::new(current));
+        self
+    }
+
     /// Creates the producer; no request is sent to any node yet.
     pub fn build(self) -> Producer {
-        Producer {
-            state: Arc::new(ProducerState {
-                client: self.client,
-                settings: self.settings,
-                ack: self.ack,
-                buffer_bytes: self.buffer_bytes,
-                buffer_permits: Arc::new(Semaphore::new(self.buffer_bytes)),
-                producer_ids: Arc::default(),
-                unreported: Arc::default(),
-                buffers: Mutex::default(),
-                sticky_partitions: Mutex::default(),
-                closed: AtomicBool::new(false),
-            }),
-        }
+        let unreported = Arc::new(UnreportedFailures::inherited_by(self.client.abandoned_failures.clone()));
+        let state = Arc::new(ProducerState {
+            client: self.client,
+            settings: self.settings,
+            ack: self.ack,
+            buffer_bytes: self.buffer_bytes,
+            trace_source: self.trace_source,
+            buffer_permits: Arc::new(Semaphore::new(self.buffer_bytes)),
+            producer_ids: Arc::default(),
+            unreported,
+            buffers: Mutex::default(),
+            sticky_partitions: Mutex::default(),
+            closed: AtomicBool::new(false),
+        });
+        state.client.components.register(Phase::Producers, &state);
+        Producer { state }
     }
 }
 
 /// Producer of records. Clones share buffer, order and producer id.
 ///
-/// When the last clone is dropped, buffered records are still sent, but the application does not learn their outcome:
-/// call [`close`](Self::close).
+/// When the last clone is dropped, buffered records are still sent. To wait for them and learn of failures, call
+/// [`close`](Self::close) or [`Client::shutdown`](super::Client::shutdown).
 #[derive(Clone)]
 #[must_use = "a producer does nothing unless records are sent with it"]
 pub struct Producer {
@@ -151,6 +166,7 @@ struct ProducerState {
     settings: BatchSettings,
     ack: AckLevel,
     buffer_bytes: usize,
+    trace_source: Option<TraceSource>,
     buffer_permits: Arc<Semaphore>,
     producer_ids: Arc<ProducerIdSource>,
     unreported: Arc<UnreportedFailures>,
@@ -179,6 +195,8 @@ impl Producer {
     ///
     /// Delivery errors are reported by the [`Receipt`].
     pub async fn send(&self, record: Record) -> Result<Receipt, SendError> {
+        let from_hook = self.state.trace_source.as_ref().and_then(|current| current());
+        let record = record.or_trace(from_hook.or_else(TraceContext::current));
         self.required_buffer_bytes(&record)?;
         let topic = self.lookup_topic(&record).await?;
         let bytes = record.estimated_size() + HEADER_LEN;
@@ -197,15 +215,35 @@ impl Producer {
         }
     }
 
+    /// Sends a record and waits for its acknowledgement. To have many records in flight, call it concurrently, or use
+    /// [`send`](Self::send).
+    ///
+    /// If the future is dropped, the record may still be stored; the next [`flush`](Self::flush) reports its failure.
+    ///
+    /// # Errors
+    /// Those of [`send`](Self::send) and of the [`Receipt`]. [`Error::maybe_done`](crate::Error::maybe_done) tells
+    /// whether the record may be stored nevertheless.
+    pub async fn publish(&self, record: Record) -> crate::Result<super::Acked> {
+        Ok(self.send(record).await?.await?)
+    }
+
     /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the entire buffer, or
     /// the client is closed.
     fn required_buffer_bytes(&self, record: &Record) -> Result<usize, SendError> {
         let bytes = record.buffer_size();
         let buffer_bytes = self.state.buffer_bytes;
         if self.state.client.cluster.pool.is_closed() {
-            return Err(SendError::Closed);
+            return Err(self.closed_client_error(record));
         }
         if bytes > buffer_bytes { Err(SendError::TooLarge { bytes, buffer_bytes }) } else { Ok(bytes) }
+    }
+
+    /// Explains why the client is closed, if its embedded node has failed.
+    fn closed_client_error(&self, record: &Record) -> SendError {
+        match self.state.client.cluster.node_failure() {
+            Some(failure) => LookupError::Unreachable { topic: record.topic.clone(), why: failure.to_string() }.into(),
+            None => SendError::Closed,
+        }
     }
 
     /// Adds a record like [`send`](Self::send), for a topic that was looked up already: waits only for buffer space.
@@ -256,7 +294,7 @@ impl Producer {
             return Ok(topic);
         }
         match cluster.topic_with_partition(&record.topic, record.partition.unwrap_or(0)).await {
-            Err(_) if cluster.pool.is_closed() => Err(SendError::Closed),
+            Err(_) if cluster.pool.is_closed() => Err(self.closed_client_error(record)),
             found => Ok(found?),
         }
     }
@@ -404,7 +442,28 @@ impl ProducerState {
 
 impl Drop for ProducerState {
     fn drop(&mut self) {
+        // Each sender keeps its buffer until that is empty.
+        for buffer in lock(&self.buffers).values() {
+            self.client.components.register(Phase::Producers, buffer);
+        }
         self.stop_senders();
+    }
+}
+
+impl Component for ProducerState {
+    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, crate::Result<()>> {
+        Box::pin(async move { Ok(Producer { state: self }.close().await?) })
+    }
+}
+
+impl Component for PartitionBuffer {
+    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, crate::Result<()>> {
+        let (pending, unreported) = {
+            let mut window = lock(&self.window);
+            (window.flush().into_iter().collect(), window.unreported_failures())
+        };
+        self.wake.notify_one();
+        Box::pin(async move { Ok(unreported.wait_for_all(pending).await?) })
     }
 }
 

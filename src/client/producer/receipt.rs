@@ -57,16 +57,39 @@ impl Drop for BatchFailure {
 
 /// Batch failures of a producer that no receipt reported, kept for the next flush.
 #[derive(Default)]
-pub(super) struct UnreportedFailures(Mutex<Option<FlushError>>);
+pub(in crate::client) struct UnreportedFailures {
+    failures: Mutex<Option<FlushError>>,
+    /// Takes over the failures that are left when the producer is gone.
+    heir: Option<Arc<Self>>,
+}
+
+impl Drop for UnreportedFailures {
+    fn drop(&mut self) {
+        if let (Err(error), Some(heir)) = (self.take(), &self.heir) {
+            tracing::warn!(%error, "a producer was dropped without a flush");
+            heir.add(error.failures, &error.first);
+        }
+    }
+}
 
 impl UnreportedFailures {
+    pub(super) fn inherited_by(heir: Arc<Self>) -> Self {
+        Self { failures: Mutex::default(), heir: Some(heir) }
+    }
+
+    /// Reports the failures, once.
+    pub(in crate::client) fn take(&self) -> Result<(), FlushError> {
+        lock(&self.failures).take().map_or(Ok(()), Err)
+    }
+
     /// Creates the outcome of a batch that failed.
     pub(super) fn failed_outcome(self: &Arc<Self>, error: ProduceError) -> Outcome {
         Outcome::Failed(Arc::new(BatchFailure { error, reported: AtomicBool::new(false), unreported: self.clone() }))
     }
 
     fn add(&self, failures: u64, error: &ProduceError) {
-        lock(&self.0).get_or_insert_with(|| FlushError { failures: 0, first: error.clone() }).failures += failures;
+        lock(&self.failures).get_or_insert_with(|| FlushError { failures: 0, first: error.clone() }).failures +=
+            failures;
     }
 
     /// Waits for the outcomes of these batches; returns their failures, together with earlier failures that were not
@@ -85,7 +108,7 @@ impl UnreportedFailures {
             }
         }
 
-        let mut flush_error = lock(&self.0).take();
+        let mut flush_error = self.take().err();
         for failure in failures {
             let error = failure.map_or(ProduceError::Closed, |failure| failure.report());
             flush_error.get_or_insert(FlushError { failures: 0, first: error }).failures += 1;

@@ -131,6 +131,9 @@ impl PartitionSender {
             {
                 let mut window = lock(&buffer.window);
                 if client.cluster.pool.is_closed() || buffer.closing.load(Relaxed) && window.is_empty() {
+                    if let Some(failure) = client.cluster.node_failure.get() {
+                        window.fail_all(failure);
+                    }
                     return window.close("the client was closed");
                 }
             }
@@ -312,6 +315,9 @@ impl PartitionSender {
     }
 
     fn handle_response(&mut self, id: u64, from: Route, response: Result<Frame, ResponseLost>) {
+        if let Ok(frame) = &response {
+            self.client.counters.record_throttling(&frame.message);
+        }
         let response = match response {
             Ok(Frame { message: Message::Produced(produced), .. }) => ProduceResult::Acked(Produced { ..produced }),
             Ok(Frame { message: Message::Refused(rejection), .. }) => ProduceResult::Rejected(rejection),

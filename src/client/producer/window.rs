@@ -281,6 +281,10 @@ impl SendWindow {
         self.entries.iter().map(|entry| entry.outcome_future.clone()).collect()
     }
 
+    pub(super) fn unreported_failures(&self) -> Arc<UnreportedFailures> {
+        self.unreported.clone()
+    }
+
     /// Closes the window: it accepts no more records, and all unacknowledged batches fail.
     pub(super) fn close(&mut self, reason: &str) {
         self.closed = true;
@@ -290,6 +294,19 @@ impl SendWindow {
             let error = match entry.maybe_appended || entry.in_flight {
                 true => ProduceError::OutcomeUnknown { topic, partition, last: reason.to_owned() },
                 false => ProduceError::Closed,
+            };
+            self.fail(0, error);
+        }
+    }
+
+    /// Fails all unacknowledged batches with this error.
+    pub(super) fn fail_all(&mut self, refused: &Refused) {
+        while let Some(entry) = self.entries.front() {
+            let error = ProduceError::Refused {
+                topic: self.destination.topic.name.clone(),
+                partition: self.destination.partition,
+                refused: refused.clone(),
+                maybe_appended: entry.maybe_appended || entry.in_flight,
             };
             self.fail(0, error);
         }

@@ -13,5 +13,6 @@ mod membership;
 mod nodes;
 mod older_nodes;
 mod outcomes;
+mod payloads;
 mod producer;
 mod routing;

@@ -94,7 +94,7 @@ impl Acquirer {
             result = self.acquire_loop() => result,
         };
         if let Err(error) = result {
-            let _ = jobs.send(Err(error));
+            let _ = jobs.send(Err(self.shared.inner.cluster.node_failure().map_or(error, WorkError::Request)));
         }
     }
 

@@ -94,6 +94,7 @@ impl WorkError {
             Self::Request(error) => error.error_code(),
             Self::Refused { refused: rejection, .. } => Some(rejection.error_code()),
             Self::Consume(ConsumeError::Refused { refused: rejection, .. }) => Some(rejection.error_code()),
+            Self::Lookup(LookupError::UnknownTopic { .. }) => Some(ErrorCode::UNKNOWN_TOPIC),
             Self::Consume(_) => None,
             Self::Lookup(_) | Self::NoQueue { .. } | Self::Lost { .. } | Self::Closed => None,
         }
@@ -166,6 +167,16 @@ impl Failure {
         Self { delay: Some(delay), ..self }
     }
 
+    /// Whether the record must be dead-lettered at once.
+    pub(crate) fn is_permanent(&self) -> bool {
+        self.kind == FailureKind::Permanent
+    }
+
+    /// Whether the record is not at fault.
+    pub(crate) fn is_interruption(&self) -> bool {
+        self.kind == FailureKind::Interrupted
+    }
+
     pub(super) fn timed_out(time_limit: Duration) -> Self {
         Self::again(format!("the job exceeded its time limit of {time_limit:?}"))
     }
@@ -182,10 +193,16 @@ impl Failure {
         }
     }
 
-    pub(super) fn from_panic(panic: &(dyn Any + Send)) -> Self {
+    pub(crate) fn from_panic(panic: &(dyn Any + Send)) -> Self {
         let message = panic.downcast_ref::<&str>().map(ToString::to_string);
         let message = message.or_else(|| panic.downcast_ref::<String>().cloned());
         Self::again(format!("the handler panicked: {}", message.unwrap_or_default()))
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reason)
     }
 }
 

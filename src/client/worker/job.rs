@@ -208,7 +208,7 @@ impl Drop for JobLease {
 /// continue.
 #[must_use = "a worker does nothing unless its jobs are polled"]
 pub struct Jobs {
-    pub(super) receiver: mpsc::UnboundedReceiver<Result<Job, WorkError>>,
+    pub(super) receiver: std::sync::Arc<super::closer::WaitingJobs>,
     /// Error that arrived while `batch` was collecting jobs, kept for the next call.
     pub(super) pending_error: Option<WorkError>,
     /// Channel that closes when the worker's last task ends.
@@ -216,8 +216,8 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    /// Returns the next job, waiting while the worker's credit is used up; `None` after an error. The future may be
-    /// dropped while it waits.
+    /// Returns the next job, waiting while the worker's credit is used up; `None` after an error or the client's
+    /// shutdown. The future may be dropped while it waits.
     pub async fn next(&mut self) -> Option<Result<Job, WorkError>> {
         futures_util::StreamExt::next(self).await
     }
@@ -231,8 +231,9 @@ impl Jobs {
     pub async fn batch(&mut self, max_jobs: usize) -> Option<Result<Vec<Job>, WorkError>> {
         Some(self.next().await?.map(|first| {
             let mut jobs = vec![first];
+            let mut receiver = self.receiver.lock();
             while jobs.len() < max_jobs
-                && let Ok(received) = self.receiver.try_recv()
+                && let Ok(received) = receiver.try_recv()
             {
                 match received {
                     Ok(job) => jobs.extend(hand_out(job)),
@@ -269,7 +270,8 @@ impl Stream for Jobs {
             return Poll::Ready(Some(Err(error)));
         }
 
-        while let Some(received) = ready!(self.receiver.poll_recv(cx)) {
+        let mut receiver = self.receiver.lock();
+        while let Some(received) = ready!(receiver.poll_recv(cx)) {
             if let Some(item) = received.map(hand_out).transpose() {
                 return Poll::Ready(Some(item));
             }

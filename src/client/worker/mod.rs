@@ -20,6 +20,7 @@
 
 mod abandon;
 mod acquirer;
+mod closer;
 mod credit;
 mod detached;
 mod error;
@@ -36,7 +37,7 @@ pub use detached::DetachedJob;
 pub use error::{Failure, WorkError};
 pub use job::{Job, Jobs};
 
-use super::{ClientState, Delivery, RequestError, Topic};
+use super::{ClientState, Delivery, RequestError, Topic, shutdown::Phase};
 use crate::{
     api::{AcquireOptions, Code, Refused},
     filter::Filter,
@@ -64,7 +65,7 @@ const NAME_CHARS_MAX: usize = 100;
 /// backoff between them are settings of the queue.
 #[must_use = "a worker does nothing until `run` or `jobs` is called"]
 pub struct Worker {
-    inner: Arc<ClientState>,
+    pub(super) inner: Arc<ClientState>,
     group: GroupName,
     topics: Vec<TopicName>,
     concurrency: usize,
@@ -164,7 +165,8 @@ impl Worker {
     ///
     /// Leases are renewed meanwhile. If a lease is lost all the same, because the cluster was unreachable for too long,
     /// its handler's future is dropped. So is that of a handler that exceeds the [time limit](Self::timeout), which
-    /// counts as a failure. Dropping this future stops the worker; running handlers run to completion.
+    /// counts as a failure. Dropping this future stops the worker; running handlers run to completion. So does
+    /// [`Client::shutdown`](super::Client::shutdown), which makes it return `Ok`.
     ///
     /// # Errors
     /// Those of [`jobs`](Self::jobs), and [`WorkError::Refused`] if a partition's leader is too old for the worker's
@@ -203,10 +205,14 @@ impl Worker {
         let (settlement_tx, settlement_rx) = mpsc::unbounded_channel();
         let (stopped_tx, stopped_rx) = watch::channel(());
 
+        let job_rx = Arc::new(closer::WaitingJobs::new(job_rx));
+        let closer = Arc::new(closer::Closer { waiting: Arc::downgrade(&job_rx), stopped: stopped_rx.clone() });
+        shared.inner.components.register(Phase::Handlers, &closer);
+
         let settler = Settler::new(shared.clone());
         host.spawn(Box::pin(async move {
             settler.run(settlement_rx).await;
-            drop(stopped_tx);
+            drop((stopped_tx, closer));
         }));
 
         let renewer = Renewer::new(shared.clone());

@@ -1,4 +1,4 @@
-//! The order in which `cluster apply` changes topics. A queue creates a missing dead-letter topic with default
+//! The order in which applying a file changes topics. A queue creates a missing dead-letter topic with default
 //! settings, so a topic that the file defines must exist before the queues that send to it.
 
 use super::Definition;

@@ -8,14 +8,10 @@ use super::{
     split_queue, toml_key,
 };
 use crate::{
-    cli::{
-        error_with_advice,
-        output::{Row, or_dash},
-    },
+    Error,
     client::{Admin, AdminError, ClusterChange, NewTopic},
     types::{QUEUE_SETTING, QueueConfig, RESTORE_SETTING, TopicName},
 };
-use anyhow::Context as _;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -25,11 +21,13 @@ const REPLICATION_FACTOR: &str = "replication_factor";
 /// What applying the file does about a difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Action {
+#[non_exhaustive]
+pub enum Action {
     /// Creates a topic.
     Create,
     /// Adds a setting, a queue or an option.
     Add,
+    /// Changes a value.
     Change,
     /// Leaves in place what the file does not mention.
     Keep,
@@ -38,32 +36,25 @@ pub(super) enum Action {
 }
 
 /// One difference between the file and the cluster.
-#[derive(Debug, Serialize)]
-pub(super) struct Difference {
-    pub(super) action: Action,
-    topic: String,
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Difference {
+    /// What applying the file does about it.
+    pub action: Action,
+    /// Name of the topic.
+    pub topic: String,
     /// The key within the topic's table; absent for the topic as a whole.
-    key: Option<String>,
-    current: Option<String>,
-    new: Option<String>,
-    reason: Option<String>,
-}
-
-impl Row for Difference {
-    const COLUMNS: &'static [&'static str] = &["ACTION", "TOPIC", "KEY", "CURRENT", "NEW", ""];
-    fn cells(&self) -> Vec<String> {
-        vec![
-            format!("{:?}", self.action).to_lowercase(),
-            self.topic.clone(),
-            or_dash(self.key.as_ref()),
-            or_dash(self.current.as_ref()),
-            or_dash(self.new.as_ref()),
-            self.reason.clone().unwrap_or_default(),
-        ]
-    }
+    pub key: Option<String>,
+    /// The value in the cluster.
+    pub current: Option<String>,
+    /// The value in the file.
+    pub new: Option<String>,
+    /// Why the value is kept, or its change is refused.
+    pub reason: Option<String>,
 }
 
 /// The changes to one topic.
+#[derive(Debug)]
 struct Step {
     name: TopicName,
     is_new: bool,
@@ -77,19 +68,20 @@ struct Step {
 }
 
 /// Changes that the cluster has found valid, in the order in which they are made.
-pub(super) struct Plan {
+#[derive(Debug)]
+#[must_use = "a plan changes nothing until `Admin::apply_topics` is called"]
+pub struct Plan {
     steps: Vec<Step>,
-    pub(super) differences: Vec<Difference>,
+    /// The differences between the file and the cluster.
+    pub differences: Vec<Difference>,
     /// The number of topics that exist, and that the file does not mention.
-    pub(super) other_topics: usize,
+    pub other_topics: usize,
 }
 
 impl Plan {
-    /// Fails, with the lines and keys, if the cluster would reject anything but a new number of partitions or replicas
-    /// for an existing topic. Those are refused, and do not stop the other changes.
-    pub(super) async fn new(admin: &Admin, file: &TopicsFile) -> anyhow::Result<Self> {
+    pub(super) async fn new(admin: &Admin, file: &TopicsFile) -> crate::Result<Self> {
         let mut current = BTreeMap::new();
-        let topics = admin.topics().await.map_err(error_with_advice)?;
+        let topics = admin.topics().await?;
         current.extend(topics.iter().map(|topic| (topic.name.to_string(), Definition::from(topic))));
 
         let mut problems = Problems::default();
@@ -114,14 +106,18 @@ impl Plan {
         Ok(Self { other_topics: merged.len() - steps.len(), steps, differences })
     }
 
-    pub(super) fn moves_replicas(&self) -> bool {
+    /// Whether applying the plan starts to move replicas, which continues in the background.
+    pub fn moves_replicas(&self) -> bool {
         self.steps.iter().any(|step| !step.is_new && step.replication_factor > 0)
     }
 
-    pub(super) async fn apply(&self, admin: &Admin) -> anyhow::Result<()> {
+    pub(super) async fn apply(&self, admin: &Admin) -> crate::Result<()> {
         for step in &self.steps {
-            let failed = || format!("stopped at topic {}, and earlier changes remain; apply the file again", step.name);
-            step.apply(admin).await.map_err(error_with_advice).with_context(failed)?;
+            step.apply(admin).await.map_err(Error::from).map_err(|error| {
+                let message = format!("stopped at topic {}, and earlier changes remain", step.name);
+                let advice = format!("{}, then apply the file again", error.advice());
+                Error::new(error.kind(), message).with_advice(advice).with_maybe_done(true).with_source(error)
+            })?;
         }
         Ok(())
     }
@@ -252,7 +248,7 @@ impl Step {
     }
 
     /// Has the cluster check the step. Fails only if the cluster gives no verdict.
-    async fn validate(&mut self, admin: &Admin, topic: &FileTopic, problems: &mut Problems) -> anyhow::Result<()> {
+    async fn validate(&mut self, admin: &Admin, topic: &FileTopic, problems: &mut Problems) -> crate::Result<()> {
         if self.is_new || !self.settings.is_empty() {
             let rejection = self.check_settings(admin, &self.settings).await?;
             for (place, message) in self.locate(admin, topic, rejection).await? {
@@ -279,7 +275,7 @@ impl Step {
     }
 
     /// Returns why the cluster would reject the topic with these settings.
-    async fn check_settings(&self, admin: &Admin, settings: &[Entry<String>]) -> anyhow::Result<Option<String>> {
+    async fn check_settings(&self, admin: &Admin, settings: &[Entry<String>]) -> crate::Result<Option<String>> {
         let settings = name_value_pairs(settings);
         verdict(match self.is_new {
             true => admin.validate_creation(&self.name, self.partitions, self.replication_factor, settings).await,
@@ -293,12 +289,12 @@ impl Step {
         admin: &Admin,
         topic: &FileTopic,
         rejection: Option<String>,
-    ) -> anyhow::Result<Vec<(Place, String)>> {
+    ) -> crate::Result<Vec<(Place, String)>> {
         let Some(rejection) = rejection else { return Ok(Vec::new()) };
         if let Some(rejection) = self.check_settings(admin, &[]).await? {
             // Either the topic as such, its replication factor, or else its number of partitions.
-            let rejects = async |replicas| verdict(admin.validate_creation(&self.name, 1, replicas, Vec::new()).await);
-            let culprit = match (rejects(1).await?, rejects(self.replication_factor).await?) {
+            let create = |replicas| admin.validate_creation(&self.name, 1, replicas, Vec::new());
+            let culprit = match (verdict(create(1).await)?, verdict(create(self.replication_factor).await)?) {
                 (Some(_), _) => None,
                 (None, Some(_)) => topic.replication_factor.as_ref(),
                 (None, None) => topic.partitions.as_ref(),
@@ -352,13 +348,13 @@ fn is_default(option: &str, value: Option<&str>) -> bool {
 }
 
 /// Separates the cluster's rejection of a change from a failure to get its verdict.
-fn verdict(result: Result<(), AdminError>) -> anyhow::Result<Option<String>> {
+fn verdict(result: Result<(), AdminError>) -> crate::Result<Option<String>> {
     use crate::client::Code;
     let is_verdict = |code: Code| !code.is_retriable() && !matches!(code, Code::Denied | Code::Unsupported);
     match result {
         Ok(()) => Ok(None),
         Err(error) if error.code().is_some_and(is_verdict) => Ok(Some(error.to_string())),
-        Err(error) => Err(error_with_advice(error)),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -1,7 +1,7 @@
-//! Tests of `cluster export` and `cluster apply` against simulated clusters.
+//! Tests of exporting and applying topics against simulated clusters.
 
 use super::*;
-use crate::{cli::output::Row as _, client::Admin, testing::TestCluster};
+use crate::testing::TestCluster;
 
 const FILE: &str = r#"
 [topics.orders]
@@ -19,20 +19,23 @@ filter = "\"x-région\" = 'e\\u\t'"
 replication_factor = 1
 "#;
 
-async fn plan(admin: &Admin, text: &str) -> anyhow::Result<Plan> {
-    Plan::new(admin, &TopicsFile::parse(text.as_bytes(), "topics.toml")?).await
+async fn plan(admin: &Admin, text: &str) -> crate::Result<Plan> {
+    admin.plan_topics(&TopicsFile::parse(text.as_bytes(), "topics.toml")?).await
 }
 
 /// Applies a file, and returns the differences that were shown.
 async fn apply(admin: &Admin, text: &str) -> Vec<String> {
     let plan = plan(admin, text).await.unwrap();
-    plan.apply(admin).await.unwrap();
-    plan.differences.iter().map(|difference| difference.cells()[..5].join(" ")).collect()
+    admin.apply_topics(&plan).await.unwrap();
+    let describe = |Difference { action, topic, key, current, new, .. }: Difference| {
+        let values = [key, current, new].map(|value| value.unwrap_or_else(|| "-".into()));
+        format!("{} {topic} {}", format!("{action:?}").to_lowercase(), values.join(" "))
+    };
+    plan.differences.into_iter().map(describe).collect()
 }
 
 async fn export(admin: &Admin) -> String {
-    let topics = admin.topics().await.unwrap();
-    to_toml(&topics.iter().map(|topic| (topic.name.to_string(), Definition::from(topic))).collect())
+    admin.export_topics().await.unwrap().to_toml()
 }
 
 fn problems(bytes: &[u8]) -> String {

@@ -1,18 +1,18 @@
 //! Explains the state of one record in a work queue.
 
-use super::{RecordHistory, RecordLocation};
+use super::{RecordHistory, RecordLocation, RecordProgress};
 use crate::{
-    cli::{
-        dlq::{self, DeadLetter},
-        error_with_advice,
-        group::{WorkerSummary, age_ms},
-        time,
+    client::{
+        Client, DeadLetter, Delivery, GroupKind, QueueDetails, QueuePartition, QueueQuery, RecordState, Stage,
+        WorkerLeases,
     },
-    client::{Client, Delivery, QueueDetails, QueuePartition, QueueQuery, RecordState, Stage},
     filter::Filter,
-    types::{EXPIRY_HEADER, GroupName, QueueConfig, QueueMode, SCHEDULE_HEADER, TARGET_QUEUE_HEADER},
+    types::{
+        DEAD_LETTER_QUEUE, EXPIRY_HEADER, GroupName, QueueConfig, QueueMode, SCHEDULE_HEADER, TARGET_QUEUE_HEADER,
+        format_duration,
+    },
 };
-use std::borrow::Cow;
+use std::{borrow::Cow, time::Duration};
 
 /// A record, as one queue sees it.
 pub(super) struct QueuedRecord<'a> {
@@ -23,6 +23,7 @@ pub(super) struct QueuedRecord<'a> {
     pub(super) config: &'a QueueConfig,
     pub(super) queue: QueuePartition,
     pub(super) details: QueueDetails,
+    pub(super) now_ms: u64,
 }
 
 impl QueuedRecord<'_> {
@@ -37,14 +38,14 @@ impl QueuedRecord<'_> {
 
         match self.find_dead_letter(client).await {
             Ok(Some(dead_letter)) => {
-                let letter = DeadLetter::from(&dead_letter);
                 let follow_up = match is_replayed_or_purged(client, &dead_letter).await {
                     Some(true) => "already replayed or purged".to_owned(),
                     _ => format!("see `highwater dlq list {} -g {}`", self.location.topic, self.group),
                 };
-                history.state = "dead";
-                history.attempts = Some(letter.attempts);
-                history.details = format!("{}; {follow_up}", letter.reason);
+                let letter = DeadLetter::from(dead_letter);
+                history.progress = RecordProgress::DeadLettered;
+                history.attempts = Some(letter.attempts().unwrap_or(0));
+                history.details = format!("{}; {follow_up}", letter.reason().unwrap_or_default());
             }
             Ok(None) => {}
             Err(error) => history.details = format!("its dead letter, if it has one, could not be read: {error}"),
@@ -64,54 +65,54 @@ impl QueuedRecord<'_> {
     fn history(&self) -> RecordHistory {
         let record = self.state();
         let deliveries = self.details.record.as_ref().map(|details| details.deliveries);
-        let worker = self.details.record.as_ref().and_then(|it| it.worker.clone()).map(WorkerSummary::from);
+        let worker = self.details.record.as_ref().and_then(|it| it.worker.clone());
 
         let mut details = Vec::new();
         if record.attempts > 0 {
-            details.push(format!("last failure {}: {}", format_relative_time(record.last_ms), record.reason));
+            details.push(format!("last failure {}: {}", self.format_relative_time(record.last_ms), record.reason));
         }
-        let state = match record.stage {
-            Stage::Unborn => "not there yet",
+        let progress = match record.stage {
+            Stage::Unborn => RecordProgress::NotArrived,
             Stage::Fresh | Stage::Failed => {
                 details.extend(self.reasons_for_waiting(&record));
-                if record.attempts > 0 { "failed" } else { "waiting" }
+                if record.attempts > 0 { RecordProgress::Failed } else { RecordProgress::Waiting }
             }
             Stage::Leased => {
-                let lease = worker.as_ref().map_or_else(|| "leased to a worker".into(), WorkerSummary::describe_lease);
+                let lease = worker.as_ref().map_or_else(|| "leased to a worker".into(), describe_lease);
                 details.push(match deliveries {
                     Some(delivery @ 2..) => format!("{lease}, delivery {delivery}"),
                     _ if record.attempts == 0 => format!("{lease}, first attempt"),
                     _ => lease,
                 });
-                "at work"
+                RecordProgress::Leased
             }
             Stage::Dying if self.is_schedule() => {
                 details.push("due; being moved to its topic".into());
-                "waiting"
+                RecordProgress::Waiting
             }
             Stage::Dying => {
                 details.push("being moved to the dead-letter topic".into());
-                "dead"
+                RecordProgress::DeadLettered
             }
             Stage::Settled => {
                 details.push(self.describe_outcome());
-                "settled"
+                RecordProgress::Settled
             }
         };
 
         let is_unsettled = !matches!(record.stage, Stage::Unborn | Stage::Settled);
         let pauses =
             if is_unsettled && record.stage != Stage::Leased { self.details.pauses.clone() } else { Vec::new() };
-        let age = self.arrival_ms().map(age_ms);
+        let age = self.arrival_ms().map(|arrival| self.now_ms.saturating_sub(arrival.max(0).unsigned_abs()));
         details.extend(pauses.iter().cloned());
-        details.extend(age.filter(|_| is_unsettled).map(|age| format!("{} old", time::format_duration(age))));
+        details.extend(age.filter(|_| is_unsettled).map(|age| format!("{} old", format_duration(age))));
         RecordHistory {
             attempts: (record.stage != Stage::Settled).then_some(record.attempts),
             deliveries: deliveries.filter(|_| is_unsettled),
             worker,
-            age_ms: age,
+            age: age.map(Duration::from_millis),
             pauses,
-            ..RecordHistory::new(self.group, "queue", state, details.join("; "))
+            ..RecordHistory::new(self.group, GroupKind::Lease, progress, details.join("; "))
         }
     }
 
@@ -122,9 +123,9 @@ impl QueuedRecord<'_> {
 
         let RecordLocation { topic, partition, offset } = self.location;
         let mut reasons = Vec::new();
-        if record.not_before_ms > time::now_ms().unsigned_abs() {
+        if record.not_before_ms > self.now_ms {
             let event = if self.is_schedule() { "due" } else { "next attempt" };
-            reasons.push(format!("{event} {}", format_relative_time(record.not_before_ms)));
+            reasons.push(format!("{event} {}", self.format_relative_time(record.not_before_ms)));
         }
         if let Some(blocking_offset) = record.behind {
             reasons.push(format!("blocked by {topic}/{partition}:{blocking_offset}, which has the same key"));
@@ -172,7 +173,7 @@ impl QueuedRecord<'_> {
 
     fn expiry(&self) -> Option<String> {
         let expiry_ms: u64 = self.header(EXPIRY_HEADER)?.parse().ok()?;
-        (expiry_ms <= time::now_ms().unsigned_abs()).then(|| format!("it expired {}", format_relative_time(expiry_ms)))
+        (expiry_ms <= self.now_ms).then(|| format!("it expired {}", self.format_relative_time(expiry_ms)))
     }
 
     /// Describes how a record without a dead letter was settled. A queue keeps only totals, so all outcomes seen in the
@@ -213,59 +214,69 @@ impl QueuedRecord<'_> {
     }
 
     /// Finds the newest dead letter of the record, even if it was replayed or purged.
-    async fn find_dead_letter(&self, client: &Client) -> anyhow::Result<Option<Delivery>> {
-        let Self { location, group, .. } = self;
-        let Some(dead) = dlq::find_dead_letter_topic(client, &location.topic, group).await? else { return Ok(None) };
-        let origin = location.to_string();
-        let mut reader = client.read_all(&dead).await.map_err(error_with_advice)?;
-        let is_match = |dead: &Delivery| {
-            let letter = DeadLetter::from(dead);
-            letter.has_origin(&origin) && letter.is_from_queue(&location.topic, group)
-        };
+    async fn find_dead_letter(&self, client: &Client) -> crate::Result<Option<Delivery>> {
+        let RecordLocation { topic, partition, offset } = self.location;
+        let Some(dead) = client.admin().dead_letter_topic(topic, self.group).await? else { return Ok(None) };
+        let origin = Some((topic.clone(), *partition, *offset));
 
+        let mut reader = client.read_all(&dead).await?;
         let mut newest = None;
-        while let Some(records) = reader.next().await.map_err(error_with_advice)? {
+        while let Some(records) = reader.next().await? {
+            let is_match =
+                |dead: &Delivery| dead.is_dead_letter_of(topic, self.group) && dead.dead_letter_origin() == origin;
             newest = records.into_iter().rfind(is_match).or(newest);
         }
         Ok(newest)
+    }
+
+    /// Formats a time, in milliseconds since 1970, relative to now: `3 s ago`, `in 5 min`.
+    fn format_relative_time(&self, ms: u64) -> String {
+        let span = format_duration(ms.abs_diff(self.now_ms));
+        if ms < self.now_ms { format!("{span} ago") } else { format!("in {span}") }
     }
 }
 
 /// `None` if that is not known: a dead-letter topic that the user created may lack the `dlq` queue.
 async fn is_replayed_or_purged(client: &Client, letter: &Delivery) -> Option<bool> {
     let query = QueueQuery::default().partition(letter.partition).record(letter.offset);
-    let group = dlq::DLQ_GROUP.parse().ok()?;
+    let group = GroupName::from_static(DEAD_LETTER_QUEUE);
     let (queue, _) =
         client.admin().inspect_queue(&group, std::slice::from_ref(&letter.topic), query).await.ok()?.pop()?;
     Some(queue.state.record?.stage == Stage::Settled)
 }
 
-/// Formats a time, in milliseconds since 1970, relative to now: `3 s ago`, `in 5 min`.
-fn format_relative_time(ms: u64) -> String {
-    let now_ms = time::now_ms().unsigned_abs();
-    let span = time::format_duration(ms.abs_diff(now_ms));
-    if ms < now_ms { format!("{span} ago") } else { format!("in {span}") }
+/// Describes the worker as the holder of a record: `leased to web-1:4711 for 3 s`.
+fn describe_lease(worker: &WorkerLeases) -> String {
+    let name = if worker.name.is_empty() { "an unnamed worker" } else { &worker.name };
+    format!("leased to {name} for {}", format_duration(worker.held_ms))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        batch::RecordHeader,
-        client::{RecordDetails, WorkerLeases},
-    };
+    use crate::{batch::RecordHeader, client::RecordDetails};
+
+    const NOW_MS: u64 = 1_769_860_800_000;
 
     fn explain(config: &str, offset: u64, queue: QueuePartition, details: QueueDetails) -> String {
         let location = RecordLocation { topic: "jobs".parse().unwrap(), partition: 0, offset };
         let group = "workers".parse().unwrap();
         let config = config.parse().unwrap();
-        QueuedRecord { location: &location, record: None, group: &group, config: &config, queue, details }
-            .history()
-            .details
+        QueuedRecord {
+            location: &location,
+            record: None,
+            group: &group,
+            config: &config,
+            queue,
+            details,
+            now_ms: NOW_MS,
+        }
+        .history()
+        .details
     }
 
     #[test]
-    fn cli_explains_finished_job_using_only_outcomes_that_occurred_in_its_partition() {
+    fn explanation_of_finished_job_names_only_outcomes_that_occurred_in_its_partition() {
         let outcome = |accepted, expired, filtered, offset| {
             let queue = QueuePartition { end: 9, unsettled: 2, accepted, expired, ..Default::default() };
             explain("", offset, queue, QueueDetails { filtered, ..Default::default() })
@@ -278,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn cli_names_the_worker_of_a_leased_record_and_every_reason_why_another_waits() {
+    fn explanation_names_the_worker_of_a_leased_record_and_every_reason_why_another_waits() {
         let queue = |stage, behind| QueuePartition {
             record: Some(RecordState { stage, behind, ..Default::default() }),
             ..Default::default()
@@ -324,12 +335,13 @@ mod tests {
             config: &config.parse().unwrap(),
             queue: QueuePartition { end: 3, unsettled: 1, accepted: 1, record: state, ..Default::default() },
             details: QueueDetails { filtered: 1, ..Default::default() },
+            now_ms: NOW_MS,
         }
         .history()
     }
 
     #[test]
-    fn cli_does_not_infer_the_outcome_of_a_record_from_the_current_filter() {
+    fn explanation_does_not_infer_the_outcome_of_a_record_from_the_current_filter() {
         let outcome = |config, header| history_with_header(config, header, Stage::Settled).details;
         let both = "completed by a worker, or filtered out";
         assert_eq!(outcome("", ("tier", "a")), both);
@@ -342,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn cli_says_that_a_waiting_record_which_is_expired_or_filtered_out_will_be_removed() {
+    fn explanation_says_that_a_waiting_record_which_is_expired_or_filtered_out_will_be_removed() {
         for (config, header, expected) in [
             ("", (EXPIRY_HEADER, "1"), "will be removed when a worker next asks for records: it expired "),
             ("filter=tier = 'b'", ("tier", "a"), "will be removed when a worker next asks for records: it does not"),
@@ -355,8 +367,12 @@ mod tests {
     }
 
     #[test]
-    fn cli_counts_the_age_of_a_scheduled_record_from_its_due_time() {
-        let age_ms = |config| history_with_header(config, (SCHEDULE_HEADER, "99999999999999"), Stage::Fresh).age_ms;
+    fn explanation_counts_the_age_of_a_scheduled_record_from_its_due_time() {
+        let age_ms = |config| {
+            history_with_header(config, (SCHEDULE_HEADER, "99999999999999"), Stage::Fresh)
+                .age
+                .map(|age| age.as_millis())
+        };
         assert_eq!(age_ms(""), Some(0));
         assert!(age_ms("mode=schedule") > Some(0));
     }

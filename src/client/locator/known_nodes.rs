@@ -1,38 +1,41 @@
-//! The nodes that a command last found through a node's config file, cached in `~/.cache/highwater`. They keep the file
+//! The nodes that a client last found through a node's config file, cached in `~/.cache/highwater`. They keep the file
 //! usable after the nodes that it names have left the cluster. Failures to use the cache are ignored.
 //!
 //! **Invariant:** a cached address is used only for the cluster that reported it. The CA does not show that, since
 //! clusters may share one.
 
-use super::{find::ClusterFile, waiting};
-use crate::client::{Client, ConnectError};
+use super::{ClusterFile, Environment};
+use crate::client::{Builder, Client, ConnectError};
 use ring::digest::{SHA256, digest};
-use rustls::ClientConfig;
 use std::{
     fs,
     path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 
-/// Longest delay of a command for the list of nodes.
+/// Longest delay of a new client for the list of nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Connects to a node that `cluster` names, or that an earlier command has found through it.
-pub(super) async fn connect(cluster: &ClusterFile, tls: ClientConfig) -> Result<Client, ConnectError> {
-    let Some(known) = KnownNodes::read(cluster) else { return connect_to(cluster.addresses(), tls).await };
+/// Numbers the temporary files of this process.
+static WRITES: AtomicU64 = AtomicU64::new(0);
 
-    let mut client = connect_to(known.addresses(), tls.clone()).await?;
+/// Connects to a node that `cluster` names, or that an earlier client has found through it.
+pub(super) async fn connect(
+    builder: Builder,
+    cluster: &ClusterFile,
+    environment: &Environment,
+) -> Result<Client, ConnectError> {
+    let connect_to = |addresses: Vec<String>| addresses.into_iter().fold(builder.clone(), Builder::bootstrap).connect();
+    let Some(known) = KnownNodes::read(cluster, environment) else { return connect_to(cluster.addresses()).await };
+
+    let mut client = connect_to(known.addresses()).await?;
     if !known.admits(client.cluster_id()) {
         client.disconnect().await;
-        client = connect_to(cluster.addresses(), tls).await?;
+        client = connect_to(cluster.addresses()).await?;
     }
     known.update(&client).await;
     Ok(client)
-}
-
-async fn connect_to(addresses: Vec<String>, tls: ClientConfig) -> Result<Client, ConnectError> {
-    let notice = || Some(format!("connecting to {}", addresses.join(" or ")));
-    waiting::with_wait_notice(notice, Client::connect(addresses.clone(), tls)).await
 }
 
 /// The cached nodes of one config file. The cache file has a line with their cluster's id, then one for each address.
@@ -45,10 +48,8 @@ struct KnownNodes {
 
 impl KnownNodes {
     /// Reads the cache of a node's config file. `None` for other ways to name a cluster, and without a home directory.
-    fn read(cluster: &ClusterFile) -> Option<Self> {
-        let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
-        let cache = variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")?.join(".cache")))?;
-        Self::read_in(&cache.join("highwater"), cluster)
+    fn read(cluster: &ClusterFile, environment: &Environment) -> Option<Self> {
+        Self::read_in(&environment.xdg_directory("XDG_CACHE_HOME", ".cache")?, cluster)
     }
 
     fn read_in(directory: &Path, cluster: &ClusterFile) -> Option<Self> {
@@ -80,7 +81,7 @@ impl KnownNodes {
         addresses
     }
 
-    /// Whether a command may use the cluster that responded at one of the [`addresses`](Self::addresses).
+    /// Whether a client may use the cluster that responded at one of the [`addresses`](Self::addresses).
     fn admits(&self, cluster_id: Option<u64>) -> bool {
         self.cached.is_empty() || cluster_id == self.cluster_id
     }
@@ -104,23 +105,22 @@ impl KnownNodes {
         }
 
         self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        let temporary = self.path.with_extension(std::process::id().to_string());
+        let writer = WRITES.fetch_add(1, Relaxed);
+        let temporary = self.path.with_extension(format!("{}-{writer}", std::process::id()));
         fs::write(&temporary, format!("{cluster_id}\n{}\n", current.join("\n")))?;
         fs::rename(temporary, &self.path)
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "node-core"))]
 mod tests {
     use super::*;
-    use crate::cli::config;
+    use crate::client::locator::tests::describe_local_config;
 
     #[test]
     fn config_file_leads_to_nodes_that_joined_later_but_not_to_those_of_another_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("node-1.toml");
-        fs::write(&file, config::render_dev_config(&config::build_dev_config(17420, 2, 1).unwrap())).unwrap();
-        let cluster = ClusterFile { ca: dir.path().join("ca.pem"), ..config::cluster_file_from_config(&file).unwrap() };
+        let cluster = ClusterFile { ca: dir.path().join("ca.pem"), ..describe_local_config(1, 2) };
         fs::write(&cluster.ca, "one CA").unwrap();
         let cache = dir.path().join("cache");
         let read = || KnownNodes::read_in(&cache, &cluster).unwrap();
@@ -130,7 +130,7 @@ mod tests {
 
         for joined in ["c:1", "d:1"] {
             read().store(1, &[joined.to_owned()]).unwrap();
-            assert_eq!(read().addresses(), ["127.0.0.1:17420", joined, "127.0.0.1:17430"]);
+            assert_eq!(read().addresses(), ["127.0.0.1:7420", joined, "127.0.0.1:7430"]);
         }
 
         assert_eq!([Some(1), Some(2), None].map(|id| read().admits(id)), [true, false, false]);

@@ -1,17 +1,16 @@
-//! Reads the file of `cluster apply`, and reports every problem that needs no cluster with its line and key.
+//! Reads a topics file, and reports every problem that needs no cluster with its line and key.
 
 use super::toml_key;
 use crate::{
+    Error, ErrorKind,
     advice::Advice as _,
-    cli::{
-        config::{decode_text, describe_lookalike},
-        time,
-    },
     filter::Filter,
-    types::{GroupName, QUEUE_SETTING, QueueConfig, RESTORE_SETTING, TopicName},
+    types::{
+        GroupName, QUEUE_SETTING, QueueConfig, RESTORE_SETTING, TopicName, normalize_setting,
+        text::{decode_text, describe_lookalike},
+    },
 };
-use anyhow::Context as _;
-use std::{io::Read as _, path::Path};
+use std::path::Path;
 use toml::{
     Spanned,
     de::{DeTable, DeValue},
@@ -50,9 +49,9 @@ pub(super) struct FileTopic {
     pub(super) queues: Vec<Entry<Vec<Entry<String>>>>,
 }
 
-/// A file without any problem that it shows by itself.
+/// A parsed topics file. Its other problems appear only when it is compared with a cluster.
 #[derive(Debug)]
-pub(super) struct TopicsFile {
+pub struct TopicsFile {
     pub(super) name: String,
     pub(super) topics: Vec<FileTopic>,
 }
@@ -67,41 +66,48 @@ impl Problems {
     }
 
     /// Fails with all problems, in the order of their lines, if there are any.
-    pub(super) fn check(mut self, file: &str) -> anyhow::Result<()> {
+    pub(super) fn check(mut self, file: &str) -> crate::Result<()> {
         self.0.sort_by_key(|(place, _)| place.line);
         let describe = |(Place { line, key }, message): &(Place, String)| match key.is_empty() {
             true => format!("\n{file}:{line}: {message}"),
             false => format!("\n{file}:{line}: {key}: {message}"),
         };
-        anyhow::ensure!(
-            self.0.is_empty(),
-            "{file} is invalid; nothing was changed{}",
-            self.0.iter().map(describe).collect::<String>()
-        );
-        Ok(())
+        let problems: String = self.0.iter().map(describe).collect();
+        match problems.is_empty() {
+            true => Ok(()),
+            false => Err(invalid(format!("{file} is invalid; nothing was changed{problems}"))),
+        }
     }
 }
 
-impl TopicsFile {
-    pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
-        if path == Path::new("-") {
-            let mut bytes = Vec::new();
-            std::io::stdin().read_to_end(&mut bytes).context("failed to read stdin")?;
-            return Self::parse(&bytes, "stdin");
-        }
+fn invalid(message: String) -> Error {
+    Error::new(ErrorKind::Invalid, message).with_advice("correct the file")
+}
 
-        let name = path.display().to_string();
-        Self::parse(&std::fs::read(path).with_context(|| format!("failed to read {name}"))?, &name)
+impl TopicsFile {
+    /// Reads and parses a file.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Io`], or those of [`parse`](Self::parse).
+    pub fn read(path: impl AsRef<Path>) -> crate::Result<Self> {
+        let name = path.as_ref().display().to_string();
+        let unreadable = |error| Error::new(ErrorKind::Io, format!("failed to read {name}")).with_source(error);
+        Self::parse(&std::fs::read(&path).map_err(unreadable)?, &name)
     }
 
-    pub(super) fn parse(bytes: &[u8], name: &str) -> anyhow::Result<Self> {
+    /// Parses the contents of a file, which errors call `name`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Invalid`], with the line and key of every problem.
+    pub fn parse(bytes: &[u8], name: &str) -> crate::Result<Self> {
         let text = decode_text(bytes).map_err(|(line, message)| match line {
-            Some(line) => anyhow::anyhow!("{name}:{line}: {message}"),
-            None => anyhow::anyhow!("{name}: {message}"),
+            Some(line) => invalid(format!("{name}:{line}: {message}")),
+            None => invalid(format!("{name}: {message}")),
         })?;
         // Even the export of a cluster without topics has a comment.
-        let is_blank = text.trim_start_matches('\u{feff}').trim().is_empty();
-        anyhow::ensure!(!is_blank, "{name} is empty; check the command that wrote it");
+        if text.trim_start_matches('\u{feff}').trim().is_empty() {
+            return Err(invalid(format!("{name} is empty; check the command that wrote it")));
+        }
 
         let line_ends = text.match_indices('\n').map(|(position, _)| position).collect();
         let mut parser = Parser { line_ends, problems: Problems::default() };
@@ -274,7 +280,7 @@ fn to_setting(name: &str, value: &DeValue<'_>) -> Result<String, String> {
         return Err("only `highwater topic restore` uses this setting; remove it".into());
     }
 
-    let text = time::normalize_setting(name, &to_text(value)?)?;
+    let text = normalize_setting(name, &to_text(value)?)?;
     Ok(match text.parse::<u64>() {
         // These are stored as they are written.
         _ if name.starts_with("kafka.") => text,

@@ -1,0 +1,187 @@
+//! Explains what happened to one record, in each consumer group and work queue that reads its topic. A record is
+//! *settled* once it has left a queue: completed, dead-lettered, expired or purged.
+
+mod queue;
+
+use super::{Admin, GroupListing};
+use crate::{
+    Error, ErrorKind, Result,
+    client::{Client, Code, Delivery, GroupKind, QueueQuery, TopicMetadata, WorkerLeases},
+    types::{GroupName, Position, QUEUE_SETTING, QueueConfig, TopicName},
+};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use queue::QueuedRecord;
+use std::time::Duration;
+
+/// Maximum number of queues that are queried at a time.
+const CONCURRENT_QUERIES_MAX: usize = 16;
+/// Timeout for reading the record itself; without it, its age and the effect of filters are not known.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The result of [`Admin::explain_record`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RecordExplanation {
+    /// The record's history in each work queue, then in each consumer group.
+    pub histories: Vec<RecordHistory>,
+    /// The consumer groups that were examined, and the coordinators whose groups are missing.
+    pub groups: GroupListing,
+}
+
+/// A record's history in one consumer group or work queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordHistory {
+    /// Name of the consumer group or work queue.
+    pub group: GroupName,
+    /// Whether it is a consumer group or a work queue.
+    pub kind: GroupKind,
+    /// How far the record has come.
+    pub progress: RecordProgress,
+    /// An explanation for a person. Its wording may change.
+    pub details: String,
+    /// Number of failed attempts; absent for consumer groups, and for settled records unless they were dead-lettered.
+    pub attempts: Option<u32>,
+    /// Number of deliveries, whether or not they failed; absent unless the record is in a queue.
+    pub deliveries: Option<u32>,
+    /// The worker that holds the record.
+    pub worker: Option<WorkerLeases>,
+    /// Time since the record's timestamp or due time; absent for consumer groups, and if it could not be read.
+    pub age: Option<Duration>,
+    /// Reasons why the queue delivers or forwards no records in this partition, if the record waits for that.
+    pub pauses: Vec<String>,
+}
+
+/// How far a record has come in a consumer group or work queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RecordProgress {
+    /// The queue has not reached the record yet.
+    NotArrived,
+    /// The record waits for its first attempt, or for its due time.
+    Waiting,
+    /// A worker holds the record.
+    Leased,
+    /// The record has failed, and waits for another attempt.
+    Failed,
+    /// The record is in the dead-letter topic, or on its way there.
+    DeadLettered,
+    /// The record has left the queue in another way.
+    Settled,
+    /// The consumer group has committed an offset after the record.
+    Committed,
+    /// The consumer group has not committed the record yet.
+    Uncommitted,
+    /// The consumer group's offset in the partition is not known.
+    Unknown,
+}
+
+impl RecordHistory {
+    fn new(group: &GroupName, kind: GroupKind, progress: RecordProgress, details: String) -> Self {
+        Self {
+            group: group.clone(),
+            kind,
+            progress,
+            details,
+            attempts: None,
+            deliveries: None,
+            worker: None,
+            age: None,
+            pauses: Vec::new(),
+        }
+    }
+}
+
+struct RecordLocation {
+    topic: TopicName,
+    partition: u32,
+    offset: u64,
+}
+
+impl Admin {
+    /// Reports the state of one record in each work queue and consumer group that reads its topic, as `highwater why`
+    /// does. The topic's other partitions need no leader.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if the topic or partition does not exist, and [`ErrorKind::OutOfRange`] if the offset does
+    /// not exist yet; otherwise fails if the partition is unavailable.
+    pub async fn explain_record(&self, topic: &TopicName, partition: u32, offset: u64) -> Result<RecordExplanation> {
+        let described = self.describe_topic(topic).await?;
+        let advice = format!("check it with `highwater topic describe {topic}`");
+        let last = described.partitions.len().saturating_sub(1);
+        if partition as usize > last {
+            let message = format!("partition {partition} not found: topic {topic} has partitions 0 to {last}");
+            return Err(Error::new(ErrorKind::NotFound, message).with_advice(advice));
+        }
+
+        let stored = self.stored_offsets(&described, partition).await?;
+        if offset >= stored.end {
+            let message =
+                format!("offset {offset} does not exist yet: {topic}/{partition} ends at offset {}", stored.end);
+            return Err(Error::new(ErrorKind::OutOfRange, message).with_advice(advice));
+        }
+
+        let location = RecordLocation { topic: topic.clone(), partition, offset };
+        let mut histories = self.histories_in_queues(&described, &location, offset >= stored.start).await?;
+        let groups = self.groups().await?;
+        for group in groups.groups.iter().filter(|group| group.kind == GroupKind::Offset) {
+            histories.extend(self.history_in_consumer_group(&group.group, &location).await);
+        }
+        Ok(RecordExplanation { histories, groups })
+    }
+
+    async fn histories_in_queues(
+        &self,
+        topic: &TopicMetadata,
+        location: &RecordLocation,
+        is_stored: bool,
+    ) -> Result<Vec<RecordHistory>> {
+        let client = &Client::from_state(self.client.clone());
+        let queues = queue_configs(topic);
+        let record = if is_stored && !queues.is_empty() { read_record(client, location).await } else { None };
+        let record = record.as_ref();
+
+        let explanations = stream::iter(queues).map(|(group, config)| async move {
+            let query = QueueQuery::default().partition(location.partition).record(location.offset);
+            let mut found = self.inspect_queue_in(&group, std::slice::from_ref(topic), query).await?;
+            let (queue, details) =
+                found.pop().ok_or_else(|| Error::new(ErrorKind::Internal, "the partition was not described"))?;
+
+            let now_ms = self.client.host.now_ms().unsigned_abs();
+            let queue = queue.state;
+            let queued = QueuedRecord { location, record, group: &group, config: &config, queue, details, now_ms };
+            Ok(queued.explain(client).await)
+        });
+        explanations.buffered(CONCURRENT_QUERIES_MAX).try_collect().await
+    }
+
+    /// Returns `None` if the group does not read the topic.
+    async fn history_in_consumer_group(&self, group: &GroupName, location: &RecordLocation) -> Option<RecordHistory> {
+        let (progress, details) = match self.committed(group, &location.topic).await {
+            Err(error) if error.code() == Some(Code::UnknownGroup) => return None,
+            Err(error) => (RecordProgress::Unknown, error.to_string()),
+            Ok(committed) => match committed.get(&location.partition) {
+                Some(&next) => (
+                    if next > location.offset { RecordProgress::Committed } else { RecordProgress::Uncommitted },
+                    format!("the committed offset is {next}"),
+                ),
+                None if committed.is_empty() => return None,
+                None => (RecordProgress::Unknown, "no committed offset in this partition".into()),
+            },
+        };
+        Some(RecordHistory::new(group, GroupKind::Offset, progress, details))
+    }
+}
+
+fn queue_configs(topic: &TopicMetadata) -> Vec<(GroupName, QueueConfig)> {
+    let parse =
+        |(name, text): &(String, String)| Some((name.strip_prefix(QUEUE_SETTING)?.parse().ok()?, text.parse().ok()?));
+    topic.settings.iter().filter_map(parse).collect()
+}
+
+async fn read_record(client: &Client, location: &RecordLocation) -> Option<Delivery> {
+    let start = (location.topic.clone(), location.partition, Position::Offset(location.offset));
+    let mut consumer = client.consumer().assign([start]).await.ok()?;
+    let records = consumer.poll(READ_TIMEOUT).await.ok()?;
+    records.into_iter().find(|record| record.offset == location.offset)
+}

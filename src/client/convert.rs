@@ -1,0 +1,198 @@
+//! Conversions of the client's errors into [`Error`]. A failure has the same kind whichever operation reports it.
+
+use super::{
+    AdminError, BackupError, ConnectError, ConsumeError, Failure, LookupError, ProduceError, ReplayError, RequestError,
+    SendError, WorkError, producer::FlushError,
+};
+use crate::{
+    api::{ErrorCode, Refused},
+    error::{Class, Error, ErrorKind},
+    wire::{StreamClosed, quic::CERTIFICATE_REQUIRED_MESSAGE},
+};
+
+/// How the TLS library's message for a rejected server certificate begins.
+const UNTRUSTED_MESSAGE: &str = "invalid peer certificate";
+
+/// An error that [`Error`] can describe.
+pub(crate) trait Classify {
+    fn class(&self) -> Class;
+}
+
+macro_rules! into_error {
+    ($($error:ty),*) => {$(
+        impl From<$error> for Error {
+            fn from(error: $error) -> Self {
+                Self::wrap(error.class(), error)
+            }
+        }
+    )*};
+}
+
+into_error!(ConnectError, RequestError, LookupError, SendError, ProduceError, FlushError, ConsumeError);
+into_error!(AdminError, WorkError, BackupError, ReplayError, StreamClosed);
+
+impl From<Refused> for Error {
+    fn from(refused: Refused) -> Self {
+        RequestError::Refused { refused }.into()
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::new(ErrorKind::Handler, failure.to_string())
+    }
+}
+
+fn maybe_done(class: impl Into<Class>, maybe_done: bool) -> Class {
+    Class { maybe_done, ..class.into() }
+}
+
+impl Classify for ConnectError {
+    fn class(&self) -> Class {
+        let attempts = match self {
+            Self::Unreachable { attempts } => attempts,
+            Self::Setup { why } if super::error::is_login_failure(why) => return ErrorKind::Denied.into(),
+            Self::Setup { .. } | Self::NoBootstrap => return ErrorKind::Invalid.into(),
+        };
+        let any_reason_has = |text| attempts.iter().any(|(_, reason)| reason.contains(text));
+        if any_reason_has(CERTIFICATE_REQUIRED_MESSAGE) {
+            ErrorKind::Denied.into()
+        } else if any_reason_has(UNTRUSTED_MESSAGE) {
+            ErrorKind::Untrusted.into()
+        } else {
+            ErrorKind::Unreachable.into()
+        }
+    }
+}
+
+impl Classify for StreamClosed {
+    fn class(&self) -> Class {
+        maybe_done(ErrorKind::Unreachable, true)
+    }
+}
+
+impl Classify for RequestError {
+    fn class(&self) -> Class {
+        match self {
+            Self::Refused { refused } => refused.error_code().into(),
+            // The connection may have ended after the request was sent.
+            Self::Unreachable { .. } => maybe_done(ErrorKind::Unreachable, true),
+            Self::TimedOut { .. } => maybe_done(ErrorKind::TimedOut, true),
+            Self::Unexpected { .. } => maybe_done(ErrorKind::Internal, true),
+            Self::Closed => maybe_done(ErrorKind::Closed, true),
+        }
+    }
+}
+
+impl Classify for LookupError {
+    fn class(&self) -> Class {
+        match self {
+            Self::UnknownTopic { .. } => ErrorCode::UNKNOWN_TOPIC.into(),
+            Self::Unreachable { why, .. } if *why == RequestError::Closed.to_string() => ErrorKind::Closed.into(),
+            Self::Unreachable { .. } => ErrorKind::Unreachable.into(),
+        }
+    }
+}
+
+impl Classify for SendError {
+    fn class(&self) -> Class {
+        match self {
+            Self::Lookup(error) => error.class(),
+            Self::UnknownPartition { .. } => ErrorCode::UNKNOWN_PARTITION.into(),
+            Self::Record(_) | Self::TooLarge { .. } => ErrorKind::Invalid.into(),
+            Self::Closed => ErrorKind::Closed.into(),
+        }
+    }
+}
+
+impl Classify for ProduceError {
+    fn class(&self) -> Class {
+        match self {
+            Self::Refused { refused, maybe_appended, .. } | Self::Offline { refused, maybe_appended, .. } => {
+                maybe_done(refused.error_code(), *maybe_appended)
+            }
+            Self::TimedOut { maybe_appended, .. } => maybe_done(ErrorKind::TimedOut, *maybe_appended),
+            Self::OutcomeUnknown { .. } => maybe_done(ErrorKind::Unavailable, true),
+            Self::Batch(_) => ErrorKind::Invalid.into(),
+            Self::Closed => ErrorKind::Closed.into(),
+        }
+    }
+}
+
+impl Classify for FlushError {
+    fn class(&self) -> Class {
+        // The other batches of the flush may be stored.
+        maybe_done(self.first.class(), true)
+    }
+}
+
+impl Classify for ConsumeError {
+    fn class(&self) -> Class {
+        match self {
+            Self::Lookup(error) => error.class(),
+            Self::Request(error) => error.class(),
+            Self::Refused { refused, .. } => maybe_done(refused.error_code(), false),
+            Self::Group { refused, .. } => refused.error_code().into(),
+            Self::UnknownPartition { .. } => ErrorCode::UNKNOWN_PARTITION.into(),
+            Self::OutOfRange { .. } => ErrorCode::OFFSET_OUT_OF_RANGE.into(),
+            Self::Damaged { .. } => ErrorKind::Damaged.into(),
+            Self::NotAssigned { .. } => ErrorKind::Lost.into(),
+            Self::NoGroup => ErrorKind::Invalid.into(),
+            Self::Closed => ErrorKind::Closed.into(),
+        }
+    }
+}
+
+impl Classify for AdminError {
+    fn class(&self) -> Class {
+        match self {
+            Self::Lookup(error) => error.class(),
+            Self::Request(error) => error.class(),
+            Self::NoLeader { .. } => maybe_done(ErrorKind::Unavailable, true),
+            Self::Partition { refused, .. } => refused.error_code().into(),
+        }
+    }
+}
+
+impl Classify for WorkError {
+    fn class(&self) -> Class {
+        match self {
+            Self::Lookup(error) => error.class(),
+            Self::Request(error) => error.class(),
+            Self::Consume(error) => error.class(),
+            Self::NoQueue { .. } => ErrorCode::UNKNOWN_GROUP.into(),
+            Self::Refused { refused, .. } => refused.error_code().into(),
+            Self::Lost { .. } => maybe_done(ErrorKind::Lost, true),
+            Self::Closed => maybe_done(ErrorKind::Closed, true),
+        }
+    }
+}
+
+impl Classify for BackupError {
+    fn class(&self) -> Class {
+        let kind = match self {
+            Self::Cluster(error) => return error.class(),
+            Self::Io { .. } => ErrorKind::Io,
+            Self::NotEmpty { .. } | Self::TopicExists { .. } => ErrorKind::AlreadyExists,
+            Self::Incomplete { .. } | Self::Damaged { .. } => ErrorKind::Damaged,
+            Self::UnsupportedVersion { .. } => ErrorKind::Unsupported,
+            Self::ScheduleOvertaken { .. } => ErrorKind::OutOfRange,
+            Self::Restoring { .. } => ErrorKind::Conflict,
+            Self::Schedule { .. } | Self::TooFewNodes { .. } | Self::Name(_) => ErrorKind::Invalid,
+        };
+        kind.into()
+    }
+}
+
+impl Classify for ReplayError {
+    fn class(&self) -> Class {
+        match self {
+            Self::NoQueue { .. } => ErrorCode::UNKNOWN_GROUP.into(),
+            Self::Lookup(error) => error.class(),
+            // Earlier letters may have been replayed.
+            Self::Send(error) => maybe_done(error.class(), true),
+            Self::Produce(error) => maybe_done(error.class(), true),
+            Self::Purge(error) => maybe_done(error.class(), true),
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Topics, their settings and their work queues as a TOML file: the library side of `highwater cluster export` and
+//! `highwater cluster apply`. Needs the Cargo feature `topic-files`, which the default features include.
+//!
+//! ```
+//! use highwater::{Admin, client::topic_files::TopicsFile};
+//!
+//! async fn deploy(admin: &Admin) -> highwater::Result<()> {
+//!     let plan = admin.plan_topics(&TopicsFile::read("topics.toml")?).await?;
+//!     println!("{:#?}", plan.differences);
+//!     admin.apply_topics(&plan).await
+//! }
+//! ```
+//!
+//! **Invariant:** applying a file changes only what the file states, and nothing unless the whole file is valid.
+
+mod file;
+mod order;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+pub use file::TopicsFile;
+pub use plan::{Action, Difference, Plan};
+
+use super::{Admin, TopicMetadata};
+use crate::types::{QUEUE_SETTING, QueueConfig, RESTORE_SETTING, TopicName, text::needs_escape};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// Settings or options by name, with their values as text.
+type Values = BTreeMap<String, String>;
+
+impl Admin {
+    /// Returns the definitions of all topics and their work queues.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    pub async fn export_topics(&self) -> crate::Result<Export> {
+        let mut export = Export { topics: BTreeMap::new(), being_restored: Vec::new() };
+        for topic in self.topics().await? {
+            let definition = Definition::from(&topic);
+            match definition.settings.contains_key(RESTORE_SETTING) {
+                true => export.being_restored.push(topic.name),
+                false => drop(export.topics.insert(topic.name.to_string(), definition)),
+            }
+        }
+        Ok(export)
+    }
+
+    /// Compares a file with the cluster, and has the cluster check each change without making it.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid), with lines and keys, if the cluster would reject anything but
+    /// a new number of partitions or replicas for an existing topic. Those appear as [`Action::Refuse`], and do not stop
+    /// the other changes.
+    pub async fn plan_topics(&self, file: &TopicsFile) -> crate::Result<Plan> {
+        Plan::new(self, file).await
+    }
+
+    /// Makes the changes of a plan. It deletes nothing.
+    ///
+    /// # Errors
+    /// Fails at the first change that the cluster rejects or does not confirm. Earlier changes remain, as they do when
+    /// the future is dropped: plan again to make the rest.
+    pub async fn apply_topics(&self, plan: &Plan) -> crate::Result<()> {
+        plan.apply(self).await
+    }
+}
+
+/// The topics of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Export {
+    /// The topics, by name.
+    pub topics: BTreeMap<String, Definition>,
+    /// Topics that were left out because their restore from a backup has not finished.
+    #[serde(skip)]
+    pub being_restored: Vec<TopicName>,
+}
+
+impl Export {
+    /// Formats the topics as a file that [`TopicsFile::parse`] reads. The text has no final line break.
+    pub fn to_toml(&self) -> String {
+        to_toml(&self.topics)
+    }
+}
+
+/// A topic as the file describes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Definition {
+    /// Number of partitions.
+    pub partitions: u32,
+    /// Number of replicas of each partition.
+    pub replication_factor: u32,
+    /// The settings that the topic has of its own, by name.
+    pub settings: BTreeMap<String, String>,
+    /// The options of each work queue, by the queue's name.
+    pub queues: BTreeMap<String, BTreeMap<String, String>>,
+}
+
+impl From<&TopicMetadata> for Definition {
+    fn from(topic: &TopicMetadata) -> Self {
+        let partitions = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
+        let mut definition = Self { partitions, replication_factor: topic.replication_factor, ..Self::default() };
+        for (name, value) in &topic.settings {
+            match name.strip_prefix(QUEUE_SETTING) {
+                Some(group) => drop(definition.queues.insert(group.to_owned(), split_queue(value))),
+                None => drop(definition.settings.insert(name.clone(), value.clone())),
+            }
+        }
+        definition
+    }
+}
+
+/// Splits the text of a queue into its options. The id is left out: each cluster assigns its own.
+fn split_queue(text: &str) -> Values {
+    let (options, filter) = QueueConfig::split_filter(text);
+    let options = options.split_whitespace().filter_map(|option| option.split_once('='));
+    let options = options.filter(|(name, _)| *name != "id").chain(filter.map(|filter| ("filter", filter)));
+
+    let mut values = Values::new();
+    values.extend(options.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    values
+}
+
+/// Joins options into the text of a queue.
+fn join_queue(options: &Values) -> String {
+    let others = options.iter().filter(|(name, _)| *name != "filter");
+    let all = others.chain(options.get_key_value("filter")).map(|(name, value)| format!("{name}={value}"));
+    all.collect::<Vec<_>>().join(" ")
+}
+
+/// Formats topics as TOML, sorted by name at every level. The text has no final line break.
+fn to_toml(topics: &BTreeMap<String, Definition>) -> String {
+    let mut text = String::from("# Topics, settings and work queues, for `highwater cluster apply`.");
+    for (name, Definition { partitions, replication_factor, settings, queues }) in topics {
+        let topic = format!("topics.{}", toml_key(name));
+        text += &format!("\n\n[{topic}]\npartitions = {partitions}\nreplication_factor = {replication_factor}");
+
+        let settings = (!settings.is_empty()).then(|| ("settings".to_owned(), settings));
+        let queues = queues.iter().map(|(group, options)| (format!("queues.{}", toml_key(group)), options));
+        for (table, values) in settings.into_iter().chain(queues) {
+            text += &format!("\n\n[{topic}.{table}]");
+            for (name, value) in values {
+                let is_integer = value.parse::<i64>().is_ok_and(|number| number.to_string() == *value);
+                text +=
+                    &format!("\n{} = {}", toml_key(name), if is_integer { value.clone() } else { toml_string(value) });
+            }
+        }
+    }
+    text
+}
+
+fn toml_key(name: &str) -> String {
+    let is_bare = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+    if is_bare { name.to_owned() } else { toml_string(name) }
+}
+
+/// Quotes a text. It escapes everything that the output would otherwise escape in its own way.
+fn toml_string(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for c in text.chars() {
+        match c {
+            '"' | '\\' => quoted.extend(['\\', c]),
+            c if needs_escape(c) => {
+                quoted += &format!("\\u{:04X}", u32::from(c));
+            }
+            c => quoted.push(c),
+        }
+    }
+    quoted + "\""
+}

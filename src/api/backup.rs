@@ -81,6 +81,6 @@ pub struct ValidateTopic {
 impl super::Kind {
     /// Whether requests of this kind have record batches in their frame's body.
     pub const fn carries_batches(self) -> bool {
-        matches!(self, Self::Produce | Self::RestoreRecords)
+        matches!(self, Self::Produce | Self::RestoreRecords | Self::SendReply)
     }
 }

@@ -35,6 +35,8 @@ pub enum Service {
     Usage = 10,
     /// Plan or carry out a repair after a lost majority, or ask which data directories one has declared lost.
     Recovery = 11,
+    /// Pass a reply on to the node that holds its destination.
+    Reply = 12,
 }
 
 impl Service {
@@ -52,6 +54,7 @@ impl Service {
             Self::Quorum,
             Self::Usage,
             Self::Recovery,
+            Self::Reply,
         ];
         all.into_iter().find(|service| *service as u8 == n)
     }
@@ -124,6 +127,7 @@ mod tests {
             Service::Append => (n, "append"),
             Service::Watermarks => (n, "marks"),
             Service::Recovery => (n, "recovery"),
+            Service::Reply => (n, "reply"),
             Service::Usage => (n, "usage"),
             Service::Transfer => (n, "transfer"),
             Service::Quorum => (n, "quorum"),
@@ -142,6 +146,7 @@ mod tests {
             (9, "quorum"),
             (10, "usage"),
             (11, "recovery"),
+            (12, "reply"),
         ];
         assert_eq!(files, expected);
 

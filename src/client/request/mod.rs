@@ -1,0 +1,134 @@
+//! Request and reply. A request is an ordinary record, whose headers name a reply destination of the requesting client
+//! and the request's id. The reply goes from the handler to that destination through the nodes' memory.
+//!
+//! **Invariants**
+//! - A client has at most one reply destination in use, however many requests it makes.
+//! - A request gets at most one reply: late and duplicate ones are discarded.
+//! - A request whose future was dropped leaves nothing behind in the client, apart from its record in the producer.
+
+mod inbox;
+mod links;
+mod reply;
+mod serve;
+
+pub use reply::Reply;
+
+pub(super) use {inbox::CurrentInbox, links::ReplyLinks};
+
+use super::{Client, Delivery, Record, TIMEOUT_MAX};
+use crate::{
+    Error, ErrorKind, Result,
+    api::{REPLY_ERROR_HEADER, REPLY_ID_HEADER, REPLY_TO_HEADER},
+};
+use futures_util::future::BoxFuture;
+use std::time::Duration;
+
+/// A request that is sent when it is awaited; see [`Client::request`].
+#[derive(Debug)]
+#[must_use = "a request is not sent until it is awaited"]
+pub struct Request {
+    client: Client,
+    record: Record,
+    timeout: Duration,
+}
+
+impl Client {
+    /// Publishes a record and waits for the reply of its handler, such as [`Worker::serve`](super::Worker::serve) or
+    /// [`GroupConsumer::serve`](super::consumer::GroupConsumer::serve). The result has the reply's value, headers and
+    /// time, and the request's topic, partition and offset.
+    ///
+    /// The request is stored like any record, and handled at least once. The reply is never stored: it is lost if the
+    /// connection to the node that holds it ends. A timeout, or dropping the future, does not withdraw the request.
+    ///
+    /// ```
+    /// # use {highwater::*, std::time::Duration};
+    /// # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
+    /// # let client = cluster.client().await;
+    /// # const WORDS: TopicName = TopicName::from_static("words");
+    /// # const SHOUT: GroupName = GroupName::from_static("shout");
+    /// # client.admin().ensure_topic(NewTopic::new(WORDS)).await?;
+    /// # client.admin().ensure_queue(NewQueue::new(SHOUT, [WORDS])).await?;
+    /// tokio::spawn(client.worker(SHOUT).serve(async |word| Ok(Reply::new(word.text()?.to_uppercase()))));
+    ///
+    /// let reply = client.request(Record::new(WORDS, "hello")).timeout(Duration::from_secs(5)).await?;
+    /// assert_eq!(reply.text()?, "HELLO");
+    /// # Ok::<_, Error>(()) }).unwrap();
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::Handler`] with the reason, if the handler failed.
+    /// - [`ErrorKind::TimedOut`] if no reply arrives in time, and [`ErrorKind::Lost`] if the connection for replies
+    ///   ends. [`Error::maybe_done`] then tells whether the request may have been sent.
+    /// - Those of [`publish`](Self::publish).
+    pub fn request(&self, record: Record) -> Request {
+        Request { client: self.clone(), record, timeout: self.inner.request_timeout }
+    }
+}
+
+impl Request {
+    /// Limits the time until the reply arrives. Default: the client's
+    /// [request timeout](super::Builder::request_timeout).
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout.min(TIMEOUT_MAX);
+        self
+    }
+
+    async fn send(self) -> Result<Delivery> {
+        let Self { client, mut record, timeout } = self;
+        let topic = record.topic.clone();
+        let mut is_sent = false;
+
+        let exchange = async {
+            let mut ticket = client.inner.inbox.register(&client.inner).await?;
+            record.headers.retain(|header| header.name != REPLY_TO_HEADER && header.name != REPLY_ID_HEADER);
+            let record = record.header(REPLY_TO_HEADER, ticket.address()).header(REPLY_ID_HEADER, ticket.id());
+
+            is_sent = true;
+            let acked = client.publish(record).await?;
+            Ok::<_, Error>((acked, ticket.reply().await?))
+        };
+        let (acked, mut reply) = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
+            let error = Error::new(ErrorKind::TimedOut, format!("no reply from topic {topic} within {timeout:?}"));
+            Err(error
+                .with_advice("check that a handler serves the topic, or raise the timeout")
+                .with_maybe_done(is_sent))
+        })?;
+
+        if let Some(failure) = reply.headers.iter().find(|header| header.name == REPLY_ERROR_HEADER) {
+            let reason = String::from_utf8_lossy(failure.value.as_deref().unwrap_or_default());
+            let error = Error::new(ErrorKind::Handler, format!("the handler of topic {topic} failed: {reason}"));
+            return Err(error.with_advice("fix the request or its handler").with_maybe_done(true));
+        }
+
+        reply.headers.retain(|header| header.name != REPLY_ID_HEADER);
+        Ok(Delivery {
+            topic,
+            partition: acked.partition,
+            offset: acked.offset.unwrap_or_default(),
+            timestamp: reply.timestamp,
+            key: reply.key,
+            value: reply.value,
+            headers: reply.headers,
+            leader_epoch: acked.leader_epoch,
+            attempt: 1,
+            redelivered: false,
+        })
+    }
+}
+
+impl IntoFuture for Request {
+    type Output = Result<Delivery>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
+
+#[cfg(test)]
+impl Client {
+    /// Returns the number of requests that wait for their replies.
+    pub(crate) fn waiting_requests(&self) -> usize {
+        self.inner.inbox.waiting()
+    }
+}

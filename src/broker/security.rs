@@ -43,11 +43,15 @@ impl Broker {
     /// Rejects a change after which its own caller could not undo it.
     fn check_no_lockout(&self, before: &Security, after: &Security) -> Result<(), Refused> {
         let caller = self.caller();
-        if after.mode() != SecurityMode::Enforce || caller.rights == Rights::Superuser {
+        let client = self.identity.client();
+        let is_administrator =
+            |it: &Security| it.acls().allows(client, Operation::Alter, ResourceType::Cluster, CLUSTER_NAME);
+        // Under enforcement, any other caller can only have changed quotas.
+        let has_rights_to_lose = before.mode() != SecurityMode::Enforce || is_administrator(before);
+        if after.mode() != SecurityMode::Enforce || caller.rights == Rights::Superuser || !has_rights_to_lose {
             return Ok(());
         }
 
-        let client = self.identity.client();
         let can_log_in = caller.login.as_ref().is_none_or(|login| match login.proof {
             // The caller may change its own password.
             Proof::Password { .. } | Proof::Token(_) => {
@@ -58,7 +62,7 @@ impl Broker {
         });
         let problem = if caller.login.is_none() && before.mode() != SecurityMode::Enforce {
             "an anonymous client cannot switch enforcement on; log in as a user that may alter the cluster".into()
-        } else if !after.acls().allows(client, Operation::Alter, ResourceType::Cluster, CLUSTER_NAME) {
+        } else if !is_administrator(after) {
             format!(
                 "{} would be locked out: no ACL would allow it to alter the cluster; \
                  add one, or make the change as another administrator",

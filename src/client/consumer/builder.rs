@@ -1,18 +1,20 @@
-//! Settings of a consumer, and the three ways to start it: assigned partitions, whole topics, or membership in a
-//! consumer group.
+//! Settings of a consumer, and the ways to start it: assigned partitions, whole topics, or membership in a consumer
+//! group.
 
 use super::{
-    CloseOnDrop, Consumer, ConsumerState, Options, OutOfRange,
-    cursors::CommitScope,
+    CloseOnDrop, Consumer, ConsumerState, GroupConsumer, Options, OutOfRange,
+    cursors::{CommitScope, StartPosition},
     fetcher::{FETCH_CAPACITY_MIN, Fetcher},
     member::Membership,
 };
 use crate::{
-    client::{ClientState, ConsumeError, pool::lock},
+    Error, ErrorKind,
+    client::{ClientState, ConsumeError, pool::lock, shutdown::Phase},
     filter::Filter,
     limits,
     types::{GroupName, Position, TopicName, TopicPartition},
 };
+use futures_util::FutureExt as _;
 use std::{
     fmt::{Debug, Formatter},
     sync::Arc,
@@ -25,8 +27,8 @@ const FETCH_WAIT_MIN: Duration = Duration::from_millis(10);
 /// Shortest interval between automatic commits: more frequent commits would only queue up.
 const AUTO_COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// Settings of a [`Consumer`].
-#[must_use = "a builder does nothing until `assign`, `follow` or `subscribe` is called"]
+/// Settings of a [`GroupConsumer`] or a [`Consumer`].
+#[must_use = "a builder does nothing until `join`, `assign`, `follow` or `subscribe` is called"]
 pub struct Builder {
     inner: Arc<ClientState>,
     options: Options,
@@ -89,7 +91,7 @@ impl Builder {
         self
     }
 
-    /// Limits the records that one [`Consumer::poll`] returns. Default: 1,000.
+    /// Limits the records that one [`GroupConsumer::batch`] or [`Consumer::poll`] returns. Default: 1,000.
     pub fn poll_records_max(mut self, records: usize) -> Self {
         self.options.poll_records_max = records.max(1);
         self
@@ -114,6 +116,8 @@ impl Builder {
 
     /// Sets the interval at which processed records are committed automatically; `None`: only by [`Consumer::commit`].
     /// Default: every second.
+    ///
+    /// With `None`, a [`GroupConsumer`] still commits what is done when it releases a partition and when it closes.
     pub fn auto_commit(mut self, interval: Option<Duration>) -> Self {
         self.auto_commit_interval = interval.map(|interval| interval.max(AUTO_COMMIT_INTERVAL_MIN));
         self
@@ -128,9 +132,11 @@ impl Builder {
         self
     }
 
-    /// Sets where this member starts in partitions without a committed offset. Default: the start position of the
-    /// member that created the group. A group that is created without this setting starts at the end of each partition,
-    /// and **never sees what was produced before**.
+    /// Sets where this member starts in partitions without a committed offset.
+    ///
+    /// For [`join`](Self::join), the default is the first record, and a setting must equal that of the member that
+    /// created the group. For [`subscribe`](Self::subscribe), the default is the setting of that member; a group that
+    /// `subscribe` creates without one starts at the end of each partition, and **never sees what was produced before**.
     ///
     /// A committed offset takes precedence over this setting ([`Notice::StartIgnored`](super::Notice));
     /// [`Admin::reset_group`](crate::client::Admin::reset_group) moves committed offsets.
@@ -165,8 +171,7 @@ impl Builder {
             lock(&shared.cursors).add(TopicPartition { topic: topic.id, partition }, name, from);
         }
 
-        shared.inner.host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
-        Ok(Consumer { shared, leave_result: None })
+        Ok(start_fetching(shared))
     }
 
     /// Starts a consumer of all partitions of these topics, outside of any group. Partitions that are added later are
@@ -199,41 +204,87 @@ impl Builder {
             }
         }
 
-        shared.inner.host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
-        Ok(Consumer { shared, leave_result: None })
+        Ok(start_fetching(shared))
+    }
+
+    /// Joins a consumer group, which shares the partitions of these topics among its members. Returns when the group
+    /// has accepted the new member. Partitions without a committed offset are read from their first record, unless
+    /// [`start`](Self::start) is set. If the future is dropped, the member leaves again.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`] if `start` is set, and the group was created with another start position. Also fails if
+    /// the coordinator rejects the member, or is unavailable for the whole request timeout.
+    pub async fn join(
+        self,
+        group: GroupName,
+        topics: impl IntoIterator<Item = TopicName>,
+    ) -> crate::Result<GroupConsumer> {
+        let requested = self.start;
+        let start = requested.map_or(StartPosition::Default(Position::Earliest), StartPosition::Explicit);
+        let membership = self.membership(group.clone(), topics.into_iter().collect(), Some(start), true);
+        let (consumer, group_start) = self.start_member(membership).await?;
+
+        if let Some(requested) = requested.filter(|requested| *requested != group_start) {
+            // If this fails, the member's session expires at the coordinator.
+            let _ = consumer.close().await;
+            let message = format!("consumer group {group} starts at {group_start:?}, not at {requested:?}");
+            let advice = "remove the `start` setting, and move the group's offsets with `highwater group reset`";
+            return Err(Error::new(ErrorKind::Conflict, message).with_advice(advice));
+        }
+        Ok(GroupConsumer::new(consumer))
     }
 
     /// Starts a consumer as a member of a group, which shares the partitions of these topics among its members. Returns
     /// when the group has accepted the new member.
+    ///
+    /// Superseded by [`join`](Self::join), which starts at the first record and commits only what is marked as done.
     pub async fn subscribe(
         self,
         group: GroupName,
         topics: impl IntoIterator<Item = TopicName>,
     ) -> Result<Consumer, ConsumeError> {
-        let membership = Arc::new(Membership::new(
-            group,
-            topics.into_iter().collect(),
-            self.session_timeout,
-            self.start,
-            self.auto_commit_interval.is_some(),
-            self.process_time_max,
-            self.inner.host.random_u64(),
-        ));
+        let start = self.start.map(StartPosition::Explicit);
+        let membership =
+            self.membership(group, topics.into_iter().collect(), start, self.auto_commit_interval.is_some());
+        Ok(self.start_member(membership).await?.0)
+    }
+
+    fn membership(
+        &self,
+        group: GroupName,
+        topics: Vec<TopicName>,
+        start: Option<StartPosition>,
+        auto_commit: bool,
+    ) -> Arc<Membership> {
+        let id = self.inner.host.random_u64();
+        Arc::new(Membership::new(group, topics, self.session_timeout, start, auto_commit, self.process_time_max, id))
+    }
+
+    /// Joins the group and starts the member's tasks. Also returns the group's start position.
+    async fn start_member(self, membership: Arc<Membership>) -> Result<(Consumer, Position), ConsumeError> {
         let shared = Arc::new(ConsumerState::new(self.inner, self.options, Vec::new(), Some(membership.clone())));
 
         let mut join_guard = JoinGuard { membership: membership.clone(), shared: shared.clone(), is_joined: false };
-        membership.join(&shared).await?;
+        let group_start = membership.join(&shared).await?;
         join_guard.is_joined = true;
 
-        let host = shared.inner.host.clone();
-        host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
         let (leave_tx, leave_rx) = oneshot::channel();
+        shared.leave_result.get_or_init(|| leave_rx.shared());
+        let consumer = start_fetching(shared.clone());
+
+        let host = &shared.inner.host;
         host.spawn(Box::pin(membership.run(shared.clone(), leave_tx)));
         if let Some(interval) = self.auto_commit_interval {
             host.spawn(Box::pin(run_auto_commit(shared.clone(), interval)));
         }
-        Ok(Consumer { shared, leave_result: Some(leave_rx) })
+        Ok((consumer, group_start))
     }
+}
+
+fn start_fetching(shared: Arc<ConsumerState>) -> Consumer {
+    shared.inner.components.register(Phase::Consumers, &shared);
+    shared.inner.host.spawn(Box::pin(Fetcher::new(shared.clone()).run()));
+    Consumer { shared }
 }
 
 /// Guard of a join in progress. If the join is cancelled, the guard leaves the group, which would otherwise wait for

@@ -131,6 +131,9 @@ impl Fetcher {
             changes.mark_unchanged();
             if self.shared.inner.cluster.pool.is_closed() {
                 // Polls that wait for records return an error then.
+                if let Some(failure) = self.shared.inner.cluster.node_failure() {
+                    self.shared.report_error(failure.into());
+                }
                 return self.shared.close(CommitScope::Processed);
             }
 

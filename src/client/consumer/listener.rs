@@ -77,6 +77,13 @@ pub struct Credit {
     pub bytes: u32,
 }
 
+impl Credit {
+    /// Creates a credit of this many records, and the default number of bytes (8 MiB).
+    pub fn records(records: u32) -> Self {
+        Self { records, ..Self::default() }
+    }
+}
+
 impl Default for Credit {
     fn default() -> Self {
         Self { records: 1_000, bytes: 8 << 20 }
@@ -146,6 +153,8 @@ impl Drop for Listening {
 impl Consumer {
     /// Pushes records to `listener` from now on. Records that earlier polls returned count as processed, and the
     /// listener starts after them.
+    ///
+    /// In a consumer group, prefer [`GroupConsumer::handle`](super::GroupConsumer::handle), whose handler can fail.
     pub fn listen(self, credit: Credit, listener: impl Listener) -> Listening {
         let shared = self.shared.clone();
         shared.start_listening(credit);

@@ -68,7 +68,8 @@ pub(super) struct Membership {
     topics: Vec<TopicName>,
     /// Session timeout that the application set; absent: the coordinator's default.
     session_timeout: Option<Duration>,
-    start: Option<Position>,
+    /// Start position of this member, and of the group if it creates it; absent: that of the group.
+    start: Option<StartPosition>,
     auto_commit: bool,
     process_time_max: Duration,
     /// Member id, chosen at random by the client, so that a repeated join creates no second member.
@@ -131,7 +132,7 @@ impl Membership {
         group: GroupName,
         topics: Vec<TopicName>,
         session_timeout: Option<Duration>,
-        start: Option<Position>,
+        start: Option<StartPosition>,
         auto_commit: bool,
         process_time_max: Duration,
         random_id: u64,
@@ -140,7 +141,7 @@ impl Membership {
             joined: false,
             generation: Generation::default(),
             session_timeout: session_timeout.unwrap_or(Duration::from_millis(limits::SESSION_GRACE_MS_DEFAULT)),
-            start: start.map_or(StartPosition::GroupDefault(Position::Latest), StartPosition::Explicit),
+            start: start.unwrap_or(StartPosition::Default(Position::Latest)),
             session_renewed_at: clock::now(),
         };
         let member = format!("member-{random_id:016x}").parse().expect("generated member id should be valid");
@@ -187,8 +188,9 @@ impl Membership {
         state.session_renewed_at = state.session_renewed_at.max(sent_at);
     }
 
-    /// Joins the group, at the start or after the coordinator has dropped this member.
-    pub(super) async fn join(&self, shared: &ConsumerState) -> Result<(), ConsumeError> {
+    /// Joins the group, at the start or after the coordinator has dropped this member. Returns the group's start
+    /// position.
+    pub(super) async fn join(&self, shared: &ConsumerState) -> Result<Position, ConsumeError> {
         let join = Join {
             group: self.group.clone(),
             member: Some(self.member_id.clone()),
@@ -197,7 +199,7 @@ impl Membership {
                 .session_timeout
                 .map_or(0, |session| u32::try_from(session.as_millis()).unwrap_or(u32::MAX)),
             kind: GroupKind::Offset,
-            start: self.start,
+            start: self.start.map(StartPosition::position),
         };
 
         let (frame, sent_at) =
@@ -208,15 +210,14 @@ impl Membership {
         Counters::increment(&shared.inner.counters.joins);
 
         let mut state = lock(&self.state);
-        let start = self.start.map_or(StartPosition::GroupDefault(start), StartPosition::Explicit);
         state.joined = true;
-        state.start = start;
+        state.start = self.start.unwrap_or(StartPosition::Default(start));
         state.generation = Generation::default();
         if session_ms > 0 {
             state.session_timeout = Duration::from_millis(session_ms.into());
         }
         state.session_renewed_at = state.session_renewed_at.max(sent_at);
-        Ok(())
+        Ok(start)
     }
 
     fn to_consume_error(&self, error: RequestError) -> ConsumeError {
@@ -298,7 +299,7 @@ impl Membership {
                     // The session has expired: other members may own all partitions by now.
                     shared.release_all_partitions();
                     match self.join(shared).await {
-                        Ok(()) => {}
+                        Ok(_) => {}
                         Err(ConsumeError::Request(error)) if is_transient(&error) => {
                             tracing::debug!(group = %self.group, %error, "failed to rejoin consumer group; retrying");
                         }

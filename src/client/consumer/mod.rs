@@ -5,6 +5,8 @@
 //! group's coordinator. Delivered records count as processed when the application polls again (or commits, or its
 //! listener returns): only then are they committed, and only then is a revoked partition released.
 //!
+//! A [`GroupConsumer`] wraps such a consumer, and commits only the records that the application has marked as done.
+//!
 //! A listener gets records pushed within a credit: a limit on the records and bytes that are sent to it and not handled
 //! yet.
 
@@ -13,6 +15,7 @@ pub(super) mod coordinator;
 mod credit;
 mod cursors;
 mod fetcher;
+mod group;
 mod listener;
 mod member;
 mod notice;
@@ -21,10 +24,11 @@ mod rejections;
 
 pub use builder::Builder;
 pub use cursors::OutOfRange;
+pub use group::{Batch, Event, GroupConsumer, Leaving, Received};
 pub use listener::{Credit, Listener, Listening, fallible};
 pub use notice::Notice;
 
-use super::{ClientState, ConsumeError, Delivery, Topic, cluster::Route, pool::lock};
+use super::{ClientState, ConsumeError, Delivery, Topic, cluster::Route, pool::lock, shutdown::Component};
 use crate::{
     filter::Filter,
     limits,
@@ -32,7 +36,11 @@ use crate::{
 };
 use credit::CreditLedger;
 use cursors::{CommitScope, PartitionCursors};
-use futures_util::{Stream, task::AtomicWaker};
+use futures_util::{
+    Stream,
+    future::{BoxFuture, Shared},
+    task::AtomicWaker,
+};
 use member::Membership;
 use parking_lot::Mutex;
 use std::{
@@ -41,7 +49,7 @@ use std::{
     future::poll_fn,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     task::{Context, Poll},
@@ -106,6 +114,10 @@ struct ConsumerState {
     /// commit covers.
     closed: watch::Sender<Option<CommitScope>>,
     membership: Option<Arc<Membership>>,
+    /// Result of leaving the group, which comes after the consumer is closed; absent without a group.
+    leave_result: OnceLock<Shared<oneshot::Receiver<Result<(), ConsumeError>>>>,
+    /// Wakes a shutdown that waits for the records that the application holds.
+    records_settled: Notify,
 }
 
 /// Maximum number of errors that wait to be returned to the application; further errors are dropped.
@@ -133,6 +145,8 @@ impl ConsumerState {
             poll_waker: AtomicWaker::new(),
             closed: watch::Sender::new(None),
             membership,
+            leave_result: OnceLock::new(),
+            records_settled: Notify::new(),
         }
     }
 
@@ -204,6 +218,7 @@ impl ConsumerState {
         self.queue_notices(notices);
         self.release_freed_credit();
         self.fetcher_wakeup.notify_one();
+        self.poll_waker.wake();
     }
 
     /// Notifies the group member's task that start offsets were resolved: the coordinator must store them before any
@@ -227,6 +242,76 @@ impl ConsumerState {
         self.closed.send_if_modified(|closed| closed.is_none() && closed.replace(scope).is_none());
         self.fetcher_wakeup.notify_one();
         self.poll_waker.wake();
+        self.records_settled.notify_waiters();
+    }
+
+    async fn close_and_leave(&self, scope: CommitScope) -> Result<(), ConsumeError> {
+        self.close(scope);
+        match self.leave_result.get() {
+            Some(leave_result) => leave_result.clone().await.unwrap_or(Err(ConsumeError::Closed)),
+            None => Ok(()),
+        }
+    }
+
+    /// Polls for an error, or else for the records that `take` removes from the cursors.
+    fn poll_deliveries(
+        &self,
+        cx: &mut Context<'_>,
+        take: impl FnOnce(&mut PartitionCursors) -> (Vec<Delivery>, Option<ConsumeError>),
+    ) -> Poll<Result<Vec<Delivery>, ConsumeError>> {
+        self.poll_waker.register(cx.waker());
+
+        if let Some(error) = lock(&self.errors).pop_front() {
+            return Poll::Ready(Err(error));
+        }
+        if self.is_closed() {
+            return Poll::Ready(Err(ConsumeError::Closed));
+        }
+        if self.membership.as_ref().is_some_and(|membership| membership.is_session_expired()) {
+            // Other members may own the partitions, so nothing is delivered. Records delivered earlier still count as
+            // processed.
+            self.mark_processed();
+            return Poll::Pending;
+        }
+
+        let (deliveries, failure, buffered_before, buffered_after) = {
+            let mut cursors = lock(&self.cursors);
+            let buffered_before = cursors.buffered_bytes();
+            let (deliveries, failure) = take(&mut cursors);
+            (deliveries, failure, buffered_before, cursors.buffered_bytes())
+        };
+
+        // The fetcher is woken when it may have capacity again: at each eighth of the buffer.
+        let step = (self.options.prefetch_bytes / 8).max(1);
+        if buffered_before / step != buffered_after / step || (buffered_before > 0 && buffered_after == 0) {
+            self.fetcher_wakeup.notify_one();
+        }
+
+        match (deliveries.is_empty(), failure) {
+            (false, failure) => {
+                failure.into_iter().for_each(|error| self.report_error(error));
+                self.count_deliveries(&deliveries);
+                Poll::Ready(Ok(deliveries))
+            }
+            (true, Some(error)) => Poll::Ready(Err(error)),
+            (true, None) => {
+                // An application that waits for more has finished all records that were delivered before.
+                self.mark_processed();
+                Poll::Pending
+            }
+        }
+    }
+}
+
+impl Component for ConsumerState {
+    fn shut_down(self: Arc<Self>) -> BoxFuture<'static, crate::Result<()>> {
+        Box::pin(async move {
+            let is_reported = self.leave_result.get().is_some_and(|result| result.peek().is_some());
+            if !is_reported {
+                self.close_and_leave(CommitScope::Processed).await?;
+            }
+            Ok(())
+        })
     }
 }
 
@@ -242,14 +327,14 @@ impl Drop for CloseOnDrop {
 
 /// Consumer of records, created by [`Builder::assign`], [`Builder::follow`] or [`Builder::subscribe`].
 ///
+/// For consumer groups, [`GroupConsumer`] supersedes this type: this one commits records that were merely delivered.
+///
 /// A group member that does not poll for [`process_time_max`](Builder::process_time_max), although there are records
 /// for it, counts as stalled: it leaves the group, and joins again at its next poll. A member that is dropped leaves in
 /// the background; the records of its last poll are not committed and go to other members.
 #[must_use = "a consumer does nothing unless it is polled or given a listener"]
 pub struct Consumer {
     shared: Arc<ConsumerState>,
-    /// Receiver of the result of leaving the group, which comes after the consumer is closed; absent without a group.
-    leave_result: Option<oneshot::Receiver<Result<(), ConsumeError>>>,
 }
 
 impl Debug for Consumer {
@@ -282,48 +367,7 @@ impl Consumer {
     }
 
     fn poll_records(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Vec<Delivery>, ConsumeError>> {
-        let shared = &self.shared;
-        shared.poll_waker.register(cx.waker());
-
-        if let Some(error) = lock(&shared.errors).pop_front() {
-            return Poll::Ready(Err(error));
-        }
-        if shared.is_closed() {
-            return Poll::Ready(Err(ConsumeError::Closed));
-        }
-        if shared.membership.as_ref().is_some_and(|membership| membership.is_session_expired()) {
-            // Other members may own the partitions, so nothing is delivered. Records delivered earlier still count as
-            // processed.
-            shared.mark_processed();
-            return Poll::Pending;
-        }
-
-        let (deliveries, failure, buffered_before, buffered_after) = {
-            let mut cursors = lock(&shared.cursors);
-            let buffered_before = cursors.buffered_bytes();
-            let (deliveries, failure) = cursors.take_records(max);
-            (deliveries, failure, buffered_before, cursors.buffered_bytes())
-        };
-
-        // The fetcher is woken when it may have capacity again: at each eighth of the buffer.
-        let step = (shared.options.prefetch_bytes / 8).max(1);
-        if buffered_before / step != buffered_after / step || (buffered_before > 0 && buffered_after == 0) {
-            shared.fetcher_wakeup.notify_one();
-        }
-
-        match (deliveries.is_empty(), failure) {
-            (false, failure) => {
-                failure.into_iter().for_each(|error| shared.report_error(error));
-                shared.count_deliveries(&deliveries);
-                Poll::Ready(Ok(deliveries))
-            }
-            (true, Some(error)) => Poll::Ready(Err(error)),
-            (true, None) => {
-                // An application that waits for more has finished all records that were delivered before.
-                shared.mark_processed();
-                Poll::Pending
-            }
-        }
+        self.shared.poll_deliveries(cx, |cursors| cursors.take_records(max))
     }
 
     /// Lists the partitions that are consumed now, as topic name and partition number.
@@ -428,17 +472,13 @@ impl Consumer {
     ///
     /// **All** delivered records are committed, also those that the application has not processed. An application that
     /// stops in the middle of a poll's records should [`seek`](Self::seek) back to the first unprocessed one, or drop
-    /// the consumer instead.
+    /// the consumer instead. [`GroupConsumer::close`] commits only what is done.
     pub async fn close(self) -> Result<(), ConsumeError> {
         self.shut_down(CommitScope::Delivered).await
     }
 
-    async fn shut_down(mut self, scope: CommitScope) -> Result<(), ConsumeError> {
-        self.shared.close(scope);
-        match self.leave_result.take() {
-            Some(leave_result) => leave_result.await.unwrap_or(Err(ConsumeError::Closed)),
-            None => Ok(()),
-        }
+    async fn shut_down(self, scope: CommitScope) -> Result<(), ConsumeError> {
+        self.shared.close_and_leave(scope).await
     }
 }
 
@@ -451,7 +491,7 @@ impl Drop for Consumer {
 /// Stream of records, one by one. A record counts as processed when the next one is requested, so adaptors that read
 /// ahead (`buffered`, `buffer_unordered`, `chunks`, `ready_chunks`) cause records to be committed before they are
 /// processed. In a group use them only with [`auto_commit(None)`](Builder::auto_commit), and commit while no record is
-/// being processed.
+/// being processed. [`GroupConsumer::recv`] is safe for concurrent processing.
 impl Stream for Consumer {
     type Item = Result<Delivery, ConsumeError>;
 

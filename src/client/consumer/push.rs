@@ -129,6 +129,7 @@ async fn run_subscription(
             }
             frame = receiver.receive() => {
                 let frame = frame.map_err(on_stream_closed)?;
+                shared.inner.counters.record_throttling(&frame.message);
                 let body = frame.body();
                 match frame.message {
                     Message::Delivery(delivery) => {

@@ -1,5 +1,7 @@
 //! Tests of consumers that are members of a consumer group.
 
+mod done;
+
 use crate::{
     client::{
         Consumer,

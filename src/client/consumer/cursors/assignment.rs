@@ -1,7 +1,7 @@
 //! Group side of a consumer's cursors (its read state in each partition): assignments, start offsets, and reports to
 //! the group's coordinator.
 
-use super::{CommitScope, CursorState, Notice, PartitionCursor, PartitionCursors};
+use super::{Announced, CommitScope, CursorState, Notice, PartitionCursor, PartitionCursors};
 use crate::{
     api::{AssignedPartition, CommitOffset, OwnedPartition, StartOffset},
     types::{DELIVERED_UNKNOWN, Position, TopicPartition},
@@ -14,14 +14,14 @@ use tokio::time::Instant;
 pub(in crate::client::consumer) enum StartPosition {
     /// Start position that this member's application set in the consumer's builder.
     Explicit(Position),
-    /// Default start position of the group, fixed when the group was created.
-    GroupDefault(Position),
+    /// Start position for an application that set none.
+    Default(Position),
 }
 
 impl StartPosition {
-    fn position(self) -> Position {
+    pub(in crate::client::consumer) fn position(self) -> Position {
         match self {
-            Self::Explicit(position) | Self::GroupDefault(position) => position,
+            Self::Explicit(position) | Self::Default(position) => position,
         }
     }
 }
@@ -35,6 +35,7 @@ impl PartitionCursors {
         start: StartPosition,
         now: Instant,
     ) -> Vec<Notice> {
+        self.may_have_changes = true;
         let mut notices = Vec::new();
         let by_partition: BTreeMap<_, _> = assigned.iter().map(|a| (partition_of(a), a)).collect();
 
@@ -124,7 +125,7 @@ impl PartitionCursors {
     pub(in crate::client::consumer) fn uncommitted_offsets(&self, scope: CommitScope) -> Vec<CommitOffset> {
         let committable = self.by_partition.iter().filter(|(_, cursor)| cursor.is_committable());
         let offsets = committable.map(|(key, cursor)| match scope {
-            CommitScope::Processed => (key, cursor, cursor.processed),
+            CommitScope::Processed => (key, cursor, cursor.finished_offset()),
             CommitScope::Delivered => (key, cursor, cursor.position),
         });
         let changed = offsets.filter(|(_, cursor, offset)| cursor.committed != Some(*offset));
@@ -180,7 +181,10 @@ impl PartitionCursors {
     ) -> Vec<TopicPartition> {
         let is_overdue = |since: Instant| revoked_cutoff.is_some_and(|max| since <= max);
         let is_releasable = |cursor: &PartitionCursor| {
-            cursor.revoked_at.is_some_and(|since| cursor.processed == cursor.position || is_overdue(since))
+            let is_in_use = cursor.processed != cursor.position
+                || cursor.unfinished.has_claims()
+                || cursor.announced != Announced::Nothing;
+            cursor.revoked_at.is_some_and(|since| !is_in_use || is_overdue(since))
         };
         self.by_partition.iter().filter(|(_, cursor)| is_releasable(cursor)).map(|(partition, _)| *partition).collect()
     }

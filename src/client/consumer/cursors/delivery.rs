@@ -12,9 +12,21 @@ impl PartitionCursors {
     /// Takes up to `max` buffered records, round-robin over the partitions. If a record does not decode, returns the
     /// error together with the records before it.
     pub(in crate::client::consumer) fn take_records(&mut self, max: usize) -> (Vec<Delivery>, Option<ConsumeError>) {
+        self.take_runs(max, |_, _, _, _| {})
+    }
+
+    /// Takes records like [`Self::take_records`]. After each partition, calls `on_run` with all deliveries so far and
+    /// the index at which those of the partition start.
+    pub(super) fn take_runs(
+        &mut self,
+        max: usize,
+        mut on_run: impl FnMut(&mut Self, TopicPartition, &[Delivery], usize),
+    ) -> (Vec<Delivery>, Option<ConsumeError>) {
         let mut deliveries = Vec::new();
         while let Some(partition) = self.ready.pop_front() {
+            let start = deliveries.len();
             let failure = self.take_from_partition(partition, max, &mut deliveries);
+            on_run(self, partition, &deliveries, start);
             if deliveries.len() >= max || failure.is_some() {
                 if self.by_partition.get(&partition).is_some_and(|cursor| !cursor.batches.is_empty()) {
                     self.ready.push_back(partition);
@@ -101,7 +113,11 @@ impl PartitionCursors {
         for (subscription_id, credit) in std::mem::take(&mut self.delivered_credit) {
             add_credit(&mut self.freed_credit, subscription_id, credit);
         }
+        self.advance_processed()
+    }
 
+    /// Like [`Self::mark_processed`], but frees no credit.
+    pub(super) fn advance_processed(&mut self) -> bool {
         let mut can_release = false;
         for partition in self.unprocessed.drain(..) {
             if let Some(cursor) = self.by_partition.get_mut(&partition) {

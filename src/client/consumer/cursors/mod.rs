@@ -9,7 +9,8 @@
 //!                  └ delivered ┘└ buffered ┘
 //! ```
 //! `fetching` buffers incoming records, `delivery` delivers them to the application, and `assignment` handles a
-//! consumer group's assignments and commits.
+//! consumer group's assignments and commits. For a `GroupConsumer`, `claims` tracks the records that are not done, and
+//! `changes` reports changes of the assignment.
 //!
 //! **Invariants**
 //! - records of a partition are delivered in order, without a gap, from its position on; a response is used only if it
@@ -23,10 +24,14 @@
 //! - a group's partition delivers nothing before the coordinator has stored its start offset.
 
 mod assignment;
+mod changes;
+mod claims;
 mod delivery;
 mod fetching;
 
 pub(super) use assignment::StartPosition;
+pub(super) use changes::Change;
+pub(super) use claims::{Claims, Settled};
 
 use super::Notice;
 use crate::{
@@ -34,7 +39,9 @@ use crate::{
     filter::Filter,
     types::{Generation, Position, TopicName, TopicPartition},
 };
-use std::collections::{BTreeMap, VecDeque};
+use changes::Announced;
+use claims::Unfinished;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tokio::time::Instant;
 
 /// Policy for a position that is not in the log: below the log start, or above the end.
@@ -73,6 +80,8 @@ pub(super) enum CommitScope {
 
 struct PartitionCursor {
     topic: TopicName,
+    /// The cursor's first version.
+    id: u64,
     version: u64,
     state: CursorState,
     /// Whether the position has been resolved since the start or the last seek; `position` is valid only then.
@@ -100,6 +109,8 @@ struct PartitionCursor {
     assigned_generation: Option<Generation>,
     /// Whether the application chose the position by a seek, which overrides the group's start offset.
     position_from_seek: bool,
+    unfinished: Unfinished,
+    announced: Announced,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -124,6 +135,7 @@ impl PartitionCursor {
     fn new(topic: TopicName, version: u64, from: Position) -> Self {
         Self {
             topic,
+            id: version,
             version,
             state: CursorState::ResolvingStart(from),
             has_position: false,
@@ -143,6 +155,8 @@ impl PartitionCursor {
             attempts: 0,
             assigned_generation: None,
             position_from_seek: false,
+            unfinished: Unfinished::default(),
+            announced: Announced::Nothing,
         }
     }
 
@@ -152,6 +166,12 @@ impl PartitionCursor {
         self.fetch_from = offset;
         self.position = offset;
         self.processed = offset;
+        self.unfinished.truncate(offset);
+    }
+
+    /// Returns the offset below which the application is finished with all records.
+    fn finished_offset(&self) -> u64 {
+        self.unfinished.first_offset().map_or(self.processed, |first| first.min(self.processed))
     }
 
     /// Moves the position past records that are not delivered.
@@ -233,6 +253,14 @@ pub(super) struct PartitionCursors {
     delivered_credit: CreditBySubscription,
     /// Offset up to which records were delivered, for each partition that this consumer has stopped consuming.
     former_delivered_offsets: BTreeMap<TopicPartition, u64>,
+    /// Partitions that may have records which the application has returned.
+    with_returned: BTreeSet<TopicPartition>,
+    /// Partitions that were taken from the application, which has not been told yet.
+    lost: Vec<(TopicName, u32)>,
+    /// Whether the assignment may differ from what the application was told.
+    may_have_changes: bool,
+    /// Whether the client is shutting down, so that a `GroupConsumer` delivers no more records.
+    pub(super) is_draining: bool,
 }
 
 impl PartitionCursors {
@@ -248,6 +276,10 @@ impl PartitionCursors {
             freed_credit: CreditBySubscription::new(),
             delivered_credit: CreditBySubscription::new(),
             former_delivered_offsets: BTreeMap::new(),
+            with_returned: BTreeSet::new(),
+            lost: Vec::new(),
+            may_have_changes: false,
+            is_draining: false,
         }
     }
 
@@ -275,8 +307,13 @@ impl PartitionCursors {
     /// Stops consuming a partition, and drops its buffered records.
     pub(super) fn remove(&mut self, partition: TopicPartition) {
         self.drop_buffer(partition);
-        if let Some(delivered) = self.by_partition.remove(&partition).and_then(|cursor| cursor.delivered_offset()) {
+        let Some(cursor) = self.by_partition.remove(&partition) else { return };
+        if let Some(delivered) = cursor.delivered_offset() {
             self.former_delivered_offsets.insert(partition, delivered);
+        }
+        if cursor.announced != Announced::Nothing {
+            self.lost.push((cursor.topic, partition.partition));
+            self.may_have_changes = true;
         }
     }
 
@@ -304,7 +341,10 @@ impl PartitionCursors {
 
     /// Whether the application has work: delivered records that are not processed yet, or buffered ones.
     pub(super) fn has_pending_records(&self) -> bool {
-        self.buffered_bytes > 0 || !self.unprocessed.is_empty()
+        let has_unfinished = |cursor: &PartitionCursor| {
+            cursor.unfinished.has_claims() || !cursor.paused && cursor.unfinished.first_offset().is_some()
+        };
+        self.buffered_bytes > 0 || !self.unprocessed.is_empty() || self.by_partition.values().any(has_unfinished)
     }
 
     pub(super) fn contains(&self, partition: TopicPartition) -> bool {
@@ -370,6 +410,7 @@ impl PartitionCursors {
             cursor.redelivered_below = cursor.redelivered_below.max(cursor.position);
         }
 
+        cursor.unfinished.discard_returned();
         cursor.position_from_seek = true;
         cursor.has_position = false;
         cursor.state = if let CursorState::ResolvingLogEnd(_) = cursor.state {

@@ -9,20 +9,20 @@ use crate::{
 };
 use bytes::Bytes;
 
-const PARTITION: TopicPartition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
+pub(super) const PARTITION: TopicPartition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
 
-fn cursors_at(from: u64) -> PartitionCursors {
+pub(super) fn cursors_at(from: u64) -> PartitionCursors {
     let mut cursors = PartitionCursors::new(OutOfRange::Earliest, None);
     cursors.add(PARTITION, "t".parse().unwrap(), Position::Offset(from));
     cursors
 }
 
-fn next_fetch_target(cursors: &PartitionCursors) -> FetchTarget {
+pub(super) fn next_fetch_target(cursors: &PartitionCursors) -> FetchTarget {
     cursors.due_fetches(tokio::time::Instant::now()).0[0]
 }
 
 /// Buffers a batch with these offsets, as a push subscription delivers it.
-fn push_batch(
+pub(super) fn push_batch(
     cursors: &mut PartitionCursors,
     target: FetchTarget,
     offsets: std::ops::Range<u64>,
@@ -36,7 +36,7 @@ fn push_batch(
 
     let response = FetchedPartition {
         topic: PARTITION.topic,
-        partition: PARTITION.partition,
+        partition: target.partition.partition,
         error: None,
         log_start: 0,
         high_watermark: 1_000,

@@ -1,0 +1,224 @@
+//! Tracking of the records that the application of a [`GroupConsumer`](crate::client::GroupConsumer) has not marked as
+//! done.
+//!
+//! A claim is a run of consecutive deliveries of one partition that the application holds. Its records end as done or
+//! as returned; returned records are delivered again. Only unfinished records are tracked, so memory does not grow
+//! behind one old record, and offsets without a record (filtered, compacted, deleted) need no special case.
+//!
+//! **Invariants**
+//! - no commit exceeds the first unfinished record of its partition;
+//! - claim ids are never reused, so a claim that has outlived its partition's cursor changes nothing;
+//! - a move backwards cuts every claim at the new position: records that are read again are tracked only once.
+
+use super::{PartitionCursor, PartitionCursors};
+use crate::{
+    client::{ConsumeError, Delivery},
+    types::TopicPartition,
+};
+use smallvec::SmallVec;
+use std::{collections::BTreeMap, ops::Range};
+
+/// Records of one partition that were delivered and are not done.
+#[derive(Default)]
+pub(super) struct Unfinished {
+    /// Offsets of each claim by its id, from its first record that is not done.
+    held: BTreeMap<u64, Range<u64>>,
+    /// Records that wait to be delivered again, by offset.
+    returned: BTreeMap<u64, Delivery>,
+}
+
+impl Unfinished {
+    pub(super) fn first_offset(&self) -> Option<u64> {
+        let held = self.held.values().filter(|offsets| !offsets.is_empty()).map(|offsets| offsets.start);
+        held.chain(self.returned.keys().next().copied()).min()
+    }
+
+    /// Whether the application holds records.
+    pub(super) fn has_claims(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Stops tracking the records from `offset` on, which will be read again.
+    pub(super) fn truncate(&mut self, offset: u64) {
+        self.held.values_mut().for_each(|offsets| offsets.end = offsets.end.min(offset));
+        self.returned.retain(|returned, _| *returned < offset);
+    }
+
+    pub(super) fn discard_returned(&mut self) {
+        self.returned.clear();
+    }
+}
+
+struct Claim {
+    partition: TopicPartition,
+    id: u64,
+    /// Indexes of the claim's records, from the first that is not done. Empty once the claim is settled.
+    indexes: Range<usize>,
+}
+
+/// The claims on a list of deliveries, and which of these are done.
+#[derive(Default)]
+pub(in crate::client::consumer) struct Claims {
+    /// In the order of their records.
+    claims: SmallVec<[Claim; 1]>,
+    /// By index; empty until a single record is marked.
+    is_done: Vec<bool>,
+}
+
+impl Claims {
+    pub(in crate::client::consumer) fn is_settled(&self) -> bool {
+        self.claims.iter().all(|claim| claim.indexes.is_empty())
+    }
+}
+
+/// Effects of marking or returning records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::client::consumer) struct Settled {
+    /// A revoked partition has no more claims.
+    pub(in crate::client::consumer) can_release: bool,
+    /// The partition of some records was lost after their delivery.
+    pub(in crate::client::consumer) is_lost: bool,
+}
+
+impl PartitionCursors {
+    /// Takes up to `max` records under new claims: returned records if there are any, or else buffered ones.
+    pub(in crate::client::consumer) fn claim_records(
+        &mut self,
+        max: usize,
+        claims: &mut Claims,
+    ) -> (Vec<Delivery>, Option<ConsumeError>) {
+        let returned = self.claim_returned(max, claims);
+        if !returned.is_empty() {
+            return (returned, None);
+        }
+
+        let taken = self.take_runs(max, |cursors, partition, deliveries, start| {
+            cursors.add_claim(partition, deliveries, start, claims);
+        });
+        // From here on the claims hold back the commits.
+        self.advance_processed();
+        taken
+    }
+
+    fn claim_returned(&mut self, max: usize, claims: &mut Claims) -> Vec<Delivery> {
+        let mut deliveries = Vec::new();
+        if self.with_returned.is_empty() {
+            return deliveries;
+        }
+
+        for partition in std::mem::take(&mut self.with_returned) {
+            let Some(cursor) = self.by_partition.get_mut(&partition) else { continue };
+            let start = deliveries.len();
+            if !cursor.paused && cursor.revoked_at.is_none() && cursor.is_committable() {
+                let returned = std::iter::from_fn(|| cursor.unfinished.returned.pop_first());
+                deliveries.extend(returned.take(max - start).map(|(_, record)| record));
+            }
+
+            if !cursor.unfinished.returned.is_empty() {
+                self.with_returned.insert(partition);
+            }
+            self.add_claim(partition, &deliveries, start, claims);
+        }
+        deliveries
+    }
+
+    /// Claims the deliveries from index `start` on, if there are any.
+    fn add_claim(&mut self, partition: TopicPartition, deliveries: &[Delivery], start: usize, claims: &mut Claims) {
+        let (Some(first), Some(last)) = (deliveries.get(start), deliveries.last()) else { return };
+        let id = self.allocate_cursor_version();
+        if let Some(cursor) = self.by_partition.get_mut(&partition) {
+            cursor.unfinished.held.insert(id, first.offset..last.offset + 1);
+        }
+        claims.claims.push(Claim { partition, id, indexes: start..deliveries.len() });
+    }
+
+    /// Marks `records[index]` as done.
+    pub(in crate::client::consumer) fn finish_record(
+        &mut self,
+        claims: &mut Claims,
+        records: &[Delivery],
+        index: usize,
+    ) -> Settled {
+        let Claims { claims, is_done } = claims;
+        is_done.resize(records.len(), false);
+        is_done[index] = true;
+
+        let mut settled = Settled::default();
+        let number = claims.partition_point(|claim| claim.indexes.end <= index);
+        let Some(claim) = claims.get_mut(number).filter(|claim| claim.indexes.start == index) else { return settled };
+
+        match claim.indexes.clone().find(|index| !is_done[*index]) {
+            Some(next) => {
+                claim.indexes.start = next;
+                let cursor = self.by_partition.get_mut(&claim.partition);
+                if let Some(offsets) = cursor.and_then(|cursor| cursor.unfinished.held.get_mut(&claim.id)) {
+                    offsets.start = records[next].offset;
+                }
+            }
+            None => _ = self.remove_claim(claim, &mut settled),
+        }
+        settled
+    }
+
+    /// Marks all records as done.
+    pub(in crate::client::consumer) fn finish_records(&mut self, claims: &mut Claims) -> Settled {
+        let mut settled = Settled::default();
+        for claim in &mut claims.claims {
+            if claim.indexes.is_empty() {
+                // Ids rise, so a cursor with a higher id than the claim belongs to a later assignment.
+                settled.is_lost |= self.by_partition.get(&claim.partition).is_none_or(|cursor| cursor.id > claim.id);
+            } else {
+                self.remove_claim(claim, &mut settled);
+            }
+        }
+        settled
+    }
+
+    /// Returns the records that are not done, so that they are delivered again.
+    pub(in crate::client::consumer) fn return_records(
+        &mut self,
+        claims: &mut Claims,
+        records: Vec<Delivery>,
+    ) -> Settled {
+        let Claims { claims, is_done } = claims;
+        let mut settled = Settled::default();
+        let mut records = records.into_iter().enumerate().peekable();
+
+        for claim in claims.iter_mut().filter(|claim| !claim.indexes.is_empty()) {
+            let indexes = claim.indexes.clone();
+            let Some((cursor, offsets)) = self.remove_claim(claim, &mut settled) else { continue };
+            while let Some((index, mut record)) = records.next_if(|(index, _)| *index < indexes.end) {
+                if index >= indexes.start && is_done.get(index) != Some(&true) && offsets.contains(&record.offset) {
+                    record.attempt = record.attempt.saturating_add(1);
+                    record.redelivered = true;
+                    cursor.unfinished.returned.insert(record.offset, record);
+                }
+            }
+            self.with_returned.insert(claim.partition);
+        }
+        settled
+    }
+
+    /// Settles a claim. Returns its cursor and the offsets that it still covered, unless its partition was lost.
+    fn remove_claim(&mut self, claim: &mut Claim, settled: &mut Settled) -> Option<(&mut PartitionCursor, Range<u64>)> {
+        claim.indexes.start = claim.indexes.end;
+        let removed = self.by_partition.get_mut(&claim.partition).and_then(|cursor| {
+            let offsets = cursor.unfinished.held.remove(&claim.id)?;
+            Some((cursor, offsets))
+        });
+
+        match &removed {
+            Some((cursor, _)) => settled.can_release |= cursor.revoked_at.is_some() && !cursor.unfinished.has_claims(),
+            None => settled.is_lost = true,
+        }
+        removed
+    }
+
+    /// Whether the application holds records of any partition.
+    pub(in crate::client::consumer) fn has_claims(&self) -> bool {
+        self.by_partition.values().any(|cursor| cursor.unfinished.has_claims())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,12 +1,15 @@
-//! An actix actor that publishes the records sent to it through a producer.
+//! Publishing from actors, whose handlers cannot wait for space in a producer's buffer.
 
 use crate::{
     advice::{Advice, Reaction},
     client::{Acked, ProduceError, Producer, Record, SendError, Topic, producer::Receipt},
     types::TopicName,
 };
-use actix::{Actor, Context, Handler, Message, ResponseFuture};
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use actix::{Actor, AsyncContext, Context, Handler, Message, ResponseFuture};
+use futures_util::{
+    TryFutureExt as _,
+    stream::{FuturesUnordered, StreamExt as _},
+};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -64,14 +67,24 @@ const QUEUED_BYTES_MAX: usize = 8 << 20;
 
 struct QueuedRecord {
     record: Record,
-    /// Permit for the record's bytes, which bounds the queue of waiting records.
-    permit: OwnedSemaphorePermit,
+    admission: Admission,
     reply: oneshot::Sender<Result<Receipt, SendError>>,
 }
 
-/// Actor that publishes the records sent to it, in the order of the messages.
+/// What bounds the queue of waiting records. It is dropped when its record leaves the queue.
+enum Admission {
+    /// A permit for the record's bytes.
+    Permit { _permit: OwnedSemaphorePermit },
+    /// The actor that published the record handles no messages meanwhile.
+    ActorPaused { _resume: oneshot::Sender<()> },
+}
+
+/// Publishes records in order on behalf of actors.
+///
+/// An actor keeps it as a field and calls [`publish`](Self::publish), which applies back-pressure. It can also be
+/// started as an actor of its own, which accepts [`Publish`] messages and rejects them when it is full.
 pub struct Publisher {
-    // Unbounded in number: each record in it holds a permit.
+    // Unbounded in number: each record in it holds an `Admission`.
     queue: mpsc::UnboundedSender<QueuedRecord>,
     capacity: Arc<Semaphore>,
 }
@@ -84,6 +97,61 @@ impl Publisher {
         let host = producer.host();
         host.spawn(Box::pin(forward_to_producer(producer, receiver)));
         Self { queue, capacity: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)) }
+    }
+
+    /// Publishes a record from an actor's handler. Records are sent in the order of the calls, even if the actor stops
+    /// or the returned future is dropped. The future resolves when the record is acknowledged or has failed.
+    ///
+    /// While the producer's buffer is full and 8 MiB more are waiting, the actor handles no further messages and its
+    /// own futures are not polled, so senders that await its mailbox slow down.
+    ///
+    /// ```no_run
+    /// # use {actix::prelude::*, highwater::{embed::Publisher, *}};
+    /// # const ORDERS: TopicName = TopicName::from_static("orders");
+    /// # struct Order(String);
+    /// # impl Message for Order { type Result = Result<Acked>; }
+    /// struct Shop {
+    ///     publisher: Publisher,
+    /// }
+    /// # impl Actor for Shop { type Context = Context<Self>; }
+    ///
+    /// impl Handler<Order> for Shop {
+    ///     type Result = ResponseFuture<Result<Acked>>;
+    ///
+    ///     fn handle(&mut self, Order(text): Order, context: &mut Context<Self>) -> Self::Result {
+    ///         self.publisher.publish(context, Record::new(ORDERS, text))
+    ///     }
+    /// }
+    /// ```
+    pub fn publish<A>(&self, context: &mut Context<A>, record: Record) -> ResponseFuture<crate::Result<Acked>>
+    where
+        A: Actor<Context = Context<A>>,
+    {
+        let admission = self.try_admit(&record).unwrap_or_else(|| {
+            let (resume, resumed) = oneshot::channel();
+            context.wait(actix::fut::wrap_future(async { _ = resumed.await }));
+            Admission::ActorPaused { _resume: resume }
+        });
+        Box::pin(self.enqueue(record, admission).err_into())
+    }
+
+    fn try_admit(&self, record: &Record) -> Option<Admission> {
+        // A record larger than the whole budget reserves all of it, and is queued alone.
+        let bytes = u32::try_from(record.buffer_size().min(QUEUED_BYTES_MAX)).unwrap_or(u32::MAX);
+        Some(Admission::Permit { _permit: self.capacity.clone().try_acquire_many_owned(bytes).ok()? })
+    }
+
+    fn enqueue(
+        &self,
+        record: Record,
+        admission: Admission,
+    ) -> impl Future<Output = Result<Acked, PublishError>> + use<> {
+        let (reply, receipt) = oneshot::channel();
+        let queued = self.queue.send(QueuedRecord { record, admission, reply }).map_err(|_| PublishError::Ended);
+        async move {
+            queued?;
+            Ok(receipt.await.map_err(|_| PublishError::Ended)??.await?)
+        }
     }
 }
 
@@ -130,10 +198,10 @@ async fn forward_to_producer(producer: Producer, mut queue: mpsc::UnboundedRecei
     }
 }
 
-async fn publish(producer: &Producer, topic: &Arc<Topic>, QueuedRecord { record, permit, reply }: QueuedRecord) {
+async fn publish(producer: &Producer, topic: &Arc<Topic>, QueuedRecord { record, admission, reply }: QueuedRecord) {
     // The topic is not looked up again: otherwise each record for a missing partition would cost a metadata refresh.
     let receipt = producer.send_to(topic.clone(), record).await;
-    drop(permit);
+    drop(admission);
     // The sender of the message may have stopped waiting; the record is sent all the same.
     let _ = reply.send(receipt);
 }
@@ -152,17 +220,9 @@ impl Handler<Publish> for Publisher {
     type Result = ResponseFuture<Result<Acked, PublishError>>;
 
     fn handle(&mut self, Publish(record): Publish, _: &mut Context<Self>) -> Self::Result {
-        // A record larger than the whole budget reserves all of it, and is queued alone.
-        let bytes = u32::try_from(record.buffer_size().min(QUEUED_BYTES_MAX)).unwrap_or(u32::MAX);
-        let Ok(permit) = self.capacity.clone().try_acquire_many_owned(bytes) else {
-            return Box::pin(std::future::ready(Err(PublishError::Full { bytes_max: QUEUED_BYTES_MAX })));
-        };
-
-        let (reply, receipt) = oneshot::channel();
-        let queued = self.queue.send(QueuedRecord { record, permit, reply });
-        Box::pin(async move {
-            queued.map_err(|_| PublishError::Ended)?;
-            Ok(receipt.await.map_err(|_| PublishError::Ended)??.await?)
-        })
+        match self.try_admit(&record) {
+            Some(admission) => Box::pin(self.enqueue(record, admission)),
+            None => Box::pin(std::future::ready(Err(PublishError::Full { bytes_max: QUEUED_BYTES_MAX }))),
+        }
     }
 }

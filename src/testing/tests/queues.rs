@@ -1,5 +1,6 @@
 //! Tests of work queues on a simulated cluster, mostly of three nodes whose leaders are killed.
 
+mod actors;
 mod attempts;
 mod credit;
 mod forwarding;

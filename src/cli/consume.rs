@@ -3,6 +3,7 @@
 
 mod member;
 mod print;
+mod source;
 mod unread;
 
 use super::{
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{
     client::{
-        Admin, Client, ConsumeError, Consumer, Delivery,
+        Admin, Client, ConsumeError,
         consumer::{Builder, Notice},
     },
     clock,
@@ -23,6 +24,7 @@ use crate::{
 };
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
 use print::{Printer, RecordFormat};
+use source::{Polled, Source};
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
@@ -199,7 +201,7 @@ impl IdleState {
 struct TopicReader<'a> {
     args: &'a Args,
     admin: Admin,
-    consumer: Consumer,
+    consumer: Source,
     printer: Printer,
     bar: ProgressBar,
     /// End offset of each partition that is not fully read yet, as found when the command started. Empty with
@@ -242,7 +244,7 @@ impl<'a> TopicReader<'a> {
                         args.consumer_builder(client).assign(assignments).await
                     }
                 };
-                (consumer.map_err(super::error_with_advice)?, BTreeMap::new())
+                (Source::Standalone(consumer.map_err(super::error_with_advice)?), BTreeMap::new())
             }
         };
         remaining.retain(|_, end| *end > 0);
@@ -295,25 +297,24 @@ impl<'a> TopicReader<'a> {
             };
             report_retention_removals(consumer, &mut self.reported_removals);
 
-            let mut records = match records {
-                Ok(records) if records.is_empty() => continue,
-                Ok(records) => records,
+            let records = match records {
+                Ok(Polled::Nothing) => continue,
+                Ok(Polled::Records(records)) => Arc::new(records),
                 // The other partitions are still read, and the failed one resumes if it comes back.
-                Err(error) if args.follow && error.is_transient() => {
+                Ok(Polled::Unavailable(error)) if args.follow => {
                     output::eprint_line(super::error_with_advice(error));
                     continue;
                 }
-                Err(error) => return Err(super::error_with_advice(error)),
+                Ok(Polled::Unavailable(error)) | Err(error) => return Err(super::error_with_advice(error)),
             };
 
             let wanted = args
                 .count
                 .map_or(usize::MAX, |count| usize::try_from(count - self.consumed_count).unwrap_or(usize::MAX));
-            let excess = records.split_off(wanted.min(records.len()));
-            let records: Arc<[Delivery]> = records.into();
+            let wanted = wanted.min(records.len());
 
             self.idle.since.set(None);
-            let mut printing = pin!(self.printer.print(records.clone()));
+            let mut printing = pin!(self.printer.print(records.clone(), wanted));
             let (printed, code) = tokio::select! {
                 biased;
                 printed = &mut printing => (Some(printed), None),
@@ -321,7 +322,8 @@ impl<'a> TopicReader<'a> {
             };
 
             // Records count as consumed only if printed: the reader of stdout may be gone or stalled.
-            let consumed = if matches!(printed, Some(Ok(_))) { &records[..] } else { &[] };
+            let consumed = if matches!(printed, Some(Ok(_))) { &records[..wanted] } else { &[] };
+            records.mark_done(consumed.len());
             for record in consumed {
                 if remaining.get(&record.partition).is_some_and(|end| record.offset + 1 >= *end) {
                     remaining.remove(&record.partition);
@@ -331,16 +333,9 @@ impl<'a> TopicReader<'a> {
             self.bar.inc(consumed.len() as u64);
             self.idle.since.set(Some(clock::now()));
 
-            if args.group.is_some() {
-                // Unprinted records were not consumed: the group resumes after the last printed line.
-                for first in first_record_per_partition(records[consumed.len()..].iter().chain(&excess)) {
-                    let from = Position::Offset(first.offset);
-                    consumer.seek(&args.topic, first.partition, from).map_err(super::error_with_advice)?;
-                }
-                if let Some(Ok(lengths)) = &printed {
-                    let lines = consumed.iter().zip(lengths);
-                    lines.for_each(|(record, bytes)| self.recent_output.push(record.partition, record.offset, *bytes));
-                }
+            if let (Some(_), Some(Ok(lengths))) = (&args.group, &printed) {
+                let lines = consumed.iter().zip(lengths);
+                lines.for_each(|(record, bytes)| self.recent_output.push(record.partition, record.offset, *bytes));
             }
 
             match (printed, code) {
@@ -380,15 +375,14 @@ impl<'a> TopicReader<'a> {
         };
 
         for (partition, offset) in self.recent_output.first_unread_offsets(unread) {
-            // The seek fails if the partition was reassigned meanwhile; its new owner takes over.
-            let _ = self.consumer.seek(&self.args.topic, partition, Position::Offset(offset));
+            self.consumer.rewind(&self.args.topic, partition, offset);
         }
         unread > 0
     }
 }
 
 /// Reports records that retention removed before they were read, except those already in `reported_removals`.
-fn report_retention_removals(consumer: &Consumer, reported_removals: &mut BTreeMap<(String, u32), u64>) {
+fn report_retention_removals(consumer: &Source, reported_removals: &mut BTreeMap<(String, u32), u64>) {
     for notice in consumer.notices() {
         if let Notice::Removed { topic, partition, offsets } = &notice
             && reported_removals.remove(&(topic.to_string(), *partition)) != Some(offsets.end - offsets.start)
@@ -432,7 +426,7 @@ async fn check_offset_range(admin: &Admin, args: &Args, partitions: &[u32]) -> a
 }
 
 /// Whether all partitions are read up to the end offsets in `remaining`, from which finished partitions are removed.
-fn is_at_end(consumer: &Consumer, topic: &TopicName, remaining: &mut BTreeMap<u32, u64>) -> bool {
+fn is_at_end(consumer: &Source, topic: &TopicName, remaining: &mut BTreeMap<u32, u64>) -> bool {
     remaining.retain(|partition, end| consumer.position(topic, *partition).is_none_or(|next| next < *end));
     remaining.is_empty()
 }
@@ -447,15 +441,6 @@ async fn wait_until_committed(admin: &Admin, group: Option<&GroupName>, topic: &
             return;
         }
     }
-}
-
-/// Returns the first record of each partition.
-fn first_record_per_partition<'a>(records: impl Iterator<Item = &'a Delivery>) -> Vec<&'a Delivery> {
-    let mut firsts: BTreeMap<u32, &Delivery> = BTreeMap::new();
-    for record in records {
-        firsts.entry(record.partition).or_insert(record);
-    }
-    firsts.into_values().collect()
 }
 
 #[cfg(test)]

@@ -1,13 +1,17 @@
 //! `highwater bench`: measures a cluster's throughput and latency. The results are shown with the raw latency of its
 //! disk and, with `--beside`, with results of other brokers.
 
+mod acls;
 mod consume;
+mod group;
 mod load;
 mod moves;
 mod page_cache;
 pub(super) mod probe;
 mod queues;
+mod quotas;
 mod report;
+mod routing;
 mod usage;
 mod work;
 
@@ -36,6 +40,8 @@ pub(super) enum Command {
     Produce(ProduceArgs),
     /// Measure read throughput in MB/s, of freshly written records or of an existing topic (--topic)
     Consume(consume::ConsumeArgs),
+    /// Measure a consumer group member's records per second, with `GroupConsumer` and with `Consumer`
+    Group(group::GroupArgs),
     /// Measure end-to-end latency from producer to consumer, one record at a time
     Latency(consume::LatencyArgs),
     /// Measure work queue throughput: records produced, delivered to a worker and completed per second
@@ -44,6 +50,12 @@ pub(super) enum Command {
     Queues(queues::QueuesArgs),
     /// Measure moves of replicas: their rate without a throttle, and producers' latency at the default throttle
     Moves(moves::MovesArgs),
+    /// Measure how closely a quota holds a producer that offers ten times as much, and another producer's latency
+    Quotas(quotas::QuotasArgs),
+    /// Measure producing through another node against producing directly, on three nodes that it starts itself
+    Routing(routing::RoutingArgs),
+    /// Measure producing with 10,000 enforced ACLs against producing with none, on a node that it starts itself
+    Acls(acls::AclsArgs),
 }
 
 /// Options of the temporary topic that a benchmark creates and deletes, and of the disk probe.
@@ -155,16 +167,22 @@ impl ProduceArgs {
 }
 
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
-    if let Some(warning) = debug_build_warning(cfg!(debug_assertions), context.find_cluster()?.debug_build) {
+    if !matches!(command, Command::Routing(_) | Command::Acls(_))
+        && let Some(warning) = debug_build_warning(cfg!(debug_assertions), context.find_cluster()?.debug_build)
+    {
         output::eprint_line(warning);
     }
 
     match command {
         Command::Produce(args) => run_produce(context, args).await,
         Command::Consume(args) => consume::run(context, args).await,
+        Command::Group(args) => group::run(context, args).await,
         Command::Work(args) => work::run(context, args).await,
         Command::Queues(args) => queues::run(context, args).await,
         Command::Moves(args) => moves::run(context, args).await,
+        Command::Acls(args) => acls::run(context, args).await,
+        Command::Routing(args) => routing::run(context, args).await,
+        Command::Quotas(args) => quotas::run(context, args).await,
         Command::Latency(args) => consume::run_latency(context, args).await,
     }
 }

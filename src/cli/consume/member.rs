@@ -1,10 +1,11 @@
 //! `highwater consume` as a member of a consumer group: chooses where the group starts or resumes, and reports that
 //! before the first record.
 
-use super::{Args, PROCESSING_TIME_MAX, check_offset_range};
+use super::{Args, PROCESSING_TIME_MAX, Source, check_offset_range};
 use crate::{
+    ErrorKind,
     cli::{error_with_advice, group, output, time},
-    client::{Admin, Client, Code, Consumer, GroupDetails, Topic},
+    client::{Admin, Client, Code, GroupDetails, Topic},
     types::{GroupName, Position},
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,10 +19,9 @@ pub(super) async fn join(
     group: &GroupName,
     topic: &Topic,
     remaining: &mut BTreeMap<u32, u64>,
-) -> anyhow::Result<(Consumer, BTreeMap<(String, u32), u64>)> {
+) -> anyhow::Result<(Source, BTreeMap<(String, u32), u64>)> {
     let admin = client.admin();
-    let from = args.from.unwrap_or(Position::Earliest);
-    let mut builder = args.consumer_builder(client).process_time_max(PROCESSING_TIME_MAX);
+    let mut from = args.from.unwrap_or(Position::Earliest);
     let mut removed = BTreeMap::new();
 
     match find_group(&admin, group).await? {
@@ -29,6 +29,7 @@ pub(super) async fn join(
             if args.from.is_some() && apply_start_position(&admin, args, &details, topic, from).await? {
                 details = find_group(&admin, group).await?.unwrap_or(details);
             }
+            from = details.start;
             removed = group::subtract_removed_records_from_lag(&admin, &mut details).await;
             group::format_retention_notice(&removed).into_iter().for_each(output::eprint_line);
             let lag = details.lag().map_or_else(|| "unknown".into(), output::format_count);
@@ -45,11 +46,21 @@ pub(super) async fn join(
         None => {
             check_offset_range(&admin, args, &(0..topic.partitions).collect::<Vec<_>>()).await?;
             output::eprint_line(format!("new consumer group {group} starts at {}", time::format_position(from)));
-            builder = builder.start(from);
         }
     }
 
-    Ok((builder.subscribe(group.clone(), [args.topic.clone()]).await.map_err(error_with_advice)?, removed))
+    let join = |start| {
+        let builder = args.consumer_builder(client).process_time_max(PROCESSING_TIME_MAX).start(start);
+        builder.join(group.clone(), [args.topic.clone()])
+    };
+    let joined = match join(from).await {
+        // Another member has just created the group.
+        Err(error) if error.kind() == ErrorKind::Conflict => {
+            join(find_group(&admin, group).await?.map_or(from, |details| details.start)).await
+        }
+        joined => joined,
+    };
+    Ok((Source::Member(joined.map_err(error_with_advice)?), removed))
 }
 
 /// Describes the group; `None` if it does not exist.

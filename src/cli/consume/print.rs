@@ -1,6 +1,7 @@
 //! Printing of records, on a thread of its own, so that a stalled reader of stdout (`| less`) blocks neither heartbeats
 //! nor Ctrl-C.
 
+use super::source::Records;
 use crate::{
     cli::{
         output::{self, OutputFormat},
@@ -22,8 +23,8 @@ pub(super) struct RecordFormat {
     pub(super) separator: Option<Separator>,
 }
 
-/// Records to be printed, and the channel for the result.
-type PrintRequest = (Arc<[Delivery]>, oneshot::Sender<io::Result<Vec<usize>>>);
+/// Records, how many of them to print, and the channel for the result.
+type PrintRequest = (Arc<Records>, usize, oneshot::Sender<io::Result<Vec<usize>>>);
 
 /// A handle to the printing thread.
 pub(super) struct Printer {
@@ -37,19 +38,19 @@ impl Printer {
             Box::pin(async move {
                 let is_terminal = io::stdout().is_terminal();
                 let mut out = io::BufWriter::new(io::stdout());
-                while let Some((records, done)) = receiver.recv().await {
-                    let _ = done.send(format.print_all(&mut out, is_terminal, &records));
+                while let Some((records, count, done)) = receiver.recv().await {
+                    let _ = done.send(format.print_all(&mut out, is_terminal, &records[..count]));
                 }
             })
         })?;
         Ok(Self { requests })
     }
 
-    /// Prints the records and returns each one's length in bytes, once all are on stdout. They are printed even if the
-    /// future is dropped.
-    pub(super) async fn print(&self, records: Arc<[Delivery]>) -> anyhow::Result<Vec<usize>> {
+    /// Prints the first `count` records and returns each one's length in bytes, once all are on stdout. They are
+    /// printed even if the future is dropped.
+    pub(super) async fn print(&self, records: Arc<Records>, count: usize) -> anyhow::Result<Vec<usize>> {
         let (done, printed) = oneshot::channel();
-        let _ = self.requests.send((records, done)).await;
+        let _ = self.requests.send((records, count, done)).await;
         Ok(printed.await.context("the output thread stopped")??)
     }
 }

@@ -14,7 +14,9 @@ pub(super) fn run(context: CommandContext, mut args: real::Args) -> anyhow::Resu
     let json = args.json || context.output == OutputFormat::Json;
     // A scenario's nodes have a new CA, so a certificate from the environment does not apply to them.
     if args.scenario.is_none() {
-        args = real::Args { cluster: context.cluster, certificate: context.certificate, key: context.key, ..args };
+        let credentials = context.login.credentials_or_environment()?;
+        let CommandContext { cluster, certificate, key, .. } = context;
+        args = real::Args { cluster, certificate, key, credentials, ..args };
     }
 
     // Client warnings are expected while nodes fail, and would hide the progress.

@@ -2,7 +2,8 @@
 //! number is reported once stderr is writable again. The reader of stderr may be gone (`| tee`, a closed session) or
 //! stalled (`less`), or a disk may be full.
 
-use super::output::OutputFormat;
+use super::{audit_file::AuditFile, output::OutputFormat};
+use crate::auth::AUDIT_TARGET;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
     io::{self, IsTerminal as _, Write},
@@ -11,6 +12,7 @@ use std::{
 };
 use tracing_subscriber::{
     EnvFilter, Layer, Registry,
+    filter::{FilterExt as _, LevelFilter, Targets},
     fmt::{
         MakeWriter,
         format::Writer,
@@ -32,10 +34,25 @@ static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// Starts logging to stderr, filtered by `RUST_LOG`: as text, or as one JSON object per line.
 pub(super) fn init(default_filter: &str, format: OutputFormat) {
+    init_with_audit_file(default_filter, format, None);
+}
+
+/// Like [`init`]. If there is an `audit` file, the audit events go only there, as JSON and whatever `RUST_LOG` says.
+pub(super) fn init_with_audit_file(default_filter: &str, format: OutputFormat, audit: Option<AuditFile>) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| without_routine_errors(default_filter));
     let colour = should_use_colour(io::stderr().is_terminal(), std::env::var_os("NO_COLOR"));
     let writer = move || NonBlockingWriter { out: io::stderr().lock(), dropped: &DROPPED_LINES, format };
-    let _ = tracing_subscriber::registry().with(formatter(format, colour, writer)).with(filter).try_init();
+    let stderr = formatter(format, colour, writer);
+    let Some(audit) = audit else {
+        let _ = tracing_subscriber::registry().with(stderr).with(filter).try_init();
+        return;
+    };
+
+    let only_audit = Targets::new().with_target(AUDIT_TARGET, LevelFilter::INFO);
+    let no_audit = Targets::new().with_default(LevelFilter::TRACE).with_target(AUDIT_TARGET, LevelFilter::OFF);
+    let audit = formatter(OutputFormat::Json, false, move || audit.clone()).with_filter(only_audit);
+    let layers = vec![stderr.with_filter(filter.and(no_audit)).boxed(), audit.boxed()];
+    let _ = tracing_subscriber::registry().with(layers).try_init();
 }
 
 fn without_routine_errors(filter: &str) -> EnvFilter {

@@ -6,10 +6,13 @@
 #![allow(clippy::print_stdout, reason = "the CLI prints its results to stdout")]
 #![deny(clippy::print_stderr, reason = "eprintln! panics if stderr is closed; use output::eprint_line")]
 
+mod acl;
+mod audit_file;
 mod backup;
 mod bench;
 mod cert;
 mod chaos;
+mod client;
 mod cluster;
 mod config;
 mod consume;
@@ -17,36 +20,35 @@ mod dev;
 mod dlq;
 mod doctor;
 mod filter;
-mod find;
 mod generate;
 mod group;
-mod known_nodes;
+mod login;
 mod logs;
 mod output;
 mod produce;
+mod quota;
 mod record;
 mod repair;
 mod schedule;
+mod security;
 mod serve;
 mod signals;
 mod suggestions;
 mod target;
 mod time;
 mod topic;
+mod user;
 mod waiting;
 mod why;
 mod work;
 
+pub use crate::client::locator::{ClusterFile, ClusterNode, DEV_CLUSTER_FILE};
 pub use cert::create_certificates;
 pub use dev::is_ready;
-pub use find::{ClusterFile, ClusterNode, DEV_CLUSTER_FILE, find_cluster_file};
 pub use serve::{LOG_FILTER_DEFAULT, serve};
+pub use target::find_cluster_file;
 
-use crate::{
-    advice::Advice,
-    client::Client,
-    tls::{self, Identity, Roots},
-};
+use crate::{advice::Advice, client::Client, tls::Identity};
 use clap::{Parser, Subcommand};
 use output::OutputFormat;
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
@@ -60,16 +62,16 @@ const GLOBAL_OPTIONS: &str = "Global options";
 const JOB_CLIENT_KEY_ENV: &str = "HIGHWATER_CLIENT_KEY";
 
 fn client_key_env() -> &'static str {
-    if std::env::var_os("HIGHWATER_ATTEMPT").is_some() { JOB_CLIENT_KEY_ENV } else { "HIGHWATER_KEY" }
+    crate::client::locator::Environment::of_process().key_variable()
 }
 
 /// A message broker with replicated streams that never lose an acknowledged record.
 #[derive(Parser)]
 #[command(name = "highwater", version, propagate_version = true, max_term_width = 110)]
 struct Args {
-    /// Cluster to use: a `dev.toml` or a node's config file [default: $HIGHWATER_CLUSTER, then
-    /// ./highwater-dev/dev.toml]
-    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "FILE")]
+    /// Cluster to use: addresses, a highwater:// URL, a `dev.toml`, a node's config file or @PROFILE [default:
+    /// $HIGHWATER_CLUSTER, then ./highwater-dev/dev.toml]
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "CLUSTER")]
     cluster: Option<PathBuf>,
     #[command(flatten)]
     target: ServerOptions,
@@ -79,6 +81,8 @@ struct Args {
     /// Private key for --certificate
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, value_name = "FILE", env = client_key_env())]
     key: Option<PathBuf>,
+    #[command(flatten)]
+    login: login::LoginOptions,
     /// Output format
     #[arg(short, long, global = true, help_heading = GLOBAL_OPTIONS, value_enum, default_value_t = OutputFormat::Table)]
     output: OutputFormat,
@@ -124,6 +128,21 @@ enum Command {
     /// Show the cluster's state; drain and remove nodes, and rebalance replicas
     #[command(subcommand)]
     Cluster(cluster::Command),
+    /// Create, list and delete users, and manage their passwords and tokens
+    #[command(subcommand)]
+    User(user::Command),
+    /// Show and set whether the cluster enforces its ACLs
+    #[command(subcommand)]
+    Security(security::Command),
+    /// Add, remove, list and explain the access control lists (ACLs) that say what each user may do
+    #[command(subcommand)]
+    Acl(acl::Command),
+    /// Limit the bytes, requests and connections of users and client ids
+    #[command(subcommand)]
+    Quota(quota::Command),
+    /// List the connected clients and what each uses
+    #[command(subcommand)]
+    Client(client::Command),
     /// Show Raft groups that have lost their majority, and on confirmation continue from the surviving replicas
     Repair(repair::Args),
     /// Benchmark a cluster: produce, consume, latency, work
@@ -143,15 +162,11 @@ pub(crate) struct CommandContext {
     /// Path of the client's certificate; `key` is the path of its private key.
     certificate: Option<PathBuf>,
     key: Option<PathBuf>,
+    login: login::LoginOptions,
     output: OutputFormat,
 }
 
 impl CommandContext {
-    /// Finds the cluster that the options and the environment select.
-    fn find_cluster(&self) -> anyhow::Result<ClusterFile> {
-        self.target.or_environment(self.cluster.as_deref())?.find_cluster(self.cluster.as_deref())
-    }
-
     /// Connects a client for the duration of `requests`, and prints a notice if they take long.
     async fn with_client<T>(&self, requests: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let client = self.connect().await?;
@@ -162,16 +177,7 @@ impl CommandContext {
 
     /// Connects a client to the cluster.
     async fn connect(&self) -> anyhow::Result<Client> {
-        let cluster = self.find_cluster()?;
-        let roots = Roots::read(&cluster.ca).map_err(error_with_advice)?;
-        let identity = self.load_identity()?;
-        let tls = tls::client_config(&roots, identity.as_ref()).map_err(error_with_advice)?;
-
-        let client = known_nodes::connect(&cluster, tls).await;
-        client.map_err(|error| match cluster.is_stopped() {
-            true => anyhow::anyhow!("{error} (this `highwater dev` cluster is stopped; restart it, its data is kept)"),
-            false => anyhow::anyhow!("{error} ({})", error.advice()),
-        })
+        self.connect_with(Client::builder()).await
     }
 
     /// Loads the client's certificate and key, if given.
@@ -209,8 +215,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 
     let args = Args::try_parse_from(args).unwrap_or_else(|error| suggestions::add_suggestion(error).exit());
-    let Args { cluster, target, certificate, key, output, command } = args;
-    let context = CommandContext { cluster, target, certificate, key, output };
+    let Args { cluster, target, certificate, key, login, output, command } = args;
+    let context = CommandContext { cluster, target, certificate, key, login, output };
 
     let result = match command {
         Command::Dev(args) => block_on(dev::run(args)),
@@ -227,6 +233,11 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Why(args) => block_on(why::run(context, args)),
         Command::Group(command) => block_on(group::run(context, command)),
         Command::Cluster(command) => block_on(cluster::run(context, command)),
+        Command::Acl(command) => block_on(acl::run(context, command)),
+        Command::Quota(command) => block_on(quota::run(context, command)),
+        Command::Client(command) => block_on(client::run(context, command)),
+        Command::User(command) => block_on(user::run(context, command)),
+        Command::Security(command) => block_on(security::run(context, command)),
         Command::Repair(args) => block_on(repair::run(context, args)),
         Command::Bench(command) => block_on(bench::run(context, command)),
         Command::Chaos(args) => chaos::run(context, *args),
@@ -261,7 +272,7 @@ fn parse_name_value(text: &str) -> Result<(String, String), String> {
 /// Appends an error's advice (what to do about it) to its message. A broker's error already has its advice, after a
 /// semicolon.
 pub(crate) fn error_with_advice(error: impl Advice + std::error::Error) -> anyhow::Error {
-    match (error.to_string(), error.advice()) {
+    match (format!("{error:#}"), error.advice()) {
         (text, _) if has_advice(&text) => anyhow::anyhow!(text),
         // Nested brackets are hard to read.
         (text, advice) if advice.contains('(') => anyhow::anyhow!("{text}; {advice}"),

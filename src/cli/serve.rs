@@ -3,6 +3,7 @@
 //! node, even during shutdown, gives exit code 1.
 
 use super::{
+    audit_file::AuditFile,
     logs,
     output::{self, OutputFormat},
 };
@@ -36,6 +37,9 @@ pub(super) struct Args {
     /// cluster from backups
     #[arg(long)]
     accept_older_copies: bool,
+    /// Append the audit log to this file, as one JSON object per line, instead of the node's log
+    #[arg(long, value_name = "FILE", env = "HIGHWATER_AUDIT_LOG")]
+    audit_log: Option<PathBuf>,
     /// Stop immediately when stdin closes; the supervisor keeps that pipe open while it runs
     #[arg(long, hide = true)]
     supervised: bool,
@@ -50,7 +54,13 @@ pub(super) struct Args {
 /// # Errors
 /// When the config file is invalid, the node cannot start, or the node fails while running.
 pub fn serve(config: &Path) -> anyhow::Result<ExitCode> {
-    let args = Args { config: Some(config.into()), accept_older_copies: false, supervised: false, facts: None };
+    let args = Args {
+        config: Some(config.into()),
+        accept_older_copies: false,
+        audit_log: None,
+        supervised: false,
+        facts: None,
+    };
     run_node(&args, OutputFormat::Table)
 }
 
@@ -78,7 +88,10 @@ fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
     let config = super::config::load_with_environment(args.config.as_deref())?;
     match &args.facts {
         Some(path) => crate::chaos::recorder::install(path, LOG_FILTER_DEFAULT)?,
-        None => logs::init(LOG_FILTER_DEFAULT, format),
+        None => {
+            let audit = args.audit_log.as_deref().map(AuditFile::open).transpose()?;
+            logs::init_with_audit_file(LOG_FILTER_DEFAULT, format, audit);
+        }
     }
 
     let variables = Variables::from_environment();

@@ -11,7 +11,15 @@
 //! - all connections are to one cluster, the first that responded;
 //! - a connection on which anything broke is never used again.
 
-use super::{dial::Dialer, error::RequestError, host::Host, pipeline::Pipeline, stats::Counters};
+use super::{
+    credentials::Credentials,
+    dial::Dialer,
+    error::RequestError,
+    host::Host,
+    login::{Authentication, LOGIN_TIMEOUT, LoginStream, login_rejection},
+    pipeline::Pipeline,
+    stats::Counters,
+};
 use crate::{
     api::{Code, Hello, Message, Refused, Welcome},
     clock,
@@ -29,7 +37,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::watch,
+    sync::{oneshot, watch},
     time::{Instant, timeout_at},
 };
 
@@ -57,6 +65,7 @@ pub(super) struct ConnectionPool {
     dialer: Arc<dyn Dialer>,
     host: Arc<dyn Host>,
     client_name: String,
+    authentication: Option<Authentication>,
     dial_timeout: Duration,
     counters: Arc<Counters>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
@@ -78,6 +87,8 @@ struct DialState {
     failures: u32,
     retry_at: Option<Instant>,
     last_error: String,
+    /// The node's response to the last attempt, if it rejected the login.
+    rejection: Option<Refused>,
 }
 
 impl ConnectionPool {
@@ -91,11 +102,15 @@ impl ConnectionPool {
         let peers = Mutex::default();
         let cluster_id = OnceLock::new();
         let closed = watch::Sender::new(false);
-        Self { dialer, host, client_name, dial_timeout, counters, peers, cluster_id, closed }
+        Self { dialer, host, client_name, authentication: None, dial_timeout, counters, peers, cluster_id, closed }
+    }
+
+    /// Makes each connection log in with these credentials.
+    pub(super) fn with_credentials(self, credentials: Option<Credentials>) -> Self {
+        Self { authentication: credentials.map(Authentication::new), ..self }
     }
 
     /// Returns the id of the cluster, once a node has reported it.
-    #[cfg(feature = "cli")]
     pub(super) fn cluster_id(&self) -> Option<u64> {
         self.cluster_id.get().copied()
     }
@@ -159,7 +174,8 @@ impl ConnectionPool {
             return Ok(connection);
         }
         if state.retry_at.is_some_and(|at| at > clock::now()) {
-            return Err(unreachable_error(&node, &state.last_error));
+            let rejection = state.rejection.clone().map(|refused| RequestError::Refused { refused });
+            return Err(rejection.unwrap_or_else(|| unreachable_error(&node, &state.last_error)));
         }
 
         let address = lock(&peer.address).clone();
@@ -174,6 +190,7 @@ impl ConnectionPool {
                 state.failures += 1;
                 state.retry_at = Some(clock::now() + delay + delay.mul_f64(f64::from(jitter) / 1024.0));
                 state.last_error = error.to_string();
+                state.rejection = login_rejection(&error).cloned();
                 Err(error)
             }
         }
@@ -226,8 +243,9 @@ impl ConnectionPool {
             return Err(RequestError::Closed);
         }
         let label = node.map_or_else(|| address.to_owned(), |node| format!("node {node} ({address})"));
-        let result = tokio::time::timeout(self.dial_timeout, self.handshake(node, address, &label)).await;
-        let result = result.unwrap_or_else(|_| Err(RequestError::TimedOut { node: label, waited: self.dial_timeout }));
+        let waited = self.dial_timeout + self.authentication.as_ref().map_or(Duration::ZERO, |_| LOGIN_TIMEOUT);
+        let result = tokio::time::timeout(waited, self.handshake(node, address, &label)).await;
+        let result = result.unwrap_or_else(|_| Err(RequestError::TimedOut { node: label, waited }));
         Counters::increment(if result.is_ok() { &self.counters.connections } else { &self.counters.dials_failed });
         result
     }
@@ -239,8 +257,16 @@ impl ConnectionPool {
         label: &str,
     ) -> Result<Arc<NodeConnection>, RequestError> {
         let to_error = |StreamClosed(reason)| RequestError::Unreachable { node: label.to_owned(), why: reason };
-        let connection = self.dialer.dial(node, address).await.map_err(to_error)?;
+        let timed_out = |_| RequestError::TimedOut { node: label.to_owned(), waited: self.dial_timeout };
+        let dialled = tokio::time::timeout(self.dial_timeout, self.dialer.dial(node, address)).await;
+        let connection = dialled.map_err(timed_out)?.map_err(to_error)?;
         let mut stream = connection.open().await.map_err(to_error)?;
+
+        let login = LoginStream { stream: &mut stream, label, client_name: &self.client_name };
+        let refresh = match &self.authentication {
+            Some(authentication) => Box::pin(authentication.log_in(login)).await?,
+            None => None,
+        };
 
         let hello =
             Hello { version_min: PROTOCOL_MIN, version_max: PROTOCOL_MAX, client_name: self.client_name.clone() };
@@ -263,7 +289,8 @@ impl ConnectionPool {
             return Err(RequestError::Unreachable { node: label.to_owned(), why: reason });
         }
 
-        Ok(Arc::new(NodeConnection {
+        let (alive, dropped) = oneshot::channel();
+        let connection = Arc::new(NodeConnection {
             welcome,
             connection,
             host: self.host.clone(),
@@ -274,7 +301,13 @@ impl ConnectionPool {
             broken: AtomicBool::new(false),
             closed_by_client: AtomicBool::new(false),
             consecutive_timeouts: AtomicU32::new(0),
-        }))
+            _alive: alive,
+        });
+        if let Some(refresh) = refresh {
+            let refresh = Box::pin(refresh.run(Arc::downgrade(&connection)));
+            self.host.spawn(Box::pin(async move { drop(futures_util::future::select(dropped, refresh).await) }));
+        }
+        Ok(connection)
     }
 }
 
@@ -298,6 +331,8 @@ pub(super) struct NodeConnection {
     /// Whether the connection ended because the client was closed.
     closed_by_client: AtomicBool,
     consecutive_timeouts: AtomicU32,
+    /// Ends the task that replaces the connection's token, by being dropped.
+    _alive: oneshot::Sender<()>,
 }
 
 impl NodeConnection {
@@ -359,6 +394,7 @@ impl NodeConnection {
         match response {
             Ok(Some(frame)) => {
                 self.consecutive_timeouts.store(0, Relaxed);
+                self.counters.record_throttling(&frame.message);
                 match frame.message {
                     Message::Refused(rejection) => Err(RequestError::Refused { refused: rejection }),
                     _ => Ok(frame),
@@ -470,6 +506,7 @@ mod tests {
             broken: AtomicBool::new(false),
             closed_by_client: AtomicBool::new(false),
             consecutive_timeouts: AtomicU32::new(0),
+            _alive: oneshot::channel().0,
         };
 
         for _ in 0..=CONSECUTIVE_TIMEOUTS_MAX {

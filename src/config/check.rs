@@ -10,6 +10,9 @@ const LISTENER_NAME_BYTES_MAX: usize = 64;
 /// Returns warnings about settings that are valid but probably a mistake.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let mut warnings: Vec<_> = config.listeners.0.iter().filter_map(listener_warning).collect();
+    for Listener { bind, .. } in config.listeners.0.iter().filter(|listener| listener.superuser) {
+        warnings.push(format!("every local process has all permissions on {bind}; remove superuser after its use"));
+    }
     if config.topics.replication_factor == 2 {
         warnings.push("topics.replication_factor is 2: writes need both replicas, so no node may fail; use 3".into());
     }
@@ -42,6 +45,7 @@ pub(super) fn check(config: &Config, report: &mut ProblemReport<'_>) {
         check_listener_tls(&format!("listener.{i}"), listener, report);
     }
     check_listener_names(config, report);
+    config.oauth.check(report);
     check_ports(config, report);
     check_sizes(config, report);
     check_timings(config, report);
@@ -181,19 +185,21 @@ fn check_listener(path: &str, listener: &Listener, report: &mut ProblemReport<'_
     if listener.client_certificates && listener.anonymous {
         report.add_for_key(&key("anonymous"), "anonymous and client_certificates are mutually exclusive; choose one");
     }
-    if listener.client_certificates && listener.protocol() == Protocol::Http {
-        report.add_for_key(
-            &key("client_certificates"),
-            "an http listener does not support TLS; bind it to loopback, or set anonymous = true",
-        );
-    } else if is_exposed && !listener.anonymous && !listener.client_certificates {
-        let certificate_option =
-            if listener.protocol() == Protocol::Http { "" } else { ", set client_certificates = true" };
+    if listener.require_login && listener.anonymous {
+        report.add_for_key(&key("anonymous"), "anonymous and require_login are mutually exclusive; choose one");
+    }
+    let has_policy = listener.anonymous || listener.client_certificates || listener.require_login;
+    if is_exposed && !has_policy {
         let message = format!(
-            "{bind} is exposed to the network without authentication: \
-             bind to 127.0.0.1{certificate_option}, or set anonymous = true to allow all clients"
+            "{bind} is exposed to the network without authentication: bind to 127.0.0.1, set require_login = true, \
+             set client_certificates = true, or set anonymous = true to allow all clients"
         );
         report.add_for_key(&key("bind"), &message);
+    }
+
+    let is_local = !is_exposed && listener.advertised().is_loopback();
+    if listener.superuser && !(is_local && listener.protocol() == Protocol::Native) {
+        report.add_for_key(&key("superuser"), "superuser is allowed only on a native listener on 127.0.0.1 or [::1]");
     }
 
     if listener.client_ca.is_some() && !listener.client_certificates {
@@ -209,9 +215,7 @@ fn check_listener(path: &str, listener: &Listener, report: &mut ProblemReport<'_
             check_advertised(&key("advertised"), address, report);
         }
         // A proxy exposes a loopback listener to the network, so it needs an authentication setting like any other.
-        Some(address)
-            if !is_exposed && !address.is_loopback() && !listener.anonymous && !listener.client_certificates =>
-        {
+        Some(address) if !is_exposed && !address.is_loopback() && !has_policy => {
             let message = format!(
                 "the listener advertises {address}, but {bind} is only reachable from this machine; \
                  behind a local proxy, set client_certificates = true or anonymous = true"
@@ -228,8 +232,9 @@ fn check_listener_tls(path: &str, listener: &Listener, report: &mut ProblemRepor
     if listener.tls.is_some_and(|mode| mode != listener.tls_mode()) {
         let message = match listener.protocol() {
             Protocol::Native => "a native listener always uses TLS; remove this key",
-            Protocol::Http => "an http listener does not support TLS; remove this key",
-            Protocol::Kafka => "client_certificates requires TLS; set tls = \"required\", or remove this key",
+            Protocol::Http | Protocol::Kafka => {
+                "client_certificates requires TLS; set tls = \"required\", or remove this key"
+            }
         };
         reject("tls", message);
     }
@@ -238,7 +243,10 @@ fn check_listener_tls(path: &str, listener: &Listener, report: &mut ProblemRepor
         (Some(_), None) => reject("certificate", "certificate requires key, the path of its private key"),
         (None, Some(_)) => reject("key", "key requires certificate, the path of the listener's certificate"),
         (Some(_), Some(_)) if listener.tls_mode() == TlsMode::Off => {
-            reject("certificate", "this listener does not use TLS; remove certificate and key");
+            reject(
+                "certificate",
+                "this listener does not use TLS; remove certificate and key, or set tls = \"required\"",
+            );
         }
         _ => {}
     }

@@ -16,7 +16,7 @@ pub enum Protocol {
     Native,
     /// Apache Kafka's protocol, over TCP, with or without TLS: see [`TlsMode`].
     Kafka,
-    /// Health and metrics only, for monitors (TCP, without TLS). It is often unauthenticated, so nothing that shows
+    /// Health and metrics only, for monitors (TCP, with or without TLS). It is often unauthenticated, so nothing that shows
     /// records or changes the cluster is ever served on this protocol: the name `console` is reserved for that.
     Http,
 }
@@ -85,8 +85,13 @@ pub struct Listener {
     /// Whether clients are admitted without a certificate. A loopback listener admits them anyway, unless
     /// `client_certificates` is set.
     pub anonymous: bool,
-    /// Whether clients must present a certificate for this cluster (native and Kafka).
+    /// Whether clients must present a certificate for this cluster.
     pub client_certificates: bool,
+    /// Whether clients must log in with a password or a token. They may do so on every listener.
+    pub require_login: bool,
+    /// Whether the ACLs do not apply to the listener's clients. Only for a native listener on loopback, to regain access
+    /// after the administrators' credentials were lost.
+    pub superuser: bool,
     /// Certificate of a separate CA that signs only clients' certificates. Default: the cluster's CA.
     pub client_ca: Option<PathBuf>,
     /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete consumer
@@ -110,6 +115,8 @@ impl Listener {
             key: None,
             anonymous: false,
             client_certificates: false,
+            require_login: false,
+            superuser: false,
             client_ca: None,
             manage: true,
             newer_protocol: None,
@@ -145,13 +152,13 @@ impl Listener {
         self.advertised.clone().unwrap_or_else(|| self.bind.into())
     }
 
-    /// Returns whether connections are encrypted: always on a native listener and with client certificates, never on an
-    /// HTTP listener, and otherwise as [`tls`](Self::tls) says, by default [`TlsMode::Optional`].
+    /// Returns whether connections are encrypted: always on a native listener and with client certificates, and
+    /// otherwise as [`tls`](Self::tls) says. The default is [`TlsMode::Optional`] for Kafka, [`TlsMode::Off`] for HTTP.
     pub fn tls_mode(&self) -> TlsMode {
         match self.protocol() {
             Protocol::Native => TlsMode::Required,
-            Protocol::Http => TlsMode::Off,
-            Protocol::Kafka if self.client_certificates => TlsMode::Required,
+            _ if self.client_certificates => TlsMode::Required,
+            Protocol::Http => self.tls.unwrap_or(TlsMode::Off),
             Protocol::Kafka => self.tls.unwrap_or(TlsMode::Optional),
         }
     }
@@ -216,6 +223,10 @@ struct ListenerTable {
     anonymous: bool,
     #[serde(default)]
     client_certificates: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    require_login: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    superuser: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     client_ca: Option<PathBuf>,
     #[serde(default = "default_true", skip_serializing_if = "is_true")]
@@ -241,6 +252,8 @@ impl From<ListenerTable> for Listener {
             key: table.key,
             anonymous: table.anonymous,
             client_certificates: table.client_certificates,
+            require_login: table.require_login,
+            superuser: table.superuser,
             client_ca: table.client_ca,
             manage: table.manage,
             ..Self::with_protocol(table.kind, table.bind)
@@ -262,10 +275,26 @@ impl From<Listener> for ListenerTable {
             key,
             anonymous,
             client_certificates,
+            require_login,
+            superuser,
             client_ca,
             manage,
         } = listener;
-        Self { kind, name, bind, advertised, tls, certificate, key, anonymous, client_certificates, client_ca, manage }
+        Self {
+            kind,
+            name,
+            bind,
+            advertised,
+            tls,
+            certificate,
+            key,
+            anonymous,
+            client_certificates,
+            require_login,
+            superuser,
+            client_ca,
+            manage,
+        }
     }
 }
 

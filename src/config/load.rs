@@ -1,7 +1,10 @@
 //! Reads a [`Config`] from text and variables, and reports every problem with its line or variable.
 
 use super::{Config, Listener, Listeners, Protocol, Seed, TlsMode, Variables, check};
-use crate::advice::Advice;
+use crate::{
+    advice::Advice,
+    types::text::{decode_text, describe_lookalike},
+};
 use serde::de::IntoDeserializer;
 use std::{collections::BTreeMap, fmt, ops::Range, path::Path};
 use toml::{Spanned, de::DeTable, de::DeValue};
@@ -118,47 +121,17 @@ impl Config {
             key: Some("listener.key".into()),
             client_ca: Some("clients.pem".into()),
             manage: false,
+            require_login: true,
+            superuser: true,
             ..Listener::with_protocol(Protocol::Native, bind)
         };
 
         config.listeners = Listeners(vec![listener]);
         config.tls.revoked = Some("revoked.pem".into());
+        config.oauth = super::OAuth::with_every_key_set();
         config.cluster.seeds = vec![Seed { id: config.node.id, peer: address.clone(), control: address }];
         config
     }
-}
-
-/// Decodes a file's bytes as UTF-8 text. The error has the offending line, if known, and a message.
-pub(crate) fn decode_text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
-    let error = match std::str::from_utf8(bytes) {
-        Ok(text) if !text.contains('\0') => return Ok(text),
-        Ok(_) => None,
-        Err(error) => Some(error.valid_up_to()),
-    };
-
-    // ASCII in UTF-16 has a zero in every second byte.
-    let zeros = bytes.iter().filter(|byte| **byte == 0).count();
-    if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) || zeros > bytes.len() / 4 {
-        return Err((None, "the file is UTF-16 (the default of PowerShell and some editors); save it as UTF-8".into()));
-    }
-
-    let position = error.or_else(|| bytes.iter().position(|byte| *byte == 0)).unwrap_or(0);
-    let line = 1 + bytes[..position].iter().filter(|byte| **byte == b'\n').count();
-    Err((Some(line), format!("invalid byte 0x{:02x} in UTF-8 text; save the file as UTF-8", bytes[position])))
-}
-
-/// Returns a hint if the line at byte `position` has a character that looks like a space or a quote but is none in
-/// TOML. Text that was copied from a web page or a word processor often has them.
-pub(crate) fn describe_lookalike(text: &str, position: usize) -> Option<String> {
-    let line_start = text.get(..position)?.rfind('\n').map_or(0, |end| end + 1);
-    text[line_start..].lines().next()?.chars().find_map(|c| {
-        let what = match c {
-            '‘' | '’' | '“' | '”' | '„' => "quote",
-            _ if !c.is_ascii() && c.is_whitespace() || c == '\u{200b}' => "space",
-            _ => return None,
-        };
-        Some(format!("; this line has the character U+{:04X}: replace it with a plain {what}", u32::from(c)))
-    })
 }
 
 fn describe_error(error: &toml::de::Error) -> String {

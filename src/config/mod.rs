@@ -5,7 +5,7 @@
 //! [raft]         # the same on all nodes: timings
 //! [node]         # this node: id, data directory, where its peers reach it
 //! [[listener]]   # where clients reach it
-//! [tls] [log] [pools] [topics] [retention] [groups]
+//! [tls] [oauth] [log] [pools] [topics] [retention] [groups]
 //! ```
 //!
 //! **Invariants**
@@ -18,19 +18,19 @@
 //!
 //! [`Variables`] override the keys of a file. Relative paths are relative to the node's working directory.
 
-mod address;
 mod check;
 mod listener;
 mod load;
+mod oauth;
 #[cfg(test)]
 mod tests;
 mod variables;
 
-pub use address::Address;
+pub use crate::types::Address;
 pub use listener::{Listener, ListenerKind, Protocol, TlsMode};
 pub use load::{Problem, Problems};
 #[cfg(feature = "cli")]
-pub(crate) use load::{decode_text, describe_lookalike};
+pub use oauth::OAuth;
 pub use variables::Variables;
 
 #[doc(hidden)]
@@ -56,6 +56,9 @@ pub struct Config {
     pub listeners: Listeners,
     /// Certificates and key.
     pub tls: Tls,
+    /// The provider of the JWTs that clients may log in with.
+    #[serde(skip_serializing_if = "OAuth::is_unset")]
+    pub oauth: OAuth,
     /// Sizes of the log's files on disk and of its caches in memory.
     pub log: Log,
     /// Limits on the bytes of requests in flight, and on client connections.

@@ -158,13 +158,12 @@ bytes = 1
     x.toml:8: home_groups must be between 1 and 16
     x.toml:10: invalid node id 70000; expected 1 to 65535
     x.toml:11: 0.0.0.0:7421 listens on all interfaces and this node is not a seed: set peer_advertised to the address that other nodes connect to
-    x.toml:15: 0.0.0.0:7420 is exposed to the network without authentication: bind to 127.0.0.1, set client_certificates = true, or set anonymous = true to allow all clients
+    x.toml:15: 0.0.0.0:7420 is exposed to the network without authentication: bind to 127.0.0.1, set require_login = true, set client_certificates = true, or set anonymous = true to allow all clients
     x.toml:15: 0.0.0.0:7420 listens on all interfaces: set `advertised` to the address that clients use
     x.toml:15: UDP port 7420 is already used by node.control_bind
-    x.toml:18: 192.168.1.1:7423 is exposed to the network without authentication: bind to 127.0.0.1, or set anonymous = true to allow all clients
+    x.toml:18: 192.168.1.1:7423 is exposed to the network without authentication: bind to 127.0.0.1, set require_login = true, set client_certificates = true, or set anonymous = true to allow all clients
     x.toml:24: TCP port 7423 is already used by listener.1.bind
     x.toml:25: anonymous and client_certificates are mutually exclusive; choose one
-    x.toml:26: an http listener does not support TLS; bind it to loopback, or set anonymous = true
     x.toml:28: log.segment_bytes must be between 1048576 and 17179869184, but is 5: a segment must hold a maximum-size batch
     x.toml:29: suspicion_ms must be at least twice heartbeat_ms (400), or one lost packet marks a node as dead
     x.toml:32: retention.bytes must be between 5 and 18446744073709551615, but is 1: retention removes whole segments (log.segment_bytes)
@@ -313,8 +312,33 @@ fn config_warns_when_publicly_bound_listener_advertises_a_loopback_address() {
 fn config_built_in_code_is_validated_like_a_config_file() {
     assert_eq!(Config::local(1, 3).problems(), Vec::<String>::new());
     let mut config = Config::local(1, 3);
-    config.listeners.0[1].client_certificates = true;
-    assert!(config.problems()[0].contains("an http listener does not support TLS"));
+    config.listeners.0[1].superuser = true;
+    assert!(config.problems()[0].contains("superuser is allowed only on a native listener"));
+}
+
+#[test]
+fn config_rejects_login_settings_that_would_admit_too_much() {
+    let listener = |bind: &str, keys: &str| format!("[[listener]]\nkind = \"native\"\nbind = \"{bind}:1\"\n{keys}\n");
+    let oauth = |keys: &str| format!("[oauth]\nissuer = \"i\"\naudience = \"a\"\n{keys}\n");
+    let valid = listener("10.0.0.1", "require_login = true") + &oauth("jwks_url = \"https://a.example/keys\"");
+    assert!(Config::parse(&valid, "x.toml").is_ok());
+
+    let errors = [
+        listener("10.0.0.1", "require_login = true\nanonymous = true"),
+        listener("10.0.0.1", "superuser = true\nanonymous = true"),
+        listener("127.0.0.1", "superuser = true\nanonymous = true\nadvertised = \"proxy:1\""),
+        "[oauth]\njwks_file = \"keys.json\"\nissuer = \"i\"".into(),
+        oauth(""),
+        oauth("jwks_url = \"http://a.example/keys\""),
+    ];
+    insta::assert_snapshot!(errors.map(|text| problems(&text)).join("\n"), @r"
+    x.toml:5: anonymous and require_login are mutually exclusive; choose one
+    x.toml:4: superuser is allowed only on a native listener on 127.0.0.1 or [::1]
+    x.toml:4: superuser is allowed only on a native listener on 127.0.0.1 or [::1]
+    x.toml:1: [oauth] needs audience, or it would accept tokens that are meant for others
+    x.toml:1: [oauth] needs exactly one of jwks_file and jwks_url
+    x.toml:4: jwks_url must have the form https://HOST[:PORT]/PATH
+    ");
 }
 
 #[test]
@@ -346,7 +370,6 @@ fn config_rejects_conflicting_listener_names_and_tls_keys() {
         listener("kafka", "tls = \"require\""),
         listener("kafka", "tls = \"optional\"\nclient_certificates = true"),
         listener("native", "tls = \"off\""),
-        listener("http", "tls = \"required\""),
         listener("kafka", "certificate = \"a.pem\""),
         listener("kafka", "key = \"a.key\""),
         listener("kafka", "certificate = \"a.pem\"\nkey = \"a.key\"\ntls = \"off\""),
@@ -359,10 +382,9 @@ fn config_rejects_conflicting_listener_names_and_tls_keys() {
     x.toml:4: unknown value "require", expected "required", "optional" or "off"; did you mean "required"?
     x.toml:4: client_certificates requires TLS; set tls = "required", or remove this key
     x.toml:4: a native listener always uses TLS; remove this key
-    x.toml:4: an http listener does not support TLS; remove this key
     x.toml:4: certificate requires key, the path of its private key
     x.toml:4: key requires certificate, the path of the listener's certificate
-    x.toml:4: this listener does not use TLS; remove certificate and key
+    x.toml:4: this listener does not use TLS; remove certificate and key, or set tls = "required"
     "#);
 }
 

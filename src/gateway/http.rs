@@ -9,18 +9,26 @@
 //! | `/health/ready` | 503 with the reason when the node does not serve clients now |
 //! | `/health/safe-to-stop` | 503 with the reason when a Raft group would lose its quorum if the node stopped now |
 //! | `/metrics` | for Prometheus: OpenMetrics if the client accepts it, else the classic text format, which browsers show |
+//!
+//! Once security is on, `/metrics` and the parts of the checks that name topics need the permission to describe the
+//! cluster. The status of a check never needs one.
 
 pub use super::Health;
-use super::{ListenError, incoming::BoundedListener};
+use super::{
+    Certificates, Gateway, ListenError,
+    http_access::{HttpAccess, denial_response},
+    incoming::{BoundedListener, Peer},
+    tcp::Tls,
+};
 use crate::{
-    auth::{AdmissionPolicy, admission_policy},
-    config::Listener,
+    auth::admission_policy,
+    config::{Listener, TlsMode},
     metrics,
-    runtime::{Env, run_critical},
+    runtime::{Env, Phase, run_critical},
 };
 use axum::{
     Router,
-    extract::State,
+    extract::{ConnectInfo, State},
     http::{HeaderMap, StatusCode, header},
     response::{Html, IntoResponse, Response},
     routing::{MethodRouter, get},
@@ -33,23 +41,51 @@ pub struct Admin {
     address: SocketAddr,
 }
 
+impl Gateway {
+    /// Serves health checks and metrics until the node closes. Must be called within a tokio runtime.
+    pub async fn listen_http(
+        &self,
+        listener: &Listener,
+        certificates: &Certificates,
+        node: Arc<dyn Health>,
+    ) -> Result<Admin, ListenError> {
+        admission_policy(listener)?;
+        let tls = self.load_tcp_tls(listener, certificates)?;
+        let endpoints = Endpoints { node, access: Some(HttpAccess::new(self.0.broker.clone(), listener)) };
+        let phases = self.0.phases.clone();
+        let closing = async move { phases.wait_for(Phase::Closing).await };
+        Admin::serve(listener, tls, endpoints, &self.0.env, closing).await
+    }
+}
+
 impl Admin {
-    /// Listens until `shutdown` resolves. Must be called within a tokio runtime.
+    /// Listens without TLS and without logins until `shutdown` resolves. Nodes use [`Gateway::listen_http`].
     pub async fn listen(
         listener: &Listener,
         node: Arc<dyn Health>,
         env: &Env,
         shutdown: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Self, ListenError> {
-        if admission_policy(listener)? == AdmissionPolicy::ClientCertificate {
+        admission_policy(listener)?;
+        if listener.require_login || listener.tls_mode() == TlsMode::Required {
             return Err(ListenError::ClientCertificatesUnsupported { bind: listener.bind });
         }
+        Self::serve(listener, Tls::off(), Endpoints { node, access: None }, env, shutdown).await
+    }
 
+    async fn serve(
+        listener: &Listener,
+        tls: Tls,
+        endpoints: Endpoints,
+        env: &Env,
+        shutdown: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<Self, ListenError> {
         let bind_error = |error: std::io::Error| ListenError::Bind { bind: listener.bind, reason: error.to_string() };
         let socket = TcpListener::bind(listener.bind).await.map_err(bind_error)?;
         let address = socket.local_addr().map_err(bind_error)?;
 
-        let serving = axum::serve(BoundedListener::new(socket), build_router(node)).with_graceful_shutdown(shutdown);
+        let service = build_router(endpoints).into_make_service_with_connect_info::<Peer>();
+        let serving = axum::serve(BoundedListener::new(socket).with_tls(tls), service).with_graceful_shutdown(shutdown);
         env.spawn(run_critical(env.clone(), "the HTTP listener", async move {
             if let Err(error) = serving.await {
                 tracing::warn!(%error, "HTTP listener failed");
@@ -71,37 +107,45 @@ const INDEX_PAGE_HTML: &str = "<!doctype html><title>Highwater</title><h1>Highwa
 <li><a href=\"/health/safe-to-stop\">/health/safe-to-stop</a>: 503 when stopping the node would cost a quorum\
 <li><a href=\"/metrics\">/metrics</a>: for Prometheus</ul>\n";
 
-/// A path with its handler.
-type Route = (&'static str, MethodRouter<Arc<dyn Health>>);
+/// What the handlers see. They have no broker handle, so none can read records or change the cluster.
+struct Endpoints {
+    node: Arc<dyn Health>,
+    /// Absent if all clients may see everything.
+    access: Option<HttpAccess>,
+}
 
-/// Returns all routes of the HTTP listener. Their handlers see [`Health`] only, so none can read records or change the
-/// cluster.
+impl Endpoints {
+    async fn may_see_details(&self, peer: &Peer, headers: &HeaderMap) -> bool {
+        match &self.access {
+            Some(access) => access.may_describe(peer, headers).await,
+            None => true,
+        }
+    }
+}
+
+type Shared = State<Arc<Endpoints>>;
+
+/// A path with its handler.
+type Route = (&'static str, MethodRouter<Arc<Endpoints>>);
+
+/// Returns all routes of the HTTP listener.
 fn route_table() -> Vec<Route> {
     vec![
         ("/", get(async || Html(INDEX_PAGE_HTML))),
-        ("/health", get(|State(node): State<Arc<dyn Health>>| async move { overall_health(&*node) })),
-        (
-            "/health/live",
-            get(|State(node): State<Arc<dyn Health>>| async move { health_check_response(node.liveness()) }),
-        ),
-        (
-            "/health/ready",
-            get(|State(node): State<Arc<dyn Health>>| async move { health_check_response(node.readiness()) }),
-        ),
-        (
-            "/health/safe-to-stop",
-            get(|State(node): State<Arc<dyn Health>>| async move { health_check_response(node.safe_to_stop()) }),
-        ),
+        ("/health", get(overall_health)),
+        ("/health/live", get(|State(it): Shared| async move { health_check_response(it.node.liveness()) })),
+        ("/health/ready", get(|State(it): Shared| async move { health_check_response(it.node.readiness()) })),
+        ("/health/safe-to-stop", get(safe_to_stop)),
         ("/metrics", get(metrics)),
     ]
 }
 
-fn build_router(node: Arc<dyn Health>) -> Router {
-    let mut router = Router::<Arc<dyn Health>>::new();
+fn build_router(endpoints: Endpoints) -> Router {
+    let mut router = Router::<Arc<Endpoints>>::new();
     for (path, handler) in route_table() {
         router = router.route(path, handler);
     }
-    router.with_state(node)
+    router.with_state(Arc::new(endpoints))
 }
 
 fn health_check_response(state: Result<(), String>) -> Response {
@@ -111,16 +155,41 @@ fn health_check_response(state: Result<(), String>) -> Response {
     }
 }
 
-fn overall_health(node: &dyn Health) -> Response {
+async fn safe_to_stop(State(endpoints): Shared, ConnectInfo(peer): ConnectInfo<Peer>, headers: HeaderMap) -> Response {
+    let mut verdict = endpoints.node.safe_to_stop();
+    if verdict.is_err() && !endpoints.may_see_details(&peer, &headers).await {
+        verdict = Err("not safe to stop; log in to see the reason".into());
+    }
+    health_check_response(verdict)
+}
+
+async fn overall_health(
+    State(endpoints): Shared,
+    ConnectInfo(peer): ConnectInfo<Peer>,
+    headers: HeaderMap,
+) -> Response {
+    let node = &endpoints.node;
+    let mut warnings = node.warnings();
+    if !warnings.is_empty() && !endpoints.may_see_details(&peer, &headers).await {
+        warnings = vec!["log in to see the warnings".into()];
+    }
+
     let live = node.liveness();
     let ready = node.readiness();
     let status = if live.is_ok() && ready.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let describe = |state: Result<(), String>| state.err().unwrap_or_else(|| "ok".to_owned());
-    let warnings: String = node.warnings().iter().map(|warning| format!("warning: {warning}\n")).collect();
+    let warnings: String = warnings.iter().map(|warning| format!("warning: {warning}\n")).collect();
     (status, format!("live: {}\nready: {}\n{warnings}", describe(live), describe(ready))).into_response()
 }
 
-async fn metrics(State(node): State<Arc<dyn Health>>, headers: HeaderMap) -> Response {
+async fn metrics(State(endpoints): Shared, ConnectInfo(peer): ConnectInfo<Peer>, headers: HeaderMap) -> Response {
+    if let Some(access) = &endpoints.access
+        && let Err(error) = access.check_describe(&peer, &headers).await
+    {
+        return denial_response(&error, &peer, &headers);
+    }
+
+    let node = &endpoints.node;
     let accepts = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let (content_type, text) = match accepts.into_iter().any(|accept| accept.contains("application/openmetrics-text")) {
         true => (metrics::CONTENT_TYPE, node.metrics()),

@@ -5,6 +5,7 @@ mod authorization;
 mod http;
 mod kafka;
 mod listener_tls;
+mod login;
 mod native;
 mod requests;
 mod task_failures;

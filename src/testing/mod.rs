@@ -70,6 +70,7 @@ mod cluster;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod link;
+pub(crate) mod oauth;
 pub mod quic;
 mod server;
 #[cfg(test)]

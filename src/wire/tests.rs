@@ -382,10 +382,6 @@ pub(crate) fn samples() -> Vec<Message> {
         RestoreOffsets { group: group(), start: Position::Earliest, offsets: vec![commit_offset()] }.into(),
         ValidateTopic { create: None, alter: Some(AlterTopic { name: name(), settings: Vec::new(), partitions: 6 }) }
             .into(),
-        LogIn { mechanism: "PLAIN".into(), data: SecretText("\0ada\0pw".into()), client_name: "test".into() }.into(),
-        LoginChallenge { data: SecretText("r=abc,s=AAAA,i=4096".into()) }.into(),
-        LoggedIn { data: SecretText("v=AAAA".into()), lifetime_ms: Some(60_000) }.into(),
-        RefreshToken { token: SecretText("a.b.c".into()) }.into(),
         ReadClocks {}.into(),
         Clocks { now_ms: 1_700_000_000_000, offsets_ms: vec![(NodeId(1), Some(-3)), (NodeId(2), None)] }.into(),
         OpenReplyDestination {}.into(),
@@ -420,6 +416,10 @@ pub(crate) fn samples() -> Vec<Message> {
         }
         .into(),
         AccessExplanation { is_allowed: true, deciding: Some(acl()), ..Default::default() }.into(),
+        LogIn { mechanism: "PLAIN".into(), data: SecretText("\0ada\0pw".into()), client_name: "test".into() }.into(),
+        LoginChallenge { data: SecretText("r=abc,s=AAAA,i=4096".into()) }.into(),
+        LoggedIn { data: SecretText("v=AAAA".into()), lifetime_ms: Some(60_000) }.into(),
+        RefreshToken { token: SecretText("a.b.c".into()) }.into(),
         ListClients { user: Some("shop".into()), client_id: None }.into(),
         ClientList {
             clients: vec![ClientUsage { user: "shop".into(), connections: 2, ..Default::default() }],

@@ -87,6 +87,9 @@ pub struct Args {
     /// The global option `--key`.
     #[arg(skip)]
     pub key: Option<PathBuf>,
+    /// The credentials that the global options or the environment give.
+    #[arg(skip)]
+    pub credentials: Option<crate::client::Credentials>,
     /// The node to kill (SIGKILL)
     #[arg(long, value_enum, default_value_t = FaultTarget::Leader, conflicts_with = "scenario")]
     pub kill: FaultTarget,
@@ -285,7 +288,10 @@ async fn start_load(args: &Args, scenario: &Scenario, target: &TargetCluster) ->
     let identity_files = args.certificate.as_deref().zip(args.key.as_deref());
     let identity = identity_files.map(|(certificate, key)| Identity::read(certificate, key)).transpose()?;
     let tls = tls::client_config(&Roots::read(&cluster.ca)?, identity.as_ref())?;
-    let dialer: Arc<dyn Dialer> = Arc::new(QuicDialer::new(tls)?);
+    let mut dialer: Arc<dyn Dialer> = Arc::new(QuicDialer::new(tls)?);
+    if let Some(credentials) = args.credentials.clone() {
+        dialer = credentials.wrap_dialer(dialer);
+    }
     let connect = || {
         let builder = Client::builder().dialer(dialer.clone());
         cluster.addresses().into_iter().fold(builder, Builder::bootstrap).connect()

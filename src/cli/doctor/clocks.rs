@@ -40,6 +40,8 @@ pub(super) async fn read(context: &CommandContext, config: &Config, is_running: 
     let builder =
         Client::builder().tls(tls::client_config(&roots, identity.as_ref())?).request_timeout(REQUEST_TIMEOUT);
     let builder = addresses.into_iter().fold(builder, |builder, address| builder.bootstrap(address));
+    let builder =
+        context.login.credentials_or_environment()?.into_iter().fold(builder, |it, login| it.credentials(login));
     let client = builder.connect().await.map_err(error_with_advice)?;
 
     let clocks = client.read_clocks().await;

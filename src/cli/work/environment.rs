@@ -2,7 +2,7 @@
 
 use super::console::Console;
 use crate::{
-    cli::{CommandContext, JOB_CLIENT_KEY_ENV},
+    cli::{CommandContext, JOB_CLIENT_KEY_ENV, target},
     client::{Delivery, Job},
     types::GroupName,
 };
@@ -27,8 +27,8 @@ pub(super) struct JobEnvironment {
     group: GroupName,
     /// Variables with the paths of cluster file, certificate and key, so that the command can itself run `highwater`.
     path_variables: Vec<(&'static str, PathBuf)>,
-    /// Variables with the worker's nodes and CA; `None` removes one.
-    server_variables: [(&'static str, Option<OsString>); 2],
+    /// Variables with the worker's nodes, CA and credentials; `None` removes one.
+    server_variables: Vec<(&'static str, Option<OsString>)>,
     /// Variables of the worker that a command would take for its record's.
     hidden_variables: Vec<OsString>,
     console: Console,
@@ -38,13 +38,11 @@ pub(super) struct JobEnvironment {
 
 impl JobEnvironment {
     pub(super) fn new(context: &CommandContext, group: GroupName, console: Console) -> Self {
-        let paths = [
-            ("HIGHWATER_CLUSTER", &context.cluster),
-            ("HIGHWATER_CERTIFICATE", &context.certificate),
-            (JOB_CLIENT_KEY_ENV, &context.key),
-        ];
+        let paths = [("HIGHWATER_CERTIFICATE", &context.certificate), (JOB_CLIENT_KEY_ENV, &context.key)];
         let paths =
             paths.into_iter().filter_map(|(name, file)| Some((name, std::path::absolute(file.as_ref()?).ok()?)));
+        let cluster = context.cluster.as_deref().map(|cluster| ("HIGHWATER_CLUSTER", target::for_child(cluster)));
+        let servers = context.target.child_variables(context.cluster.as_deref());
 
         let is_hidden = |name: &OsString| {
             name == KEY_VARIABLE
@@ -52,8 +50,8 @@ impl JobEnvironment {
         };
         Self {
             group,
-            path_variables: paths.collect(),
-            server_variables: context.target.child_variables(context.cluster.as_deref()),
+            path_variables: paths.chain(cluster).collect(),
+            server_variables: servers.into_iter().chain(context.login.child_variables()).collect(),
             hidden_variables: std::env::vars_os().map(|(name, _)| name).filter(is_hidden).collect(),
             console,
             has_reported_nul: Cell::new(false),

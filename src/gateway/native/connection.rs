@@ -1,20 +1,25 @@
-//! Serving of one native connection: the `Hello` handshake, its streams, and its shutdown.
+//! Serving of one native connection: its streams, the end of its login, and its shutdown.
 
 use super::{
+    handshake::{Handshake, Welcomed, logged_in},
     requests::RequestDispatcher,
-    stream::{ClientFault, FrameReservationQueue, Response, read_requests, receive_request, write_responses},
+    stream::{
+        ClientFault, FrameReservationQueue, PendingResponse, Response, deferred_response, read_requests,
+        write_responses,
+    },
+    throttle::Throttle,
 };
 use crate::{
-    api::{Code, Kind, Message, Refused, Welcome},
-    auth::Caller,
-    broker::{Broker, Leaseholder},
+    api::{Code, Kind, Message, RefreshToken, Refused},
+    auth::{Caller, LOGIN_BYTES_MAX, Proof},
+    broker::{Broker, Leaseholder, ReplyOwner},
     clock,
     gateway::{Gateway, bad_input::BadInput, clients::ConnectionSlot},
     limits,
     quota::Pools,
     runtime::{BytePermit, Phase},
     session::Session,
-    wire::{Connection, Frame, FrameStream, StreamClosed},
+    wire::{Connection, Frame, FrameStream},
 };
 use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::{
@@ -22,18 +27,10 @@ use tokio::{
     time::timeout,
 };
 
-/// The oldest protocol version that this node supports.
-const VERSION_MIN: u16 = 1;
-/// The newest protocol version that this node supports; clients of this version accept larger responses
-/// ([`limits::RESPONSE_MESSAGE_BYTES_MAX`]).
-const VERSION_MAX: u16 = 2;
-
-/// Size limit of a `Hello`, in bytes: a client that has not completed the handshake gets little memory.
-const HELLO_BYTES_MAX: usize = 4096;
-/// Longest wait for the `Hello` of a new connection.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a client has to receive its last responses, or a rejection, before its connection is closed.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for the responses to a client whose login has ended: it may have changed its own password.
+const REVOCATION_GRACE: Duration = Duration::from_millis(250);
 /// Maximum in-flight requests of a connection, over all its streams.
 const REQUESTS_PER_CONNECTION_MAX: u32 = 4096;
 
@@ -46,8 +43,12 @@ struct ServedConnection {
     broker: Broker,
     pools: Pools,
     session: Session,
+    throttle: Throttle,
     holder: Leaseholder,
+    reply_owner: ReplyOwner,
     request_permits: Arc<Semaphore>,
+    /// The caller with its newest token.
+    refreshed: watch::Sender<Caller>,
     closed: watch::Sender<bool>,
 }
 
@@ -56,27 +57,35 @@ impl Gateway {
     pub(in crate::gateway) async fn serve_native(
         self,
         connection: Arc<dyn Connection>,
+        slot: ConnectionSlot,
+        caller: Caller,
+    ) {
+        self.serve_native_client(connection, slot, caller, false).await;
+    }
+
+    /// Like [`serve_native`](Self::serve_native), for a listener that may require its clients to log in.
+    pub(in crate::gateway) async fn serve_native_client(
+        self,
+        connection: Arc<dyn Connection>,
         mut slot: ConnectionSlot,
-        mut caller: Caller,
+        caller: Caller,
+        requires_login: bool,
     ) {
         let pools = self.0.pools.for_connection();
-        let (first, version) = match self.exchange_hello(&*connection, &pools, &mut slot, &mut caller).await {
-            Ok(stream) => stream,
-            Err(error) => {
-                tracing::debug!(from = caller.address, %error, "connection closed before handshake completed");
-                return connection.close(&error.0);
-            }
-        };
+        let welcomed = Handshake::new(&self, &pools, &mut slot, caller, requires_login).run(&*connection).await;
+        let Some(Welcomed { stream: first, version, broker, registration: _registration }) = welcomed else { return };
 
-        let broker = self.broker_for(caller, &pools);
         let served = Rc::new(ServedConnection {
             gateway: self.clone(),
+            throttle: Throttle::new(broker.meter().clone(), connection.clone()),
             connection,
             version,
             pools,
             session: Session::start(broker.clone()),
             holder: broker.new_leaseholder(),
+            reply_owner: broker.new_reply_owner(),
             request_permits: Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX as usize)),
+            refreshed: watch::Sender::new(broker.caller().clone()),
             closed: watch::Sender::new(false),
             broker,
         });
@@ -91,6 +100,7 @@ impl Gateway {
         serve_stream(first);
 
         let mut closing = std::pin::pin!(self.0.phases.wait_for(Phase::Closing));
+        let mut revoked = std::pin::pin!(served.revoked());
         let mut session_stopped = std::pin::pin!(session.closed());
         loop {
             tokio::select! {
@@ -101,6 +111,17 @@ impl Gateway {
                     let idle = request_permits.acquire_many(REQUESTS_PER_CONNECTION_MAX);
                     let _ = timeout(CLOSE_TIMEOUT, idle).await;
                     connection.close("this node is shutting down");
+                    break;
+                }
+                error = &mut revoked => {
+                    broker.audit().login_ended(caller, &error.message);
+                    // Holding all permits stops new requests.
+                    let _ = timeout(REVOCATION_GRACE, async {
+                        let _idle = request_permits.acquire_many(REQUESTS_PER_CONNECTION_MAX).await;
+                        std::future::pending::<()>().await;
+                    })
+                    .await;
+                    connection.close(&error.message);
                     break;
                 }
                 reason = &mut session_stopped => {
@@ -123,94 +144,14 @@ impl Gateway {
         session.close();
     }
 
-    /// Exchanges `Hello` and `Welcome`. Returns the first stream, which then carries requests, and the agreed protocol
-    /// version.
-    async fn exchange_hello(
-        &self,
-        connection: &dyn Connection,
-        pools: &Pools,
-        slot: &mut ConnectionSlot,
-        caller: &mut Caller,
-    ) -> Result<((FrameStream, FrameReservationQueue), u16), StreamClosed> {
-        let hello = async {
-            let (mut stream, admissions) = match connection.accept().await {
-                Ok(stream) => install_admission_check(stream, &self.0.broker, pools, HELLO_BYTES_MAX),
-                Err(closed) => return Ok(Err(closed)),
-            };
-            let frame = receive_request(&mut *stream.receiver, &admissions, pools).await?;
-            Ok(frame.map(|frame| (stream, frame, admissions)))
-        };
-        let hello = timeout(HELLO_TIMEOUT, hello).await.unwrap_or_else(|_| {
-            let reason = format!("timed out after {} s waiting for Hello", HELLO_TIMEOUT.as_secs());
-            Err(ClientFault { request: None, reason })
-        });
-        let (mut stream, frame, admissions) = hello.map_err(|fault| {
-            self.record_native_fault("hello", caller, None, &fault);
-            StreamClosed(fault.reason)
-        })??;
-
-        let response = match (admissions.pop(), &frame.message) {
-            (Err(error), _) => Err(error),
-            (Ok(_), Message::Hello(hello)) => {
-                caller.client.clone_from(&hello.client_name);
-                slot.set_client_name(&hello.client_name)
-                    .and_then(|()| self.negotiate_version(hello.version_min, hello.version_max))
-            }
-            (Ok(_), other) => Err(Refused::new(
-                Code::BadRequest,
-                format!("expected Hello as the first message, got {:?}", other.kind()),
-            )),
-        };
-
-        match response {
-            Ok(welcome) => {
-                let version = welcome.version;
-                stream.sender.send(vec![Frame::new(frame.correlation_id, welcome)]).await?;
-                Ok((install_admission_check(stream, &self.0.broker, pools, usize::MAX), version))
-            }
-            Err(error) => {
-                let closed = StreamClosed(error.message.clone());
-                let (request, version) = match &frame.message {
-                    Message::Hello(hello) => (Some(Kind::Hello), Some(hello.version_max)),
-                    // The stand-in for a frame that was not admitted.
-                    Message::Done(_) => (None, None),
-                    other => (Some(other.kind()), None),
-                };
-                self.record_native_fault("hello", caller, version, &ClientFault { request, reason: closed.0.clone() });
-                stream.sender.send(vec![Frame::new(frame.correlation_id, error)]).await?;
-                // Closing at once could discard the rejection before the client has read it.
-                let _ = timeout(CLOSE_TIMEOUT, stream.receiver.receive()).await;
-                // Close before the stream is dropped, or the client would see only a closed stream, without the reason.
-                connection.close(&closed.0);
-                Err(closed)
-            }
-        }
-    }
-
-    fn negotiate_version(&self, min: u16, max: u16) -> Result<Welcome, Refused> {
-        let version = max.min(VERSION_MAX);
-        if min > max || version < min.max(VERSION_MIN) {
-            return Err(Refused::new(
-                Code::UnsupportedVersion,
-                format!(
-                    "unsupported protocol version: client supports {min} to {max}, this node supports {VERSION_MIN} to \
-                     {VERSION_MAX}; use a client and a broker that are at most one version apart"
-                ),
-            ));
-        }
-
-        let state = &self.0;
-        Ok(Welcome {
-            version,
-            node: state.broker.node(),
-            cluster_id: state.broker.cluster_id(),
-            batch_bytes_max: limits::BATCH_BYTES_MAX,
-            feature_level: limits::FEATURE_LEVEL,
-        })
-    }
-
     /// Logs a connection that is closed because of its client, and counts it under `label`.
-    fn record_native_fault(&self, label: &'static str, caller: &Caller, version: Option<u16>, fault: &ClientFault) {
+    pub(super) fn record_native_fault(
+        &self,
+        label: &'static str,
+        caller: &Caller,
+        version: Option<u16>,
+        fault: &ClientFault,
+    ) {
         let request = fault.request.map(|kind| format!("{kind:?}"));
         let input = BadInput {
             protocol: "native",
@@ -225,6 +166,39 @@ impl Gateway {
 }
 
 impl ServedConnection {
+    /// Resolves when the connection's newest login has expired or was revoked.
+    async fn revoked(&self) -> Refused {
+        let mut refreshed = self.refreshed.subscribe();
+        loop {
+            let caller = refreshed.borrow_and_update().clone();
+            tokio::select! {
+                biased;
+                _ = refreshed.changed() => {}
+                error = self.broker.for_caller(caller).revoked() => return error,
+            }
+        }
+    }
+
+    fn refresh_token(self: Rc<Self>, request: RefreshToken, permit: BytePermit) -> PendingResponse {
+        let caller = self.broker.caller();
+        if !caller.login.as_ref().is_some_and(|login| matches!(login.proof, Proof::Token(_) | Proof::External)) {
+            return Refused::new(Code::BadRequest, "this connection did not log in with a token").into();
+        }
+
+        deferred_response(async move {
+            let _permit = permit;
+            let authenticator = self.broker.authenticator();
+            match authenticator.login_with_token(self.broker.caller(), "OAUTHBEARER", &request.token.0).await {
+                Ok(caller) => {
+                    let lifetime = authenticator.lifetime(&caller);
+                    self.refreshed.send_replace(caller);
+                    Response::new(logged_in(Vec::new(), lifetime))
+                }
+                Err(error) => error.into(),
+            }
+        })
+    }
+
     /// Starts the tasks that read a stream's requests and write its responses.
     fn serve_stream(self: Rc<Self>, stream_id: u64, stream: FrameStream, admissions: FrameReservationQueue) {
         let FrameStream { sender, receiver } = stream;
@@ -234,6 +208,7 @@ impl ServedConnection {
             broker: self.broker.clone(),
             session: self.session.clone(),
             holder: self.holder.clone(),
+            reply_owner: self.reply_owner.clone(),
             header_bytes_max: match self.version {
                 ..2 => limits::FRAME_MESSAGE_BYTES_MAX,
                 2.. => limits::RESPONSE_MESSAGE_BYTES_MAX,
@@ -246,20 +221,26 @@ impl ServedConnection {
         let env = self.gateway.0.env.clone();
         let served = self.clone();
         env.spawn_local(async move {
+            let refreshing = served.clone();
             let handle = move |frame: Frame, admission| match admission {
-                Ok(permit) => dispatcher.dispatch(frame, permit),
+                Ok(permit) => match frame.message {
+                    Message::RefreshToken(request) => Ok(Some(refreshing.clone().refresh_token(request, permit))),
+                    _ => dispatcher.dispatch(frame, permit),
+                },
                 Err(error) => Ok(Some(Response::from(error).into())),
             };
             let memory = (admissions, served.pools.clone());
             let request_permits = served.request_permits.clone();
             let closed = served.closed.subscribe();
-            served
-                .close_on_fault(read_requests(receiver, memory, request_permits, request_sender, closed, handle).await);
+            served.close_on_fault(
+                read_requests(receiver, memory, &served.throttle, request_permits, request_sender, closed, handle)
+                    .await,
+            );
             served.session.report_stream_closed(stream_id);
         });
 
         env.spawn_local(async move {
-            let accounts = (self.broker.metrics().clone(), self.pools.clone());
+            let accounts = (self.broker.metrics().clone(), self.pools.clone(), &self.throttle);
             let on_written = |bytes| self.session.report_bytes_written(stream_id, bytes);
             let mut closed = self.closed.subscribe();
             tokio::select! {
@@ -279,8 +260,9 @@ impl ServedConnection {
 }
 
 /// Installs a stream's admission check, which reserves a frame's bytes in a memory pool before they are buffered, and
-/// rejects frames of more than `frame_bytes_max` bytes. Returns the stream, and the queue of the check's results.
-fn install_admission_check(
+/// rejects frames of more than `frame_bytes_max` bytes; a login has its own limit. Returns the stream, and the queue of
+/// the check's results.
+pub(super) fn install_admission_check(
     mut stream: FrameStream,
     broker: &Broker,
     pools: &Pools,
@@ -295,7 +277,10 @@ fn install_admission_check(
     stream.receiver.set_gate(Box::new(move |header, bytes| {
         let kind = header.kind;
         let len = header.payload_len();
-        let violation = if len > frame_bytes_max {
+        let is_login = matches!(kind, Kind::LogIn | Kind::RefreshToken);
+        let violation = if is_login && len > LOGIN_BYTES_MAX {
+            Some(format!("{kind:?} is too large: {len} bytes, the limit is {LOGIN_BYTES_MAX}"))
+        } else if !is_login && len > frame_bytes_max {
             Some(format!("first frame is too large: expected a Hello of at most {frame_bytes_max} bytes, got {len}"))
         } else if header.body_len > 0 && !kind.carries_batches() {
             Some(format!("unexpected body in {kind:?} request; only Produce carries batches"))

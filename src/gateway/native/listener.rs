@@ -1,7 +1,7 @@
 //! Listener for the native protocol over QUIC.
 
 use crate::{
-    auth::{AdmissionPolicy, Caller, admission_policy},
+    auth::{AdmissionPolicy, Caller, Rights, admission_policy},
     config::Listener,
     gateway::{Certificates, Gateway, ListenError, clients::ConnectionSlot},
     limits,
@@ -12,7 +12,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use highwater_raft::env::{RandomConnectionIdGenerator, is_stray_packet};
-use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig, VarInt};
+use quinn::{Endpoint, EndpointConfig, Incoming, ServerConfig};
 use rustls::pki_types::CertificateDer;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
@@ -25,6 +25,13 @@ pub struct NativeListener {
     endpoint: Endpoint,
 }
 
+/// What a listener's config says about each of its clients.
+#[derive(Clone)]
+struct ClientPolicy {
+    caller: Caller,
+    requires_login: bool,
+}
+
 impl Gateway {
     /// Accepts native clients until the node starts to shut down. Must be called within a tokio runtime, which drives
     /// the socket.
@@ -34,6 +41,7 @@ impl Gateway {
         certificates: &Certificates,
     ) -> Result<NativeListener, ListenError> {
         let auth = match admission_policy(listener)? {
+            AdmissionPolicy::Anonymous if listener.require_login => "login",
             AdmissionPolicy::Anonymous => "none",
             AdmissionPolicy::ClientCertificate => "client certificate",
         };
@@ -81,15 +89,19 @@ impl Gateway {
         tracing::info!(listener = %listener.bind, auth, manage = listener.manage, "listening for clients");
         let gateway = self.clone();
         let listening = endpoint.clone();
-        let caller = Caller::for_listener(listener.bind, listener.manage);
+        let mut caller = Caller::for_listener(listener.bind, listener.manage);
+        if listener.superuser && listener.bind.ip().is_loopback() && listener.advertised().is_loopback() {
+            caller.rights = Rights::Superuser;
+        }
+        let policy = ClientPolicy { caller, requires_login: listener.require_login };
         let env = env.clone();
         self.spawn_on_arbiter(move || {
-            run_critical(env, "the native listener", gateway.accept_native(listening, loopback, caller))
+            run_critical(env, "the native listener", gateway.accept_native(listening, loopback, policy))
         });
         Ok(NativeListener { endpoint })
     }
 
-    async fn accept_native(self, endpoint: Endpoint, loopback: Arc<ArcSwap<ServerConfig>>, caller: Caller) {
+    async fn accept_native(self, endpoint: Endpoint, loopback: Arc<ArcSwap<ServerConfig>>, policy: ClientPolicy) {
         let mut draining = std::pin::pin!(self.0.phases.wait_for(Phase::Draining));
         loop {
             tokio::select! {
@@ -98,7 +110,7 @@ impl Gateway {
                 incoming = endpoint.accept() => match incoming {
                     Some(incoming) => {
                         let is_loopback = NetworkPath::for_address(incoming.remote_address()) == NetworkPath::Loopback;
-                        self.admit(incoming, is_loopback.then(|| loopback.load_full()), caller.clone());
+                        self.admit(incoming, is_loopback.then(|| loopback.load_full()), policy.clone());
                     }
                     // The node would keep leading partitions that no client can reach.
                     None => return self.0.env.fail("the native listener stopped: socket failed".into()),
@@ -109,7 +121,7 @@ impl Gateway {
 
     /// Admits or rejects an incoming connection. `config`, if given, replaces the endpoint's QUIC config for this
     /// connection.
-    fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, caller: Caller) {
+    fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, policy: ClientPolicy) {
         let clients = &self.0.clients;
         if clients.is_half_full() && !incoming.remote_address_validated() {
             // An error means that it was validated meanwhile.
@@ -128,7 +140,7 @@ impl Gateway {
 
         let gateway = self.clone();
         // Accepted on the connection's arbiter, so that its packets are built on that thread too.
-        self.spawn_on_arbiter(move || gateway.handshake_native(incoming, config, slot, caller));
+        self.spawn_on_arbiter(move || gateway.handshake_native(incoming, config, slot, policy));
     }
 
     async fn handshake_native(
@@ -136,17 +148,16 @@ impl Gateway {
         incoming: Incoming,
         config: Option<Arc<ServerConfig>>,
         slot: ConnectionSlot,
-        caller: Caller,
+        policy: ClientPolicy,
     ) {
         let address = incoming.remote_address().to_string();
         match handshake(incoming, config).await {
             Ok(connection) => {
                 let window = window_bytes(&self.0.pools, self.connections());
-                connection.set_send_window(window.into());
-                connection.set_receive_window(VarInt::from_u32(window));
                 let certificate = client_certificate_name(&connection);
-                let caller = Caller { address, certificate, ..caller };
-                self.serve_native(Arc::new(QuicConnection::new(connection)), slot, caller).await;
+                let caller = self.0.broker.authenticator().identify(Caller { address, certificate, ..policy.caller });
+                let connection = Arc::new(QuicConnection::new(connection).with_window(window));
+                self.serve_native_client(connection, slot, caller, policy.requires_login).await;
             }
             Err(HandshakeError::Rejected(reason)) => self.0.clients.record_rejection("handshake", &address, &reason),
             Err(HandshakeError::Abandoned(reason)) => tracing::debug!(address, reason, "QUIC handshake abandoned"),

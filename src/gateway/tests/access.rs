@@ -43,9 +43,26 @@ async fn node_with_ca() -> (TestNode, tls::Authority) {
 
 /// The captured log output of this thread.
 #[derive(Clone, Default)]
-struct CapturedLog(Arc<Mutex<Vec<u8>>>);
+pub(super) struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
 impl CapturedLog {
+    /// Captures the log until the returned guard is dropped.
+    pub(super) fn start(level: tracing::Level) -> (Self, impl Sized) {
+        // With one subscriber alone, tracing lets the first thread that reaches a line decide for all whether it is
+        // logged.
+        let silent = tracing_subscriber::fmt().with_max_level(tracing::level_filters::LevelFilter::OFF).finish();
+        let second = tracing::Dispatch::new(silent);
+        let log = Self::default();
+        let writer = log.clone();
+        let subscriber = tracing_subscriber::fmt().with_max_level(level).with_ansi(false);
+        let subscriber = subscriber.with_writer(move || writer.clone()).finish();
+        (log, (tracing::subscriber::set_default(subscriber), second))
+    }
+
+    pub(super) fn text(&self) -> String {
+        String::from_utf8(self.bytes().clone()).unwrap()
+    }
+
     fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
         self.0.lock()
     }
@@ -62,13 +79,7 @@ impl Write for CapturedLog {
 
 #[tokio::test]
 async fn admin_requests_are_logged_with_their_caller_and_denied_on_non_admin_listener() {
-    // With one subscriber alone, tracing lets the first thread that reaches a line decide for all whether it is logged.
-    let silent = tracing_subscriber::fmt().with_max_level(tracing::level_filters::LevelFilter::OFF).finish();
-    let _second = tracing::Dispatch::new(silent);
-    let log = CapturedLog::default();
-    let writer = log.clone();
-    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
-    let _logging = tracing::subscriber::set_default(subscriber);
+    let (log, _logging) = CapturedLog::start(tracing::Level::INFO);
 
     run_local(async {
         let (node, authority) = node_with_ca().await;
@@ -90,7 +101,7 @@ async fn admin_requests_are_logged_with_their_caller_and_denied_on_non_admin_lis
         let create = api::CreateTopic { name, id: None, partitions: 1, replication_factor: 1, settings: Vec::new() };
         assert_eq!(operator.request_error(create, None).await.0, Code::BadName);
 
-        let text = String::from_utf8(log.bytes().clone()).unwrap();
+        let text = log.text();
         for client in ["shop", "ada"] {
             let line = text.lines().find(|line| line.contains("delete topic orders") && line.contains(client));
             assert!(line.is_some_and(|line| line.contains("127.0.0.1:")), "{client} is not in\n{text}");

@@ -2,6 +2,7 @@
 //! requests in `services`. See [`highwater_raft::testing::fuzz`].
 
 mod filter;
+mod login;
 mod machines;
 mod services;
 
@@ -31,7 +32,12 @@ pub fn targets() -> Vec<Target> {
         Target { name: "config", run: config, seeds: config_seeds, allocates_max: MIB },
         filter::TARGET,
     ];
-    own.into_iter().chain(machines::TARGETS.iter().copied()).chain([services::TARGET]).chain(raft_targets()).collect()
+    own.into_iter()
+        .chain(login::TARGETS)
+        .chain(machines::TARGETS.iter().copied())
+        .chain([services::TARGET])
+        .chain(raft_targets())
+        .collect()
 }
 
 fn raft_targets() -> impl Iterator<Item = Target> {

@@ -48,5 +48,11 @@ async fn read_metrics(address: &str) -> std::io::Result<String> {
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
-    Ok(response)
+
+    // A cluster with security shows its metrics only to some clients.
+    if response.split(' ').nth(1) == Some("200") {
+        Ok(response)
+    } else {
+        Err(std::io::ErrorKind::PermissionDenied.into())
+    }
 }

@@ -1,0 +1,42 @@
+//! `highwater security`: shows and sets whether the cluster applies its ACLs.
+
+use super::{CommandContext, error_with_advice};
+use crate::types::security::SecurityMode;
+use serde_json::json;
+use std::process::ExitCode;
+
+/// Subcommands of `highwater security`.
+#[derive(clap::Subcommand)]
+pub(super) enum Command {
+    /// Show the security mode, and the principal that this command has
+    Status,
+    /// Allow all requests, but log those that the ACLs would deny
+    Audit,
+    /// Deny each request that no ACL allows
+    Enforce,
+    /// Ignore the ACLs
+    Off,
+}
+
+pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
+    let mode = match command {
+        Command::Status => return status(&context).await,
+        Command::Audit => SecurityMode::Audit,
+        Command::Enforce => SecurityMode::Enforce,
+        Command::Off => SecurityMode::Off,
+    };
+
+    context.with_client(async |client| client.admin().set_security_mode(mode).await.map_err(error_with_advice)).await?;
+    context.output.print_value(&json!({ "mode": mode.name() }), || format!("security mode: {mode}"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn status(context: &CommandContext) -> anyhow::Result<ExitCode> {
+    let status = context.with_client(async |client| client.admin().security().await.map_err(error_with_advice)).await?;
+    let principal = status.principal.to_string();
+    let value = json!({ "mode": status.mode.name(), "principal": principal, "superuser": status.is_superuser });
+
+    let remark = if status.is_superuser { " (exempt from the ACLs)" } else { "" };
+    context.output.print_value(&value, || format!("security mode: {}\nprincipal: {principal}{remark}", status.mode))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,126 @@
+//! Administration: users, their tokens, and the security mode. Passwords and tokens never leave the client: it sends
+//! only what verifies them.
+
+use super::{Admin, unexpected_response_error};
+use crate::{
+    Error, ErrorKind, Result,
+    api::{DescribeSecurity, ListUsers, Message, SecurityDescription, UserList},
+    sasl::{scram, token},
+    types::security::{ScramMechanism, SecurityChange, SecurityMode, Token, TokenId, UserName},
+};
+use std::{fmt, time::Duration};
+
+/// A token that was just created. The cluster cannot show its text again.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct CreatedToken {
+    /// The id under which the token is listed and revoked.
+    pub id: TokenId,
+    /// The text to log in with.
+    pub token: String,
+    /// Time at which the token expires, in milliseconds since 1970.
+    pub expires_at_ms: Option<u64>,
+}
+
+impl fmt::Debug for CreatedToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CreatedToken").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl Admin {
+    /// Returns the security mode, and the principal of this client.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    pub async fn security(&self) -> Result<SecurityDescription> {
+        let (_, frame) = self.client.cluster.call_any_node(DescribeSecurity {}).await?;
+        match frame.message {
+            Message::SecurityDescription(description) => Ok(description),
+            _ => Err(unexpected_response_error("DescribeSecurity", &frame).into()),
+        }
+    }
+
+    /// Sets whether the cluster applies its ACLs.
+    ///
+    /// # Errors
+    /// The same as for [`alter_security`](Self::alter_security).
+    pub async fn set_security_mode(&self, mode: SecurityMode) -> Result<()> {
+        self.alter_security(vec![SecurityChange::SetMode(mode)]).await
+    }
+
+    /// Returns the users that have a password or are disabled, and all tokens.
+    ///
+    /// # Errors
+    /// Fails if no node responds, or the client may not describe the cluster.
+    pub async fn users(&self) -> Result<UserList> {
+        let (_, frame) = self.client.cluster.call_any_node(ListUsers {}).await?;
+        match frame.message {
+            Message::UserList(list) => Ok(list),
+            _ => Err(unexpected_response_error("ListUsers", &frame).into()),
+        }
+    }
+
+    /// Sets a user's password for both SCRAM mechanisms, and creates the user if necessary. Connections that logged in
+    /// with the previous password end. Hashing the password takes some milliseconds.
+    ///
+    /// # Errors
+    /// Fails if the password is empty, or as [`alter_security`](Self::alter_security) does.
+    pub async fn set_password(&self, user: &UserName, password: &str) -> Result<()> {
+        if password.is_empty() {
+            return Err(Error::new(ErrorKind::Invalid, "the password is empty").with_advice("choose a long one"));
+        }
+
+        let change = |mechanism: &ScramMechanism| SecurityChange::SetCredential {
+            user: user.clone(),
+            credential: scram::credential_from_password(*mechanism, password),
+        };
+        self.alter_security(ScramMechanism::ALL.iter().map(change).collect()).await
+    }
+
+    /// Blocks or unblocks all logins of a user, including those by certificate and JWT. Blocking ends its connections.
+    ///
+    /// # Errors
+    /// The same as for [`alter_security`](Self::alter_security).
+    pub async fn set_user_disabled(&self, user: &UserName, disabled: bool) -> Result<()> {
+        self.alter_security(vec![SecurityChange::SetDisabled { user: user.clone(), disabled }]).await
+    }
+
+    /// Deletes a user's password and tokens, if it has any, and ends the connections that logged in with them. Its ACLs
+    /// and quotas remain.
+    ///
+    /// # Errors
+    /// The same as for [`alter_security`](Self::alter_security).
+    pub async fn delete_user(&self, user: &UserName) -> Result<()> {
+        self.alter_security(vec![SecurityChange::DeleteUser(user.clone())]).await
+    }
+
+    /// Creates a token with the rights of a user, which needs no password. Without a `lifetime`, the token is valid
+    /// until it is revoked.
+    ///
+    /// # Errors
+    /// The same as for [`alter_security`](Self::alter_security).
+    pub async fn create_token(
+        &self,
+        user: &UserName,
+        lifetime: Option<Duration>,
+        description: &str,
+    ) -> Result<CreatedToken> {
+        let now_ms = u128::from(self.client.host.now_ms().unsigned_abs());
+        let expires_at_ms = lifetime.map(|lifetime| u64::try_from(now_ms + lifetime.as_millis()).unwrap_or(u64::MAX));
+        let (id, text) = token::generate();
+
+        let stored =
+            Token { id, user: user.clone(), hash: token::hash(&text), expires_at_ms, description: description.into() };
+        self.alter_security(vec![SecurityChange::CreateToken(stored)]).await?;
+        Ok(CreatedToken { id, token: text, expires_at_ms })
+    }
+
+    /// Revokes a token, if it exists, and ends the connections that logged in with it.
+    ///
+    /// # Errors
+    /// The same as for [`alter_security`](Self::alter_security).
+    pub async fn revoke_token(&self, id: TokenId) -> Result<()> {
+        self.alter_security(vec![SecurityChange::RevokeToken(id)]).await
+    }
+}

@@ -1,0 +1,73 @@
+//! The `[oauth]` section.
+
+use super::load::ProblemReport;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+/// `[oauth]`: the provider whose JSON Web Tokens (JWTs) clients may log in with. Without it, no JWT is accepted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct OAuth {
+    /// File with the provider's JSON Web Key Set.
+    pub jwks_file: Option<PathBuf>,
+    /// HTTPS URL of the provider's JSON Web Key Set.
+    pub jwks_url: Option<String>,
+    /// CA certificates that verify the server of `jwks_url`. Default: those of the operating system.
+    pub jwks_ca: Option<PathBuf>,
+    /// The required value of a token's `iss` claim.
+    pub issuer: Option<String>,
+    /// A value that a token's `aud` claim must contain.
+    pub audience: Option<String>,
+    /// The claim that names the user. Default: `sub`.
+    pub user_claim: Option<String>,
+    /// Text in front of that name, which keeps the provider's users apart from the cluster's own.
+    pub user_prefix: Option<String>,
+}
+
+impl OAuth {
+    pub(super) fn is_unset(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub(super) fn check(&self, report: &mut ProblemReport<'_>) {
+        if self.is_unset() {
+            return;
+        }
+
+        if self.jwks_file.is_some() == self.jwks_url.is_some() {
+            report.add_for_key("oauth", "[oauth] needs exactly one of jwks_file and jwks_url");
+        }
+        for (key, value) in [("issuer", &self.issuer), ("audience", &self.audience)] {
+            if value.as_ref().is_none_or(String::is_empty) {
+                let message = format!("[oauth] needs {key}, or it would accept tokens that are meant for others");
+                report.add_for_key("oauth", &message);
+            }
+        }
+
+        let is_valid = |url: &str| {
+            let host = url.strip_prefix("https://").and_then(|rest| rest.split(['/', '?']).next());
+            host.is_some_and(|host| !host.is_empty() && !host.contains('@')) && !url.contains(char::is_whitespace)
+        };
+        match &self.jwks_url {
+            Some(url) if !is_valid(url) => {
+                report.add_for_key("oauth.jwks_url", "jwks_url must have the form https://HOST[:PORT]/PATH");
+            }
+            None if self.jwks_ca.is_some() => report.add_for_key("oauth.jwks_ca", "jwks_ca requires jwks_url"),
+            _ => {}
+        }
+    }
+
+    /// Returns the section with a value for each key.
+    pub(super) fn with_every_key_set() -> Self {
+        Self {
+            jwks_file: Some("jwks.json".into()),
+            jwks_url: Some("https://login.example.org/jwks".into()),
+            jwks_ca: Some("login-ca.pem".into()),
+            issuer: Some("https://login.example.org".into()),
+            audience: Some("highwater".into()),
+            user_claim: Some("sub".into()),
+            user_prefix: Some("sso-".into()),
+        }
+    }
+}

@@ -111,6 +111,7 @@ impl Client {
         let scope = match resource {
             Resource::Cluster => ErrorScope::Cluster,
             Resource::Group(_) => ErrorScope::Group,
+            _ if matches!(operation, Operation::Alter | Operation::AlterConfigs) => ErrorScope::Cluster,
             _ => ErrorScope::Partition,
         };
         self.broker.check(operation, resource).map_err(|error| ApiError::from_broker(error, scope))

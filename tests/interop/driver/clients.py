@@ -7,6 +7,8 @@ consume SERVERS TOPICS GROUP
 admin SERVERS NAME
     Creates NAME-new with 2 partitions, grows NAME-kept to 2, deletes NAME-old. Prints all topics, the retention.ms of NAME-kept
     and all groups, and deletes the group NAME-idle.
+
+If the variable LOGIN is set, `produce` logs in with its settings; see `logins.Login`.
 """
 import itertools
 import os
@@ -24,6 +26,8 @@ NAMES = ["java", "kafka-tools", "franz-go", "platformatic", "kafkajs", "confluen
 UNSUPPORTED = {
     ("kafkajs", "lz4"): "kafkajs has no lz4 codec",
     ("kafkajs", "zstd"): "kafkajs has no zstd codec",
+    ("kcat", "jwt"): "kcat takes only unsigned JWTs",
+    ("kcat", "renewal"): "kcat takes only unsigned JWTs",
     ("kcat", "admin"): "kcat has no admin commands",
 }
 # Consumers that exit on a retriable error. The driver restarts them, as a supervisor would.
@@ -72,7 +76,7 @@ def install(name, work):
         env = ["env", f"CLASSPATH={path}", "JDK_JAVA_OPTIONS=-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"]
         if name == "kafka-tools":
             return [*env, SOURCES / "kafka-tools.sh"]
-        build(work, "java", '[ Interop.class -nt Interop.java ] || javac -proc:none -cp "$(cat path)" Interop.java')
+        build(work, "java", '[ Interop.class -nt Interop.java -a Logins.class -nt Logins.java ] || javac -proc:none -cp "$(cat path)" *.java')
         return [*env, "java", "Interop"]
     if name in ("kafkajs", "platformatic"):
         require_programs("node", "npm")
@@ -95,14 +99,15 @@ class Program:
 
     count = itertools.count()
 
-    def __init__(self, command, log, restarts_max):
+    def __init__(self, command, log, restarts_max, env=None):
         self.out, self.err = (log.with_suffix(f".{next(self.count)}.{suffix}") for suffix in ("out", "err"))
         self.command, self.restarts, self.restarts_max = command, 0, restarts_max
+        self.env = os.environ | (env or {})
         self.start()
 
     def start(self):
         with self.out.open("a") as out, self.err.open("a") as err:
-            self.process = subprocess.Popen(self.command, stdin=subprocess.PIPE, stdout=out, stderr=err, bufsize=0)
+            self.process = subprocess.Popen(self.command, stdin=subprocess.PIPE, stdout=out, stderr=err, bufsize=0, env=self.env)
 
     def __enter__(self):
         return self
@@ -144,6 +149,7 @@ class Client:
     def __init__(self, name, work, cluster):
         self.name, self.logs, self.cluster, self.command = name, work / "logs", cluster, install(name, work)
 
-    def run(self, subcommand, *args):
+    def run(self, subcommand, *args, login=None):
         restarts_max = RESTARTS_MAX if self.name in EXITS_ON_ERROR else 0
-        return Program([*self.command, subcommand, self.cluster.servers, *args], self.logs / f"{self.name}-{subcommand}", restarts_max)
+        command = [*self.command, subcommand, (login or self.cluster).servers, *args]
+        return Program(command, self.logs / f"{self.name}-{subcommand}", restarts_max, login and login.env)

@@ -39,16 +39,22 @@ def result(futures):
 
 
 class Cluster:
-    def __init__(self, binary, directory):
-        self.binary, self.directory = binary, directory
-        self.servers = ",".join(f"127.0.0.1:{KAFKA_PORT + node - 1}" for node in NODES)
+    def __init__(self, binary, directory, port=PORT, kafka_port=KAFKA_PORT):
+        self.binary, self.directory, self.port, self.kafka_port = binary, directory, port, kafka_port
+        self.servers = ",".join(f"127.0.0.1:{kafka_port + node - 1}" for node in NODES)
         self.config = {"bootstrap.servers": self.servers, "reconnect.backoff.max.ms": 500, "logger": logging.getLogger("rdkafka")}
         self.dev = None
 
-    def start(self):
+    def launch(self):
         log = self.directory.with_suffix(".log")
-        command = [self.binary, "dev", "--data-dir", self.directory, "--port", str(PORT), "--kafka-port", str(KAFKA_PORT)]
-        self.dev = subprocess.Popen(command, stdout=log.open("w"), stderr=subprocess.STDOUT)
+        command = [self.binary, "dev", "--data-dir", self.directory, "--port", str(self.port), "--kafka-port", str(self.kafka_port)]
+        # `dev` writes a profile for other commands, which must not reach the user's own directory.
+        env = os.environ | {"XDG_CONFIG_HOME": str(self.directory)}
+        self.dev = subprocess.Popen(command, env=env, stdout=log.open("w"), stderr=subprocess.STDOUT)
+        return log
+
+    def start(self):
+        log = self.launch()
         wait_until("the cluster", lambda: f"kafka {self.servers}" in log.read_text() or self.dev.poll() is not None)
         assert self.dev.poll() is None, log.read_text()
         assert re.findall(r'^kafka = "(.*)"', (self.directory / "dev.toml").read_text(), re.M) == self.servers.split(",")
@@ -77,7 +83,7 @@ class Cluster:
 
     def request(self, node, key, version, body, tls=None):
         """Sends one request to one node, and returns the response body."""
-        plain = socket.create_connection(("127.0.0.1", KAFKA_PORT + node - 1), TIMEOUT)
+        plain = socket.create_connection(("127.0.0.1", self.kafka_port + node - 1), TIMEOUT)
         with tls.wrap_socket(plain, server_hostname="127.0.0.1") if tls else plain as connection:
             connection.sendall(struct.pack(">ihhih", 10 + len(body), key, version, 0, -1) + body)
             response = connection.makefile("rb")

@@ -1,4 +1,5 @@
 """Runs every feature with every client, and prints the outcomes. `../run` starts it."""
+import copy
 import logging
 import os
 import shutil
@@ -7,17 +8,22 @@ import sys
 import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 
 import features
 import history
 import outages
 import protocol
+import security
 from clients import NAMES, UNSUPPORTED, Client, NotRun
 from cluster import Cluster, wait_until
 
 GROUPS_AND_ADMIN = [features.reads, features.rebalance, features.resume, features.admin]
 COLUMNS = [*features.CODECS, *(feature.__name__ for feature in GROUPS_AND_ADMIN), "killed"]
+LOGIN_COLUMNS = [*security.MECHANISMS, "renewal"]
+# The clients whose logins a run tests unless it is limited to security.
+DEFAULT_LOGIN_CLIENTS = ["java", "confluent-kafka", "kcat"]
 # Number of concurrent clients: most of a step is spent waiting, but a starting JVM uses a whole core.
 CONCURRENCY = 3
 STARTED = time.monotonic()
@@ -67,9 +73,7 @@ def kills(cluster, clients):
                 load.finished.set()
 
 
-def run(work, cluster, names):
-    stage("installing clients")
-    clients = [client for name in names if (client := attempt((name, "install"), Client, name, work, cluster))]
+def run(cluster, clients):
     stage("codecs")
     cluster.start()
     for codec in features.CODECS:
@@ -85,16 +89,46 @@ def run(work, cluster, names):
         attempt(("broker", step.__name__), step, cluster)
     stage("outages")
     attempt(("broker", "outages"), outages.outages, cluster, clients)
-    stage("done")
+    cluster.stop()
 
 
-def print_matrix(names):
+def run_security(cluster, clients, is_complete):
+    stage("security")
+    clients = {client.name: copy.copy(client) for client in clients}
+    for client in clients.values():
+        client.cluster = cluster
+    if not attempt(("broker", "security_switched_on"), security.switch_on, cluster):
+        return
+
+    with security.Java(clients["java"]) if "java" in clients else nullcontext() as java:
+        def log_in(client):
+            for mechanism in security.MECHANISMS:
+                attempt((client.name, mechanism), security.logs_in, client, java, mechanism)
+            attempt((client.name, "renewal"), security.reauthenticates, client, java)
+
+        list(ThreadPoolExecutor(CONCURRENCY).map(log_in, (clients[name] for name in login_clients(clients, is_complete))))
+        stage("isolation and revocation")
+        for step in security.isolation, security.revocation:
+            attempt(("broker", step.__name__), step, cluster, clients, java)
+    if is_complete:
+        stage("Kafka's security tools")
+        attempt(("broker", "security_tools"), security.tools, cluster, clients)
+
+
+def login_clients(names, is_complete):
+    return [name for name in names if name in DEFAULT_LOGIN_CLIENTS or (is_complete and name != "kafka-tools")]
+
+
+def print_matrix(names, columns):
     unreached = "not run", "the run ended early"
-    print(f"\n{'client':17}" + "".join(f"{column:11}" for column in COLUMNS))
+    print(f"\n{'client':17}" + "".join(f"{column:12}" for column in columns))
     for name in names:
         status, reason = cells.get((name, "install"), unreached)
-        statuses = "".join(f"{cells.get((name, column), unreached)[0]:11}" for column in COLUMNS)
+        statuses = "".join(f"{cells.get((name, column), unreached)[0]:12}" for column in columns)
         print(f"{name:17}" + (statuses if status == "ok" else f"{status}: {reason}"))
+
+
+def print_details():
     print()
     for (row, column), (status, reason) in sorted(cells.items()):
         if row == "broker" or (reason and column != "install"):
@@ -102,6 +136,7 @@ def print_matrix(names):
 
 
 def main(work, binary, *names):
+    only_security, names = "security" in names, [name for name in names if name != "security"] or NAMES
     if unknown := set(names) - set(NAMES):
         sys.exit(f"unknown client {', '.join(unknown)}; choose from {', '.join(NAMES)}")
     logs = Path(work) / "logs"
@@ -110,12 +145,22 @@ def main(work, binary, *names):
     logging.basicConfig(filename=logs / "driver.log")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     cluster = Cluster(Path(binary), logs / "nodes")
+    secured = security.SecuredCluster(Path(binary), logs / "secured")
     try:
-        run(Path(work), cluster, names or NAMES)
+        stage("installing clients")
+        clients = [client for name in names if (client := attempt((name, "install"), Client, name, Path(work), cluster))]
+        if not only_security:
+            run(cluster, clients)
+        run_security(secured, clients, only_security)
+        stage("done")
     except BaseException:
         cells["broker", "the run ended early"] = "FAILED", traceback.format_exc()
-    print_matrix(names or NAMES)
+    if not only_security:
+        print_matrix(names, COLUMNS)
+    print_matrix(login_clients(names, only_security), LOGIN_COLUMNS)
+    print_details()
     cluster.stop()
+    secured.stop()
     # Exit immediately: the threads of an interrupted run would otherwise wait for their timeouts.
     os._exit(any(status == "FAILED" for status, _ in cells.values()))
 

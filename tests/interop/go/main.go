@@ -42,7 +42,7 @@ func produce(topic, codec, mode string) {
 	if mode != "idempotent" {
 		options = append(options, kgo.DisableIdempotentWrite())
 	}
-	client := connect(options...)
+	client := connect(append(options, login()...)...)
 	defer client.Close()
 	headers := []kgo.RecordHeader{{Key: "h", Value: []byte("1")}, {Key: "h", Value: []byte("2")}}
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {

@@ -1,10 +1,11 @@
 // kafkajs.
 const { Kafka, CompressionTypes, CompressionCodecs, ConfigResourceTypes } = require('kafkajs')
-const { brokers, input, terminated, run } = require('./program')
+const { brokers, tls, sasl, token, input, terminated, run } = require('./program')
 CompressionCodecs[CompressionTypes.Snappy] = require('kafkajs-snappy')
 
 const retry = { retries: 100, maxRetryTime: 1000 }
-const kafka = new Kafka({ brokers, retry, connectionTimeout: 10000, logCreator: () => entry => console.error(JSON.stringify(entry.log)) })
+const login = { ssl: tls, sasl: sasl && { ...sasl, oauthBearerProvider: async () => ({ value: await token() }) }, reauthenticationThreshold: 1000 }
+const kafka = new Kafka({ brokers, retry, ...login, connectionTimeout: 10000, logCreator: () => entry => console.error(JSON.stringify(entry.log)) })
 
 async function produce(topic, codec, mode) {
   const compression = { none: CompressionTypes.None, gzip: CompressionTypes.GZIP, snappy: CompressionTypes.Snappy }[codec]

@@ -1,8 +1,9 @@
 // @platformatic/kafka.
 const { Admin, ConfigResourceTypes, Consumer, Producer } = require('@platformatic/kafka')
-const { brokers, input, terminated, run } = require('./program')
+const { brokers, tls, sasl, token, input, terminated, run } = require('./program')
 
-const base = { clientId: 'platformatic', bootstrapBrokers: brokers, retries: 100, retryDelay: 300 }
+const login = { ...(tls && { tls }), ...(sasl && { sasl: token ? { mechanism: sasl.mechanism, token } : sasl }) }
+const base = { clientId: 'platformatic', bootstrapBrokers: brokers, retries: 100, retryDelay: 300, ...login }
 
 async function produce(topic, compression, mode) {
   const producer = new Producer({ ...base, compression, idempotent: mode === 'idempotent' })

@@ -3,6 +3,12 @@ const [subcommand, servers, ...args] = process.argv.slice(2)
 
 exports.brokers = servers.split(',')
 
+const login = JSON.parse(process.env.LOGIN ?? '{}')
+const read = file => file && require('fs').readFileSync(file, 'utf8')
+exports.tls = login.ca && { ca: read(login.ca), cert: read(login.certificate), key: read(login.key) }
+exports.sasl = login.mechanism && { mechanism: login.mechanism, username: login.user, password: login.password }
+exports.token = login.token_file && (async () => read(login.token_file))
+
 // Yields the messages read so far, one partition at a time. @platformatic/kafka retries a failed request as a whole
 // at the leader of its first partition, which never succeeds once the others have another leader.
 exports.input = async function* () {

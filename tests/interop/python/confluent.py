@@ -1,4 +1,6 @@
 """confluent-kafka, which is librdkafka. ../driver/clients.py describes the subcommands."""
+import base64
+import json
 import os
 import signal
 import sys
@@ -9,12 +11,28 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, Ne
 TIMEOUTS = {"socket.timeout.ms": ms} if (ms := os.environ.get("REQUEST_TIMEOUT_MS")) else {}
 
 
+def login():
+    def read_token(_):
+        token = open(token_file).read()
+        # librdkafka checks once a second whether to renew its token, which is too late for one that lasts seconds.
+        return token, json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"] - 1.5
+
+    if "LOGIN" not in os.environ:
+        return {}
+    config = dict(line.strip().split("=", 1) for line in open(os.environ["KCAT_CONFIG"]))
+    token_file = json.loads(os.environ["LOGIN"]).get("token_file")
+    return config | ({"oauth_cb": read_token} if token_file else {})
+
+
 def produce(servers, topic, codec, mode):
-    producer = Producer({"bootstrap.servers": servers, "compression.type": codec, "enable.idempotence": mode == "idempotent", **TIMEOUTS})
+    config = {"compression.type": codec, "enable.idempotence": mode == "idempotent"}
+    producer = Producer({"bootstrap.servers": servers, **config, **TIMEOUTS, **login()})
     errors = []
     for line in sys.stdin:
         key, value = line.strip().split("|")
         producer.produce(topic, value, key, headers=[("h", b"1"), ("h", b"2")], on_delivery=lambda error, _: errors.append(error))
+        # Runs the callback that renews a token.
+        producer.poll(0)
     producer.flush()
     sys.exit(next(filter(None, errors), 0))
 

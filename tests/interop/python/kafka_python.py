@@ -1,15 +1,33 @@
 """kafka-python. ../driver/clients.py describes the subcommands."""
+import json
 import logging
+import os
 import signal
 import sys
+from pathlib import Path
 
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer
 from kafka.admin import ConfigResource, ConfigResourceType
+from kafka.net.sasl.oauth import AbstractTokenProvider
+
+
+def login():
+    get = json.loads(os.environ.get("LOGIN", "{}")).get
+
+    class TokenFile(AbstractTokenProvider):
+        def token(self):
+            return Path(get("token_file")).read_text()
+
+    return dict(
+        security_protocol=("SASL_" if get("mechanism") else "") + ("SSL" if get("ca") else "PLAINTEXT"),
+        sasl_mechanism=get("mechanism"), sasl_plain_username=get("user"), sasl_plain_password=get("password"),
+        sasl_oauth_token_provider=TokenFile(), ssl_cafile=get("ca"), ssl_certfile=get("certificate"), ssl_keyfile=get("key"),
+    )
 
 
 def produce(servers, topic, codec, mode):
     codec = None if codec == "none" else codec
-    producer = KafkaProducer(bootstrap_servers=servers, compression_type=codec, enable_idempotence=mode == "idempotent")
+    producer = KafkaProducer(bootstrap_servers=servers, compression_type=codec, enable_idempotence=mode == "idempotent", **login())
     pairs = (line.strip().split(b"|") for line in sys.stdin.buffer)
     for sent in [producer.send(topic, value, key, headers=[("h", b"1"), ("h", b"2")]) for key, value in pairs]:
         sent.get()

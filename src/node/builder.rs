@@ -168,10 +168,12 @@ impl Builder {
         let node = config.node.id;
         let boot = boot.unwrap_or_else(|| BootId(env.random_u64()));
 
-        let disk = match disk {
-            Some(disk) => disk,
+        let (disk, locked_disk) = match disk {
+            Some(disk) => (disk, None),
             None => {
-                Arc::new(RealDisk::new(&config.node.data_dir).map_err(|error| NodeError::Directory(error.to_string()))?)
+                let real = RealDisk::new(&config.node.data_dir);
+                let real = Arc::new(real.map_err(|error| NodeError::Directory(error.to_string()))?);
+                (real.clone() as Arc<dyn Disk>, Some(real))
             }
         };
         let directory = Directory::open(disk, log_options(&config), env.clone()).await.map_err(NodeError::Log)?;
@@ -242,6 +244,9 @@ impl Builder {
         }
         let members = discovery.address_book().borrow().nodes.len();
         if self.rejects_missing_peers && is_alone && members > 1 {
+            // The program may go on to do that at once.
+            directory.close().await;
+            let _ = locked_disk.map(|disk| disk.unlock());
             let reason = format!("it belongs to a cluster of {members} nodes; open the node with its config");
             return Err(NodeError::Directory(reason));
         }
@@ -319,7 +324,8 @@ impl Builder {
             health,
             listeners,
             failure: failure.clone(),
-            close_lock: tokio::sync::Mutex::default(),
+            locked_disk,
+            log_is_closed: tokio::sync::Mutex::default(),
         };
         let arbiter_failure = failure.clone();
         state.arbiters.on_unexpected_exit(move |error| arbiter_failure.report(NodeError::Threads(error.to_string())));

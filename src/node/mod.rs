@@ -70,7 +70,7 @@ use crate::{
     wire::MemoryConnection,
 };
 use failure::FirstFailure;
-use highwater_raft::{group::RaftHost, log::Directory, transport::quic::QuicNetwork};
+use highwater_raft::{disk::RealDisk, group::RaftHost, log::Directory, transport::quic::QuicNetwork};
 use replicas::ReplicaManager;
 use status::NodeHealth;
 use std::{
@@ -82,6 +82,8 @@ use std::{
 /// The timeout for closing the replicas and the log, which may never finish after a failure. It is longer than a
 /// temporary disk stall.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for the node's threads to exit once they are stopped.
+const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running node, from [`Node::open`]. Clones refer to the same node, which runs until [`Node::shutdown`], a failure,
 /// or until its last clone and [client](Node::client) are dropped.
@@ -110,8 +112,11 @@ struct NodeState {
     health: Arc<NodeHealth>,
     listeners: Vec<SocketAddr>,
     failure: FirstFailure,
-    /// Lock held while the node closes. If the closing future is dropped, the next holder finishes the remaining steps.
-    close_lock: tokio::sync::Mutex<()>,
+    /// The data directory, if this node has locked it.
+    locked_disk: Option<Arc<RealDisk>>,
+    /// Whether the log's threads write no more. The lock is held while the node closes; if the closing future is dropped,
+    /// the next holder finishes the remaining steps.
+    log_is_closed: tokio::sync::Mutex<bool>,
 }
 
 impl std::fmt::Debug for Node {
@@ -291,7 +296,7 @@ impl Node {
     /// Closes the node; each step is idempotent. Returns the node's failure, if it has failed.
     async fn close(&self) -> Result<(), NodeError> {
         let state = &self.0;
-        let _guard = state.close_lock.lock().await;
+        let mut log_is_closed = state.log_is_closed.lock().await;
         if state.phases.current() < Phase::Stopped {
             state.phases.advance_to(Phase::Closing);
             state.clients.open_clients().iter().for_each(crate::client::Client::close);
@@ -302,7 +307,9 @@ impl Node {
                 state.directory.close().await
             });
 
-            match closing.await {
+            let closed = closing.await;
+            *log_is_closed = closed.is_ok();
+            match closed {
                 Ok(None) => {}
                 Ok(Some(error)) => state.failure.record(NodeError::Storage(error)),
                 Err(_) => tracing::warn!("timed out closing the node; the log will be recovered without data loss"),
@@ -314,6 +321,14 @@ impl Node {
             }
             state.phases.advance_to(Phase::Stopped);
             state.arbiters.stop();
+        }
+
+        // The program may keep handles of this node while it opens the directory and the ports again.
+        let has_exited = tokio::time::timeout(THREAD_EXIT_TIMEOUT, state.arbiters.exited()).await.is_ok();
+        if let Some(disk) = state.locked_disk.as_ref().filter(|_| has_exited && *log_is_closed)
+            && let Err(error) = disk.unlock()
+        {
+            tracing::warn!(%error, "the data directory stays locked until the node is dropped");
         }
         state.failure.check()
     }

@@ -10,6 +10,7 @@ use actix::{Actor, Addr, AsyncContext, Context};
 use highwater_raft::env::Env;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
+    cell::Cell,
     future::Future,
     io,
     sync::{
@@ -19,7 +20,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{mpsc, oneshot, watch},
     time::Instant,
 };
 
@@ -35,8 +36,18 @@ enum Mode {
 /// The callback for an arbiter that exits unexpectedly.
 type ExitCallback = Arc<OnceLock<Box<dyn Fn(ArbitersError) + Send + Sync>>>;
 
-/// A thread that runs actors, held as the queue through which it gets work; `None` once it is stopped.
-struct Arbiter(Mutex<Option<mpsc::UnboundedSender<Task>>>);
+/// A thread that runs actors.
+struct Arbiter {
+    /// The queue through which the thread gets work; `None` once it is stopped.
+    queue: Mutex<Option<mpsc::UnboundedSender<Task>>>,
+    /// A channel that closes when the thread exits.
+    running: watch::Receiver<()>,
+}
+
+thread_local! {
+    /// The sender of an arbiter's `running`. As a thread-local, it is dropped after the runtime and all its tasks.
+    static RUNNING: Cell<Option<watch::Sender<()>>> = const { Cell::new(None) };
+}
 
 /// A closure that starts work on the arbiter thread it is sent to.
 type Task = Box<dyn FnOnce() + Send>;
@@ -185,6 +196,15 @@ impl Arbiters {
             arbiters.iter().for_each(Arbiter::stop);
         }
     }
+
+    /// Waits until the threads have exited, and so have dropped their tasks and sockets.
+    pub async fn exited(&self) {
+        if let Mode::Dedicated { arbiters, .. } = &*self.0 {
+            for arbiter in arbiters {
+                let _ = arbiter.running.clone().changed().await;
+            }
+        }
+    }
 }
 
 /// A guard on an arbiter's thread that reports an unexpected exit when dropped.
@@ -205,7 +225,9 @@ impl Drop for ExitGuard {
 impl Arbiter {
     fn start(name: &str, arbiter: usize, on_exit: ExitCallback) -> io::Result<Self> {
         let (queue, mut tasks) = mpsc::unbounded_channel::<Task>();
+        let (running_sender, running) = watch::channel(());
         Env::real().spawn_socket_thread(name, move || {
+            RUNNING.set(Some(running_sender));
             Box::pin(async move {
                 let mut exit_guard = ExitGuard { arbiter, on_exit, stopped: false };
                 while let Some(task) = tasks.recv().await {
@@ -214,11 +236,11 @@ impl Arbiter {
                 exit_guard.stopped = true;
             })
         })?;
-        Ok(Self(Mutex::new(Some(queue))))
+        Ok(Self { queue: Mutex::new(Some(queue)), running })
     }
 
     fn queue(&self) -> MutexGuard<'_, Option<mpsc::UnboundedSender<Task>>> {
-        self.0.lock()
+        self.queue.lock()
     }
 
     /// Queues a closure for the thread. Returns `false` if the thread has stopped.

@@ -26,8 +26,8 @@ thread_local! {
 #[derive(Debug)]
 pub struct RealDisk {
     root: PathBuf,
-    /// The directory's lock file, which stays locked until the `RealDisk` is dropped.
-    _lock: fs::File,
+    /// The directory's lock file, which stays locked until the `RealDisk` is dropped or unlocked.
+    lock: fs::File,
 }
 
 impl RealDisk {
@@ -42,13 +42,19 @@ impl RealDisk {
         let lock = lock.map_err(|e| with_path(e, "open", &path))?;
 
         match lock.try_lock() {
-            Ok(()) => Ok(Self { root, _lock: lock }),
+            Ok(()) => Ok(Self { root, lock }),
             Err(fs::TryLockError::WouldBlock) => {
                 let error = io::Error::new(io::ErrorKind::ResourceBusy, "in use by another node");
                 Err(with_path(error, "lock", &root))
             }
             Err(fs::TryLockError::Error(e)) => Err(with_path(e, "lock", &path)),
         }
+    }
+
+    /// Lets another `RealDisk` open the directory while handles of this one still exist. Nothing may write through them
+    /// any more.
+    pub fn unlock(&self) -> io::Result<()> {
+        self.lock.unlock().map_err(|e| with_path(e, "unlock", &self.root))
     }
 
     fn path(&self, path: &str) -> PathBuf {

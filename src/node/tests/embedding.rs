@@ -134,7 +134,7 @@ async fn shutdown_without_a_majority_stops_the_node_and_reports_records_that_wer
 }
 
 /// Opens a directory, and stores a record at `offset` in it. The node is real.
-async fn append_to_directory(directory: &std::path::Path, offset: u64) {
+async fn append_to_directory(directory: &std::path::Path, offset: u64) -> Node {
     let node = Node::open(directory).await.unwrap();
     assert!(node.listeners().is_empty() && node.0.quic.is_none());
     let client = node.client();
@@ -144,13 +144,14 @@ async fn append_to_directory(directory: &std::path::Path, offset: u64) {
     let acked = client.producer().build().publish(Record::new(ORDERS, "order")).await.unwrap();
     assert_eq!(acked.offset, Some(offset));
     node.shutdown().await.unwrap();
+    node
 }
 
 #[test]
 fn open_with_a_directory_opens_no_port_and_keeps_records_on_tokio_and_actix_runtimes() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
-    tokio::runtime::Runtime::new().unwrap().block_on(append_to_directory(&data, 0));
+    let _stopped = tokio::runtime::Runtime::new().unwrap().block_on(append_to_directory(&data, 0));
     actix_rt::System::new().block_on(append_to_directory(&data, 1));
 }
 

@@ -422,7 +422,8 @@ impl Host for ClientHost {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        self.env.spawn_local(task);
+        // Not `spawn_local`, which panics in a task that the test has started with `tokio::spawn`.
+        self.env.spawn(task);
     }
 }
 

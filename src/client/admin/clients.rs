@@ -3,7 +3,9 @@
 use super::{Admin, unexpected_response_error};
 use crate::{
     Error, Result,
-    api::{ClientUsage, ListClients, Message},
+    api::{ClientUsage, Code, ListClients, Message},
+    client::cluster::RETRY_BACKOFF,
+    clock,
     types::NodeId,
 };
 use futures_util::future::join_all;
@@ -28,7 +30,14 @@ impl Admin {
     /// Fails if no node returns a list, for example because the client may not describe the cluster's settings.
     pub async fn clients(&self, user: Option<&str>, client_id: Option<&str>) -> Result<ClientListing> {
         let client = self.client();
-        client.cluster.refresh().await?;
+        let started = clock::now();
+        let mut backoff = RETRY_BACKOFF;
+        while let Err(error) = client.cluster.refresh().await {
+            if !error.code().is_some_and(Code::is_retriable) || started.elapsed() >= client.request_timeout {
+                return Err(error.into());
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
 
         let request = &ListClients { user: user.map(str::to_owned), client_id: client_id.map(str::to_owned) };
         let nodes: Vec<_> = client.cluster.nodes().into_keys().collect();

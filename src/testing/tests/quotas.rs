@@ -294,10 +294,31 @@ fn connection_over_the_quota_is_rejected_until_another_closes() {
 fn clients_of_all_reachable_nodes_are_listed_and_the_other_nodes_are_named() {
     TestCluster::builder().seed(34).run(async |cluster| {
         let client = cluster.client().await;
+        client.admin().create_topic(NewTopic::new(orders())).await.unwrap();
         cluster.kill(NodeId(2));
         let listing = client.admin().clients(None, Some("test")).await.unwrap();
 
         assert_eq!(listing.clients.iter().map(|client| client.node.0).collect::<Vec<_>>(), [1, 3]);
         assert_eq!(listing.failed_nodes.iter().map(|(node, _)| node.0).collect::<Vec<_>>(), [2]);
+    });
+}
+
+#[test]
+fn routed_producer_is_held_by_the_node_that_serves_it() {
+    TestCluster::builder().seed(35).run(async |cluster| {
+        let client = cluster.client().await;
+        client.admin().create_topic(NewTopic::new(orders()).replication_factor(1)).await.unwrap();
+        let leader = cluster.leader(&orders(), 0).await;
+        let entry = cluster.nodes().find(|node| *node != leader).unwrap();
+        let entity = QuotaEntity { user: None, client_id: Some(EntityName::Default) };
+        client.admin().set_quota(entity, QuotaKind::ProduceBytes, Some(QUOTA)).await.unwrap();
+
+        let routed = cluster.node(entry).unwrap().client();
+        start_producing(&routed).assert_held_to(QUOTA, 10).await;
+        assert_eq!(routed.stats().connections_lost, 0);
+
+        let mut listed = client.admin().clients(None, None).await.unwrap().clients;
+        listed.retain(|usage| usage.produce_bytes_per_s > 0);
+        assert!(matches!(&listed[..], [usage] if usage.node == leader), "{listed:?}");
     });
 }

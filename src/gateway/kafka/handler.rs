@@ -3,7 +3,7 @@
 
 use super::{
     client::Client,
-    metering::{self, ResponseErrors},
+    metering::{self, MeteredResponse},
     wire::{self, KafkaRequest, RequestResponsePair},
 };
 use crate::{
@@ -68,7 +68,7 @@ pub(super) trait RequestHandler: Sized {
 
 /// A handler that returns one response message. It runs only after all earlier requests of its connection have their
 /// responses.
-pub(super) trait SimpleHandler: RequestResponsePair<Response: ResponseErrors> + 'static {
+pub(super) trait SimpleHandler: RequestResponsePair<Response: MeteredResponse> + 'static {
     /// Whether the request may wait for other clients' requests. If so, it releases its permit first, as those requests
     /// may need the bytes.
     const WAITS_FOR_OTHER_CLIENTS: bool = false;

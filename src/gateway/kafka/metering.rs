@@ -58,8 +58,8 @@ fn error_class(code: i16) -> Option<Code> {
     found.map_or(Some(Code::BadRequest), |(class, _)| *class)
 }
 
-/// A response that can report errors, for the whole request or for its items.
-pub(super) trait ResponseErrors {
+/// A response that can report errors, for the whole request or for its items, and a throttle time.
+pub(super) trait MeteredResponse {
     /// Returns the first error code that is not 0.
     fn first_error(&self) -> Option<i16>;
 
@@ -77,9 +77,9 @@ macro_rules! find_error {
     };
 }
 
-macro_rules! response_errors {
+macro_rules! metered_responses {
     ($($response:ident $($place:tt)|+,)*) => {$(
-        impl ResponseErrors for wire::$response {
+        impl MeteredResponse for wire::$response {
             fn first_error(&self) -> Option<i16> {
                 let response = self;
                 None$(.or_else(|| find_error!(response $place)))+
@@ -92,7 +92,7 @@ macro_rules! response_errors {
     )*};
 }
 
-response_errors! {
+metered_responses! {
     ListOffsetsResponse [topics partitions],
     MetadataResponse [] | [topics] | [topics partitions],
     OffsetCommitResponse [topics partitions],
@@ -137,7 +137,7 @@ response_errors! {
     ShareGroupHeartbeatResponse [],
 }
 
-impl ResponseErrors for wire::DescribeQuorumResponse {
+impl MeteredResponse for wire::DescribeQuorumResponse {
     fn first_error(&self) -> Option<i16> {
         find_error!(self [])
     }

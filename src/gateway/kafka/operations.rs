@@ -1,4 +1,4 @@
-//! Authorized operations (KIP-430): what the client may do with a resource, as a bit for each of Kafka's ACL operations.
+//! Authorized operations (KIP-430): what the client may do with a resource, as a bit for each ACL operation.
 
 use super::client::Client;
 use crate::{auth::Resource, types::security::Operation};

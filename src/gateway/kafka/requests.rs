@@ -84,7 +84,9 @@ impl<R: AsyncRead + Unpin> Requests<R> {
         tokio::select! {
             biased;
             arrived = self.frames.wait_for_request() => arrived?,
-            () = self.slot.silence_expired(IDLE_TIMEOUT) => return Err(Closed::ordinary("idle timeout: no first request")),
+            () = self.slot.silence_expired(IDLE_TIMEOUT) => {
+                return Err(Closed::ordinary("idle timeout: no first request"));
+            }
         }
         self.frames.limit_frames(self.sasl.frame_bytes_max());
         let first = self.frames.read_request().await?;

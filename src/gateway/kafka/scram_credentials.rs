@@ -1,5 +1,5 @@
-//! DescribeUserScramCredentials and AlterUserScramCredentials. The latter carries salted passwords, which are as good as
-//! passwords: they are turned into verifiers here, and go nowhere else.
+//! DescribeUserScramCredentials and AlterUserScramCredentials. The latter carries salted passwords, which are as secret
+//! as passwords: they are turned into verifiers here, and go nowhere else.
 
 use super::{
     client::{Client, unexpected_response},

@@ -15,4 +15,6 @@ mod tls;
 pub(super) use listener::Accepted;
 #[cfg(feature = "kafka")]
 pub(super) use sasl::{LoginEnded, Reply, Sasl};
-pub(super) use tls::{Security, Stream, Tls};
+#[cfg(feature = "http")]
+pub(super) use tls::Security;
+pub(super) use tls::{Stream, Tls};

@@ -1,5 +1,5 @@
-//! Tests of every Kafka request as an anonymous, an unauthorized and an authorized client. The expected rights and error
-//! codes are those of Kafka's `KafkaApis` and `ControllerApis`.
+//! Tests of every Kafka request as an anonymous, an unauthorized and an authorized client. The expected rights and
+//! error codes are those of Kafka's `KafkaApis` and `ControllerApis`.
 
 use super::{codes::*, fixture::*, group_client::Member};
 use crate::{
@@ -128,7 +128,8 @@ async fn record_rows(table: &mut Table) {
     rows! { table, |kafka|
         ProduceRequest [on_orders(Write)] 0 => produce(&mut kafka, 12, ORDERS_0).await;
         ProduceRequest [by_id(on_orders(Write))] 0 => produce(&mut kafka, 13, ORDERS_0).await;
-        ProduceRequest [on_topic(Write, "missing")] UNKNOWN_TOPIC_OR_PARTITION => produce(&mut kafka, 12, missing).await;
+        ProduceRequest [on_topic(Write, "missing")] UNKNOWN_TOPIC_OR_PARTITION =>
+            produce(&mut kafka, 12, missing).await;
         ProduceRequest [] UNKNOWN_TOPIC_ID => produce(&mut kafka, 13, missing).await;
         FetchRequest [on_orders(Read)] 0 => fetch(&mut kafka, 12, ORDERS_0).await;
         FetchRequest [by_id(on_orders(Read))] 0 => fetch(&mut kafka, 13, ORDERS_0).await;
@@ -142,7 +143,8 @@ async fn record_rows(table: &mut Table) {
         InitProducerIdRequest [(Write, ResourceType::Topic, "any", CLUSTER_AUTHORIZATION_FAILED)] 0 =>
             send!(kafka, 4, InitProducerIdRequest { transactional_id: None }).error_code;
         OffsetForLeaderEpochRequest [on_orders(Describe)] 0 => {
-            let topics = vec![message!(OffsetForLeaderTopic { topic: "orders".into(), partitions: vec![Default::default()] })];
+            let topics =
+                vec![message!(OffsetForLeaderTopic { topic: "orders".into(), partitions: vec![Default::default()] })];
             send!(kafka, 4, OffsetForLeaderEpochRequest { topics }).topics[0].partitions[0].error_code
         };
         DescribeProducersRequest [on_orders(Read)] 0 => {
@@ -172,7 +174,8 @@ async fn group_rows(table: &mut Table) {
 
     rows! { table, |kafka|
         FindCoordinatorRequest [on_group(Describe)] 0 =>
-            send!(kafka, 4, FindCoordinatorRequest { coordinator_keys: vec!["billing".into()] }).coordinators[0].error_code;
+            send!(kafka, 4, FindCoordinatorRequest { coordinator_keys: vec!["billing".into()] })
+                .coordinators[0].error_code;
         JoinGroupRequest [on_group(Read)] UNKNOWN_MEMBER_ID => kafka.join(&stranger, &["orders"]).await.error_code;
         SyncGroupRequest [on_group(Read)] UNKNOWN_MEMBER_ID => kafka.sync(&stranger, &[]).await.0;
         HeartbeatRequest [on_group(Read)] UNKNOWN_MEMBER_ID => kafka.heartbeat(&stranger).await;
@@ -180,8 +183,10 @@ async fn group_rows(table: &mut Table) {
         OffsetCommitRequest [on_group(Read), on_orders(Read)] 0 => kafka.commit(&outsider, &[(ORDERS_0, 1)]).await[0];
         OffsetCommitRequest [on_group(Read), on_orders(Read)] 0 => kafka.commit(&outsider, &[(ORDERS_1, -1)]).await[0];
         OffsetFetchRequest [on_group(Describe), on_orders(Describe)] 0 => fetch_offsets(&mut kafka, 9, false).await;
-        OffsetFetchRequest [on_group(Describe), or_hidden(on_orders(Describe))] 0 => fetch_offsets(&mut kafka, 10, false).await;
-        OffsetFetchRequest [on_group(Describe), or_hidden(on_orders(Describe))] 0 => fetch_offsets(&mut kafka, 9, true).await;
+        OffsetFetchRequest [on_group(Describe), or_hidden(on_orders(Describe))] 0 =>
+            fetch_offsets(&mut kafka, 10, false).await;
+        OffsetFetchRequest [on_group(Describe), or_hidden(on_orders(Describe))] 0 =>
+            fetch_offsets(&mut kafka, 9, true).await;
         DescribeGroupsRequest [on_group(Describe)] 0 => kafka.describe_group("billing").await.error_code;
         ListGroupsRequest [or_hidden(on_group(Describe))] 0 => visible(!kafka.list_groups(&[], &[]).await.is_empty());
         ListGroupsRequest [or_hidden(on_cluster(Describe))] 0 => visible(!kafka.list_groups(&[], &[]).await.is_empty());
@@ -213,7 +218,8 @@ async fn topic_rows(table: &mut Table) {
     rows! { table, |kafka|
         MetadataRequest [on_orders(Describe)] 0 => describe(&mut kafka, "orders", false).await;
         MetadataRequest [by_id(on_orders(Describe))] 0 => describe(&mut kafka, "orders", true).await;
-        MetadataRequest [on_topic(Describe, "auto"), on_topic(Create, "auto")] 0 => describe(&mut kafka, "auto", false).await;
+        MetadataRequest [on_topic(Describe, "auto"), on_topic(Create, "auto")] 0 =>
+            describe(&mut kafka, "auto", false).await;
         MetadataRequest [or_hidden(on_orders(Describe))] 0 =>
             visible(!send!(kafka, 12, MetadataRequest { topics: None }).topics.is_empty());
         DescribeTopicPartitionsRequest [on_orders(Describe)] 0 => {
@@ -224,7 +230,8 @@ async fn topic_rows(table: &mut Table) {
             visible(!kafka.request(0, wire::DescribeTopicPartitionsRequest::default()).await.topics.is_empty());
         CreateTopicsRequest [on_topic(Create, "one")] 0 => create(&mut kafka, "one", true).await.error_code;
         CreateTopicsRequest [on_topic(Create, "one")] 0 => create(&mut kafka, "one", false).await.error_code;
-        CreateTopicsRequest [on_orders(Create)] TOPIC_ALREADY_EXISTS => create(&mut kafka, "orders", false).await.error_code;
+        CreateTopicsRequest [on_orders(Create)] TOPIC_ALREADY_EXISTS =>
+            create(&mut kafka, "orders", false).await.error_code;
         CreateTopicsRequest [(Create, ResourceType::Cluster, CLUSTER_NAME, TOPIC_AUTHORIZATION_FAILED)] 0 =>
             create(&mut kafka, "two", false).await.error_code;
         CreateTopicsRequest [on_topic(Create, "dry"), on_topic(DescribeConfigs, "dry")] 0 => {
@@ -263,7 +270,8 @@ async fn config_rows(table: &mut Table) {
         DescribeConfigsRequest [on_cluster(DescribeConfigs)] 0 => describe(&mut kafka, 4, "1").await;
         AlterConfigsRequest [on_orders(AlterConfigs)] 0 => alter(&mut kafka, 2, "orders").await;
         AlterConfigsRequest [on_cluster(AlterConfigs)] 0 => alter(&mut kafka, 4, "1").await;
-        IncrementalAlterConfigsRequest [on_orders(AlterConfigs)] 0 => kafka.client.alter_config("segment.ms", 0, "9").await;
+        IncrementalAlterConfigsRequest [on_orders(AlterConfigs)] 0 =>
+            kafka.client.alter_config("segment.ms", 0, "9").await;
         ListConfigResourcesRequest [on_cluster(DescribeConfigs)] 0 =>
             kafka.request(1, wire::ListConfigResourcesRequest::default()).await.error_code;
     }
@@ -281,19 +289,22 @@ async fn cluster_rows(table: &mut Table) {
             assert_eq!((cluster.error_code, cluster.brokers.len()), (0, 1));
             visible(cluster.cluster_authorized_operations == 1 << 8)
         };
-        DescribeLogDirsRequest [on_cluster(Describe)] 0 => send!(kafka, 4, DescribeLogDirsRequest { topics: None }).error_code;
+        DescribeLogDirsRequest [on_cluster(Describe)] 0 =>
+            send!(kafka, 4, DescribeLogDirsRequest { topics: None }).error_code;
         AlterReplicaLogDirsRequest [on_cluster(Alter)] LOG_DIR_NOT_FOUND => {
             let topics = vec![message!(AlterReplicaLogDirTopic { name: "orders".into(), partitions: vec![0] })];
             let dirs = vec![message!(AlterReplicaLogDir { path: "/other".into(), topics })];
             send!(kafka, 2, AlterReplicaLogDirsRequest { dirs }).results[0].partitions[0].error_code
         };
-        ElectLeadersRequest [on_cluster(Alter)] 0 => send!(kafka, 2, ElectLeadersRequest { topic_partitions: None }).error_code;
+        ElectLeadersRequest [on_cluster(Alter)] 0 =>
+            send!(kafka, 2, ElectLeadersRequest { topic_partitions: None }).error_code;
         AlterPartitionReassignmentsRequest [on_cluster(Alter)] 0 =>
             kafka.request(0, wire::AlterPartitionReassignmentsRequest::default()).await.error_code;
         ListPartitionReassignmentsRequest [on_cluster(Describe)] 0 =>
             kafka.request(0, wire::ListPartitionReassignmentsRequest::default()).await.error_code;
         DescribeQuorumRequest [on_cluster(Describe)] 0 => {
-            let topic = message!(TopicData { topic_name: "__cluster_metadata".into(), partitions: vec![Default::default()] });
+            let topic =
+                message!(TopicData { topic_name: "__cluster_metadata".into(), partitions: vec![Default::default()] });
             send!(kafka, 2, DescribeQuorumRequest { topics: vec![topic] }).error_code
         };
     }
@@ -310,7 +321,8 @@ async fn security_rows(table: &mut Table) {
             send!(kafka, 3, DeleteAclsRequest { filters: vec![filter] }).filter_results[0].error_code
         };
         AlterUserScramCredentialsRequest [on_cluster(Alter)] 0 =>
-            send!(kafka, 0, AlterUserScramCredentialsRequest { upsertions: vec![password("bob", 1)] }).results[0].error_code;
+            send!(kafka, 0, AlterUserScramCredentialsRequest { upsertions: vec![password("bob", 1)] })
+                .results[0].error_code;
         DescribeUserScramCredentialsRequest [on_cluster(Describe)] 0 =>
             send!(kafka, 0, DescribeUserScramCredentialsRequest { users: None }).error_code;
         AlterClientQuotasRequest [on_cluster(AlterConfigs)] 0 =>

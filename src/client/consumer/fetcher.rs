@@ -415,7 +415,12 @@ impl Fetcher {
                     {
                         self.handle_fetch_rejection(node, &in_flight, &rejection);
                     }
-                    Err(error) => self.handle_node_failure(node, &error),
+                    Err(error) => {
+                        for target in in_flight.targets.values() {
+                            self.shared.report_rejected_login(target.partition, target.version, &error);
+                        }
+                        self.handle_node_failure(node, &error);
+                    }
                 }
             }
             CompletedRequest::Offsets(id, node, lookups, response) => {
@@ -435,7 +440,12 @@ impl Fetcher {
                     Ok(frame) => {
                         self.handle_node_failure(node, &unexpected_response("the node", "ListOffsets", &frame.message))
                     }
-                    Err(error) => self.handle_node_failure(node, &error),
+                    Err(error) => {
+                        for (target, ..) in &lookups {
+                            self.shared.report_rejected_login(target.partition, target.version, &error);
+                        }
+                        self.handle_node_failure(node, &error);
+                    }
                 }
             }
         }
@@ -592,6 +602,9 @@ impl Fetcher {
             push::SubscriptionEvent::Closed { id, error } => {
                 if let Some(subscription) = self.subscriptions.remove(&id) {
                     self.shared.close_subscription_in_credit_ledgers(id);
+                    for (partition, version) in &subscription.partitions {
+                        self.shared.report_rejected_login(*partition, *version, &error);
+                    }
                     self.handle_node_failure(subscription.node, &error);
                 }
             }

@@ -160,6 +160,25 @@ impl ConsumerState {
         self.report_rejection(target, topic_to_report, rejection);
     }
 
+    /// Reports to the application, once, that a partition's leader rejects the client's login, if `error` says so. The
+    /// partition is retried, because a token provider may supply a valid token again.
+    pub(super) fn report_rejected_login(
+        &self,
+        partition: TopicPartition,
+        version: u64,
+        error: &crate::client::RequestError,
+    ) {
+        let Some(rejection) = crate::client::login::login_rejection(error) else { return };
+        let topic = lock(&self.cursors).mark_offline(partition, version, clock::now() + OFFLINE_RETRY_DELAY);
+        if let Some(topic) = topic {
+            self.report_error(ConsumeError::Refused {
+                topic,
+                partition: partition.partition,
+                refused: rejection.clone(),
+            });
+        }
+    }
+
     fn report_rejection(&self, target: FetchTarget, topic_to_report: Option<TopicName>, rejection: &Refused) {
         if let Some(topic) = topic_to_report {
             let partition = target.partition.partition;

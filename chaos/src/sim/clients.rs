@@ -13,7 +13,7 @@ use crate::{
 use highwater::{
     client::{
         Acked, Client, ConsumeError, Delivery, ProduceError, Record,
-        consumer::{Credit, OutOfRange},
+        consumer::{Batch, Builder, Credit, OutOfRange},
     },
     types::{GroupName, NodeId, Position, TopicName},
 };
@@ -333,10 +333,9 @@ fn group_name() -> GroupName {
 pub(super) const GROUP: u32 = 1;
 
 /// Runs a consumer group member that joins, consumes for a while, leaves or vanishes, and rejoins, until the whole run
-/// is over.
+/// is over. Members with an even id use `GroupConsumer`, the others `Consumer`.
 pub(super) async fn run_group_member(world: Rc<World>, process: u32) {
     let mut client = connect(&world, process).await;
-    let group = group_name();
     world.record(process, EventKind::Joined { group: GROUP });
 
     while !world.is_finished() {
@@ -346,43 +345,105 @@ pub(super) async fn run_group_member(world: Rc<World>, process: u32) {
             .session(Duration::from_secs(3))
             .fetch_wait(Duration::from_millis(500))
             .auto_commit(Some(Duration::from_millis(500)));
-        let Ok(mut consumer) = builder.subscribe(group.clone(), [topic()]).await else {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-            continue;
-        };
-
         let polls_min = world.options.schedule.member_polls;
         let rounds = polls_min + world.env.random_below(5 * polls_min);
-        for _ in 0..rounds {
-            if world.is_finished() {
-                break;
-            }
-            match consumer.poll(Duration::from_millis(500)).await {
-                Ok(records) => {
-                    if !records.is_empty() {
-                        world.record(process, EventKind::MemberPolled { group: GROUP });
-                    }
-                    for record in &records {
-                        world.record_delivery(process, GROUP, record);
-                    }
-                }
-                Err(error) => {
-                    report_if_batch_damaged(&world, &error);
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-            }
-        }
+        let vanishing = (world.env.random_below(2) == 0).then_some(&client);
 
-        if world.env.random_below(2) == 0 {
-            let _ = consumer.close().await;
-        } else {
-            // The client closes first: a consumer that is only dropped would still leave its group.
-            client.close();
-            drop(consumer);
+        let has_joined = match process % 2 {
+            0 => consume_marking_done(&world, process, builder, rounds, vanishing).await,
+            _ => consume_polling(&world, process, builder, rounds, vanishing).await,
+        };
+        if !has_joined {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        } else if vanishing.is_some() {
             client = connect(&world, process).await;
         }
     }
     client.close();
+}
+
+/// Longest wait of a group member for records.
+const MEMBER_POLL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Joins the group and polls `rounds` times. Then leaves, or closes the `vanishing` client without leaving. Returns
+/// whether the join succeeded.
+async fn consume_polling(
+    world: &World,
+    process: u32,
+    builder: Builder,
+    rounds: u64,
+    vanishing: Option<&Client>,
+) -> bool {
+    let Ok(mut consumer) = builder.subscribe(group_name(), [topic()]).await else { return false };
+    for _ in (0..rounds).take_while(|_| !world.is_finished()) {
+        match consumer.poll(MEMBER_POLL_TIMEOUT).await {
+            Ok(records) => record_member_poll(world, process, &records),
+            Err(error) => {
+                report_if_batch_damaged(world, &error);
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    match vanishing {
+        // The client closes first: a consumer that is only dropped would still leave its group.
+        Some(client) => client.close(),
+        None => _ = consumer.close().await,
+    }
+    true
+}
+
+/// Like [`consume_polling`], but drops some batches, finishes others out of order, and near its end holds one that it
+/// never finishes. Unfinished batches stay out of the history, so a commit beyond them shows as a lost record.
+async fn consume_marking_done(
+    world: &World,
+    process: u32,
+    builder: Builder,
+    rounds: u64,
+    vanishing: Option<&Client>,
+) -> bool {
+    let Ok(mut consumer) = builder.join(group_name(), [topic()]).await else { return false };
+    let mut postponed: Option<Batch> = None;
+    let mut abandoned: Option<Batch> = None;
+
+    for rounds_left in (0..rounds).rev().take_while(|_| !world.is_finished()) {
+        let earlier = postponed.take();
+        match tokio::time::timeout(MEMBER_POLL_TIMEOUT, consumer.batch()).await {
+            Ok(Ok(batch)) if rounds_left < 3 && abandoned.is_none() && rounds > 3 => abandoned = Some(batch),
+            Ok(Ok(batch)) => match world.env.random_below(8) {
+                0 => drop(batch),
+                choice => {
+                    record_member_poll(world, process, &batch);
+                    match choice {
+                        1 | 2 => postponed = Some(batch),
+                        3 => batch.iter().rev().for_each(|record| batch.done(record)),
+                        _ => batch.finish(),
+                    }
+                }
+            },
+            Ok(Err(error)) => {
+                error.downcast_ref().into_iter().for_each(|error| report_if_batch_damaged(world, error));
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Err(_) => {}
+        }
+        earlier.into_iter().for_each(Batch::finish);
+    }
+
+    match vanishing {
+        Some(client) => client.close(),
+        None => _ = consumer.close().await,
+    }
+    true
+}
+
+fn record_member_poll(world: &World, process: u32, records: &[Delivery]) {
+    if !records.is_empty() {
+        world.record(process, EventKind::MemberPolled { group: GROUP });
+    }
+    for record in records {
+        world.record_delivery(process, GROUP, record);
+    }
 }
 
 /// Queries the watermarks and the consumer group's committed offsets repeatedly until the fault phase ends.

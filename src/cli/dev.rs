@@ -134,7 +134,6 @@ fn register_profile(cluster: &ClusterFile, path: &Path) -> (String, Option<DevPr
     let port = cluster.nodes.first().and_then(|node| node.native.rsplit(':').next()?.parse().ok());
     let port = port.unwrap_or(limits::PORT_NATIVE);
     match DevProfile::register(path, port, &Environment::of_process()) {
-        Ok(profile) if port == limits::PORT_NATIVE => ("localhost".into(), Some(profile)),
         Ok(profile) => (format!("localhost:{port}"), Some(profile)),
         Err(error) => {
             output::eprint_line(format!("note: programs cannot find this cluster by its address: {error}"));

@@ -45,7 +45,7 @@ impl Exposure {
         };
 
         let is_local = listener.bind.ip().is_loopback() && advertised.is_loopback();
-        listener.anonymous = !is_local && !listener.client_certificates;
+        listener.anonymous = !is_local && !listener.client_certificates && !listener.require_login;
         listener.advertised = (advertised != Address::from(listener.bind)).then_some(advertised);
         Ok(())
     }

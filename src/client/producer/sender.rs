@@ -205,7 +205,7 @@ impl PartitionSender {
         if needs_identity {
             match self.producer_ids.identity(&self.client, needs_new_id).await {
                 Ok(identity) => lock(&self.buffer.window).set_identity(identity),
-                Err(error) => return self.back_off(&error.to_string()),
+                Err(error) => return self.back_off(&error),
             }
         }
 
@@ -237,7 +237,7 @@ impl PartitionSender {
         match connection {
             Err(error) => {
                 self.client.cluster.request_refresh();
-                self.back_off(&error.to_string());
+                self.back_off(&error);
             }
             Ok(connection) => self.send(route, connection),
         }
@@ -276,8 +276,11 @@ impl PartitionSender {
         self.last_connection = Some((route, connection.clone()));
     }
 
-    fn back_off(&mut self, reason: &str) {
-        lock(&self.buffer.window).set_last_error(reason);
+    fn back_off(&mut self, error: &crate::client::RequestError) {
+        match crate::client::login::login_rejection(error) {
+            Some(rejection) => lock(&self.buffer.window).fail_unavailable(rejection),
+            None => lock(&self.buffer.window).set_last_error(&error.to_string()),
+        }
         self.backoff_until = Some(clock::now() + RETRY_DELAY_MIN * 5);
     }
 

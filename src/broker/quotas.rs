@@ -6,6 +6,7 @@
 use super::Broker;
 use crate::{
     api::{ClientList, ListClients, Refused},
+    auth::Rights,
     clock,
     controller::Controller,
     limits,
@@ -42,6 +43,7 @@ impl Broker {
             client_id: caller.client.clone(),
             host: without_port(&caller.address),
             protocol,
+            is_always_admitted: caller.rights == Rights::Superuser && caller.listener.is_some(),
         };
         let (registration, meter) = self.clients.register(identity)?;
         self.meter = meter;

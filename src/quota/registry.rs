@@ -37,6 +37,8 @@ pub(crate) struct ClientIdentity {
     /// The address without its port.
     pub(crate) host: String,
     pub(crate) protocol: &'static str,
+    /// Whether no connection quota rejects the client, so that an operator can correct one that locks everybody out.
+    pub(crate) is_always_admitted: bool,
 }
 
 /// The connections that share a quota: those of a user, of a client id, or of both. A default entity gives each name a
@@ -136,7 +138,8 @@ impl ClientRegistry {
 
         // Quotas are looked up under the lock, so that no change falls between the lookup and the next `apply_quotas`.
         let state = &mut *self.0.state.lock();
-        if let Some((sharers, limit)) = self.find_quota(&identity, QuotaKind::Connections)
+        if !identity.is_always_admitted
+            && let Some((sharers, limit)) = self.find_quota(&identity, QuotaKind::Connections)
             && state.connection_counts.get(&sharers).is_some_and(|count| *count >= limit)
         {
             self.0.metrics.connections_rejected.get_or_create(&ReasonLabel { reason: "quota" }).inc();
@@ -183,7 +186,7 @@ impl ClientRegistry {
         let state = self.0.state.lock();
         let mut clients: BTreeMap<&ClientIdentity, ClientUsage> = BTreeMap::new();
         for entry in state.connections.values().filter(|entry| is_selected(&entry.identity)) {
-            let ClientIdentity { principal, client_id, host, protocol } = &entry.identity;
+            let ClientIdentity { principal, client_id, host, protocol, .. } = &entry.identity;
             let usage = clients.entry(&entry.identity).or_insert_with(|| ClientUsage {
                 node,
                 protocol: (*protocol).to_owned(),

@@ -422,8 +422,7 @@ impl Host for ClientHost {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        // Not `spawn_local`, which panics in a task that the test has started with `tokio::spawn`.
-        self.env.spawn(task);
+        self.env.spawn_local(task);
     }
 }
 

@@ -44,18 +44,23 @@ impl Fixture {
     }
 
     fn connect(&self, user: &str, client_id: &str) -> Result<(ClientRegistration, ClientMeter), Refused> {
-        let principal = user.parse().unwrap();
-        self.registry.register(ClientIdentity {
-            principal,
-            client_id: client_id.into(),
-            host: "h".into(),
-            protocol: "p",
-        })
+        self.registry.register(identity(user, client_id))
     }
 
     fn set_limit(&self, limit: u64) {
         self.limit.store(limit, Relaxed);
         self.registry.apply_quotas();
+    }
+}
+
+fn identity(user: &str, client_id: &str) -> ClientIdentity {
+    let principal = user.parse().unwrap();
+    ClientIdentity {
+        principal,
+        client_id: client_id.into(),
+        host: "h".into(),
+        protocol: "p",
+        is_always_admitted: false,
     }
 }
 
@@ -136,6 +141,7 @@ async fn connection_quota_counts_connections_that_were_open_before_it_was_set() 
     assert_eq!(refused.error_code(), ErrorCode::CONNECTION_QUOTA_EXCEEDED);
     assert!(refused.message.starts_with("user \"a\" has reached its quota of 2 connections"), "{}", refused.message);
     assert!(fixture.connect("b", "1").is_ok());
+    assert!(fixture.registry.register(ClientIdentity { is_always_admitted: true, ..identity("a", "4") }).is_ok());
 
     open.pop();
     assert!(fixture.connect("a", "4").is_ok());

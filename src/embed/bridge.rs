@@ -36,8 +36,8 @@ impl Message for Delivery {
 }
 
 /// A record of a work queue or a consumer group, sent to an actor by [`Worker::deliver_to`] or
-/// [`GroupConsumer::deliver_to`]. It is done when the handler's result is `Ok`; for an asynchronous handler, that is the
-/// result of its future.
+/// [`GroupConsumer::deliver_to`]. It is done when the handler's result is `Ok`; for an asynchronous handler, that is
+/// the result of its future.
 #[derive(Clone, Debug)]
 pub struct Work(pub Delivery);
 
@@ -46,8 +46,8 @@ impl Message for Work {
 }
 
 impl GroupConsumer {
-    /// Sends the records to an actor, one at a time and in order, and commits those that it has handled. `credit` limits
-    /// the records that brokers send ahead of the actor.
+    /// Sends the records to an actor, one at a time and in order, and commits those that it has handled. `credit`
+    /// limits the records that brokers send ahead of the actor.
     ///
     /// ```no_run
     /// # use {actix::prelude::*, highwater::{embed::Work, *}};
@@ -74,7 +74,8 @@ impl GroupConsumer {
     /// continue with the first record that is not done.
     ///
     /// # Errors
-    /// Runs until an error occurs: one of [`handle`](Self::handle), or [`ErrorKind::Closed`] when the actor has stopped.
+    /// Runs until an error occurs: one of [`handle`](Self::handle), or [`ErrorKind::Closed`] when the actor has
+    /// stopped.
     pub async fn deliver_to(mut self, credit: Credit, recipient: Recipient<Work>) -> Result<()> {
         let result = tokio::select! {
             biased;
@@ -124,8 +125,8 @@ impl Worker {
     /// settles each record as in [`run`](Self::run).
     ///
     /// Records that the actor drops, because it stops, restarts or panics, return to the queue without using up an
-    /// attempt. Only the oldest of them counts as failed, and only if it was a redelivery, so that a record which always
-    /// crashes the actor ends as a dead letter.
+    /// attempt. Only the oldest of them counts as failed, and only if it was a redelivery, so that a record which
+    /// always crashes the actor ends as a dead letter.
     ///
     /// # Errors
     /// Those of [`run`](Self::run), and [`ErrorKind::Closed`] when the actor has stopped.

@@ -136,7 +136,8 @@ impl Builder {
     ///
     /// For [`join`](Self::join), the default is the first record, and a setting must equal that of the member that
     /// created the group. For [`subscribe`](Self::subscribe), the default is the setting of that member; a group that
-    /// `subscribe` creates without one starts at the end of each partition, and **never sees what was produced before**.
+    /// `subscribe` creates without one starts at the end of each partition, and **never sees what was produced
+    /// before**.
     ///
     /// A committed offset takes precedence over this setting ([`Notice::StartIgnored`](super::Notice));
     /// [`Admin::reset_group`](crate::client::Admin::reset_group) moves committed offsets.

@@ -233,7 +233,8 @@ impl GroupConsumer {
         Ok(self.consumer.seek(topic, partition, to)?)
     }
 
-    /// Delivers no records of a partition, not even dropped ones, until [`resume`](Self::resume) or its next assignment.
+    /// Delivers no records of a partition, not even dropped ones, until [`resume`](Self::resume) or its next
+    /// assignment.
     ///
     /// # Errors
     /// Fails if the partition is not assigned to this member.

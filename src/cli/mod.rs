@@ -239,7 +239,13 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::User(command) => block_on(user::run(context, command)),
         Command::Security(command) => block_on(security::run(context, command)),
         Command::Repair(args) => block_on(repair::run(context, args)),
-        Command::Bench(command) => block_on(bench::run(context, command)),
+        Command::Bench(command) => {
+            if command.starts_nodes() {
+                // Nodes warn of their missing peers while a cluster starts and stops.
+                logs::init("error", OutputFormat::Table);
+            }
+            block_on(bench::run(context, command))
+        }
         Command::Chaos(args) => chaos::run(context, *args),
         Command::Generate(command) => generate::run(command),
     };

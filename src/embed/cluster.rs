@@ -143,11 +143,9 @@ impl LocalCluster {
             tokio::join!(self.clients.shutdown(), join_all(self.nodes.iter().map(Node::shut_down_clients)));
         let clients = clients.map_err(|error| NodeError::client_shutdown(&error));
 
-        let mut outcome = Ok(());
-        for node in &self.nodes {
-            outcome = outcome.and(node.stop().await);
-        }
-        outcome.and(clients).and(node_clients.into_iter().collect())
+        // Stopped together, the nodes hold no elections to replace each other.
+        let nodes = join_all(self.nodes.iter().map(Node::stop)).await;
+        nodes.into_iter().chain([clients]).chain(node_clients).collect()
     }
 }
 

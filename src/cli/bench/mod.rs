@@ -58,6 +58,13 @@ pub(super) enum Command {
     Acls(acls::AclsArgs),
 }
 
+impl Command {
+    /// Whether the benchmark starts a cluster of its own.
+    pub(super) fn starts_nodes(&self) -> bool {
+        matches!(self, Self::Routing(_) | Self::Acls(_))
+    }
+}
+
 /// Options of the temporary topic that a benchmark creates and deletes, and of the disk probe.
 #[derive(clap::Args)]
 pub(super) struct SetupArgs {
@@ -167,7 +174,7 @@ impl ProduceArgs {
 }
 
 pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
-    if !matches!(command, Command::Routing(_) | Command::Acls(_))
+    if !command.starts_nodes()
         && let Some(warning) = debug_build_warning(cfg!(debug_assertions), context.find_cluster()?.debug_build)
     {
         output::eprint_line(warning);

@@ -5,6 +5,7 @@
 //! [`Protocol`] that spawns them. The functions here draw the load and write the history.
 
 mod kafka;
+mod routed;
 
 use super::{coverage, world::World};
 use crate::history::{EventKind, UNKNOWN_EPOCH, Value};
@@ -28,16 +29,19 @@ const RECORDS_PER_SEND_MAX: u64 = 3;
 pub enum Protocol {
     /// An idempotent producer with `acks=all`, a producer with `acks=1` that never retries, and a consumer.
     Kafka,
+    /// A native producer whose requests are routed through a random node.
+    Routed,
 }
 
 impl Protocol {
     /// All protocols.
-    pub const ALL: &[Protocol] = &[Protocol::Kafka];
+    pub const ALL: &[Protocol] = &[Protocol::Kafka, Protocol::Routed];
 
     /// Prepares a node that has just started for this protocol's clients.
     pub(super) fn on_node_started(self, node: &highwater::node::Node) {
         match self {
             Protocol::Kafka => kafka::advertise(node),
+            Protocol::Routed => {}
         }
     }
 
@@ -49,6 +53,7 @@ impl Protocol {
                 run_producer::<kafka::PlainProducer>(world.clone(), partition).boxed_local(),
                 run_consumer::<kafka::KafkaConsumer>(world.clone(), partition).boxed_local(),
             ],
+            Protocol::Routed => vec![run_producer::<routed::RoutedProducer>(world.clone(), partition).boxed_local()],
         }
     }
 }

@@ -1,45 +1,143 @@
 //! A message broker with a Raft-replicated log: the client, and nodes that can be embedded in your program.
 //!
-//! | to | see |
-//! |---|---|
-//! | connect to a cluster, produce, consume, subscribe to pushed records | [`client`] |
-//! | run a cluster or a node in your program, and connect actors to it | [`embed`], [`node`] |
-//! | test a service against injected cluster faults, in virtual time | `testing`, with the feature of that name |
+//! Every function below fails with [`Error`]. Names without a `use` line are at the root of this crate.
 //!
-//! Complete programs are in the `examples` directory. With `default-features = false`, Cargo features select what is
-//! compiled:
-//!
-//! | feature | contents |
-//! |---|---|
-//! | `client` | the client alone |
-//! | `node-core` | an embeddable node and its actors, with the native protocol only |
-//! | `kafka`, `http` | `node-core` and one gateway: Kafka's protocol, or health and metrics |
-//! | `node` | `node-core` and both of these gateways |
-//! | `cli` | the `highwater` program |
-//! | `testing` | simulated clusters for tests |
-//!
-//! ```
-//! use highwater::{NewTopic, Position, Record, TopicName, embed::LocalCluster};
-//! use std::time::Duration;
-//!
-//! const ORDERS: TopicName = TopicName::from_static("orders");
-//! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let data_dir = tempfile::tempdir()?;
-//! // Three nodes in this process. Their certificates, ports and records are stored in the directory.
-//! let cluster = LocalCluster::open(data_dir.path(), 3).await?;
-//! let client = cluster.client().await?;
-//! client.admin().create_topic(NewTopic::new(ORDERS)).await?;
-//!
-//! let producer = client.producer().build();
-//! let receipt = producer.send(Record::new(ORDERS, "2 apples")).await?;
-//! receipt.await?; // stored on disk by a majority of replicas
-//!
-//! let mut consumer = client.consumer().follow([ORDERS], Position::Earliest).await?;
-//! let orders = consumer.poll(Duration::from_secs(30)).await?;
-//! assert_eq!(orders[0].value, Some("2 apples".into()));
-//! cluster.shutdown().await?;
+//! # Connect
+//! [`connect`] takes what the command line's `--cluster` takes: addresses, a URL or a file. This finds a running
+//! `highwater dev` and verifies its certificate.
+//! ```no_run
+//! # async fn run() -> highwater::Result<()> {
+//! let client = highwater::connect("localhost").await?;
 //! # Ok(()) }
 //! ```
+//!
+//! # Produce
+//! [`Client::publish`] resolves when a majority of the replicas has the record on disk. [`Admin::ensure_topic`] creates
+//! the topic. For batching, compression and pipelining, see [`Producer`]; for typed values, [`Record::json`].
+//! ```
+//! # use highwater::*;
+//! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
+//! # let client = cluster.client().await;
+//! # client.admin().ensure_topic(NewTopic::new(ORDERS)).await?;
+//! const ORDERS: TopicName = TopicName::from_static("orders");
+//! let order = Record::new(ORDERS, "2 apples").key("ada").header("source", "shop");
+//! println!("{:?}", client.publish(order).await?.offset);
+//! # Ok::<_, Error>(()) }).unwrap();
+//! ```
+//!
+//! # Consume in a consumer group
+//! A [`GroupConsumer`] commits only what you mark as done. If `bill` fails, the batch is dropped and delivered again.
+//! ```
+//! # use highwater::*;
+//! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
+//! # let client = cluster.client().await;
+//! # const ORDERS: TopicName = TopicName::from_static("orders");
+//! # client.admin().ensure_topic(NewTopic::new(ORDERS)).await?;
+//! # client.publish(Record::new(ORDERS, "2 apples")).await?;
+//! # async fn bill(order: &Delivery) -> Result<()> { order.text().map(drop) }
+//! let mut orders = client.consumer().join("billing".parse()?, [ORDERS]).await?;
+//! loop {
+//!     let batch = orders.batch().await?;
+//!     for order in &batch {
+//!         bill(order).await?;
+//!     }
+//!     batch.commit().await?;
+//! #   break;
+//! }
+//! # Ok::<_, Error>(()) }).unwrap();
+//! ```
+//!
+//! # Have records pushed
+//! At most ten records are sent ahead of the handler. Its first failure ends the call, and that record is not done.
+//! ```
+//! # use highwater::*;
+//! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
+//! # let client = cluster.client().await;
+//! # const ORDERS: TopicName = TopicName::from_static("orders");
+//! # client.admin().ensure_topic(NewTopic::new(ORDERS)).await?;
+//! # client.publish(Record::new(ORDERS, "2 apples")).await?;
+//! # async fn bill(_: &Delivery) -> Result<()> { Err(Error::new(ErrorKind::Invalid, "end of the test")) }
+//! # let stopped = async {
+//! let mut orders = client.consumer().join("billing".parse()?, [ORDERS]).await?;
+//! orders.handle(Credit::records(10), async |order| Ok(bill(&order).await?)).await?;
+//! # Ok::<_, Error>(()) }.await;
+//! # assert_eq!(stopped.unwrap_err().kind(), ErrorKind::Handler);
+//! # Ok::<_, Error>(()) }).unwrap();
+//! ```
+//!
+//! # Embed a node or a cluster
+//! A node on a data directory needs no port and no certificate. With a config file instead, it is one of several, and
+//! its client reaches the whole cluster. Await [`failed`](node::Node::failed) beside your own work, and end with
+//! [`shutdown`](node::Node::shutdown).
+//! ```
+//! # #[tokio::main] async fn main() -> highwater::Result<()> {
+//! # let directory = tempfile::tempdir()?;
+//! # std::env::set_current_dir(&directory)?;
+//! use highwater::node::Node;
+//!
+//! let node = Node::open("data").await?;
+//! let client = node.client();
+//! # client.nodes().await?;
+//! # Ok(node.shutdown().await?) }
+//! ```
+//! [`LocalCluster`](embed::LocalCluster) runs several nodes in one process, and creates their certificates and config
+//! files:
+//! ```
+//! # #[tokio::main] async fn main() -> highwater::Result<()> {
+//! # let directory = tempfile::tempdir()?;
+//! # std::env::set_current_dir(&directory)?;
+//! use highwater::embed::LocalCluster;
+//!
+//! let cluster = LocalCluster::open("data", 3).await?;
+//! let client = cluster.client().await?;
+//! # client.nodes().await?;
+//! # Ok(cluster.shutdown().await?) }
+//! ```
+//!
+//! # Test a service
+//! With the feature `testing`, whole clusters run in virtual time, and lose power on demand.
+//! ```
+//! # use highwater::*;
+//! # const ORDERS: TopicName = TopicName::from_static("orders");
+//! # #[cfg(not(feature = "testing"))] fn main() {}
+//! # #[cfg(feature = "testing")] fn main() -> Result<()> {
+//! use highwater::testing::TestCluster;
+//!
+//! TestCluster::builder().nodes(3).run(async |cluster| {
+//!     let client = cluster.client().await;
+//!     client.admin().ensure_topic(NewTopic::new(ORDERS)).await?;
+//!     client.publish(Record::new(ORDERS, "2 apples")).await?;
+//!     cluster.lose_power(cluster.leader(&ORDERS, 0).await);
+//!     let mut orders = client.consumer().join("billing".parse()?, [ORDERS]).await?;
+//!     assert_eq!(orders.recv().await?.text()?, "2 apples");
+//!     Ok(())
+//! })
+//! # }
+//! ```
+//!
+//! # More
+//! | To | See |
+//! |---|---|
+//! | Process a work queue, with retries and dead letters | [`Worker`] |
+//! | Send a request and wait for its reply | [`Client::request`] |
+//! | Publish from actix actors, and deliver records to them | [`embed`] |
+//! | Manage topics, consumer groups, queues and the cluster | [`Admin`] |
+//!
+//! The `examples` directory has complete programs. `service.rs` there runs as three processes, each with an embedded
+//! node, an HTTP server and actors.
+//!
+//! # Cargo features
+//! With `default-features = false`, these select what is compiled:
+//!
+//! | Feature | Contents |
+//! |---|---|
+//! | `client` | The client alone |
+//! | `node-core` | An embeddable node and its actors, with the native protocol only |
+//! | `kafka`, `http` | `node-core` and one gateway: Kafka's protocol, or health and metrics |
+//! | `node` | `node-core` and both of these gateways |
+//! | `topic-files` | `client`, and export and apply of topics and queues as a TOML file |
+//! | `cli` | The `highwater` program |
+//! | `testing` | Simulated clusters for tests |
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests fail by panicking"))]
 // The only exceptions are system calls that inject faults in `chaos::real`, which is part of the command line.
 #![cfg_attr(feature = "cli", deny(unsafe_code))]
@@ -48,11 +146,16 @@
 pub use batch::{Compression, RecordHeader};
 pub use bytes::Bytes;
 #[cfg(feature = "client")]
+#[doc(inline)]
+pub use client::locator::connect;
+#[cfg(feature = "client")]
 pub use client::{
-    Acked, Admin, Client, Consumer, Delivery, Failure, Job, NewQueue, NewTopic, Producer, Record, Worker,
-    consumer::{Credit, OutOfRange},
+    Acked, Admin, Client, Consumer, Delivery, Failure, GroupConsumer, Job, NewQueue, NewTopic, Producer, Record, Reply,
+    TraceContext, Worker,
+    consumer::{Batch, Credit, Event, Leaving, OutOfRange, Received},
     producer::Receipt,
 };
+pub use error::{Error, ErrorKind, Result};
 pub use filter::Filter;
 pub use types::{AckLevel, GroupName, NodeId, Position, TopicName};
 
@@ -76,6 +179,10 @@ pub mod tls;
 
 #[doc(hidden)]
 pub mod api;
+mod error;
+#[cfg(feature = "client")]
+#[doc(hidden)]
+pub mod sasl;
 #[doc(hidden)]
 pub mod wire;
 
@@ -123,6 +230,9 @@ pub mod session;
 #[cfg(feature = "node-core")]
 #[doc(hidden)]
 pub mod gateway;
+#[cfg(feature = "node-core")]
+#[doc(hidden)]
+pub mod routing;
 
 #[cfg(feature = "node-core")]
 pub mod node;

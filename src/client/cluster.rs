@@ -300,7 +300,7 @@ impl Cluster {
     pub(super) fn unavailable_error(&self, partition: TopicPartition) -> Option<Refused> {
         let cache = lock(&self.cache);
         if !cache.routes.contains_key(&partition) && !cache.has_topic(partition.topic) {
-            let message = format!("topic {} no longer exists: it was deleted", partition.topic);
+            let message = format!("topic {} was deleted, or this client may no longer describe it", partition.topic);
             return Some(Refused::new(Code::UnknownTopic, message));
         }
 

@@ -114,8 +114,8 @@ struct NodeState {
     failure: FirstFailure,
     /// The data directory, if this node has locked it.
     locked_disk: Option<Arc<RealDisk>>,
-    /// Whether the log's threads write no more. The lock is held while the node closes; if the closing future is dropped,
-    /// the next holder finishes the remaining steps.
+    /// Whether the log's threads write no more. The lock is held while the node closes; if the closing future is
+    /// dropped, the next holder finishes the remaining steps.
     log_is_closed: tokio::sync::Mutex<bool>,
 }
 
@@ -238,8 +238,8 @@ impl Node {
 
     /// Ends everything in order:
     ///
-    /// 1. The node's [clients](Self::client) [shut down](crate::client::Client::shutdown): they finish their work, flush,
-    ///    commit and leave their groups. Without a majority, this lasts until their timeouts expire.
+    /// 1. The node's [clients](Self::client) [shut down](crate::client::Client::shutdown): they finish their work,
+    ///    flush, commit and leave their groups. Without a majority, this lasts until their timeouts expire.
     /// 2. Leaderships go to other nodes, and requests in flight are completed, within `node.drain_ms`.
     /// 3. The log is sealed, and the ports and the data directory are released.
     ///

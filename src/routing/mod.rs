@@ -12,8 +12,8 @@
 //! **Invariants**
 //! - A caller's identity is accepted only from a peer that the transport has authenticated as a node.
 //! - Routed traffic takes a small, fixed part of the lane's send queue, however many connections there are.
-//! - When the lane breaks, or the peer is suspected or restarts, the link and its connections end at both nodes. Nothing
-//!   is sent again here: clients reconnect and retry as they do over QUIC.
+//! - When the lane breaks, or the peer is suspected or restarts, the link and its connections end at both nodes.
+//!   Nothing is sent again here: clients reconnect and retry as they do over QUIC.
 
 mod link;
 mod packet;

@@ -74,3 +74,29 @@ fn append_lines(path: &Path, queued: &Receiver<Vec<u8>>, dropped: &AtomicU64) {
         is_failing = written.is_err();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn audit_lines_that_could_not_be_written_are_counted_in_the_next_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("logs/audit.log");
+        let dropped = Arc::<AtomicU64>::default();
+        let write = |lines: &[&str]| {
+            let (sender, queued) = sync_channel(1);
+            let mut file = AuditFile { lines: sender, dropped: dropped.clone() };
+            lines.iter().for_each(|line| file.write_all(line.as_bytes()).unwrap());
+            drop(file);
+            append_lines(&path, &queued, &dropped);
+        };
+
+        write(&["no directory\n", "no room in the queue\n"]);
+        std::fs::create_dir(dir.path().join("logs")).unwrap();
+        write(&["written\n"]);
+
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert!(text.contains("2 audit events dropped") && text.ends_with("}\nwritten\n"), "{text}");
+    }
+}

@@ -72,7 +72,7 @@ pub enum ListenError {
     /// The listener's certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The config requires client certificates on an HTTP listener, which has no TLS.
+    /// The config requires TLS or a login of an HTTP listener that was opened without a gateway, and so has neither.
     #[error(
         "client_certificates is not supported on http listeners, which have no TLS: {bind} would be unauthenticated"
     )]

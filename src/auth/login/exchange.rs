@@ -27,7 +27,7 @@ enum State {
 }
 
 /// The result of a client's message.
-#[expect(clippy::large_enum_variant, reason = "a step is matched at once, and never stored")]
+#[allow(clippy::large_enum_variant, reason = "a step is matched at once, and never stored")]
 pub enum Step {
     /// The client must respond to these bytes.
     Challenge(Vec<u8>),

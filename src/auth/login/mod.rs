@@ -85,8 +85,10 @@ impl Logins {
 #[derive(Clone)]
 pub struct Authenticator {
     logins: Arc<Logins>,
-    security: Arc<dyn Fn() -> Result<Arc<Security>, Refused> + Send + Sync>,
+    security: Arc<SecuritySource>,
 }
+
+type SecuritySource = dyn Fn() -> Result<Arc<Security>, Refused> + Send + Sync;
 
 /// One check of credentials.
 struct Attempt<'a> {

@@ -47,7 +47,7 @@ impl Origin {
         let mut hash = Context::new(&SHA256);
         hash.update(&address.to_be_bytes());
         hash.update(user.as_bytes());
-        let user_at_address = hash.finish().as_ref()[..16].iter().fold(0, |key, byte| key << 8 | u128::from(*byte));
+        let user_at_address = hash.finish().as_ref()[..16].iter().fold(0, |key, byte| (key << 8) | u128::from(*byte));
         Self { address, user_at_address }
     }
 }

@@ -169,6 +169,29 @@ fn connections_end_within_a_second_when_their_credential_is_revoked() {
     });
 }
 
+#[test]
+fn producer_and_parked_consumer_report_a_revoked_login_instead_of_waiting() {
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let admin = cluster.client().await.admin();
+        let orders = TopicName::from_static("orders");
+        admin.create_topic(NewTopic::new(orders.clone())).await.unwrap();
+        let token = admin.create_token(&ada(), None, "").await.unwrap();
+        let client = connect(&cluster, Credentials::token(&token.token)).await.unwrap();
+        let producer = client.producer().build();
+        producer.send(Record::new(orders.clone(), "x")).await.unwrap().await.unwrap();
+        let mut consumer = client.consumer().follow([orders.clone()], Position::Latest).await.unwrap();
+        assert!(consumer.poll(Duration::from_secs(1)).await.unwrap().is_empty());
+
+        admin.revoke_token(token.id).await.unwrap();
+        let error = consumer.poll(Duration::from_secs(2)).await.unwrap_err();
+        assert!(error.to_string().contains("login failed"), "{error}");
+
+        let receipt = producer.send(Record::new(orders, "y")).await.unwrap();
+        let error = timeout(Duration::from_secs(2), receipt).await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("login failed"), "{error}");
+    });
+}
+
 thread_local! {
     static JWKS_FILE: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
 }

@@ -109,3 +109,20 @@ fn jwt_seeds() -> Vec<Vec<u8>> {
     ];
     seeds.map(Vec::from).into()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn login_parsers_survive_every_truncation_and_deletion_in_their_seeds() {
+        for target in TARGETS {
+            for seed in (target.seeds)() {
+                for at in 0..seed.len() {
+                    (target.run)(&seed[..at]);
+                    (target.run)(&[&seed[..at], &seed[at + 1..]].concat());
+                }
+            }
+        }
+    }
+}

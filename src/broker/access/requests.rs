@@ -4,7 +4,7 @@
 //! a request or a response are checked where the items are handled.
 
 use crate::{
-    api::{self, Kind, Message, MoveAction, Refused},
+    api::{self, ErrorCode, Kind, Message, MoveAction, Refused},
     auth::{Resource, Rights},
     broker::{Broker, COMMAND_TIMEOUT, unexpected_message_error},
     types::{
@@ -50,7 +50,15 @@ impl Broker {
             }
 
             M::InitProducer(_) if self.acls_allow_any(O::Write, ResourceType::Topic) => self.check_login(),
-            M::InitProducer(_) => cluster(O::IdempotentWrite),
+            M::InitProducer(_) => cluster(O::IdempotentWrite).map_err(|error| match error.error_code() {
+                ErrorCode::CLUSTER_DENIED => {
+                    let principal = self.caller().principal();
+                    let message =
+                        format!("{principal} is not allowed to write any topic; ask an administrator for an ACL");
+                    Refused { message, ..error }
+                }
+                _ => error,
+            }),
 
             M::CreateTopic(it) => self.check_topic_creation(it),
             M::AlterTopic(it) => self.check_topic_change(it),

@@ -197,3 +197,19 @@ fn acl_for_one_host_applies_to_forwarded_callers_and_to_mapped_addresses() {
         }
     });
 }
+
+#[test]
+fn request_that_is_routed_to_another_node_has_only_the_rights_of_its_caller() {
+    on_cluster(3, async |fixture| {
+        fixture.create_topic("orders", "jobs").await;
+        fixture.change([allow("alice", Write, Topic, "orders"), allow("bob", Read, Topic, "orders"), ENFORCE]).await;
+        let leader = fixture.0.leader(&topic("orders"), 0).await;
+        let entry = fixture.gateway(fixture.0.nodes().find(|node| *node != leader).unwrap());
+
+        for (name, expected) in [("alice", None), ("bob", Some(crate::ErrorKind::Denied))] {
+            let producer = entry.client_for(user(name)).producer().build();
+            let published = producer.publish(crate::client::Record::new(topic("orders"), "value")).await;
+            assert_eq!(published.err().map(|error| crate::Error::from(error).kind()), expected, "{name}");
+        }
+    });
+}

@@ -52,3 +52,37 @@ fn generate_change(input: &mut Input<'_>) -> SecurityChange {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        super::{FuzzedMachine, round_trip_checkpoint},
+        *,
+    };
+    use crate::{
+        controller::machine::{ControllerMachine, RaiseFeatureLevel, Reply},
+        limits,
+    };
+    use highwater_raft::machine::{EntryContext, Machine};
+    use proptest::prelude::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..Default::default() })]
+
+        #[test]
+        fn security_commands_are_atomic_and_survive_a_checkpoint(bytes in prop::collection::vec(any::<u8>(), 500)) {
+            let at = EntryContext { index: 1, term: 1, stamp_ms: 0 };
+            let mut machine = ControllerMachine::after_setup();
+            let raise = Command::RaiseFeatureLevel(RaiseFeatureLevel { level: limits::SECURITY_SINCE });
+            machine.apply(at, &raise.encode(), &mut Vec::new());
+
+            let mut input = Input::new(&bytes);
+            while !input.is_empty() {
+                let before = round_trip_checkpoint(&machine);
+                let reply = machine.apply(at, &generate_command(&mut input).encode(), &mut Vec::new());
+                ControllerMachine::check_invariants(&before, &machine, &reply);
+                prop_assert!(reply == Reply::Recorded || machine == before, "{:?}", reply);
+            }
+        }
+    }
+}

@@ -48,7 +48,8 @@ impl Client {
     /// # const SHOUT: GroupName = GroupName::from_static("shout");
     /// # client.admin().ensure_topic(NewTopic::new(WORDS)).await?;
     /// # client.admin().ensure_queue(NewQueue::new(SHOUT, [WORDS])).await?;
-    /// tokio::spawn(client.worker(SHOUT).serve(async |word| Ok(Reply::new(word.text()?.to_uppercase()))));
+    /// # use tokio::task::spawn_local as spawn;
+    /// spawn(client.worker(SHOUT).serve(async |word| Ok(Reply::new(word.text()?.to_uppercase()))));
     ///
     /// let reply = client.request(Record::new(WORDS, "hello")).timeout(Duration::from_secs(5)).await?;
     /// assert_eq!(reply.text()?, "HELLO");

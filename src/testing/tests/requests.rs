@@ -26,6 +26,11 @@ async fn setup(cluster: &TestCluster) -> (Client, Client) {
     (client, cluster.client().await)
 }
 
+/// Runs a handler in the background. The bound checks that programs can use `tokio::spawn` for that.
+fn spawn_handler(serving: impl Future<Output = Result<()>> + Send + 'static) {
+    spawn_local(serving);
+}
+
 async fn shout(word: Delivery) -> Result<Reply, Failure> {
     match word.text()? {
         "fail" => Err(Failure::again("no voice")),
@@ -72,7 +77,7 @@ async fn assert_failures_reach_the_requester(client: &Client) {
 fn worker_replies_with_its_result_or_failure_and_dead_letters_only_rejected_requests() {
     TestCluster::builder().run(async |cluster| {
         let (client, handler) = setup(&cluster).await;
-        tokio::spawn(handler.worker(SHOUT).serve(shout));
+        spawn_handler(handler.worker(SHOUT).serve(shout));
 
         assert_eq!(ask(&client, "hello").await.unwrap(), "HELLO");
         assert_failures_reach_the_requester(&client).await;
@@ -91,7 +96,7 @@ fn group_consumer_replies_with_its_result_or_failure_and_leaves_an_interrupted_r
     TestCluster::builder().nodes(1).run(async |cluster| {
         let (client, handler) = setup(&cluster).await;
         let mut words = handler.consumer().join("group".parse().unwrap(), [WORDS]).await.unwrap();
-        tokio::spawn(async move {
+        spawn_handler(async move {
             let interrupted = words.serve(Credit::records(10), shout).await;
             assert_eq!(interrupted.unwrap_err().kind(), ErrorKind::Handler);
             words.serve(Credit::records(10), async |_| Ok(Reply::new("second try"))).await
@@ -106,7 +111,7 @@ fn group_consumer_replies_with_its_result_or_failure_and_leaves_an_interrupted_r
 fn ten_thousand_concurrent_requests_each_get_their_own_reply() {
     TestCluster::builder().nodes(1).run(async |cluster| {
         let (client, handler) = setup(&cluster).await;
-        tokio::spawn(handler.worker(SHOUT).concurrency(1_000).serve(shout));
+        spawn_handler(handler.worker(SHOUT).concurrency(1_000).serve(shout));
 
         let replies = join_all((0..10_000).map(|n| ask(&client, format!("word {n}")))).await;
         for (n, reply) in replies.into_iter().enumerate() {
@@ -192,7 +197,7 @@ fn death_of_the_requesters_node_fails_its_waiting_requests_and_later_ones_succee
         }
         assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
 
-        tokio::spawn(handler.worker(SHOUT).serve(shout));
+        spawn_handler(handler.worker(SHOUT).serve(shout));
         assert_eq!(ask(&client, "again").await.unwrap(), "AGAIN");
 
         cluster.start(node).await;
@@ -226,7 +231,7 @@ fn clients_of_embedded_nodes_exchange_replies_with_all_their_fields() {
         let reply = reply.header("twice", "1").header("twice", "");
         let expected = reply.clone();
         let worker = cluster.node(NodeId(2)).unwrap().client().worker(SHOUT);
-        tokio::spawn(worker.serve(move |_| std::future::ready(Ok(reply.clone().into()))));
+        spawn_handler(worker.serve(move |_| std::future::ready(Ok(reply.clone().into()))));
 
         for (offset, node) in (0..).zip(cluster.nodes()) {
             let client = cluster.node(node).unwrap().client();

@@ -77,6 +77,27 @@ async fn kafka_listener_accepts_plaintext_and_tls_1_2_and_1_3_as_its_mode_says()
 }
 
 #[tokio::test]
+async fn kafka_listener_serves_anonymous_clients_unless_it_requires_a_login() {
+    run_local(async {
+        let (_node, gateway, arbiters) = gateway_with_thread().await;
+        let certificates = certificates(&new_authority("test"));
+
+        for require_login in [false, true] {
+            let listener = Listener { require_login, ..listener(ListenerKind::Kafka, [127, 0, 0, 1]) };
+            let address = gateway.listen_kafka(&listener, 0, &certificates).await.unwrap();
+            assert!(responds(TcpStream::connect(address).await.unwrap()).await);
+
+            // Metadata of version 0.
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(b"\0\0\0\x0e\0\x03\0\0\0\0\0\x01\0\0\0\0\0\0").await.unwrap();
+            assert_eq!(stream.read_i32().await.is_err(), require_login);
+        }
+        arbiters.stop();
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn listeners_present_their_own_certificate_and_do_not_open_without_it() {
     run_local(async {
         let (_node, gateway, arbiters) = gateway_with_thread().await;

@@ -205,6 +205,11 @@ impl PartitionSender {
         if needs_identity {
             match self.producer_ids.identity(&self.client, needs_new_id).await {
                 Ok(identity) => lock(&self.buffer.window).set_identity(identity),
+                Err(crate::client::RequestError::Refused { refused })
+                    if refused.error_code() == crate::api::ErrorCode::CLUSTER_DENIED =>
+                {
+                    return lock(&self.buffer.window).fail_all(&refused);
+                }
                 Err(error) => return self.back_off(&error),
             }
         }

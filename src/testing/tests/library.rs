@@ -129,7 +129,7 @@ fn shutdown_lets_a_running_job_produce_and_finish_and_takes_no_further_one() {
     TestCluster::builder().nodes(1).run(async |cluster| {
         let client = client_with_queue(&cluster, &["a", "b"]).await;
         let publisher = client.clone();
-        let worker = tokio::spawn(client.worker(WORKERS).run(move |_: Delivery| {
+        let worker = tokio::task::spawn_local(client.worker(WORKERS).run(move |_: Delivery| {
             let publisher = publisher.clone();
             async move {
                 sleep(3 * SECOND).await;

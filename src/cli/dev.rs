@@ -128,8 +128,8 @@ async fn start_and_supervise(
     }
 }
 
-/// Lets this user's programs find the cluster's CA by its address, for as long as the profile lives. Returns the locator
-/// for programs, which is the path of the cluster file if no profile can be written.
+/// Lets this user's programs find the cluster's CA by its address, for as long as the profile lives. Returns the
+/// locator for programs, which is the path of the cluster file if no profile can be written.
 fn register_profile(cluster: &ClusterFile, path: &Path) -> (String, Option<DevProfile>) {
     let port = cluster.nodes.first().and_then(|node| node.native.rsplit(':').next()?.parse().ok());
     let port = port.unwrap_or(limits::PORT_NATIVE);

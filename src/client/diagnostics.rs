@@ -1,4 +1,5 @@
-//! Requests for the cache of known nodes and for `highwater doctor`. They leave the client's view of the cluster unchanged.
+//! Requests for the cache of known nodes and for `highwater doctor`. They leave the client's view of the cluster
+//! unchanged.
 
 use super::{Client, RequestError, pool::unexpected_response};
 use crate::api::{Message, Metadata};

@@ -172,8 +172,8 @@ impl DeadLetters {
         Ok(self.next_records().await?.map(|page| page.into_iter().map(DeadLetter::from).collect()))
     }
 
-    /// Produces the remaining selected records to their original topic, and removes their letters. They are new records:
-    /// every consumer group and queue of the topic receives them. Returns their number; see also
+    /// Produces the remaining selected records to their original topic, and removes their letters. They are new
+    /// records: every consumer group and queue of the topic receives them. Returns their number; see also
     /// [`skipped`](Self::skipped).
     ///
     /// If the future is dropped, letters may be replayed and not removed.

@@ -14,9 +14,11 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 /// | Locator | Meaning |
 /// |---|---|
 /// | `localhost`, `a,b:7430,[::1]` | Addresses of nodes; the default port is 7420. |
-/// | `highwater://a,b?ca=ca.pem` | Addresses with parameters: `ca`, `certificate` and `key`, `user` and `secret_file`, `token_file`, `server_name`. |
+/// | `highwater://a,b?ca=ca.pem` | Addresses with parameters. |
 /// | `highwater-dev/dev.toml`, `node-1.toml` | The file that `highwater dev` writes, or a node's config. |
 /// | `@shop` | The profile `~/.config/highwater/clusters/shop.toml`, a file with the line `locator = "..."`. |
+///
+/// The parameters are `ca`, `certificate` and `key`, `user` and `secret_file`, `token_file`, and `server_name`.
 ///
 /// Nodes are always verified. If the locator names no CA, it is that of `$HIGHWATER_CA`, of this user's
 /// `highwater dev` at these addresses, or of `$HIGHWATER_CLUSTER`, in this order.
@@ -55,8 +57,8 @@ impl Client {
 impl Builder {
     /// Connects like [`connect`](crate::connect). The settings of this builder outrank those of the locator.
     ///
-    /// A single-threaded runtime stops between two `block_on` calls and while a handler blocks, which would stop sending
-    /// and heartbeats. On such a runtime the client therefore gets a thread of its own, unless it has a
+    /// A single-threaded runtime stops between two `block_on` calls and while a handler blocks, which would stop
+    /// sending and heartbeats. On such a runtime the client therefore gets a thread of its own, unless it has a
     /// [`host`](Self::host) or a [`dialer`](Self::dialer).
     ///
     /// # Errors

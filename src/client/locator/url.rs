@@ -8,8 +8,8 @@ use std::{
 };
 
 const SCHEME: &str = "highwater://";
-const PARAMETERS_ADVICE: &str = "use the parameters ca, certificate, key, user, secret_file, token_file and server_name; \
-                                 keep secrets in files";
+const PARAMETERS_ADVICE: &str = "use the parameters ca, certificate, key, user, secret_file, token_file and \
+                                 server_name; keep secrets in files";
 
 /// Parses a node's address for clients, `HOST` or `HOST:PORT`, into `host:port`.
 pub(crate) fn parse_server_address(text: &str) -> Result<String, String> {

@@ -51,8 +51,8 @@ impl Admin {
     ///
     /// # Errors
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid), with lines and keys, if the cluster would reject anything but
-    /// a new number of partitions or replicas for an existing topic. Those appear as [`Action::Refuse`], and do not stop
-    /// the other changes.
+    /// a new number of partitions or replicas for an existing topic. Those appear as [`Action::Refuse`], and do not
+    /// stop the other changes.
     pub async fn plan_topics(&self, file: &TopicsFile) -> crate::Result<Plan> {
         Plan::new(self, file).await
     }

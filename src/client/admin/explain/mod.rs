@@ -103,8 +103,8 @@ impl Admin {
     /// does. The topic's other partitions need no leader.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`] if the topic or partition does not exist, and [`ErrorKind::OutOfRange`] if the offset does
-    /// not exist yet; otherwise fails if the partition is unavailable.
+    /// [`ErrorKind::NotFound`] if the topic or partition does not exist, and [`ErrorKind::OutOfRange`] if the offset
+    /// does not exist yet; otherwise fails if the partition is unavailable.
     pub async fn explain_record(&self, topic: &TopicName, partition: u32, offset: u64) -> Result<RecordExplanation> {
         let described = self.describe_topic(topic).await?;
         let advice = format!("check it with `highwater topic describe {topic}`");

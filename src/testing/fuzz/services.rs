@@ -91,6 +91,7 @@ fn fuzz_request(data: &[u8]) {
         entries: handlers.1,
         append: handlers.2,
         usage: Arc::new(echo),
+        reply: Arc::new(echo),
         recovery: Arc::new(echo),
         host: None,
         env: Env::real(),
@@ -103,6 +104,7 @@ fn fuzz_request(data: &[u8]) {
         Some(Service::Seed | Service::Entries | Service::Append | Service::Usage | Service::Recovery) => {
             assert_eq!(response, body)
         }
+        Some(Service::Reply) => assert_eq!(response, body),
         Some(Service::Clock) => assert!(decode_checked::<ClockResponse>(&response).is_some()),
         Some(Service::Watermarks) => assert!(decode_checked::<Vec<Option<OffsetRange>>>(&response).is_some()),
         Some(Service::Transfer) => {

@@ -153,8 +153,8 @@ impl Node {
         &self.0.phases
     }
 
-    /// Waits until the node serves: it belongs to a cluster and knows the metadata. Superseded by [`Node::ready`], which
-    /// also reports a failure.
+    /// Waits until the node serves: it belongs to a cluster and knows the metadata. Superseded by [`Node::ready`],
+    /// which also reports a failure.
     pub async fn serving(&self) {
         self.0.phases.wait_for(Phase::Serving).await;
     }

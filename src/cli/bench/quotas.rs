@@ -89,7 +89,6 @@ async fn measure(
             offer(&noisy, topic, EXCESS * args.quota(), duration),
             measure_latency(client, topic, duration)
         );
-        noisy.disconnect().await;
 
         let accepted = accepted?;
         records += u64::from(accepted);
@@ -108,7 +107,7 @@ async fn measure(
 }
 
 /// Offers `rate` bytes per second, as far as the producer's buffer takes them. Returns the number of records that were
-/// acknowledged in the `duration` after the warm-up.
+/// acknowledged in the `duration` after the warm-up, and disconnects the client.
 async fn offer(client: &Client, topic: &TopicName, rate: u64, duration: Duration) -> anyhow::Result<u32> {
     let producer = client.producer().build();
     let value = Bytes::from(vec![b'x'; RECORD_BYTES]);
@@ -137,12 +136,18 @@ async fn offer(client: &Client, topic: &TopicName, rate: u64, duration: Duration
         anyhow::Ok(())
     };
 
-    tokio::select! {
+    let result = tokio::select! {
         biased;
         () = tokio::time::sleep(WARM_UP + duration) => Ok(acknowledged.get()),
         Err(error) = count => Err(error),
         error = send => Err(error),
-    }
+    };
+
+    // The buffered records are meant to fail; the flush takes their error, which would otherwise be logged.
+    drop(unacknowledged);
+    client.disconnect().await;
+    let _ = producer.flush().await;
+    result
 }
 
 /// Sends one record at a time, and returns the p99 of their latency in microseconds.

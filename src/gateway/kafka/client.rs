@@ -4,6 +4,7 @@ use super::{
     apis,
     error::{ApiError, ErrorCode, ErrorScope},
     group_id,
+    handler::CloseReason,
     produce::sequences::SequenceTracker,
     redirect::Redirector,
     wire::{StrBytes, Uuid},
@@ -28,6 +29,10 @@ use std::{
 
 /// Timeout of a broker request about topics or consumer groups.
 const BROKER_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Longest time that a connection waits for this node to learn the cluster's topics, which it does not know just after
+/// its start.
+pub(super) const METADATA_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// State of one Kafka connection, which its request handlers share.
 pub(super) struct Client {
@@ -66,6 +71,16 @@ impl Client {
         let mut client = Self::new(self.broker.for_caller(caller), self.env.clone(), self.listener_index);
         client.sequences = self.sequences.clone();
         client
+    }
+
+    /// Waits while the node catches up with a controller that it has just found. Meanwhile it may show nothing, and
+    /// clients take a listing without their topics, or a topic's error in Metadata, as final.
+    pub(super) async fn wait_until_caught_up(&self) -> Result<(), CloseReason> {
+        if !self.broker.check_login().is_err_and(|error| error.code == Code::NotReady) {
+            return Ok(());
+        }
+        let waited = Box::pin(tokio::time::timeout(METADATA_WAIT_TIMEOUT, self.broker.wait_for_metadata())).await;
+        waited.map_err(|_| "timed out waiting for cluster metadata".into())
     }
 
     /// Returns the time for which the client should pause after a request, because it has exceeded a quota.

@@ -82,6 +82,7 @@ impl<R: SimpleHandler> RequestHandler for R {
         let received = clock::now();
         async move {
             client.redirector.check(&client.broker, raw.api_key)?;
+            client.wait_until_caught_up().await?;
 
             // Decoded only when its turn comes: the decoded request takes more memory than its frame.
             let request = raw.decode::<R>()?;

@@ -6,7 +6,7 @@
 use super::{
     api_versions,
     apis::{self, API_VERSIONS, SASL_AUTHENTICATE, SASL_HANDSHAKE},
-    client::Client,
+    client::{Client, METADATA_WAIT_TIMEOUT},
     frames::{Closed, FrameReader, IDLE_TIMEOUT},
     handler::{PendingResponse, RawRequest},
     sasl::{self, LoginResponse},
@@ -21,12 +21,8 @@ use crate::{
     quota::{ClientRegistration, Pools},
 };
 use futures_util::FutureExt;
-use std::{rc::Rc, time::Duration};
+use std::rc::Rc;
 use tokio::{io::AsyncRead, sync::mpsc, time::timeout};
-
-/// Longest time that a new connection waits for this node to learn the cluster's topics, which it does not know just
-/// after its start.
-const METADATA_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The API key and version of a request, with its response.
 pub(super) type QueuedResponse = ((i16, i16), PendingResponse);

@@ -54,10 +54,10 @@ pub(in crate::gateway) enum LoginEnded {
 }
 
 impl Sasl {
-    /// Creates the state of a new connection. A client certificate that names a user counts as a login.
+    /// Creates the state of a new connection. A client certificate names its user, but is not a required login.
     pub(in crate::gateway) fn new(broker: Broker, caller: Caller, channel: Channel, is_required: bool) -> Self {
         let caller = broker.authenticator().identify(caller);
-        let deadline = (is_required && caller.login.is_none()).then(|| clock::now() + LOGIN_TIMEOUT);
+        let deadline = is_required.then(|| clock::now() + LOGIN_TIMEOUT);
         Self {
             broker,
             caller,
@@ -88,7 +88,7 @@ impl Sasl {
 
     /// Whether the client may make requests other than those of the handshake.
     pub(in crate::gateway) fn is_admitted(&self) -> bool {
-        !self.is_in_exchange() && (!self.is_required || self.caller.login.is_some())
+        !self.is_in_exchange() && (!self.is_required || self.has_logged_in)
     }
 
     /// Returns the size limit of a frame while the client is not admitted.

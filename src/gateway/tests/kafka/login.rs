@@ -263,3 +263,20 @@ fn damaged_kafka_login_admits_no_client_without_the_secret_and_frees_its_memory(
         assert_eq!((pools.produce.used(), pools.control.used()), (0, 0));
     });
 }
+
+#[test]
+fn client_certificate_does_not_replace_the_login_that_a_kafka_listener_requires() {
+    with_alice(async |fixture| {
+        let mut caller = anonymous();
+        let proof = crate::auth::Proof::Certificate;
+        caller.login = Some(crate::auth::Login { user: "alice".parse().unwrap(), proof, expires_at_ms: None });
+
+        let mut kafka = fixture.connect_with(caller.clone(), Channel::Encrypted, true);
+        kafka.client.send((1, 4), false, &super::fetch_body(0, 0)).await;
+        assert_eq!(kafka.ms_until_closed().await, 0);
+
+        let mut kafka = fixture.connect_with(caller, Channel::Encrypted, true);
+        assert!(kafka.log_in(1, "PLAIN", "alice", "secret").await);
+        assert_eq!(kafka.read(&[ORDERS_0]).await, [""]);
+    });
+}

@@ -46,6 +46,7 @@ impl From<Refused> for Response {
 
 /// A response that is ready, or a future of one. The future is polled once its request is the stream's oldest in-flight
 /// request.
+#[allow(clippy::large_enum_variant, reason = "boxing would cost each ready response an allocation")]
 pub(super) enum PendingResponse {
     Ready(Response),
     Deferred(LocalBoxFuture<'static, Response>),

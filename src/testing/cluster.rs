@@ -87,7 +87,10 @@ impl Builder {
     /// `#[test]`.
     pub fn run<F: Future>(self, test: impl FnOnce(TestCluster) -> F) -> F::Output {
         let runtime = super::runtime(self.seed).expect("failed to build the tokio runtime");
-        tokio::task::LocalSet::new().block_on(&runtime, async move {
+        let local_tasks = tokio::task::LocalSet::new();
+        // Clients and the connections that they open start local tasks, also from a task of `tokio::spawn`.
+        let _context = local_tasks.enter();
+        local_tasks.block_on(&runtime, async move {
             eprintln!("{self}");
             let cluster = TestCluster(Rc::new(ClusterState::new(self)));
             let _guard = ShutdownGuard(Rc::downgrade(&cluster.0));

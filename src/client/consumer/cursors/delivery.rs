@@ -107,6 +107,16 @@ impl PartitionCursors {
         std::mem::take(&mut self.freed_credit)
     }
 
+    /// Frees the credit of delivered records once it amounts to `records_min` records or a whole batch; returns whether
+    /// it did.
+    pub(in crate::client::consumer) fn free_delivered_credit(&mut self, records_min: u32) -> bool {
+        let is_due = self.delivered_credit.values().any(|(records, bytes)| *records >= records_min || *bytes > 0);
+        if is_due {
+            self.mark_processed();
+        }
+        is_due
+    }
+
     /// Marks all delivered records as processed; returns whether a partition that the group revoked can be released
     /// now.
     pub(in crate::client::consumer) fn mark_processed(&mut self) -> bool {

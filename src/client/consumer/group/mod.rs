@@ -31,6 +31,9 @@ use std::{
     task::{Context, Poll},
 };
 
+/// Number of steps in which a credit is freed. Each step wakes the fetcher, which is too costly for every record.
+const CREDIT_STEPS: u32 = 16;
+
 /// Member of a consumer group that commits only the records that the application has marked as done. Created by
 /// [`Builder::join`](super::Builder::join).
 ///
@@ -65,6 +68,8 @@ use std::{
 #[must_use = "a consumer leaves its group when it is dropped"]
 pub struct GroupConsumer {
     consumer: Consumer,
+    /// Number of handled records whose credit is freed together; absent before the first read.
+    credit_step: Option<u32>,
     _drain: Arc<Drain>,
 }
 
@@ -72,7 +77,7 @@ impl GroupConsumer {
     pub(super) fn new(consumer: Consumer) -> Self {
         let drain = Arc::new(Drain(consumer.shared.clone()));
         consumer.shared.inner.components.register(Phase::Handlers, &drain);
-        Self { consumer, _drain: drain }
+        Self { consumer, credit_step: None, _drain: drain }
     }
 
     pub(in crate::client) fn client(&self) -> &Arc<ClientState> {
@@ -147,6 +152,7 @@ impl GroupConsumer {
         R: Future<Output = Result<(), Failure>>,
     {
         self.consumer.shared.start_listening(credit);
+        self.credit_step = Some(credit.records / CREDIT_STEPS);
         loop {
             let record = self.recv().await?;
             if let Err(failure) = handler(Delivery::clone(&record)).await {
@@ -173,23 +179,36 @@ impl GroupConsumer {
         // An application that drops a record and reads it again never waits, and must not starve the heartbeats.
         let budget = std::task::ready!(tokio::task::coop::poll_proceed(cx));
         let shared = &self.consumer.shared;
-        shared.start_polling();
-        // This frees the credit of the previous record. Its claim, if any, still holds back commits.
-        shared.mark_processed();
+        shared.record_activity();
+        let credit_step = *self.credit_step.get_or_insert_with(|| {
+            shared.start_polling();
+            0
+        });
 
         // Changes and records are taken under one lock, so that no record overtakes the event for its partition.
         let mut change = None;
         let mut claims = Claims::default();
+        let mut has_freed_credit = false;
         let polled = shared.poll_deliveries(cx, |cursors| {
+            // The claims of earlier records, if any, still hold back commits. An idle poll frees the rest.
+            has_freed_credit = cursors.free_delivered_credit(credit_step);
             change = cursors.next_change();
             match change.is_some() || cursors.is_draining {
                 true => (Vec::new(), None),
                 false => cursors.claim_records(max, &mut claims),
             }
         });
+        if has_freed_credit {
+            shared.release_freed_credit();
+        }
 
         let event = match polled {
             Poll::Ready(Ok(records)) => {
+                // Other records are bounded by the buffer. Yielding between them would split the credit into more
+                // grants, and a broker sends a stored batch again for each grant.
+                if records[0].redelivered {
+                    budget.made_progress();
+                }
                 Ok(Event::Records(Batch { records, claims: Mutex::new(claims), shared: shared.clone() }))
             }
             Poll::Ready(Err(ConsumeError::Closed)) => Err(shared.closed_error().into()),
@@ -201,7 +220,6 @@ impl GroupConsumer {
                 None => return Poll::Pending,
             },
         };
-        budget.made_progress();
         Poll::Ready(event)
     }
 

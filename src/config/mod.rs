@@ -29,8 +29,8 @@ mod variables;
 pub use crate::types::Address;
 pub use listener::{Listener, ListenerKind, Protocol, TlsMode};
 pub use load::{Problem, Problems};
-#[cfg(feature = "cli")]
 pub use oauth::OAuth;
+#[cfg(feature = "cli")]
 pub use variables::Variables;
 
 #[doc(hidden)]

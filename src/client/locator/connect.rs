@@ -55,14 +55,14 @@ impl Client {
 }
 
 impl Builder {
-    /// Connects like [`connect`](crate::connect). The settings of this builder outrank those of the locator.
+    /// Connects like [`connect`]. The settings of this builder outrank those of the locator.
     ///
     /// A single-threaded runtime stops between two `block_on` calls and while a handler blocks, which would stop
     /// sending and heartbeats. On such a runtime the client therefore gets a thread of its own, unless it has a
     /// [`host`](Self::host) or a [`dialer`](Self::dialer).
     ///
     /// # Errors
-    /// The same as for [`connect`](crate::connect).
+    /// The same as for [`connect`].
     pub async fn connect_to(self, cluster: impl AsRef<OsStr>) -> Result<Client> {
         let selection = Selection { locator: Some(cluster.as_ref().to_owned()), ..Selection::default() };
         self.connect_to_selection(selection).await
@@ -71,7 +71,7 @@ impl Builder {
     /// Connects like [`Client::from_env`], and otherwise like [`connect_to`](Self::connect_to).
     ///
     /// # Errors
-    /// The same as for [`connect`](crate::connect).
+    /// The same as for [`connect`].
     pub async fn connect_from_env(self) -> Result<Client> {
         self.connect_to_selection(Selection::default()).await
     }

@@ -30,7 +30,6 @@ pub use crate::types::Address;
 pub use listener::{Listener, ListenerKind, Protocol, TlsMode};
 pub use load::{Problem, Problems};
 pub use oauth::OAuth;
-#[cfg(feature = "cli")]
 pub use variables::Variables;
 
 #[doc(hidden)]

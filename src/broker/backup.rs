@@ -70,7 +70,10 @@ impl Broker {
         let partition = TopicPartition { topic: request.topic, partition: request.partition };
         let step =
             if batches.is_empty() { RestoreStep::SetLogStart(request.log_start) } else { RestoreStep::Append(batches) };
-        let handle = self.check_restoring(Operation::Write, request.topic).and_then(|()| self.find_replica(partition));
+        let handle = self
+            .check_restoring(Operation::Write, request.topic)
+            .and_then(|()| self.check_may_produce(request.topic))
+            .and_then(|()| self.find_replica(partition));
         let pending = handle.map(|handle| handle.restore(step, permit));
 
         async move {

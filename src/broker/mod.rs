@@ -128,7 +128,7 @@ impl Broker {
             filter_scan_slots: Arc::new(tokio::sync::Semaphore::new(crate::limits::FILTER_SCANS_MAX)),
             id_counter: Arc::default(),
             metadata_waiters: Arc::default(),
-            replies: replies::Registry::default(),
+            replies: replies::Registry::new(&config.pools),
         }
     }
 
@@ -262,8 +262,7 @@ impl Broker {
     /// the future cancels it. The caller's rights are checked, and an administrative request is logged.
     pub async fn handle_request(self, request: Message) -> Result<Message, Refused> {
         self.authorize(&request)?;
-        self.wait_until_authorizable(request.kind()).await?;
-        self.check_request(&request)?;
+        self.check_with_newest_rights(request.kind(), || self.check_request(&request)).await?;
         if Permission::required_for(request.kind()) != Some(Permission::Manage) {
             return self.dispatch(request).await;
         }

@@ -23,8 +23,8 @@ impl Broker {
 
     /// Replaces both [`move_rates`](Self::move_rates).
     pub async fn set_move_rates(&self, send: Option<u64>, receive: Option<u64>) -> Result<(), Refused> {
-        self.wait_until_authorizable(Kind::AlterMoves).await?;
-        self.check(Operation::AlterConfigs, Resource::Cluster)?;
+        let check = || self.check(Operation::AlterConfigs, Resource::Cluster);
+        self.check_with_newest_rights(Kind::AlterMoves, check).await?;
 
         let rate = |rate: Option<u64>| rate.map_or("the default".into(), |rate| format!("{rate} bytes per second"));
         let operation = format!("set this node's move rates: send {}, receive {}", rate(send), rate(receive));

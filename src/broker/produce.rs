@@ -207,7 +207,7 @@ impl Broker {
     }
 
     /// Checks `Write` on a topic, and on the topics to which its schedules will move the records.
-    fn check_may_produce(&self, topic: TopicId) -> Result<(), Refused> {
+    pub(super) fn check_may_produce(&self, topic: TopicId) -> Result<(), Refused> {
         self.check(Operation::Write, topic.into())?;
         self.controller.with_metadata(|metadata| {
             let Some(topic) = metadata.topic(topic).filter(|it| it.settings.has_schedule()) else { return Ok(()) };

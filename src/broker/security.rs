@@ -56,7 +56,9 @@ impl Broker {
             // The caller may change its own password.
             Proof::Password { .. } | Proof::Token(_) => {
                 let has_password = after.users().any(|(name, it)| *name == login.user && !it.credentials.is_empty());
-                !after.is_disabled(&login.user) && (has_password || after.tokens().any(|it| it.user == login.user))
+                let now_ms = self.env.now_ms();
+                let mut valid_tokens = after.tokens().filter(|it| it.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
+                !after.is_disabled(&login.user) && (has_password || valid_tokens.any(|it| it.user == login.user))
             }
             Proof::Certificate | Proof::External => !after.is_disabled(&login.user),
         });

@@ -78,6 +78,8 @@ impl Broker {
         if !metadata.nodes.contains_key(&self.node()) {
             return Err(Refused::new(Code::NotReady, "this node has not joined its cluster yet: try again"));
         }
+        // This may have changed during a long poll, and all topics would then appear to be deleted.
+        self.check_login()?;
 
         let nodes = metadata.nodes.iter();
         let nodes = nodes.map(|(node, info)| api::NodeAddress { node: *node, address: info.addresses.native.clone() });

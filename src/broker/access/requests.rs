@@ -20,18 +20,38 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 impl Broker {
     /// Delays a request while this node may lack parts of the security state.
     pub(in crate::broker) async fn wait_until_authorizable(&self, kind: Kind) -> Result<(), Refused> {
-        use Kind as K;
-        if self.caller().rights != Rights::Acls {
-            return Ok(());
-        }
-        match kind {
-            // These wait for a leader of the controller anyway, and must not be judged by what was known before.
-            K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::ApplyChange | K::AlterMoves | K::AlterSecurity => {
-                self.wait_until_caught_up(COMMAND_TIMEOUT).await
-            }
-            _ if self.may_be_outdated() => self.wait_until_caught_up(CATCH_UP_TIMEOUT).await,
+        match self.caller().rights {
+            Rights::Acls if changes_metadata(kind) => self.wait_until_caught_up(COMMAND_TIMEOUT).await,
+            Rights::Acls if self.may_be_outdated() => self.wait_until_caught_up(CATCH_UP_TIMEOUT).await,
             _ => Ok(()),
         }
+    }
+
+    /// Calls `check`, and before a change of the metadata calls it again with the controller's newest state. Otherwise
+    /// a node that is cut off would submit the requests of a revoked caller as soon as it is reconnected.
+    pub(in crate::broker) async fn check_with_newest_rights(
+        &self,
+        kind: Kind,
+        check: impl Fn() -> Result<(), Refused>,
+    ) -> Result<(), Refused> {
+        self.wait_until_authorizable(kind).await?;
+        check()?;
+        let is_security_unused = self.controller.with_metadata(|metadata| metadata.security.is_unused());
+        if !changes_metadata(kind) || self.caller().rights != Rights::Acls || is_security_unused {
+            return Ok(());
+        }
+
+        let check_credential = || {
+            let Some(login) = &self.caller().login else { return Ok(()) };
+            self.controller.with_metadata(|metadata| login.check_credential(&metadata.security, self.env.now_ms()))
+        };
+        // A token that is invalid already has been replaced by its connection.
+        let was_valid = check_credential().is_ok();
+        self.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())?;
+        if was_valid {
+            check_credential()?;
+        }
+        check()
     }
 
     /// Checks the rights that a control request requires as a whole.
@@ -145,9 +165,14 @@ impl Broker {
         // The records of a topic's own schedule were sent to that topic.
         let is_own_schedule = mode == QueueMode::Schedule && target.scheduled_records_topic().as_ref() == Ok(topic);
         let checked = if is_own_schedule { Ok(()) } else { self.check(Operation::Read, topic.into()) };
-        let checked = checked
-            .and_then(|()| self.check(Operation::Write, (&target).into()))
-            .and_then(|()| if metadata.topics.contains_key(&target) { Ok(()) } else { self.check_may_create(&target) });
+        let checked =
+            checked.and_then(|()| self.check(Operation::Write, (&target).into())).and_then(|()| {
+                match metadata.topics.get(&target) {
+                    // The target may be a schedule, which moves the records on.
+                    Some(existing) => self.check_may_produce(existing.id),
+                    None => self.check_may_create(&target),
+                }
+            });
         checked.map_err(|error| Refused {
             message: format!("queue {group} would move records from {topic} to {target}, but {}", error.message),
             ..error
@@ -167,6 +192,12 @@ impl Broker {
         }
         result
     }
+}
+
+/// Whether a request becomes a command of the controller, and so waits for its leader anyway.
+fn changes_metadata(kind: Kind) -> bool {
+    use Kind as K;
+    matches!(kind, K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::ApplyChange | K::AlterMoves | K::AlterSecurity)
 }
 
 /// Guard that logs a request which is cancelled while it runs: it may still take effect.

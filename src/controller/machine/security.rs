@@ -221,7 +221,7 @@ impl Security {
             }
             SecurityChange::SetDisabled { user, disabled } => self.edit_user(user, |user| user.disabled = *disabled),
             SecurityChange::DeleteUser(user) => {
-                self.users.edit().remove(user);
+                self.edit_user(user, |user| user.credentials.clear());
                 self.tokens.edit().retain(|_, token| token.user != *user);
             }
             SecurityChange::CreateToken(token) => {

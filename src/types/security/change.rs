@@ -56,7 +56,7 @@ pub enum SecurityChange {
         #[serde(rename = "d")]
         disabled: bool,
     },
-    /// Removes a user's passwords and tokens, and its being disabled. Its ACLs and quotas remain.
+    /// Removes a user's passwords and tokens. Its ACLs and quotas remain, so a disabled user stays disabled.
     #[serde(rename = "U")]
     DeleteUser(UserName),
     /// Adds a token.

@@ -132,6 +132,7 @@ fn login_ends_on_every_node_when_its_credential_or_user_is_revoked_and_not_befor
             (vec![SecurityChange::DeleteUser(name())], [true, true, false]),
             (vec![SecurityChange::DeleteUser(name()), password(1)], [true, true, false]),
             (vec![disable(true)], [true, true, true]),
+            (vec![disable(true), SecurityChange::DeleteUser(name())], [true, true, true]),
         ] {
             fixture.change([disable(false), password(1), SecurityChange::CreateToken(token.clone())]).await;
             sleep(SECOND).await;
@@ -173,6 +174,7 @@ fn restarted_node_denies_everything_until_it_has_caught_up_with_the_controller()
         sleep(5 * SECOND).await;
         let check = || fixture.broker(node, user("alice")).check(Read, Resource::Topic("orders")).unwrap_err().code;
         assert_eq!(check(), Code::NotReady);
+        assert_eq!(fixture.broker(node, anonymous()).assumed_security_mode(), SecurityMode::Enforce);
         let repair = fixture.broker(node, anonymous()).handle_request(api::PlanRepair {}.into()).await;
         assert_eq!(repair.unwrap_err().code, Code::NotReady);
         assert_eq!(fixture.broker(node, Caller::in_process()).check(Operation::Alter, Resource::Cluster), Ok(()));
@@ -196,5 +198,39 @@ fn restarted_node_of_a_cluster_without_security_needs_no_controller_to_admit_cli
         fixture.0.isolate(node);
         fixture.0.start(node).await;
         assert_eq!(fixture.broker(node, anonymous()).check(Operation::Alter, Resource::Cluster), Ok(()));
+    });
+}
+
+#[test]
+fn node_that_was_cut_off_does_not_submit_the_request_of_an_administrator_that_was_revoked_meanwhile() {
+    on_cluster(3, async |fixture| {
+        let node = NodeId(3);
+        let grant = SecurityChange::CreateAcl(cluster_admin("alice"));
+        fixture.change([grant.clone(), ENFORCE]).await;
+        sleep(SECOND).await;
+        fixture.0.isolate(node);
+        sleep(3 * SECOND).await;
+        fixture.change([SecurityChange::DeleteAcl(cluster_admin("alice"))]).await;
+
+        let request = api::AlterSecurity { changes: vec![grant] }.into();
+        let pending = tokio::task::spawn_local(fixture.broker(node, user("alice")).handle_request(request));
+        sleep(2 * SECOND).await;
+        fixture.0.heal();
+        assert_eq!(pending.await.unwrap().unwrap_err().error_code(), ErrorCode::CLUSTER_DENIED);
+    });
+}
+
+#[test]
+fn waiting_metadata_request_fails_instead_of_reporting_no_topics_when_its_caller_cannot_be_authorized() {
+    on_cluster(1, async |fixture| {
+        let broker = fixture.broker(NODE_1, user("alice"));
+        let response = broker.clone().handle_request(api::Metadata::default().into()).await;
+        let Ok(Message::MetadataAnswer(known)) = response else { panic!("{response:?}") };
+        let request = api::Metadata { wait_ms: 2_000, last_change_count: known.change_count, ..Default::default() };
+
+        let mut waiting = Box::pin(broker.handle_request(request.into()));
+        assert!(timeout(SECOND, &mut waiting).await.is_err());
+        fixture.change([SecurityChange::SetDisabled { user: "alice".parse().unwrap(), disabled: true }]).await;
+        assert_eq!(waiting.await.unwrap_err().error_code(), ErrorCode::LOGIN_REVOKED);
     });
 }

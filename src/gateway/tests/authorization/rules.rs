@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     api::{Code, ErrorCode},
     auth::Resource,
-    types::security::{EntityName, Host, QuotaEntity, QuotaKind},
+    types::security::{EntityName, Host, QuotaEntity, QuotaKind, Token, TokenId, Verifier},
 };
 use Operation::{All, AlterConfigs, Create, Describe, Read, Write};
 use ResourceType::{Cluster, Group, Topic};
@@ -52,6 +52,22 @@ fn change_that_would_lock_out_its_own_caller_is_rejected() {
         let disable = SecurityChange::SetDisabled { user: "admin".parse().unwrap(), disabled: true };
         assert!(refusal(&admin, disable).await.contains("could not log in"));
         fixture.change_as(&admin, [SecurityChange::DeleteAcl(cluster_admin("ANONYMOUS"))]).await.unwrap();
+    });
+}
+
+#[test]
+fn administrator_cannot_revoke_its_last_valid_token() {
+    on_cluster(1, async |fixture| {
+        let token = |id, expires_at_ms| {
+            let (user, hash) = ("admin".parse().unwrap(), Verifier(vec![0; 32]));
+            SecurityChange::CreateToken(Token { id: TokenId(id), user, hash, expires_at_ms, description: "".into() })
+        };
+        let acl = SecurityChange::CreateAcl(cluster_admin("admin"));
+        fixture.change([token(1, Some(1)), token(2, None), acl, ENFORCE]).await;
+
+        let admin = logged_in("admin", Proof::Token(TokenId(2)));
+        let error = fixture.change_as(&admin, [SecurityChange::RevokeToken(TokenId(2))]).await.unwrap_err();
+        assert!(error.message.contains("could not log in"), "{error:?}");
     });
 }
 
@@ -114,6 +130,10 @@ fn scheduling_a_record_requires_the_right_to_write_to_its_destination() {
         let Ok(Message::TopicCreated(schedule)) = created else { panic!("{created:?}") };
         assert!(is_denial(&fixture.produce(user("mallory"), schedule.id).await));
         assert!(!is_denial(&fixture.produce(user("shop"), schedule.id).await));
+
+        fixture.change([allow("mallory", All, Topic, "my-*")]).await;
+        let detour = creation("my-a", &[("queue.q", "ttl=1s dead=orders.later")]);
+        assert!(is_denial(&fixture.request(&user("mallory"), detour).await));
     });
 }
 
@@ -209,7 +229,7 @@ fn request_that_is_routed_to_another_node_has_only_the_rights_of_its_caller() {
         for (name, expected) in [("alice", None), ("bob", Some(crate::ErrorKind::Denied))] {
             let producer = entry.client_for(user(name)).producer().build();
             let published = producer.publish(crate::client::Record::new(topic("orders"), "value")).await;
-            assert_eq!(published.err().map(|error| crate::Error::from(error).kind()), expected, "{name}");
+            assert_eq!(published.err().map(|error| error.kind()), expected, "{name}");
         }
     });
 }

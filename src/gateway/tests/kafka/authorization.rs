@@ -402,7 +402,7 @@ fn acl_names_a_consumer_group_by_its_kafka_id_even_if_that_is_stored_escaped() {
 
 #[test]
 fn restarted_node_lists_all_topics_to_an_open_connection_while_it_catches_up_with_the_controller() {
-    on_cluster(
+    super::fixture::on_cluster(
         3,
         |_| (),
         async |fixture| {

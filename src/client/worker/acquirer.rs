@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     api::{Acquire, AcquireOptions, Code, Message},
-    client::{LookupError, RequestError, cluster::Route, pool::unexpected_response},
+    client::{LookupError, RequestError, cluster::Route, login::login_rejection, pool::unexpected_response},
     clock,
     types::{NodeId, TopicPartition},
     wire::Frame,
@@ -334,6 +334,7 @@ impl Acquirer {
     fn handle_request_error(&mut self, node: NodeId, error: &RequestError) -> Result<(), WorkError> {
         match error {
             RequestError::Closed => return Err(WorkError::Closed),
+            _ if login_rejection(error).is_some() => return Err(error.clone().into()),
             // The node does not accept the worker's options.
             RequestError::Refused { refused }
                 if matches!(refused.code, Code::BadRequest | Code::BadSetting | Code::Unsupported) =>

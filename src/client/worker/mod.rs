@@ -169,8 +169,10 @@ impl Worker {
     /// [`Client::shutdown`](super::Client::shutdown), which makes it return `Ok`.
     ///
     /// # Errors
-    /// Those of [`jobs`](Self::jobs), and [`WorkError::Refused`] if a partition's leader is too old for the worker's
-    /// filter or lease options.
+    /// - Those of [`jobs`](Self::jobs).
+    /// - [`WorkError::Refused`] if a partition's leader denies access, or is too old for the worker's filter or lease
+    ///   options.
+    /// - [`WorkError::Request`] if a node rejects the client's login, for example after its token was revoked.
     pub async fn run<F, R>(self, handler: F) -> Result<(), WorkError>
     where
         F: Fn(Delivery) -> R + Send + Sync + 'static,

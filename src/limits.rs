@@ -308,8 +308,8 @@ pub const REQUEST_BYTES_MIN: u32 = 1_024;
 
 // ---- reply destinations
 
-/// Memory for the replies that wait in a node's reply destinations, in bytes. A requester normally receives them at
-/// once, so this only has to absorb bursts.
+/// Largest size of the pool for the replies that wait in a node's reply destinations, in bytes. The pool has half the
+/// size of the response pool: a requester normally receives its replies at once, so it only has to absorb bursts.
 pub const REPLY_POOL_BYTES: u64 = 32 * MIB as u64;
 /// Maximum number of reply destinations of a connection. A JMS client may create one for each request in flight.
 pub const REPLY_DESTINATIONS_PER_CONNECTION_MAX: usize = 1_024;

@@ -3,12 +3,13 @@
 //! **Invariants**
 //! - A destination is in the registry exactly as long as its [`ReplyOwner`] lists it.
 //! - Each reply holds a permit of its owner's share of the reply pool until it is dropped.
+//! - Owners that do not receive their replies leave the last quarter of the pool to those that do.
 
 use crate::{
     api::{Code, ErrorCode, Refused},
     batch::Batch,
-    limits,
-    runtime::{BytePermit, BytePool},
+    config, limits,
+    runtime::{BytePermit, BytePool, PoolFull},
 };
 use parking_lot::Mutex;
 use std::{
@@ -17,6 +18,11 @@ use std::{
     sync::Arc,
 };
 use tokio::sync::Notify;
+
+/// Smallest size of the reply pool, in bytes: its last quarter holds the largest reply.
+const POOL_BYTES_MIN: u64 = 4 * limits::BATCH_BYTES_MAX as u64;
+/// The part of the pool, as a divisor, up to which an owner's replies may take its last quarter.
+const SMALL_BACKLOG_DIVISOR: u64 = 256;
 
 /// A reply that was sent to a destination. It counts against its owner's memory limit until it is dropped, so a gateway
 /// can keep it until its client has acknowledged it.
@@ -34,15 +40,23 @@ pub(crate) struct Registry {
     pool: BytePool,
 }
 
+#[cfg(test)]
 impl Default for Registry {
     fn default() -> Self {
-        Self { destinations: Arc::default(), pool: BytePool::new("reply", limits::REPLY_POOL_BYTES) }
+        Self::new(&config::Pools::default())
     }
 }
 
 impl Registry {
+    /// Creates an empty registry. Its pool shrinks with the response pool, and so with the node's memory limit.
+    pub(crate) fn new(pools: &config::Pools) -> Self {
+        let bytes = (pools.response_bytes / 2).clamp(POOL_BYTES_MIN, limits::REPLY_POOL_BYTES);
+        Self { destinations: Arc::default(), pool: BytePool::new("reply", bytes) }
+    }
+
     pub(super) fn new_owner(&self) -> ReplyOwner {
-        let share = self.pool.share("connection's share of the reply", limits::REPLY_POOL_BYTES / limits::POOL_SHARE);
+        let share_bytes = (self.pool.limit() / limits::POOL_SHARE).max(limits::BATCH_BYTES_MAX.into());
+        let share = self.pool.share("connection's share of the reply", share_bytes);
         ReplyOwner(Arc::new(OwnerState { registry: self.clone(), share, destinations: Mutex::default() }))
     }
 
@@ -50,7 +64,20 @@ impl Registry {
     pub(super) fn deliver(&self, secret: u128, reply: Option<Batch>) -> Result<(), Refused> {
         let destination = self.destinations.lock().get(&secret).cloned();
         let destination = destination.ok_or_else(Refused::reply_destination_gone)?;
-        reply.map_or(Ok(()), |reply| destination.push(reply))
+        let Some(batch) = reply else { return Ok(()) };
+        let permit = self.reserve(&destination.share, batch.bytes_len().into()).map_err(|full| {
+            Refused::new(Code::Overloaded, format!("{full}; retry when the requester has received its replies"))
+        })?;
+        destination.push(HeldReply { batch, permit })
+    }
+
+    fn reserve(&self, share: &BytePool, bytes: u64) -> Result<BytePermit, PoolFull> {
+        let (used, limit) = (self.pool.used(), self.pool.limit() / 4 * 3);
+        let backlog = share.used();
+        if used + bytes > limit && backlog > 0 && backlog + bytes > self.pool.limit() / SMALL_BACKLOG_DIVISOR {
+            return Err(PoolFull { pool: "reply", requested: bytes, used, limit });
+        }
+        share.try_acquire(bytes)
     }
 }
 
@@ -128,13 +155,9 @@ pub(super) struct Destination {
 const _: () = assert!(size_of::<Destination>() + 4 * size_of::<(u128, Arc<Destination>)>() <= 512);
 
 impl Destination {
-    fn push(&self, batch: Batch) -> Result<(), Refused> {
-        let permit = self.share.try_acquire(batch.bytes_len().into()).map_err(|full| {
-            Refused::new(Code::Overloaded, format!("{full}; retry when the requester has received its replies"))
-        })?;
-
+    fn push(&self, reply: HeldReply) -> Result<(), Refused> {
         let mut replies = self.replies.lock();
-        replies.as_mut().ok_or_else(Refused::reply_destination_gone)?.push_back(HeldReply { batch, permit });
+        replies.as_mut().ok_or_else(Refused::reply_destination_gone)?.push_back(reply);
         drop(replies);
         self.changed.notify_waiters();
         Ok(())
@@ -231,16 +254,36 @@ mod tests {
     }
 
     #[test]
-    fn owner_that_receives_nothing_leaves_memory_for_others() {
+    fn owners_that_receive_nothing_leave_memory_for_others() {
         let registry = Registry::default();
-        let [idle, other] = [registry.new_owner(), registry.new_owner()];
-        idle.open(1).unwrap();
-        other.open(2).unwrap();
+        let small = reply(10_000);
+        let fill = |secret| {
+            let idle = registry.new_owner();
+            idle.open(secret).unwrap();
+            let error = (0..10_000).find_map(|_| registry.deliver(secret, small.clone()).err()).unwrap();
+            assert_eq!(error.code, Code::Overloaded);
+            idle
+        };
+        let _idle: Vec<_> = (1..=20).map(fill).collect();
 
-        let large = reply(1_000_000);
-        let error = (0..100).find_map(|_| registry.deliver(1, large.clone()).err()).unwrap();
-        assert_eq!(error.code, Code::Overloaded);
-        assert_eq!(registry.deliver(2, large), Ok(()));
+        let other = registry.new_owner();
+        other.open(0).unwrap();
+        assert_eq!(registry.deliver(0, reply(1_000_000)), Ok(()));
+    }
+
+    #[test]
+    fn pool_shrinks_with_the_response_pool_and_always_holds_a_large_reply() {
+        for (response_mib, reply_mib) in [(512, 32), (64, 32), (12, 6), (4, 4)] {
+            let registry = Registry::new(&config::Pools { response_bytes: response_mib << 20, ..Default::default() });
+            assert_eq!(registry.pool.limit() >> 20, reply_mib);
+
+            let [idle, other] = [registry.new_owner(), registry.new_owner()];
+            idle.open(1).unwrap();
+            other.open(2).unwrap();
+            let large = reply(1_000_000);
+            while registry.deliver(1, large.clone()).is_ok() {}
+            assert_eq!(registry.deliver(2, large), Ok(()));
+        }
     }
 
     #[test]

@@ -76,7 +76,7 @@ impl Table {
         self.fixture.alter_security(needs.iter().chain(&others).map(allow).collect()).await;
 
         let login = Some(Login { user, proof: Proof::External, expires_at_ms: None });
-        self.fixture.connect_with(Caller { login, ..anonymous() }, Channel::Encrypted, true)
+        self.fixture.connect_with(Caller { login, ..anonymous() }, Channel::Encrypted, false)
     }
 
     /// Returns an anonymous client, a user without any of the rights, one without each of them in turn, and one with
@@ -420,7 +420,8 @@ fn restarted_node_lists_all_topics_to_an_open_connection_while_it_catches_up_wit
                 assert!(!fixture.cluster.node(node).unwrap().controller().has_caught_up(&broker.controller.metadata()));
                 sleep_ms(1).await;
             }
-            assert_eq!(send!(kafka, 12, MetadataRequest { topics: None }).topics.len(), 2);
+            // Not Metadata, for which a node that has heard from no peer closes the connection.
+            assert_eq!(kafka.request(0, wire::DescribeTopicPartitionsRequest::default()).await.topics.len(), 2);
         },
     );
 }

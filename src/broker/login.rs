@@ -4,6 +4,7 @@ use super::Broker;
 use crate::{
     api::{Code, Refused},
     auth::{Audit, Authenticator},
+    types::security::SecurityMode,
 };
 use std::sync::Arc;
 
@@ -27,8 +28,12 @@ impl Broker {
         &self.audit
     }
 
-    /// Returns the security mode that this node knows, even if it has not caught up with the controller.
-    pub fn last_known_security_mode(&self) -> crate::types::security::SecurityMode {
-        self.controller.with_metadata(|metadata| metadata.security.mode())
+    /// Returns the security mode. A node that has seen security state assumes `Enforce` until it has caught up with the
+    /// controller, because its checkpoint may be older than the start of enforcement.
+    pub fn assumed_security_mode(&self) -> SecurityMode {
+        self.controller.with_metadata(|metadata| {
+            let is_unknown = self.controller.has_seen_security(metadata) && !self.controller.has_caught_up(metadata);
+            if is_unknown { SecurityMode::Enforce } else { metadata.security.mode() }
+        })
     }
 }

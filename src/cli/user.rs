@@ -196,8 +196,10 @@ async fn create(context: &CommandContext, args: PasswordArgs) -> anyhow::Result<
     let name = &args.name;
     let quoted = shell_quote(name.as_str());
     with_admin(context, async |admin| {
-        let is_new = find_user(admin, name).await?.is_none_or(|user| user.mechanisms.is_empty());
+        let user = find_user(admin, name).await?.unwrap_or_default();
+        let is_new = user.mechanisms.is_empty();
         ensure!(is_new, "user {name} exists; change its password with `highwater user password {quoted}`");
+        ensure!(!user.disabled, "user {name} is disabled; run `highwater user enable {quoted}` first");
         admin.set_password(name, &password).await.map_err(error_with_advice)
     })
     .await?;
@@ -230,6 +232,9 @@ async fn delete(context: &CommandContext, name: &UserName) -> anyhow::Result<()>
     context.output.print_value(&json!({ "user": name.as_str(), "tokens": user.tokens }), text)?;
     context.print_hint(|| {
         let quoted = shell_quote(name.as_str());
+        if user.disabled {
+            return format!("the name stays disabled until `highwater user enable {quoted}`");
+        }
         format!("its ACLs still apply to a certificate or JWT of that name; see `highwater acl remove {quoted} --all`")
     });
     Ok(())

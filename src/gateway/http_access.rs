@@ -44,7 +44,7 @@ impl HttpAccess {
 
     /// Returns the broker handle of the request's client, or `None` if the listener is open to all.
     async fn broker_for(&self, peer: &Peer, headers: &HeaderMap) -> Result<Option<Broker>, Refused> {
-        let mode = self.broker.last_known_security_mode();
+        let mode = self.broker.assumed_security_mode();
         if mode == SecurityMode::Off && !self.requires_login {
             return Ok(None);
         }

@@ -87,7 +87,7 @@ impl Admin {
     }
 
     /// Deletes a user's password and tokens, if it has any, and ends the connections that logged in with them. Its ACLs
-    /// and quotas remain.
+    /// and quotas remain, and a disabled user stays disabled.
     ///
     /// # Errors
     /// The same as for [`alter_security`](Self::alter_security).

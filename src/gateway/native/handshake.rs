@@ -179,6 +179,11 @@ impl<'a> Handshake<'a> {
             feature_level: limits::FEATURE_LEVEL,
         };
         let mut broker = self.gateway.broker_for(self.caller.clone(), self.pools);
+        // TLS accepts the certificate of a disabled user. Clients would retry if the connection were just closed.
+        if let Some(error) = broker.check_login().err().filter(|error| error.error_code() == ErrorCode::LOGIN_REVOKED) {
+            broker.audit().login_ended(&self.caller, &error.message);
+            return Err(Refused::with_error_code(ErrorCode::LOGIN_FAILED, format!("login failed: {}", error.message)));
+        }
         let registration = broker.register_client("native")?;
         Ok((welcome, broker, registration))
     }

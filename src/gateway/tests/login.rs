@@ -192,6 +192,23 @@ fn producer_and_parked_consumer_report_a_revoked_login_instead_of_waiting() {
     });
 }
 
+#[test]
+fn worker_stops_with_an_error_when_its_login_is_revoked() {
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let admin = cluster.client().await.admin();
+        let topic = NewTopic::new(TopicName::from_static("orders")).setting("queue.workers", "mode=any");
+        admin.create_topic(topic).await.unwrap();
+        let token = admin.create_token(&ada(), None, "").await.unwrap();
+        let client = connect(&cluster, Credentials::token(&token.token)).await.unwrap();
+        let mut jobs = client.worker("workers".parse().unwrap()).jobs().await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+
+        admin.revoke_token(token.id).await.unwrap();
+        let stopped = timeout(Duration::from_secs(3), jobs.next()).await.unwrap().unwrap();
+        assert_eq!(stopped.err().unwrap().error_code(), Some(ErrorCode::LOGIN_FAILED));
+    });
+}
+
 thread_local! {
     static JWKS_FILE: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
 }
@@ -391,8 +408,13 @@ async fn http_metrics_need_a_permission_once_security_is_on_but_health_checks_do
             assert_eq!(get(stream.await.unwrap(), "/metrics", "").await.0, status);
 
             let builder = Client::builder().tls(tls).server_name("localhost").dial_timeout(Duration::from_secs(60));
-            let client = builder.bootstrap(native.local_addr().unwrap().to_string()).connect().await.unwrap();
+            let builder = builder.bootstrap(native.local_addr().unwrap().to_string());
+            let client = builder.clone().connect().await.unwrap();
             assert_eq!(principal(&client).await, format!("User:{name}"));
+
+            admin.set_user_disabled(&name.parse().unwrap(), true).await.unwrap();
+            let error = builder.connect().await.err().unwrap().to_string();
+            assert!(error.contains("the user is disabled"), "{error}");
         }
     })
     .await;

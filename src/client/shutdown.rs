@@ -13,6 +13,8 @@ use std::sync::{Arc, Weak};
 pub(crate) enum Phase {
     /// Workers and other handlers take no new records, and finish those in progress, which may still produce.
     Handlers,
+    /// Tasks that hold records for a producer accept no new ones, and pass on the rest.
+    Feeders,
     /// Producers reject new records and wait for the buffered ones, before the input that led to them is committed.
     Producers,
     /// Consumers commit what is done, and leave their groups.
@@ -53,9 +55,10 @@ impl Components {
 impl Client {
     /// Closes this client, its clones and everything created from them, in an order that loses nothing:
     ///
-    /// 1. Workers and handlers take no new records, and get one [request timeout](super::Builder::request_timeout) to
-    ///    finish the records in progress. Unfinished records are delivered again.
-    /// 2. Producers, dropped ones too, wait for their buffered records, at most for their
+    /// 1. Workers, handlers and listeners take no new records. They get one
+    ///    [request timeout](super::Builder::request_timeout) to finish the records in progress. Unfinished records
+    ///    are delivered again.
+    /// 2. Publishers and producers, dropped ones too, wait for their buffered records, at most for their
     ///    [delivery timeout](super::producer::Builder::delivery_timeout).
     /// 3. Group consumers commit what is marked as done, and leave their groups.
     /// 4. The connections are closed.
@@ -73,7 +76,8 @@ impl Client {
             Err(error.with_advice("make the handlers idempotent: their records are delivered again"))
         });
 
-        let producers = state.components.shut_down(Phase::Producers).await;
+        let feeders = state.components.shut_down(Phase::Feeders).await;
+        let producers = feeders.and(state.components.shut_down(Phase::Producers).await);
         let producers = producers.and(state.abandoned_failures.take().map_err(Error::from));
         let consumers = state.components.shut_down(Phase::Consumers).await;
         self.disconnect().await;

@@ -2,7 +2,10 @@
 
 use crate::{
     advice::{Advice, Reaction},
-    client::{Acked, ProduceError, Producer, Record, SendError, Topic, producer::Receipt},
+    client::{
+        Acked, ProduceError, Producer, Record, SendError, Topic,
+        producer::{Feeder, Receipt},
+    },
     types::TopicName,
 };
 use actix::{Actor, AsyncContext, Context, Handler, Message, ResponseFuture};
@@ -10,7 +13,7 @@ use futures_util::{
     TryFutureExt as _,
     stream::{FuturesUnordered, StreamExt as _},
 };
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, pin::pin, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 /// Message that publishes a record; resolves when the record is acknowledged or has failed.
@@ -87,6 +90,7 @@ pub struct Publisher {
     // Unbounded in number: each record in it holds an `Admission`.
     queue: mpsc::UnboundedSender<QueuedRecord>,
     capacity: Arc<Semaphore>,
+    producer: Producer,
 }
 
 impl Publisher {
@@ -94,13 +98,13 @@ impl Publisher {
     /// tasks run.
     pub fn new(producer: Producer) -> Self {
         let (queue, receiver) = mpsc::unbounded_channel();
-        let host = producer.host();
-        host.spawn(Box::pin(forward_to_producer(producer, receiver)));
-        Self { queue, capacity: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)) }
+        producer.host().spawn(Box::pin(forward_to_producer(producer.clone(), producer.register_feeder(), receiver)));
+        Self { queue, capacity: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)), producer }
     }
 
     /// Publishes a record from an actor's handler. Records are sent in the order of the calls, even if the actor stops
-    /// or the returned future is dropped. The future resolves when the record is acknowledged or has failed.
+    /// or the returned future is dropped. The future resolves when the record is acknowledged or has failed. If it was
+    /// dropped, [`Client::shutdown`](crate::Client::shutdown) reports the failure.
     ///
     /// While the producer's buffer is full and 8 MiB more are waiting, the actor handles no further messages and its
     /// own futures are not polled, so senders that await its mailbox slow down.
@@ -146,6 +150,7 @@ impl Publisher {
         record: Record,
         admission: Admission,
     ) -> impl Future<Output = Result<Acked, PublishError>> + use<> {
+        let record = self.producer.add_trace_context(record);
         let (reply, receipt) = oneshot::channel();
         let queued = self.queue.send(QueuedRecord { record, admission, reply }).map_err(|_| PublishError::Ended);
         async move {
@@ -158,19 +163,24 @@ impl Publisher {
 /// Passes queued records to the producer, waiting for space in its buffer on behalf of the actor, which must not wait.
 /// Records whose topic is being looked up wait separately, so that a topic that does not exist blocks no other
 /// records.
-async fn forward_to_producer(producer: Producer, mut queue: mpsc::UnboundedReceiver<QueuedRecord>) {
+async fn forward_to_producer(producer: Producer, mut feeder: Feeder, mut queue: mpsc::UnboundedReceiver<QueuedRecord>) {
     let mut lookups = FuturesUnordered::new();
     let mut awaiting_lookup = BTreeMap::<TopicName, Vec<QueuedRecord>>::new();
     let mut queue_open = true;
+    let mut closing = pin!(feeder.closing());
 
     loop {
         tokio::select! {
             biased;
+            () = &mut closing, if !queue.is_closed() => queue.close(),
             Some((topic, found)) = lookups.next() => {
                 for queued in awaiting_lookup.remove(&topic).unwrap_or_default() {
                     match &found {
                         Ok(topic) => publish(&producer, topic, queued).await,
-                        Err(error) => drop(queued.reply.send(Err(SendError::clone(error)))),
+                        Err(error) => {
+                            let Record { topic, partition, .. } = queued.record;
+                            respond(&producer, topic, partition, queued.reply, Err(SendError::clone(error)));
+                        }
                     }
                 }
             }
@@ -200,10 +210,23 @@ async fn forward_to_producer(producer: Producer, mut queue: mpsc::UnboundedRecei
 
 async fn publish(producer: &Producer, topic: &Arc<Topic>, QueuedRecord { record, admission, reply }: QueuedRecord) {
     // The topic is not looked up again: otherwise each record for a missing partition would cost a metadata refresh.
+    let partition = record.partition;
     let receipt = producer.send_to(topic.clone(), record).await;
     drop(admission);
-    // The sender of the message may have stopped waiting; the record is sent all the same.
-    let _ = reply.send(receipt);
+    respond(producer, topic.name.clone(), partition, reply, receipt);
+}
+
+/// Sends the result to the record's sender. If that has stopped waiting, the producer's next flush reports a failure.
+fn respond(
+    producer: &Producer,
+    topic: TopicName,
+    partition: Option<u32>,
+    reply: oneshot::Sender<Result<Receipt, SendError>>,
+    result: Result<Receipt, SendError>,
+) {
+    if let Err(Err(error)) = reply.send(result) {
+        producer.report_rejected_record(topic, partition.unwrap_or(0), &error);
+    }
 }
 
 impl std::fmt::Debug for Publisher {

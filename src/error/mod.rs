@@ -136,6 +136,13 @@ impl Error {
         self
     }
 
+    /// Marks the failure of an operation whose record may be stored, so that repeating it could store it twice.
+    #[cfg(feature = "client")]
+    pub(crate) fn maybe_stored(mut self) -> Self {
+        self.0.reaction = Reaction::Reject;
+        self.with_maybe_done(true)
+    }
+
     /// Returns the category, which is the same for every operation that can fail in this way.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind

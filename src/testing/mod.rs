@@ -44,7 +44,7 @@
 //! ```
 //!
 //! **The service under test** takes a [`Client`](crate::client::Client) and runs beside the test as a task
-//! (`tokio::task::spawn_local`; a client may panic in `tokio::spawn`); `examples/test_kit.rs` is a complete example. The
+//! (`tokio::spawn` or `tokio::task::spawn_local`); `examples/test_kit.rs` is a complete example. The
 //! service must wait only through `tokio::time`: `std::thread::sleep` blocks the whole cluster, its own sockets and
 //! files take real time, and `tokio::net` panics because the runtime has no I/O driver. `SystemTime` does not follow
 //! the cluster's clock; use [`TestCluster::now_ms`], which also gives records their timestamps. A wait that never ends

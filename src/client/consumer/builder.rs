@@ -213,16 +213,21 @@ impl Builder {
     /// [`start`](Self::start) is set. If the future is dropped, the member leaves again.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if `start` is set, and the group was created with another start position. Also fails if
-    /// the coordinator rejects the member, or is unavailable for the whole request timeout.
+    /// [`ErrorKind::NotFound`] if a topic does not exist, and [`ErrorKind::Conflict`] if `start` is set and the group
+    /// was created with another start position. Also fails if the coordinator rejects the member, or is unavailable
+    /// for the whole request timeout.
     pub async fn join(
         self,
         group: GroupName,
         topics: impl IntoIterator<Item = TopicName>,
     ) -> crate::Result<GroupConsumer> {
+        // The coordinator accepts any name, and the member would wait for a misspelled topic forever.
+        let topics: Vec<_> = topics.into_iter().collect();
+        futures_util::future::try_join_all(topics.iter().map(|topic| self.inner.cluster.topic(topic))).await?;
+
         let requested = self.start;
         let start = requested.map_or(StartPosition::Default(Position::Earliest), StartPosition::Explicit);
-        let membership = self.membership(group.clone(), topics.into_iter().collect(), Some(start), true);
+        let membership = self.membership(group.clone(), topics, Some(start), true);
         let (consumer, group_start) = self.start_member(membership).await?;
 
         if let Some(requested) = requested.filter(|requested| *requested != group_start) {

@@ -163,8 +163,10 @@ impl Consumer {
         let (outcome_tx, outcome_rx) = oneshot::channel();
         let (error_tx, error_rx) = mpsc::channel(QUEUED_ERRORS_MAX);
         let host = shared.inner.host.clone();
+        let drain = super::group::Drain::register(&shared);
         host.spawn(Box::pin(async move {
             let outcome = self.run_listener(listener, stopped, error_tx).await;
+            drop(drain);
             let _ = outcome_tx.send(outcome);
         }));
 

@@ -204,7 +204,13 @@ impl ConsumerState {
     /// Marks all delivered records as processed.
     fn mark_processed(&self) {
         self.record_activity();
-        let can_release = lock(&self.cursors).mark_processed();
+        let mut cursors = lock(&self.cursors);
+        let can_release = cursors.mark_processed();
+        if cursors.is_draining {
+            self.records_settled.notify_waiters();
+        }
+        drop(cursors);
+
         self.release_freed_credit();
         if let Some(membership) = self.membership.as_ref().filter(|membership| can_release || membership.is_suspended())
         {
@@ -367,7 +373,10 @@ impl Consumer {
     }
 
     fn poll_records(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Vec<Delivery>, ConsumeError>> {
-        self.shared.poll_deliveries(cx, |cursors| cursors.take_records(max))
+        self.shared.poll_deliveries(cx, |cursors| match cursors.is_draining {
+            true => (Vec::new(), None),
+            false => cursors.take_records(max),
+        })
     }
 
     /// Lists the partitions that are consumed now, as topic name and partition number.

@@ -4,10 +4,14 @@
 //! (the task that sends them). Records wait in a buffer that is bounded in bytes; [`Producer::send`] waits for space in
 //! it and for nothing else.
 
+#[cfg(feature = "node-core")]
+mod feeder;
 mod receipt;
 mod sender;
 mod window;
 
+#[cfg(feature = "node-core")]
+pub(crate) use feeder::Feeder;
 pub use receipt::Receipt;
 pub(super) use receipt::UnreportedFailures;
 
@@ -195,8 +199,7 @@ impl Producer {
     ///
     /// Delivery errors are reported by the [`Receipt`].
     pub async fn send(&self, record: Record) -> Result<Receipt, SendError> {
-        let from_hook = self.state.trace_source.as_ref().and_then(|current| current());
-        let record = record.or_trace(from_hook.or_else(TraceContext::current));
+        let record = self.add_trace_context(record);
         self.required_buffer_bytes(&record)?;
         let topic = self.lookup_topic(&record).await?;
         let bytes = record.estimated_size() + HEADER_LEN;
@@ -225,6 +228,12 @@ impl Producer {
     /// whether the record may be stored nevertheless.
     pub async fn publish(&self, record: Record) -> crate::Result<super::Acked> {
         Ok(self.send(record).await?.await?)
+    }
+
+    /// Gives a record the trace context of the calling task, unless it has one.
+    pub(crate) fn add_trace_context(&self, record: Record) -> Record {
+        let from_hook = self.state.trace_source.as_ref().and_then(|current| current());
+        record.or_trace(from_hook.or_else(TraceContext::current))
     }
 
     /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the entire buffer, or

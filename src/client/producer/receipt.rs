@@ -87,7 +87,7 @@ impl UnreportedFailures {
         Outcome::Failed(Arc::new(BatchFailure { error, reported: AtomicBool::new(false), unreported: self.clone() }))
     }
 
-    fn add(&self, failures: u64, error: &ProduceError) {
+    pub(super) fn add(&self, failures: u64, error: &ProduceError) {
         lock(&self.failures).get_or_insert_with(|| FlushError { failures: 0, first: error.clone() }).failures +=
             failures;
     }

@@ -48,8 +48,7 @@ impl Client {
     /// # const SHOUT: GroupName = GroupName::from_static("shout");
     /// # client.admin().ensure_topic(NewTopic::new(WORDS)).await?;
     /// # client.admin().ensure_queue(NewQueue::new(SHOUT, [WORDS])).await?;
-    /// # use tokio::task::spawn_local as spawn;
-    /// spawn(client.worker(SHOUT).serve(async |word| Ok(Reply::new(word.text()?.to_uppercase()))));
+    /// tokio::spawn(client.worker(SHOUT).serve(async |word| Ok(Reply::new(word.text()?.to_uppercase()))));
     ///
     /// let reply = client.request(Record::new(WORDS, "hello")).timeout(Duration::from_secs(5)).await?;
     /// assert_eq!(reply.text()?, "HELLO");
@@ -90,9 +89,8 @@ impl Request {
         };
         let (acked, mut reply) = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
             let error = Error::new(ErrorKind::TimedOut, format!("no reply from topic {topic} within {timeout:?}"));
-            Err(error
-                .with_advice("check that a handler serves the topic, or raise the timeout")
-                .with_maybe_done(is_sent))
+            let error = error.with_advice("check that a handler serves the topic, or raise the timeout");
+            Err(if is_sent { error.maybe_stored() } else { error })
         })?;
 
         if let Some(failure) = reply.headers.iter().find(|header| header.name == REPLY_ERROR_HEADER) {

@@ -1,8 +1,10 @@
-//! Tests of the client's shutdown and of `Admin`'s compound operations, against whole nodes.
+//! Tests of the client's shutdown, of group consumers and publishers, and of `Admin`, against whole nodes.
 
 use crate::{
-    Client, Delivery, Error, ErrorKind, Failure, GroupName, NewQueue, NewTopic, Position, Record, TopicName,
+    Client, Credit, Delivery, Error, ErrorKind, Failure, GroupName, NewQueue, NewTopic, Position, Record, TopicName,
+    TraceContext,
     client::{DeadLetter, RecordProgress},
+    embed::Publisher,
     testing::TestCluster,
 };
 use std::time::Duration;
@@ -11,6 +13,7 @@ use tokio::time::{sleep, timeout};
 const JOBS: TopicName = TopicName::from_static("jobs");
 const RESULTS: TopicName = TopicName::from_static("results");
 const WORKERS: GroupName = GroupName::from_static("workers");
+const READERS: GroupName = GroupName::from_static("readers");
 const SECOND: Duration = Duration::from_secs(1);
 
 async fn client_with_queue(cluster: &TestCluster, jobs: &[&'static str]) -> Client {
@@ -52,7 +55,7 @@ fn missing_topic_is_not_found_for_every_operation() {
     TestCluster::builder().nodes(1).run(async |cluster| {
         let client = cluster.client().await;
         let admin = client.admin();
-        let errors: [Error; 8] = [
+        let errors: [Error; 9] = [
             admin.describe_topic(&JOBS).await.unwrap_err().into(),
             admin.alter_topic(&JOBS, Vec::new(), 2).await.unwrap_err().into(),
             admin.delete_topic(&JOBS).await.unwrap_err().into(),
@@ -60,9 +63,10 @@ fn missing_topic_is_not_found_for_every_operation() {
             admin.dead_letters(&JOBS, &WORKERS).await.unwrap_err(),
             client.publish(Record::new(JOBS, "x")).await.unwrap_err(),
             client.consumer().follow([JOBS], Position::Earliest).await.unwrap_err().into(),
+            client.consumer().join(READERS, [JOBS]).await.unwrap_err(),
             client.worker(WORKERS).topics([JOBS]).jobs().await.unwrap_err().into(),
         ];
-        assert_eq!(errors.map(|error| error.kind()), [ErrorKind::NotFound; 8]);
+        assert_eq!(errors.map(|error| error.kind()), [ErrorKind::NotFound; 9]);
     });
 }
 
@@ -161,6 +165,124 @@ fn shutdown_returns_jobs_that_were_not_taken_and_gives_up_on_one_that_never_ends
         let mut jobs = client.worker(WORKERS).jobs().await.unwrap();
         let _held = timeout(SECOND, jobs.next()).await.unwrap().unwrap().unwrap();
         assert_eq!(client.shutdown().await.unwrap_err().kind(), ErrorKind::TimedOut);
+    });
+}
+
+#[test]
+fn shutdown_stops_a_listener_before_the_producers_that_it_uses() {
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let client = client_with_queue(&cluster, &["a", "b", "c"]).await;
+        let consumer = client.consumer().start(Position::Earliest).subscribe(READERS, [JOBS]).await.unwrap();
+        let producer = client.producer().build();
+        let _listening = consumer.listen(Credit::default(), move |_: Delivery| {
+            let producer = producer.clone();
+            async move {
+                sleep(3 * SECOND).await;
+                // A closure cannot fail, so its record is committed in any case.
+                let _ = producer.publish(Record::new(RESULTS, "done")).await;
+            }
+        });
+        sleep(2 * SECOND).await;
+
+        client.shutdown().await.unwrap();
+        let committed = cluster.client().await.admin().committed(&READERS, &JOBS).await.unwrap();
+        assert_eq!((committed[&0], end_of(&cluster, &RESULTS).await), (1, 1));
+    });
+}
+
+struct Idle;
+
+impl actix::Actor for Idle {
+    type Context = actix::Context<Self>;
+}
+
+/// Publishes as an actor that does not wait for the result.
+fn publish_and_forget(publisher: &Publisher, topic: TopicName) {
+    drop(publisher.publish(&mut actix::Context::<Idle>::new(), Record::new(topic, "x")));
+}
+
+#[test]
+fn shutdown_stores_the_records_that_wait_in_a_publisher_and_reports_those_that_failed_unnoticed() {
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        client_with_queue(&cluster, &[]).await;
+        let client = cluster.client().await;
+        let [live, dropped] = [(); 2].map(|()| Publisher::new(client.producer().build()));
+        publish_and_forget(&live, RESULTS);
+        publish_and_forget(&dropped, RESULTS);
+        drop(dropped);
+        client.shutdown().await.unwrap();
+        assert_eq!(end_of(&cluster, &RESULTS).await, 2);
+
+        let client = cluster.client().await;
+        publish_and_forget(&Publisher::new(client.producer().build()), TopicName::from_static("missing"));
+        assert_eq!(client.shutdown().await.unwrap_err().kind(), ErrorKind::NotFound);
+    });
+}
+
+#[test]
+fn publisher_adds_the_trace_context_of_its_producers_hook() {
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let client = client_with_queue(&cluster, &[]).await;
+        let producer = client.producer().trace_source(|| TraceContext::new(1, 2, true)).build();
+        publish_and_forget(&Publisher::new(producer), RESULTS);
+
+        let mut results = client.consumer().join(READERS, [RESULTS]).await.unwrap();
+        let result = timeout(10 * SECOND, results.recv()).await.unwrap().unwrap();
+        assert_eq!(result.trace(), TraceContext::new(1, 2, true));
+    });
+}
+
+#[test]
+fn request_that_timed_out_after_it_was_sent_is_not_to_be_retried() {
+    TestCluster::builder().nodes(1).run(async |cluster| {
+        let client = client_with_queue(&cluster, &[]).await;
+        let error = client.request(Record::new(JOBS, "x")).timeout(SECOND).await.unwrap_err();
+        assert_eq!((error.kind(), error.maybe_done(), error.retry_after()), (ErrorKind::TimedOut, true, None));
+    });
+}
+
+#[test]
+fn client_connects_produces_and_consumes_in_a_task_of_tokio_spawn() {
+    TestCluster::builder().run(async |cluster| {
+        let client = client_with_queue(&cluster, &[]).await;
+        cluster.isolate_clients(SECOND);
+        let task = tokio::spawn(async move {
+            client.publish(Record::new(JOBS, "x")).await?;
+            client.consumer().join(READERS, [JOBS]).await?.batch().await?.commit().await
+        });
+        timeout(60 * SECOND, task).await.unwrap().unwrap().unwrap();
+    });
+}
+
+#[test]
+fn oldest_record_holds_back_the_commit_through_a_leader_change_and_goes_to_the_next_member() {
+    const COUNT: u64 = 5_000;
+    TestCluster::builder().run(async |cluster| {
+        let client = client_with_queue(&cluster, &[]).await;
+        let producer = client.producer().build();
+        for _ in 0..COUNT {
+            drop(producer.send(Record::new(RESULTS, "x")).await.unwrap());
+        }
+        producer.flush().await.unwrap();
+
+        let mut first = client.consumer().prefetch_bytes(0).join(READERS, [RESULTS]).await.unwrap();
+        let oldest = first.recv().await.unwrap();
+        cluster.lose_power(cluster.leader(&RESULTS, 0).await);
+        client.publish(Record::new(RESULTS, "from the next leader")).await.unwrap();
+        for offset in 1..=COUNT {
+            let record = timeout(60 * SECOND, first.recv()).await.unwrap().unwrap();
+            assert_eq!(record.offset, offset);
+            record.done();
+        }
+        first.commit().await.unwrap();
+
+        let mut second = client.consumer().join(READERS, [RESULTS]).await.unwrap();
+        drop(first);
+        let again = timeout(60 * SECOND, second.recv()).await.unwrap().unwrap();
+        oldest.done();
+        second.commit().await.unwrap();
+        assert_eq!((again.offset, again.redelivered), (0, true));
+        assert_eq!(client.admin().committed(&READERS, &RESULTS).await.unwrap()[&0], 0);
     });
 }
 

@@ -26,9 +26,8 @@ async fn setup(cluster: &TestCluster) -> (Client, Client) {
     (client, cluster.client().await)
 }
 
-/// Runs a handler in the background. The bound checks that programs can use `tokio::spawn` for that.
 fn spawn_handler(serving: impl Future<Output = Result<()>> + Send + 'static) {
-    spawn_local(serving);
+    tokio::spawn(serving);
 }
 
 async fn shout(word: Delivery) -> Result<Reply, Failure> {

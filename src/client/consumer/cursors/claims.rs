@@ -214,9 +214,9 @@ impl PartitionCursors {
         removed
     }
 
-    /// Whether the application holds records of any partition.
-    pub(in crate::client::consumer) fn has_claims(&self) -> bool {
-        self.by_partition.values().any(|cursor| cursor.unfinished.has_claims())
+    /// Whether the application holds records of any partition, with or without a claim.
+    pub(in crate::client::consumer) fn has_records_in_progress(&self) -> bool {
+        !self.unprocessed.is_empty() || self.by_partition.values().any(|cursor| cursor.unfinished.has_claims())
     }
 }
 

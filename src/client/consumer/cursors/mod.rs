@@ -259,7 +259,7 @@ pub(super) struct PartitionCursors {
     lost: Vec<(TopicName, u32)>,
     /// Whether the assignment may differ from what the application was told.
     may_have_changes: bool,
-    /// Whether the client is shutting down, so that a `GroupConsumer` delivers no more records.
+    /// Whether the client is shutting down, so that a `GroupConsumer` or a listener gets no more records.
     pub(super) is_draining: bool,
 }
 

@@ -75,8 +75,7 @@ pub struct GroupConsumer {
 
 impl GroupConsumer {
     pub(super) fn new(consumer: Consumer) -> Self {
-        let drain = Arc::new(Drain(consumer.shared.clone()));
-        consumer.shared.inner.components.register(Phase::Handlers, &drain);
+        let drain = Drain::register(&consumer.shared);
         Self { consumer, credit_step: None, _drain: drain }
     }
 
@@ -109,8 +108,10 @@ impl GroupConsumer {
     ///     let slot = slots.clone().acquire_owned().await?;
     ///     let order = orders.recv().await?;
     ///     tokio::spawn(async move {
-    ///         if bill(&order).await.is_ok() {
-    ///             order.done();
+    ///         match bill(&order).await {
+    ///             Ok(()) => order.done(),
+    ///             // A dropped record is delivered again at once, so this is the delay before the retry.
+    ///             Err(_) => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
     ///         }
     ///         drop(slot);
     ///     });
@@ -305,9 +306,17 @@ impl fmt::Debug for GroupConsumer {
     }
 }
 
-/// First stage of a group consumer's part in a shutdown: it delivers no more records, and waits for those that the
-/// application holds. Reads wait instead of failing, or the application would drop the consumer before its last commit.
-struct Drain(Arc<ConsumerState>);
+/// First stage of a shutdown for a group consumer or a listener: it delivers no more records, and waits for those in
+/// progress. Reads wait instead of failing, or the application would drop the consumer before its last commit.
+pub(super) struct Drain(Arc<ConsumerState>);
+
+impl Drain {
+    pub(super) fn register(shared: &Arc<ConsumerState>) -> Arc<Self> {
+        let drain = Arc::new(Self(shared.clone()));
+        shared.inner.components.register(Phase::Handlers, &drain);
+        drain
+    }
+}
 
 impl Component for Drain {
     fn shut_down(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
@@ -316,7 +325,7 @@ impl Component for Drain {
             lock(&shared.cursors).is_draining = true;
             loop {
                 let settled = shared.records_settled.notified();
-                if shared.is_closed() || !lock(&shared.cursors).has_claims() {
+                if shared.is_closed() || !lock(&shared.cursors).has_records_in_progress() {
                     return Ok(());
                 }
                 settled.await;

@@ -196,6 +196,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
         Command::List => {
             let found = admin.groups().await.map_err(super::error_with_advice)?;
             warn_of_missing_groups(&found);
+            super::security::warn_if_anonymous(&admin).await;
             // Work queues are settings of their topics.
             let topics = admin.topics().await.map_err(super::error_with_advice)?;
 

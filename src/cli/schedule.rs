@@ -103,6 +103,7 @@ async fn find_schedule_topic(admin: &Admin, topic: &TopicName) -> anyhow::Result
     admin.describe_topic(topic).await.map_err(super::error_with_advice)?;
     let Ok(name) = topic.scheduled_records_topic() else { return Ok(None) };
     if admin.topics().await.map_err(super::error_with_advice)?.iter().all(|known| known.name != name) {
+        admin.ensure_not_hidden(&name).await.map_err(super::error_with_advice)?;
         return Ok(None);
     }
     admin.ensure_schedule(topic).await.map(Some).map_err(super::error_with_advice)

@@ -1,7 +1,10 @@
 //! `highwater security`: shows and sets whether the cluster applies its ACLs.
 
-use super::{CommandContext, error_with_advice};
-use crate::types::security::SecurityMode;
+use super::{CommandContext, error_with_advice, output};
+use crate::{
+    client::Admin,
+    types::security::{Principal, SecurityMode},
+};
 use serde_json::json;
 use std::process::ExitCode;
 
@@ -39,4 +42,16 @@ async fn status(context: &CommandContext) -> anyhow::Result<ExitCode> {
     let remark = if status.is_superuser { " (exempt from the ACLs)" } else { "" };
     context.output.print_value(&value, || format!("security mode: {}\nprincipal: {principal}{remark}", status.mode))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Warns that a listing may be incomplete if the command has not logged in although ACLs are enforced, and returns
+/// whether it did.
+pub(super) async fn warn_if_anonymous(admin: &Admin) -> bool {
+    let is_restricted = admin.security().await.is_ok_and(|status| {
+        status.mode == SecurityMode::Enforce && status.principal == Principal::Anonymous && !status.is_superuser
+    });
+    if is_restricted {
+        output::eprint_line("warning: only what ANONYMOUS may describe is shown; log in with --user or --token-file");
+    }
+    is_restricted
 }

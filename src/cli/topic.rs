@@ -323,6 +323,7 @@ async fn execute(context: &CommandContext, admin: Admin, command: Command) -> an
         }
         Command::List => {
             let topics = admin.topics().await.map_err(super::error_with_advice)?;
+            super::security::warn_if_anonymous(&admin).await;
             let report = health::if_supported(admin.cluster_health().await)?;
             let rows = TopicRow::all(topics, report.as_ref());
             health::warn_if_stale(report.as_ref());

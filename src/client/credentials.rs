@@ -45,13 +45,14 @@ impl Credentials {
 
     /// Logs in with a token of the cluster, or a JWT of its OAuth provider. Connections end when it expires.
     pub fn token(token: impl Into<String>) -> Self {
-        Self(Source::Token(token.into()))
+        Self(Source::Token(token.into().trim().to_owned()))
     }
 
     /// Logs in with the token in a file, which is read again as [`token_provider`](Self::token_provider) describes.
     pub fn token_file(file: impl Into<PathBuf>) -> Self {
         let file: PathBuf = file.into();
-        Self::token_provider(move || std::future::ready(read_secret_file(&file).map_err(Into::into)))
+        let read = move || -> crate::Result<String> { Ok(read_secret_file(&file)?.trim().to_owned()) };
+        Self::token_provider(move || std::future::ready(read()))
     }
 
     /// Logs in with the tokens that a function returns. It is called for each new connection, and repeatedly from when
@@ -144,12 +145,13 @@ pub(crate) fn read_secret(reader: impl Read, source: &str) -> io::Result<String>
     reader.take(SECRET_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(|error| read_error(source, &error))?;
 
     let text = std::str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0'));
-    let problem = match text.map(|text| text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n'])) {
+    let text = text.map(|text| text.trim_start_matches('\u{feff}'));
+    let problem = match text.map(|text| text.split_once(['\r', '\n']).unwrap_or((text, ""))) {
         _ if bytes.len() > SECRET_BYTES_MAX => "is too long for a password or token",
         None => "is not UTF-8 text; save it as UTF-8",
-        Some("") => "is empty",
-        Some(secret) if secret.contains(['\r', '\n']) => "has more than one line",
-        Some(secret) => return Ok(secret.to_owned()),
+        Some((_, rest)) if !rest.trim().is_empty() => "has more than one line",
+        Some(("", _)) => "is empty",
+        Some((secret, _)) => return Ok(secret.to_owned()),
     };
     Err(io::Error::new(io::ErrorKind::InvalidData, format!("{source} {problem}")))
 }
@@ -160,7 +162,7 @@ mod tests {
 
     #[test]
     fn secret_is_read_without_byte_order_mark_and_line_ends_but_with_its_spaces() {
-        for text in [" pä ss ", " pä ss \n", " pä ss \r\n", "\u{feff} pä ss \r\n\r\n"] {
+        for text in [" pä ss ", " pä ss \n", " pä ss \r\n", " pä ss \n  \n", "\u{feff} pä ss \r\n\r\n"] {
             assert_eq!(read_secret(text.as_bytes(), "f").unwrap(), " pä ss ");
         }
 
@@ -181,7 +183,7 @@ mod tests {
 
         assert!(read(&[("USER", ""), ("PASSWORD", "hunter2")]).unwrap().is_none());
         assert!(read(&[("USER", "ada")]).is_err());
-        assert!(matches!(read(&[("TOKEN", "t\n")]).unwrap().unwrap().0, Source::Token(token) if token == "t"));
+        assert!(matches!(read(&[("TOKEN", " t \n")]).unwrap().unwrap().0, Source::Token(token) if token == "t"));
 
         let credentials = read(&[("USER", "ada"), ("PASSWORD", "hunter2"), ("TOKEN", "t")]).unwrap().unwrap();
         assert_eq!(format!("{credentials:?}"), "Credentials { user: \"ada\", .. }");

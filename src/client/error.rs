@@ -183,7 +183,7 @@ impl Advice for LookupError {
     fn advice(&self) -> String {
         match self {
             Self::UnknownTopic { topic } => {
-                format!("create it with `highwater topic create {topic}`, or check its name")
+                format!("create it with `highwater topic create {topic}`, or check its name and your permissions")
             }
             Self::Unreachable { .. } => "check that a node is running and reachable from this host".into(),
         }

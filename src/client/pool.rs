@@ -12,7 +12,7 @@
 //! - a connection on which anything broke is never used again.
 
 use super::{
-    credentials::Credentials,
+    credentials::{Credentials, Source},
     dial::Dialer,
     error::RequestError,
     host::Host,
@@ -21,7 +21,7 @@ use super::{
     stats::Counters,
 };
 use crate::{
-    api::{Code, Hello, Message, Refused, Welcome},
+    api::{Code, ErrorCode, Hello, Message, Refused, Welcome},
     clock,
     types::NodeId,
     wire::{Connection, Frame, FrameStream, StreamClosed},
@@ -53,6 +53,9 @@ const IDLE_STREAMS_MAX: usize = 8;
 const PIPELINES_MAX: usize = 16;
 /// Backoff after a failed attempt to connect to a node.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+/// Backoff after a node has rejected the password. Nodes limit wrong passwords by user and address, so faster retries
+/// would also lock out the clients on this host that have the new password.
+const PASSWORD_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(120));
 /// Number of consecutive requests without a response after which a connection counts as broken.
 const CONSECUTIVE_TIMEOUTS_MAX: u32 = 2;
 
@@ -66,6 +69,8 @@ pub(super) struct ConnectionPool {
     host: Arc<dyn Host>,
     client_name: String,
     authentication: Option<Authentication>,
+    /// The rejections of the password, by address; `None` if the client has no password.
+    password_rejections: Option<Mutex<BTreeMap<String, PasswordRejection>>>,
     dial_timeout: Duration,
     counters: Arc<Counters>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
@@ -91,6 +96,13 @@ struct DialState {
     rejection: Option<Refused>,
 }
 
+/// A node's latest rejection of the password, which is repeated to requests until `retry_at`.
+struct PasswordRejection {
+    error: RequestError,
+    retries: u32,
+    retry_at: Instant,
+}
+
 impl ConnectionPool {
     pub(super) fn new(
         dialer: Arc<dyn Dialer>,
@@ -102,12 +114,25 @@ impl ConnectionPool {
         let peers = Mutex::default();
         let cluster_id = OnceLock::new();
         let closed = watch::Sender::new(false);
-        Self { dialer, host, client_name, authentication: None, dial_timeout, counters, peers, cluster_id, closed }
+        Self {
+            dialer,
+            host,
+            client_name,
+            authentication: None,
+            password_rejections: None,
+            dial_timeout,
+            counters,
+            peers,
+            cluster_id,
+            closed,
+        }
     }
 
     /// Makes each connection log in with these credentials.
     pub(super) fn with_credentials(self, credentials: Option<Credentials>) -> Self {
-        Self { authentication: credentials.map(Authentication::new), ..self }
+        let password_rejections =
+            matches!(credentials, Some(Credentials(Source::Password { .. }))).then(Mutex::default);
+        Self { authentication: credentials.map(Authentication::new), password_rejections, ..self }
     }
 
     /// Returns the id of the cluster, once a node has reported it.
@@ -242,12 +267,35 @@ impl ConnectionPool {
         if self.is_closed() {
             return Err(RequestError::Closed);
         }
+        if let Some(error) = self.recent_password_rejection(address) {
+            return Err(error);
+        }
+
         let label = node.map_or_else(|| address.to_owned(), |node| format!("node {node} ({address})"));
         let waited = self.dial_timeout + self.authentication.as_ref().map_or(Duration::ZERO, |_| LOGIN_TIMEOUT);
         let result = tokio::time::timeout(waited, self.handshake(node, address, &label)).await;
         let result = result.unwrap_or_else(|_| Err(RequestError::TimedOut { node: label, waited }));
         Counters::increment(if result.is_ok() { &self.counters.connections } else { &self.counters.dials_failed });
+        self.record_login(address, result.as_ref().err());
         result
+    }
+
+    fn recent_password_rejection(&self, address: &str) -> Option<RequestError> {
+        let rejections = lock(self.password_rejections.as_ref()?);
+        rejections.get(address).filter(|it| it.retry_at > clock::now()).map(|it| it.error.clone())
+    }
+
+    fn record_login(&self, address: &str, error: Option<&RequestError>) {
+        let Some(mut rejections) = self.password_rejections.as_ref().map(lock) else { return };
+        match error {
+            None => drop(rejections.remove(address)),
+            Some(error) if error.error_code() == Some(ErrorCode::LOGIN_FAILED) => {
+                let retries = rejections.get(address).map_or(0, |previous| previous.retries.saturating_add(1));
+                let retry_at = clock::now() + PASSWORD_BACKOFF.delay(retries);
+                rejections.insert(address.to_owned(), PasswordRejection { error: error.clone(), retries, retry_at });
+            }
+            Some(_) => {}
+        }
     }
 
     async fn handshake(
@@ -491,6 +539,43 @@ mod tests {
             Box::pin(std::future::pending())
         }
         fn close(&self, _: &str) {}
+    }
+
+    /// Fake node that rejects every login, and counts them.
+    #[derive(Default)]
+    struct RejectingNode(Arc<AtomicU32>);
+
+    impl Dialer for RejectingNode {
+        fn dial(&self, _: Option<NodeId>, _: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, StreamClosed>> {
+            let (server, client) = crate::wire::memory_connection();
+            let logins = self.0.clone();
+            tokio::spawn(async move {
+                let mut stream = server.accept().await.unwrap();
+                while stream.receiver.receive().await.is_ok() {
+                    logins.fetch_add(1, Relaxed);
+                    let rejection = Refused::with_error_code(ErrorCode::LOGIN_FAILED, "login failed");
+                    stream.sender.send(vec![Frame::new(0, rejection)]).await.unwrap();
+                }
+            });
+            Box::pin(std::future::ready(Ok(Arc::new(client) as Arc<dyn Connection>)))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_with_an_outdated_password_stays_below_the_limit_of_wrong_passwords() {
+        let node = Arc::new(RejectingNode::default());
+        let host = Arc::new(TestHost::new(1));
+        let pool = ConnectionPool::new(node.clone(), host, String::new(), Duration::from_secs(1), Arc::default())
+            .with_credentials(Some(Credentials::password("ada", "outdated")));
+
+        for _ in 0..120 {
+            let error = pool.bootstrap("node-1").await.err().unwrap();
+            assert_eq!(error.error_code(), Some(ErrorCode::LOGIN_FAILED));
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+
+        // Six attempts, each with both mechanisms.
+        assert_eq!(node.0.load(Relaxed), 12);
     }
 
     #[tokio::test(start_paused = true)]

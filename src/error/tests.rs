@@ -117,7 +117,7 @@ fn error_prints_each_cause_once_in_main_in_a_failure_in_anyhow_and_in_a_box() {
     let converted = Error::from(LookupError::UnknownTopic { topic: ORDERS });
     assert_eq!(
         format!("{converted:?}"),
-        "topic orders does not exist\nhint: create it with `highwater topic create orders`, or check its name"
+        "topic orders does not exist\nhint: create it with `highwater topic create orders`, or check its name and your permissions"
     );
 
     let caused = Error::new(ErrorKind::Handler, "billing failed").with_source(converted.clone());

@@ -108,6 +108,7 @@ fn security_is_turned_on_step_by_step_while_a_client_keeps_producing() {
     let topics = run(&cluster, "--user shop --password-file shop.password topic list");
     assert!(topics.contains("shop.orders") && !topics.contains("billing"), "{topics}");
     assert!(!run(&cluster, "topic list").contains("shop.orders"));
+    assert!(fail(&cluster, "cluster export").contains("only what ANONYMOUS may describe"));
     fail(&cluster, "acl add ANONYMOUS --role admin");
 
     assert!(

@@ -41,8 +41,14 @@ impl Row for Difference {
 }
 
 pub(super) async fn export(context: &CommandContext) -> anyhow::Result<ExitCode> {
-    let export =
-        context.with_client(async |client| client.admin().export_topics().await.map_err(error_with_advice)).await?;
+    let export = context.with_client(async |client| {
+        let export = client.admin().export_topics().await.map_err(error_with_advice)?;
+        // A scheduled export must not succeed with an empty file from the day that security is turned on.
+        let is_restricted = crate::cli::security::warn_if_anonymous(&client.admin()).await;
+        anyhow::ensure!(!is_restricted || !export.topics.is_empty(), "no topic is visible; log in to export them");
+        Ok(export)
+    });
+    let export = export.await?;
     for topic in &export.being_restored {
         output::eprint_line(format!("warning: left out topic {topic}, which is being restored"));
     }

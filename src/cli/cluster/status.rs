@@ -143,6 +143,10 @@ async fn fetch_status(admin: Admin) -> anyhow::Result<(ClusterStatus, Option<Hea
         if report.is_healthy() || !are_nodes_alive || rechecks == RECHECKS_MAX {
             let status = admin.cluster_status_at(report.reporter).await.map_err(error_with_advice)?;
             let moves = admin.moves_at(report.reporter, None).await.unwrap_or_default();
+            // During an outage, this request could wait for a node that is down.
+            if are_nodes_alive {
+                crate::cli::security::warn_if_anonymous(&admin).await;
+            }
             return Ok((status, Some(report), moves));
         }
         rechecks += 1;

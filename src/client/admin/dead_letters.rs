@@ -122,7 +122,11 @@ impl Admin {
         })?;
 
         let name = queue.dead_letter_of(topic, group)?;
-        Ok(self.topics().await?.iter().any(|topic| topic.name == name).then_some(name))
+        if self.topics().await?.iter().any(|topic| topic.name == name) {
+            return Ok(Some(name));
+        }
+        self.ensure_not_hidden(&name).await?;
+        Ok(None)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Admin, AdminError, RETRY_DELAY, expect_done, unexpected_response_error};
 use crate::{
-    api::{AlterTopic, Code, CreateTopic, DeleteTopic, Message, Metadata, TopicMetadata},
+    api::{AlterTopic, Code, CreateTopic, DeleteTopic, ErrorCode, Message, Metadata, TopicMetadata},
     client::{LookupError, RequestError, Topic},
     clock,
     types::{TopicId, TopicName},
@@ -181,6 +181,16 @@ impl Admin {
         self.client.cluster.topic(name).await?;
         let found = self.fetch_metadata(Some(vec![name.clone()])).await?.into_iter().next();
         found.ok_or_else(|| LookupError::UnknownTopic { topic: name.clone() }.into())
+    }
+
+    /// Fails if the ACLs hide topics of this name from the client. Call it before concluding that a topic does not
+    /// exist because [`topics`](Self::topics) lacks it.
+    pub(crate) async fn ensure_not_hidden(&self, name: &TopicName) -> Result<(), AdminError> {
+        // Unlike metadata, a health report is denied openly, whether or not the topic exists.
+        match self.topic_health(name).await {
+            Err(error) if error.error_code() == Some(ErrorCode::TOPIC_DENIED) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Requests topic metadata until a response is at least as new as this client's own view; after the request

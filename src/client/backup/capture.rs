@@ -45,6 +45,16 @@ impl Admin {
         // Listed after the queues' positions were read: a queue creates its dead-letter topic when it first needs it.
         let mut existing = BTreeSet::new();
         existing.extend(self.topics().await?.into_iter().map(|topic| topic.name));
+        let queues = main.saved.queue_configs().into_iter();
+        let dead_letter_topics = queues.filter_map(|(group, config)| {
+            config.spec.dead_letter_of(name, &group).ok().filter(|it| it.as_str() == format!("{name}.{group}.dead"))
+        });
+        let mut absent: Vec<_> = dead_letter_topics.chain(name.scheduled_records_topic().ok()).collect();
+        absent.retain(|it| !existing.contains(it));
+        for topic in &absent {
+            self.ensure_not_hidden(topic).await?;
+        }
+
         let mut related = Vec::new();
         if let Some(schedule) = name.scheduled_records_topic().ok().filter(|it| existing.contains(it)) {
             let schedule = self.capture_topic(&schedule).await?;

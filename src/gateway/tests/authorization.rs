@@ -1,5 +1,6 @@
 //! Tests of authorization on whole nodes: a table of all native requests, revocation, and switching enforcement on.
 
+mod hidden;
 mod revocation;
 mod rules;
 mod table;

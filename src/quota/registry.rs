@@ -140,7 +140,7 @@ impl ClientRegistry {
         let state = &mut *self.0.state.lock();
         if !identity.is_always_admitted
             && let Some((sharers, limit)) = self.find_quota(&identity, QuotaKind::Connections)
-            && state.connection_counts.get(&sharers).is_some_and(|count| *count >= limit)
+            && state.connection_counts.get(&sharers).copied().unwrap_or(0) >= limit
         {
             self.0.metrics.connections_rejected.get_or_create(&ReasonLabel { reason: "quota" }).inc();
             return Err(connection_quota_error(&sharers, limit));

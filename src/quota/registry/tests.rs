@@ -131,6 +131,17 @@ async fn request_quota_never_holds_heartbeats_commits_and_renewals() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn connection_quota_of_zero_rejects_the_first_connection() {
+    let registry = ClientRegistry::new(
+        Metrics::new(NodeId(1)),
+        Box::new(|_, _, kind| (kind == QuotaKind::Connections).then_some((PER_USER, 0))),
+    );
+
+    let refused = registry.register(identity("a", "1")).err().unwrap();
+    assert_eq!(refused.error_code(), ErrorCode::CONNECTION_QUOTA_EXCEEDED);
+}
+
+#[tokio::test(start_paused = true)]
 async fn connection_quota_counts_connections_that_were_open_before_it_was_set() {
     let fixture = Fixture::new(PER_USER, QuotaKind::Connections, 0);
     let mut open = Vec::from(["1", "2", "3"].map(|client_id| fixture.connect("a", client_id).unwrap()));

@@ -399,29 +399,3 @@ fn acl_names_a_consumer_group_by_its_kafka_id_even_if_that_is_stored_escaped() {
         assert_eq!(kafka.list_groups(&[], &[]).await.len(), 1);
     });
 }
-
-#[test]
-fn restarted_node_lists_all_topics_to_an_open_connection_while_it_catches_up_with_the_controller() {
-    super::fixture::on_cluster(
-        3,
-        |_| (),
-        async |fixture| {
-            let node = crate::types::NodeId(1);
-            fixture.cluster.kill(node);
-            fixture.cluster.isolate(node);
-            fixture.cluster.start(node).await;
-            sleep_ms(1_000).await;
-            let mut kafka = fixture.connect_with(anonymous(), Channel::Encrypted, false);
-            kafka.request(0, wire::ApiVersionsRequest::default()).await;
-
-            fixture.cluster.heal();
-            let broker = kafka.broker.for_caller(anonymous());
-            while broker.check_login().is_ok() {
-                assert!(!fixture.cluster.node(node).unwrap().controller().has_caught_up(&broker.controller.metadata()));
-                sleep_ms(1).await;
-            }
-            // Not Metadata, for which a node that has heard from no peer closes the connection.
-            assert_eq!(kafka.request(0, wire::DescribeTopicPartitionsRequest::default()).await.topics.len(), 2);
-        },
-    );
-}

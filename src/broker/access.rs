@@ -242,7 +242,7 @@ impl Broker {
     /// Waits until the node has caught up with the controller since its start, for at most `timeout`.
     pub(super) async fn wait_until_caught_up(&self, timeout: Duration) -> Result<(), Refused> {
         let caught_up = async {
-            while !self.controller.with_metadata(|metadata| self.controller.has_caught_up(metadata)) {
+            while !self.has_caught_up() {
                 tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
             }
         };

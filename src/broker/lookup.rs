@@ -25,6 +25,11 @@ impl Broker {
         self.controller.metadata().nodes.contains_key(&self.node())
     }
 
+    /// Whether this node knows every topic that was created before its start.
+    pub fn has_caught_up(&self) -> bool {
+        self.controller.with_metadata(|metadata| self.controller.has_caught_up(metadata))
+    }
+
     /// Finds the id of a topic that the caller may see.
     pub fn topic_id(&self, name: &str) -> Option<TopicId> {
         self.controller

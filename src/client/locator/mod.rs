@@ -80,9 +80,12 @@ impl<'a> Form<'a> {
 
         let text = text.trim();
         let before_query = text.split('?').next().unwrap_or_default();
+        // The error for a missing file would quote the password.
+        let has_password = text.split_once('@').is_some_and(|(user, _)| user.contains(':'));
+        let is_url = text.contains("://") || has_password;
         if let Some(name) = text.strip_prefix('@') {
             Self::Profile(name)
-        } else if !text.contains("://") && (before_query.contains(['/', '\\']) || before_query.ends_with(".toml")) {
+        } else if !is_url && (before_query.contains(['/', '\\']) || before_query.ends_with(".toml")) {
             Self::File(path)
         } else {
             Self::Url(text)

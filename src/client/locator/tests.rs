@@ -99,6 +99,7 @@ fn invalid_locator_is_rejected_without_quoting_a_secret() {
         "highwater://ada:hunter2?x@a",
         "amqp://ada:hunter2@a",
         "ada:hunter2@a",
+        "ada:hunter2@a/vhost",
         "highwater://a?password=hunter2",
         "highwater://a?hunter2",
         "highwater://a?key=-----BEGIN hunter2&certificate=c",

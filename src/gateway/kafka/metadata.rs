@@ -117,14 +117,16 @@ async fn describe_requested_topics(
 
     let found = client.broker.describe_topics(Some(&names));
     let found: BTreeMap<&str, &TopicMetadata> = found.iter().map(|topic| (topic.name.as_str(), topic)).collect();
+    // A node that has just started may lack the newest topics, and some clients do not ask again for an unknown one.
+    let unknown =
+        if client.broker.has_caught_up() { ErrorCode::UnknownTopicOrPartition } else { ErrorCode::LeaderNotAvailable };
     let describe = |(requested, name): (RequestedTopic, Result<TopicName, ErrorCode>)| {
         if let Some(topic) = name.as_ref().ok().and_then(|name| found.get(name.as_str())) {
             return describe_topic(topic, view);
         }
         match requested {
             RequestedTopic::Name(requested) => {
-                let missing =
-                    |name| create_errors.get(&name).map_or(ErrorCode::UnknownTopicOrPartition, auto_create_error_code);
+                let missing = |name| create_errors.get(&name).map_or(unknown, auto_create_error_code);
                 let code = name.map_or_else(|code| code, missing);
                 message!(MetadataResponseTopic { error_code: code.into(), name: Some(requested) })
             }
